@@ -171,3 +171,18 @@ async fn definitions_are_followed_while_a_clean_up_hangs() {
     }
     until(async || definitions(&cluster).get_opt(THINGS).await.unwrap().is_none()).await;
 }
+
+#[tokio::test]
+async fn applies_with_empty_metadata_and_unchanged_writes_do_not_undo_each_other() {
+    let embedded = json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true});
+    let (_cluster, things) = cluster_with(json!({"template": embedded}), json!({})).await;
+    let metadata = json!({"name": "a", "labels": {}, "finalizers": []});
+    let config = json!({"apiVersion": format!("{GROUP}/v1"), "kind": "Thing", "metadata": metadata,
+        "template": {"apiVersion": "v1", "kind": "Pod", "metadata": metadata}});
+    let apply =
+        async || things.patch("a", &PatchParams::apply("chart"), &Patch::Apply(&config)).await.unwrap();
+
+    let first = apply().await.metadata.resource_version;
+    assert_eq!(patch(&things, json!({})).await.metadata.resource_version, first);
+    assert_eq!(apply().await.metadata.resource_version, first);
+}

@@ -230,6 +230,38 @@ impl CustomResource {
     }
 }
 
+/// Drops the empty metadata fields that an apply or a webhook has left. Decoding drops them from all other writes, which
+/// would then count as changes.
+fn drop_empty_metadata(object: &mut Value) {
+    let Some(Value::Object(metadata)) = object.get_mut("metadata") else { return };
+    metadata.retain(|_, value| match value {
+        Value::Null => false,
+        Value::String(text) => !text.is_empty(),
+        Value::Array(items) => !items.is_empty(),
+        Value::Object(members) => !members.is_empty(),
+        Value::Bool(_) | Value::Number(_) => true,
+    });
+}
+
+fn drop_empty_embedded_metadata(value: &mut Value, schema: &Schema) {
+    if schema.embedded() {
+        drop_empty_metadata(value);
+    }
+    match (value, schema.items()) {
+        (Value::Array(items), Some(schema)) => {
+            items.iter_mut().for_each(|item| drop_empty_embedded_metadata(item, schema))
+        }
+        (Value::Object(members), _) => {
+            for (name, member) in members {
+                if let Some(schema) = schema.member(name) {
+                    drop_empty_embedded_metadata(member, schema);
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
 /// Restores everything from `old` except the status and the managed fields.
 fn keep_all_but_status(new: &mut Value, old: &Value) {
     let (status, managed) = (new.get("status").cloned(), new["metadata"]["managedFields"].clone());
@@ -336,6 +368,10 @@ impl Resource for CustomResource {
     fn prune(&self, object: &mut Value) {
         if !self.preserve_unknown {
             apimachinery::prune::prune(object, self.own_schema());
+        }
+        drop_empty_metadata(object);
+        if self.schemas.find(&self.api_version).is_some_and(|version| version.has_embedded) {
+            drop_empty_embedded_metadata(object, self.own_schema());
         }
     }
 
