@@ -102,6 +102,7 @@ fn new_pod(set: &StatefulSet, owner: &Owner, from: &Revision<'_>, ordinal: i32) 
     let mut pod = Pod {
         metadata: ObjectMeta {
             name: Some(name.clone()),
+            generate_name: Some(format!("{}-", owner.name)),
             namespace: Some(owner.namespace.clone()),
             labels: Some(labels),
             annotations: meta.annotations,

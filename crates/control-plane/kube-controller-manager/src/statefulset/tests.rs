@@ -200,3 +200,17 @@ async fn a_foreign_pod_that_holds_a_name_is_no_replica() {
     api.next("POST /api/v1/namespaces/default/pods").await.fail(409, "AlreadyExists").await;
     assert_eq!(api.next(&format!("PUT {SET}/status")).await.body["status"]["replicas"], 0);
 }
+
+#[tokio::test]
+async fn a_pod_has_the_name_of_its_set_as_generate_name() {
+    let mut set = set();
+    set["spec"]["replicas"] = json!(1);
+    set["spec"]["volumeClaimTemplates"] = json!([]);
+    let api = FakeApi::with(vec![("statefulsets", set)]).await;
+    tokio::spawn(super::run(api.ctx.clone()));
+    api.next(REVISE).await.accept().await;
+
+    let created = api.next("POST /api/v1/namespaces/default/pods").await;
+    assert_eq!(created.body["metadata"]["name"], "db-0");
+    assert_eq!(created.body["metadata"]["generateName"], "db-");
+}
