@@ -456,9 +456,8 @@ struct Args {
     bind_timeout_seconds: Option<i64>,
     #[serde(rename = "shape")]
     _shape: Value,
-    // DynamicResources; the search for devices has a bound of its own.
-    #[serde(rename = "filterTimeout")]
-    _filter_timeout: Value,
+    // DynamicResources
+    filter_timeout: Option<String>,
     binding_timeout: Option<String>,
     // NodeAffinity
     added_affinity: Option<NodeAffinity>,
@@ -579,6 +578,11 @@ fn configure(config: PluginConfig, profile: &mut Profile) -> Result<()> {
             profile.volume_binding_timeout = Duration::from_secs(seconds.unsigned_abs());
         }
         "DynamicResources" => {
+            if let Some(text) = &args.filter_timeout {
+                profile.device_search_timeout = apimachinery::duration::parse(text).ok_or_else(|| {
+                    anyhow!("filterTimeout: Invalid value: {text:?}: must be zero or positive")
+                })?;
+            }
             if let Some(text) = &args.binding_timeout {
                 let wait_limit = apimachinery::duration::parse(text).filter(|t| t.as_secs() >= 1);
                 profile.device_binding_timeout = wait_limit.ok_or_else(|| {

@@ -207,7 +207,10 @@ fn ineligible(pod: &Pod, snapshot: &Snapshot, refusal: &Unschedulable) -> Option
     if refusal.rejections.iter().any(hopeless) {
         return None;
     }
-    let going = |other: &Arc<Pod>| other.deleting && other.preempted && other.priority < pod.priority;
+    let going = |other: &Arc<Pod>| {
+        other.priority < pod.priority
+            && (other.deleting && other.preempted || snapshot.evicted.contains(&other.uid))
+    };
     snapshot
         .node(nominated)?
         .pods

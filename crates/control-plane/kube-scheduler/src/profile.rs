@@ -156,6 +156,8 @@ pub struct Profile {
     pub volume_binding_timeout: Duration,
     /// The timeout for device binding.
     pub device_binding_timeout: Duration,
+    /// The limit of the search for devices on one node; zero means none.
+    pub device_search_timeout: Duration,
 }
 
 impl Default for Profile {
@@ -185,6 +187,7 @@ impl Default for Profile {
             candidates_least: 100,
             volume_binding_timeout: Duration::from_secs(600),
             device_binding_timeout: Duration::from_secs(600),
+            device_search_timeout: Duration::from_secs(10),
         }
     }
 }

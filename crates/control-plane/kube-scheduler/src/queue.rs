@@ -1,5 +1,8 @@
 //! Pods waiting for a node: those to try now, those that wait out a back-off, and those that nothing has changed for
 //! since they were found unschedulable. Pure; the caller passes the time.
+//!
+//! The back-off of an unschedulable pod only protects the scheduler's time. After a helpful event the pod is tried
+//! early, unless a pod of equal or higher priority is due. The back-off after an error is never cut short.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +22,12 @@ pub(crate) const UNSCHEDULABLE_MAX: Duration = Duration::from_secs(300);
 /// Plugins that keep pods from being tried at all. What happens in the cluster does not change that.
 const GATES: [&str; 2] = ["SchedulingGates", "GangScheduling"];
 
+/// A fruitless early attempt is charged this multiple of its duration, so such attempts take at most a tenth of the time.
+const EARLY_COST_FACTOR: u32 = 10;
+const EARLY_COST_MIN: Duration = Duration::from_millis(1);
+/// Early attempts pause while their charges reach further than this into the future.
+const EARLY_BURST: Duration = Duration::from_millis(200);
+
 /// Why pods come to a queue whose attempt has just ended.
 const ATTEMPT_FAILED: &str = "ScheduleAttemptFailure";
 /// Why pods are retried that no event has helped.
@@ -31,7 +40,7 @@ pub enum Event {
     Node,
     /// Something on a node was given up.
     Freed,
-    /// A pod got a node, or other labels.
+    /// A pod got a node, or it or its namespace got other labels.
     Placed,
     /// A claim, a volume, a class or a driver changed.
     Storage,
@@ -66,7 +75,7 @@ impl Event {
             // What they look at is not known here.
             "Extender" => true,
             "VolumeBinding" | "VolumeZone" => matches!(self, Event::Storage | Event::Node),
-            "VolumeRestrictions" => matches!(self, Event::Storage | Event::Freed),
+            "VolumeRestrictions" => matches!(self, Event::Storage | Event::Freed | Event::Node),
             "NodeVolumeLimits" => !matches!(self, Event::Placed | Event::Devices | Event::DeviceClasses),
             "DynamicResources" => matches!(self, Event::Devices | Event::DeviceClasses | Event::Node),
             "NodeResourcesFit" if self == Event::DeviceClasses => true,
@@ -100,9 +109,15 @@ struct Entry {
     pod: Arc<Pod>,
     attempts: u32,
     arrived: u64,
-    /// When it was popped first and last.
+    /// How many attempts in a row ended with an error.
+    errors: u32,
     first_tried: Option<Instant>,
-    tried: Option<Instant>,
+    /// The end of the back-off that follows its latest attempt.
+    backoff_ends: Option<Instant>,
+    /// Its latest attempt began before its back-off was over.
+    early: bool,
+    /// A hash of what the scheduler last sent to its status.
+    reported: Option<u64>,
     place: Place,
     /// The plugins that refused every node.
     refused_by: BTreeSet<&'static str>,
@@ -123,6 +138,12 @@ pub struct Queue {
     entries: HashMap<String, Entry>,
     active: BTreeSet<(Rank, String)>,
     timers: BTreeSet<(Instant, String)>,
+    /// The pods in back-off that may be tried early.
+    early: BTreeSet<(Rank, String)>,
+    /// The pod that was popped last, and when, if that was early.
+    early_attempt: Option<(String, Instant)>,
+    /// When the fruitless early attempts so far are paid off.
+    early_paid_at: Option<Instant>,
     /// Unschedulable pods by the plugins that refused them, so that an event costs time only where it may help; those
     /// that no plugin refused are under "".
     waiting: HashMap<&'static str, HashSet<String>>,
@@ -175,7 +196,10 @@ impl Queue {
                         attempts: 0,
                         arrived,
                         first_tried: None,
-                        tried: None,
+                        errors: 0,
+                        backoff_ends: None,
+                        early: false,
+                        reported: None,
                         place: Place::Active(rank),
                         refused_by: BTreeSet::new(),
                         flushed: false,
@@ -212,6 +236,7 @@ impl Queue {
                 self.active.remove(&(rank, uid.to_owned()));
             }
             Place::Backoff(at) => {
+                self.early.remove(&((Reverse(entry.pod.priority), entry.arrived), uid.to_owned()));
                 self.timers.remove(&(at, uid.to_owned()));
             }
             Place::Unschedulable(at) => {
@@ -240,6 +265,7 @@ impl Queue {
 
     /// The next pod to decide, which is then in flight.
     pub fn pop(&mut self, now: Instant) -> Option<Arc<Pod>> {
+        self.charge_early_attempt(now);
         while let Some((at, _)) = self.timers.first() {
             if *at > now {
                 break;
@@ -251,8 +277,31 @@ impl Queue {
                 self.activate(&uid, if backed_off { "BackoffComplete" } else { TIMED_OUT });
             }
         }
+
+        if let Some(uid) = self.next_early(now) {
+            self.leave(&uid);
+            self.came("active", "PopFromBackoffQ");
+            self.early_attempt = Some((uid.clone(), now));
+            return self.begin(uid, now);
+        }
         let (_, uid) = self.active.pop_first()?;
         self.begin(uid, now)
+    }
+
+    fn next_early(&self, now: Instant) -> Option<String> {
+        let ((order, _), uid) = self.early.first()?;
+        let goes_first = self.active.first().is_none_or(|((other, _), _)| order < other);
+        let is_paused = self.early_paid_at.is_some_and(|at| at > now + EARLY_BURST);
+        (goes_first && !is_paused).then(|| uid.clone())
+    }
+
+    /// Without this, many pending pods and a stream of events would keep the scheduler busy all the time.
+    fn charge_early_attempt(&mut self, now: Instant) {
+        let Some((uid, began)) = self.early_attempt.take() else { return };
+        if self.contains(&uid) && !self.is_in_flight(&uid) {
+            let cost = ((now - began) * EARLY_COST_FACTOR).max(EARLY_COST_MIN);
+            self.early_paid_at = Some(self.early_paid_at.map_or(now, |at| at.max(now)) + cost);
+        }
     }
 
     /// Takes a pod before its turn, wherever it waits. It is then in flight; `None` if it is already.
@@ -269,7 +318,7 @@ impl Queue {
         entry.place = Place::InFlight { events: Vec::new(), changed: false };
         entry.attempts += 1;
         entry.first_tried.get_or_insert(now);
-        entry.tried = Some(now);
+        entry.early = entry.backoff_ends.is_some_and(|at| at > now);
         let pod = entry.pod.clone();
         self.in_flight.insert(uid);
         Some(pod)
@@ -292,6 +341,16 @@ impl Queue {
     /// Whether the pod's latest attempt began because it had waited too long for an event.
     pub(crate) fn was_flushed(&self, uid: &str) -> bool {
         self.entries.get(uid).is_some_and(|entry| entry.flushed)
+    }
+
+    /// Whether the pod's latest attempt began before its back-off was over.
+    pub(crate) fn was_early(&self, uid: &str) -> bool {
+        self.entries.get(uid).is_some_and(|entry| entry.early)
+    }
+
+    /// Records a hash of what is sent to the pod's status, and returns the previous one.
+    pub(crate) fn replace_report(&mut self, uid: &str, hash: u64) -> Option<u64> {
+        self.entries.get_mut(uid)?.reported.replace(hash)
     }
 
     /// How many pods wait, where and why.
@@ -319,7 +378,8 @@ impl Queue {
 
     /// When [`Queue::pop`] may have something although nothing happens.
     pub fn deadline(&self) -> Option<Instant> {
-        self.timers.first().map(|(at, _)| *at)
+        let early = self.early_paid_at.filter(|_| !self.early.is_empty());
+        self.timers.first().map(|(at, _)| *at).into_iter().chain(early).min()
     }
 
     /// All nodes were `refused_by` these plugins. The pod waits for an event that may help, or its back-off where
@@ -329,18 +389,23 @@ impl Queue {
         if !matches!(entry.place, Place::InFlight { .. }) {
             return;
         }
+        let backoff_ends = now + self.backoff.unwrap_or(BACKOFF).after(entry.attempts);
+        entry.backoff_ends = Some(backoff_ends);
         entry.refused_by = refused_by;
+        entry.errors = 0;
+        entry.flushed = false;
         if let Place::InFlight { events, changed } = &entry.place
             && (*changed || events.iter().any(|event| event.helps(&entry.refused_by)))
         {
-            self.back_off(uid, now);
+            self.requeue(uid, now, ATTEMPT_FAILED);
             return;
         }
+
         let queue =
             if GATES.iter().any(|gate| entry.refused_by.contains(gate)) { "gated" } else { "unschedulable" };
         // Not before its backoff is over, or a short limit would retry it in a busy loop.
         let wait = self.unschedulable_max.unwrap_or(UNSCHEDULABLE_MAX);
-        let at = now + wait.max(self.backoff.unwrap_or(BACKOFF).after(entry.attempts));
+        let at = backoff_ends.max(now + wait);
         entry.place = Place::Unschedulable(at);
         for plugin in names(&entry.refused_by) {
             self.waiting.entry(plugin).or_default().insert(uid.to_owned());
@@ -350,27 +415,39 @@ impl Queue {
         self.came(queue, ATTEMPT_FAILED);
     }
 
-    /// The rest of the pod's group is not there yet. That was no attempt.
-    pub fn hold(&mut self, uid: &str, now: Instant) {
+    /// The pod may not be tried yet, as `plugin` demands. That was no attempt.
+    pub fn hold(&mut self, uid: &str, plugin: &'static str, now: Instant) {
         if let Some(entry) = self.entries.get_mut(uid) {
             entry.attempts = entry.attempts.saturating_sub(1);
             if entry.attempts == 0 {
                 entry.first_tried = None;
             }
         }
-        self.unschedulable(uid, ["GangScheduling"].into(), now);
+        self.unschedulable(uid, [plugin].into(), now);
     }
 
-    /// Worth another try once its back-off since the last is over.
+    /// The attempt ended with an error. The pod is retried after a back-off that grows with each error in a row.
     pub fn back_off(&mut self, uid: &str, now: Instant) {
-        self.back_off_after(uid, now, ATTEMPT_FAILED);
-    }
-
-    fn back_off_after(&mut self, uid: &str, now: Instant, why: &'static str) {
         self.leave(uid);
         let Some(entry) = self.entries.get_mut(uid) else { return };
-        let at = entry.tried.unwrap_or(now) + self.backoff.unwrap_or(BACKOFF).after(entry.attempts);
+        entry.errors += 1;
+        entry.refused_by.clear();
+
+        let at = now + self.backoff.unwrap_or(BACKOFF).after(entry.errors);
+        entry.backoff_ends = Some(at);
         entry.place = Place::Backoff(at);
+        self.timers.insert((at, uid.to_owned()));
+        self.came("backoff", ATTEMPT_FAILED);
+    }
+
+    /// Something has happened that may help an unschedulable pod.
+    fn requeue(&mut self, uid: &str, now: Instant, why: &'static str) {
+        self.leave(uid);
+        let Some(entry) = self.entries.get_mut(uid) else { return };
+        let Some(at) = entry.backoff_ends.filter(|at| *at > now) else { return self.activate(uid, why) };
+
+        entry.place = Place::Backoff(at);
+        self.early.insert(((Reverse(entry.pod.priority), entry.arrived), uid.to_owned()));
         self.timers.insert((at, uid.to_owned()));
         self.came("backoff", why);
     }
@@ -389,13 +466,26 @@ impl Queue {
 
     /// The cluster changed so that unschedulable pods may have become schedulable.
     pub fn cluster_changed(&mut self, event: Event, now: Instant) {
-        let helped = self.waiting.iter().filter(|(plugin, _)| event.moves(plugin));
-        let helped: Vec<String> = helped.flat_map(|(_, pods)| pods).cloned().collect();
+        self.cluster_changed_for(event, now, |_| true);
+    }
+
+    /// As [`Queue::cluster_changed`], for a change that `concerns` only some pods.
+    pub(crate) fn cluster_changed_for(
+        &mut self,
+        event: Event,
+        now: Instant,
+        concerns: impl Fn(&Pod) -> bool,
+    ) {
+        let helped = self.waiting.iter().filter(|(plugin, _)| event.moves(plugin)).flat_map(|(_, pods)| pods);
+        let helped: HashSet<String> =
+            helped.filter(|uid| self.get(uid).is_some_and(|pod| concerns(pod))).cloned().collect();
         for uid in helped {
-            self.back_off_after(&uid, now, event.label());
+            self.requeue(&uid, now, event.label());
         }
+
         for uid in &self.in_flight {
-            if let Some(Place::InFlight { events, .. }) = self.entries.get_mut(uid).map(|e| &mut e.place)
+            if let Some(Entry { pod, place: Place::InFlight { events, .. }, .. }) = self.entries.get_mut(uid)
+                && concerns(pod)
                 && !events.contains(&event)
             {
                 events.push(event);
@@ -502,5 +592,37 @@ mod tests {
         queue.cluster_changed(Event::Freed, now);
         queue.unschedulable("a", ["NodeResourcesFit"].into(), now);
         assert!(queue.deadline().is_some_and(|at| at <= now + BACKOFF.max));
+    }
+
+    #[test]
+    fn fruitless_early_attempts_pause_and_let_lower_priorities_through() {
+        let (mut queue, now) = waiting(&["NodeResourcesFit"]);
+        queue.put(Arc::new(Pod { uid: "low".into(), priority: -1, ..Pod::default() }), true);
+        let mut attempts = 0;
+        queue.cluster_changed(Event::Freed, now);
+        while queue.pop(now).unwrap().uid == "a" {
+            queue.unschedulable("a", ["NodeResourcesFit"].into(), now);
+            queue.cluster_changed(Event::Freed, now);
+            attempts += 1;
+            assert!(attempts < 1000);
+        }
+        assert!(attempts > 0 && queue.pop(now).is_none());
+
+        let resumed = queue.deadline().unwrap();
+        assert!(queue.pop(resumed).is_some() && queue.was_early("a"));
+    }
+
+    #[test]
+    fn the_back_off_after_an_error_counts_only_errors_and_is_not_cut_short() {
+        let (mut queue, mut now) = waiting(&["NodeResourcesFit"]);
+        queue.retry("a");
+        for seconds in [1, 2, 4, 8, 10] {
+            assert!(queue.pop(now).is_some());
+            queue.back_off("a", now);
+            queue.cluster_changed(Event::Freed, now);
+            assert!(queue.pop(now).is_none());
+            now += Duration::from_secs(seconds);
+            assert_eq!(queue.deadline(), Some(now));
+        }
     }
 }

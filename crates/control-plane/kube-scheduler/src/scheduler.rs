@@ -1,10 +1,13 @@
 //! The shell around the decision: informers feed snapshot and queue, bindings go out, outcomes are reported.
 
+mod binding;
 mod device_binding;
+mod eviction;
 mod failed_binding;
 mod group_attempt;
 mod group_preemption;
 mod group_topology;
+mod reporter;
 mod status_patch;
 #[cfg(test)]
 mod tests;
@@ -18,22 +21,21 @@ use std::time::Duration;
 use anyhow::Result;
 use client::{Client, EventRecorder};
 use hashbrown::HashMap;
-use k8s_openapi::api::core::v1::{Binding, ObjectReference, Pod as ApiPod};
+use k8s_openapi::api::core::v1::Pod as ApiPod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use parking_lot::Mutex;
-use serde_json::json;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::binding::Placement;
+use self::eviction::Eviction;
 use self::group_attempt::Due;
-use self::status_patch::NotScheduled;
+use self::reporter::Reporter;
 use self::writes::Writes;
 use crate::cache::snapshot::Snapshot;
 use crate::configuration::Configuration;
-use crate::extender::{Extender, ExtenderError, Extenders, Filtered};
+use crate::extender::{ExtenderError, Extenders, Filtered};
 use crate::groups::{self, Groups};
 use crate::metrics::{Ended, ExtensionPoint, Gauges, Metrics};
 use crate::plugins::devices::{self, Allocations};
@@ -43,20 +45,20 @@ use crate::preemption::{Budget, Candidate, Preemption, best, candidates};
 use crate::profile::Profile;
 use crate::queue::{Event, Queue};
 use crate::schedule::{
-    Decision, Feasible, Memory, Rejection, Unschedulable, choose, decide, feasible, reject_early,
+    Context, Decision, Feasible, Memory, Rejection, Unschedulable, choose, decide, feasible, fits,
+    reject_early,
 };
 
 /// Events that wait to be written. Pods are decided faster than that, and each pod of a burst should get its event.
 const EVENTS_MAX: usize = 10_000;
-/// No event of the cluster opens a gate.
-const GATED: [&str; 1] = ["SchedulingGates"];
 
 #[derive(Default)]
 pub(crate) struct Shared {
     pub(crate) state: Mutex<State>,
     pub(crate) wake: Notify,
-    /// Marked with every change of a claim, of storage or of devices, and of a volume.
-    pub(crate) storage_changed: tokio::sync::watch::Sender<()>,
+    /// Marked with every change of a claim, a volume or a node. Pods in PreBind wait for these.
+    pub(crate) pre_bind_changes: tokio::sync::watch::Sender<()>,
+    shutdown: CancellationToken,
     /// Held while the condition of a PodGroup is written, so that the last one stays.
     group_reports: tokio::sync::Mutex<()>,
 }
@@ -73,6 +75,8 @@ pub(crate) struct State {
     pub(crate) queue: Queue,
     /// Pods given a node that the API does not show yet.
     assumed: HashMap<String, String>,
+    /// Interrupts the PreBind of an assumed pod, by its UID. The entry is removed before the binding is sent.
+    in_pre_bind: HashMap<String, CancellationToken>,
     /// Where the API server has PodGroups.
     pub(crate) groups: Option<Groups>,
     /// By key.
@@ -85,46 +89,78 @@ pub(crate) struct State {
 
 impl State {
     pub(crate) fn pod_changed(&mut self, pod: Arc<Pod>) {
-        if pod.finished {
+        if pod.finished || pod.deleting && pod.node_name.is_empty() {
             self.pod_gone(&pod.uid);
         } else if !pod.node_name.is_empty() {
-            self.join_group(&pod);
-            self.queue.remove(&pod.uid);
-            let assumed = self.assumed.remove(&pod.uid).is_some();
-            self.snapshot.forget_nomination(&pod.uid);
-            let event = match self.snapshot.placed(&pod.uid) {
-                None => Some(Event::Placed),
-                Some(_) if assumed => Some(Event::Placed),
-                Some(old) if old.node_name != pod.node_name || old.requests != pod.requests => {
-                    Some(Event::Freed)
-                }
-                // Terminating pods no longer count for topology spread.
-                Some(old) => {
-                    (old.labels != pod.labels || old.deleting != pod.deleting).then_some(Event::Placed)
-                }
-            };
-            self.snapshot.place(pod);
-            if let Some(event) = event {
-                self.queue.cluster_changed(event, Instant::now());
-            }
-        } else if pod.deleting {
-            self.pod_gone(&pod.uid);
-        } else if self.profiles.contains_key(&pod.scheduler_name) && !self.assumed.contains_key(&pod.uid) {
-            let old = self.queue.get(&pod.uid).cloned();
+            self.bound_pod_changed(pod);
+        } else if self.profiles.contains_key(&pod.scheduler_name) {
+            self.pending_pod_changed(pod);
+        }
+    }
+
+    fn bound_pod_changed(&mut self, pod: Arc<Pod>) {
+        let reported = self.queue.get(&pod.uid).map(|old| old.nominated_node.as_str());
+        let nominated = self.snapshot.nomination(&pod.uid).or(reported);
+        if nominated.is_some_and(|node| !node.is_empty() && node != pod.node_name) {
+            self.nomination_released(&pod);
+        }
+        self.join_group(&pod);
+        self.queue.remove(&pod.uid);
+        self.snapshot.forget_nomination(&pod.uid);
+        let assumed = self.forget_assumption(&pod.uid);
+
+        let event = match self.snapshot.placed(&pod.uid) {
+            None => Some(Event::Placed),
+            Some(old) if old.node_name != pod.node_name || old.requests != pod.requests => Some(Event::Freed),
+            Some(_) if assumed => Some(Event::Placed),
+            // Terminating pods no longer count for topology spread.
+            Some(old) => (old.labels != pod.labels || old.deleting != pod.deleting).then_some(Event::Placed),
+        };
+        self.snapshot.place(pod);
+        if let Some(event) = event {
+            self.queue.cluster_changed(event, Instant::now());
+        }
+    }
+
+    fn pending_pod_changed(&mut self, pod: Arc<Pod>) {
+        let old = self.queue.get(&pod.uid).cloned();
+        let before = old.as_ref().map_or("", |old| old.nominated_node.as_str());
+        if !self.assumed.contains_key(&pod.uid) {
             // What was decided here may not have reached the API yet; only a change there overrules it.
-            if old.as_ref().is_none_or(|old| old.nominated_node != pod.nominated_node) {
-                self.snapshot.nominate(pod.clone(), &pod.nominated_node);
-            }
-            // What the scheduler itself writes to the status is no reason to try again.
-            let retry = old.is_none_or(|old| {
-                old.labels != pod.labels
-                    || old.gates != pod.gates
-                    || old.tolerations != pod.tolerations
-                    || old.requests != pod.requests
-                    || old.device_claim_statuses != pod.device_claim_statuses
-            });
-            self.queue.put(pod.clone(), retry);
-            self.join_group(&pod);
+            let decided = self.snapshot.nomination(&pod.uid).unwrap_or_default().to_owned();
+            let overrules =
+                pod.nominated_node != before && (!pod.nominated_node.is_empty() || decided == before);
+            self.snapshot.nominate(pod.clone(), if overrules { &pod.nominated_node } else { &decided });
+        }
+        if !before.is_empty() && before != pod.nominated_node {
+            self.nomination_released(&pod);
+        }
+
+        // What the scheduler itself writes to the status is no reason to try again.
+        let retry = old.is_none_or(|old| {
+            old.labels != pod.labels
+                || old.gates != pod.gates
+                || old.tolerations != pod.tolerations
+                || old.requests != pod.requests
+                || old.device_claim_statuses != pod.device_claim_statuses
+        });
+        self.queue.put(pod.clone(), retry);
+        self.join_group(&pod);
+    }
+
+    /// Requeues the pods that had to leave room for `pod` on the node that it was nominated to.
+    fn nomination_released(&mut self, pod: &Pod) {
+        // A group's nominations may move with each attempt, which must not cause its next one.
+        let is_fellow =
+            |other: &Pod| pod.group.is_some() && other.group == pod.group && other.namespace == pod.namespace;
+        self.queue.cluster_changed_for(Event::Freed, Instant::now(), |other| {
+            other.priority <= pod.priority && other.uid != pod.uid && !is_fellow(other)
+        });
+    }
+
+    fn clear_nomination(&mut self, pod: &Pod) {
+        if self.snapshot.forget_nomination(&pod.uid) {
+            self.nomination_released(pod);
         }
     }
 
@@ -139,44 +175,35 @@ impl State {
         self.queue.contains(uid)
     }
 
-    /// The binding failed: the pod is where it was before, unless it is gone or the API shows it on a node.
-    fn not_bound(&mut self, uid: &str, gone: bool) {
-        if self.assumed.remove(uid).is_some() && self.snapshot.displace(uid) {
-            self.queue.cluster_changed(Event::Freed, Instant::now());
+    /// Returns whether the pod was assumed on a node. Its PreBind ends.
+    fn forget_assumption(&mut self, uid: &str) -> bool {
+        if let Some(interrupt) = self.in_pre_bind.remove(uid) {
+            interrupt.cancel();
         }
-        if gone {
-            self.queue.remove(uid);
-        } else {
-            self.queue.back_off(uid, Instant::now());
-        }
+        self.assumed.remove(uid).is_some()
     }
 
-    /// The pod's claims of devices are written, or will not be. Returns whether the pod is gone.
-    fn devices_done(&mut self, uid: &str, devices: &Allocations, bound: bool) -> bool {
+    /// The binding failed: the pod is retried, unless the informer shows that it is gone or on a node.
+    fn not_bound(&mut self, uid: &str) {
+        if self.forget_assumption(uid) && self.snapshot.displace(uid) {
+            self.snapshot.evicted.remove(uid);
+            self.queue.cluster_changed(Event::Freed, Instant::now());
+        }
+        self.queue.back_off(uid, Instant::now());
+    }
+
+    /// Drops the volumes and devices that were assumed for a pod. The caches show what has been written of them.
+    fn forget_claims(&mut self, volumes: &Bindings, devices: &Allocations) {
+        self.snapshot.storage.take_back(&volumes.found, &volumes.to_provision);
         for (claim, _) in devices.claims.iter().filter(|(_, allocation)| allocation.is_some()) {
             self.snapshot.devices.settle(claim);
         }
-        self.queue.cluster_changed(Event::Devices, Instant::now());
-        let gone = !self.is_waiting(uid);
-        if !bound {
-            self.not_bound(uid, gone);
-        }
-        gone
-    }
-
-    /// The pod's volumes are bound, or will not be. Returns whether the pod is gone.
-    fn volumes_done(&mut self, uid: &str, volumes: &Bindings, bound: bool) -> bool {
-        self.snapshot.storage.take_back(&volumes.found, &volumes.to_provision);
-        let gone = !self.is_waiting(uid);
-        if !bound {
-            self.not_bound(uid, gone);
-        }
-        gone
     }
 
     pub(crate) fn pod_gone(&mut self, uid: &str) {
         self.queue.remove(uid);
-        self.assumed.remove(uid);
+        self.forget_assumption(uid);
+        self.snapshot.evicted.remove(uid);
         if let Some(groups) = &mut self.groups {
             groups.leave(uid);
         }
@@ -188,6 +215,9 @@ impl State {
 
     /// Takes a pod as running on a node until the API shows it, or the binding fails.
     fn assume(&mut self, profile: &Profile, pod: &Arc<Pod>, node: String) -> Outcome {
+        if !self.is_waiting(&pod.uid) {
+            return Outcome::Nothing;
+        }
         let volumes = match volumes::of_pod(profile, pod, &self.snapshot) {
             Ok(Some(own)) => {
                 let storage = &self.snapshot.storage;
@@ -238,20 +268,35 @@ impl State {
 
     /// What follows from the extenders' scores and refusals; they are `consulted` on victims too.
     fn select(&mut self, pod: &Arc<Pod>, found: Feasible, filtered: Filtered, consulted: bool) -> Outcome {
-        let Some(profile) = self.profiles.get(&pod.scheduler_name).map(|j| j.profile.clone()) else {
-            return Outcome::Nothing;
-        };
+        let Some(cached) = self.profiles.get_mut(&pod.scheduler_name) else { return Outcome::Nothing };
+        let profile = cached.profile.clone();
         if !self.queue.contains(&pod.uid) {
             return Outcome::Nothing;
         }
         let known = |name: &str| self.snapshot.node(name).filter(|n| n.known).map(|n| n.slot);
-        let scores: Vec<(usize, i64)> =
+        let mut scores: Vec<(usize, i64)> =
             filtered.scores.iter().filter_map(|(name, score)| Some((known(name)?, *score))).collect();
-        if let Some(slot) = choose(&scores, rand::random()) {
-            let node = self.snapshot.nodes[slot].name.clone();
-            return self.assume(&profile, pod, node);
+        let nominated = self.snapshot.nomination(&pod.uid).and_then(known);
+        if let Some((_, score)) = scores.iter_mut().find(|(slot, _)| Some(*slot) == nominated) {
+            *score = i64::MAX;
         }
+
+        // The cluster may have changed while the extenders were asked.
+        let context = Context::new(&profile, pod, &self.snapshot, &mut cached.memory).map_err(Arc::new);
         let mut why = found.refused;
+        while let Some(slot) = choose(&scores, rand::random()) {
+            let node = &self.snapshot.nodes[slot];
+            let context = context.as_ref().map_err(Arc::clone);
+            let Err(rejection) =
+                context.and_then(|context| fits(&profile, context, pod, node, &self.snapshot))
+            else {
+                let node = node.name.clone();
+                return self.assume(&profile, pod, node);
+            };
+            why.rejections.push((slot, rejection));
+            scores.retain(|(other, _)| *other != slot);
+        }
+
         let refused = filtered.refused.into_iter();
         why.rejections.extend(refused.filter_map(|(name, why)| Some((known(&name)?, Arc::new(why)))));
         self.refused(&profile, pod, why, consulted)
@@ -273,7 +318,7 @@ impl State {
     /// Preemption does not help.
     fn no_help(&mut self, pod: &Arc<Pod>, mut why: Unschedulable, reason: &str) -> Outcome {
         self.queue.unschedulable(&pod.uid, why.plugins(), Instant::now());
-        self.snapshot.forget_nomination(&pod.uid);
+        self.clear_nomination(pod);
         why.preemption = format!("preemption: {reason}");
         Outcome::Wait { why, nominated: Some(String::new()), misplaced: None }
     }
@@ -287,7 +332,6 @@ impl State {
         consulted: bool,
     ) -> Outcome {
         if let Some(error) = why.error {
-            self.queue.back_off(&pod.uid, Instant::now());
             return Outcome::Failed(error);
         }
         let devices = devices::of_pod(profile, pod, &self.snapshot.devices).ok().flatten();
@@ -302,7 +346,12 @@ impl State {
             }
             return Outcome::Wait { why, nominated: None, misplaced };
         }
-        if why.nodes == 0 || !profile.preempts {
+        if why.nodes == 0 {
+            self.queue.unschedulable(&pod.uid, why.plugins(), Instant::now());
+            self.clear_nomination(pod);
+            return Outcome::Wait { why, nominated: Some(String::new()), misplaced };
+        }
+        if !profile.preempts {
             self.queue.unschedulable(&pod.uid, why.plugins(), Instant::now());
             return Outcome::Wait { why, nominated: None, misplaced };
         }
@@ -381,7 +430,7 @@ pub async fn run(
     shutdown: CancellationToken,
 ) -> Result<()> {
     let mut recorders = HashMap::new();
-    let shared = Arc::new(Shared::default());
+    let shared = Arc::new(Shared { shutdown: shutdown.clone(), ..Shared::default() });
     let running = Arc::downgrade(&shared);
     metrics.follow(move || {
         let shared = running.upgrade()?;
@@ -399,7 +448,7 @@ pub async fn run(
         }
     }
     let extenders = Extenders::connect(configuration.extenders).await?;
-    watch::start(&client, &shared).await;
+    shutdown.run_until_cancelled(watch::start(&client, &shared)).await;
     let scheduler =
         Scheduler { client: Arc::new(client), shared, metrics, recorders, extenders: Arc::new(extenders) };
     scheduler.decide_until(shutdown).await;
@@ -418,7 +467,7 @@ struct Scheduler {
 impl Scheduler {
     async fn decide_until(&self, shutdown: CancellationToken) {
         let mut writes = Writes::new();
-        loop {
+        while !shutdown.is_cancelled() {
             let (next, deadline) = {
                 let mut state = self.shared.state.lock();
                 (state.next(Instant::now()), state.queue.deadline())
@@ -449,28 +498,35 @@ impl Scheduler {
     async fn decide(&self, pod: Arc<Pod>, writes: &mut Writes) {
         let Some(permit) = writes.permit().await else { return };
         let began = Instant::now();
-        let pod = devices::extended::with_classes(pod, &self.shared.state.lock().snapshot.devices);
+        let pod = {
+            // The pod may have changed during the wait for the permit.
+            let state = self.shared.state.lock();
+            let Some(pod) = state.queue.get(&pod.uid) else { return };
+            devices::extended::with_classes(pod.clone(), &state.snapshot.devices)
+        };
         let Some(this) = self.reporter(&pod) else { return };
+
         if !pod.gates.is_empty() && this.profile.gates {
             let message = format!("Scheduling is blocked due to non-empty scheduling gates: {:?}", pod.gates);
-            self.shared.state.lock().queue.unschedulable(&pod.uid, GATED.into(), Instant::now());
-            writes.spawn(async move {
-                this.condition(&pod, "SchedulingGated", &message, None).await;
-                drop(permit);
-            });
+            self.shared.state.lock().queue.hold(&pod.uid, "SchedulingGates", Instant::now());
+            writes.report(&pod.uid, this.condition(&pod, "SchedulingGated", &message, None), permit);
             return;
         }
         if devices::awaits_generated_claim(&this.profile, &pod) {
             // Every such pod waits briefly, which is no failure to report. Its next status update requeues it.
-            self.shared.state.lock().queue.unschedulable(&pod.uid, [devices::NAME].into(), Instant::now());
+            self.shared.state.lock().queue.hold(&pod.uid, devices::NAME, Instant::now());
             return;
         }
+
         let outcome = self.find_node(&pod).await;
         self.carry_out(this, pod, outcome, began, permit, writes);
     }
 
     async fn find_node(&self, pod: &Arc<Pod>) -> Outcome {
         let began = Instant::now();
+        if !pod.device_claims.is_empty() {
+            self.shared.state.lock().snapshot.devices.now = jiff::Timestamp::now();
+        }
         let outcome = match self.extenders.interested(pod) {
             false => {
                 let mut state = self.shared.state.lock();
@@ -479,10 +535,10 @@ impl Scheduler {
                     false => return Outcome::Nothing,
                 }
             }
-            true => self.decide_with_extenders(pod).await.unwrap_or_else(|error| {
-                self.shared.state.lock().queue.back_off(&pod.uid, Instant::now());
-                Outcome::Failed(error.to_string())
-            }),
+            true => self
+                .decide_with_extenders(pod)
+                .await
+                .unwrap_or_else(|error| Outcome::Failed(error.to_string())),
         };
         let took = began.elapsed();
         self.metrics.decided(took);
@@ -517,152 +573,59 @@ impl Scheduler {
         permit: OwnedSemaphorePermit,
         writes: &mut Writes,
     ) {
-        if matches!(outcome, Outcome::Nothing) {
-            return;
-        }
-        if let Outcome::Wait { why, nominated, misplaced } = outcome {
-            self.metrics.ended(&pod.scheduler_name, Ended::Unschedulable, began.elapsed());
-            // This task does not hold the pod, so that the queue can update it in place when the new condition comes back.
-            let report = this.unschedulable(&pod, &why, nominated.as_deref());
-            writes.spawn(async move {
-                if let Some(claim) = misplaced {
-                    Box::pin(device_binding::deallocate(&this.client, &claim)).await;
-                }
-                report.await;
-                drop(permit);
-            });
-            return;
-        }
-        let (shared, metrics) = (self.shared.clone(), self.metrics.clone());
-        let (attempts, flushed) = {
-            let queue = &shared.state.lock().queue;
-            (queue.attempts(&pod.uid), queue.was_flushed(&pod.uid))
-        };
-        // The task is as large as its largest branch, so the large ones are boxed.
-        writes.spawn(async move {
-            let ended = |ended: Ended| metrics.ended(&pod.scheduler_name, ended, began.elapsed());
-            let point = |point: ExtensionPoint, succeeded: bool, since: Instant| {
-                let status = if succeeded { "Success" } else { "Error" };
-                metrics.extension_point(point, status, &pod.scheduler_name, since.elapsed());
-            };
-            match outcome {
-                Outcome::Nothing | Outcome::Wait { .. } | Outcome::Consult { .. } | Outcome::Found { .. } => {
-                }
-                Outcome::Failed(message) => {
-                    ended(Ended::Error);
-                    this.failed(&pod, "SchedulerError", &message, None).await;
-                    drop(permit);
-                }
-                Outcome::Bind { node, volumes, devices } => {
-                    let mut permit = Some(permit);
-                    let since = Instant::now();
-                    if !volumes.is_empty() {
-                        // Other pods are bound while volumes are provisioned.
-                        permit = None;
-                        let bound = volume_binding::bind(
-                            &this.client,
-                            &shared,
-                            &pod,
-                            &node,
-                            &volumes,
-                            this.profile.volume_binding_timeout,
-                        );
-                        let bound = Box::pin(bound).await;
-                        let gone = shared.state.lock().volumes_done(&pod.uid, &volumes, bound.is_ok());
-                        if let Err(error) = bound {
-                            point(ExtensionPoint::PreBind, false, since);
-                            shared.wake.notify_one();
-                            ended(Ended::Error);
-                            if !gone {
-                                this.failed(&pod, "SchedulerError", &error.to_string(), None).await;
-                            }
-                            shared.state.lock().devices_done(&pod.uid, &devices, true);
-                            return;
-                        }
-                    }
-                    if !devices.is_empty() {
-                        permit = None;
-                        let regarding = reference(&pod);
-                        let wait_limit = this.profile.device_binding_timeout;
-                        let recorder = (&this.recorder, &regarding);
-                        let bound = device_binding::bind(
-                            &this.client,
-                            &shared,
-                            &metrics,
-                            recorder,
-                            &pod,
-                            &node,
-                            &devices,
-                            wait_limit,
-                        );
-                        let bound = Box::pin(bound).await;
-                        let gone = shared.state.lock().devices_done(&pod.uid, &devices, bound.is_ok());
-                        shared.wake.notify_one();
-                        if let Err(error) = bound {
-                            point(ExtensionPoint::PreBind, false, since);
-                            ended(Ended::Error);
-                            Box::pin(device_binding::release(&this.client, &shared, &pod, &devices)).await;
-                            if !gone {
-                                this.failed(&pod, "SchedulerError", &error.to_string(), None).await;
-                            }
-                            return;
-                        }
-                    }
-                    if permit.is_none() {
-                        point(ExtensionPoint::PreBind, true, since);
-                    }
-                    let since = Instant::now();
-                    let bound = Box::pin(this.bind(&pod, &node)).await;
-                    point(ExtensionPoint::Bind, bound.is_ok(), since);
-                    ended(if bound.is_ok() { Ended::Scheduled } else { Ended::Error });
-                    if let (Ok(()), Some((attempts, since))) = (&bound, attempts) {
-                        metrics.bound(attempts, since.elapsed(), flushed);
-                    }
-                    if let Err(error) = bound {
-                        if !devices.is_empty() {
-                            Box::pin(device_binding::release(&this.client, &shared, &pod, &devices)).await;
-                        }
-                        let gone = matches!(&error, kube::Error::Api(s) if s.code == 404);
-                        shared.state.lock().not_bound(&pod.uid, gone);
-                        shared.wake.notify_one();
-                        if !gone {
-                            let message = format!("binding rejected: {error}");
-                            this.failed(&pod, "SchedulerError", &message, None).await;
-                        }
-                    }
-                    drop(permit);
-                }
-                Outcome::Held { message, nominated } => {
-                    ended(Ended::Unschedulable);
-                    this.failed(&pod, "Unschedulable", message, Some(&nominated)).await;
-                    drop(permit);
-                }
-                Outcome::Evict { why, candidate, displaced } => {
-                    ended(Ended::Unschedulable);
-                    metrics.preempted(candidate.victims.len());
-                    this.unschedulable(&pod, &why, Some(&candidate.node)).await;
-                    for other in displaced {
-                        this.nominate(&other, "").await;
-                    }
-                    let preemptor = Preemptor {
-                        kind: "pod",
-                        uid: &pod.uid,
-                        scheduler: &pod.scheduler_name,
-                        place: &candidate.node,
-                    };
-                    let evicted = Box::pin(this.evict(&preemptor, &candidate.victims)).await;
-                    let mut state = shared.state.lock();
-                    // Until here the pod was in flight, so that it did not look for more victims.
-                    match evicted {
-                        Ok(()) => state.queue.unschedulable(&pod.uid, why.plugins(), Instant::now()),
-                        Err(_) => state.queue.back_off(&pod.uid, Instant::now()),
-                    }
-                    drop(state);
-                    shared.wake.notify_one();
-                    drop(permit);
-                }
+        let ended = |ended: Ended| self.metrics.ended(&pod.scheduler_name, ended, began.elapsed());
+        match outcome {
+            Outcome::Nothing | Outcome::Consult { .. } | Outcome::Found { .. } => {}
+            Outcome::Bind { node, volumes, devices } => {
+                let placement = Placement::new(&self.shared, pod.clone(), node, volumes, devices);
+                writes.spawn_for(&pod.uid, this.bind(placement, began, permit));
             }
-        });
+            Outcome::Failed(message) => {
+                ended(Ended::Error);
+                self.shared.state.lock().queue.back_off(&pod.uid, Instant::now());
+                self.shared.state.lock().clear_nomination(&pod);
+                writes.report(&pod.uid, this.failed(&pod, "SchedulerError", &message, Some("")), permit);
+            }
+            Outcome::Held { message, nominated } => {
+                ended(Ended::Unschedulable);
+                writes.report(
+                    &pod.uid,
+                    this.failed(&pod, "Unschedulable", message, Some(&nominated)),
+                    permit,
+                );
+            }
+            Outcome::Wait { why, nominated, misplaced } => {
+                ended(Ended::Unschedulable);
+                let report = this.failed(&pod, "Unschedulable", &why.message(), nominated.as_deref());
+                let Some(claim) = misplaced else { return writes.report(&pod.uid, report, permit) };
+                let uid = pod.uid.clone();
+                writes.spawn_for(&pod.uid, async move {
+                    device_binding::deallocate(&this.client, &this.shared, &uid, &claim).await;
+                    report.send().await;
+                    drop(permit);
+                });
+            }
+            Outcome::Evict { why, candidate, displaced } => {
+                ended(Ended::Unschedulable);
+                for other in displaced {
+                    writes.spawn_for(&other.uid, this.nominate(&other, "").send());
+                }
+                let report = this.failed(&pod, "Unschedulable", &why.message(), Some(&candidate.node));
+                let eviction = Eviction {
+                    kind: "pod",
+                    uid: pod.uid.clone(),
+                    place: candidate.node,
+                    preemptors: vec![pod.clone()],
+                    victims: candidate.victims,
+                    refused_by: why.plugins(),
+                };
+                writes.spawn_for(&pod.uid, async move {
+                    report.send().await;
+                    this.evict(eviction).await;
+                    drop(permit);
+                });
+            }
+        }
     }
 
     /// As [`State::decide`], with what extenders have to say.
@@ -696,6 +659,7 @@ impl Scheduler {
         let left = self.extenders.process_preemption(pod, object, candidates, pods.raw()).await?;
         let mut state = self.shared.state.lock();
         Ok(match best(left) {
+            _ if !state.is_waiting(&pod.uid) => Outcome::Nothing,
             Some(candidate) => state.evict(pod, why, candidate),
             None => state.no_help(pod, why, "no extender found victims"),
         })
@@ -705,165 +669,11 @@ impl Scheduler {
         let state = self.shared.state.lock();
         Some(Reporter {
             client: self.client.clone(),
+            shared: self.shared.clone(),
+            metrics: self.metrics.clone(),
             recorder: self.recorders.get(&pod.scheduler_name)?.clone(),
             profile: state.profiles.get(&pod.scheduler_name)?.profile.clone(),
             binder: self.extenders.binder(pod),
         })
-    }
-}
-
-/// The pod or pod group that victims are preempted for.
-struct Preemptor<'a> {
-    /// `pod` or `podgroup`.
-    kind: &'static str,
-    uid: &'a str,
-    scheduler: &'a str,
-    /// The node that others have to leave.
-    place: &'a str,
-}
-
-/// Reports decisions to the API.
-struct Reporter {
-    client: Arc<Client>,
-    recorder: EventRecorder,
-    profile: Arc<Profile>,
-    /// The extender that binds in the scheduler's place.
-    binder: Option<Arc<Extender>>,
-}
-
-impl Reporter {
-    async fn bind(&self, pod: &Pod, node: &str) -> Result<(), kube::Error> {
-        if let Err(error) = self.send_binding(pod, node).await {
-            let pods = self.client.namespaced(&pod.namespace);
-            if !Box::pin(failed_binding::took_effect(&pods, pod, node, &error)).await {
-                return Err(error);
-            }
-        }
-        let message = format!("Successfully assigned {} to {node}", pod.key());
-        self.recorder.normal(&reference(pod), "Scheduled", message);
-        Ok(())
-    }
-
-    async fn send_binding(&self, pod: &Pod, node: &str) -> Result<(), kube::Error> {
-        if let Some(binder) = &self.binder {
-            binder.bind(pod, node).await?;
-            return Ok(());
-        }
-        let binding = Binding {
-            metadata: ObjectMeta {
-                name: Some(pod.name.clone()),
-                namespace: Some(pod.namespace.clone()),
-                uid: Some(pod.uid.clone()),
-                ..ObjectMeta::default()
-            },
-            target: ObjectReference {
-                kind: Some("Node".into()),
-                name: Some(node.into()),
-                ..ObjectReference::default()
-            },
-        };
-        let body = serde_json::to_vec(&binding).map_err(kube::Error::SerdeError)?;
-        let pods = kube::core::Request::new(["/api/v1/namespaces/", &pod.namespace, "/pods"].concat());
-        let request = pods.create_subresource("binding", &pod.name, &PostParams::default(), body);
-        self.client.write(request.map_err(kube::Error::BuildRequest)?).await
-    }
-
-    fn unschedulable(
-        &self,
-        pod: &Pod,
-        why: &Unschedulable,
-        nominated: Option<&str>,
-    ) -> impl Future<Output = ()> + use<> {
-        self.failed(pod, "Unschedulable", &why.message(), nominated)
-    }
-
-    fn failed(
-        &self,
-        pod: &Pod,
-        reason: &str,
-        message: &str,
-        nominated: Option<&str>,
-    ) -> impl Future<Output = ()> + use<> {
-        self.recorder.warning(&reference(pod), "FailedScheduling", message);
-        self.condition(pod, reason, message, nominated)
-    }
-
-    /// Writes the PodScheduled condition and the nominated node, where they changed.
-    fn condition(
-        &self,
-        pod: &Pod,
-        reason: &str,
-        message: &str,
-        nominated: Option<&str>,
-    ) -> impl Future<Output = ()> + use<> {
-        let changed = pod.unschedulable_reason != reason || pod.unschedulable_message != message;
-        let condition = changed.then(|| NotScheduled::new(pod, reason, message));
-        self.patch_status(pod, condition, nominated.filter(|node| *node != pod.nominated_node))
-    }
-
-    async fn nominate(&self, pod: &Pod, node: &str) {
-        self.patch_status(pod, None, Some(node)).await;
-    }
-
-    fn patch_status(
-        &self,
-        pod: &Pod,
-        condition: Option<NotScheduled<'_>>,
-        nominated: Option<&str>,
-    ) -> impl Future<Output = ()> + use<> {
-        let request = (condition.is_some() || nominated.is_some())
-            .then(|| status_patch::request(pod, condition, nominated).map(Box::new));
-        let (client, pod) = (self.client.clone(), pod.key());
-        async move {
-            let Some(request) = request else { return };
-            if let Err(error) = async { client.write(*request?).await }.await {
-                tracing::debug!(pod, %error, "could not write the status");
-            }
-        }
-    }
-
-    /// Marks and deletes all victims; the least important go first and the attempt ends with the first failure.
-    async fn evict(&self, preemptor: &Preemptor<'_>, victims: &[Arc<Pod>]) -> Result<(), kube::Error> {
-        let Preemptor { kind, uid, place, .. } = preemptor;
-        for victim in victims.iter().rev().filter(|victim| !victim.deleting) {
-            match self.evict_one(preemptor, victim).await {
-                Ok(()) => {
-                    let message = format!("Preempted by {kind} {uid} on node {place}");
-                    self.recorder.normal(&reference(victim), "Preempted", message);
-                }
-                Err(kube::Error::Api(status)) if status.code == 404 => {}
-                Err(error) => {
-                    tracing::warn!(preemptor = uid, victim = victim.key(), %error, "could not be preempted");
-                    return Err(error);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    async fn evict_one(&self, preemptor: &Preemptor<'_>, victim: &Pod) -> Result<(), kube::Error> {
-        let pods = self.client.namespaced::<ApiPod>(&victim.namespace);
-        let Preemptor { kind, scheduler, .. } = preemptor;
-        let message = format!("{scheduler}: preempting to accommodate a higher priority {kind}");
-        let patch = json!({"metadata": {"uid": victim.uid}, "status": {"conditions": [{
-            "type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler", "message": message,
-            "lastProbeTime": null, "lastTransitionTime": apimachinery::clock::Clock::system().now_rfc3339(),
-            "observedGeneration": victim.generation,
-        }]}});
-        pods.patch_status(&victim.name, &PatchParams::default(), &Patch::Strategic(patch)).await?;
-        let same = Preconditions { uid: Some(victim.uid.clone()), ..Preconditions::default() };
-        let params = DeleteParams { preconditions: Some(same), ..DeleteParams::default() };
-        pods.delete(&victim.name, &params).await.map(drop)
-    }
-}
-
-fn reference(pod: &Pod) -> ObjectReference {
-    ObjectReference {
-        api_version: Some("v1".into()),
-        kind: Some("Pod".into()),
-        name: Some(pod.name.clone()),
-        namespace: Some(pod.namespace.clone()),
-        uid: Some(pod.uid.clone()),
-        ..ObjectReference::default()
     }
 }

@@ -350,3 +350,29 @@ fn device_classes_offer_extended_resources_where_nodes_have_none() {
     let stale = devices::misplaced(&own, &pod, &[]).unwrap();
     assert_eq!(stale.metadata.name.as_deref(), Some("p-extended-resources-1"));
 }
+
+#[test]
+fn a_search_that_times_out_rejects_only_its_node() {
+    let devices = |count: usize| -> Value { (0..count).map(|n| json!({"name": format!("d{n}")})).collect() };
+    let mut inventory = inventory(devices(11));
+    let pool = json!({"name": "m", "generation": 1, "resourceSliceCount": 1});
+    slice(
+        &mut inventory,
+        "m",
+        json!({"driver": DRIVER, "nodeName": "m", "devices": devices(12), "pool": pool}),
+    );
+    let requests: Value =
+        (0..12).map(|n| json!({"name": format!("r{n}"), "exactly": {"deviceClassName": "any"}})).collect();
+    let claim = claim("c", json!({"requests": requests}));
+    inventory.keep(claim.clone());
+
+    let file = json!({"apiVersion": "kubescheduler.config.k8s.io/v1", "kind": "KubeSchedulerConfiguration",
+        "profiles": [{"pluginConfig": [{"name": "DynamicResources", "args": {"filterTimeout": "50ms"}}]}]});
+    let configuration = kube_scheduler::Configuration::parse(file.to_string().as_bytes(), "test").unwrap();
+    let own = devices::of_pod(&configuration.profiles[0], &pod(&[claim]), &inventory).unwrap().unwrap();
+
+    let rejection = devices::allocate(&inventory, &own, &node("n")).unwrap_err();
+    assert_eq!(rejection.reasons, ["timed out trying to allocate devices"]);
+    assert!(!rejection.aborts);
+    assert!(devices::allocate(&inventory, &own, &node("m")).is_ok());
+}

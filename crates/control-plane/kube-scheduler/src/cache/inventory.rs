@@ -100,6 +100,10 @@ fn pod_of_extended(claim: &ResourceClaim) -> Option<&str> {
     Some(&owner.uid)
 }
 
+fn version(claim: &ResourceClaim) -> u64 {
+    claim.metadata.resource_version.as_deref().and_then(|version| version.parse().ok()).unwrap_or(0)
+}
+
 /// An allocation that is being written.
 #[derive(Debug)]
 struct Pending {
@@ -131,6 +135,10 @@ pub struct Inventory {
     pending: HashMap<String, Pending>,
     in_use: InUse,
     selectors: Mutex<Selectors>,
+    /// The newest resource version of a claim that the informer has delivered.
+    informed_version: u64,
+    /// The time of the current scheduling attempt, by which binding conditions time out.
+    pub(crate) now: jiff::Timestamp,
 }
 
 impl Inventory {
@@ -202,7 +210,7 @@ impl Inventory {
     }
 
     /// The cached claim, unless it has been replaced.
-    fn known(&self, claim: &ResourceClaim) -> Option<Arc<ResourceClaim>> {
+    pub(crate) fn known(&self, claim: &ResourceClaim) -> Option<Arc<ResourceClaim>> {
         let meta = &claim.metadata;
         let known = self.claim(meta.namespace.as_deref()?, meta.name.as_deref()?)?;
         (known.metadata.uid == meta.uid).then(|| known.clone())
@@ -278,8 +286,16 @@ impl Inventory {
     pub fn set_claim(&mut self, object: &Encoded) -> Result<(), serde_json::Error> {
         let mut claim: ResourceClaim = apimachinery::object::read(&object.body)?;
         claim.metadata.resource_version = Some(object.resource_version.to_string());
+        self.informed_version = self.informed_version.max(object.resource_version);
         self.keep(claim);
         Ok(())
+    }
+
+    /// Caches the response to a write, unless the informer has already shown the claim's deletion.
+    pub(crate) fn keep_written(&mut self, claim: ResourceClaim) {
+        if self.known(&claim).is_some() || version(&claim) > self.informed_version {
+            self.keep(claim);
+        }
     }
 
     /// Caches a claim unless a newer version is already cached.
@@ -289,9 +305,6 @@ impl Inventory {
             meta.namespace.as_deref().unwrap_or_default(),
             meta.name.as_deref().unwrap_or_default(),
         );
-        let version = |claim: &ResourceClaim| {
-            claim.metadata.resource_version.as_deref().and_then(|v| v.parse::<u64>().ok()).unwrap_or(0)
-        };
         let known = self.claims.get(&key);
         if known.is_none_or(|known| known.metadata.uid != meta.uid || version(known) <= version(&claim)) {
             if let Some(pod) = pod_of_extended(&claim) {

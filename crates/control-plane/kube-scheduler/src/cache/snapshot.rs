@@ -70,6 +70,8 @@ pub struct Snapshot {
     priorities: BTreeMap<i32, usize>,
     /// Nominated pods, until they are placed, each with its node.
     nominated: Vec<(String, Arc<Pod>)>,
+    /// UIDs of the victims that this scheduler has evicted. The informer may not show yet that they are terminating.
+    pub(crate) evicted: HashSet<String>,
     /// Which nodes have an image, and how large it is there.
     pub images: HashMap<String, HashMap<usize, i64>>,
     /// What services select.

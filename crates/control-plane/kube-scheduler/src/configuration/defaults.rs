@@ -73,7 +73,10 @@ fn list_arguments(configs: &mut Vec<Value>, profile: &Profile) {
             "minCandidateNodesAbsolute": profile.candidates_least,
             "minCandidateNodesPercentage": profile.candidates_percent,
         },
-        "DynamicResources": {"bindingTimeout": duration::format(profile.device_binding_timeout)},
+        "DynamicResources": {
+            "bindingTimeout": duration::format(profile.device_binding_timeout),
+            "filterTimeout": duration::format(profile.device_search_timeout),
+        },
         "InterPodAffinity": {"hardPodAffinityWeight": profile.hard_pod_affinity_weight},
         "NodeAffinity": {},
         "NodeResourcesBalancedAllocation": {"resources": resources(&profile.balance)},

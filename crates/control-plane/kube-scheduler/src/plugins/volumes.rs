@@ -249,15 +249,15 @@ fn zone(volumes: Option<&PodVolumes>, node: &Node) -> Verdict {
     }
 }
 
+pub(crate) fn is_reachable(volume: &Volume, node: &Node) -> bool {
+    let terms = volume.reachable_from.as_ref();
+    terms.is_none_or(|terms| terms.iter().any(|term| placement::term_matches(term, node.view())))
+}
+
 /// Checks that the pod's volumes are available on `node`, and returns the claims to bind or provision.
 pub fn binding(storage: &Storage, volumes: Option<&PodVolumes>, node: &Node) -> Result<Bindings, Rejection> {
     let Some(volumes) = volumes else { return Ok(Bindings::default()) };
-    let reaches = |volume: &Volume| {
-        volume
-            .reachable_from
-            .as_ref()
-            .is_none_or(|terms| terms.iter().any(|term| placement::term_matches(term, node.view())))
-    };
+    let reaches = |volume: &Volume| is_reachable(volume, node);
     let mut reasons = Vec::new();
     let unusable = volumes.bound.iter().find(|volume| !volume.as_deref().is_some_and(reaches));
     if let Some(Some(_)) = unusable {

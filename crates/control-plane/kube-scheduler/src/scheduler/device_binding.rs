@@ -2,10 +2,9 @@
 //! conditions before the pod itself is bound.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use client::{Client, EventRecorder};
-use k8s_openapi::api::core::v1::{ObjectReference, Pod as ApiPod};
+use client::Client;
+use k8s_openapi::api::core::v1::Pod as ApiPod;
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim, ResourceClaimConsumerReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
@@ -14,7 +13,9 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::Shared;
-use crate::metrics::Metrics;
+use super::binding::{BindError, Placement};
+use super::reporter::{Reporter, reference};
+use crate::cache::inventory::Inventory;
 use crate::plugins::devices::extended::ANNOTATION;
 use crate::plugins::devices::{Allocations, Readiness, readiness};
 use crate::pod::Pod;
@@ -22,11 +23,6 @@ use crate::pod::Pod;
 const CONFLICTS_MAX: u32 = 5;
 
 /// Why a pod cannot use its claims.
-#[derive(Debug, thiserror::Error)]
-#[error("running PreBind plugin \"DynamicResources\": {0}")]
-pub struct BindError(#[from] pub ClaimError);
-
-/// The step that failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClaimError {
     #[error("create claim for extended resources {namespace}/: {source}")]
@@ -45,13 +41,11 @@ pub enum ClaimError {
     AllocatedElsewhere(String),
     #[error("claim {0} got deallocated elsewhere in the meantime")]
     DeallocatedElsewhere(String),
-    /// A claim is gone, or a device reports that it cannot be bound.
+    /// A device reports that it cannot be bound.
     #[error("{0}")]
     Failed(String),
     #[error("device binding timeout")]
     TimedOut,
-    #[error("the scheduler is shutting down")]
-    Stopping,
 }
 
 fn name(claim: &ResourceClaim) -> (&str, &str) {
@@ -60,18 +54,10 @@ fn name(claim: &ResourceClaim) -> (&str, &str) {
 }
 
 /// Returns once the pod can use all its claims. On error the pod must be rescheduled.
-pub async fn bind(
-    client: &Client,
-    shared: &Shared,
-    metrics: &Metrics,
-    recorder: (&EventRecorder, &ObjectReference),
-    pod: &Pod,
-    node: &str,
-    allocations: &Allocations,
-    wait_limit: Duration,
-) -> Result<(), BindError> {
-    let mut waits = false;
-    let (mut names, mut drivers) = (Vec::new(), Vec::new());
+pub(super) async fn bind(reporter: &Reporter, placement: &Placement) -> Result<(), BindError> {
+    let Reporter { client, shared, metrics, .. } = reporter;
+    let Placement { pod, node, devices: allocations, .. } = placement;
+    let mut reserved = Vec::new();
     for (claim, allocation) in &allocations.claims {
         let made = match claim.metadata.name {
             Some(_) => None,
@@ -83,57 +69,46 @@ pub async fn bind(
         };
         let claim = made.as_ref().unwrap_or(claim);
         let written = reserve(client, pod, claim, allocation.as_ref()).await?;
+        shared.state.lock().snapshot.devices.keep_written(written.clone());
         if made.is_some() {
             report_extended(client, pod, &written, allocations).await?;
         }
-        waits |= readiness(&written) != Readiness::Ready;
-        names.push(name(claim).1.to_owned());
-        drivers.extend(drivers_with_binding_conditions(&written));
-        shared.state.lock().snapshot.devices.keep(written);
+        reserved.push(written);
     }
-    if !waits {
+    if reserved.iter().all(|claim| readiness(claim) == Readiness::Ready) {
         return Ok(());
     }
+
     let text = format!("waiting for binding conditions for device on node {node}");
-    recorder.0.normal(recorder.1, "BindingConditionsPending", text);
-    let mut changes = shared.storage_changed.subscribe();
-    let ready = async {
-        loop {
-            let seen: Vec<Readiness> = {
-                let state = shared.state.lock();
-                let known = &state.snapshot.devices;
-                names
-                    .iter()
-                    .map(|name| match known.claim(&pod.namespace, name) {
-                        Some(claim) => readiness(claim),
-                        None => Readiness::Failed(format!("resourceclaim {name:?} not found")),
-                    })
-                    .collect()
-            };
-            if let Some(why) = seen.iter().find_map(|r| match r {
-                Readiness::Failed(why) => Some(why.clone()),
-                _ => None,
-            }) {
-                return Err(ClaimError::Failed(why));
-            }
-            if seen.iter().all(|r| *r == Readiness::Ready) {
-                return Ok(());
-            }
-            if changes.changed().await.is_err() {
-                return Err(ClaimError::Stopping);
-            }
-        }
-    };
+    reporter.recorder.normal(&reference(pod), "BindingConditionsPending", text);
+    let ready = placement.wait(shared, |snapshot, _| {
+        reserved.iter().try_fold(true, |all, claim| Ok(is_ready(&snapshot.devices, pod, claim)? && all))
+    });
     let began = Instant::now();
-    let (status, outcome) = match tokio::time::timeout(wait_limit, ready).await {
+    let (status, outcome) = match tokio::time::timeout(reporter.profile.device_binding_timeout, ready).await {
         Ok(Ok(())) => ("success", Ok(())),
         Ok(Err(why)) => ("failure", Err(why)),
-        Err(_) => ("timeout", Err(ClaimError::TimedOut)),
+        Err(_) => ("timeout", Err(ClaimError::TimedOut.into())),
     };
-    for driver in drivers {
+    for driver in reserved.iter().flat_map(drivers_with_binding_conditions) {
         metrics.device_awaited(&pod.scheduler_name, &driver, status, began.elapsed());
     }
-    outcome.map_err(BindError)
+    outcome
+}
+
+/// Whether the devices that were `reserved` for the pod are ready; an error if they have failed or are no longer its own.
+fn is_ready(inventory: &Inventory, pod: &Pod, reserved: &ResourceClaim) -> Result<bool, ClaimError> {
+    let (namespace, name) = name(reserved);
+    let key = || format!("{namespace}/{name}");
+    let claim = inventory.known(reserved).ok_or_else(|| ClaimError::Deleted(key()))?;
+    let consumer = consumer(pod, name);
+    if !claims::reserved_for(&claim).iter().any(|other| other.uid == consumer.uid) {
+        return Err(ClaimError::DeallocatedElsewhere(key()));
+    }
+    match readiness(&claim) {
+        Readiness::Failed(why) => Err(ClaimError::Failed(why)),
+        readiness => Ok(readiness == Readiness::Ready),
+    }
 }
 
 /// The driver of each allocated device that has binding conditions.
@@ -158,7 +133,7 @@ async fn create(
     let made = api.create(&PostParams::default(), &claim).await;
     let made = made.map_err(|source| ClaimError::Create { namespace, source })?;
     // Cache it immediately, so that `release` finds it after a failure.
-    shared.state.lock().snapshot.devices.keep(made.clone());
+    shared.state.lock().snapshot.devices.keep_written(made.clone());
     Ok(Arc::new(made))
 }
 
@@ -206,6 +181,8 @@ async fn reserve(
     let api = client.namespaced::<ResourceClaim>(namespace);
     let params = PostParams::default();
     let key = || format!("{namespace}/{name}");
+    let uid = &claim.metadata.uid;
+    let expected = allocation.or(claim.status.as_ref().and_then(|status| status.allocation.as_ref()));
     let mut claim = claim.clone();
     let consumer = consumer(pod, name);
     for attempt in 0.. {
@@ -213,22 +190,19 @@ async fn reserve(
         if attempt > 0 || claim.metadata.resource_version.is_none() {
             claim = api.get(name).await.map_err(|source| ClaimError::Read { claim: key(), source })?;
         }
+        if claim.metadata.uid != *uid || claim.metadata.deletion_timestamp.is_some() {
+            return Err(ClaimError::Deleted(key()));
+        }
+        // The node was chosen for the expected devices, and may not reach any others.
+        let allocation = match claim.status.as_ref().and_then(|status| status.allocation.as_ref()) {
+            Some(written) if expected.is_some_and(|expected| is_same(written, expected)) => None,
+            Some(_) => return Err(ClaimError::AllocatedElsewhere(key())),
+            None => Some(allocation.ok_or_else(|| ClaimError::DeallocatedElsewhere(key()))?),
+        };
         if claims::reserved_for(&claim).iter().any(|other| other.uid == consumer.uid) {
             return Ok(claim);
         }
-        if claim.metadata.deletion_timestamp.is_some() {
-            return Err(ClaimError::Deleted(key()));
-        }
-        let written = claim.status.as_ref().and_then(|s| s.allocation.as_ref());
-        let is_written = allocation.is_some_and(|wanted| written.is_some_and(|w| is_same(w, wanted)));
-        let allocation = allocation.filter(|_| !is_written);
-        if written.is_some() != allocation.is_none() {
-            return Err(if allocation.is_some() {
-                ClaimError::AllocatedElsewhere(key())
-            } else {
-                ClaimError::DeallocatedElsewhere(key())
-            });
-        }
+
         let write = async {
             if let Some(allocation) = allocation {
                 let finalizers = claim.metadata.finalizers.get_or_insert_default();
@@ -259,8 +233,10 @@ pub async fn release(client: &Client, shared: &Shared, pod: &Pod, allocations: &
     for (claim, _) in &allocations.claims {
         if claim.metadata.name.is_none() {
             let made = shared.state.lock().snapshot.devices.extended_claim(&pod.uid).cloned();
-            if let Some(made) = made {
-                delete(client, &made).await;
+            if let Some(made) = made
+                && let Err(error) = delete(client, &made).await
+            {
+                tracing::warn!(pod = pod.key(), %error, "failed to delete the claim for extended resources");
             }
             continue;
         }
@@ -273,36 +249,42 @@ pub async fn release(client: &Client, shared: &Shared, pod: &Pod, allocations: &
             "status": {"reservedFor": [{"$patch": "delete", "uid": pod.uid}]}});
         let api = client.namespaced::<ResourceClaim>(namespace);
         let written = api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)).await;
-        if let Err(error) = written {
-            tracing::debug!(claim = name, namespace, %error, "failed to remove the pod's reservation");
+        match written {
+            // The response also shows an allocation whose write seemed to fail.
+            Ok(written) => shared.state.lock().snapshot.devices.keep_written(written),
+            Err(error) => {
+                tracing::debug!(claim = name, namespace, %error, "failed to remove the pod's reservation");
+            }
         }
     }
 }
 
 /// Deletes a claim that the scheduler created, even though it is marked as in use.
-async fn delete(client: &Client, claim: &ResourceClaim) {
+async fn delete(client: &Client, claim: &ResourceClaim) -> kube::Result<()> {
     let (namespace, name) = name(claim);
     let api = client.namespaced::<ResourceClaim>(namespace);
     let patch = json!({"metadata": {"uid": claim.metadata.uid, "finalizers": null}});
-    let outcome = async {
-        api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
-        api.delete(name, &DeleteParams::default()).await
-    };
-    if let Err(error) = outcome.await {
-        tracing::warn!(claim = name, namespace, %error, "failed to delete a claim for extended resources");
-    }
+    api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
+    api.delete(name, &DeleteParams::default()).await.map(drop)
 }
 
 /// Clears an allocation that makes its pod unschedulable on every node.
-pub async fn deallocate(client: &Client, claim: &ResourceClaim) {
-    if claim.metadata.annotations.iter().any(|a| a.contains_key(ANNOTATION)) {
-        return delete(client, claim).await;
-    }
+pub async fn deallocate(client: &Client, shared: &Shared, pod_uid: &str, claim: &ResourceClaim) {
     let (namespace, name) = name(claim);
-    let mut free = claim.clone();
-    free.status = None;
-    let api = client.namespaced::<ResourceClaim>(namespace);
-    if let Err(error) = api.replace_status(name, &PostParams::default(), &free).await {
-        tracing::debug!(claim = name, namespace, %error, "failed to deallocate the claim");
+    let outcome = if claim.metadata.annotations.iter().any(|a| a.contains_key(ANNOTATION)) {
+        delete(client, claim).await
+    } else {
+        let free = ResourceClaim { status: None, ..claim.clone() };
+        let api = client.namespaced::<ResourceClaim>(namespace);
+        api.replace_status(name, &PostParams::default(), &free).await.map(drop)
+    };
+    let Err(error) = outcome else { return };
+    tracing::debug!(claim = name, namespace, %error, "failed to deallocate the claim");
+
+    // The pod would otherwise wait for a change of the claim.
+    let mut state = shared.state.lock();
+    if !state.queue.is_in_flight(pod_uid) {
+        state.queue.back_off(pod_uid, Instant::now());
+        shared.wake.notify_one();
     }
 }

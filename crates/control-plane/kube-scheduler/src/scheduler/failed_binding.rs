@@ -67,7 +67,7 @@ mod tests {
     fn a_pod_that_the_informer_shows_on_a_node_keeps_its_room_when_the_binding_reports_an_error() {
         let mut state = State::default();
         state.pod_changed(Arc::new(Pod { uid: "u".into(), node_name: "n".into(), ..Pod::default() }));
-        state.not_bound("u", false);
+        state.not_bound("u");
         assert!(state.snapshot.placed("u").is_some());
     }
 }

@@ -67,7 +67,7 @@ impl State {
             let key = groups::key(&pod).filter(|_| !self.is_gated(&pod));
             let (Some(groups), Some(key)) = (&self.groups, key) else { return Some(Due::Pod(pod)) };
             if !groups.is_complete(&key) && self.profile_says(&pod, |profile| profile.gangs) {
-                self.queue.hold(&pod.uid, now);
+                self.queue.hold(&pod.uid, "GangScheduling", now);
                 continue;
             }
             let others: Vec<String> = groups.waiting(&key).filter(|uid| **uid != pod.uid).cloned().collect();
@@ -90,12 +90,11 @@ impl State {
 
     /// Forgets an assumed pod; nothing has been written to the API yet.
     fn give_up(&mut self, pod: &Pod, volumes: &Bindings, devices: &Allocations) {
-        self.snapshot.storage.take_back(&volumes.found, &volumes.to_provision);
-        for (claim, _) in devices.claims.iter().filter(|(_, allocation)| allocation.is_some()) {
-            self.snapshot.devices.settle(claim);
+        self.forget_claims(volumes, devices);
+        // Somebody else may have bound the pod meanwhile.
+        if self.forget_assumption(&pod.uid) {
+            self.snapshot.displace(&pod.uid);
         }
-        self.assumed.remove(&pod.uid);
-        self.snapshot.displace(&pod.uid);
     }
 
     /// Returns the group's spec, and its pods with their membership set.
@@ -214,7 +213,6 @@ impl State {
             if !matches!(outcome, Outcome::Failed(_)) {
                 *outcome = Outcome::Failed(error.to_owned());
             }
-            self.queue.back_off(&pod.uid, Instant::now());
         }
     }
 }
@@ -291,8 +289,10 @@ impl Scheduler {
             }
         };
         self.metrics.group_decided(began.elapsed());
-        if let Some(eviction) = eviction {
-            self.evict_for_group(eviction, writes);
+        if let Some(eviction) = eviction
+            && let Some(this) = eviction.preemptors.first().and_then(|pod| self.reporter(pod))
+        {
+            writes.spawn(this.evict(eviction));
         }
         for (pod, outcome) in decided {
             let Some(permit) = writes.permit().await else { return };

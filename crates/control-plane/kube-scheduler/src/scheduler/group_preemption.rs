@@ -5,11 +5,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tokio::time::Instant;
-
+use super::eviction::Eviction;
 use super::group_attempt::AWAITS_EVICTIONS;
-use super::writes::Writes;
-use super::{Outcome, Preemptor, Scheduler, State};
+use super::{Outcome, State};
+use crate::cache::snapshot::Snapshot;
 use crate::groups::{self, Verdict};
 use crate::pod::Pod;
 use crate::preemption::{Allowances, Budget};
@@ -35,18 +34,9 @@ impl Victim {
         (Reverse(self.priority), alone, Reverse(self.pods.len()), started.is_empty(), started)
     }
 
-    fn is_going(&self) -> bool {
-        self.pods.iter().all(|pod| pod.deleting)
+    fn is_going(&self, snapshot: &Snapshot) -> bool {
+        self.pods.iter().all(|pod| pod.deleting || snapshot.evicted.contains(&pod.uid))
     }
-}
-
-/// A preemption for a whole group.
-pub(super) struct Eviction {
-    group_uid: String,
-    members: Vec<Arc<Pod>>,
-    victims: Vec<Arc<Pod>>,
-    /// The plugins that rejected the group before preemption.
-    refused_by: BTreeSet<&'static str>,
 }
 
 impl State {
@@ -83,7 +73,9 @@ impl State {
         };
         let mut refused_by = BTreeSet::new();
         for ((pod, outcome), node) in decided.iter_mut().zip(nodes) {
-            self.snapshot.nominate(pod.clone(), &node);
+            if self.is_waiting(&pod.uid) {
+                self.snapshot.nominate(pod.clone(), &node);
+            }
             *outcome = match std::mem::replace(outcome, Outcome::Nothing) {
                 Outcome::Wait { why, misplaced, .. } => {
                     refused_by.extend(why.plugins());
@@ -92,7 +84,14 @@ impl State {
                 _ => Outcome::Held { message: AWAITS_EVICTIONS, nominated: node },
             };
         }
-        Some(Eviction { group_uid: spec.uid.clone(), members, victims, refused_by })
+        Some(Eviction {
+            kind: "podgroup",
+            uid: spec.uid.clone(),
+            place: "cluster".into(),
+            preemptors: members,
+            victims,
+            refused_by,
+        })
     }
 
     /// Returns the victims and each member's resulting node (empty if it gets none).
@@ -118,7 +117,8 @@ impl State {
         let budgets: Vec<Budget> = self.budgets.values().cloned().collect();
         let mut allowances = Allowances::new(&budgets);
         // Terminating pods make room in any case.
-        let (mut victims, lesser): (Vec<_>, Vec<_>) = lesser.into_iter().partition(Victim::is_going);
+        let (mut victims, lesser): (Vec<_>, Vec<_>) =
+            lesser.into_iter().partition(|victim| victim.is_going(&self.snapshot));
         let (protected, free): (Vec<_>, Vec<_>) = lesser
             .into_iter()
             .partition(|victim| victim.pods.iter().any(|pod| allowances.are_exceeded_by(pod)));
@@ -203,35 +203,6 @@ impl State {
             _ => String::new(),
         };
         fits.then(|| decided.into_iter().map(node).collect())
-    }
-}
-
-impl Scheduler {
-    /// Until it is done the group's pods are in flight, so that they do not look for more victims.
-    pub(super) fn evict_for_group(&self, eviction: Eviction, writes: &mut Writes) {
-        let Some(this) = eviction.members.first().and_then(|pod| self.reporter(pod)) else { return };
-        self.metrics.preempted(eviction.victims.len());
-        let shared = self.shared.clone();
-        writes.spawn(async move {
-            let preemptor = Preemptor {
-                kind: "podgroup",
-                uid: &eviction.group_uid,
-                scheduler: &eviction.members[0].scheduler_name,
-                place: "cluster",
-            };
-            let evicted = this.evict(&preemptor, &eviction.victims).await;
-            let mut state = shared.state.lock();
-            for pod in &eviction.members {
-                match evicted {
-                    Ok(()) => {
-                        state.queue.unschedulable(&pod.uid, eviction.refused_by.clone(), Instant::now());
-                    }
-                    Err(_) => state.queue.back_off(&pod.uid, Instant::now()),
-                }
-            }
-            drop(state);
-            shared.wake.notify_one();
-        });
     }
 }
 

@@ -1,9 +1,60 @@
 //! The request that writes a pod's PodScheduled condition and nominated node.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use backoff::Backoff;
+use client::Client;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use serde::Serialize;
 
 use crate::pod::Pod;
+
+/// As upstream. After these attempts, the pod's next scheduling attempt writes the status.
+const ATTEMPTS_MAX: u32 = 4;
+const BETWEEN_ATTEMPTS: Backoff =
+    Backoff::new(Duration::from_millis(10), Duration::from_secs(1)).with_factor(5.0);
+
+/// A patch that has yet to be sent. It does not keep the pod in memory.
+#[must_use]
+pub(super) struct StatusPatch {
+    client: Arc<Client>,
+    request: Option<Box<http::Request<Vec<u8>>>>,
+}
+
+impl StatusPatch {
+    pub(super) fn new(
+        client: Arc<Client>,
+        pod: &Pod,
+        condition: Option<NotScheduled<'_>>,
+        nominated: Option<&str>,
+    ) -> StatusPatch {
+        if condition.is_none() && nominated.is_none() {
+            return StatusPatch { client, request: None };
+        }
+        let request = request(pod, condition, nominated)
+            .inspect_err(|error| tracing::warn!(pod = pod.key(), %error, "failed to build the status patch"));
+        StatusPatch { client, request: request.ok().map(Box::new) }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.request.is_none()
+    }
+
+    pub(super) async fn send(self) {
+        let Some(request) = self.request else { return };
+        for attempt in 1..=ATTEMPTS_MAX {
+            let Err(error) = self.client.write((*request).clone()).await else { return };
+            let is_final =
+                matches!(&error, kube::Error::Api(status) if !matches!(status.code, 409 | 429 | 500 | 503));
+            if is_final || attempt == ATTEMPTS_MAX {
+                tracing::debug!(path = request.uri().path(), %error, "failed to write the pod's status");
+                return;
+            }
+            tokio::time::sleep(BETWEEN_ATTEMPTS.after(attempt)).await;
+        }
+    }
+}
 
 #[derive(Serialize)]
 struct Patch<'a> {
@@ -56,7 +107,7 @@ impl<'a> NotScheduled<'a> {
 }
 
 /// An empty `nominated` clears the nomination.
-pub(super) fn request(
+fn request(
     pod: &Pod,
     condition: Option<NotScheduled<'_>>,
     nominated: Option<&str>,

@@ -35,11 +35,17 @@ const FOLLOWED: [(&str, &str, Apply); 17] = [
     }),
     ("", "namespaces", |state, delta| {
         let object = delta.object();
+        if matches!(delta, Delta::Deleted(_)) {
+            state.snapshot.namespace_labels.remove(object.name());
+            state.snapshot.layout += 1;
+            return Ok(None);
+        }
         let labels = object.attributes.labels.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
         let known = state.snapshot.namespace_labels.insert(object.name().to_owned(), labels);
         // Terms may select namespaces by label.
         if known.as_ref() != state.snapshot.namespace_labels.get(object.name()) {
             state.snapshot.layout += 1;
+            return Ok(Some(Event::Placed));
         }
         Ok(None)
     }),
@@ -198,16 +204,18 @@ fn selector(object: &Encoded, plain: bool) -> Result<Option<LabelSelector>, serd
     Ok(if plain { Some(LabelSelector::from_map(selector)) } else { LabelSelector::from_value(selector).ok() })
 }
 
-/// Follows everything the scheduler needs to know; returns once all of it is there.
+/// Follows everything the scheduler needs to know; returns once all of it is there. Informers outlive a scheduler that
+/// is restarted, so they hold its state weakly.
 pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
     let informer = |(group, plural): (&str, &str)| {
         client.raw_informer(Resource::new(group, "v1", plural), Selection::all())
     };
     let follow = |(group, plural, apply): (&str, &str, Apply)| -> RawInformer {
         let informer = informer((group, plural));
-        let shared = shared.clone();
+        let shared = Arc::downgrade(shared);
         let storage = plural.starts_with("persistent") || plural == "resourceclaims";
         informer.subscribe(move |delta| {
+            let Some(shared) = shared.upgrade() else { return };
             let mut state = shared.state.lock();
             let event = match apply(&mut state, delta) {
                 Ok(event) => event,
@@ -222,8 +230,8 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
                 drop(state);
                 shared.wake.notify_one();
             }
-            if storage {
-                shared.storage_changed.send_replace(());
+            if storage || event == Some(Event::Node) {
+                shared.pre_bind_changes.send_replace(());
             }
         });
         informer
@@ -238,8 +246,9 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
         follow_taint_rules(client, shared).await;
     }
     let pods = informer(("", "pods"));
-    let shared = shared.clone();
+    let shared = Arc::downgrade(shared);
     pods.subscribe(move |delta| {
+        let Some(shared) = shared.upgrade() else { return };
         match delta {
             Delta::Deleted(object) => shared.state.lock().pod_gone(object.uid()),
             // Decoding takes longer than everything else, and others wait for the lock.
@@ -260,8 +269,9 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
 async fn follow_groups(client: &Client, shared: &Arc<Shared>) {
     shared.state.lock().groups = Some(Groups::default());
     let groups = client.raw_informer(Resource::of::<PodGroup>(), Selection::all());
-    let shared = shared.clone();
+    let shared = Arc::downgrade(shared);
     groups.subscribe(move |delta| {
+let Some(shared) = shared.upgrade() else { return };
         let mut state = shared.state.lock();
         let State { groups: Some(groups), queue, .. } = &mut *state else { return };
         match delta {
@@ -281,8 +291,9 @@ async fn follow_groups(client: &Client, shared: &Arc<Shared>) {
 
 async fn follow_taint_rules(client: &Client, shared: &Arc<Shared>) {
     let rules = client.raw_informer(Resource::of::<DeviceTaintRule>(), Selection::all());
-    let shared = shared.clone();
+    let shared = Arc::downgrade(shared);
     rules.subscribe(move |delta| {
+let Some(shared) = shared.upgrade() else { return };
         let mut state = shared.state.lock();
         let devices = &mut state.snapshot.devices;
         let read = match delta {

@@ -2,20 +2,31 @@
 
 use std::sync::Arc;
 
+use hashbrown::HashMap;
+use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
+
+use super::status_patch::StatusPatch;
 
 /// The scheduler waits at this limit, which leaves room beside 64 slow writes.
 const PODS_IN_FLIGHT_MAX: usize = 72;
 
 pub(super) struct Writes {
-    tasks: JoinSet<()>,
+    /// A task returns the UID of its pod, if it has one.
+    tasks: JoinSet<Option<String>>,
+    /// Closes when the latest write for a pod has ended, by the pod's UID.
+    latest: HashMap<String, oneshot::Receiver<()>>,
     permits: Arc<Semaphore>,
 }
 
 impl Writes {
     pub(super) fn new() -> Writes {
-        Writes { tasks: JoinSet::new(), permits: Arc::new(Semaphore::new(PODS_IN_FLIGHT_MAX)) }
+        Writes {
+            tasks: JoinSet::new(),
+            latest: HashMap::new(),
+            permits: Arc::new(Semaphore::new(PODS_IN_FLIGHT_MAX)),
+        }
     }
 
     /// Waits until another pod may have writes in flight.
@@ -24,13 +35,57 @@ impl Writes {
     }
 
     pub(super) fn spawn(&mut self, write: impl Future<Output = ()> + Send + 'static) {
-        while self.tasks.try_join_next().is_some() {}
-        self.tasks.spawn(write);
+        self.reap();
+        self.tasks.spawn(async move {
+            write.await;
+            None
+        });
+    }
+
+    /// Runs `write` after the earlier writes for a pod, so that no report of a failure overtakes the pod's binding.
+    pub(super) fn spawn_for(&mut self, uid: &str, write: impl Future<Output = ()> + Send + 'static) {
+        self.reap();
+        let (running, ended) = oneshot::channel();
+        let earlier = self.latest.insert(uid.to_owned(), ended);
+        let uid = uid.to_owned();
+        self.tasks.spawn(async move {
+            if let Some(earlier) = earlier {
+                let _closed = earlier.await;
+            }
+            write.await;
+            drop(running);
+            Some(uid)
+        });
+    }
+
+    pub(super) fn report(&mut self, uid: &str, patch: StatusPatch, permit: OwnedSemaphorePermit) {
+        if !patch.is_empty() {
+            self.spawn_for(uid, async move {
+                patch.send().await;
+                drop(permit);
+            });
+        }
     }
 
     /// Waits for a write to end; `None` if none is in flight.
     pub(super) async fn join_next(&mut self) -> Option<()> {
-        self.tasks.join_next().await.map(drop)
+        let ended = self.tasks.join_next().await?;
+        self.forget(ended.ok().flatten());
+        Some(())
+    }
+
+    fn reap(&mut self) {
+        while let Some(ended) = self.tasks.try_join_next() {
+            self.forget(ended.ok().flatten());
+        }
+    }
+
+    fn forget(&mut self, uid: Option<String>) {
+        if let Some(uid) = uid
+            && self.latest.get_mut(&uid).is_some_and(|latest| latest.try_recv() == Err(TryRecvError::Closed))
+        {
+            self.latest.remove(&uid);
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The device allocator: searches a node for devices that satisfy every request and constraint of a pod's claims.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
 
 use apimachinery::quantity::Quantity;
 use expression::devices::{Attribute, Device as View, InvalidSelector, MatchError};
@@ -17,8 +18,8 @@ use crate::cache::inventory::{Amounts, Class, Inventory};
 
 /// The maximum number of devices per claim.
 const RESULTS_MAX: usize = 32;
-/// The step limit of a search: some constraints cannot be decided in a reasonable time.
-const STEPS_MAX: usize = 1_000_000;
+/// The time that checking one device is taken to cost. Counting steps instead of reading a clock makes a search repeatable.
+const STEP: Duration = Duration::from_micros(2);
 
 /// A request, or one subrequest of a prioritized list.
 #[derive(Debug)]
@@ -99,13 +100,13 @@ struct Search<'a, 's> {
     found: Found<'a>,
     /// Whether a device meets a request: by claim, request, alternative and device.
     meets: HashMap<(usize, usize, usize, usize), bool>,
-    steps: usize,
+    time_left: Duration,
 }
 
 /// Why a search ended without an answer.
 #[derive(Debug, thiserror::Error)]
 pub enum AllocationError {
-    /// Affects only one node; all other errors come from the claim or its class.
+    /// Like a timeout, this affects only one node. All other errors abort the scheduling attempt.
     #[error("invalid resource pools were encountered")]
     InvalidPools,
     #[error(
@@ -130,15 +131,16 @@ pub enum AllocationError {
     TimedOut,
 }
 
-/// Finds devices for all claims on a node; `None` where there are none. An error aborts the scheduling attempt.
+/// Finds devices for all claims on a node; `None` where there are none.
 pub fn search<'a>(
     inventory: &'a Inventory,
     node: NodeView<'_>,
     claims: &[&'a ResourceClaim],
+    timeout: Duration,
 ) -> Result<Option<Found<'a>>, AllocationError> {
     let pools = Pools::of(inventory, node);
     let found = Found { pools, wants: Vec::new(), taken: Vec::new(), chosen: Vec::new() };
-    let mut search = Search { inventory, claims, found, meets: HashMap::new(), steps: 0 };
+    let mut search = Search { inventory, claims, found, meets: HashMap::new(), time_left: timeout };
     for (number, claim) in claims.iter().enumerate() {
         let requests = spec(claim).and_then(|s| s.requests.as_deref()).unwrap_or_default();
         search.found.chosen.push(vec![0; requests.len()]);
@@ -268,10 +270,6 @@ impl<'a> Search<'a, '_> {
         had: usize,
         start: usize,
     ) -> Result<Step, AllocationError> {
-        self.steps += 1;
-        if self.steps > STEPS_MAX {
-            return Err(AllocationError::TimedOut);
-        }
         let want = &self.found.wants[claim][request][alternative];
         let (count, all) = (want.count, want.all.clone());
         if all.as_ref().is_some_and(Vec::is_empty) {
@@ -284,6 +282,13 @@ impl<'a> Search<'a, '_> {
         if held.saturating_add(count - had) > RESULTS_MAX {
             return Ok(Step::TooMany);
         }
+        if all.is_none()
+            && count - had > 1
+            && !self.has_enough(claim, request, alternative, count - had, start)?
+        {
+            return Ok(Step::Failed);
+        }
+
         let choices = match &all {
             Some(all) => all[had]..all[had] + 1,
             None => start..self.found.pools.devices.len(),
@@ -301,6 +306,28 @@ impl<'a> Search<'a, '_> {
         Ok(Step::Failed)
     }
 
+    /// Whether each of `needed` devices at `start` or later could be taken. Without this check, a node with one device
+    /// too few would have every subset of its devices tried.
+    fn has_enough(
+        &mut self,
+        claim: usize,
+        request: usize,
+        alternative: usize,
+        mut needed: usize,
+        start: usize,
+    ) -> Result<bool, AllocationError> {
+        for device in start..self.found.pools.devices.len() {
+            if self.take(claim, request, alternative, device)? {
+                self.found.taken.pop();
+                needed -= 1;
+            }
+            if needed == 0 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Tentatively allocates a device if it passes all checks.
     fn take(
         &mut self,
@@ -309,6 +336,7 @@ impl<'a> Search<'a, '_> {
         alternative: usize,
         device: usize,
     ) -> Result<bool, AllocationError> {
+        self.time_left = self.time_left.checked_sub(STEP).ok_or(AllocationError::TimedOut)?;
         let candidate = &self.found.pools.devices[device];
         let want = &self.found.wants[claim][request][alternative];
         let shared = is_shared(candidate.device);

@@ -9,8 +9,10 @@ mod result;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use k8s_openapi::api::core::v1::ContainerExtendedResourceRequest;
+use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, NodeSelector};
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 use pod_rules::claims::{self, ClaimOf};
 use pod_rules::placement::{NodeView, term_matches};
@@ -22,11 +24,14 @@ use crate::groups;
 use crate::plugins::Rejection;
 use crate::pod::Pod;
 use crate::profile::{Plugin, Profile};
+use allocator::AllocationError;
 use extended::Extended;
 
 pub(crate) const NAME: &str = "DynamicResources";
 /// The maximum number of subrequests; also the score of the first one.
 const ALTERNATIVES_MAX: usize = 8;
+/// After a search has timed out, each further node gets this fraction of the time. No other pod is scheduled meanwhile.
+const AFTER_TIMEOUT_DIVISOR: u32 = 100;
 
 /// The claims of a pod, resolved once per scheduling attempt.
 #[derive(Clone, Debug)]
@@ -35,6 +40,11 @@ pub struct PodDevices {
     /// In-flight allocations of these claims for other pods of the group, by claim UID.
     pending: HashMap<String, Arc<AllocationResult>>,
     extended: Option<Extended>,
+    /// A claim whose devices have failed, or have not become ready in time.
+    failed: Option<Arc<ResourceClaim>>,
+    search_timeout: Duration,
+    /// Whether the search has timed out on any node.
+    timed_out: Arc<AtomicBool>,
 }
 
 /// A pod's device allocations on a node.
@@ -126,7 +136,12 @@ pub fn of_pod(profile: &Profile, pod: &Pod, inventory: &Inventory) -> Result<Opt
         all.push(claim.clone());
     }
     let extended = Extended::of_pod(pod, inventory);
-    let devices = PodDevices { claims: all, pending, extended };
+    let failed =
+        all.iter().find(|claim| has_failed(claim, profile.device_binding_timeout, inventory.now)).cloned();
+    let search_timeout =
+        if profile.device_search_timeout.is_zero() { Duration::MAX } else { profile.device_search_timeout };
+    let devices =
+        PodDevices { claims: all, pending, extended, failed, search_timeout, timed_out: Arc::default() };
     Ok(Some(devices).filter(|d| !d.claims.is_empty() || d.extended.is_some()))
 }
 
@@ -159,12 +174,24 @@ fn check(claim: &ResourceClaim, pod: &Pod, inventory: &Inventory) -> Result<(), 
     Ok(())
 }
 
-/// Whether an allocated claim can be used on a node.
-fn is_available(claim: &ResourceClaim, node: NodeView<'_>) -> bool {
-    let allocation = claim.status.as_ref().and_then(|s| s.allocation.as_ref());
-    let selector = allocation.and_then(|a| a.node_selector.as_ref());
-    let reached = selector.is_none_or(|s| s.node_selector_terms.iter().any(|term| term_matches(term, node)));
-    reached && !matches!(readiness(claim), Readiness::Failed(_))
+/// The nodes that reach the devices of an allocated claim, unless all do.
+fn node_selector(claim: &ResourceClaim) -> Option<&NodeSelector> {
+    claim.status.as_ref()?.allocation.as_ref()?.node_selector.as_ref()
+}
+
+fn is_reachable(claim: &ResourceClaim, node: NodeView<'_>) -> bool {
+    node_selector(claim).is_none_or(|s| s.node_selector_terms.iter().any(|term| term_matches(term, node)))
+}
+
+fn has_failed(claim: &ResourceClaim, timeout: Duration, now: jiff::Timestamp) -> bool {
+    let allocated = claim.status.as_ref().and_then(|s| s.allocation.as_ref()?.allocation_timestamp.as_ref());
+    match readiness(claim) {
+        Readiness::Ready => false,
+        Readiness::Waiting => {
+            allocated.is_some_and(|at| at.0.checked_add(timeout).is_ok_and(|end| end < now))
+        }
+        Readiness::Failed(_) => true,
+    }
 }
 
 /// The drivers' progress in preparing the devices of an allocated claim.
@@ -212,7 +239,7 @@ pub fn readiness(claim: &ResourceClaim) -> Readiness {
 pub fn allocate(inventory: &Inventory, devices: &PodDevices, node: &Node) -> Result<Allocations, Rejection> {
     let (allocated, open): (Vec<_>, Vec<_>) =
         devices.claims.iter().partition(|claim| claims::is_allocated(claim));
-    if !allocated.iter().all(|claim| is_available(claim, node.view())) {
+    if devices.failed.is_some() || !allocated.iter().all(|claim| is_reachable(claim, node.view())) {
         return Err(refuse(NOT_HERE));
     }
     if devices.extended.as_ref().is_some_and(|extended| extended.stale.is_some()) {
@@ -223,9 +250,11 @@ pub fn allocate(inventory: &Inventory, devices: &PodDevices, node: &Node) -> Res
     if !open.is_empty() || extended.is_some() {
         let open = open.iter().map(|claim| &***claim);
         let open: Vec<&ResourceClaim> = open.chain(extended.as_ref().map(|(claim, _)| claim)).collect();
-        let search = allocator::search(inventory, node.view(), &open);
+        let divisor = if devices.timed_out.load(Ordering::Relaxed) { AFTER_TIMEOUT_DIVISOR } else { 1 };
+        let search = allocator::search(inventory, node.view(), &open, devices.search_timeout / divisor);
+        devices.timed_out.fetch_or(matches!(search, Err(AllocationError::TimedOut)), Ordering::Relaxed);
         let search = search.map_err(|why| Rejection {
-            aborts: !matches!(why, allocator::AllocationError::InvalidPools),
+            aborts: !matches!(why, AllocationError::InvalidPools | AllocationError::TimedOut),
             ..refuse(why.to_string())
         })?;
         let search = search.ok_or_else(|| refuse("cannot allocate all claims"))?;
@@ -248,7 +277,7 @@ pub fn allocate(inventory: &Inventory, devices: &PodDevices, node: &Node) -> Res
 const NOT_HERE: &str = "resourceclaim not available on the node";
 const STALE: &str = "cannot schedule extended resource claim";
 
-/// An allocated claim that only this pod uses and that ties it to a node: it may be deallocated.
+/// An allocated claim that only this pod uses and that has failed or ties it to a node: it may be deallocated.
 pub fn misplaced<'d>(
     devices: &'d PodDevices,
     pod: &Pod,
@@ -259,9 +288,12 @@ pub fn misplaced<'d>(
     }
     let is_reason = why.iter().any(|r| r.plugin == NAME && r.reasons.iter().any(|text| text == NOT_HERE));
     let of_group = pod.member.as_ref().filter(|member| !member.has_nodes).map(|member| &member.uid);
-    devices.claims.iter().find(|claim| {
+    let tied =
+        devices.claims.iter().filter(|claim| devices.failed.is_none() && node_selector(claim).is_some());
+    devices.failed.iter().chain(tied).find(|claim| {
         is_reason
-            && claims::is_allocated(claim)
+            // Without a version, the allocation is only assumed for another pod of the group.
+            && claim.metadata.resource_version.is_some()
             && claims::reserved_for(claim)
                 .iter()
                 .all(|consumer| consumer.uid == pod.uid || Some(&consumer.uid) == of_group)

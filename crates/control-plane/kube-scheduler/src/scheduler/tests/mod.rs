@@ -1,6 +1,7 @@
 //! The whole scheduler against an API server that the test plays, on a paused clock.
 
 mod devices;
+mod extenders;
 mod placement;
 mod volumes;
 
