@@ -376,3 +376,11 @@ fn a_search_that_times_out_rejects_only_its_node() {
     assert!(!rejection.aborts);
     assert!(devices::allocate(&inventory, &own, &node("m")).is_ok());
 }
+
+#[test]
+fn a_claim_for_more_devices_than_it_can_hold_is_told_the_limit() {
+    let request = |name: &str| json!({"name": name, "exactly": {"deviceClassName": "any", "count": 17}});
+    let claim = claim("c", json!({"requests": [request("x"), request("y")]}));
+    let error = allocate(&mut inventory(json!([])), &[claim], "n").unwrap_err();
+    assert_eq!(error, "claim default/c: number of requested devices 34 exceeds the claim limit of 32");
+}

@@ -123,6 +123,8 @@ pub enum AllocationError {
          satisfied"
     )]
     Constraint { claim: String, request: String, device: String },
+    #[error("claim {claim}: number of requested devices {count} exceeds the claim limit of {}", RESULTS_MAX)]
+    TooMany { claim: String, count: usize },
     #[error("{whose}: CEL compile error: {source}")]
     InvalidSelector { whose: String, source: InvalidSelector },
     #[error("{whose}: CEL runtime error: {source}")]
@@ -149,6 +151,13 @@ pub fn search<'a>(
             let wants = search.wants(claim, request)?;
             search.found.wants[number].push(wants);
             search.gather_all(number, at)?;
+        }
+
+        let fewest =
+            search.found.wants[number].iter().filter_map(|wants| wants.iter().map(|w| w.count).min());
+        let count = fewest.fold(0, usize::saturating_add);
+        if count > RESULTS_MAX {
+            return Err(AllocationError::TooMany { claim: key(claim), count });
         }
     }
     match search.claim(0)? {
