@@ -293,7 +293,7 @@ impl Cache {
             };
             let incoming = Incoming { event, at, prepared };
             match &mut together {
-                Some((same, changes)) if Arc::ptr_eq(same, &cache) && changes.len() < TOGETHER_MAX => {
+                Some((same, changes)) if Arc::ptr_eq(same, &cache) && belongs_to(changes, &incoming) => {
                     changes.push(incoming);
                 }
                 _ => {
@@ -329,6 +329,13 @@ impl Cache {
         }
         resources.get(&rest[..=first]).map(|cache| (cache.clone(), ROOT.len() + first + 1))
     }
+}
+
+/// Whether `next` is applied together with `changes`. One revision is never split, however many objects an expired lease
+/// deletes: a list in between would show some of them at that revision, and the watch after it would never delete those.
+fn belongs_to(changes: &[Incoming], next: &Incoming) -> bool {
+    changes.len() < TOGETHER_MAX
+        || changes.last().is_some_and(|last| last.event.revision() == next.event.revision())
 }
 
 #[cfg(test)]
@@ -382,5 +389,16 @@ mod tests {
             ResourceKind { prefix: "a.b/things/".into(), fields: Arc::new(|_| Vec::new()), decoder: None };
         assert!(cache.add_live(kind.clone()).await.is_err());
         assert!(cache.add_live(kind).await.is_err());
+    }
+
+    #[test]
+    fn the_changes_of_one_revision_are_applied_together() {
+        let deletion = |revision| {
+            let event = Event::Delete { key: Bytes::new(), revision, previous: None };
+            Incoming { event, at: 0, prepared: None }
+        };
+        let full: Vec<Incoming> = (0..TOGETHER_MAX).map(|_| deletion(2)).collect();
+        assert!(belongs_to(&full, &deletion(2)));
+        assert!(!belongs_to(&full, &deletion(3)));
     }
 }

@@ -268,6 +268,7 @@ impl ResourceCache {
             }
         }
         let mut state = self.state.write();
+        state.notify();
         let next_subscriber = state.next_subscriber;
         *state = State {
             objects,
@@ -593,7 +594,8 @@ impl Watcher {
     pub fn progress(&self) -> u64 {
         let progress = self.cached();
         self.cache.notify();
-        progress
+        // One that was cut off has missed events, and must not resume behind them.
+        if self.receiver.is_closed() { 0 } else { progress }
     }
 }
 
@@ -827,5 +829,18 @@ mod tests {
         cache.apply((2..=10_001).map(put));
         let refused = cache.watch("", None, None, Start::After(1)).err();
         assert_eq!(refused, Some(Unwatchable::TooOld { oldest: 7501 }));
+    }
+
+    #[test]
+    fn a_reset_sends_the_events_that_were_held_back_and_promises_no_more() {
+        let cache = cache();
+        let mut watcher = cache.watch("", None, None, Start::Now).unwrap();
+        cache.state.write().busy_until = Some(Instant::now() + Duration::from_secs(3600));
+        cache.apply([put(2)]);
+
+        cache.reset(Vec::new(), 9);
+        cache.progress.store(9, Ordering::Release);
+        assert_eq!(received(&mut watcher), [2]);
+        assert!(watcher.progress() <= 2);
     }
 }

@@ -94,8 +94,10 @@ impl ListOptions {
             ));
         }
         let limited_legacy = limit > 0 && resource_version.is_some_and(|v| v > 0) && matching.is_none();
+        // An informer's first list names a limit too. Upstream ignores it, so that no later page reads the store.
+        let is_any_state = resource_version == Some(0) && continued.is_none();
         Ok(ListOptions {
-            limit: limit.max(0) as usize,
+            limit: if is_any_state { 0 } else { limit.max(0) as usize },
             continued,
             resource_version,
             exact: matching == Some("Exact") || limited_legacy,
@@ -492,5 +494,12 @@ mod tests {
             let value: Value = serde_json::from_slice(&bytes).unwrap();
             assert_eq!(value["items"].as_array().unwrap().len(), n);
         }
+    }
+
+    #[test]
+    fn a_list_of_any_state_has_no_pages() {
+        let limit = |query| ListOptions::parse(&Query::parse(Some(query))).unwrap().limit;
+        assert_eq!(limit("limit=500&resourceVersion=0"), 0);
+        assert_eq!(limit("limit=500"), 500);
     }
 }

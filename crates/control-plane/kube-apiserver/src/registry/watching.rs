@@ -30,8 +30,14 @@ use crate::http::request_info::Query;
 use crate::http::respond;
 
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
+/// The last bookmark comes this long before a watch times out, so that its client resumes from a recent revision.
+const LAST_BOOKMARK_LEAD: Duration = Duration::from_secs(2);
+/// How long a watch waits for the cache to have the state that it begins with.
+const STATE_WAIT_MAX: Duration = Duration::from_secs(3);
 /// A watch whose client names no timeout ends after this, and up to twice as much.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1800);
+/// Longer timeouts would overflow the clock.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Bytes of initial events in one chunk.
 const CHUNK_BYTES: usize = 64 << 10;
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
@@ -60,7 +66,10 @@ impl WatchOptions {
             resource_version,
             bookmarks: query.flag("allowWatchBookmarks"),
             send_initial_events,
-            timeout: timeout.and_then(|s| u64::try_from(s).ok()).filter(|s| *s > 0).map(Duration::from_secs),
+            timeout: timeout
+                .and_then(|s| u64::try_from(s).ok())
+                .filter(|s| *s > 0)
+                .map(|s| Duration::from_secs(s).min(TIMEOUT_MAX)),
         })
     }
 }
@@ -225,14 +234,13 @@ impl Progress {
             }
             let Next { kind, frame, waiting } = tokio::select! {
                 biased;
-                event = self.watcher.next() => event?,
-                () = self.encoder.entry.redefined() => return None,
+                // First, so that a watch also times out if its client always has events waiting.
                 () = self.timer.as_mut() => {
                     let now = Instant::now();
                     if now >= self.until {
                         return None;
                     }
-                    self.timer.as_mut().reset(self.until.min(now + BOOKMARK_EVERY));
+                    self.timer.as_mut().reset(next_bookmark(now, self.until));
                     let progress = self.watcher.progress();
                     match self.watcher.ready() {
                         Some(event) => event,
@@ -243,6 +251,8 @@ impl Progress {
                         None => continue,
                     }
                 }
+                event = self.watcher.next() => event?,
+                () = self.encoder.entry.redefined() => return None,
             };
             self.sent = self.sent.max(frame.event.revision);
             let Some(line) = self.encoder.event(kind, frame) else { continue };
@@ -265,7 +275,34 @@ impl Progress {
     }
 }
 
+/// When the next bookmark is due, or `until`, the end of the watch, if there is none before it.
+fn next_bookmark(now: Instant, until: Instant) -> Instant {
+    match until.duration_since(now).saturating_sub(LAST_BOOKMARK_LEAD) {
+        Duration::ZERO => until,
+        left => now + left.min(BOOKMARK_EVERY),
+    }
+}
+
 impl Registry {
+    /// Where a watch begins. Waits until the cache has the state that it asks for.
+    async fn watch_start(&self, options: &WatchOptions) -> Result<Start, Status> {
+        let version = match options.resource_version {
+            Some(version) => version,
+            None => self.store.revision().await.map_err(|e| respond::store_error(&e))? as u64,
+        };
+
+        match (options.send_initial_events, options.resource_version) {
+            (Some(false), Some(0)) => Ok(Start::Now),
+            // What is to come after a future version can be waited for in the stream.
+            (Some(false), _) | (None, Some(1..)) => Ok(Start::After(version)),
+            // A streamed list must be as fresh as any other. Older clients do not learn where the state ends.
+            (initial, _) => match self.cache.wait_for(version, STATE_WAIT_MAX).await || initial.is_none() {
+                true => Ok(Start::State),
+                false => Err(Status::too_large(version, self.cache.revision())),
+            },
+        }
+    }
+
     pub async fn watch(
         &self,
         entry: &Arc<Entry>,
@@ -276,22 +313,7 @@ impl Registry {
     ) -> Result<Response<Body>, Status> {
         let cache = self.cache_of(entry)?;
         let initial = options.send_initial_events;
-        let start = match (initial, options.resource_version) {
-            (Some(true), _) => Start::State,
-            (Some(false), None | Some(0)) => Start::Now,
-            (None, None | Some(0)) => Start::State,
-            (_, Some(version)) => Start::After(version),
-        };
-        // A state requested must be the newest one, or at least as new as the client has seen.
-        let fresh = match options.resource_version {
-            None => self.cache.catch_up().await.map_err(|e| respond::store_error(&e))?,
-            // What is to come after a future version can be waited for in the stream.
-            Some(_) if matches!(start, Start::After(_)) => true,
-            Some(version) => self.cache.wait_for(version, Duration::from_secs(3)).await,
-        };
-        if !fresh && let Some(version) = options.resource_version {
-            return Err(Status::too_large(version, self.cache.revision()));
-        }
+        let start = self.watch_start(options).await?;
         let content_type = match accept.encoding {
             Encoding::Json => "application/json",
             Encoding::Yaml => {
@@ -325,19 +347,13 @@ impl Registry {
                     }
                     let selected = selection.filter_converted(entry, std::mem::take(&mut watcher.initial))?;
                     let until = Instant::now() + timeout;
-                    let bookmark_at = options.bookmarks.then(|| Instant::now() + BOOKMARK_EVERY);
+                    let bookmark_at = options.bookmarks.then(|| next_bookmark(Instant::now(), until));
                     let progress = Progress {
                         initial: selected.into_iter(),
                         initial_end: (initial == Some(true) && options.bookmarks).then_some(revision),
-                        timer: Box::pin(tokio::time::sleep_until(
-                            bookmark_at.map_or(until, |at| at.min(until)),
-                        )),
+                        timer: Box::pin(tokio::time::sleep_until(bookmark_at.unwrap_or(until))),
                         until,
-                        sent: if start == Start::State {
-                            revision
-                        } else {
-                            options.resource_version.unwrap_or(revision)
-                        },
+                        sent: if let Start::After(version) = start { version } else { revision },
                         watcher,
                         encoder,
                     };
@@ -359,5 +375,37 @@ impl Registry {
         let mut response = Response::new(body);
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
         Ok(response)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registry::testing::lagging_registry;
+
+    #[tokio::test]
+    async fn a_lagging_cache_does_not_pass_for_the_newest_state() {
+        let (registry, _data) = lagging_registry();
+        let options =
+            |initial| WatchOptions { send_initial_events: Some(initial), ..WatchOptions::default() };
+        assert_eq!(registry.watch_start(&options(false)).await.unwrap(), Start::After(1));
+        assert_eq!(registry.watch_start(&options(true)).await.unwrap_err().code, 504);
+    }
+
+    #[test]
+    fn the_last_bookmark_comes_just_before_the_timeout() {
+        let now = Instant::now();
+        for (timeout, due) in [(300, 60), (30, 28), (2, 2), (1, 1)] {
+            assert_eq!(
+                next_bookmark(now, now + Duration::from_secs(timeout)),
+                now + Duration::from_secs(due)
+            );
+        }
+    }
+
+    #[test]
+    fn the_longest_timeout_fits_the_clock() {
+        let options = WatchOptions::parse(&Query::parse(Some("timeoutSeconds=9223372036854775807"))).unwrap();
+        assert!(Instant::now().checked_add(options.timeout.unwrap()).is_some());
     }
 }
