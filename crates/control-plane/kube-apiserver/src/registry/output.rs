@@ -57,7 +57,6 @@ impl Show<'_> {
             && self.accept.view == View::Whole
             && !self.accept.pretty
             && self.entry.is_storage_version()
-            && self.entry.strategy.reads_verbatim()
     }
 
     /// The object in the version of the request.

@@ -56,11 +56,7 @@ pub trait Resource: Send + Sync + 'static {
     fn to_request(&self, object: &mut Value);
     /// Whether the working form is in the version of the request.
     fn works_in_request_version(&self) -> bool;
-    /// Whether clients of this version see objects as they are stored in the storage version.
-    fn reads_verbatim(&self) -> bool {
-        true
-    }
-    /// Whether an object is known to be stored in the current storage version, and under its current schema.
+    /// Whether reading an object in the storage version would neither convert, prune nor default it.
     fn is_current(&self, _object: &Encoded) -> bool {
         true
     }

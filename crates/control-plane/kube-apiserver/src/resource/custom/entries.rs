@@ -138,6 +138,8 @@ pub fn entries(
             rules,
             stored_prefix: format!("{{\"apiVersion\":{},", json!(storage_api_version)),
             defined_at: definition.resource_version,
+            unchanged: Default::default(),
+            cache: cache.clone(),
             version: name.clone(),
             schemas: schemas.clone(),
             checks: OnceLock::new(),

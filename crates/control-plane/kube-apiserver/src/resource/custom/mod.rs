@@ -3,6 +3,7 @@
 mod entries;
 pub mod outline;
 mod schemas;
+mod unchanged;
 
 use std::sync::{Arc, OnceLock};
 
@@ -19,7 +20,9 @@ use serde_json::{Value, json};
 
 use super::{Entry, Fields, Findings, Resource, meta};
 use crate::admission::webhooks::conversion::Conversion;
+use crate::cache::ResourceCache;
 use schemas::{Checks, Schemas};
+use unchanged::Unchanged;
 
 pub use entries::{cache_kind, entries, texts};
 
@@ -64,6 +67,8 @@ pub struct CustomResource {
     stored_prefix: String,
     /// The revision of the CRD. Older objects may have fields that the schema has lost since.
     defined_at: u64,
+    unchanged: Unchanged,
+    cache: Arc<ResourceCache>,
     table: CustomTable,
     /// The field labels of this version.
     labels: Vec<String>,
@@ -314,12 +319,22 @@ impl Resource for CustomResource {
         true
     }
 
-    fn reads_verbatim(&self) -> bool {
-        !self.has_defaults && self.api_version == self.storage_api_version
-    }
-
     fn is_current(&self, object: &Encoded) -> bool {
-        object.resource_version > self.defined_at && object.body.starts_with(self.stored_prefix.as_bytes())
+        if self.api_version != self.storage_api_version
+            || !object.body.starts_with(self.stored_prefix.as_bytes())
+        {
+            return false;
+        }
+        // Even a new object can lack defaults: those of the status, which its creation has dropped.
+        if object.resource_version > self.defined_at && !self.has_defaults {
+            return true;
+        }
+
+        self.unchanged.get(&object.body, self.cache.len(), || {
+            let Ok(stored) = serde_json::from_slice::<Value>(&object.body) else { return false };
+            let mut read = stored.clone();
+            self.read_stored(&mut read).is_ok() && read == stored
+        })
     }
 
     fn differs_from_stored(&self, read: &Value, stored: &Encoded) -> Result<bool, Status> {
