@@ -1,6 +1,7 @@
 //! The interfaces between request handling and the security modules. Handlers know only these traits; authentication,
 //! authorization, admission and the allocators know only these views of the registry.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -150,9 +151,9 @@ pub trait Versions: std::fmt::Debug + Send + Sync {
     /// Group and version of the other served forms of a resource.
     fn others(&self, group: &str, version: &str, resource: &str) -> Vec<(String, String)>;
     /// Converts the object to the presented version.
-    fn present(&self, object: &Value, presented: &Presented) -> Result<Value, Status>;
+    fn present<'a>(&self, object: &'a Value, presented: &Presented) -> Result<Cow<'a, Value>, Status>;
     /// Converts `object` from the presented version back to the version of `original`, and applies defaults.
-    fn restore(&self, object: &Value, original: &Value) -> Result<Value, Status>;
+    fn restore(&self, object: Value, original: &Value) -> Result<Value, Status>;
     /// The schema of the presented kind, built-in or custom.
     fn schema(&self, presented: &Presented) -> Option<&Schema>;
 }

@@ -164,8 +164,8 @@ impl RequestVariables {
         };
         let old = request.old_object.map(|o| request.versions.present(o, presented)).transpose()?;
         Ok(RequestVariables {
-            object: request.versions.present(request.object, presented)?,
-            old: old.unwrap_or(Value::Null),
+            object: request.versions.present(request.object, presented)?.into_owned(),
+            old: old.unwrap_or_default().into_owned(),
             request: describe(presented, request),
             namespace: namespace.and_then(|n| n.to_value().ok()).unwrap_or(Value::Null),
             authorizer: Check::authorizer(&context.authorizers, request.user),

@@ -73,7 +73,11 @@ pub fn rule_matches(rule: &Value, request: &AdmissionRequest<'_>, group: &str, v
 /// The version in which the first matching rule expects the request. With the policy `Equivalent` (the default) a rule
 /// on another served version of the resource matches too.
 pub fn presented(rules: &Value, match_policy: &Value, request: &AdmissionRequest<'_>) -> Option<Presented> {
-    let rules: Vec<&Value> = rules.as_array().map(|r| r.iter().collect()).unwrap_or_default();
+    let rules = rules.as_array()?;
+    if !rules.iter().any(|rule| lists_resource(rule, request.resource, request.subresource)) {
+        return None;
+    }
+
     let as_of = |group: &str, version: &str| Presented {
         group: group.to_owned(),
         version: version.to_owned(),

@@ -307,10 +307,10 @@ impl Chain {
         }
         // Reinvocation: external mutations may need the built-in plugins again, whose changes may in turn affect
         // webhooks and policies. This happens at most once.
-        let before = request.object.clone();
+        let before = round.has_reinvocable().then(|| request.object.clone());
         self.run(Step::Admit, MUTATING, request).await?;
         self.mutating_policies(request, true)?;
-        if *request.object != before {
+        if before.is_some_and(|before| *request.object != before) {
             round.plugins_changed();
         }
         self.mutating_webhooks(request, &mut round, true).await

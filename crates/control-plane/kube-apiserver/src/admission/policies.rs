@@ -492,7 +492,7 @@ fn mutated<'a>(
         merged(shown, value, request.versions.schema(presented))?
     };
     Extent::of(&patched).check_change(|| Extent::of(shown)).map_err(|why| why.to_string())?;
-    request.versions.restore(&patched, request.object).map(Some).map_err(|status| status.message)
+    request.versions.restore(patched, request.object).map(Some).map_err(|status| status.message)
 }
 
 /// Merges an apply configuration into the object like server-side apply, but without a field manager.

@@ -1,5 +1,7 @@
 //! Equivalent versions of a resource: rule matching, and object conversion for webhooks and policies.
 
+use std::borrow::Cow;
+
 use apimachinery::resources::api_version;
 use apimachinery::schema::{self, Schema};
 use apimachinery::status::Status;
@@ -40,20 +42,23 @@ impl Versions for VersionsOf<'_> {
     }
 
     /// Objects of other groups (options of connect requests, scales) stay as they are.
-    fn present(&self, object: &Value, presented: &Presented) -> Result<Value, Status> {
+    fn present<'a>(&self, object: &'a Value, presented: &Presented) -> Result<Cow<'a, Value>, Status> {
         if !object.is_object() || object.get("metadata").is_none() {
-            return Ok(object.clone());
+            return Ok(Cow::Borrowed(object));
         }
         let to = api_version(&presented.group, &presented.version);
         let from = object["apiVersion"].as_str().unwrap_or(&to);
         let group = from.rsplit_once('/').map_or("", |(group, _)| group);
         let stored_in = self.entry.map(|e| e.storage_group.as_str());
         if group != presented.group && stored_in != Some(group) && !self.is_own_group(group) {
-            return Ok(object.clone());
+            return Ok(Cow::Borrowed(object));
         }
-        let mut object = self.convert(object, &to)?;
+        let mut object = match object["apiVersion"] == to.as_str() {
+            true => Cow::Borrowed(object),
+            false => Cow::Owned(self.convert(object, &to)?),
+        };
         if object.get("kind").is_none() {
-            object["kind"] = Value::String(presented.kind.clone());
+            object.to_mut()["kind"] = Value::String(presented.kind.clone());
         }
         Ok(object)
     }
@@ -65,10 +70,10 @@ impl Versions for VersionsOf<'_> {
         custom.or(schema::for_kind(group, version, kind))
     }
 
-    fn restore(&self, object: &Value, original: &Value) -> Result<Value, Status> {
+    fn restore(&self, object: Value, original: &Value) -> Result<Value, Status> {
         let mut restored = match original["apiVersion"].as_str() {
-            Some(own) if object["apiVersion"] != own => self.convert(object, own)?,
-            _ => object.clone(),
+            Some(own) if object["apiVersion"] != own => self.convert(&object, own)?,
+            _ => object,
         };
         // The plugins, policies and webhooks that follow rely on defaults. A subresource may have another kind.
         if let Some(entry) = self.entry
@@ -90,9 +95,6 @@ impl<'a> VersionsOf<'a> {
     }
 
     fn convert(&self, object: &Value, to: &str) -> Result<Value, Status> {
-        if object["apiVersion"] == to {
-            return Ok(object.clone());
-        }
         let before = |c: &&Converted| c.api_version == to && c.from == *object;
         if let Some(found) = self.converted.lock().iter().find(before) {
             return Ok(found.to.clone());
@@ -140,8 +142,11 @@ mod tests {
         let shown = versions.present(&stored, &presented("autoscaling", "v1")).unwrap();
         assert_eq!(shown["apiVersion"], "autoscaling/v1");
         assert_eq!(shown["spec"]["targetCPUUtilizationPercentage"], 70);
-        assert_eq!(versions.restore(&shown, &stored).unwrap()["spec"]["metrics"], stored["spec"]["metrics"]);
+        assert_eq!(
+            versions.restore(shown.into_owned(), &stored).unwrap()["spec"]["metrics"],
+            stored["spec"]["metrics"]
+        );
         let scale = json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": {}});
-        assert_eq!(versions.present(&scale, &presented("apps", "v1")).unwrap(), scale);
+        assert_eq!(*versions.present(&scale, &presented("apps", "v1")).unwrap(), scale);
     }
 }

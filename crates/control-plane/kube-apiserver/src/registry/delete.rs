@@ -10,8 +10,8 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::allocation::Allocation;
-use super::write::{OwnedWrite, Write, encode};
-use super::{Entry, Stored, meta, output, uninterrupted};
+use super::write::{OwnedWrite, Write, encode_with};
+use super::{Entry, Stored, meta, uninterrupted};
 use crate::admission::versions::VersionsOf;
 use crate::interfaces::{AdmissionRequest, Operation};
 
@@ -277,7 +277,7 @@ impl Write<'_> {
                 return Err(missing());
             }
 
-            let old = output::working(entry, &stored)?;
+            let (old, managed) = self.decode_stored(Operation::Delete, &stored)?;
             options.check_preconditions(entry, &old)?;
             self.admit_deletion(namespace, name, &old).await?;
             let plan = plan(entry, &old, options, registry.clock.now());
@@ -286,7 +286,7 @@ impl Write<'_> {
                 Plan::Wait => return Ok(Deleted { object: stored, gone: false }),
                 Plan::Mark(mut new) | Plan::MarkAndRemove(mut new) => {
                     entry.strategy.to_stored(&mut new)?;
-                    let encoded = encode(entry, &mut new);
+                    let encoded = encode_with(entry, &mut new, managed.as_deref());
                     if self.dry_run {
                         let object = Encoded { resource_version: stored.resource_version, ..encoded };
                         return Ok(Deleted { object: Arc::new(object), gone });

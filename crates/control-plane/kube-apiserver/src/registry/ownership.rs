@@ -118,6 +118,36 @@ pub fn updated(owner: &Owner<'_>, old: &Value, new: &mut Value) {
     claim(owner, Some(old), new);
 }
 
+/// As [`updated`], where `managed` may hold the managed fields of `old` as JSON. If nothing but the status changes, it
+/// holds those of `new` afterwards. Otherwise they move into the objects.
+pub fn updated_apart(
+    owner: &Owner<'_>,
+    old: &mut Value,
+    new: &mut Value,
+    managed: &mut Option<String>,
+) -> Result<(), Status> {
+    if let Some(stored) = managed.take() {
+        // A subresource ignores the managed fields that it is sent.
+        meta::clear(new, "managedFields");
+        *managed = status_updated(owner, old, new, &stored);
+        if managed.is_some() {
+            return Ok(());
+        }
+        meta::set(old, "managedFields", serde_json::from_str::<Value>(&stored).map_err(Status::internal)?);
+    }
+    updated(owner, old, new);
+    Ok(())
+}
+
+fn status_updated(owner: &Owner<'_>, old: &Value, new: &Value, stored: &str) -> Option<String> {
+    let before = old.as_object()?.iter().filter(|(name, _)| *name != "status");
+    let after = new.as_object()?.iter().filter(|(name, _)| *name != "status");
+    if !before.eq(after) || converts(owner) || !owner.entry.strategy.other_versions().is_empty() {
+        return None;
+    }
+    as_writer(owner, |writer, schema| managed_fields::update_status(stored, old, new, schema, writer))?
+}
+
 /// The stored object with a configuration, which is in the writer's version, merged into it, defaults included.
 pub fn applied(owner: &Owner<'_>, old: Option<&Value>, config: &Value, force: bool) -> Result<Value, Status> {
     if let Some(old) = old

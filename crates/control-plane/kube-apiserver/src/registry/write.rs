@@ -158,6 +158,19 @@ impl Write<'_> {
         self.policy.as_ref().is_some_and(|p| p.admission.shows_objects(&target))
     }
 
+    /// The working form of a stored object. Its managed fields, which are about half of it, are returned apart as JSON
+    /// if no webhook, policy or conversion can read them.
+    pub(super) fn decode_stored(
+        &self,
+        operation: Operation,
+        stored: &Encoded,
+    ) -> Result<(Value, Option<String>), Status> {
+        if self.entry.strategy.is_unstructured() || self.has_external_admission(operation) {
+            return Ok((output::working(self.entry, stored)?, None));
+        }
+        stored.to_value_and_managed_fields().map_err(Status::internal)
+    }
+
     fn invalid(&self, name: &str, errors: Vec<FieldError>) -> Result<(), Status> {
         if errors.is_empty() {
             return Ok(());
@@ -507,8 +520,12 @@ impl Write<'_> {
                     done => return done,
                 }
             };
-            let old = output::working(entry, &stored)?;
-            let attempted = self.change_once(namespace, name, &old, &change, allocation).await;
+            let (mut old, mut managed) = match (&change, self.subresource) {
+                (Change::Replace(_), "status") => self.decode_stored(Operation::Update, &stored)?,
+                _ => (output::working(entry, &stored)?, None),
+            };
+            let attempted =
+                self.change_once(namespace, name, &mut old, &mut managed, &change, allocation).await;
             let settled = match &attempted {
                 Ok(new) => {
                     !meta::same(new, &old)
@@ -540,7 +557,7 @@ impl Write<'_> {
             if !removing {
                 entry.strategy.to_stored(&mut new)?;
             }
-            let mut encoded = encode(entry, &mut new);
+            let mut encoded = encode_with(entry, &mut new, managed.as_deref());
             if !removing {
                 check_limits(&encoded, Some(&stored))?;
             }
@@ -657,12 +674,13 @@ impl Write<'_> {
         }
     }
 
-    /// The object as it would be stored, from what is stored now.
+    /// The object as it would be stored, from what is stored now. `managed` is as in [`ownership::updated_apart`].
     async fn change_once(
         &mut self,
         namespace: &str,
         name: &str,
-        old: &Value,
+        old: &mut Value,
+        managed: &mut Option<String>,
         change: &Change<'_>,
         allocation: &mut Allocation,
     ) -> Result<Value, Status> {
@@ -674,7 +692,7 @@ impl Write<'_> {
                 self.notes.warnings.extend(warnings);
                 new
             }
-            Change::Apply { config, force } => self.applied(name, Some(old), config, *force)?,
+            Change::Apply { config, force } => self.applied(name, Some(&*old), config, *force)?,
         };
         let current = meta::text(old, "resourceVersion").to_owned();
         match meta::text(&new, "resourceVersion") {
@@ -716,8 +734,9 @@ impl Write<'_> {
         }
         entry.strategy.defaults(&mut new);
         if !matches!(change, Change::Apply { .. }) {
-            ownership::updated(&self.owner(), old, &mut new);
+            ownership::updated_apart(&self.owner(), old, &mut new, managed)?;
         }
+        let old = &*old;
         let namespace_seen = entry.namespace_of(namespace, name);
         // The built-in plugins leave status updates unchanged.
         let may_mutate = self.subresource != "status" || self.has_external_admission(Operation::Update);
@@ -825,7 +844,7 @@ pub fn encode(entry: &Entry, object: &mut Value) -> Encoded {
 }
 
 /// As [`encode`], with managed fields that are JSON already.
-fn encode_with(entry: &Entry, object: &mut Value, managed: Option<&str>) -> Encoded {
+pub(super) fn encode_with(entry: &Entry, object: &mut Value, managed: Option<&str>) -> Encoded {
     let write = |out: &mut Vec<u8>, name: &str, value: &Value| match (name, value.as_object(), managed) {
         ("metadata", Some(metadata), Some(managed)) => write_metadata(out, metadata, managed),
         _ => write_json(out, value),
@@ -963,10 +982,10 @@ mod tests {
         let sidecar = json!({"name": "sidecar", "image": "i", "resources": {"limits": {"cpu": "50m"}}});
         let pod =
             json!({"apiVersion": "v1", "kind": "Pod", "metadata": {}, "spec": {"containers": [sidecar]}});
-        let restored = versions.restore(&pod, &pod).unwrap();
+        let restored = versions.restore(pod.clone(), &pod).unwrap();
         assert_eq!(restored["spec"]["containers"][0]["resources"]["requests"]["cpu"], "50m");
         let binding = json!({"apiVersion": "v1", "kind": "Binding", "metadata": {}, "target": {"name": "n"}});
-        assert_eq!(versions.restore(&binding, &binding).unwrap(), binding);
+        assert_eq!(versions.restore(binding.clone(), &binding).unwrap(), binding);
     }
 
     #[tokio::test]
@@ -1019,6 +1038,43 @@ mod tests {
             let mut want = metadata.clone();
             want["managedFields"] = json!([1]);
             assert_eq!(String::from_utf8(out).unwrap(), want.to_string());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_replaced_status_has_the_same_owners_as_a_patched_one() {
+        let (registry, _data) = lagging_registry();
+        let table = registry.table.load_full();
+        let user = UserInfo::default();
+        let mut write = Write::own(&registry, table.find_any("apps", "deployments").unwrap(), &user);
+        let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+        let mut deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"},
+                "spec": {"selector": {"matchLabels": {"a": "b"}}, "template": template}});
+        apimachinery::defaults::apply(&mut deployment, write.entry.strategy.schema().unwrap());
+        let mut stored = write.create("n", deployment).await.unwrap().object;
+
+        write.subresource = "status";
+        for (manager, status, note) in [
+            ("one", json!({"replicas": 2, "readyReplicas": 1}), "first"),
+            ("two", json!({"replicas": 3, "readyReplicas": 1}), "first"),
+            ("three", json!({"replicas": 3, "readyReplicas": 1}), "first"),
+            ("two", json!({"replicas": 3}), "first"),
+            ("two", json!({"replicas": 4}), "second"),
+        ] {
+            let mut sent = stored.to_value().unwrap();
+            sent["status"] = status;
+            sent["metadata"]["annotations"] = json!({"note": note});
+            write.manager = manager.to_owned();
+
+            write.dry_run = true;
+            let patch =
+                |_: &Value| -> Result<(Value, Vec<String>), Status> { Ok((sent.clone(), Vec::new())) };
+            let patched =
+                write.update("n", "d", Change::With(&patch)).await.unwrap().object.to_value().unwrap();
+            write.dry_run = false;
+            stored = write.update("n", "d", Change::Replace(sent.clone())).await.unwrap().object;
+            let replaced = stored.to_value().unwrap();
+            assert!(meta::same(&replaced, &patched), "{replaced}\n{patched}");
         }
     }
 }

@@ -3,6 +3,7 @@
 pub mod client;
 pub mod conversion;
 
+use std::borrow::Cow;
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,8 @@ use apimachinery::status::Status;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::future::join_all;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 
 use super::derived::{Current, Derived};
 use super::description::describe;
@@ -100,6 +102,11 @@ pub struct Round {
 }
 
 impl Round {
+    /// Whether a webhook must be called again if the object changes now.
+    pub fn has_reinvocable(&self) -> bool {
+        !self.reinvocable.is_empty()
+    }
+
     /// Records that the reinvoked built-in plugins changed the object after the webhooks saw it.
     pub fn plugins_changed(&mut self) {
         self.again.extend(self.reinvocable.drain());
@@ -122,21 +129,38 @@ impl Default for Webhooks {
     }
 }
 
-/// The JSON of an AdmissionReview's request.
-fn review(
-    uid: &str,
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Review<'a> {
+    kind: &'static str,
+    api_version: String,
+    request: ReviewRequest<'a>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ReviewRequest<'a> {
+    uid: &'a str,
+    #[serde(flatten)]
+    description: Value,
+    object: Cow<'a, Value>,
+    old_object: Option<Cow<'a, Value>>,
+}
+
+/// The AdmissionReview of a request. It borrows the objects, unless the webhook wants them in another version.
+fn review<'a>(
+    uid: &'a str,
     presented: &Presented,
-    request: &AdmissionRequest<'_>,
+    request: &'a AdmissionRequest<'_>,
     version: &str,
-) -> Result<Value, Status> {
-    let old = request.old_object.map(|o| request.versions.present(o, presented)).transpose()?;
-    let mut body = describe(presented, request);
-    body["uid"] = json!(uid);
-    body["object"] = request.versions.present(request.object, presented)?;
-    body["oldObject"] = old.unwrap_or(Value::Null);
-    Ok(
-        json!({"kind": "AdmissionReview", "apiVersion": format!("admission.k8s.io/{version}"), "request": body}),
-    )
+) -> Result<Review<'a>, Status> {
+    let request = ReviewRequest {
+        uid,
+        description: describe(presented, request),
+        object: request.versions.present(request.object, presented)?,
+        old_object: request.old_object.map(|old| request.versions.present(old, presented)).transpose()?,
+    };
+    Ok(Review { kind: "AdmissionReview", api_version: format!("admission.k8s.io/{version}"), request })
 }
 
 /// Converts a webhook's result into a denial Status.
@@ -419,15 +443,18 @@ fn patched(
             "admission webhook attempted to modify the object, which is not supported for this operation",
         )));
     }
-    let mut object = request.versions.present(request.object, presented).map_err(CallError::Fatal)?;
+    let mut object =
+        request.versions.present(request.object, presented).map_err(CallError::Fatal)?.into_owned();
     patch.apply(&mut object).map_err(|e| CallError::Fatal(failure::internal(e)))?;
-    let object = request.versions.restore(&object, request.object).map_err(CallError::Fatal)?;
+    let object = request.versions.restore(object, request.object).map_err(CallError::Fatal)?;
     Ok((object != *request.object).then_some(object))
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+
+    use serde_json::json;
 
     use super::*;
     use crate::admission::testing::{Request, context};
