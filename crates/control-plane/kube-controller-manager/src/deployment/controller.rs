@@ -17,12 +17,14 @@ use super::replica_sets::{
 };
 use super::template;
 use crate::Context;
+use crate::support::decoding::without_managed_fields;
 use crate::support::deletion;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
 use crate::support::expectations::{OwnWrites, RECHECK};
 use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pod_view::PodView;
 use crate::support::selectors;
+use crate::support::status::send_status;
 
 struct Controller {
     ctx: Context,
@@ -131,7 +133,9 @@ impl Controller {
         {
             return Ok(Some(RECHECK));
         }
-        let Some(mut deployment) = self.deployments.decode(&object) else { return Ok(None) };
+        let Some(mut deployment) = without_managed_fields(&self.deployments, &object) else {
+            return Ok(None);
+        };
         let selector = selector(&deployment);
         if selector.is_everything() {
             self.recorder.warning(
@@ -150,10 +154,11 @@ impl Controller {
             Terms::default(),
         )
         .await?;
-        let owned: Vec<ReplicaSet> = owned.iter().filter_map(|s| self.sets.decode(s)).collect();
+        let owned: Vec<ReplicaSet> =
+            owned.iter().filter_map(|s| without_managed_fields(&self.sets, s)).collect();
         let mut sets = split_new_and_old(&deployment, owned);
         if owner.deleting {
-            return self.write_status(&deployment, &sets).await;
+            return self.write_status(deployment, &sets).await;
         }
         self.record_pause(&mut deployment).await?;
         let paused = deployment.spec.as_ref().and_then(|s| s.paused).unwrap_or(false);
@@ -170,13 +175,13 @@ impl Controller {
             if paused {
                 self.clean_up(&deployment, &mut sets).await?;
             }
-            return self.write_counts(&deployment, &sets).await;
+            return self.write_counts(deployment, &sets).await;
         }
         match targets.rolling {
             true => self.roll(&mut deployment, &mut sets).await?,
             false => self.recreate(&mut deployment, &mut sets).await?,
         }
-        self.write_status(&deployment, &sets).await
+        self.write_status(deployment, &sets).await
     }
 
     async fn roll(&self, deployment: &mut Deployment, sets: &mut Sets) -> anyhow::Result<()> {
@@ -247,8 +252,7 @@ impl Controller {
     ) -> anyhow::Result<()> {
         let next = sets.old.iter().map(revision).max().unwrap_or(0) + 1;
         let now = self.ctx.clock.now();
-        if let Some(new) = &sets.new {
-            let mut wanted = new.clone();
+        if let Some(mut wanted) = sets.new.take() {
             let mut changed = annotate_new(deployment, &mut wanted, next, true);
             let min_ready = deployment.spec.as_ref().and_then(|s| s.min_ready_seconds);
             if let Some(spec) = &mut wanted.spec
@@ -360,15 +364,14 @@ impl Controller {
     /// Scales one ReplicaSet and annotates it with the Deployment's scale. Returns whether its size changed.
     async fn resize(&self, deployment: &Deployment, set: &mut ReplicaSet, size: i32) -> anyhow::Result<bool> {
         let before = replicas(set);
-        let mut wanted = set.clone();
-        let annotated = annotate_scale(&mut wanted, Targets::of(deployment));
+        let annotated = annotate_scale(set, Targets::of(deployment));
         if size == before && !annotated {
             return Ok(false);
         }
-        if let Some(spec) = &mut wanted.spec {
+        if let Some(spec) = &mut set.spec {
             spec.replicas = Some(size);
         }
-        *set = self.replace_set(deployment, &wanted).await?;
+        *set = self.replace_set(deployment, set).await?;
         if size == before {
             return Ok(false);
         }
@@ -454,27 +457,29 @@ impl Controller {
         Ok(())
     }
 
-    async fn write_status(&self, deployment: &Deployment, sets: &Sets) -> anyhow::Result<Option<Duration>> {
+    async fn write_status(&self, deployment: Deployment, sets: &Sets) -> anyhow::Result<Option<Duration>> {
         let now = self.ctx.clock.now();
-        let status = progress::rollout_status(deployment, &sets.all(), sets.new.as_ref(), now);
-        let again = progress::requeue_after(deployment, &status, now);
+        let status = progress::rollout_status(&deployment, &sets.all(), sets.new.as_ref(), now);
+        let again = progress::requeue_after(&deployment, &status, now);
         self.write(deployment, status).await?;
         Ok(again)
     }
 
     /// Writes the status without evaluating progress.
-    async fn write_counts(&self, deployment: &Deployment, sets: &Sets) -> anyhow::Result<Option<Duration>> {
-        let status = progress::counts(deployment, &sets.all(), sets.new.as_ref(), self.ctx.clock.now());
+    async fn write_counts(&self, deployment: Deployment, sets: &Sets) -> anyhow::Result<Option<Duration>> {
+        let status = progress::counts(&deployment, &sets.all(), sets.new.as_ref(), self.ctx.clock.now());
         self.write(deployment, status).await?;
         Ok(None)
     }
 
-    async fn write(&self, deployment: &Deployment, status: DeploymentStatus) -> anyhow::Result<()> {
+    async fn write(&self, mut deployment: Deployment, status: DeploymentStatus) -> anyhow::Result<()> {
         if same_status(deployment.status.as_ref(), &status) {
             return Ok(());
         }
-        let changed = Deployment { status: Some(status), ..deployment.clone() };
-        self.replace_status(&changed).await.ignore_not_found()?;
+        deployment.status = Some(status);
+        if let Some(written) = send_status(&self.ctx, &deployment).await? {
+            self.statuses.record(uid(&deployment), &written);
+        }
         Ok(())
     }
 
@@ -538,7 +543,7 @@ fn same_template(deployment: &Deployment, set: &ReplicaSet) -> bool {
     else {
         return false;
     };
-    template::canonical(&ours.template) == template::canonical(theirs)
+    template::same(&ours.template, theirs)
 }
 
 /// If several ReplicaSets match the template, the oldest is the new one for as long as it exists.

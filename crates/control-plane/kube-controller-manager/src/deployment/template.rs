@@ -18,6 +18,20 @@ pub(crate) fn canonical(template: &PodTemplateSpec) -> Value {
     value
 }
 
+/// Whether two templates are equal in their [`canonical`] form. Each sync compares the template of every ReplicaSet, so
+/// that form is built only of the parts that a plain comparison cannot decide.
+pub(crate) fn same(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
+    let metadata =
+        |of: &PodTemplateSpec| canonical(&PodTemplateSpec { metadata: of.metadata.clone(), spec: None });
+    images(a).eq(images(b))
+        && metadata(a) == metadata(b)
+        && (a.spec == b.spec || canonical(a) == canonical(b))
+}
+
+fn images(template: &PodTemplateSpec) -> impl Iterator<Item = Option<&str>> {
+    template.spec.iter().flat_map(|spec| &spec.containers).map(|container| container.image.as_deref())
+}
+
 fn prune(value: &mut Value) {
     match value {
         Value::Object(map) => {
@@ -69,9 +83,9 @@ mod tests {
             "spec": {"containers": [{"name": "c", "env": []}]}}));
         let c =
             template(json!({"metadata": {"labels": {"a": "c"}}, "spec": {"containers": [{"name": "c"}]}}));
-        assert_eq!(canonical(&a), canonical(&b));
+        assert!(same(&a, &b));
         assert_eq!(hash(&a, None), hash(&b, None));
-        assert_ne!(canonical(&a), canonical(&c));
+        assert!(!same(&a, &c));
         assert_ne!(hash(&a, None), hash(&c, None));
         assert_ne!(hash(&a, None), hash(&a, Some(1)));
     }

@@ -22,7 +22,7 @@ use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slow_start};
 use crate::support::pod_view::PodView;
 use crate::support::status::update_status_with_retry;
-use crate::support::{pacing, selectors};
+use crate::support::{decoding, pacing, selectors};
 use kind::Replicated;
 
 pub(crate) async fn run_replica_sets(ctx: Context) -> anyhow::Result<()> {
@@ -109,7 +109,9 @@ impl<K: Replicated> Controller<K> {
     }
 
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
-        let Some(set) = self.sets.get_key_typed(key) else {
+        let Some(set) =
+            self.sets.get_key(key).and_then(|set| decoding::without_managed_fields(&self.sets, &set))
+        else {
             self.expectations.forget(key);
             self.statuses.forget(key);
             return Ok(None);
@@ -133,12 +135,13 @@ impl<K: Replicated> Controller<K> {
         let now = self.ctx.clock.now();
         let failure_text = failure.as_ref().map(message);
         let status = plan::status(&set, &pods, failure_text.as_deref(), now);
-        self.write_status(key, &set, status).await?;
+        let min_ready_seconds = set.min_ready_seconds();
+        self.write_status(key, set, status).await?;
         if let Some(error) = failure {
             return Err(error.into());
         }
         // Ready pods become available after `minReadySeconds` without any event.
-        let waits = active.iter().filter_map(|p| p.available_in(set.min_ready_seconds(), now));
+        let waits = active.iter().filter_map(|p| p.available_in(min_ready_seconds, now));
         let soon = waits.filter(|d| !d.is_zero()).map(|d| d + Duration::from_millis(10));
         Ok(soon.chain((!self.expectations.satisfied(key, self.pods.revision())).then_some(RECHECK)).min())
     }
@@ -218,18 +221,17 @@ impl<K: Replicated> Controller<K> {
             .collect()
     }
 
-    async fn write_status(&self, key: &str, set: &K, status: kind::Status) -> anyhow::Result<()> {
+    async fn write_status(&self, key: &str, mut set: K, status: kind::Status) -> anyhow::Result<()> {
         if set.status() == status && set.meta().generation.unwrap_or(0) == status.observed_generation {
             return Ok(());
         }
-        let mut set = set.clone();
         set.set_status(status.clone());
         let reapply = |mut live: K| {
             live.set_status(status);
             live
         };
         if let Some(written) = update_status_with_retry(&self.ctx, &set, reapply).await? {
-            self.statuses.record(key, written.meta());
+            self.statuses.record(key, &written);
         }
         Ok(())
     }

@@ -379,7 +379,7 @@ impl Controller {
         let wanted = StatefulSet { status: Some(status.clone()), ..set.clone() };
         let reapply = |live: StatefulSet| StatefulSet { status: Some(status), ..live };
         if let Some(written) = update_status_with_retry(&self.ctx, &wanted, reapply).await? {
-            self.statuses.record(key, &written.metadata);
+            self.statuses.record(key, &written);
         }
         Ok(())
     }

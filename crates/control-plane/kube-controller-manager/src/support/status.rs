@@ -4,11 +4,13 @@ use std::fmt::Debug;
 
 use client::Api;
 use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
 use kube::api::PostParams;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::decoding;
 use super::errors::{ApiError, IgnoreNotFound};
 use crate::Context;
 
@@ -25,13 +27,28 @@ where
     api.replace_status(name, &PostParams::default(), object).await.ignore_not_found()
 }
 
-/// Like [`update_status`], with one retry after a conflict: `reapply` sets the status on the live object. An
+/// Like [`update_status`], but returns only the name and the new resource version.
+pub(crate) async fn send_status<K>(ctx: &Context, object: &K) -> kube::Result<Option<ObjectMeta>>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Serialize,
+{
+    let meta = object.meta();
+    let objects = kube::core::Request::new(client::Resource::of::<K>().path(meta.namespace.as_deref()));
+    let name = client::path::segment(meta.name.as_deref().unwrap_or_default())?;
+    let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
+    let request = objects
+        .replace_subresource("status", &name, &PostParams::default(), body)
+        .map_err(kube::Error::BuildRequest)?;
+    decoding::write(&ctx.client.kube(), request).await.ignore_not_found()
+}
+
+/// Like [`send_status`], with one retry after a conflict: `reapply` sets the status on the live object. An
 /// object that was recreated under the same name is left alone.
 pub(crate) async fn update_status_with_retry<K>(
     ctx: &Context,
     object: &K,
     reapply: impl FnOnce(K) -> K,
-) -> kube::Result<Option<K>>
+) -> kube::Result<Option<ObjectMeta>>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
         + Clone
@@ -39,13 +56,13 @@ where
         + Serialize
         + DeserializeOwned,
 {
-    match update_status(ctx, object).await {
+    match send_status(ctx, object).await {
         Err(error) if error.is_conflict() => {}
         result => return result,
     }
     let (api, name) = api_and_name(ctx, object);
     match api.get_opt(name).await?.filter(|live| live.meta().uid == object.meta().uid).map(reapply) {
-        Some(live) => update_status(ctx, &live).await,
+        Some(live) => send_status(ctx, &live).await,
         None => Ok(None),
     }
 }
