@@ -186,3 +186,22 @@ async fn applies_with_empty_metadata_and_unchanged_writes_do_not_undo_each_other
     assert_eq!(patch(&things, json!({})).await.metadata.resource_version, first);
     assert_eq!(apply().await.metadata.resource_version, first);
 }
+
+#[tokio::test]
+async fn the_metric_series_of_a_deleted_definition_are_dropped() {
+    let (cluster, _) = cluster_with(json!({}), json!({})).await;
+    let has_series = async |resource: &str| {
+        let request = http::Request::get("/metrics").body(Body::Empty).unwrap();
+        let response = cluster.handle.call(request, UserInfo::new("admin", &[SYSTEM_MASTERS])).await;
+        let text = http_body_util::BodyExt::collect(response.into_body()).await.unwrap().to_bytes();
+        let label = format!("resource={resource:?}");
+        String::from_utf8_lossy(&text)
+            .lines()
+            .any(|line| line.starts_with("apiserver_request_total") && line.contains(&label))
+    };
+    assert!(has_series("things").await);
+
+    definitions(&cluster).delete(THINGS, &Default::default()).await.unwrap();
+    until(async || !has_series("things").await).await;
+    assert!(has_series("customresourcedefinitions").await);
+}
