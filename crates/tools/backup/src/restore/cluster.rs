@@ -134,6 +134,10 @@ fn fetch(machine: &dyn Machine, source: &Source<'_>, options: &Options, unpacked
         fs::remove_file(&images)?;
     }
 
+    for (backup, images) in source.images.iter().filter(|(_, images)| images.file != IMAGES_FILE) {
+        options.tolerate(backup.copy(restic, &images.file, images.bytes, &mut std::io::sink()))?;
+    }
+
     let volumes_dir = machine.volumes_dir(&saved);
     let needed = source.copies.iter().filter(|copy| {
         let volume = &copy.saved.volume;
@@ -202,7 +206,7 @@ pub fn start_and_finish(
     let lock = &Lock::take(api, config)?;
     rebind::complete(api, lock)?;
 
-    let before = api.list(PODS)?;
+    let before = hooks::Before::read(api)?;
     let survivors = remove_lost_nodes(config, api, options)?;
     let is_stranded = |pod: &Value| {
         let node = text(&pod["spec"]["nodeName"]);
@@ -214,7 +218,7 @@ pub fn start_and_finish(
 
     // The hooks of pods that an earlier run has replaced do not run again.
     let pods = source.pods()?;
-    let returns = |pod: &Value| is_stranded(pod) && before.iter().any(|live| uid(live) == uid(pod));
+    let returns = |pod: &Value| is_stranded(pod) && before.pods.iter().any(|live| uid(live) == uid(pod));
     hooks::run_init(&restore, target, &hooks::due(&pods, &[], returns))?;
     for pod in api.list(PODS)?.iter().filter(|pod| is_stranded(pod)) {
         api.delete_pod(pod, Some(0))?;
@@ -223,10 +227,11 @@ pub fn start_and_finish(
     let plan =
         lost_volumes::plan(&restore, |volume| !survivors.iter().any(|survivor| survivor == volume.node()))?;
     restore.verify(&plan.lost)?;
-    let due = hooks::due(&pods, &lost_volumes::execute(&restore, &plan, &pods)?, returns);
+    let restored = lost_volumes::execute(&restore, &plan, &pods)?;
+    let due = hooks::due(&pods, &restored, returns);
     let stranded = pods.iter().filter(|pod| is_stranded(pod)).cloned().map(rebind::unassigned);
     options.tolerate(api.recreate(stranded.collect())).inspect_err(|_| hooks::warn_of_skipped(&due))?;
-    hooks::run_post(api, &due, &before)?;
+    hooks::run_post(api, &due, &restored, &before)?;
 
     plan.unresolved.iter().for_each(|line| say!("warning: {line}"));
     if plan.is_incomplete {

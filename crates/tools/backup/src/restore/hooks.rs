@@ -9,7 +9,9 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use super::source::Restore;
-use crate::api::{Api, is_terminating, items, name, namespace, pod_path, text, uid, wait_until};
+use crate::api::{
+    Api, CLAIMS, PODS, is_terminating, items, name, namespace, pod_path, text, uid, wait_until,
+};
 use crate::output::say;
 use crate::volumes::{Volume, claims_of, short_hash};
 
@@ -122,14 +124,45 @@ fn pods_beside(pod: &Value) -> String {
     format!("/api/v1/namespaces/{}/pods", namespace(pod))
 }
 
-/// Runs the post hooks of stored pods in their successors. `before` are the pods that the restore found; no hook runs in
-/// a container of theirs.
-pub fn run_post(api: &Api, pods: &[&Value], before: &[Value]) -> Result<()> {
+/// What the cluster had when the restore began.
+pub struct Before {
+    /// No hook runs in a container of theirs.
+    pub pods: Vec<Value>,
+    claims: Vec<Value>,
+}
+
+impl Before {
+    pub fn read(api: &Api) -> Result<Before> {
+        Ok(Before { pods: api.list(PODS)?, claims: api.list(CLAIMS)? })
+    }
+
+    /// A claim of the pod whose files are not from the backup, and may be newer.
+    fn kept_claim<'a>(&self, pod: &'a Value, restored: &[Volume]) -> Option<&'a str> {
+        for (in_namespace, claim) in claims_of(pod) {
+            let existed = self.claims.iter().any(|live| {
+                namespace(live) == in_namespace
+                    && name(live) == claim
+                    && live["spec"]["volumeName"].is_string()
+            });
+            if existed && !restored.iter().any(|volume| volume.claim() == (in_namespace, claim)) {
+                return Some(claim);
+            }
+        }
+        None
+    }
+}
+
+/// Runs the post hooks of stored pods in their successors.
+pub fn run_post(api: &Api, pods: &[&Value], restored: &[Volume], before: &Before) -> Result<()> {
     let mut served = Vec::new();
     let mut failures = Vec::new();
     for stored in pods {
         let Some(command) = command(stored, "post") else { continue };
         let what = format!("the post hook of the pod {}/{}", namespace(stored), name(stored));
+        if let Some(claim) = before.kept_claim(stored, restored) {
+            say!("warning: {what} was not run, because it could overwrite newer files in the claim {claim}");
+            continue;
+        }
         say!("running {what}, once its container runs");
 
         let container =
@@ -139,7 +172,7 @@ pub fn run_post(api: &Api, pods: &[&Value], before: &[Value]) -> Result<()> {
         let waited = wait_until(&format!("the container {container:?} runs"), limit, || {
             let mut live = api.list(&pods_beside(stored))?.into_iter();
             found = live.find(|live| {
-                !served.contains(&uid(live).to_owned()) && can_run_hook(live, stored, container, before)
+                !served.contains(&uid(live).to_owned()) && can_run_hook(live, stored, container, &before.pods)
             });
             Ok(found.is_some())
         });
@@ -233,5 +266,17 @@ mod tests {
         assert!(
             spec["hostPID"].is_null() && spec["containers"][0]["securityContext"]["privileged"].is_null()
         );
+    }
+
+    #[test]
+    fn a_claim_that_existed_and_was_not_restored_is_spared_the_post_hook() {
+        let claim =
+            json!({"metadata": {"namespace": "shop", "name": "data"}, "spec": {"volumeName": "pvc-1"}});
+        let restored = Volume(json!({"spec": {"claimRef": claim["metadata"]}}));
+        let before = Before { pods: Vec::new(), claims: vec![claim] };
+
+        assert_eq!(before.kept_claim(&pod("db", "data", ""), &[]), Some("data"));
+        assert_eq!(before.kept_claim(&pod("db", "data", ""), &[restored]), None);
+        assert_eq!(before.kept_claim(&pod("db", "new", ""), &[]), None);
     }
 }

@@ -27,10 +27,10 @@ pub fn restore_all(restore: &Restore<'_>) -> Result<()> {
     let pods = restore.source.pods()?;
     restore.verify(&plan.lost)?;
 
-    let before = restore.api.list(PODS)?;
+    let before = hooks::Before::read(restore.api)?;
     let restored = execute(restore, &plan, &pods)?;
     images::restore_for_pending(restore)?;
-    hooks::run_post(restore.api, &hooks::due(&pods, &restored, |_| false), &before)?;
+    hooks::run_post(restore.api, &hooks::due(&pods, &restored, |_| false), &restored, &before)?;
 
     if plan.lost.is_empty() && plan.unresolved.is_empty() {
         say!(

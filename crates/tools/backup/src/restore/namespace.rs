@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::source::{RESTORED_FROM, Restore, Transfer, VolumeCopy};
 use super::{hooks, images, lost_volumes};
 use crate::api::{
-    Api, NODES, PODS, VOLUMES, claim_path, controller, is_ready, is_terminating, items, name, namespace, text,
+    Api, NODES, VOLUMES, claim_path, controller, is_ready, is_terminating, items, name, namespace, text,
 };
 use crate::output::say;
 use crate::rebind;
@@ -61,10 +61,10 @@ pub fn restore(restore: &Restore<'_>, from: &str) -> Result<()> {
     }
     objects.extend(restored.iter().map(|placed| placed.0.clone()));
 
-    let before = api.list(PODS)?;
+    let before = hooks::Before::read(api)?;
     let mut absent = Vec::new();
     for pod in pods.iter().filter(|pod| {
-        claims_of(pod).next().is_none() && !before.iter().any(|live| hooks::succeeds(live, pod))
+        claims_of(pod).next().is_none() && !before.pods.iter().any(|live| hooks::succeeds(live, pod))
     }) {
         if !has_controller(api, pod)? {
             absent.push(name(pod));
@@ -77,7 +77,7 @@ pub fn restore(restore: &Restore<'_>, from: &str) -> Result<()> {
     let due = hooks::due(&pods, &restored, returns);
     let created = api.recreate(objects).inspect_err(|_| hooks::warn_of_skipped(&due))?;
     images::restore_for_pending(restore)?;
-    hooks::run_post(api, &due, &before)?;
+    hooks::run_post(api, &due, &restored, &before)?;
 
     ensure!(
         lost.unresolved.is_empty(),
@@ -115,8 +115,11 @@ fn prepare_workloads(
 ) -> Result<()> {
     let workloads: Vec<&Value> = objects.iter().filter(|object| pod_spec(object).is_some()).collect();
     let mut nodes: Vec<String> = new_volumes.iter().map(|(_, _, node)| name(node).to_owned()).collect();
+    if nodes.is_empty() {
+        nodes.extend(restore.options.to.clone());
+    }
     // A pod without volumes may start on any node.
-    if nodes.is_empty() || returning.iter().any(|pod| claims_of(pod).next().is_none()) {
+    if returning.iter().any(|pod| claims_of(pod).next().is_none()) {
         let all = restore.api.list(NODES)?;
         nodes.extend(all.iter().filter(|node| is_ready(node)).map(|node| name(node).to_owned()));
     }
