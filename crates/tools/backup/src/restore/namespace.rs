@@ -115,11 +115,8 @@ fn prepare_workloads(
 ) -> Result<()> {
     let workloads: Vec<&Value> = objects.iter().filter(|object| pod_spec(object).is_some()).collect();
     let mut nodes: Vec<String> = new_volumes.iter().map(|(_, _, node)| name(node).to_owned()).collect();
-    if nodes.is_empty() {
-        nodes.extend(restore.options.to.clone());
-    }
     // A pod without volumes may start on any node.
-    if returning.iter().any(|pod| claims_of(pod).next().is_none()) {
+    if nodes.is_empty() || returning.iter().any(|pod| claims_of(pod).next().is_none()) {
         let all = restore.api.list(NODES)?;
         nodes.extend(all.iter().filter(|node| is_ready(node)).map(|node| name(node).to_owned()));
     }
