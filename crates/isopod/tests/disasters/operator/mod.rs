@@ -69,12 +69,11 @@ impl<'a> Operator<'a> {
         Operator { cluster, known, random: StdRng::seed_from_u64(0), interrupts: false }
     }
 
-    /// Starts the cluster, with a pod, a database, a backup and a snapshot.
+    /// Starts the cluster, with a pod, a database and a snapshot.
     pub fn install(&mut self) {
         self.cluster.install();
         self.install_database();
         self.conclude();
-        self.back_up();
         self.save_snapshot();
     }
 

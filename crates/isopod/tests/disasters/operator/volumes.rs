@@ -12,8 +12,6 @@ use crate::api;
 use crate::cluster::{GUEST, WORKER};
 use crate::waiting::{until, until_true};
 
-const REPOSITORY: &str = "--backup-repository ../repository --backup-password-file ../password";
-
 /// What is known about the files of the StatefulSet `db` in the namespace `shop`.
 #[derive(Default)]
 pub struct Database {
@@ -22,7 +20,7 @@ pub struct Database {
     /// The checksums in each directory that it has had. A snapshot can lead back to an earlier one.
     files: BTreeMap<String, String>,
     /// The checksums in the latest backup.
-    backed_up: String,
+    backed_up: Option<String>,
 }
 
 impl Operator<'_> {
@@ -44,21 +42,24 @@ impl Operator<'_> {
 
     pub(super) fn back_up(&mut self) {
         let (at, files) = self.reach_database();
-        self.kill_and_repeat(at, &format!("backup create {REPOSITORY}"), 6000);
-        if self.interrupts {
-            self.cluster.run(at, &format!("backup verify {REPOSITORY}"));
-        }
+        self.kill_and_repeat(at, &self.backup_command("create"), 6000);
+        self.cluster.run(at, &self.backup_command("verify"));
 
         self.check_and_write(at, WORKER, &files);
-        self.known.database.backed_up = files;
+        self.known.database.backed_up = Some(files);
     }
 
     pub(super) fn restore_backup(&mut self) {
-        let (at, _) = self.reach_database();
+        let (at, files) = self.reach_database();
+        if self.known.database.backed_up.is_none() {
+            self.cluster.run(at, &self.backup_command("create"));
+            self.check_and_write(at, WORKER, &files);
+        }
+        let backed_up = self.known.database.backed_up.get_or_insert(files).clone();
         self.delete_namespace(at);
 
-        self.kill_and_repeat(at, &format!("backup restore latest --namespace shop {REPOSITORY}"), 5000);
-        self.check_and_write(at, WORKER, &self.known.database.backed_up.clone());
+        self.kill_and_repeat(at, &self.backup_command("restore latest --namespace shop"), 5000);
+        self.check_and_write(at, WORKER, &backed_up);
     }
 
     pub(super) fn undo(&mut self) {
@@ -115,23 +116,27 @@ impl Operator<'_> {
         (at, files[directory].clone())
     }
 
+    fn backup_command(&self, command: &str) -> String {
+        let shared = self.cluster.directory.display();
+        format!(
+            "backup {command} --backup-repository {shared}/repository --backup-password-file {shared}/password"
+        )
+    }
+
     fn kill_and_repeat(&mut self, at: usize, line: &str, millis_max: u64) {
-        if self.interrupts {
-            let command = self.cluster.start(at, line);
-            std::thread::sleep(Duration::from_millis(self.random.random_range(0..millis_max)));
-            match self.random.random_range(0..4u8) {
-                0 => self.machine(at).crash(),
-                1 => self.cluster.start_agent(),
-                _ => {}
-            }
-            command.kill();
-
-            if !self.machine(at).runs() {
-                self.cluster.run(at, "up");
-            }
-            self.await_node(at, WORKER);
+        let command = self.cluster.start(at, line);
+        std::thread::sleep(Duration::from_millis(self.random.random_range(0..millis_max)));
+        match self.random.random_range(0..4u8) {
+            0 => self.machine(at).crash(),
+            1 => self.cluster.start_agent(),
+            _ => {}
         }
+        command.kill();
 
+        if !self.machine(at).runs() {
+            self.cluster.run(at, "up");
+        }
+        self.await_node(at, WORKER);
         self.again(at, line).unwrap_or_else(|why| panic!("isopod {line} failed:\n{why}"));
     }
 
