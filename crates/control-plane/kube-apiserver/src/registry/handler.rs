@@ -28,10 +28,11 @@ fn check_path(entry: &Entry, info: &RequestInfo) -> Result<(), Status> {
         return Err(Status::no_such_resource());
     }
     if entry.namespaced && !route.below_namespace {
-        if route.name_in_path {
+        let is_read = matches!(info.verb.as_str(), "list" | "watch");
+        if route.name_in_path || !is_read && entry.strategy.is_unstructured() {
             return Err(Status::no_such_resource());
         }
-        if !matches!(info.verb.as_str(), "list" | "watch") && entry.has_verb("get") {
+        if !is_read && entry.has_verb("get") {
             return Err(Status::no_such_method());
         }
     }

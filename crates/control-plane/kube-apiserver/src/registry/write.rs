@@ -1077,4 +1077,19 @@ mod tests {
             assert!(meta::same(&replaced, &patched), "{replaced}\n{patched}");
         }
     }
+
+    #[tokio::test]
+    async fn an_unchanged_update_removes_a_terminating_object_that_nothing_holds() {
+        let (registry, _data) = lagging_registry();
+        let metadata =
+            json!({"namespace": "n", "name": "a", "uid": "u", "deletionTimestamp": "2020-01-01T00:00:00Z"});
+        let stored = put(&registry, "", "configmaps", json!({"metadata": metadata})).await;
+        let entry = registry.table.load().find_any("", "configmaps").unwrap().clone();
+
+        Write::own(&registry, &entry, &UserInfo::default())
+            .update("n", "a", Change::Replace(stored))
+            .await
+            .unwrap();
+        assert!(registry.read(registry.cache_of(&entry).unwrap(), "n/a").await.unwrap().is_none());
+    }
 }

@@ -185,18 +185,6 @@ async fn two_controllers_that_add_the_same_owner_leave_one_reference() {
 }
 
 #[tokio::test]
-async fn an_unchanged_update_removes_a_terminating_object_that_nothing_holds() {
-    const NAMESPACE: &str = "/api/v1/namespaces/n";
-    let cluster = cluster().await;
-    succeed(&cluster, "POST", "/api/v1/namespaces", named("n")).await;
-    succeed(&cluster, "PUT", &format!("{NAMESPACE}/finalize"), named("n")).await;
-    let terminating = succeed(&cluster, "DELETE", NAMESPACE, json!({})).await;
-
-    succeed(&cluster, "PUT", &format!("{NAMESPACE}/finalize"), terminating).await;
-    assert!(!exists(&cluster, NAMESPACE).await);
-}
-
-#[tokio::test]
 async fn servers_that_race_for_a_quota_admit_exactly_what_it_allows() {
     const QUOTAS: &str = "/api/v1/namespaces/default/resourcequotas";
     let data = tempfile::tempdir().unwrap();

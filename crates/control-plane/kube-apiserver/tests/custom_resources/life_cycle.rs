@@ -139,3 +139,15 @@ async fn a_definition_from_before_pruning_keeps_the_fields_that_its_schema_omits
         things.patch("a", &PatchParams::default(), &Patch::Merge(json!({"extra": 2}))).await.unwrap();
     assert_eq!(patched.data, json!({"spec": {"size": 1}, "extra": 2}));
 }
+
+#[tokio::test]
+async fn a_namespaced_resource_is_not_found_by_writes_without_a_namespace() {
+    let cluster = cluster().await;
+    create(&cluster, definition(GROUP, "things", "Thing")).await;
+    let everywhere: Api<DynamicObject> =
+        Api::all_with(cluster.client.clone(), &of_kind(GROUP, "v1", "Thing"));
+
+    everywhere.list(&ListParams::default()).await.unwrap();
+    let refused = everywhere.create(&PostParams::default(), &thing("v1", "a", json!({}))).await;
+    assert_eq!(code(refused.unwrap_err()).0, 404);
+}

@@ -205,3 +205,15 @@ async fn the_metric_series_of_a_deleted_definition_are_dropped() {
     until(async || !has_series("things").await).await;
     assert!(has_series("customresourcedefinitions").await);
 }
+
+#[tokio::test]
+async fn duplicates_are_tolerated_only_while_the_stored_object_has_some() {
+    let list = |kind: &str| json!({"list": {"type": "array", "items": {"type": "integer"}, "x-kubernetes-list-type": kind}});
+    let (cluster, things) = cluster_with(list("atomic"), json!({"list": [1, 1]})).await;
+    set_properties(&cluster, list("set")).await;
+
+    patch(&things, json!({"list": [1, 1, 2]})).await;
+    patch(&things, json!({"list": [1, 2]})).await;
+    let refused = things.patch("a", &PatchParams::default(), &Patch::Merge(json!({"list": [2, 2]}))).await;
+    assert!(message(refused.unwrap_err()).contains("Duplicate value"));
+}

@@ -114,9 +114,12 @@ fn converted(object: &Value, to: &str, uid: Option<&str>, answer: &Value) -> Res
         return Err("invalid converted object at index 0: the kind changed".into());
     }
     let (before, after) = (&object["metadata"], &one["metadata"]);
-    for field in ["name", "namespace", "uid"] {
+    for (field, what) in [("name", "name"), ("namespace", "namespace"), ("uid", "UID")] {
         if before[field] != after[field] {
-            return Err(format!("invalid metadata in object at index 0: metadata.{field} changed"));
+            return Err(format!(
+                "invalid metadata in object at index 0: must have the same {what}: {} != {}",
+                before[field], after[field]
+            ));
         }
     }
     check_labels_and_annotations(before, after)
@@ -186,13 +189,13 @@ mod tests {
         };
         for (answer, want) in [
             (labelled(json!(1)), "must be a map of strings"),
-            (labelled(json!("a b")), "metadata.labels: Invalid value"),
+            (labelled(json!("a b")), "metadata.labels[c]: Invalid value"),
             (answer(huge), "would be larger than"),
             (json!({}), "no response provided"),
             (json!({"response": {"uid": "x"}}), "expected response.uid"),
             (json!({"response": {"uid": "u", "result": {"status": "Failure", "message": "no"}}}), "no"),
             (answer(object.clone()), "invalid groupVersion"),
-            (answer(renamed), "metadata.name changed"),
+            (answer(renamed), "must have the same name"),
         ] {
             assert!(converted(&object, "g/v2", Some("u"), &answer).unwrap_err().contains(want));
         }

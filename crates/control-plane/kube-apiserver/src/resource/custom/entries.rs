@@ -116,19 +116,19 @@ pub fn entries(
             }
         });
         let mut subs = Vec::new();
-        if scale.is_some() {
-            subs.push(Subresource {
-                name: "scale".to_owned(),
-                kind: "Scale".to_owned(),
-                group_version: Some(("autoscaling".to_owned(), "v1".to_owned())),
-                verbs: verbs(&["get", "patch", "update"]),
-            });
-        }
         if has_status {
             subs.push(Subresource {
                 name: "status".to_owned(),
                 kind: text(&names["kind"]),
                 group_version: None,
+                verbs: verbs(&["get", "patch", "update"]),
+            });
+        }
+        if scale.is_some() {
+            subs.push(Subresource {
+                name: "scale".to_owned(),
+                kind: "Scale".to_owned(),
+                group_version: Some(("autoscaling".to_owned(), "v1".to_owned())),
                 verbs: verbs(&["get", "patch", "update"]),
             });
         }

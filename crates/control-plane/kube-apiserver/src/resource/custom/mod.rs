@@ -168,6 +168,13 @@ impl CustomResource {
             (Some(old), false) => self.checks().validator.validate_update(object, old),
             (None, _) => self.checks().validator.validate(object),
         };
+        // An object from before its lists became sets or maps stays writable until it has no duplicates left.
+        let is_duplicate = |error: &FieldError| matches!(error.kind, FieldErrorKind::Duplicate);
+        if errors.iter().any(is_duplicate)
+            && old.is_some_and(|old| self.checks().validator.validate(old).iter().any(is_duplicate))
+        {
+            errors.retain(|error| !is_duplicate(error));
+        }
         if let Some(scale) = &self.scale {
             let spec = (!status).then_some(scale.spec_replicas);
             errors.extend(
