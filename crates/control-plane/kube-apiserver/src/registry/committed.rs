@@ -9,8 +9,11 @@ use jiff::Timestamp;
 use storage::{Error, Expect, WriteOutcome, WriteRequest};
 
 use super::allocation::Allocation;
-use super::write::Write;
-use super::{Registry, Stored, unchanged, uninterrupted};
+use super::write::{Write, encode};
+use super::{Registry, Stored, meta, unchanged, uninterrupted};
+
+/// How an external etcd refuses a value beyond its `--max-request-bytes`.
+const TOO_LARGE: &str = "etcdserver: request is too large";
 
 /// A write that the store has taken.
 #[derive(Debug, Default)]
@@ -63,6 +66,30 @@ impl Write<'_> {
         let expect = stored.map_or(Expect::Absent, |stored| unchanged(stored));
         let effects = Effects { report: self.report(stored, Some(new)), allocation };
         self.registry.put_with(cache, key, expect, Arc::new(new.clone()), lease, effects).await
+    }
+
+    /// As [`Write::put`], but takes the managed fields out of an object that the store finds too large with them. An apply
+    /// depends on them, and fails instead.
+    pub(super) async fn put_to_fit(
+        &self,
+        key: &str,
+        stored: Option<&Arc<Encoded>>,
+        new: &mut Encoded,
+        lease: i64,
+        allocation: Allocation,
+        is_apply: bool,
+    ) -> Result<Stored, Status> {
+        // A reservation ends with the first attempt.
+        let may_repeat = !is_apply && allocation.is_empty();
+        match self.put(key, stored, new, lease, allocation).await {
+            Err(status) if may_repeat && status.message.contains(TOO_LARGE) => {}
+            outcome => return outcome,
+        }
+
+        let mut object: serde_json::Value = serde_json::from_slice(&new.body).map_err(Status::internal)?;
+        meta::clear(&mut object, "managedFields");
+        *new = encode(self.entry, &mut object);
+        self.put(key, stored, new, lease, Allocation::default()).await
     }
 
     /// Removes the object if it is still `stored`.
@@ -137,9 +164,11 @@ mod tests {
     use apimachinery::user::UserInfo;
     use futures::FutureExt as _;
     use serde_json::json;
+    use storage::{KeyRange, LeaseId, RangeRequest, RangeResponse, Revision, Store, WatchStream};
 
     use super::*;
     use crate::registry::testing::lagging_registry;
+    use crate::registry::write::Change;
 
     #[tokio::test]
     async fn a_write_is_reported_once_although_its_client_hangs_up() {
@@ -153,5 +182,68 @@ mod tests {
         let report = tokio::time::timeout(Duration::from_secs(60), reports.recv()).await.unwrap().unwrap();
         assert_eq!((&*report.user, report.after.unwrap().name()), ("alice", "a"));
         assert!(write.create("n", object).await.is_err() && reports.is_empty());
+    }
+
+    /// A store that takes no value of more than 600 bytes.
+    struct SmallStore(Arc<dyn Store>);
+
+    #[async_trait::async_trait]
+    impl Store for SmallStore {
+        async fn write(&self, request: WriteRequest) -> Result<WriteOutcome, Error> {
+            if matches!(&request.change, storage::Change::Put { value, .. } if value.len() > 600) {
+                return Err(Error::Unavailable(TOO_LARGE.to_owned()));
+            }
+            self.0.write(request).await
+        }
+
+        async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
+            self.0.range(request).await
+        }
+
+        async fn watch(&self, range: KeyRange, from: Revision) -> Result<WatchStream, Error> {
+            self.0.watch(range, from).await
+        }
+
+        async fn revision(&self) -> Result<Revision, Error> {
+            self.0.revision().await
+        }
+
+        async fn compact(&self, revision: Revision) -> Result<(), Error> {
+            self.0.compact(revision).await
+        }
+
+        async fn lease_grant(&self, ttl_seconds: i64) -> Result<LeaseId, Error> {
+            self.0.lease_grant(ttl_seconds).await
+        }
+
+        async fn lease_keep_alive(&self, lease: LeaseId) -> Result<(), Error> {
+            self.0.lease_keep_alive(lease).await
+        }
+
+        async fn lease_revoke(&self, lease: LeaseId) -> Result<(), Error> {
+            self.0.lease_revoke(lease).await
+        }
+
+        async fn size_bytes(&self) -> Result<u64, Error> {
+            self.0.size_bytes().await
+        }
+    }
+
+    #[tokio::test]
+    async fn only_an_apply_fails_because_its_managed_fields_do_not_fit_into_the_store() {
+        let (unlimited, _data) = lagging_registry();
+        let store = Arc::new(SmallStore(unlimited.store.clone()));
+        let registry = Registry::new(store, unlimited.clock.clone(), &|_| None, Duration::ZERO);
+        let table = registry.table.load_full();
+        let user = UserInfo::default();
+        let mut write = Write::own(&registry, table.find_any("", "configmaps").unwrap(), &user);
+        let mut object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a"}});
+        object["data"]["k".repeat(250)] = "v".into();
+        let apply = || Change::Apply { config: object.clone(), force: false };
+
+        assert!(write.update("n", "a", apply()).await.is_err());
+        let created = write.create("n", object.clone()).await.unwrap().object.to_value().unwrap();
+        assert_eq!(created["data"], object["data"]);
+        assert!(write.update("n", "a", apply()).await.is_err());
     }
 }

@@ -411,7 +411,7 @@ impl Write<'_> {
             return Err(Status::unknown("resourceVersion should not be set on objects to be created"));
         }
         entry.strategy.to_stored(&mut object)?;
-        let encoded = encode_with(entry, &mut object, managed);
+        let mut encoded = encode_with(entry, &mut object, managed);
         check_limits(&encoded, None)?;
 
         if self.dry_run {
@@ -425,10 +425,11 @@ impl Write<'_> {
                 None => Ok(Written { object: without_revision(encoded), created: true }),
             };
         }
+        let is_apply = object["metadata"]["managedFields"][0]["operation"] == "Apply";
         // A decoded object is ten times the size of its JSON, so it is not kept during the wait for the disk.
         drop(object);
         let (key, lease) = (entry.key(namespace, encoded.name()), self.lease().await?);
-        match self.put(&key, None, &encoded, lease, std::mem::take(allocation)).await? {
+        match self.put_to_fit(&key, None, &mut encoded, lease, std::mem::take(allocation), is_apply).await? {
             Stored::Done { revision } => {
                 let object = Arc::new(Encoded { resource_version: revision, ..encoded });
                 Ok(Written { object, created: true })
@@ -576,7 +577,16 @@ impl Write<'_> {
                 self.remove(&key, &stored).await
             } else {
                 let lease = self.lease().await?;
-                self.put(&key, Some(&stored), &encoded, lease, std::mem::take(allocation)).await
+                let is_apply = matches!(change, Change::Apply { .. });
+                self.put_to_fit(
+                    &key,
+                    Some(&stored),
+                    &mut encoded,
+                    lease,
+                    std::mem::take(allocation),
+                    is_apply,
+                )
+                .await
             };
             match outcome? {
                 Stored::Done { revision } => {
