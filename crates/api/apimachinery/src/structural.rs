@@ -117,6 +117,15 @@ impl Validator {
     pub fn validate_update(&self, object: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = vec![];
         self.check(object, &Path::root(), Some(old), &mut errors);
+
+        // The old object has been converted, so its version and kind are no evidence of what was once accepted.
+        if errors.is_empty() && object.get("metadata").is_some() {
+            for name in ["apiVersion", "kind"] {
+                if let Some((inner, value)) = self.properties.get(name).zip(object.get(name)) {
+                    inner.check(value, &Path::root().child(name), None, &mut errors);
+                }
+            }
+        }
         errors
     }
 
@@ -124,8 +133,36 @@ impl Validator {
     fn check(&self, value: &Value, path: &Path, old: Option<&Value>, errors: &mut Vec<FieldError>) {
         let before = errors.len();
         self.check_value(value, path, old, errors);
-        if errors.len() > before && old == Some(value) {
+        if errors.len() > before && old.is_some_and(|old| self.is_unchanged(value, old)) {
             errors.truncate(before);
+        }
+    }
+
+    /// Whether two values are equal but for the order of map lists.
+    fn is_unchanged(&self, new: &Value, old: &Value) -> bool {
+        match (new, old, &self.items) {
+            _ if new == old => true,
+            (Value::Object(new), Value::Object(old), _) => {
+                new.len() == old.len()
+                    && new.iter().all(|(name, new)| {
+                        let inner = self.properties.get(name).or(self.additional.as_deref());
+                        old.get(name).is_some_and(|old| {
+                            inner.map_or_else(|| new == old, |inner| inner.is_unchanged(new, old))
+                        })
+                    })
+            }
+            (Value::Array(new), Value::Array(old), Some(items)) if !self.list_keys.is_empty() => {
+                // Each old item is matched once, so that a new duplicate counts as a change.
+                let mut unmatched: Vec<&Value> = old.iter().collect();
+                new.len() == old.len()
+                    && new.iter().all(|new| {
+                        let found = unmatched
+                            .iter()
+                            .position(|old| self.list_keys.iter().all(|key| new.get(key) == old.get(key)));
+                        found.is_some_and(|at| items.is_unchanged(new, unmatched.swap_remove(at)))
+                    })
+            }
+            _ => false,
         }
     }
 
@@ -579,5 +616,18 @@ mod tests {
             assert_eq!(errors.len(), want, "{new}");
         }
         assert!(Validator::new(&Value::Null).validate(&json!({"x": 1})).is_empty());
+    }
+
+    #[test]
+    fn ratcheting_ignores_the_order_of_a_map_list_and_never_covers_the_kind() {
+        let validator =
+            Validator::new(&json!({"properties": {"kind": {"enum": ["A"]}, "list": {"maxItems": 1,
+            "items": {}, "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["id"]}}}));
+        let object = |kind: &str, ids: [u8; 2]| json!({"kind": kind, "metadata": {}, "list": [{"id": ids[0]}, {"id": ids[1]}]});
+
+        for (kind, ids, is_valid) in [("A", [2, 1], true), ("A", [1, 1], false), ("B", [1, 2], false)] {
+            let errors = validator.validate_update(&object(kind, ids), &object(kind, [1, 2]));
+            assert_eq!(errors.is_empty(), is_valid, "{kind} {ids:?}");
+        }
     }
 }

@@ -24,11 +24,18 @@ impl CustomTable {
         let mut paths = vec![];
         let additional = version.list("additionalPrinterColumns");
         for column in additional {
+            let description = match column.text("description") {
+                "" => format!(
+                    "Custom resource definition column (in JSONPath format): {}",
+                    column.text("jsonPath")
+                ),
+                given => given.to_owned(),
+            };
             columns.push(json!({
                 "name": column.text("name"),
                 "type": column.text("type"),
                 "format": column.text("format"),
-                "description": column.text("description"),
+                "description": description,
                 "priority": column.int("priority"),
             }));
             paths.push((column.text("type").to_owned(), JsonPath::parse(column.text("jsonPath"))));

@@ -309,8 +309,10 @@ pub(super) fn custom(flavor: Flavor, facts: &Facts, mut resource: CustomResource
         }
     }
     object.insert("x-kubernetes-group-version-kind".into(), kind(&resource.kind));
-    if !resource.selectable_fields.is_null() {
-        object.insert("x-kubernetes-selectable-fields".into(), resource.selectable_fields.take());
+    if let Some(fields) = resource.selectable_fields.as_array() {
+        let paths = fields.iter().filter_map(|field| field["jsonPath"].as_str());
+        let fields: Value = paths.map(|path| json!({"fieldPath": path.trim_start_matches('.')})).collect();
+        object.insert("x-kubernetes-selectable-fields".into(), fields);
     }
     let name = |kind: &str| custom_definition_name(&resource.group, &resource.version, kind);
     let items = json!({"$ref": flavor.reference(&name(&resource.kind))});
