@@ -88,11 +88,16 @@ pub fn prepare_for_update(new: &mut Value, old: &Value) {
     }
 
     let unchanged = |path: &str, new: &Value| new.at(path) == old.at(path);
-    if needs_cluster_ip(&was) && !needs_cluster_ip(&is) && unchanged("spec.clusterIP", new) {
-        new.remove("spec.clusterIP");
-        new.remove("spec.clusterIPs");
-        new.remove("spec.ipFamilies");
-        new.remove("spec.ipFamilyPolicy");
+    if needs_cluster_ip(&was) && !needs_cluster_ip(&is) {
+        if unchanged("spec.clusterIP", new) {
+            new.remove("spec.clusterIP");
+            new.remove("spec.clusterIPs");
+        }
+        for path in ["spec.ipFamilies", "spec.ipFamilyPolicy"] {
+            if unchanged(path, new) {
+                new.remove(path);
+            }
+        }
     }
     if needs_node_ports(&was) && !needs_node_ports(&is) && same_node_ports(new, old) {
         for port in new.list_mut("spec.ports") {
@@ -768,5 +773,17 @@ mod tests {
         let mut service = json!({"spec": {"type": "ExternalName", "internalTrafficPolicy": "Cluster"}});
         prepare_for_create(&mut service);
         assert_eq!(service["spec"], json!({"type": "ExternalName"}));
+    }
+
+    #[test]
+    fn a_service_that_clears_its_address_to_become_an_external_name_loses_its_families() {
+        let old = json!({"spec": {"type": "ClusterIP", "clusterIP": "10.0.0.9", "clusterIPs": ["10.0.0.9"],
+            "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack"}});
+        let mut new = old.clone();
+        new.put("spec.type", "ExternalName");
+        new.remove("spec.clusterIP");
+
+        prepare_for_update(&mut new, &old);
+        assert_eq!(new["spec"], json!({"type": "ExternalName"}));
     }
 }
