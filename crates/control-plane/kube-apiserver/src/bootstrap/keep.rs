@@ -19,6 +19,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Groups and names of resources.
 type Resources = &'static [(&'static str, &'static str)];
 
+const ADDRESSES: Resources = &[("", "services"), (NETWORKING, "ipaddresses")];
 const FLOWS: Resources = &[(FLOW_CONTROL, "flowschemas"), (FLOW_CONTROL, "prioritylevelconfigurations")];
 const SERVICES: Resources = &[("", "services"), ("", "endpoints"), ("discovery.k8s.io", "endpointslices")];
 
@@ -39,7 +40,7 @@ impl Bootstrap {
             self.follow(&[("", "configmaps")], SHORT_DELAY, || self.keep_config_maps()),
             self.follow(&[(RBAC, "clusterroles")], Duration::ZERO, || self.aggregate()),
             self.follow(&[(NETWORKING, "servicecidrs")], SHORT_DELAY, || self.keep_service_cidr()),
-            self.follow(&[(NETWORKING, "ipaddresses")], LONG_DELAY, || self.repair_addresses()),
+            self.follow(ADDRESSES, LONG_DELAY, || self.repair_addresses()),
             self.follow(FLOWS, Duration::ZERO, || self.keep_mandatory_flows()),
             self.follow(FLOWS, LONG_DELAY, || self.ensure_all(flow_control_items())),
         );
