@@ -132,7 +132,8 @@ async fn exchange(
 
     if !status.is_success() {
         let text = String::from_utf8_lossy(&body[..body.len().min(512)]).trim().to_owned();
-        return Err(format!("the server answered {status}: {text}"));
+        let verdict = if status.is_client_error() { "rejected our request with" } else { "answered" };
+        return Err(format!("the server {verdict} {status}: {text}"));
     }
     serde_json::from_slice(&body).map_err(|e| format!("the answer is not JSON: {e}"))
 }
