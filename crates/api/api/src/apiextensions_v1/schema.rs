@@ -421,6 +421,25 @@ fn nested(errors: &mut Errors, schema: &Value, any_of: bool, path: &Path<'_>, de
     }
 }
 
+fn remove_embedded_metadata(value: &mut Value, schema: &Schema) {
+    match (value, schema.items()) {
+        (Value::Array(items), Some(schema)) => {
+            items.iter_mut().for_each(|item| remove_embedded_metadata(item, schema));
+        }
+        (Value::Object(members), _) => {
+            if schema.embedded() {
+                members.remove("metadata");
+            }
+            for (name, member) in members {
+                if let Some(schema) = schema.member(name) {
+                    remove_embedded_metadata(member, schema);
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
 /// Defaults must be valid values. `in_metadata` is true within a resource's kind, version and metadata.
 fn defaults(errors: &mut Errors, schema: &Value, path: &Path<'_>, in_metadata: bool, depth: usize) {
     if depth > DEPTH_MAX || !schema.is_object() {
@@ -442,9 +461,10 @@ fn defaults(errors: &mut Errors, schema: &Value, path: &Path<'_>, in_metadata: b
         };
         let fields = Schema::within_custom(schema);
         if !in_metadata || resource {
-            let mut pruned = default.clone();
-            apimachinery::prune::prune(&mut pruned, &fields);
-            if &pruned != default {
+            // A later release may know more fields of metadata, so those are pruned only when the default is used.
+            let mut checked = default.clone();
+            remove_embedded_metadata(&mut checked, &fields);
+            if !apimachinery::prune::prune(&mut checked, &fields).is_empty() {
                 errors.invalid(&own, default.clone(), "must not have unknown fields");
             }
         }

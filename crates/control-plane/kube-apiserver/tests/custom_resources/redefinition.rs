@@ -217,3 +217,21 @@ async fn duplicates_are_tolerated_only_while_the_stored_object_has_some() {
     let refused = things.patch("a", &PatchParams::default(), &Patch::Merge(json!({"list": [2, 2]}))).await;
     assert!(message(refused.unwrap_err()).contains("Duplicate value"));
 }
+
+#[tokio::test]
+async fn embedded_resources_get_defaults_for_their_type_and_known_metadata() {
+    let text = |default: &str| json!({"type": "string", "default": default});
+    let metadata = json!({"name": "web", "colour": "red"});
+    let properties = json!({
+        "parts": {"type": "object", "x-kubernetes-embedded-resource": true, "properties": {
+            "apiVersion": text("v1"), "kind": text("Pod"), "metadata": {"type": "object", "default": metadata}}},
+        "whole": {"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true,
+            "default": {"apiVersion": "v1", "kind": "Pod", "metadata": metadata}},
+    });
+    let (_cluster, things) = cluster_with(properties, json!({"parts": {}})).await;
+
+    let read = things.get("a").await.unwrap().data;
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web"}});
+    assert_eq!(read["parts"], pod);
+    assert_eq!(read["whole"], pod);
+}

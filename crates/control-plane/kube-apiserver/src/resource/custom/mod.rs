@@ -307,9 +307,7 @@ impl Resource for CustomResource {
         let stored_in = object["apiVersion"].as_str().unwrap_or_default();
         if let Some(version) = self.schemas.find(stored_in) {
             self.fit(object, &version.schema);
-            if version.has_defaults {
-                apimachinery::defaults::apply(object, &version.schema);
-            }
+            version.apply_defaults(object);
         }
         self.convert(object, &self.api_version)
     }
@@ -382,8 +380,10 @@ impl Resource for CustomResource {
     }
 
     fn defaults(&self, object: &mut Value) {
-        if self.has_defaults {
-            apimachinery::defaults::apply(object, self.own_schema());
+        if self.has_defaults
+            && let Some(version) = self.schemas.find(&self.api_version)
+        {
+            version.apply_defaults(object);
         }
     }
 

@@ -10,13 +10,32 @@ use apimachinery::structural::Validator;
 use expression::rules::Rules as CelRules;
 use serde_json::Value;
 
+const EMBEDDED: &str = "x-kubernetes-embedded-resource";
+
 /// A version that objects may be in.
 pub struct Version {
     pub api_version: String,
     pub schema: Arc<Schema>,
-    pub has_defaults: bool,
+    has_defaults: bool,
     /// Whether the schema has embedded resources.
     pub has_embedded: bool,
+    /// The schema to take defaults from, if it declares some for the type or metadata of an embedded resource. In
+    /// `schema` those fields have their built-in types, without defaults.
+    declared: Option<Arc<Schema>>,
+}
+
+impl Version {
+    /// Sets the fields that the object lacks and the schema has defaults for.
+    pub fn apply_defaults(&self, object: &mut Value) {
+        if !self.has_defaults {
+            return;
+        }
+        apimachinery::defaults::apply(object, self.declared.as_ref().unwrap_or(&self.schema));
+        // Metadata is the one place where a default may have unknown fields.
+        if self.has_embedded {
+            apimachinery::prune::prune(object, &self.schema);
+        }
+    }
 }
 
 /// All versions of a CRD: stored objects may be in any of them.
@@ -55,11 +74,13 @@ impl Schemas {
             let group = spec["group"].as_str().unwrap_or_default();
             let version = |version: &Value| {
                 let open_api = &version["schema"]["openAPIV3Schema"];
+                let has_embedded = mentions(open_api, EMBEDDED);
                 Version {
                     api_version: api_version(group, version["name"].as_str().unwrap_or_default()),
                     schema: Schema::custom(open_api),
                     has_defaults: mentions(open_api, "default"),
-                    has_embedded: mentions(open_api, "x-kubernetes-embedded-resource"),
+                    has_embedded,
+                    declared: has_embedded.then(|| declared_schema(open_api)).flatten(),
                 }
             };
             spec["versions"].as_array().into_iter().flatten().map(version).collect()
@@ -92,14 +113,34 @@ impl Schemas {
 
 /// Turns pruning off at every level, for a CRD from `v1beta1`, whose schema may describe only some of the fields.
 fn preserve_unknown_fields(schema: &mut Value) {
-    let Some(keywords) = schema.as_object_mut() else { return };
-    keywords.insert("x-kubernetes-preserve-unknown-fields".to_owned(), true.into());
-    for (keyword, value) in keywords {
+    visit(schema, &mut |nested| nested["x-kubernetes-preserve-unknown-fields"] = true.into());
+}
+
+/// The schema with its embedded resources as plain objects, unless that adds no defaults.
+fn declared_schema(open_api: &Value) -> Option<Arc<Schema>> {
+    let mut plain = open_api.clone();
+    let mut adds_defaults = false;
+    visit(&mut plain, &mut |nested| {
+        if nested[EMBEDDED] == true {
+            nested[EMBEDDED] = false.into();
+            let has_default = |name: &str| mentions(&nested["properties"][name], "default");
+            adds_defaults |= ["apiVersion", "kind", "metadata"].into_iter().any(has_default);
+        }
+    });
+    adds_defaults.then(|| Schema::custom(&plain))
+}
+
+/// Calls `change` with a schema and with those of its fields and items, at every level.
+fn visit(schema: &mut Value, change: &mut impl FnMut(&mut Value)) {
+    if schema.is_object() {
+        change(schema);
+    }
+    for (keyword, value) in schema.as_object_mut().into_iter().flatten() {
         match (keyword.as_str(), value) {
             ("properties", Value::Object(properties)) => {
-                properties.values_mut().for_each(preserve_unknown_fields)
+                properties.values_mut().for_each(|nested| visit(nested, change));
             }
-            ("items" | "additionalProperties", nested) => preserve_unknown_fields(nested),
+            ("items" | "additionalProperties", nested) => visit(nested, change),
             _ => {}
         }
     }
