@@ -274,7 +274,12 @@ mod tests {
 
     #[test]
     fn the_table_is_complete() {
-        let defaults = defaults(true);
+        let defaults = defaults_with(OptionalKinds {
+            pod_groups: true,
+            device_taint_rules: true,
+            trust_bundles: true,
+            pod_certificates: true,
+        });
         let count = |resource: &str| defaults.iter().filter(|d| d.resource == resource).count();
         assert_eq!(count("clusterroles"), TABLE.lines().filter(|l| l.starts_with("clusterrole ")).count());
         assert!(count("clusterroles") > 60 && count("clusterrolebindings") > 45);
