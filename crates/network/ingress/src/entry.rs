@@ -1,6 +1,7 @@
 //! Where a request comes from. Pure.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::RawFd;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue};
@@ -29,6 +30,8 @@ pub struct Entry {
     pub client_port: HeaderValue,
     /// `None` unless the client was asked for a certificate.
     pub presented: Option<Arc<Presented>>,
+    /// The connection's socket, which hyper hides after a protocol upgrade.
+    pub socket: Option<RawFd>,
 }
 
 fn usual_port(secure: bool) -> u16 {
@@ -57,6 +60,7 @@ impl Entry {
             client: as_header(client),
             client_port: original_destination.map_or(usual_port(secure), |to| to.port()).into(),
             presented: None,
+            socket: None,
         }
     }
 

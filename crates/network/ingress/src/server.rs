@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -127,6 +128,8 @@ pub async fn connection(
     activity: Arc<Activity>,
     shutdown: CancellationToken,
 ) -> io::Result<()> {
+    entry.socket = Some(stream.as_raw_fd());
+
     // A connection that is passed on counts as a request under way, and is not closed to make room.
     let busy = || Activity::begin_request(&Arc::downgrade(&activity));
     let Some(tls) = tls else {

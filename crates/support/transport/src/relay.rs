@@ -4,7 +4,7 @@
 //! yet. Clients of exec send pings, and on a slow line megabytes are still unsent when the command ends. So a
 //! connection stays open until its peer has closed it.
 
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, RawFd};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -55,6 +55,15 @@ pub async fn relay_tcp(
     backend: impl AsyncRead + AsyncWrite + AsRawFd,
 ) {
     let sockets = [client.as_raw_fd(), backend.as_raw_fd()];
+    relay_wrapped_tcp(client, backend, &sockets).await;
+}
+
+/// Like [`relay_tcp`], for streams that hide their sockets. It waits for the delivery of the last bytes only on `sockets`.
+pub async fn relay_wrapped_tcp(
+    client: impl AsyncRead + AsyncWrite,
+    backend: impl AsyncRead + AsyncWrite,
+    sockets: &[RawFd],
+) {
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_backend, mut to_backend) = tokio::io::split(backend);
 
@@ -77,7 +86,7 @@ pub async fn relay_tcp(
     }
 
     let delivered = async {
-        while sockets.into_iter().any(is_sending) {
+        while sockets.iter().any(|socket| is_sending(*socket)) {
             tokio::time::sleep(SEND_QUEUE_POLL_INTERVAL).await;
         }
     };

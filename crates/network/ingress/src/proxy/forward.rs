@@ -1,5 +1,6 @@
 //! Sends a request to an endpoint, and makes the client's response of the endpoint's.
 
+use std::os::fd::RawFd;
 use std::time::Duration;
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -10,6 +11,7 @@ use http_body_util::{Either, Full};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use transport::relay::relay_wrapped_tcp;
 
 use super::Proxy;
 use super::answers::Problem;
@@ -34,6 +36,7 @@ const ROUNDS_MAX: usize = 4;
 /// The client's side of a protocol upgrade.
 pub struct Tunnel {
     client: OnUpgrade,
+    socket: Option<RawFd>,
     pub slot: Option<Slot>,
 }
 
@@ -141,7 +144,11 @@ pub fn outgoing(
     entry: &Entry,
 ) -> (Request<Outgoing>, Option<Tunnel>) {
     let upgrade = upgrade_wanted(&request);
-    let tunnel = upgrade.is_some().then(|| Tunnel { client: hyper::upgrade::on(&mut request), slot: None });
+    let tunnel = upgrade.is_some().then(|| Tunnel {
+        client: hyper::upgrade::on(&mut request),
+        socket: entry.socket,
+        slot: None,
+    });
     let (mut parts, body) = request.into_parts();
     let headers = &mut parts.headers;
     remove_hop_by_hop(headers);
@@ -223,12 +230,12 @@ fn incoming(
     pool: &Pool,
 ) -> Result<Response<Body>, Problem> {
     let switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-    if switched && let Some(Tunnel { client, slot }) = tunnel {
+    if switched && let Some(Tunnel { client, socket, slot }) = tunnel {
         let server = hyper::upgrade::on(&mut response);
         pool.tasks.spawn(async move {
             let _slot = slot;
             if let (Ok(client), Ok(server)) = tokio::join!(client, server) {
-                transport::relay::relay(TokioIo::new(client), TokioIo::new(server)).await;
+                relay_wrapped_tcp(TokioIo::new(client), TokioIo::new(server), socket.as_slice()).await;
             }
         });
     } else if switched || has_other_coding(response.headers()) {

@@ -253,3 +253,28 @@ async fn requests_are_logged_and_counted_if_the_class_says_so() {
     }
     assert!(!running.get("a.test", "/.well-known/isopod/metrics", "").await.contains("isopod_ingress"));
 }
+
+#[tokio::test]
+async fn a_websocket_client_that_only_writes_notices_that_its_backend_has_closed() {
+    const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: websocket\r\n\r\n";
+    let closing = listen(|mut stream: TcpStream| async move {
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap());
+        }
+        stream.write_all(format!("HTTP/1.1 101 Switching Protocols\r\n{UPGRADE}").as_bytes()).await.unwrap();
+    });
+    let mut api = Api::default();
+    api.serve("one", Value::Null, &[closing.await]);
+    let running = start().await;
+    running.annotate(&api, &[]);
+
+    let mut client = TcpStream::connect(running.http).await.unwrap();
+    client.write_all(format!("GET / HTTP/1.1\r\nHost: a.test\r\n{UPGRADE}").as_bytes()).await.unwrap();
+    let mut status_line = [0; 12];
+    client.read_exact(&mut status_line).await.unwrap();
+    assert_eq!(&status_line, b"HTTP/1.1 101");
+
+    let more_than_sockets_buffer = vec![0; 128 << 20];
+    assert!(client.write_all(&more_than_sockets_buffer).await.is_err());
+}
