@@ -41,7 +41,7 @@ impl Api {
 
     /// The objects of a collection, and then their changes.
     pub fn watch(&self, path: &str, field_selector: &str) -> Watch<'_> {
-        let path = format!("{path}?watch=true&fieldSelector={field_selector}&allowWatchBookmarks=true");
+        let path = format!("{path}?watch=true&fieldSelector={field_selector}");
         Watch { api: self, path, version: String::new(), body: None, buffer: Vec::new() }
     }
 
@@ -79,9 +79,6 @@ impl Watch<'_> {
                 let (kind, object) = (event["type"].take(), event["object"].take());
                 ensure!(kind != "ERROR", "watch {}: {}", self.path, object["message"]);
                 self.version = object["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
-                if kind == "BOOKMARK" {
-                    continue;
-                }
                 return Ok((kind, object));
             }
             let mut body = match self.body.take() {
