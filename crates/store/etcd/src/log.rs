@@ -577,9 +577,15 @@ impl Log {
         self.sync_if_lazy()?;
         let number = self.next_file.fetch_add(1, Ordering::Relaxed);
         let name = FileName::Log { file: number, first };
-        self.file = self.shared.disk.append_to(&name.to_string(), 0)?;
-        self.shared.disk.sync()?;
-        self.shared.files.open(name)?;
+        let disk = &self.shared.disk;
+        let file = disk.append_to(&name.to_string(), 0)?;
+        if let Err(error) = disk.sync().and_then(|()| self.shared.files.open(name)) {
+            // The log goes on in the present file, and only the last file may have a torn tail.
+            disk.remove(&name.to_string())?;
+            return disk.sync().and(Err(error));
+        }
+
+        self.file = file;
         self.files.insert(number, (name, 0));
         (self.file_number, self.file_len) = (number, 0);
         Ok(())

@@ -1,7 +1,9 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use crate::disk::{Disk, ReadFile};
 use crate::{Directory, Engine, Options, Put};
 
 use super::*;
@@ -52,4 +54,59 @@ async fn a_small_store_shrinks_after_each_compaction_and_keeps_few_files() {
     let request = storage::RangeRequest::new(storage::KeyRange::prefix("/kept/"));
     let found = storage::Store::range(&engine, request).await.unwrap();
     assert_eq!(found.kvs.iter().filter(|kv| kv.value == "kept").count(), 8);
+}
+
+/// A directory whose process can be out of file descriptors for reading.
+struct Exhaustible {
+    directory: Directory,
+    is_exhausted: AtomicBool,
+}
+
+impl Disk for Exhaustible {
+    fn list(&self) -> io::Result<Vec<String>> {
+        self.directory.list()
+    }
+
+    fn open(&self, name: &str) -> io::Result<Arc<dyn ReadFile>> {
+        if self.is_exhausted.load(Ordering::Relaxed) {
+            return Err(io::Error::other("too many open files"));
+        }
+        self.directory.open(name)
+    }
+
+    fn append_to(&self, name: &str, len: u64) -> io::Result<Box<dyn AppendFile>> {
+        self.directory.append_to(name, len)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.directory.rename(from, to)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.directory.remove(name)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.directory.sync()
+    }
+}
+
+#[tokio::test]
+async fn writes_stay_readable_when_the_next_file_cannot_be_opened() {
+    let directory = tempfile::tempdir().unwrap();
+    let disk = Arc::new(Exhaustible {
+        directory: Directory::open(directory.path()).unwrap(),
+        is_exhausted: AtomicBool::new(false),
+    });
+    let options = Options { sync: false, cache_bytes: 0, segment_bytes: 4096, ..Options::default() };
+    let engine = Engine::open(disk.clone(), options).unwrap();
+
+    for (key, is_exhausted) in [("/a", true), ("/b", true), ("/c", false), ("/d", false)] {
+        disk.is_exhausted.store(is_exhausted, Ordering::Relaxed);
+        engine.put(Put::new(key.into(), vec![7; 5000].into())).await.unwrap();
+    }
+
+    let request = storage::RangeRequest::new(storage::KeyRange::prefix("/"));
+    let found = storage::Store::range(&engine, request).await.unwrap();
+    assert_eq!(found.kvs.iter().filter(|kv| kv.value == vec![7_u8; 5000]).count(), 4);
 }
