@@ -61,6 +61,7 @@ impl Names {
         let own = meta::text(definition, "name");
         let mut names = requested.as_object().cloned().unwrap_or_default();
         let mut conflict = None;
+        let mut reported = None;
 
         for (field, sort, reason) in FIELDS {
             let held = each(&before[field]);
@@ -75,6 +76,9 @@ impl Names {
             }
 
             conflict = Some((reason, aggregate(&errors)));
+            if let Some(error) = errors.into_iter().find(|error| reports(definition, reason, error)) {
+                reported = Some((reason, error));
+            }
             match before.get(field) {
                 Some(kept) => names.insert(field.to_owned(), kept.clone()),
                 None => names.remove(field),
@@ -83,8 +87,15 @@ impl Names {
 
         let names = Value::Object(names);
         self.hold(definition, &names);
-        Accepted { names, conflict }
+        // Servers of other releases pick another of several conflicts, and would overwrite this one without end.
+        Accepted { names, conflict: reported.or(conflict) }
     }
+}
+
+/// Whether a CRD has a condition with this reason and message.
+fn reports(definition: &Value, reason: &str, message: &str) -> bool {
+    let mut conditions = definition["status"]["conditions"].as_array().into_iter().flatten();
+    conditions.any(|condition| condition["reason"] == reason && condition["message"] == message)
 }
 
 fn key(definition: &Value, sort: Sort, name: &str) -> (String, Sort, String) {
@@ -94,4 +105,24 @@ fn key(definition: &Value, sort: Sort, name: &str) -> (String, Sort, String) {
 /// The names in a field, which has one or a list of them.
 fn each(field: &Value) -> Vec<String> {
     field.as_str().map_or_else(|| custom::texts(field), |name| vec![name.to_owned()])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reported_conflict_stays_for_as_long_as_it_exists() {
+        let contested = json!({"singular": "thing", "kind": "Thing"});
+        let mut names = Names::default();
+        names.hold(&json!({"metadata": {"name": "first"}}), &contested);
+
+        for (name, reason) in [("thing", "SingularConflict"), ("earlier", "KindConflict")] {
+            let condition =
+                json!({"reason": "SingularConflict", "message": format!("{name:?} is already in use")});
+            let second = json!({"metadata": {"name": "second"}, "spec": {"names": contested},
+                "status": {"conditions": [condition]}});
+            assert_eq!(names.accept(&second).conflict.unwrap().0, reason);
+        }
+    }
 }
