@@ -65,6 +65,16 @@ pub use crate::resource::custom;
 pub mod wire {
     pub use crate::encode::{decoding::*, patching::*, *};
 }
+/// The former interface of `outbound::Trust`, kept for compatibility.
+#[doc(hidden)]
+pub mod server_certificates {
+    use ::outbound::Trust;
+
+    /// TLS settings that trust the CAs of a PEM bundle or, without one, any server.
+    pub fn checked_by(bundle: Option<&[u8]>) -> anyhow::Result<rustls::ClientConfig> {
+        Ok(bundle.map_or(Trust::Anybody, |pem| Trust::Bundle(pem.to_vec())).tls_config()?)
+    }
+}
 
 pub use crate::config::Config;
 pub use crate::flags::{
