@@ -87,7 +87,8 @@ impl Event {
     }
 }
 
-/// Higher priority first, then who came first.
+/// Higher priority first, then who came first. A pod arrives anew after each failed attempt, or a few pods with slow
+/// attempts would keep all later ones waiting.
 pub type Rank = (Reverse<i32>, u64);
 
 #[derive(Debug)]
@@ -109,6 +110,7 @@ struct Entry {
     pod: Arc<Pod>,
     attempts: u32,
     arrived: u64,
+    first_arrived: u64,
     /// How many attempts in a row ended with an error.
     errors: u32,
     first_tried: Option<Instant>,
@@ -195,6 +197,7 @@ impl Queue {
                         pod,
                         attempts: 0,
                         arrived,
+                        first_arrived: arrived,
                         first_tried: None,
                         errors: 0,
                         backoff_ends: None,
@@ -328,9 +331,9 @@ impl Queue {
         self.in_flight.contains(uid)
     }
 
-    /// What pods are ordered by: the least is first.
+    /// What the pods of a group are ordered by, the same in every attempt: the least is first.
     pub fn rank(&self, uid: &str) -> Option<Rank> {
-        self.entries.get(uid).map(|entry| (Reverse(entry.pod.priority), entry.arrived))
+        self.entries.get(uid).map(|entry| (Reverse(entry.pod.priority), entry.first_arrived))
     }
 
     /// How often a pod was tried, and since when.
@@ -393,6 +396,8 @@ impl Queue {
         entry.backoff_ends = Some(backoff_ends);
         entry.refused_by = refused_by;
         entry.errors = 0;
+        self.arrivals += 1;
+        entry.arrived = self.arrivals;
         entry.flushed = false;
         if let Place::InFlight { events, changed } = &entry.place
             && (*changed || events.iter().any(|event| event.helps(&entry.refused_by)))
@@ -431,6 +436,8 @@ impl Queue {
         self.leave(uid);
         let Some(entry) = self.entries.get_mut(uid) else { return };
         entry.errors += 1;
+        self.arrivals += 1;
+        entry.arrived = self.arrivals;
         entry.refused_by.clear();
 
         let at = now + self.backoff.unwrap_or(BACKOFF).after(entry.errors);
@@ -592,6 +599,28 @@ mod tests {
         queue.cluster_changed(Event::Freed, now);
         queue.unschedulable("a", ["NodeResourcesFit"].into(), now);
         assert!(queue.deadline().is_some_and(|at| at <= now + BACKOFF.max));
+    }
+
+    #[test]
+    fn pods_whose_attempts_outlast_their_back_off_do_not_starve_later_ones() {
+        for is_error in [true, false] {
+            let mut queue = Queue::default();
+            let mut now = Instant::now();
+            let uids = ["slow", "also-slow", "later"];
+            for uid in uids {
+                queue.put(Arc::new(Pod { uid: uid.into(), ..Pod::default() }), true);
+            }
+
+            for uid in uids.repeat(2) {
+                assert_eq!(queue.pop(now).unwrap().uid, uid);
+                now += BACKOFF.max;
+                queue.cluster_changed(Event::Devices, now);
+                match is_error {
+                    true => queue.back_off(uid, now),
+                    false => queue.unschedulable(uid, ["DynamicResources"].into(), now),
+                }
+            }
+        }
     }
 
     #[test]
