@@ -8,6 +8,7 @@ mod group_attempt;
 mod group_preemption;
 mod group_topology;
 mod reporter;
+mod state_lock;
 mod status_patch;
 #[cfg(test)]
 mod tests;
@@ -23,7 +24,6 @@ use client::{Client, EventRecorder};
 use hashbrown::HashMap;
 use k8s_openapi::api::core::v1::Pod as ApiPod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
-use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -32,6 +32,7 @@ use self::binding::Placement;
 use self::eviction::Eviction;
 use self::group_attempt::Due;
 use self::reporter::Reporter;
+use self::state_lock::StateLock;
 use self::writes::Writes;
 use crate::cache::snapshot::Snapshot;
 use crate::configuration::Configuration;
@@ -54,7 +55,7 @@ const EVENTS_MAX: usize = 10_000;
 
 #[derive(Default)]
 pub(crate) struct Shared {
-    pub(crate) state: Mutex<State>,
+    pub(crate) state: StateLock,
     pub(crate) wake: Notify,
     /// Marked with every change of a claim, a volume or a node. Pods in PreBind wait for these.
     pub(crate) pre_bind_changes: tokio::sync::watch::Sender<()>,
@@ -528,13 +529,10 @@ impl Scheduler {
             self.shared.state.lock().snapshot.devices.now = jiff::Timestamp::now();
         }
         let outcome = match self.extenders.interested(pod) {
-            false => {
-                let mut state = self.shared.state.lock();
-                match state.queue.contains(&pod.uid) {
-                    true => state.decide(pod),
-                    false => return Outcome::Nothing,
-                }
-            }
+            false => match self.shared.run_step(pod, State::decide).await {
+                Some(outcome) => outcome,
+                None => return Outcome::Nothing,
+            },
             true => self
                 .decide_with_extenders(pod)
                 .await
@@ -630,20 +628,23 @@ impl Scheduler {
 
     /// As [`State::decide`], with what extenders have to say.
     async fn decide_with_extenders(&self, pod: &Arc<Pod>) -> Result<Outcome, ExtenderError> {
-        let (found, names) = {
-            let mut state = self.shared.state.lock();
-            if !state.queue.contains(&pod.uid) {
-                return Ok(Outcome::Nothing);
-            }
-            let Some(found) = state.feasible(pod) else { return Ok(Outcome::Nothing) };
+        let filter = |state: &mut State, pod: &Arc<Pod>| {
+            let found = state.feasible(pod)?;
             let name = |(slot, score): &(usize, i64)| (state.snapshot.nodes[*slot].name.clone(), *score);
             let names: Vec<(String, i64)> = found.scores.iter().map(name).collect();
-            (found, names)
+            Some((found, names))
         };
+        let Some((found, names)) = self.shared.run_step(pod, filter).await.flatten() else {
+            return Ok(Outcome::Nothing);
+        };
+
         let object = self.client.informer::<ApiPod>().get(&pod.namespace, &pod.name);
         let nodes = self.client.informer::<k8s_openapi::api::core::v1::Node>();
         let filtered = self.extenders.filter_and_score(pod, object.as_deref(), names, nodes.raw()).await?;
-        let outcome = self.shared.state.lock().select(pod, found, filtered, self.extenders.preempt(pod));
+
+        let consulted = self.extenders.preempt(pod);
+        let select = move |state: &mut State, pod: &Arc<Pod>| state.select(pod, found, filtered, consulted);
+        let outcome = self.shared.run_step(pod, select).await.unwrap_or(Outcome::Nothing);
         self.consult(pod, object.as_deref(), outcome).await
     }
 
