@@ -235,6 +235,9 @@ fn victims_on(
         context.move_pod(pod, victim, &node, -1, snapshot);
     }
     fits(profile, &context, pod, &node, snapshot)?;
+    // Victims free no devices, and a search that timed out must not make a pod a victim.
+    context.skip_devices();
+
     lesser.sort_by(|a, b| importance(a).cmp(&importance(b)));
     let mut allowances = Allowances::new(budgets);
     let (protected, free): (Vec<_>, Vec<_>) =

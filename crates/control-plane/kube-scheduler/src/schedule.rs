@@ -143,6 +143,11 @@ impl Context {
         Ok(Context { relations, limits, volumes, devices })
     }
 
+    /// Leaves the search for devices out of further checks.
+    pub(crate) fn skip_devices(&mut self) {
+        self.devices = None;
+    }
+
     /// Simulates adding `other` to `node` (`sign` 1) or removing it (-1).
     pub fn move_pod(&mut self, pod: &Pod, other: &Pod, node: &Node, sign: i64, snapshot: &Snapshot) {
         if let Some(relations) = &mut self.relations {

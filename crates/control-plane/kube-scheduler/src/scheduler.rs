@@ -230,11 +230,15 @@ impl State {
         let devices = match devices::of_pod(profile, pod, &self.snapshot.devices) {
             Ok(Some(own)) => {
                 let node = self.snapshot.node(&node);
-                node.and_then(|node| devices::allocate(&self.snapshot.devices, &own, node).ok())
+                node.map(|node| devices::allocate(&self.snapshot.devices, &own, node))
             }
             _ => None,
         };
-        let devices = devices.unwrap_or_default();
+        let devices = match devices.transpose() {
+            Ok(devices) => devices.unwrap_or_default(),
+            // A search that has just succeeded may time out when it is repeated.
+            Err(rejection) => return Outcome::Failed(rejection.reasons.join(", ")),
+        };
         for (claim, allocation) in &devices.claims {
             if let Some(allocation) = allocation {
                 let group = groups::key(pod).filter(|_| pod.member.is_some());

@@ -384,3 +384,36 @@ fn a_claim_for_more_devices_than_it_can_hold_is_told_the_limit() {
     let error = allocate(&mut inventory(json!([])), &[claim], "n").unwrap_err();
     assert_eq!(error, "claim default/c: number of requested devices 34 exceeds the claim limit of 32");
 }
+
+#[test]
+fn the_timeout_covers_selectors() {
+    let mut inventory = inventory(json!([{"name": "d"}]));
+    let request = json!({"name": "r", "exactly": {"deviceClassName": "none", "allocationMode": "All"}});
+    let claim = claim("c", json!({"requests": [request]}));
+    inventory.keep(claim.clone());
+
+    let profile = Profile { device_search_timeout: std::time::Duration::from_nanos(1), ..Profile::default() };
+    let own = devices::of_pod(&profile, &pod(&[claim]), &inventory).unwrap().unwrap();
+    let rejection = devices::allocate(&inventory, &own, &node("n")).unwrap_err();
+    assert_eq!(rejection.reasons, ["timed out trying to allocate devices"]);
+}
+
+#[test]
+fn a_claim_that_a_pod_names_twice_is_allocated_once() {
+    let claim = claim("c", json!({"requests": [{"name": "r", "exactly": {"deviceClassName": "any"}}]}));
+    let found = allocate(&mut inventory(json!([{"name": "d"}])), &[claim.clone(), claim], "n").unwrap();
+    assert_eq!(names(&found), "r=d");
+}
+
+#[test]
+fn many_claims_do_not_overflow_the_stack() {
+    let allocate_many = |spec: Value| {
+        let claims: Vec<_> = (0..10_000).map(|n| claim(&format!("c{n}"), spec.clone())).collect();
+        let mut inventory = inventory(json!([{"name": "d", "allowMultipleAllocations": true}]));
+        allocate(&mut inventory, &claims, "n").map(|found| found.len())
+    };
+    assert_eq!(allocate_many(json!({})), Ok(10_000));
+
+    let one_share = json!({"requests": [{"name": "r", "exactly": {"deviceClassName": "any"}}]});
+    assert_eq!(allocate_many(one_share).unwrap_err(), "the pod's claims request more than 512 devices");
+}

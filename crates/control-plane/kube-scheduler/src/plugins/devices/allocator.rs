@@ -1,7 +1,7 @@
 //! The device allocator: searches a node for devices that satisfy every request and constraint of a pod's claims.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use apimachinery::quantity::Quantity;
 use expression::devices::{Attribute, Device as View, InvalidSelector, MatchError};
@@ -18,8 +18,10 @@ use crate::cache::inventory::{Amounts, Class, Inventory};
 
 /// The maximum number of devices per claim.
 const RESULTS_MAX: usize = 32;
-/// The time that checking one device is taken to cost. Counting steps instead of reading a clock makes a search repeatable.
-const STEP: Duration = Duration::from_micros(2);
+/// The maximum number of devices that one search allocates. It recurses for each, so the stack sets a limit.
+const POD_RESULTS_MAX: usize = 512;
+/// The clock is read once in this many checks of a device, and before each selector.
+const CHECKS_PER_READING: u64 = 256;
 
 /// A request, or one subrequest of a prioritized list.
 #[derive(Debug)]
@@ -100,7 +102,8 @@ struct Search<'a, 's> {
     found: Found<'a>,
     /// Whether a device meets a request: by claim, request, alternative and device.
     meets: HashMap<(usize, usize, usize, usize), bool>,
-    time_left: Duration,
+    checks: u64,
+    deadline: Option<Instant>,
 }
 
 /// Why a search ended without an answer.
@@ -125,6 +128,8 @@ pub enum AllocationError {
     Constraint { claim: String, request: String, device: String },
     #[error("claim {claim}: number of requested devices {count} exceeds the claim limit of {}", RESULTS_MAX)]
     TooMany { claim: String, count: usize },
+    #[error("the pod's claims request more than {} devices", POD_RESULTS_MAX)]
+    TooManyForPod,
     #[error("{whose}: CEL compile error: {source}")]
     InvalidSelector { whose: String, source: InvalidSelector },
     #[error("{whose}: CEL runtime error: {source}")]
@@ -142,7 +147,8 @@ pub fn search<'a>(
 ) -> Result<Option<Found<'a>>, AllocationError> {
     let pools = Pools::of(inventory, node);
     let found = Found { pools, wants: Vec::new(), taken: Vec::new(), chosen: Vec::new() };
-    let mut search = Search { inventory, claims, found, meets: HashMap::new(), time_left: timeout };
+    let deadline = Instant::now().checked_add(timeout);
+    let mut search = Search { inventory, claims, found, meets: HashMap::new(), checks: 0, deadline };
     for (number, claim) in claims.iter().enumerate() {
         let requests = spec(claim).and_then(|s| s.requests.as_deref()).unwrap_or_default();
         search.found.chosen.push(vec![0; requests.len()]);
@@ -245,7 +251,18 @@ impl<'a> Search<'a, '_> {
     }
 
     fn claim(&mut self, claim: usize) -> Result<Step, AllocationError> {
-        if claim == self.claims.len() { Ok(Step::Done) } else { self.request(claim, 0) }
+        // Claims without requests take no stack, however many there are.
+        match (claim..self.claims.len()).find(|next| !self.found.wants[*next].is_empty()) {
+            Some(next) => self.request(next, 0),
+            None => Ok(Step::Done),
+        }
+    }
+
+    fn check_deadline(&self) -> Result<(), AllocationError> {
+        match self.deadline {
+            Some(deadline) if Instant::now() >= deadline => Err(AllocationError::TimedOut),
+            _ => Ok(()),
+        }
     }
 
     fn request(&mut self, claim: usize, request: usize) -> Result<Step, AllocationError> {
@@ -345,7 +362,14 @@ impl<'a> Search<'a, '_> {
         alternative: usize,
         device: usize,
     ) -> Result<bool, AllocationError> {
-        self.time_left = self.time_left.checked_sub(STEP).ok_or(AllocationError::TimedOut)?;
+        self.checks += 1;
+        if self.checks.is_multiple_of(CHECKS_PER_READING) {
+            self.check_deadline()?;
+        }
+        if self.found.taken.len() >= POD_RESULTS_MAX {
+            return Err(AllocationError::TooManyForPod);
+        }
+
         let candidate = &self.found.pools.devices[device];
         let want = &self.found.wants[claim][request][alternative];
         let shared = is_shared(candidate.device);
@@ -474,6 +498,7 @@ impl<'a> Search<'a, '_> {
         let own = own.map(|(n, s)| (format!("claim {owner}: selector #{n}"), s));
         let mut meets = true;
         for (whose, selector) in of_class.chain(own) {
+            self.check_deadline()?;
             let source = selector.cel.as_ref().map(|cel| cel.expression.as_str()).unwrap_or_default();
             let selector = self.inventory.selector(source);
             let selector = match &*selector {

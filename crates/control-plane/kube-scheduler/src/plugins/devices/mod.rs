@@ -7,10 +7,9 @@ pub mod extended;
 mod pools;
 mod result;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, NodeSelector};
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
@@ -30,7 +29,7 @@ use extended::Extended;
 pub(crate) const NAME: &str = "DynamicResources";
 /// The maximum number of subrequests; also the score of the first one.
 const ALTERNATIVES_MAX: usize = 8;
-/// After a search has timed out, each further node gets this fraction of the time. No other pod is scheduled meanwhile.
+/// Once an attempt has outlasted the timeout, each further node gets this fraction of it, because all other pods wait.
 const AFTER_TIMEOUT_DIVISOR: u32 = 100;
 
 /// The claims of a pod, resolved once per scheduling attempt.
@@ -43,8 +42,8 @@ pub struct PodDevices {
     /// A claim whose devices have failed, or have not become ready in time.
     failed: Option<Arc<ResourceClaim>>,
     search_timeout: Duration,
-    /// Whether the search has timed out on any node.
-    timed_out: Arc<AtomicBool>,
+    /// When the attempt began.
+    began: Instant,
 }
 
 /// A pod's device allocations on a node.
@@ -102,6 +101,7 @@ pub fn of_pod(profile: &Profile, pod: &Pod, inventory: &Inventory) -> Result<Opt
     }
     let (mut all, mut pending) = (Vec::new(), HashMap::new());
     let group = groups::key(pod).filter(|_| pod.member.is_some());
+    let mut names = HashSet::new();
     for entry in &pod.device_claims {
         let (name, made_for_pod) = match claims::claim_of(entry, &pod.device_claim_statuses) {
             ClaimOf::Named { name, made_for_pod } => (name, made_for_pod),
@@ -124,6 +124,9 @@ pub fn of_pod(profile: &Profile, pod: &Pod, inventory: &Inventory) -> Result<Opt
                 pod.key()
             )));
         }
+        if !names.insert(name) {
+            continue;
+        }
         let shared = group.as_ref().and_then(|group| inventory.pending_in_group(claim, group));
         if let Some(allocation) = shared {
             pending.insert(claim.metadata.uid.clone().unwrap_or_default(), allocation.clone());
@@ -141,7 +144,7 @@ pub fn of_pod(profile: &Profile, pod: &Pod, inventory: &Inventory) -> Result<Opt
     let search_timeout =
         if profile.device_search_timeout.is_zero() { Duration::MAX } else { profile.device_search_timeout };
     let devices =
-        PodDevices { claims: all, pending, extended, failed, search_timeout, timed_out: Arc::default() };
+        PodDevices { claims: all, pending, extended, failed, search_timeout, began: Instant::now() };
     Ok(Some(devices).filter(|d| !d.claims.is_empty() || d.extended.is_some()))
 }
 
@@ -250,9 +253,9 @@ pub fn allocate(inventory: &Inventory, devices: &PodDevices, node: &Node) -> Res
     if !open.is_empty() || extended.is_some() {
         let open = open.iter().map(|claim| &***claim);
         let open: Vec<&ResourceClaim> = open.chain(extended.as_ref().map(|(claim, _)| claim)).collect();
-        let divisor = if devices.timed_out.load(Ordering::Relaxed) { AFTER_TIMEOUT_DIVISOR } else { 1 };
+        let divisor =
+            if devices.began.elapsed() >= devices.search_timeout { AFTER_TIMEOUT_DIVISOR } else { 1 };
         let search = allocator::search(inventory, node.view(), &open, devices.search_timeout / divisor);
-        devices.timed_out.fetch_or(matches!(search, Err(AllocationError::TimedOut)), Ordering::Relaxed);
         let search = search.map_err(|why| Rejection {
             aborts: !matches!(why, AllocationError::InvalidPools | AllocationError::TimedOut),
             ..refuse(why.to_string())
