@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::source::Restore;
 use crate::api::{
-    Api, CLAIMS, PODS, is_terminating, items, name, namespace, pod_path, text, uid, wait_until,
+    Api, CLAIMS, PODS, controller, is_terminating, items, name, namespace, pod_path, text, uid, wait_until,
 };
 use crate::output::say;
 use crate::volumes::{Volume, claims_of, short_hash};
@@ -50,10 +50,11 @@ pub fn due<'a>(pods: &'a [Value], restored: &[Volume], returns: impl Fn(&Value) 
 
 /// Whether `live` takes the place of `stored`: by its name, or as a replica with the same claims.
 pub fn succeeds(live: &Value, stored: &Value) -> bool {
-    let prefix = &stored["metadata"]["generateName"];
-    let is_replica = prefix.is_string()
-        && live["metadata"]["generateName"] == *prefix
-        && claims_of(live).eq(claims_of(stored));
+    // Not by generateName, which unrelated pods can share and a pod's node can change.
+    let has_same_controller = controller(live)
+        .zip(controller(stored))
+        .is_some_and(|(live, stored)| live["kind"] == stored["kind"] && live["name"] == stored["name"]);
+    let is_replica = has_same_controller && claims_of(live).eq(claims_of(stored));
     namespace(live) == namespace(stored) && (name(live) == name(stored) || is_replica)
 }
 
@@ -80,6 +81,7 @@ pub fn init_pod(stored: &Value) -> Option<Value> {
         "securityContext",
         "tolerations",
         "runtimeClassName",
+        "hostUsers",
     ] {
         pod["spec"][field] = spec[field].clone();
     }
@@ -230,7 +232,8 @@ mod tests {
     use super::*;
 
     fn pod(name: &str, claim: &str, container_id: &str) -> Value {
-        json!({"metadata": {"namespace": "shop", "name": name, "generateName": "db-"},
+        json!({"metadata": {"namespace": "shop", "name": name, "generateName": "db-",
+                "ownerReferences": [{"kind": "ReplicaSet", "name": "db", "controller": true}]},
             "spec": {"volumes": [{"persistentVolumeClaim": {"claimName": claim}}]},
             "status": {"containerStatuses": [{"name": "db", "containerID": container_id, "state": {"running": {}}}]}})
     }
@@ -255,14 +258,23 @@ mod tests {
     }
 
     #[test]
+    fn a_post_hook_runs_in_no_pod_of_another_controller() {
+        let mut other = pod("db-b", "data", "new");
+        other["metadata"]["ownerReferences"][0]["kind"] = "DaemonSet".into();
+
+        assert!(!can_run_hook(&other, &pod("db-a", "data", "old"), "db", &[]));
+    }
+
+    #[test]
     fn an_init_hook_gets_the_pods_account_but_not_its_privileges() {
-        let mut stored = json!({"spec": {"serviceAccountName": "db", "hostPID": true,
+        let mut stored = json!({"spec": {"serviceAccountName": "db", "hostPID": true, "hostUsers": false,
             "containers": [{"securityContext": {"privileged": true}}]}});
         assert_eq!(init_pod(&stored), None);
 
         stored["metadata"]["annotations"]["init.hook.restore.velero.io/container-image"] = "tools".into();
         let spec = init_pod(&stored).unwrap()["spec"].take();
         assert_eq!(spec["serviceAccountName"], "db");
+        assert_eq!(spec["hostUsers"], false);
         assert!(
             spec["hostPID"].is_null() && spec["containers"][0]["securityContext"]["privileged"].is_null()
         );
