@@ -167,6 +167,9 @@ fn pod_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> 
     if labels(old) != labels(request.object) {
         return deny(format!("node {node:?} cannot update labels through pod status"));
     }
+    if restore_hooks(old) != restore_hooks(request.object) {
+        return deny(format!("node {node:?} cannot update restore hooks through pod status"));
+    }
     let claims = |v: &Value| v["status"]["resourceClaimStatuses"].as_array().cloned().unwrap_or_default();
     if claims(old) != claims(request.object) {
         return deny(format!("node {node:?} cannot update resource claim statues"));
@@ -176,6 +179,15 @@ fn pod_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> 
         return deny(format!("node {node:?} cannot update extended resource claim status"));
     }
     Ok(())
+}
+
+/// The annotations with commands that `isopod backup restore` runs in a pod's successor, which may be on a server.
+fn restore_hooks(pod: &Value) -> serde_json::Map<String, Value> {
+    let annotations = pod["metadata"]["annotations"].as_object().into_iter().flatten();
+    annotations
+        .filter(|(key, _)| key.contains(".hook.restore.velero.io/"))
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect()
 }
 
 fn is_kubernetes_domain(domain: &str) -> bool {
@@ -432,6 +444,30 @@ mod tests {
                 "" => assert_eq!(got, Ok(())),
                 text => assert!(got.clone().unwrap_err().contains(text), "{got:?}"),
             }
+        }
+    }
+
+    #[test]
+    fn nodes_cannot_set_the_restore_hooks_of_their_pods() {
+        let context = context(&Arc::default());
+        let old = json!({"spec": {"nodeName": "n1"}, "metadata": {"namespace": "a", "name": "p",
+            "annotations": {"post.hook.restore.velero.io/command": "load"}}});
+
+        for (key, is_allowed) in [
+            ("example.org/note", true),
+            ("post.hook.restore.velero.io/command", false),
+            ("init.hook.restore.velero.io/container-image", false),
+        ] {
+            let mut pod = old.clone();
+            pod["metadata"]["annotations"][key] = "other".into();
+            let mut request = Request {
+                operation: Operation::Update,
+                subresource: "status",
+                user: UserInfo::new("system:node:n1", &["system:nodes"]),
+                old: Some(old.clone()),
+                ..Request::create("", "pods", pod)
+            };
+            assert_eq!(request.with(|r| admit(&context, r)).is_ok(), is_allowed, "{key}");
         }
     }
 
