@@ -61,7 +61,13 @@ pub fn fits(
     }
     let mut out = Amounts::new();
     for (name, capacity) in capacity.into_iter().flatten() {
-        let amount = taken(requests.and_then(|r| r.get(name)).map(parse), capacity);
+        // Rounding a huge request would overflow, and a negative one would add to the capacity.
+        let requested = requests.and_then(|r| r.get(name)).map(parse);
+        if requested.is_some_and(|amount| amount < Quantity::ZERO || amount > parse(&capacity.value)) {
+            return None;
+        }
+
+        let amount = taken(requested, capacity);
         if capacity.request_policy.as_ref().is_some_and(|policy| !allowed(amount, policy)) {
             return None;
         }
@@ -91,6 +97,8 @@ mod tests {
             (range.clone(), "16Gi", Some("1500Mi"), "0", Some("2Gi")),
             (range.clone(), "16Gi", Some("100Mi"), "0", Some("1Gi")),
             (range.clone(), "16Gi", Some("9Gi"), "0", None),
+            (range.clone(), "16Gi", Some("9223372036854775807"), "0", None),
+            (json!(null), "10", Some("-3"), "10", None),
             (range, "16Gi", Some("4Gi"), "13Gi", None),
             (values.clone(), "8", Some("3"), "0", Some("4")),
             (values, "8", Some("5"), "0", None),
