@@ -372,6 +372,20 @@ impl FileProfile {
     }
 }
 
+/// The plugins that filter even where `preFilter` is disabled. Upstream's others cannot.
+const FILTERS_WITHOUT_PRE_FILTER: [Plugin; 6] = [
+    Plugin::NodeUnschedulable,
+    Plugin::NodeName,
+    Plugin::TaintToleration,
+    Plugin::NodeAffinity,
+    Plugin::NodeVolumeLimits,
+    Plugin::VolumeZone,
+];
+
+/// The plugins that upstream cannot score with where `preScore` is disabled.
+const SCORES_NEEDING_PRE_SCORE: [Plugin; 3] =
+    [Plugin::TaintToleration, Plugin::PodTopologySpread, Plugin::InterPodAffinity];
+
 /// Which plugins filter, score and preempt, from the sets for all extension points and for single ones.
 fn choose_plugins(sets: &BTreeMap<String, FilePlugins>, profile: &mut Profile) -> Result<()> {
     let empty = FilePlugins::default();
@@ -404,12 +418,13 @@ fn choose_plugins(sets: &BTreeMap<String, FilePlugins>, profile: &mut Profile) -
     profile.filters = PluginSet::default();
     profile.weights.clear();
     for plugin in Plugin::ALL.iter().copied() {
-        // A plugin's Filter has no effect without its PreFilter.
-        if plugin.filters() && on("filter", plugin) && on("preFilter", plugin) {
+        let can_filter = on("preFilter", plugin) || FILTERS_WITHOUT_PRE_FILTER.contains(&plugin);
+        if plugin.filters() && on("filter", plugin) && can_filter {
             profile.filters.insert(plugin);
         }
-        let Some(default) = plugin.default_weight().filter(|_| on("score", plugin) && on("preScore", plugin))
-        else {
+
+        let can_score = on("preScore", plugin) || !SCORES_NEEDING_PRE_SCORE.contains(&plugin);
+        let Some(default) = plugin.default_weight().filter(|_| on("score", plugin) && can_score) else {
             continue;
         };
         profile.weights.push((plugin, weight(set("score"), plugin).unwrap_or(default)));
@@ -661,6 +676,18 @@ mod tests {
         assert_eq!((&profile.name, profile.filters), (&default.name, default.filters));
         assert_eq!(profile.weights, default.weights);
         assert!(profile.preempts && configuration.leader_election.is_some());
+    }
+
+    #[test]
+    fn disabling_pre_filter_and_pre_score_keeps_the_plugins_that_need_neither() {
+        let text = "profiles: [{plugins: {preFilter: {disabled: [{name: '*'}]}, preScore: {disabled: [{name: '*'}]}}}]";
+        let configuration = parse(text).unwrap();
+        let profile = &configuration.profiles[0];
+
+        assert!(profile.filters(Plugin::TaintToleration));
+        assert!(!profile.filters(Plugin::InterPodAffinity));
+        assert_eq!(profile.weight(Plugin::ImageLocality), 1);
+        assert_eq!(profile.weight(Plugin::InterPodAffinity), 0);
     }
 
     #[test]
