@@ -415,5 +415,5 @@ fn many_claims_do_not_overflow_the_stack() {
     assert_eq!(allocate_many(json!({})), Ok(10_000));
 
     let one_share = json!({"requests": [{"name": "r", "exactly": {"deviceClassName": "any"}}]});
-    assert_eq!(allocate_many(one_share).unwrap_err(), "the pod's claims request more than 512 devices");
+    assert_eq!(allocate_many(one_share).unwrap_err(), "the pod's claims request more than 256 devices");
 }

@@ -19,7 +19,7 @@ use crate::cache::inventory::{Amounts, Class, Inventory};
 /// The maximum number of devices per claim.
 const RESULTS_MAX: usize = 32;
 /// The maximum number of devices that one search allocates. It recurses for each, so the stack sets a limit.
-const POD_RESULTS_MAX: usize = 512;
+const POD_RESULTS_MAX: usize = 256;
 /// The clock is read once in this many checks of a device, and before each selector.
 const CHECKS_PER_READING: u64 = 256;
 
