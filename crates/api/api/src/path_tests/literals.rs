@@ -1,4 +1,4 @@
-//! Every path literal in this crate, the API server and `why` must exist in some type.
+//! Every path literal in this crate, the API server, `why` and `undo` must exist in some type.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -62,9 +62,12 @@ fn unknown_literals(directory: &str) -> (usize, BTreeSet<String>) {
 #[test]
 fn every_path_literal_is_in_the_tables() {
     let mut unknown = BTreeSet::new();
-    for (directory, at_least) in
-        [("api/api/src", 2000), ("control-plane/kube-apiserver/src", 500), ("tools/why/src", 300)]
-    {
+    for (directory, at_least) in [
+        ("api/api/src", 2000),
+        ("control-plane/kube-apiserver/src", 500),
+        ("tools/why/src", 300),
+        ("tools/undo/src", 100),
+    ] {
         let (checked, found) = unknown_literals(directory);
         assert!(checked > at_least, "only {checked} paths were found in {directory}");
         unknown.extend(found);
