@@ -242,6 +242,12 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
     let wanted = SocketAddr::new(config.bind_address, config.secure_port);
     let listener = listen(wanted).with_context(|| format!("cannot listen on {wanted}"))?;
     let address = listener.local_addr()?;
+
+    for (key, _) in &config.runtime_config {
+        if !resource::builtin::is_runtime_config_key(key) {
+            tracing::warn!(key, "this key of --runtime-config has no effect, because it names no known API");
+        }
+    }
     let enabled = |group_version: &str| {
         let configured =
             |name: &str| config.runtime_config.iter().rev().find(|(k, _)| k == name).map(|(_, v)| *v);

@@ -224,6 +224,15 @@ pub fn is_served(enabled: &dyn Fn(&str) -> Option<bool>, group: &str, version: &
         .unwrap_or_else(|| on_by_default(version))
 }
 
+/// Whether a key of `--runtime-config` selects any built-in resource.
+pub fn is_runtime_config_key(key: &str) -> bool {
+    let selects = |info: &ResourceInfo| {
+        key == api_version(info.group, info.version)
+            || key == format!("{}/{}/{}", info.group, info.version, info.resource)
+    };
+    matches!(key, "api/all" | "api/ga" | "api/beta" | "api/alpha") || resources::all().iter().any(selects)
+}
+
 /// The built-in resources for which [`is_served`] holds.
 pub fn table(cache: &Cache, enabled: &dyn Fn(&str) -> Option<bool>, group_features: Features) -> Table {
     let mut table = Table::default();
@@ -279,5 +288,20 @@ fn from_info(info: &'static ResourceInfo, cache: &Cache, features: Features, has
         origin: None,
         storage_version: info.storage_version().to_owned(),
         storage_group: storage_group.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misspelt_runtime_config_keys_are_recognized() {
+        for key in ["api/beta", "v1", "apps/v1", "certificates.k8s.io/v1beta1/clustertrustbundles"] {
+            assert!(is_runtime_config_key(key), "{key}");
+        }
+        for key in ["api/bet", "certificate.k8s.io/v1beta1", "apps/v1/deployment"] {
+            assert!(!is_runtime_config_key(key), "{key}");
+        }
     }
 }
