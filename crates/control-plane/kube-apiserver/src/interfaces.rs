@@ -152,7 +152,8 @@ pub trait Versions: std::fmt::Debug + Send + Sync {
     fn others(&self, group: &str, version: &str, resource: &str) -> Vec<(String, String)>;
     /// Converts the object to the presented version.
     fn present<'a>(&self, object: &'a Value, presented: &Presented) -> Result<Cow<'a, Value>, Status>;
-    /// Converts `object` from the presented version back to the version of `original`, and applies defaults.
+    /// Converts `object` from the presented version back to the version of `original`, checks its types, and applies
+    /// defaults.
     fn restore(&self, object: Value, original: &Value) -> Result<Value, Status>;
     /// The schema of the presented kind, built-in or custom.
     fn schema(&self, presented: &Presented) -> Option<&Schema>;

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use apimachinery::codec::{self, Strictness};
 use apimachinery::resources::api_version;
 use apimachinery::schema::{self, Schema};
 use apimachinery::status::Status;
@@ -10,6 +11,7 @@ use serde_json::Value;
 
 use crate::interfaces::{Presented, Versions};
 use crate::resource::{Entry, builtin};
+use crate::security::failure;
 
 /// The number of converted objects cached per request: each may cost a conversion webhook call.
 const KEPT: usize = 8;
@@ -75,14 +77,31 @@ impl Versions for VersionsOf<'_> {
             Some(own) if object["apiVersion"] != own => self.convert(&object, own)?,
             _ => object,
         };
-        // The plugins, policies and webhooks that follow rely on defaults. A subresource may have another kind.
-        if let Some(entry) = self.entry
-            && restored["kind"] == entry.kind.as_str()
-        {
+
+        // A subresource may have another kind.
+        let entry = self.entry.filter(|entry| restored["kind"] == entry.kind.as_str());
+        let built_in = entry.filter(|entry| !entry.strategy.is_unstructured());
+        let version = restored["apiVersion"].as_str().unwrap_or_default();
+        if let Some(schema) = built_in.and_then(|entry| entry.strategy.converted_schema(version)) {
+            restored = decoded(&restored, schema)?;
+            apimachinery::defaults::apply(&mut restored, schema);
+        } else if restored["metadata"].is_object() {
+            decoded(&restored["metadata"], schema::object_meta())?;
+        }
+
+        // The plugins, policies and webhooks that follow rely on defaults.
+        if let Some(entry) = entry {
             entry.strategy.defaults(&mut restored);
         }
         Ok(restored)
     }
+}
+
+/// Reads a patched value as a request's body is read. Validation relies on that, and one stored field of the wrong type
+/// would fail every typed client's list of the resource.
+fn decoded(value: &Value, schema: &Schema) -> Result<Value, Status> {
+    let decoded = codec::normalize(value, schema, Strictness::Ignore);
+    decoded.map(|decoded| decoded.value).map_err(failure::internal)
 }
 
 impl<'a> VersionsOf<'a> {

@@ -999,6 +999,27 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn what_a_webhook_or_policy_adds_is_decoded_like_a_request() {
+        use crate::interfaces::Versions as _;
+
+        let (registry, _data) = lagging_registry();
+        let table = registry.table.load_full();
+        let versions = VersionsOf::new(table.find_any("", "pods").unwrap());
+        let restore = |object: Value| versions.restore(object.clone(), &object);
+        let pod = |sidecar: Value| json!({"apiVersion": "v1", "kind": "Pod", "metadata": {}, "spec": {"containers": [sidecar]}});
+
+        let sidecar = json!({"name": "s", "unknown": 1, "ports": [{"containerPort": 80}], "resources": {"limits": {"cpu": 1}}});
+        let restored = restore(pod(sidecar)).unwrap();
+        let sidecar = &restored["spec"]["containers"][0];
+        assert_eq!(sidecar.get("unknown"), None);
+        assert_eq!(sidecar["ports"][0]["protocol"], "TCP");
+        assert_eq!(sidecar["resources"]["limits"]["cpu"], "1");
+
+        assert!(restore(pod(json!({"name": "s", "env": [{"name": "PORT", "value": 80}]}))).is_err());
+        assert!(restore(json!({"kind": "Binding", "metadata": {"labels": {"a": true}}})).is_err());
+    }
+
+    #[tokio::test]
     async fn a_generated_name_that_is_taken_is_replaced_and_admitted_again() {
         let (registry, _data) = lagging_registry();
         let rival = Arc::new(Rival(registry.clone(), Mutex::default()));
