@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
+use apimachinery::managed_fields;
 use apimachinery::patch::json::JsonPatch;
 use apimachinery::status::Status;
 use base64::Engine as _;
@@ -21,6 +22,7 @@ use super::matching;
 use super::metrics::{CallOutcome, Step};
 use super::{Context, items};
 use crate::interfaces::{AdmissionRequest, AdmissionTarget, Notes, Operation, Presented};
+use crate::resource::meta;
 use crate::security::failure;
 
 const GROUP: &str = "admissionregistration.k8s.io";
@@ -364,7 +366,8 @@ impl Webhooks {
                 Ok(response) => {
                     take_notes(hook, &response, request.notes);
                     match patched(&response, &presented, request) {
-                        Ok(Some(object)) => {
+                        Ok(Some(mut object)) => {
+                            request.notes.warnings.extend(repair_managed_fields(&mut object, request.object));
                             *request.object = object;
                             round.changed = true;
                             round.again.extend(round.reinvocable.drain());
@@ -448,6 +451,32 @@ fn patched(
     patch.apply(&mut object).map_err(|e| CallError::Fatal(failure::internal(e)))?;
     let object = request.versions.restore(object, request.object).map_err(CallError::Fatal)?;
     Ok((object != *request.object).then_some(object))
+}
+
+/// Puts back the managed fields of `before` if a patch has made them unreadable, and returns a warning. A webhook with
+/// old API types drops the members that it does not know, which would fail every later apply.
+fn repair_managed_fields(object: &mut Value, before: &Value) -> Option<String> {
+    let is_readable = |entry: &Value| {
+        matches!(entry["operation"].as_str(), Some("Apply" | "Update"))
+            && entry["apiVersion"].as_str().is_some_and(|version| !version.is_empty())
+            && entry["fieldsType"] == "FieldsV1"
+            && managed_fields::set::parse(&entry["fieldsV1"]).is_some()
+    };
+    let earlier = &before["metadata"]["managedFields"];
+    let patched = &object["metadata"]["managedFields"];
+    if patched == earlier {
+        return None;
+    }
+    let unreadable = patched.as_array()?.iter().position(|entry| !is_readable(entry))?;
+
+    if earlier.is_null() {
+        meta::clear(object, "managedFields");
+    } else {
+        meta::set(object, "managedFields", earlier.clone());
+    }
+    Some(format!(
+        ".metadata.managedFields was restored, because a mutating webhook made its entry {unreadable} invalid"
+    ))
 }
 
 #[cfg(test)]
@@ -604,5 +633,20 @@ mod tests {
         let (result, object, _) = run("x").await;
         assert_eq!((result, object["metadata"].get("labels")), (Ok(()), None));
         task.abort();
+    }
+
+    #[test]
+    fn managed_fields_are_restored_only_if_a_patch_makes_them_unreadable() {
+        let entry = json!({"manager": "m", "operation": "Apply", "apiVersion": "v1",
+            "fieldsType": "FieldsV1", "fieldsV1": {"f:data": {}}});
+        let before = json!({"metadata": {"managedFields": [entry]}});
+
+        for member in ["manager", "operation", "apiVersion", "fieldsType", "fieldsV1"] {
+            let mut object = before.clone();
+            object["metadata"]["managedFields"][0][member] = "".into();
+            let warning = repair_managed_fields(&mut object, &before);
+            assert_eq!(warning.is_some(), member != "manager", "{member}");
+            assert_eq!(object == before, member != "manager", "{member}");
+        }
     }
 }
