@@ -25,7 +25,7 @@ mod unpack;
 mod users;
 pub mod worker;
 
-pub use protocol::{Images, PROTOCOL, Placed, Report};
+pub use protocol::{Images, PROTOCOL, Placed, Report, STALLED};
 pub use room::Reserve;
 pub use service::{Node, clean_up, serve};
 pub use users::{HookOutcome, Users};

@@ -5,7 +5,7 @@
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
@@ -22,6 +22,10 @@ const MESSAGE: u8 = b'm';
 const DATA: u8 = b'd';
 const FRAME_BYTES_MAX: usize = 1 << 20;
 const HEARTBEAT: Duration = Duration::from_secs(1);
+/// Generous, because one step can be the flush of a whole file system.
+const IDLE_HEARTBEATS_MAX: u32 = 30 * 60;
+/// Servers recognize a stalled node by this text.
+pub const STALLED: &str = "the node made no progress for 30 minutes; check its disk";
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -104,6 +108,9 @@ pub struct Placed {
 pub struct Connection {
     pub stream: UnixStream,
     sending: Mutex<()>,
+    /// The heartbeats since the work last made progress.
+    idle_heartbeats: AtomicU32,
+    awaits_hooks: AtomicBool,
 }
 
 enum Frame {
@@ -114,7 +121,12 @@ enum Frame {
 
 impl Connection {
     pub fn new(stream: UnixStream) -> Connection {
-        Connection { stream, sending: Mutex::new(()) }
+        Connection {
+            stream,
+            sending: Mutex::new(()),
+            idle_heartbeats: AtomicU32::new(0),
+            awaits_hooks: AtomicBool::new(false),
+        }
     }
 
     pub fn send(&self, message: &Message) -> io::Result<()> {
@@ -129,19 +141,25 @@ impl Connection {
         }
     }
 
-    /// Does a node's `work`, and tells the server meanwhile that it goes on. An error is also sent to the server.
+    /// Does a node's `work`, and tells the server meanwhile whether it goes on. An error is also sent to the server.
     pub fn attend<T>(&self, work: impl FnOnce(Proceed<'_>) -> io::Result<T>) -> io::Result<T> {
         let is_abandoned = &AtomicBool::new(false);
         let proceed = || match is_abandoned.load(Ordering::Relaxed) {
             true => Err(io::Error::new(io::ErrorKind::BrokenPipe, "the server has closed the connection")),
-            false => Ok(()),
+            false => {
+                self.note_progress();
+                Ok(())
+            }
         };
 
         let outcome = std::thread::scope(|scope| {
             let (_working, ended) = mpsc::channel::<()>();
             scope.spawn(move || {
                 while ended.recv_timeout(HEARTBEAT) == Err(RecvTimeoutError::Timeout) {
-                    is_abandoned.fetch_or(self.send(&Message::Working).is_err(), Ordering::Relaxed);
+                    if self.send_heartbeat().is_err() {
+                        is_abandoned.store(true, Ordering::Relaxed);
+                        break;
+                    }
                 }
             });
             work(&proceed)
@@ -154,6 +172,30 @@ impl Connection {
             let _ = io::copy(&mut &self.stream, &mut io::sink());
         }
         outcome
+    }
+
+    /// Hooks have time limits of their own, so the wait for them is no stall.
+    pub fn await_hooks<T>(&self, run: impl FnOnce() -> T) -> T {
+        self.awaits_hooks.store(true, Ordering::Relaxed);
+        let outcome = run();
+        self.awaits_hooks.store(false, Ordering::Relaxed);
+        outcome
+    }
+
+    fn note_progress(&self) {
+        self.idle_heartbeats.store(0, Ordering::Relaxed);
+    }
+
+    /// Work that waits for a hung disk cannot be interrupted, so the heartbeat reports the failure in its place.
+    fn send_heartbeat(&self) -> io::Result<()> {
+        if self.awaits_hooks.load(Ordering::Relaxed)
+            || self.idle_heartbeats.fetch_add(1, Ordering::Relaxed) < IDLE_HEARTBEATS_MAX
+        {
+            return self.send(&Message::Working);
+        }
+
+        self.send(&Message::Failed(STALLED.to_owned()))?;
+        Err(io::Error::other(STALLED))
     }
 
     /// Sends what `write` produces, and then the message that declares it complete.
@@ -235,6 +277,7 @@ impl Write for ArchiveWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let length = bytes.len().min(FRAME_BYTES_MAX);
         self.0.send_frame(DATA, &bytes[..length])?;
+        self.0.note_progress();
         Ok(length)
     }
 
@@ -269,7 +312,49 @@ impl Read for ArchiveReader<'_> {
 
         let length = buffer.len().min(self.left_in_frame);
         self.connection.read_exact(&mut buffer[..length])?;
+        self.connection.note_progress();
         self.left_in_frame -= length;
         Ok(length)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node whose next heartbeat would report a stall, and its server.
+    fn nearly_stalled() -> (Connection, Connection) {
+        let (node, server) = UnixStream::pair().unwrap();
+        let node = Connection::new(node);
+        node.idle_heartbeats.store(IDLE_HEARTBEATS_MAX, Ordering::Relaxed);
+        (node, Connection::new(server))
+    }
+
+    #[test]
+    fn the_server_gets_a_failure_while_the_work_still_hangs() {
+        let (node, server) = nearly_stalled();
+
+        let received = node.attend(|_| Ok(server.receive())).unwrap();
+        assert_eq!(received.unwrap_err().to_string(), STALLED);
+    }
+
+    #[test]
+    fn steps_transfers_and_hooks_are_no_stall() {
+        let (node, _server) = nearly_stalled();
+        node.await_hooks(|| node.send_heartbeat()).unwrap();
+        assert!(node.send_heartbeat().is_err());
+
+        let (node, _server) = nearly_stalled();
+        node.attend(|proceed| proceed()).unwrap();
+        node.send_heartbeat().unwrap();
+
+        let (node, _server) = nearly_stalled();
+        node.send_archive(|out| out.write_all(b"data")).unwrap();
+        node.send_heartbeat().unwrap();
+
+        let (node, server) = nearly_stalled();
+        server.send_archive(|out| out.write_all(b"data")).unwrap();
+        io::read_to_string(node.archive_reader()).unwrap();
+        node.send_heartbeat().unwrap();
     }
 }

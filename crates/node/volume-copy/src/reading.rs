@@ -121,7 +121,7 @@ impl Reading<'_> {
             let mut report = Report { inconsistent, in_use: true, ..Report::default() };
             connection.send(&volume.begin(false))?;
 
-            report.add(self.users.run_pre_hooks()?);
+            report.add(connection.await_hooks(|| self.users.run_pre_hooks())?);
             let packed = std::thread::scope(|scope| {
                 let (packing, ended) = mpsc::channel::<()>();
                 let thread = scope.spawn(move || {
@@ -129,7 +129,7 @@ impl Reading<'_> {
                     pack(&volume.tree, connection.archive_writer())
                 });
                 let _ = ended.recv_timeout(LIVE_HOOK_LIMIT);
-                report.add(self.users.run_post_hooks()?);
+                report.add(connection.await_hooks(|| self.users.run_post_hooks())?);
                 thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             });
 
@@ -147,9 +147,9 @@ impl Reading<'_> {
         }
         update(&mut copies, Pass::Early, self.proceed)?;
 
-        let pre_hooks = self.users.run_pre_hooks()?;
+        let pre_hooks = self.connection.await_hooks(|| self.users.run_pre_hooks())?;
         let completed = self.complete_all(volumes, &mut copies, &work_dir.path, &room);
-        let post_hooks = self.users.run_post_hooks()?;
+        let post_hooks = self.connection.await_hooks(|| self.users.run_post_hooks())?;
         let mut report = completed?;
         report.add(pre_hooks);
         report.add(post_hooks);

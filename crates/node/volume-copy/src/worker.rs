@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::protocol::{Connection, Message, Placed};
 use crate::reading::Reading;
 use crate::room::WorkDir;
+use crate::staging::Proceed;
 use crate::tree::{CHUNK_BYTES, Tree};
 use crate::unpack::unpack;
 use crate::users::{Control, RemoteUsers};
@@ -69,11 +70,11 @@ pub(crate) fn work(server: UnixStream, kubelet: UnixStream) -> io::Result<()> {
         Job::Read { directories, known, work_dir } => {
             Reading { connection, users: RemoteUsers(control), proceed }.send(&directories, &known, work_dir)
         }
-        Job::Write { unfinished, path } => write(connection, &unfinished, &path),
+        Job::Write { unfinished, path } => write(connection, &unfinished, &path, proceed),
     })
 }
 
-fn write(connection: &Connection, unfinished: &WorkDir, path: &Path) -> io::Result<()> {
+fn write(connection: &Connection, unfinished: &WorkDir, path: &Path, proceed: Proceed<'_>) -> io::Result<()> {
     connection.send(&Message::Ready)?;
     let tree = Tree::open(&unfinished.path)?;
     unpack(
@@ -82,6 +83,7 @@ fn write(connection: &Connection, unfinished: &WorkDir, path: &Path) -> io::Resu
         &unfinished.room()?,
     )?;
     tree.sync()?;
+    proceed()?;
 
     // This cannot replace a directory that has files.
     fs::rename(&unfinished.path, path)?;

@@ -1,5 +1,6 @@
 //! `isopod backup create`.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 
@@ -74,6 +75,22 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
     }
     status.follow(schedule.as_ref(), now);
     outcome.and(status.save(api))
+}
+
+/// The nodes whose disk hangs. Each of their other volumes would delay the backup as long again.
+#[derive(Default)]
+struct StalledNodes(BTreeSet<String>);
+
+impl StalledNodes {
+    fn attempt(&mut self, node: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        ensure!(!self.0.contains(node), "skipped, because node {node} has stalled");
+
+        work().inspect_err(|error| {
+            if error.root_cause().to_string() == volume_copy::STALLED {
+                self.0.insert(node.to_owned());
+            }
+        })
+    }
 }
 
 struct Run<'a> {
@@ -217,10 +234,12 @@ impl Run<'_> {
         let coverage = volumes::coverage(&self.api.list(VOLUMES)?, &self.api.list(CLAIMS)?, &pods);
         self.index.not_covered.extend(coverage.not_covered);
 
+        let mut stalled = StalledNodes::default();
+
         // A volume that is missing must not fail the others of its pod.
         let mut present = Vec::new();
         for volume in coverage.covered {
-            match self.check_present(&volume) {
+            match stalled.attempt(volume.node(), || self.check_present(&volume)) {
                 Ok(()) => present.push(volume),
                 Err(error) => self.miss(&[volume], error)?,
             }
@@ -228,7 +247,7 @@ impl Run<'_> {
 
         for group in volumes::groups(present, &pods) {
             let saved_before = self.index.volumes.len();
-            if let Err(error) = self.save_group(&group, earlier) {
+            if let Err(error) = stalled.attempt(group[0].node(), || self.save_group(&group, earlier)) {
                 // Half of a group would be restored beside older copies of the other half.
                 self.index.volumes.truncate(saved_before);
                 self.miss(&group, error)?;
@@ -352,5 +371,21 @@ impl Run<'_> {
         self.restic.forget(&others)?;
         expired.iter().for_each(|backup| say!("deleted the expired backup {}", backup.name));
         self.restic.run(&["prune"]).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_stalled_node_is_skipped_afterwards() {
+        let mut stalled = StalledNodes::default();
+        for (node, why) in [("a", volume_copy::STALLED), ("b", "its directory is missing")] {
+            assert!(stalled.attempt(node, || Err(std::io::Error::other(why).into())).is_err());
+        }
+
+        assert!(stalled.attempt("a", || Ok(())).is_err());
+        assert!(stalled.attempt("b", || Ok(())).is_ok());
     }
 }
