@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 
 use super::source::Restore;
@@ -18,6 +18,9 @@ use crate::volumes::{Volume, claims_of, short_hash};
 const EXEC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Velero would wait for ever, but no backup can start meanwhile.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
+const INIT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+/// A condition that nothing sets.
+const NEVER_READY: &str = "isopod.io/never-ready";
 
 fn annotation<'a>(pod: &'a Value, phase: &str, key: &str) -> Option<&'a str> {
     let value = &pod["metadata"]["annotations"][format!("{phase}.hook.restore.velero.io/{key}")];
@@ -31,6 +34,10 @@ fn command(pod: &Value, phase: &str) -> Option<Vec<String>> {
 
 fn timeout(pod: &Value, phase: &str, key: &str) -> Option<Duration> {
     annotation(pod, phase, key).and_then(apimachinery::duration::parse).filter(|limit| !limit.is_zero())
+}
+
+fn init_timeout(pod: &Value) -> Duration {
+    timeout(pod, "init", "timeout").unwrap_or(WAIT_TIMEOUT).min(INIT_TIMEOUT_MAX)
 }
 
 /// The stored pods whose hooks are due: those on a `restored` volume, and those without claims for which `returns` holds.
@@ -88,6 +95,15 @@ pub fn init_pod(stored: &Value) -> Option<Value> {
     Some(pod)
 }
 
+/// Puts a hook's pod under the stored pod's NetworkPolicies. Workloads and Services select by the same labels, but do not
+/// adopt a pod that has a controller, or send traffic to one that is not ready.
+fn inherit_labels(pod: &mut Value, stored: &Value, owner: &Value) {
+    pod["metadata"]["labels"] = stored["metadata"]["labels"].clone();
+    pod["metadata"]["ownerReferences"] = json!([
+        {"apiVersion": "v1", "kind": "Namespace", "name": name(owner), "uid": uid(owner), "controller": true}]);
+    pod["spec"]["readinessGates"] = json!([{"conditionType": NEVER_READY}]);
+}
+
 /// Runs the init hooks of stored pods on a node, one after the other.
 pub fn run_init(restore: &Restore<'_>, node: &str, pods: &[&Value]) -> Result<()> {
     for stored in pods {
@@ -97,7 +113,11 @@ pub fn run_init(restore: &Restore<'_>, node: &str, pods: &[&Value]) -> Result<()
 
         let what = format!("the init hook of the pod {}/{}", namespace(stored), name(stored));
         say!("running {what}");
-        let ended = run_to_end(restore.api, &pod, timeout(stored, "init", "timeout").unwrap_or(WAIT_TIMEOUT));
+        let owner = restore.api.require(&format!("/api/v1/namespaces/{}", namespace(stored)));
+        let ended = owner.and_then(|owner| {
+            inherit_labels(&mut pod, stored, &owner);
+            run_to_end(restore.api, &pod, init_timeout(stored))
+        });
         restore.options.tolerate(ended.with_context(|| format!("{what} failed")))?;
     }
     Ok(())
@@ -109,17 +129,18 @@ fn run_to_end(api: &Api, pod: &Value, limit: Duration) -> Result<()> {
     }
     let pod = api.post(&pods_beside(pod), pod)?;
 
-    wait_until(&format!("the pod {} has ended", name(&pod)), limit, || {
-        let live = api.require(&pod_path(&pod))?;
-        ensure!(
-            live["status"]["phase"] != "Failed",
-            "see kubectl logs -n {} {}",
-            namespace(&pod),
-            name(&pod)
-        );
-        Ok(live["status"]["phase"] == "Succeeded")
-    })?;
-    api.delete_pod(&pod, None)
+    let mut phase = Value::Null;
+    let waited = wait_until(&format!("the pod {} has ended", name(&pod)), limit, || {
+        phase = api.require(&pod_path(&pod))?["status"]["phase"].take();
+        Ok(phase == "Succeeded" || phase == "Failed")
+    });
+
+    if phase == "Failed" {
+        // The pod stays for its log, and must not count towards the workload's disruption budget.
+        api.patch(&pod_path(&pod), &json!({"metadata": {"labels": null, "ownerReferences": null}}))?;
+        bail!("see kubectl logs -n {} {}", namespace(&pod), name(&pod));
+    }
+    waited.and(api.delete_pod(&pod, None))
 }
 
 fn pods_beside(pod: &Value) -> String {
@@ -290,5 +311,26 @@ mod tests {
         assert_eq!(before.kept_claim(&pod("db", "data", ""), &[]), Some("data"));
         assert_eq!(before.kept_claim(&pod("db", "data", ""), &[restored]), None);
         assert_eq!(before.kept_claim(&pod("db", "new", ""), &[]), None);
+    }
+
+    #[test]
+    fn an_init_hook_has_the_pods_labels_but_does_not_join_its_workload() {
+        let mut stored = pod("db", "data", "");
+        stored["metadata"]["labels"] = json!({"app": "db"});
+        let mut hook = json!({});
+
+        inherit_labels(&mut hook, &stored, &json!({"metadata": {"name": "shop", "uid": "1"}}));
+        assert_eq!(hook["metadata"]["labels"]["app"], "db");
+        assert_eq!(controller(&hook).unwrap()["uid"], "1");
+        assert_eq!(hook["spec"]["readinessGates"][0]["conditionType"], NEVER_READY);
+    }
+
+    #[test]
+    fn an_init_hook_gets_an_hour_at_most() {
+        for (written, seconds) in [("", 600), ("20m", 1200), ("9000h", 3600)] {
+            let stored =
+                json!({"metadata": {"annotations": {"init.hook.restore.velero.io/timeout": written}}});
+            assert_eq!(init_timeout(&stored).as_secs(), seconds);
+        }
     }
 }
