@@ -13,7 +13,7 @@ use crate::api::{
     Api, CLAIMS, PODS, controller, is_terminating, items, name, namespace, pod_path, text, uid, wait_until,
 };
 use crate::output::say;
-use crate::volumes::{Volume, claims_of, short_hash};
+use crate::volumes::{Volume, claims_of, short_hash, writable_without_claim};
 
 const EXEC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Velero would wait for ever, but no backup can start meanwhile.
@@ -159,7 +159,12 @@ impl Before {
         Ok(Before { pods: api.list(PODS)?, claims: api.list(CLAIMS)? })
     }
 
-    /// A claim of the pod whose files are not from the backup, and may be newer.
+    /// Storage of the pod whose files are not from the backup, and may be newer.
+    fn kept_storage(&self, pod: &Value, restored: &[Volume]) -> Option<String> {
+        let claim = self.kept_claim(pod, restored).map(|claim| format!("claim {claim}"));
+        claim.or_else(|| writable_without_claim(&pod["spec"]).pop().map(|place| format!("volume {place}")))
+    }
+
     fn kept_claim<'a>(&self, pod: &'a Value, restored: &[Volume]) -> Option<&'a str> {
         for (in_namespace, claim) in claims_of(pod) {
             let existed = self.claims.iter().any(|live| {
@@ -182,8 +187,8 @@ pub fn run_post(api: &Api, pods: &[&Value], restored: &[Volume], before: &Before
     for stored in pods {
         let Some(command) = command(stored, "post") else { continue };
         let what = format!("the post hook of the pod {}/{}", namespace(stored), name(stored));
-        if let Some(claim) = before.kept_claim(stored, restored) {
-            say!("warning: {what} was not run, because it could overwrite newer files in the claim {claim}");
+        if let Some(place) = before.kept_storage(stored, restored) {
+            say!("warning: {what} was not run, because it could overwrite newer files in the {place}");
             continue;
         }
         say!("running {what}, once its container runs");
@@ -331,6 +336,21 @@ mod tests {
             let stored =
                 json!({"metadata": {"annotations": {"init.hook.restore.velero.io/timeout": written}}});
             assert_eq!(init_timeout(&stored).as_secs(), seconds);
+        }
+    }
+
+    #[test]
+    fn a_writable_volume_without_a_claim_is_spared_the_post_hook() {
+        let before = Before { pods: Vec::new(), claims: Vec::new() };
+        for (kind, is_read_only, is_kept) in [
+            ("nfs", false, true),
+            ("hostPath", false, true),
+            ("hostPath", true, false),
+            ("emptyDir", false, false),
+        ] {
+            let stored = json!({"spec": {"volumes": [{"name": "v", kind: {}}],
+                "containers": [{"volumeMounts": [{"name": "v", "readOnly": is_read_only}]}]}});
+            assert_eq!(before.kept_storage(&stored, &[]).is_some(), is_kept, "{kind}");
         }
     }
 }
