@@ -2,6 +2,7 @@
 //! [`Message`] in JSON or a part of an archive. A message ends each archive, so a broken connection never looks like its
 //! end.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -79,6 +80,9 @@ pub struct Images {
     /// Those that no registry has supplied.
     pub imported: Vec<String>,
     pub others: Vec<String>,
+    /// The runtime's IDs of the imported ones, by name.
+    #[serde(default)]
+    pub ids: BTreeMap<String, String>,
 }
 
 /// How a volume was copied.

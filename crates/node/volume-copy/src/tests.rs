@@ -50,7 +50,7 @@ impl Node for TestNode {
         Box::new(self)
     }
     fn images(&self) -> io::Result<Images> {
-        Ok(Images { imported: vec!["own:1".into()], others: vec!["pulled:1".into()] })
+        Ok(Images { imported: vec!["own:1".into()], others: vec!["pulled:1".into()], ..Images::default() })
     }
     fn ctr(&self) -> Command {
         Command::new("echo")

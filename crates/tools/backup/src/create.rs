@@ -7,6 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use serde_json::Value;
+use volume_copy::Images;
 use volume_copy::client::{self, Archive, Download, exists};
 
 use crate::api::{Api, CLAIMS, NODES, PODS, VOLUMES, is_ready, name};
@@ -52,8 +53,14 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
     }
 
     let backup = Backup::begin(api.cluster_id()?, now);
-    let mut run =
-        Run { config, api, restic, backup, index: Index { format: index::FORMAT, ..Index::default() } };
+    let mut run = Run {
+        config,
+        api,
+        restic,
+        backup,
+        index: Index { format: index::FORMAT, ..Index::default() },
+        own_images: Images::default(),
+    };
     let saved = run.save(server, &lock, &status, options);
     let saved_to = saved.is_ok().then(|| run.restic.location());
     let outcome = saved.and_then(|()| run.conclude(&lock));
@@ -99,6 +106,8 @@ struct Run<'a> {
     restic: Restic,
     backup: Backup,
     index: Index,
+    /// This server's images, once they are saved.
+    own_images: Images,
 }
 
 impl Run<'_> {
@@ -184,8 +193,7 @@ impl Run<'_> {
 
     /// The names without those in the archive of this server's images.
     fn unsaved(&self, mut names: Vec<String>) -> Vec<String> {
-        let own = self.index.images.iter().find(|saved| saved.file == index::IMAGES_FILE);
-        names.retain(|name| own.is_none_or(|own| !own.names.contains(name)));
+        names.retain(|name| !self.own_images.imported.contains(name));
         names
     }
 
@@ -199,7 +207,12 @@ impl Run<'_> {
             }
             return Ok(());
         };
-        let names = self.unsaved(present.imported);
+        let names = images::not_among(&present, &self.own_images);
+        for image in names.iter().filter(|image| self.own_images.ids.contains_key(*image)) {
+            say!(
+                "warning: the image {image:?} on {node} differs from this server's, which a restore gives to other nodes"
+            );
+        }
         if names.is_empty() {
             return Ok(());
         }
@@ -218,6 +231,7 @@ impl Run<'_> {
 
         if is_own {
             self.index.images_bytes = Some(bytes);
+            self.own_images = present;
         }
         self.index.images.push(SavedImages { node: node.to_owned(), file, bytes, names });
         say!("saved the imported images of {node}: {}", output::size(bytes));

@@ -7,7 +7,7 @@ use std::io::{self, Read, Write};
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
-use volume_copy::client;
+use volume_copy::{Images, client};
 
 use crate::api::{Api, items, text};
 use crate::output::say;
@@ -27,6 +27,12 @@ pub fn reported(node: &Value) -> Vec<String> {
     let images = items(&node["status"]["images"]).iter().map(|image| items(&image["names"]));
     let names = images.filter(|names| !names.iter().any(|name| text(name).contains('@'))).flatten().map(text);
     names.filter(|name| !name.starts_with("isopod.local/pause:")).map(str::to_owned).collect()
+}
+
+/// The imported images of a node, except those that are `saved` with the same name and content.
+pub fn not_among(present: &Images, saved: &Images) -> Vec<String> {
+    let is_saved = |name: &str| present.ids.get(name).is_some_and(|id| saved.ids.get(name) == Some(id));
+    present.imported.iter().filter(|name| !is_saved(name)).cloned().collect()
 }
 
 /// Whether a pod or workload names an image, given by its full name. Mirror pods do not count: nodes write those.
@@ -144,5 +150,19 @@ mod tests {
             selected.contains("a layer") && selected.contains(r#""app""#) && !selected.contains("smuggled")
         );
         assert!(select(&archive[..], &["absent".into()], &mut io::sink()).is_err());
+    }
+
+    #[test]
+    fn an_image_that_shares_only_its_name_with_the_servers_is_saved() {
+        let with_ids = |ids: Value| -> Images {
+            serde_json::from_value(
+                json!({"imported": ["same", "rebuilt", "unknown"], "others": [], "ids": ids}),
+            )
+            .unwrap()
+        };
+        let server = with_ids(json!({"same": "1", "rebuilt": "2"}));
+        let agent = with_ids(json!({"same": "1", "rebuilt": "3"}));
+
+        assert_eq!(not_among(&agent, &server), ["rebuilt", "unknown"]);
     }
 }

@@ -14,7 +14,11 @@ use crate::volumes::is_pod;
 /// Gives a node the saved images that `workloads` name and it lacks. A failure is only a warning, as it must not keep
 /// data from being restored.
 pub fn restore(restore: &Restore<'_>, node: &str, workloads: &[&Value]) {
-    for (backup, saved) in &restore.source.images {
+    // Of several images with one name, the first is imported. That should be the one that the node had in this backup.
+    let mut archives: Vec<_> = restore.source.images.iter().collect();
+    archives.sort_by_key(|(backup, saved)| saved.node != node || backup.name != restore.source.backup.name);
+
+    for (backup, saved) in archives {
         if let Err(error) = restore_archive(restore, backup, saved, node, workloads) {
             say!("warning: cannot import the images of {} on {node}: {error:#}", saved.node);
         }

@@ -130,6 +130,7 @@ impl volume_copy::Node for ThisNode {
                 if was_pulled || runtime != "containerd" || name.starts_with("isopod.local/pause:") {
                     images.others.push(name);
                 } else {
+                    images.ids.insert(name.clone(), image.id.clone());
                     images.imported.push(name);
                 }
             }
