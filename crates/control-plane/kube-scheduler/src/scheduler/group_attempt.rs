@@ -5,6 +5,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
+use k8s_openapi::api::resource::v1::ResourceClaim;
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
@@ -42,6 +43,12 @@ impl Attempt {
         let failed = |pod: &Arc<Pod>| (pod.clone(), Outcome::Failed(error.clone()));
         Attempt { decided: pods.iter().map(failed).collect(), error: Some(error) }
     }
+}
+
+/// Whether the pod shares the claim with its group.
+fn is_shared(pod: &Pod, claim: &ResourceClaim) -> bool {
+    let name = claim.metadata.name.as_deref().unwrap_or_default();
+    pod.member.as_ref().is_some_and(|member| member.shared_claims.contains(name))
 }
 
 impl State {
@@ -100,7 +107,9 @@ impl State {
     /// Returns the group's spec, and its pods with their membership set.
     fn with_membership(&self, key: &str, pods: &[Arc<Pod>]) -> (Option<Arc<Spec>>, Vec<Arc<Pod>>) {
         let spec = self.groups.as_ref().and_then(|groups| groups.spec(key)).cloned();
-        let has_nodes = self.groups.as_ref().is_some_and(|groups| groups.placed(key) > 0);
+        // Pods that are still being bound need the group's devices too.
+        let mut members = self.groups.iter().flat_map(|groups| groups.pods(key));
+        let has_nodes = members.any(|uid| self.snapshot.placed(uid).is_some());
         let pods = pods.iter().map(|pod| {
             let pod = devices::extended::with_classes(pod.clone(), &self.snapshot.devices);
             match &spec {
@@ -154,8 +163,24 @@ impl State {
         policy.filter_and_score(groups.placed(key) + assumed.saturating_sub(now), &found)
     }
 
+    /// No victims make room for the group, so it must not hold the room of an earlier preemption either.
+    fn clear_group_nominations(&mut self, decided: &mut [(Arc<Pod>, Outcome)]) {
+        for (pod, outcome) in decided {
+            if let Outcome::Wait { nominated, .. } = outcome
+                && pod.member.as_ref().is_some_and(|member| member.spares_others.is_some())
+            {
+                self.clear_nomination(pod);
+                *nominated = Some(String::new());
+            }
+        }
+    }
+
     /// Applies the group's verdict to each pod's outcome.
     fn apply(&mut self, verdict: Verdict, decided: &mut [(Arc<Pod>, Outcome)]) {
+        if verdict == Verdict::TooFew {
+            self.clear_group_nominations(decided);
+        }
+
         let now = Instant::now();
         // Pods that have preempted keep the group's nominated nodes until the victims have terminated.
         let awaits = verdict == Verdict::AwaitEvictions
@@ -192,6 +217,9 @@ impl State {
                 Outcome::Wait { why, nominated, misplaced } => {
                     // Nothing was recorded yet for a pod that does not preempt by itself.
                     self.queue.unschedulable(&pod.uid, why.plugins(), now);
+                    // The group's devices stay with the pods that are bound now.
+                    let misplaced =
+                        misplaced.filter(|claim| verdict != Verdict::Bind || !is_shared(pod, claim));
                     Outcome::Wait { why, nominated, misplaced }
                 }
                 other => other,

@@ -2,6 +2,7 @@
 
 mod devices;
 mod extenders;
+mod groups;
 mod placement;
 mod volumes;
 
@@ -62,6 +63,7 @@ struct Server {
     /// Patches of pods' statuses succeed at once, unless they are held.
     holds_statuses: bool,
     statuses: Vec<Value>,
+    serves_groups: bool,
 }
 
 fn failure(code: u16) -> (u16, Value) {
@@ -70,6 +72,12 @@ fn failure(code: u16) -> (u16, Value) {
 
 async fn serve(server: &Mutex<Server>, request: http::Request<Body>) -> (u16, Value) {
     let path = request.uri().path();
+    if path == "/apis/scheduling.k8s.io/v1alpha2" && server.lock().serves_groups {
+        let resource = json!({"name": "podgroups", "singularName": "podgroup", "kind": "PodGroup",
+            "namespaced": true, "verbs": []});
+        return (200, json!({"groupVersion": "scheduling.k8s.io/v1alpha2", "resources": [resource]}));
+    }
+
     let path = path.split_once("/default/").or(path.split_once("/v1/"));
     let Some(line) = path.map(|(_, rest)| format!("{} {rest}", request.method())) else {
         return failure(404);
@@ -77,7 +85,7 @@ async fn serve(server: &Mutex<Server>, request: http::Request<Body>) -> (u16, Va
     let body = request.into_body().collect_bytes().await.unwrap();
     let body: Value = serde_json::from_slice(&body).unwrap_or_default();
 
-    if line.contains(" events") {
+    if line.contains(" events") || line.starts_with("PATCH podgroups/") {
         return (200, body);
     }
     if line.starts_with("PATCH pods/") && !server.lock().holds_statuses {
@@ -104,7 +112,11 @@ struct Cluster {
 impl Cluster {
     /// Starts with the node `a`.
     async fn start() -> Cluster {
-        let server = Arc::new(Mutex::new(Server::default()));
+        Cluster::start_with(Server::default()).await
+    }
+
+    async fn start_with(server: Server) -> Cluster {
+        let server = Arc::new(Mutex::new(server));
         let serving = server.clone();
         let service = tower::service_fn(move |request: http::Request<Body>| {
             let server = serving.clone();
