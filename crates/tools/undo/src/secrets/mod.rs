@@ -140,12 +140,29 @@ impl EarlierSecrets {
     async fn send(&self, store: &dyn Store, outbox: &mut Outbox) -> Result<(), storage::Error> {
         while !outbox.values.is_empty() {
             let count = outbox.values.len().min(BATCH);
-            let puts = outbox.values[..count].iter().map(|(key, value)| store.write(self.put(key, value)));
+            let puts = outbox.values[..count].iter().map(|(key, value)| self.store_value(store, key, value));
             futures::future::try_join_all(puts).await?;
             outbox.bytes_since_pruning +=
                 outbox.values.drain(..count).map(|(key, _)| key.cost()).sum::<usize>();
         }
         Ok(())
+    }
+
+    /// An external etcd can accept a Secret and refuse its larger entry. Repeating that write would hold up all later ones.
+    async fn store_value(&self, store: &dyn Store, key: &Key, value: &[u8]) -> Result<(), storage::Error> {
+        match store.write(self.put(key, value)).await {
+            Err(storage::Error::Unavailable(why))
+                if why.contains("too large") || why.contains("larger than max") =>
+            {
+                tracing::warn!(
+                    namespace = key.namespace,
+                    name = key.name,
+                    "dropping the earlier value of a Secret: {why}"
+                );
+                store.write(self.put(&Key::gap(&key.namespace, key.time), b"{}")).await.map(drop)
+            }
+            outcome => outcome.map(drop),
+        }
     }
 
     async fn prune(&self, store: &dyn Store, bytes_max: usize) -> Result<(), storage::Error> {

@@ -53,6 +53,19 @@ async fn replaced_values_are_kept_for_all_servers_until_they_expire() {
 }
 
 #[tokio::test]
+async fn a_value_that_is_too_large_for_the_store_does_not_hold_up_the_others() {
+    let directory = tempfile::tempdir().unwrap();
+    let disk = Arc::new(etcd::Directory::open(directory.path()).unwrap());
+    let options = etcd::Options { sync: false, frame_bytes_max: 4000, ..Default::default() };
+    let store = etcd::Engine::open(disk, options).unwrap();
+
+    let secrets = keeping(HOUR);
+    secrets.record(&write("shop", 2, &"x".repeat(5000), Some("small")));
+    secrets.record(&write("shop", 1, "small", None));
+    assert_eq!(values(&secrets, &store, "shop").await, ["small", "warning"]);
+}
+
+#[tokio::test]
 async fn a_busy_namespace_loses_only_its_own_values_and_is_told() {
     let (store, _directory) = store();
     let secrets = keeping(HOUR);
