@@ -212,7 +212,8 @@ fn ineligible(pod: &Pod, snapshot: &Snapshot, refusal: &Unschedulable) -> Option
             && (other.deleting && other.preempted || snapshot.evicted.contains(&other.uid))
     };
     snapshot
-        .node(nominated)?
+        .node(nominated)
+        .filter(|node| node.known)?
         .pods
         .iter()
         .any(going)
@@ -431,6 +432,18 @@ mod tests {
         let snapshot = cluster(&[("a", 500, &[pod("low", 1, 400, "")])]);
         let preemptor = Pod { preempts: false, ..pod("polite", 1000, 400, "") };
         assert_eq!(evicted(run(&snapshot, &preemptor, &[])), "not eligible due to preemptionPolicy=Never.");
+    }
+
+    #[test]
+    fn a_preemptor_does_not_wait_for_victims_on_a_deleted_node() {
+        let going = Pod { deleting: true, preempted: true, ..pod("low", 1, 400, "") };
+        let mut snapshot = cluster(&[("a", 500, &[going]), ("b", 500, &[pod("other", 1, 400, "")])]);
+        let preemptor = pod("preemptor", 1000, 400, "");
+        snapshot.nominate(Arc::new(preemptor.clone()), "a");
+        snapshot.remove_node("a");
+
+        let outcome = evicted(run(&snapshot, &preemptor, &[]));
+        assert!(outcome.contains("other"), "{outcome}");
     }
 
     #[test]
