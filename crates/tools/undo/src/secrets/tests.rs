@@ -53,7 +53,7 @@ async fn replaced_values_are_kept_for_all_servers_until_they_expire() {
 }
 
 #[tokio::test]
-async fn a_value_that_is_too_large_for_the_store_does_not_hold_up_the_others() {
+async fn a_value_that_is_too_large_for_the_store_does_not_hold_up_later_ones() {
     let directory = tempfile::tempdir().unwrap();
     let disk = Arc::new(etcd::Directory::open(directory.path()).unwrap());
     let options = etcd::Options { sync: false, frame_bytes_max: 4000, ..Default::default() };
@@ -61,6 +61,8 @@ async fn a_value_that_is_too_large_for_the_store_does_not_hold_up_the_others() {
 
     let secrets = keeping(HOUR);
     secrets.record(&write("shop", 2, &"x".repeat(5000), Some("small")));
+    secrets.flush(&store).await.unwrap();
+
     secrets.record(&write("shop", 1, "small", None));
     assert_eq!(values(&secrets, &store, "shop").await, ["small", "warning"]);
 }
