@@ -227,6 +227,15 @@ impl State {
         }
     }
 
+    /// A group preempts only in an attempt that binds none of its pods, so those that found no node need another one.
+    fn retry_leftovers(&mut self, decided: &[(Arc<Pod>, Outcome)]) {
+        for (pod, outcome) in decided {
+            if matches!(outcome, Outcome::Wait { .. }) {
+                self.queue.back_off(&pod.uid, Instant::now());
+            }
+        }
+    }
+
     /// Handles a scheduling error of one pod: all pods are retried later.
     fn fail(&mut self, error: &str, decided: &mut [(Arc<Pod>, Outcome)]) {
         for (pod, outcome) in decided {
@@ -302,6 +311,11 @@ impl Scheduler {
                 Some(error) => state.fail(error, &mut decided),
                 None if eviction.is_some() => {}
                 None => state.apply(verdict, &mut decided),
+            }
+            let preempts_as_group =
+                topology.is_none() && spec.as_ref().is_some_and(|spec| spec.priority.is_some());
+            if preempts_as_group && verdict == Verdict::Bind {
+                state.retry_leftovers(&decided);
             }
             match (error, verdict) {
                 (Some(error), _) => (GroupEnded::Error, refused("SchedulerError", &error)),

@@ -56,3 +56,17 @@ async fn a_gang_that_no_longer_fits_after_its_preemption_gives_up_its_room() {
     sleep(AFTER_BACKOFF).await;
     cluster.expect_binding("low", "a");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_group_preempts_for_the_members_that_its_first_attempt_left_over() {
+    let cluster = with_two_nodes().await;
+    let spec = json!({"priority": 10, "schedulingPolicy": {"gang": {"minCount": 1}}});
+    cluster.apply("pods", &on_node(&pod("victim", 0), "b")).await;
+    cluster.apply("pods", &member("first")).await;
+    cluster.apply("pods", &member("second")).await;
+    cluster.apply("podgroups", &json!({"metadata": metadata("g"), "spec": spec})).await;
+    cluster.expect("POST pods/first/binding").answer(&json!({})).await;
+
+    sleep(AFTER_BACKOFF).await;
+    cluster.expect("DELETE pods/victim");
+}
