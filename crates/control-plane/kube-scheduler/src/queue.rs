@@ -38,6 +38,8 @@ const TIMED_OUT: &str = "UnschedulableTimeout";
 pub enum Event {
     /// A node appeared or offers something else.
     Node,
+    /// A node changed in a way that no plugin reads, but an extender may: in its annotations, for example.
+    NodeDetail,
     /// Something on a node was given up.
     Freed,
     /// A pod got a node, or it or its namespace got other labels.
@@ -54,7 +56,7 @@ impl Event {
     /// What metrics call it: upstream's name of the objects and of what happened to them, as far as that is known here.
     fn label(self) -> &'static str {
         match self {
-            Event::Node => "NodeAll",
+            Event::Node | Event::NodeDetail => "NodeAll",
             Event::Freed => "AssignedPodDelete",
             Event::Placed => "AssignedPodAdd",
             Event::Storage => "PersistentVolumeClaimAll",
@@ -74,6 +76,7 @@ impl Event {
             _ if GATES.contains(&plugin) => false,
             // What they look at is not known here.
             "Extender" => true,
+            _ if self == Event::NodeDetail => false,
             "VolumeBinding" | "VolumeZone" => matches!(self, Event::Storage | Event::Node),
             "VolumeRestrictions" => matches!(self, Event::Storage | Event::Freed | Event::Node),
             "NodeVolumeLimits" => !matches!(self, Event::Placed | Event::Devices | Event::DeviceClasses),
@@ -518,6 +521,17 @@ mod tests {
         assert_eq!(queue.pop(now).map(|p| p.uid.clone()), Some("a".into()));
         queue.unschedulable("a", refused_by.iter().copied().collect(), now);
         (queue, now)
+    }
+
+    #[test]
+    fn a_nodes_annotations_wake_only_the_pods_that_an_extender_refused() {
+        for (plugin, is_retried) in
+            [("Extender", true), ("NodeResourcesFit", false), ("InterPodAffinity", false)]
+        {
+            let (mut queue, now) = waiting(&[plugin]);
+            queue.cluster_changed(Event::NodeDetail, now);
+            assert_eq!(queue.pop(now + Duration::from_secs(20)).is_some(), is_retried, "{plugin}");
+        }
     }
 
     #[test]

@@ -31,7 +31,7 @@ const FOLLOWED: [(&str, &str, Apply); 17] = [
             }
             _ => state.snapshot.set_node(delta.object())?,
         };
-        Ok(helps.then_some(Event::Node))
+        Ok(Some(if helps { Event::Node } else { Event::NodeDetail }))
     }),
     ("", "namespaces", |state, delta| {
         let object = delta.object();
