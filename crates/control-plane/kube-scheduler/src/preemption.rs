@@ -127,7 +127,7 @@ pub fn preempt(
     find_victims(&Profile::default(), &pod, snapshot, &mut Memory::default(), refusal, budgets, offset)
 }
 
-/// Selects victims for an unschedulable pod, starting at the node at `offset`.
+/// Selects victims for an unschedulable pod, starting at its nominated node, or else at the node at `offset`.
 pub fn find_victims(
     profile: &Profile,
     pod: &Arc<Pod>,
@@ -176,8 +176,14 @@ pub fn candidates(
     let enough = share.max(profile.candidates_least).min(potential.len());
     let (mut sparing, mut violating) = (Vec::new(), Vec::new());
     let mut rejections: Vec<(usize, Arc<Rejection>)> = Vec::new();
+
+    // The nominated node comes first, so it wins ties. A nomination that moves requeues other preemptors, and they
+    // would keep requeuing each other for as long as their victims terminate.
+    let nominated = snapshot.nomination(&pod.uid).and_then(|name| snapshot.node(name));
+    let first = nominated.and_then(|node| potential.iter().position(|slot| *slot == node.slot));
+    let first = first.unwrap_or(offset as usize);
     for i in 0..potential.len() {
-        let slot = potential[(offset as usize).wrapping_add(i) % potential.len()];
+        let slot = potential[first.wrapping_add(i) % potential.len()];
         let node = &snapshot.nodes[slot];
         if !node.pods.iter().any(|p| p.priority < pod.priority) {
             rejections.push((slot, nobody.clone()));
@@ -456,6 +462,18 @@ mod tests {
             evicted(run(&snapshot, &preemptor, &[])),
             "not eligible due to a terminating pod on the nominated node."
         );
+    }
+
+    #[test]
+    fn a_preemptor_keeps_its_nominated_node_among_equally_good_ones() {
+        let going = |name: &str| Pod { deleting: true, ..pod(name, 1, 400, "") };
+        let mut snapshot = cluster(&[("a", 500, &[going("one")]), ("b", 500, &[going("two")])]);
+        let preemptor = pod("preemptor", 1000, 400, "");
+
+        for (node, expected) in [("a", "a: one"), ("b", "b: two")] {
+            snapshot.nominate(Arc::new(preemptor.clone()), node);
+            assert_eq!(evicted(run(&snapshot, &preemptor, &[])), expected);
+        }
     }
 
     #[test]
