@@ -213,8 +213,13 @@ impl Reporter {
 
     async fn bind_pod(&self, pod: &Pod, node: &str) -> Result<(), BindError> {
         if let Err(error) = self.send_binding(pod, node).await {
+            // No read shows that a write will not arrive later, but a second binding to the same node settles it.
+            let is_repeated = self.binder.is_none()
+                && failed_binding::may_be_in_flight(&error)
+                && self.send_binding(pod, node).await.is_ok();
+
             let pods = self.client.namespaced(&pod.namespace);
-            if !Box::pin(failed_binding::took_effect(&pods, pod, node, &error)).await {
+            if !is_repeated && !Box::pin(failed_binding::took_effect(&pods, pod, node, &error)).await {
                 return Err(BindError::Rejected(error));
             }
         }

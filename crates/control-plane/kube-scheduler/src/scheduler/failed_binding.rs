@@ -12,19 +12,31 @@ const BETWEEN_READS: Backoff = Backoff::new(Duration::from_millis(100), Duration
 /// A few seconds in all: a shutdown waits for them.
 const READS_MAX: u32 = 6;
 
+/// Whether the API server may still be writing a binding whose request ended with `error`.
+pub(super) fn may_be_in_flight(error: &kube::Error) -> bool {
+    !matches!(error, kube::Error::Api(status) if status.code < 500)
+}
+
 /// Whether the pod is on `node` in spite of `error`.
 pub(super) async fn took_effect(pods: &Api<ApiPod>, pod: &Pod, node: &str, error: &kube::Error) -> bool {
     // A conflict may be with an earlier attempt.
-    if matches!(error, kube::Error::Api(status) if status.code < 500 && status.code != 409) {
+    let is_conflict = matches!(error, kube::Error::Api(status) if status.code == 409);
+    if !is_conflict && !may_be_in_flight(error) {
         return false;
     }
-    for failures in 0..READS_MAX {
-        if failures > 0 {
-            tokio::time::sleep(BETWEEN_READS.after(failures)).await;
+
+    for reads in 0..READS_MAX {
+        if reads > 0 {
+            tokio::time::sleep(BETWEEN_READS.after(reads)).await;
         }
-        if let Ok(live) = pods.get_opt(&pod.name).await {
-            let live = live.filter(|live| live.metadata.uid.as_ref() == Some(&pod.uid));
-            return live.and_then(|live| live.spec?.node_name).is_some_and(|bound| bound == node);
+        let Ok(live) = pods.get_opt(&pod.name).await else { continue };
+        let Some(live) = live.filter(|live| live.metadata.uid.as_ref() == Some(&pod.uid)) else {
+            return false;
+        };
+
+        let bound = live.spec.and_then(|spec| spec.node_name).unwrap_or_default();
+        if is_conflict || !bound.is_empty() {
+            return bound == node;
         }
     }
     false
@@ -39,7 +51,7 @@ mod tests {
     use super::*;
     use crate::scheduler::State;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_binding_with_an_unclear_outcome_is_looked_up() {
         for (code, uid, node, want) in [
             (504, "u", "n", true),
@@ -50,7 +62,10 @@ mod tests {
             (403, "u", "n", false),
         ] {
             let live = json!({"metadata": {"uid": uid}, "spec": {"containers": [], "nodeName": node}});
-            let mut answers = [(503, json!({})), (200, live)].into_iter();
+            let unbound = json!({"metadata": {"uid": "u"}, "spec": {"containers": []}});
+            let while_in_flight = (code >= 500).then_some((200, unbound));
+            let mut answers =
+                [(503, json!({}))].into_iter().chain(while_in_flight).chain(std::iter::repeat((200, live)));
             let server = tower::service_fn(move |_| {
                 let (code, body) = answers.next().unwrap();
                 let body = kube::client::Body::from(body.to_string().into_bytes());

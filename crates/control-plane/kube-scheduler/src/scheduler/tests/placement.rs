@@ -47,6 +47,18 @@ async fn a_refused_binding_is_retried_after_a_back_off() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_binding_that_may_still_arrive_is_repeated_and_keeps_its_room() {
+    let cluster = Cluster::start().await;
+    cluster.apply("pods", &pod("p", 0)).await;
+    cluster.apply("pods", &pod("rival", 0)).await;
+
+    cluster.expect("POST pods/p/binding").fail(504).await;
+    cluster.expect("POST pods/p/binding").answer(&json!({})).await;
+    sleep(AFTER_BACKOFF).await;
+    cluster.expect_nothing();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_change_of_a_pod_during_its_binding_counts_for_the_next_attempt() {
     let cluster = Cluster::start().await;
     cluster.apply("pods", &pod("p", 0)).await;
