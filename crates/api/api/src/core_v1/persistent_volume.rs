@@ -470,6 +470,35 @@ fn volume_source(errors: &mut Errors, spec: &Value, name: &str, path: &Path<'_>)
     }
 }
 
+/// Deprecated labels of nodes, and their replacements.
+const RENAMED_LABELS: [(&str, &str); 5] = [
+    ("beta.kubernetes.io/arch", "kubernetes.io/arch"),
+    ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
+    ("beta.kubernetes.io/os", "kubernetes.io/os"),
+    ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
+    ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
+];
+
+/// Whether the affinity is unchanged, except for deprecated labels that were replaced.
+fn keeps_node_affinity(new: &Value, old: &Value) -> bool {
+    let mut renamed = old.clone();
+    let terms = new.at("spec.nodeAffinity.required.nodeSelectorTerms").as_array();
+    for (at, term) in terms.into_iter().flatten().enumerate() {
+        for (index, requirement) in term.at("matchExpressions").as_array().into_iter().flatten().enumerate() {
+            let new_key = requirement.text("key");
+            let pointer =
+                format!("/spec/nodeAffinity/required/nodeSelectorTerms/{at}/matchExpressions/{index}/key");
+            if let Some(Value::String(key)) = renamed.pointer_mut(&pointer)
+                && RENAMED_LABELS.contains(&(key.as_str(), new_key))
+            {
+                new_key.clone_into(key);
+            }
+        }
+    }
+
+    equality::same_at(new, &renamed, "spec.nodeAffinity")
+}
+
 pub fn validate_volume_update(new: &Value, old: &Value) -> Errors {
     let mut errors = validate_volume(new);
     let spec = Path::new("spec");
@@ -484,7 +513,7 @@ pub fn validate_volume_update(new: &Value, old: &Value) -> Errors {
         );
     }
     errors.immutable(&Path::new("volumeMode"), new.at("spec.volumeMode"), old.at("spec.volumeMode"));
-    if old.has("spec.nodeAffinity") && !equality::same_at(new, old, "spec.nodeAffinity") {
+    if old.has("spec.nodeAffinity") && !keeps_node_affinity(new, old) {
         errors.invalid(
             &Path::new("nodeAffinity"),
             new.at("spec.nodeAffinity").clone(),
@@ -508,6 +537,21 @@ mod tests {
 
     fn texts(errors: &Errors) -> Vec<String> {
         errors.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn a_volumes_node_affinity_can_only_replace_a_deprecated_label() {
+        let volume = |key: &str, value: &str| {
+            let term = json!({"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]});
+            json!({"spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}})
+        };
+        let deprecated = volume("beta.kubernetes.io/arch", "arm64");
+        let current = volume("kubernetes.io/arch", "arm64");
+
+        assert!(keeps_node_affinity(&current, &deprecated));
+        assert!(!keeps_node_affinity(&deprecated, &current));
+        assert!(!keeps_node_affinity(&volume("kubernetes.io/arch", "amd64"), &deprecated));
+        assert!(!keeps_node_affinity(&volume("kubernetes.io/os", "arm64"), &deprecated));
     }
 
     #[test]
