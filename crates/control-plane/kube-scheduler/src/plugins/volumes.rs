@@ -59,9 +59,13 @@ type Verdict = Result<(), Rejection>;
 
 /// Upstream's PreFilter: rejects the pod for problems that apply to every node.
 pub fn of_pod(profile: &Profile, pod: &Pod, snapshot: &Snapshot) -> Result<Option<PodVolumes>, Rejection> {
-    if pod.claims.is_empty() || !profile.filters(Plugin::VolumeBinding) {
+    let readers =
+        [Plugin::VolumeBinding, Plugin::VolumeRestrictions, Plugin::VolumeZone, Plugin::NodeVolumeLimits];
+    if pod.claims.is_empty() || !readers.into_iter().any(|plugin| profile.filters(plugin)) {
         return Ok(None);
     }
+
+    let binds = profile.filters(Plugin::VolumeBinding);
     let storage = &snapshot.storage;
     let mut out = PodVolumes::default();
     let refuse = |text: String| Err(Rejection::new(BINDING, text, false));
@@ -80,13 +84,13 @@ pub fn of_pod(profile: &Profile, pod: &Pod, snapshot: &Snapshot) -> Result<Optio
                 false => refuse(format!("persistentvolumeclaim {:?} not found", claimed.name)),
             };
         };
-        if claim.lost {
+        if binds && claim.lost {
             return refuse(format!(
                 "persistentvolumeclaim {:?} bound to non-existent persistentvolume {:?}",
                 claim.name, claim.volume
             ));
         }
-        if claim.deleting {
+        if binds && claim.deleting {
             return refuse(format!("persistentvolumeclaim {:?} is being deleted", claim.name));
         }
         if claimed.ephemeral && claim.controller.as_deref() != Some(pod.uid.as_str()) {
@@ -106,7 +110,7 @@ pub fn of_pod(profile: &Profile, pod: &Pod, snapshot: &Snapshot) -> Result<Optio
             out.attachable.insert(name, driver);
         }
         let volume = storage.volume(&claim.volume);
-        if claim.bound && !claim.volume.is_empty() {
+        if (claim.bound || !binds) && !claim.volume.is_empty() {
             // VolumeZone ignores the claims of ephemeral volumes.
             match volume {
                 Some(volume) if !claimed.ephemeral => out.zones.extend(zones(volume)),
@@ -120,7 +124,12 @@ pub fn of_pod(profile: &Profile, pod: &Pod, snapshot: &Snapshot) -> Result<Optio
         has_unbound_immediate |= !waits || !claim.volume.is_empty();
         out.waiting.push(claim.clone());
     }
-    if has_unbound_immediate {
+    if !binds {
+        out.bound.clear();
+        out.waiting.clear();
+    }
+
+    if has_unbound_immediate && (binds || profile.filters(Plugin::VolumeZone)) {
         return refuse("pod has unbound immediate PersistentVolumeClaims".into());
     }
     if let Some(name) = missing_volume.filter(|_| profile.filters(Plugin::VolumeZone)) {

@@ -3,7 +3,11 @@
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::{AFTER_BACKOFF, Cluster, metadata, node, on_node, pod, settle, with};
+use super::{AFTER_BACKOFF, Cluster, encoded, metadata, node, on_node, pod, settle, with};
+use crate::cache::snapshot::Snapshot;
+use crate::plugins::volumes;
+use crate::pod::Pod;
+use crate::profile::{Plugin, PluginSet, Profile};
 use crate::storage::{BOUND, SELECTED_NODE};
 
 const CLAIMS: &str = "persistentvolumeclaims";
@@ -49,6 +53,27 @@ async fn provisioning() -> Cluster {
     cluster.expect(SELECT_NODE).answer(&selecting(&claim(), "a")).await;
     cluster.apply(CLAIMS, &selecting(&claim(), "a")).await;
     cluster
+}
+
+#[test]
+fn a_profile_without_volume_binding_still_checks_zones() {
+    let mut profile = Profile { filters: PluginSet::default(), ..Profile::default() };
+    profile.filters.insert(Plugin::VolumeZone);
+    let in_zone = |object: Value, zone: &str| {
+        encoded(&with(&object, "metadata.labels", json!({"topology.kubernetes.io/zone": zone})))
+    };
+    let mut snapshot = Snapshot::default();
+    snapshot.storage.set_claim(&encoded(&bound_claim())).unwrap();
+    snapshot.storage.set_volume(&in_zone(volume("elsewhere"), "east")).unwrap();
+    let pod = Pod::decode(&encoded(&user())).unwrap();
+
+    for (zone, fits) in [("east", true), ("west", false)] {
+        snapshot.set_node(&in_zone(node("a"), zone)).unwrap();
+        let own = volumes::of_pod(&profile, &pod, &snapshot).unwrap();
+        let verdict =
+            volumes::filter(&profile, &snapshot.storage, &pod, own.as_ref(), snapshot.node("a").unwrap());
+        assert_eq!(verdict.is_ok(), fits, "{zone}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
