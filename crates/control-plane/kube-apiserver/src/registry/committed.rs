@@ -58,9 +58,11 @@ impl Write<'_> {
         allocation: Allocation,
     ) -> Result<Stored, Status> {
         let cache = self.registry.cache_of(self.entry)?;
-        self.registry
-            .check_definition(self.entry, stored.map_or(0, |stored| stored.resource_version))
-            .await?;
+        if let Some(stored) = stored {
+            self.registry.check_definition(self.entry, stored.resource_version).await?;
+        } else if self.entry.origin.is_some() {
+            Box::pin(self.registry.check_stored_definition(self.entry)).await?;
+        }
         allocation.check_deadline()?;
 
         let expect = stored.map_or(Expect::Absent, |stored| unchanged(stored));

@@ -373,27 +373,58 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn a_late_clean_up_spares_a_new_definition_of_the_same_name() {
-        const NAME: &str = "widgets.example.com";
+    const NAME: &str = "widgets.example.com";
+
+    fn registry() -> (Arc<Registry>, tempfile::TempDir) {
         let directory = tempfile::tempdir().unwrap();
         let disk = Arc::new(etcd::Directory::open(directory.path()).unwrap());
         let store =
             etcd::Engine::open(disk, etcd::Options { sync: false, ..etcd::Options::default() }).unwrap();
         let clock = apimachinery::clock::Clock::system();
-        let registry = Registry::new(Arc::new(store), clock, &|_| None, Duration::from_secs(60));
-        let access = Access(registry.clone());
+        (Registry::new(Arc::new(store), clock, &|_| None, Duration::from_secs(60)), directory)
+    }
+
+    fn definition() -> Value {
         let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
         let spec = json!({"group": "example.com", "scope": "Cluster", "versions": [version],
             "names": {"plural": "widgets", "kind": "Widget"}});
-        let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-            "metadata": {"name": NAME}, "spec": spec});
-        access.create(GROUP, "v1", RESOURCE, definition.clone()).await.unwrap();
+        json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+            "metadata": {"name": NAME}, "spec": spec})
+    }
+
+    #[tokio::test]
+    async fn a_lagging_server_creates_no_object_of_a_deleted_definition() {
+        let (registry, _directory) = registry();
+        let access = Access(registry.clone());
+        let following = CancellationToken::new();
+        let cache = tokio::spawn(registry.cache.clone().run(following.clone()));
+        let stored = access.create(GROUP, "v1", RESOURCE, definition()).await.unwrap();
+        registry.cache.wait_for(stored.resource_version, Duration::MAX).await;
+        Controller::new(registry.clone()).publish(&stored, &stored.to_value().unwrap()).await.unwrap();
+
+        let create = |name: &str| {
+            let widget =
+                json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": name}});
+            access.create("example.com", "v1", "widgets", widget)
+        };
+        create("early").await.unwrap();
+
+        following.cancel();
+        cache.await.unwrap();
+        Writer::delete(&access, GROUP, RESOURCE, "", NAME).await.unwrap();
+        assert_eq!(create("late").await.unwrap_err().code, 503);
+    }
+
+    #[tokio::test]
+    async fn a_late_clean_up_spares_a_new_definition_of_the_same_name() {
+        let (registry, _directory) = registry();
+        let access = Access(registry.clone());
+        access.create(GROUP, "v1", RESOURCE, definition()).await.unwrap();
         Writer::delete(&access, GROUP, RESOURCE, "", NAME).await.unwrap();
         let old = Writer::read(&access, GROUP, RESOURCE, "", NAME).await.unwrap();
         let clean_up = CleanUp { registry, definition: old, stored: None };
         clean_up.attempt().await.unwrap();
-        let new = access.create(GROUP, "v1", RESOURCE, definition).await.unwrap();
+        let new = access.create(GROUP, "v1", RESOURCE, definition()).await.unwrap();
         clean_up.attempt().await.unwrap();
         let stored = Writer::read(&access, GROUP, RESOURCE, "", NAME).await.unwrap();
         assert_eq!(stored.resource_version, new.resource_version);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use apimachinery::status::Status;
 
 use super::{Entry, Registry, definitions};
+use crate::http::respond;
 
 /// How long a request waits for the watch cache, or for the resource table to follow a CRD.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,6 +57,20 @@ impl Registry {
         let reflected = followed.wait_for(|revision| *revision >= stored.resource_version);
         let in_time = tokio::time::timeout(CATCH_UP_TIMEOUT, reflected).await.is_ok();
         if in_time { Ok(()) } else { Err(definition_changed()) }
+    }
+
+    /// As [`Registry::check_definition`], for a creation. That has read no object whose revision could show that the cache
+    /// lags, so it asks the store: another server may have deleted the CRD and all of its objects.
+    pub(super) async fn check_stored_definition(&self, entry: &Entry) -> Result<(), Status> {
+        let definitions = self.table.load().find_any(definitions::GROUP, definitions::RESOURCE).cloned();
+        let definitions = definitions.ok_or_else(Status::no_such_resource)?;
+        let name = format!("{}.{}", entry.resource, entry.group);
+
+        let revision = match self.read(self.cache_of(&definitions)?, &name).await? {
+            Some(stored) => stored.resource_version,
+            None => self.store.revision().await.map_err(|e| respond::store_error(&e))? as u64,
+        };
+        self.check_definition(entry, revision).await
     }
 
     /// Fails unless `entry` is still what its CRD describes. `revision` is that of the newest object that the request
