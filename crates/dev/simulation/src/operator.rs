@@ -74,7 +74,10 @@ fn revision_of(object: &Value) -> u64 {
 
 fn remember(link: &Link, ledger: &Value) -> Result<()> {
     let ledger = Object::deserialize(ledger)?;
-    if let Err(error) = ledgers::check_complete(&ledger) {
+
+    // A server may never have loaded the last schema of a deleted CRD. Its objects cannot be written back any more.
+    let exists = link.world.state.lock().by_uid(ledger.uid()).is_some();
+    if exists && let Err(error) = ledgers::check_complete(&ledger) {
         trace::fail(format_args!("as the operator received it, {error}"));
     }
 
