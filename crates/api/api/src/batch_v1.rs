@@ -31,7 +31,7 @@ pub static RULES: &[Rules] = &[
         prepare_for_create: prepare_job,
         fields: |job| vec![("status.successful", job.int("status.succeeded").to_string())],
         field_labels: FieldLabels {
-            labels: crate::core_v1::labels!["metadata.namespace", "status.successful"],
+            labels: crate::strategy::labels!["metadata.namespace", "status.successful"],
             error: |_, label| format!("field label {label:?} not supported for Job"),
         },
         ..BASE

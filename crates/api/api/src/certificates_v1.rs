@@ -36,7 +36,7 @@ pub static RULES: &[Rules] = &[
         namespaced: false,
         fields: |csr| vec![("spec.signerName", csr.text("spec.signerName").to_owned())],
         field_labels: FieldLabels {
-            labels: crate::core_v1::labels!["spec.signerName"],
+            labels: crate::strategy::labels!["spec.signerName"],
             error: label_not_supported,
         },
         // The spec is immutable, so no field manager owns it.
@@ -54,7 +54,7 @@ pub static RULES: &[Rules] = &[
         unconditional_update: false,
         fields: |bundle| vec![("spec.signerName", bundle.text("spec.signerName").to_owned())],
         field_labels: FieldLabels {
-            labels: crate::core_v1::labels!["spec.signerName"],
+            labels: crate::strategy::labels!["spec.signerName"],
             error: label_not_supported,
         },
         ..DEFAULT
@@ -75,7 +75,7 @@ pub static RULES: &[Rules] = &[
                 .into()
         },
         field_labels: FieldLabels {
-            labels: crate::core_v1::labels![
+            labels: crate::strategy::labels![
                 "metadata.namespace",
                 "spec.signerName",
                 "spec.podName",

@@ -39,6 +39,7 @@ pub mod scheduling_v1alpha2;
 pub mod storage_v1;
 pub mod strategy;
 pub mod table;
+mod unserved_sources;
 pub mod value;
 pub mod warnings;
 mod well_known;

@@ -83,7 +83,7 @@ pub static RULES: &[Rules] = &[
         generation: &["spec"],
         fields: |slice| ["spec.nodeName", "spec.driver"].map(|p| (p, slice.text(p).to_owned())).into(),
         field_labels: FieldLabels {
-            labels: crate::core_v1::labels!["spec.nodeName", "spec.driver"],
+            labels: crate::strategy::labels!["spec.nodeName", "spec.driver"],
             error: |version, label| {
                 format!("field label not supported for {version}, Kind=ResourceSlice: {label}")
             },

@@ -464,6 +464,12 @@ impl Rules {
     }
 }
 
+/// Field labels that are stored under the name that clients use.
+macro_rules! labels {
+    ($($label:literal),* $(,)?) => { &[$(($label, $label)),*] };
+}
+pub(crate) use labels;
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

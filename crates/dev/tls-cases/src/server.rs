@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_rustls::TlsAcceptor;
 
-use crate::{CA, Certificate, VALID};
+use crate::certificates::{CA, Certificate, VALID, chain};
 
 /// A server on loopback that answers every request with `{}`, until it is dropped.
 pub struct Server {
@@ -34,7 +34,7 @@ struct Counts {
 impl Server {
     /// A server with a valid certificate.
     pub async fn trusted() -> Server {
-        Server::start(&crate::chain(&[&[CA], &[VALID]])).await
+        Server::start(&chain(&[&[CA], &[VALID]])).await
     }
 
     pub(crate) async fn start(chain: &[Certificate]) -> Server {

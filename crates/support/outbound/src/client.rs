@@ -18,8 +18,9 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::body::Boxed;
-use crate::dial::{self, host_of, is_https};
+use crate::dial;
 use crate::pool::{Connection, Destination, Pool};
+use crate::url::{host_of, is_https};
 use crate::{Addresses, Body, Config, Error, Reuse};
 
 /// How long the peer's kernel may take to acknowledge a request on a pooled connection. A dead node neither answers nor

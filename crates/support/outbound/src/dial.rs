@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tower::Service as _;
 
+use crate::url::{host_of, is_https};
 use crate::{Error, Timeouts};
 
 /// How long an address may stay silent before the next one is dialled as well.
@@ -41,15 +42,6 @@ impl Addresses {
         let default_port = if is_https(url) { 443 } else { 80 };
         Addresses::Lookup(host_of(url).to_owned(), url.port_u16().unwrap_or(default_port))
     }
-}
-
-/// The URL's host, without the brackets of an IPv6 address.
-pub(crate) fn host_of(url: &Uri) -> &str {
-    url.host().unwrap_or_default().trim_matches(['[', ']'])
-}
-
-pub(crate) fn is_https(url: &Uri) -> bool {
-    url.scheme_str() == Some("https")
 }
 
 /// Connects to the first address that answers.

@@ -14,6 +14,7 @@ mod proxy;
 #[cfg(test)]
 mod tests;
 mod trust;
+mod url;
 
 pub use body::Body;
 pub use client::Client;

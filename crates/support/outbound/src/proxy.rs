@@ -7,7 +7,7 @@ use http::Uri;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 
 use crate::Error;
-use crate::dial::host_of;
+use crate::url::host_of;
 
 static ENVIRONMENT: LazyLock<Matcher> = LazyLock::new(Matcher::from_env);
 

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::meta;
 use crate::scale;
 use crate::strategy::{
-    DEFAULT, FieldLabels, GarbageCollection, Rules, SPEC, STATUS, WITH_STATUS, label_not_supported,
+    DEFAULT, FieldLabels, GarbageCollection, Rules, SPEC, STATUS, WITH_STATUS, label_not_supported, labels,
 };
 use crate::value::{Read, Write};
 use crate::warnings;
@@ -19,12 +19,6 @@ pub mod pod;
 pub mod replication_controller;
 pub mod resources;
 pub mod service;
-
-/// Field labels that are stored under the name that clients use.
-macro_rules! labels {
-    ($($label:literal),* $(,)?) => { &[$(($label, $label)),*] };
-}
-pub(crate) use labels;
 
 fn replicas(object: &Value) -> Vec<(&'static str, String)> {
     vec![("status.replicas", object.int("status.replicas").to_string())]
