@@ -92,6 +92,13 @@ pub fn down_leaves_nothing_behind(cluster: &Cluster) {
     assert!(logs.exists());
     cluster.down(true);
     nothing_is_left(cluster);
+
+    // A run across noon or midnight has made a scheduled snapshot, which a purge keeps.
+    if let Ok(entries) = std::fs::read_dir(cluster.data_dir()) {
+        let left: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
+        assert_eq!(left, ["snapshots"]);
+        std::fs::remove_dir_all(cluster.data_dir()).expect("remove the snapshots");
+    }
     for path in [cluster.data_dir(), cluster.run_dir(), cluster.kubeconfig(), logs] {
         assert!(!path.exists(), "{} is still there", path.display());
     }
