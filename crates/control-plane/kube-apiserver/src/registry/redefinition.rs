@@ -48,10 +48,12 @@ impl Registry {
         let definitions = self.table.load().find_any(definitions::GROUP, definitions::RESOURCE).cloned();
         // The group of a CRD has a dot.
         let Some(definitions) = definitions.filter(|_| group.contains('.')) else { return Ok(()) };
-        let Some(stored) = self.read(self.cache_of(&definitions)?, &format!("{resource}.{group}")).await?
-        else {
-            return Ok(());
-        };
+        let cache = self.cache_of(&definitions)?;
+        let name = format!("{resource}.{group}");
+
+        // The cache's error names the key of an unreadable CRD.
+        cache.try_get(&name)?;
+        let Some(stored) = self.read(cache, &name).await? else { return Ok(()) };
 
         let mut followed = self.definitions_followed.subscribe();
         let reflected = followed.wait_for(|revision| *revision >= stored.resource_version);
