@@ -14,6 +14,8 @@ pub type Job = Box<dyn FnOnce() + Send>;
 pub struct Namespace {
     /// The thread that is in it; `ip link … netns` takes this number.
     pub tid: i32,
+    /// The namespace's file, as CNI plugins take it.
+    pub path: String,
     jobs: Option<Sender<Job>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -41,7 +43,8 @@ impl Namespace {
             }
         });
         let tid = started.recv().expect("a namespace");
-        let namespace = Namespace { tid, jobs: Some(jobs), thread: Some(thread) };
+        let path = format!("/proc/{}/task/{tid}/ns/net", std::process::id());
+        let namespace = Namespace { tid, path, jobs: Some(jobs), thread: Some(thread) };
         namespace.sh("ip link set lo up");
         namespace
     }

@@ -4,17 +4,16 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 
 use anyhow::Context;
+use cni::BRIDGE;
 use ipnet::IpNet;
+use netlink::route::{Entries, Link, Mac, Neighbour, Netlink, Route, Vxlan};
 
 use crate::config::{Backend, Config, Tuning, iface_address};
 use crate::family::Family;
 use crate::lease::{End, Node, Peer};
 use crate::links::Event;
-use crate::netlink::{Entries, Link, Mac, Neighbour, Netlink, Route, Vxlan};
 use crate::wireguard;
 
-/// The bridge the plugins attach pods to.
-pub const BRIDGE: &str = "cni0";
 /// Encapsulation overhead: the IP, UDP, VXLAN and Ethernet headers.
 fn vxlan_overhead(family: Family) -> u32 {
     match family {
@@ -431,7 +430,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::testing::{Namespace, privileged};
+    use testkit::netns::{Namespace, privileged};
 
     struct TestNode {
         namespace: Namespace,
@@ -708,7 +707,7 @@ mod tests {
         a.namespace.run(|| {
             for (family, cluster) in [(Family::V4, "10.244.0.0/16"), (Family::V6, "fd00:1::/56")] {
                 let rules = crate::masquerade::script(cluster.parse().unwrap(), TestNode::lease(1, family));
-                crate::nft::apply(&rules).unwrap();
+                cni::nft::apply(&rules).unwrap();
             }
             let dir = tempfile::tempdir().unwrap();
             let config = Config {
@@ -725,7 +724,7 @@ mod tests {
             assert!(!left.iter().any(|n| n == "cni0" || n.starts_with("flannel")), "{left:?}");
             assert!(left.iter().any(|n| n == "eth0"));
             for family in ["ip", "ip6"] {
-                assert!(crate::nft::table(family, crate::masquerade::TABLE).unwrap().is_none());
+                assert!(cni::nft::table(family, crate::masquerade::TABLE).unwrap().is_none());
             }
         });
     }

@@ -1,10 +1,11 @@
 //! Removes everything that the daemon and the plugins created.
 
 use anyhow::Context;
+use cni::nft;
+use netlink::route::Netlink;
 
 use crate::config::Config;
-use crate::netlink::Netlink;
-use crate::{backend, files, host_firewall, masquerade, nft};
+use crate::{backend, files, host_firewall, masquerade};
 
 /// Whether the daemon has set up a pod network on this node that [`cleanup`] has not removed.
 pub fn is_set_up(config: &Config) -> bool {
@@ -36,10 +37,10 @@ pub fn cleanup(config: &Config) -> anyhow::Result<()> {
     for (family, table) in [
         ("ip", masquerade::TABLE),
         ("ip6", masquerade::TABLE),
-        ("ip", crate::cni::HOSTPORT_TABLE),
-        ("ip6", crate::cni::HOSTPORT_TABLE),
-        ("ip", crate::cni::MASQUERADE_TABLE),
-        ("ip6", crate::cni::MASQUERADE_TABLE),
+        ("ip", cni::HOSTPORT_TABLE),
+        ("ip6", cni::HOSTPORT_TABLE),
+        ("ip", cni::MASQUERADE_TABLE),
+        ("ip6", cni::MASQUERADE_TABLE),
     ] {
         keep(nft::delete_table(family, table).with_context(|| format!("removing table {family} {table}")));
     }
@@ -50,13 +51,12 @@ pub fn cleanup(config: &Config) -> anyhow::Result<()> {
 fn remove_links() -> anyhow::Result<()> {
     let mut netlink = Netlink::open().context("opening netlink")?;
     let links = netlink.links().context("listing links")?;
-    let bridge = links.iter().find(|l| l.name == backend::BRIDGE && l.kind == "bridge");
+    let bridge = links.iter().find(|l| l.name == cni::BRIDGE && l.kind == "bridge");
     for link in &links {
         let port = link.kind == "veth" && bridge.is_some_and(|b| link.master == Some(b.index));
         // An orphaned veth of ours whose bridge was already deleted.
-        let leftover = link.kind == "veth"
-            && link.master.is_none()
-            && link.name.starts_with(netwatch::pod_ports::PREFIX);
+        let leftover =
+            link.kind == "veth" && link.master.is_none() && link.name.starts_with(netlink::pod_ports::PREFIX);
         if port || leftover || backend::is_tunnel(link) || bridge.is_some_and(|b| b.index == link.index) {
             match netlink.delete_link(link.index) {
                 Err(e) if e.raw_os_error() != Some(libc::ENODEV) => {
@@ -74,7 +74,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::testing::{Namespace, privileged};
+    use testkit::netns::{Namespace, privileged};
 
     #[test]
     fn links_of_other_programs_stay() {

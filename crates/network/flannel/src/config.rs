@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use anyhow::Context;
 use apimachinery::config_file;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use netlink::route::Key;
 use serde_json::{Map, Value};
 
 use crate::family::Family;
-use crate::netlink::Key;
 
 /// How pods of different nodes reach each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

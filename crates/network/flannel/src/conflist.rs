@@ -6,9 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use cni::{NETWORK, PLUGINS};
 use serde_json::{Value, json};
 
-use crate::cni::{NETWORK, PLUGINS};
 use crate::config::Config;
 
 /// As the CIS benchmark asks; only the runtime reads the file.

@@ -7,6 +7,7 @@ use client::{Api, Client, Delta, Informer, WorkQueue};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node as ApiNode;
 use kube::api::{Patch, PatchParams};
+use netlink::route::Netlink;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::{self, Network};
@@ -14,7 +15,6 @@ use crate::config::Config;
 use crate::family::Family;
 use crate::lease::{Node, Peer, SITE_LABEL};
 use crate::links::{Event, Links};
-use crate::netlink::Netlink;
 use crate::rules::Rules;
 use crate::sites::Position;
 use crate::{files, forwarding, pod_bridge};
@@ -325,7 +325,7 @@ mod tests {
     use testkit::fake_api::FakeApi;
 
     use super::*;
-    use crate::testing::{Namespace, privileged};
+    use testkit::netns::{Namespace, privileged};
 
     #[test]
     fn acquires_its_lease_and_tracks_other_nodes() {

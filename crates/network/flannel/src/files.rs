@@ -5,9 +5,9 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::Context;
+use cni::{NETWORK, first_address};
 use ipnet::IpNet;
 
-use crate::cni::{NETWORK, first_address};
 use crate::config::Config;
 use crate::family::Family;
 use crate::{conflist, launchers};

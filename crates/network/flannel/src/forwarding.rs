@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use netlink::route::Netlink;
 
 use crate::family::Family;
-use crate::netlink::Netlink;
 
 /// How often the settings are read. The kernel sends no event when those of bridges change.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -73,7 +73,7 @@ fn keep_advertised_routes(netlink: &mut Netlink) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Namespace, privileged};
+    use testkit::netns::{Namespace, privileged};
 
     #[test]
     fn settings_that_were_turned_off_are_restored() {

@@ -9,8 +9,8 @@ use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use cni::{LAUNCHER_FLAG, PLUGINS, STATE_LINK};
 
-use crate::cni::{LAUNCHER_FLAG, PLUGINS, STATE_LINK};
 use crate::config::Config;
 
 const DIRECTORY: &str = ".isopod";

@@ -6,12 +6,12 @@ use std::net::IpAddr;
 
 use apimachinery::object::Encoded;
 use ipnet::IpNet;
+use netlink::route::{Key, Mac};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::config::Backend;
 use crate::family::Family;
-use crate::netlink::{Key, Mac};
 
 const PREFIX: &str = "flannel.alpha.coreos.com";
 /// The label whose value the nodes behind one router share.

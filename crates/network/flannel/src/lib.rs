@@ -1,11 +1,10 @@
-//! Flannel: a subnet lease per node through the Kubernetes API, VXLAN and host-gw between nodes, and the CNI
-//! plugins that connect pods, in the same binary under other names.
+//! Flannel: a subnet lease per node through the Kubernetes API, VXLAN and host-gw between nodes, and the
+//! installation of the CNI plugins that connect pods.
 
 #![forbid(unsafe_code)]
 
 mod backend;
 mod cleanup;
-pub mod cni;
 mod config;
 pub mod conflist;
 mod daemon;
@@ -18,8 +17,6 @@ mod lease;
 mod links;
 mod masquerade;
 pub mod modules;
-mod netlink;
-mod nft;
 mod pod_bridge;
 mod rules;
 mod sites;
@@ -27,7 +24,7 @@ mod sites;
 mod testing;
 mod wireguard;
 
-pub use backend::BRIDGE;
 pub use cleanup::{cleanup, is_set_up};
+pub use cni::{self, BRIDGE};
 pub use config::{Backend, Config, Flags, Tuning, WireguardSettings};
 pub use daemon::run;

@@ -3,9 +3,8 @@
 use std::io;
 
 use ipnet::IpNet;
+use netlink::route::{self, RTM_DELADDR, RTM_DELLINK, RTM_DELROUTE, RTM_NEWADDR, RTM_NEWLINK};
 use netwatch::{Events, Message, Protocol};
-
-use crate::netlink::{self, RTM_DELADDR, RTM_DELLINK, RTM_DELROUTE, RTM_NEWADDR, RTM_NEWLINK};
 
 const GROUP_LINK: u32 = 1;
 const GROUP_IPV4_ADDRESS: u32 = 5;
@@ -66,12 +65,12 @@ fn take(events: &mut Events, matters: impl Fn(&Event) -> bool) -> io::Result<boo
 
 fn read(message: Message<'_>) -> Option<Event> {
     match message.kind {
-        RTM_NEWLINK | RTM_DELLINK => Some(Event::Link(netlink::parse_link(message.body).index)),
+        RTM_NEWLINK | RTM_DELLINK => Some(Event::Link(route::parse_link(message.body).index)),
         RTM_NEWADDR | RTM_DELADDR => {
             let index = message.body.get(4..8)?.try_into().ok()?;
             Some(Event::Address(u32::from_ne_bytes(index)))
         }
-        RTM_DELROUTE => netlink::parse_route(message.body).map(|route| Event::RouteDeleted(route.dst)),
+        RTM_DELROUTE => route::parse_route(message.body).map(|route| Event::RouteDeleted(route.dst)),
         _ => None,
     }
 }

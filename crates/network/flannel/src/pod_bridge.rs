@@ -2,12 +2,11 @@
 //! deletes it. The CNI plugin sets the bridge up only when it adds a pod, and attaches only that pod.
 
 use anyhow::Context;
+use cni::BRIDGE;
+use cni::first_address;
 use ipnet::IpNet;
-use netwatch::pod_ports;
-
-use crate::backend::BRIDGE;
-use crate::cni::first_address;
-use crate::netlink::{Link, Mac, Netlink};
+use netlink::pod_ports;
+use netlink::route::{Link, Mac, Netlink};
 
 /// Restores the bridge, its gateway addresses and its ports. Does nothing on a node without pods.
 pub fn restore(leases: &[IpNet]) -> anyhow::Result<()> {

@@ -4,12 +4,13 @@
 use std::io;
 use std::time::Duration;
 
+use cni::nft;
+use cni::{HOSTPORT_TABLE, MASQUERADE_TABLE};
 use ipnet::IpNet;
 use netwatch::Changes;
 use nftables::{Driver, Watch};
 
-use crate::cni::{HOSTPORT_TABLE, MASQUERADE_TABLE};
-use crate::{host_firewall, masquerade, nft};
+use crate::{host_firewall, masquerade};
 
 /// Debounce delay: a firewall reload changes many tables in a row.
 const DEBOUNCE: Duration = Duration::from_millis(200);

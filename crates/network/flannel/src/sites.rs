@@ -69,7 +69,7 @@ mod tests {
 
     use super::*;
     use crate::lease::{SERVER_LABEL, SITE_LABEL};
-    use crate::netlink::Key;
+    use netlink::route::Key;
 
     /// Its key, its subnet and its addresses have the number in them.
     fn node(number: u8, label: &str, value: &str, ready: &str) -> Node {

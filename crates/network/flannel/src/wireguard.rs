@@ -7,11 +7,11 @@ use std::net::SocketAddr;
 
 use anyhow::Context;
 use ipnet::IpNet;
+use netlink::route::{Key, Netlink, Wireguard, WireguardPeer};
 
 use crate::config::WireguardSettings;
 use crate::family::Family;
 use crate::lease::{End, Peer};
-use crate::netlink::{Key, Netlink, Wireguard, WireguardPeer};
 
 /// WireGuard's worst-case overhead per packet: headers of IPv6 and UDP, its own, and the authentication tag.
 const OVERHEAD: u32 = 80;

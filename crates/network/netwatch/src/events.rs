@@ -4,10 +4,9 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::task::{Context, Poll, Waker};
 
+use netlink::{DATAGRAM_BYTES_MAX, Message, Protocol, messages, open_socket};
 use nix::sys::socket::{MsgFlags, SockFlag, recv, setsockopt, sockopt};
 use tokio::io::unix::AsyncFd;
-
-use crate::netlink::{DATAGRAM_BYTES_MAX, Message, Protocol, messages, open_socket};
 
 /// The receive buffer size. Only a limit: just the queued events use memory.
 const BACKLOG_BYTES: usize = 8 << 20;

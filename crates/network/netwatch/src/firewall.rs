@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use netlink::{Payload, Protocol, Socket, attrs};
+
 use crate::Events;
-use crate::netlink::{Payload, Protocol, Socket, attrs};
 
 const GROUP_NFTABLES: u32 = 7;
 const SUBSYSTEM_NFTABLES: u16 = 10;

@@ -3,9 +3,8 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use netlink::{NLM_F_ACK, Protocol, Socket};
 use nix::libc::{AF_INET, AF_INET6, IPPROTO_TCP};
-
-use crate::netlink::{NLM_F_ACK, Protocol, Socket};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const TCP_FIN_WAIT1: u8 = 4;

@@ -13,13 +13,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::process::Command;
 
-use ipnet::IpNet;
-use serde_json::{Value, json};
-
-use crate::backend::BRIDGE;
-use crate::nft;
+use cni::BRIDGE;
+use cni::nft;
 use defaults::Place;
+use ipnet::IpNet;
 use listing::{Action, Chain, Comment, Hook, Rule, text};
+use serde_json::{Value, json};
 
 pub const COMMENT: &str = "isopod: pod network";
 

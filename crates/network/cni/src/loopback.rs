@@ -1,7 +1,7 @@
 //! `loopback`: brings `lo` up.
 
-use super::types::{Address, Doing, Error, Interface, Success};
-use super::{Request, netns};
+use crate::types::{Address, Doing, Error, Interface, Success};
+use crate::{Request, netns};
 
 pub fn add(request: &Request) -> Result<Success, Error> {
     let ns = netns::open(&request.netns)?

@@ -2,6 +2,8 @@
 //!
 //! A plugin delegating to another one of ours calls it in the same process; others are executed from `CNI_PATH`.
 
+#![forbid(unsafe_code)]
+
 mod bandwidth;
 mod bridge;
 mod external;
@@ -11,6 +13,7 @@ pub mod leaks;
 mod loopback;
 mod masquerade;
 mod netns;
+pub mod nft;
 mod portmap;
 #[cfg(test)]
 #[path = "tests.rs"]
@@ -18,9 +21,9 @@ mod traffic;
 pub mod types;
 mod vlan;
 
-pub(crate) use bridge::first_address;
-pub(crate) use masquerade::TABLE as MASQUERADE_TABLE;
-pub(crate) use portmap::TABLE as HOSTPORT_TABLE;
+pub use bridge::first_address;
+pub use masquerade::TABLE as MASQUERADE_TABLE;
+pub use portmap::TABLE as HOSTPORT_TABLE;
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -35,9 +38,11 @@ pub const PLUGINS: &[&str] = &["flannel", "bridge", "host-local", "portmap", "ba
 /// The first argument of this program when a plugin's script has started it. The second is the plugin's path.
 pub const LAUNCHER_FLAG: &str = "--cni-plugin";
 /// A link in the plugins' directory to the `dataDir` of `flannel`.
-pub(crate) const STATE_LINK: &str = ".isopod/state";
+pub const STATE_LINK: &str = ".isopod/state";
 /// The name of the pod network.
-pub(crate) const NETWORK: &str = "cbr0";
+pub const NETWORK: &str = "cbr0";
+/// The bridge the plugins attach pods to.
+pub const BRIDGE: &str = "cni0";
 
 /// One call of a plugin.
 #[derive(Clone, Debug)]

@@ -23,7 +23,7 @@ const NLA_TYPE_MASK: u16 = 0x3fff;
 
 /// The size of `nlmsghdr`.
 const HEADER_BYTES: usize = 16;
-pub(crate) const DATAGRAM_BYTES_MAX: usize = 64 << 10;
+pub const DATAGRAM_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
@@ -42,7 +42,7 @@ pub struct Message<'a> {
 }
 
 /// Opens a socket that is subscribed to the multicast groups in the bit mask `groups`.
-pub(crate) fn open_socket(protocol: Protocol, flags: SockFlag, groups: u32) -> io::Result<OwnedFd> {
+pub fn open_socket(protocol: Protocol, flags: SockFlag, groups: u32) -> io::Result<OwnedFd> {
     let protocol = match protocol {
         Protocol::Route => SockProtocol::NetlinkRoute,
         Protocol::Netfilter => SockProtocol::NetlinkNetFilter,
@@ -124,7 +124,7 @@ fn frame(kind: u16, flags: u16, sequence: u32, body: &[u8]) -> Vec<u8> {
 }
 
 /// Splits a datagram into messages with their sequence numbers. A truncated message is an error and the last item.
-pub(crate) fn messages(mut data: &[u8]) -> impl Iterator<Item = io::Result<(u32, Message<'_>)>> {
+pub fn messages(mut data: &[u8]) -> impl Iterator<Item = io::Result<(u32, Message<'_>)>> {
     std::iter::from_fn(move || {
         let header = data.get(..HEADER_BYTES)?;
         let length = as_u32(header) as usize;

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::Value;
 
-use super::types::{Doing, Error};
 use crate::nft;
+use crate::types::{Doing, Error};
 
 pub const TABLE: &str = "isopod-cni-masquerade";
 
@@ -46,7 +46,7 @@ pub fn retain(keep: impl Fn(&str) -> bool) -> Result<(), Error> {
         let Some(table) = nft::table(family, TABLE).doing(|| format!("failed to list {TABLE}"))? else {
             continue;
         };
-        let script = super::portmap::stale_elements(&table, family, TABLE, &keep);
+        let script = crate::portmap::stale_elements(&table, family, TABLE, &keep);
         if !script.is_empty() {
             nft::apply(&script).doing(|| format!("failed to clean {TABLE}"))?;
         }

@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use netwatch::pod_ports;
+use netlink::pod_ports;
+use netlink::route::{Link, Netlink};
 use nix::fcntl::FlockArg;
 use serde_json::json;
 
-use super::types::{Doing, Error};
-use super::{Command, NETWORK, Request, bandwidth, flannel, host_local, is_identifier, portmap};
-use crate::backend::BRIDGE;
-use crate::netlink::{Link, Netlink};
+use crate::BRIDGE;
+use crate::types::{Doing, Error};
+use crate::{Command, NETWORK, Request, bandwidth, flannel, host_local, is_identifier, portmap};
 
 /// The addresses of the pod network that were reserved at one moment.
 pub struct Reservations {

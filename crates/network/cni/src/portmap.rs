@@ -4,13 +4,13 @@
 use std::fmt::Write;
 use std::net::IpAddr;
 
+use netlink::route::Netlink;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::types::{Doing, Error, INVALID_CONFIG, PortMapping, Success, lower_keys};
-use super::{Request, sysctl};
-use crate::netlink::Netlink;
 use crate::nft;
+use crate::types::{Doing, Error, INVALID_CONFIG, PortMapping, Success, lower_keys};
+use crate::{Request, sysctl};
 
 pub const TABLE: &str = "isopod-hostport";
 
@@ -160,7 +160,7 @@ fn forget_udp_flows(mappings: &[PortMapping], pod: IpAddr) {
     let ports: Vec<_> = mappings.iter().filter(|m| m.protocol == "udp").map(|m| m.host_port).collect();
     if !ports.is_empty() {
         // After a failure such flows still end by their timeout.
-        let _ = netwatch::conntrack::forget_udp(pod.is_ipv6(), |flow| {
+        let _ = netlink::conntrack::forget_udp(pod.is_ipv6(), |flow| {
             ports.contains(&flow.destination.1) && flow.answered_by.0 != pod
         });
     }
@@ -213,7 +213,7 @@ pub fn gc(request: &Request) -> Result<(), Error> {
 }
 
 pub fn status() -> Result<(), Error> {
-    nft::table("ip", TABLE).map(|_| ()).map_err(|e| Error::new(super::types::NOT_AVAILABLE, e.to_string()))
+    nft::table("ip", TABLE).map(|_| ()).map_err(|e| Error::new(crate::types::NOT_AVAILABLE, e.to_string()))
 }
 
 fn remove(family: &str, keep: &dyn Fn(&str) -> bool) -> Result<(), Error> {

@@ -3,10 +3,10 @@
 use std::io;
 use std::ops::RangeInclusive;
 
+use netlink::route::{Link, Netlink};
 use serde_json::Value;
 
-use super::types::{Doing, Error};
-use crate::netlink::{Link, Netlink};
+use crate::types::{Doing, Error};
 
 const IDS: RangeInclusive<u16> = 1..=4094;
 

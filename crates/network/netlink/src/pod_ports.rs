@@ -4,7 +4,7 @@
 use std::io;
 use std::net::IpAddr;
 
-use crate::netlink::{NLM_F_DUMP, Protocol, Socket, as_u32, attrs};
+use crate::socket::{NLM_F_DUMP, Protocol, Socket, as_u32, attrs};
 
 /// Begins with `veth`, which network managers and monitoring rules know to ignore.
 pub const PREFIX: &str = "vethpod";

@@ -15,7 +15,8 @@ use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use ipnet::IpNet;
-use netwatch::netlink::{
+
+use crate::socket::{
     NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, Payload, Protocol, Socket,
     as_ip, as_u32, attrs,
 };

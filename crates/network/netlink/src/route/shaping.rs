@@ -2,9 +2,8 @@
 
 use std::io;
 
-use netwatch::netlink::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Payload};
-
 use super::Netlink;
+use crate::socket::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Payload};
 
 const RTM_NEWQDISC: u16 = 36;
 const RTM_NEWTFILTER: u16 = 44;

@@ -7,11 +7,11 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 
 use ipnet::IpNet;
+use netlink::route::{Link, Mac, Netlink, Route};
 
-use super::types::{Address, Doing, Error, Interface, Route as ResultRoute, Success, UNSUPPORTED_FIELD};
-use super::vlan::Vlans;
-use super::{Command, Request, ipam, masquerade, netns, sysctl};
-use crate::netlink::{Link, Mac, Netlink, Route};
+use crate::types::{Address, Doing, Error, Interface, Route as ResultRoute, Success, UNSUPPORTED_FIELD};
+use crate::vlan::Vlans;
+use crate::{Command, Request, ipam, masquerade, netns, sysctl};
 
 struct Conf {
     bridge: String,
@@ -282,9 +282,9 @@ fn attach(request: &Request, conf: &Conf, ns: &File, mut success: Success) -> Re
     let gateway = success.ips.iter().find_map(|ip| ip.gateway).filter(|_| conf.is_gateway);
     let bridge = ensure_bridge(&mut netlink, conf, gateway)?;
     let mac = conf.mac.or_else(|| success.ips.first().map(|ip| Mac::from_ip(ip.address.addr())));
-    let is_pod_network = conf.bridge == crate::backend::BRIDGE && request.ifname == "eth0";
+    let is_pod_network = conf.bridge == crate::BRIDGE && request.ifname == "eth0";
     let first_ip = success.ips.first().filter(|_| is_pod_network);
-    let port_name = first_ip.map(|ip| netwatch::pod_ports::name(ip.address.addr()));
+    let port_name = first_ip.map(|ip| netlink::pod_ports::name(ip.address.addr()));
     let host = create_pair(&mut netlink, request, conf, &bridge, port_name, mac, ns)?;
     if conf.hairpin {
         netlink

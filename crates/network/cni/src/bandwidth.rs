@@ -4,11 +4,11 @@
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
 
+use netlink::route::{Link, Netlink};
 use serde_json::Value;
 
-use super::Request;
-use super::types::{Doing, Error, INVALID_CONFIG, Success, lower_keys};
-use crate::netlink::{Link, Netlink};
+use crate::Request;
+use crate::types::{Doing, Error, INVALID_CONFIG, Success, lower_keys};
 
 /// A rate in bytes per second and a burst in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,10 +4,10 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use netlink::route::Netlink;
 use nix::sched::{CloneFlags, setns};
 
-use super::types::{Doing, Error};
-use crate::netlink::Netlink;
+use crate::types::{Doing, Error};
 
 /// Whether `path` is the namespace this process is in. One that cannot be read is not.
 pub fn is_host(path: &Path) -> bool {

@@ -4,9 +4,9 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use netwatch::netlink::{NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, Payload, Protocol, Socket, attrs};
 
 use super::family;
+use crate::socket::{NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, Payload, Protocol, Socket, attrs};
 
 const GENL_ID_CTRL: u16 = 16;
 const CTRL_CMD_GETFAMILY: u8 = 3;

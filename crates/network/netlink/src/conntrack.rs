@@ -4,7 +4,7 @@
 use std::io;
 use std::net::IpAddr;
 
-use crate::netlink::{NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, Payload, Protocol, Socket, as_ip, attrs};
+use crate::socket::{NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, Payload, Protocol, Socket, as_ip, attrs};
 
 const CTNETLINK: u16 = 1 << 8;
 const CT_NEW: u16 = CTNETLINK;

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use testkit::netns::{Namespace, privileged};
 
 use super::*;
-use crate::testing::{Namespace, privileged};
 
 fn call(command: &str, plugin: &str, id: &str, netns: &str, config: &Value) -> Result<Option<Value>, Error> {
     let env = |name: &str| match name {
@@ -195,7 +195,7 @@ fn bandwidth_limits_apply_to_ingress_and_egress() {
     bandwidth("DEL", &config).unwrap();
     bandwidth("DEL", &config).unwrap();
     assert!(bandwidth("CHECK", &config).is_err());
-    let links = || node.run(|| crate::netlink::Netlink::open().unwrap().links().unwrap());
+    let links = || node.run(|| netlink::route::Netlink::open().unwrap().links().unwrap());
     assert!(!links().iter().any(|l| l.kind == "ifb"));
     // Most pods have no limits.
     config["runtimeConfig"] = json!({});
@@ -223,7 +223,7 @@ fn bridge_plugin_masquerades_per_attachment() {
         let fresh = Namespace::new();
         let e = call("ADD", "bridge", "d", &fresh.path, &other).unwrap_err();
         assert!(e.msg.contains("already has an IP address different from"), "{e}");
-        assert!(fresh.run(|| crate::netlink::Netlink::open().unwrap().link("eth0").unwrap().is_none()));
+        assert!(fresh.run(|| netlink::route::Netlink::open().unwrap().link("eth0").unwrap().is_none()));
         call("DEL", "bridge", "c", &path, &config).unwrap();
         call("DEL", "bridge", "c", &path, &config).unwrap();
         assert!(!text(crate::nft::table("ip", "isopod-cni-masquerade").unwrap()).contains("n/c/eth0"));

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::{Flock, FlockArg};
 use serde_json::{Map, Value, json};
 
-use super::types::{Doing, Error, NOT_AVAILABLE, Success};
-use super::{Command, Request, STATE_LINK};
+use crate::types::{Doing, Error, NOT_AVAILABLE, Success};
+use crate::{Command, Request, STATE_LINK};
 
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
 const DATA_DIR: &str = "/var/lib/cni/flannel";
@@ -130,7 +130,7 @@ fn saved_path(request: &Request) -> PathBuf {
 }
 
 /// Locks the data directory. ADDs share the lock, and the search for leaked addresses holds it alone.
-pub(super) fn lock(dir: &Path, kind: FlockArg) -> Result<Flock<fs::File>, Error> {
+pub(crate) fn lock(dir: &Path, kind: FlockArg) -> Result<Flock<fs::File>, Error> {
     fs::create_dir_all(dir).doing(|| format!("failed to create {}", dir.display()))?;
     let file = fs::File::open(dir).doing(|| format!("failed to open {}", dir.display()))?;
     Flock::lock(file, kind).map_err(|(_, error)| error).doing(|| format!("failed to lock {}", dir.display()))
@@ -198,7 +198,7 @@ pub fn run(command: Command, request: &Request) -> Result<Option<Success>, Error
 
 fn call(command: Command, request: &Request, config: Value) -> Result<Option<Success>, Error> {
     let kind = config["type"].as_str().unwrap_or("bridge").to_owned();
-    super::invoke(&kind, command, &request.with_config(config))
+    crate::invoke(&kind, command, &request.with_config(config))
 }
 
 #[cfg(test)]

@@ -3,12 +3,11 @@
 use std::io;
 use std::ops::RangeInclusive;
 
-use netwatch::netlink::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, Payload, attrs};
-
 use super::{
     AF_BRIDGE, IFLA_ADDRESS, IFLA_IFNAME, IFLA_INFO_DATA, IFLA_INFO_KIND, IFLA_LINKINFO, IFLA_MTU, Mac,
     Netlink, RTM_DELLINK, RTM_GETLINK, RTM_NEWLINK, RTM_SETLINK, link_message,
 };
+use crate::socket::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, Payload, attrs};
 
 const IFLA_AF_SPEC: u16 = 26;
 const IFLA_BR_VLAN_FILTERING: u16 = 7;

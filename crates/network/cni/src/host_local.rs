@@ -12,8 +12,8 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::Request;
-use super::types::{Address, Doing, Error, Route, Success, lower_keys};
+use crate::Request;
+use crate::types::{Address, Doing, Error, Route, Success, lower_keys};
 
 const DATA_DIR: &str = "/var/lib/cni/networks";
 
@@ -170,13 +170,13 @@ fn plan(request: &Request) -> Result<Plan, Error> {
 }
 
 /// The allocations of one network, locked.
-pub(super) struct Store {
+pub(crate) struct Store {
     dir: PathBuf,
     _lock: Flock<File>,
 }
 
 impl Store {
-    pub(super) fn open(dir: &Path) -> Result<Store, Error> {
+    pub(crate) fn open(dir: &Path) -> Result<Store, Error> {
         fs::create_dir_all(dir).doing(|| format!("failed to create {}", dir.display()))?;
         let path = dir.join("lock");
         let file = OpenOptions::new()
@@ -192,7 +192,7 @@ impl Store {
     }
 
     /// All allocations: the address and its owner.
-    pub(super) fn entries(&self) -> Result<Vec<(IpAddr, String)>, Error> {
+    pub(crate) fn entries(&self) -> Result<Vec<(IpAddr, String)>, Error> {
         let what = || format!("failed to read {}", self.dir.display());
         let mut out = vec![];
         for entry in fs::read_dir(&self.dir).doing(what)? {
@@ -237,7 +237,7 @@ impl Store {
         fs::read_to_string(self.last_path(set)).ok()?.trim().parse().ok()
     }
 
-    pub(super) fn release(&self, ip: IpAddr) -> Result<(), Error> {
+    pub(crate) fn release(&self, ip: IpAddr) -> Result<(), Error> {
         match fs::remove_file(self.path(ip)) {
             Err(e) if e.kind() != ErrorKind::NotFound => Err(e).doing(|| format!("failed to release {ip}")),
             _ => Ok(()),
