@@ -9,7 +9,7 @@ use rcgen::{
 use time::OffsetDateTime;
 
 use super::certificate::{self, Pair, blocks, is_signed_by, public_key};
-use super::files::{Changes, Locked};
+use super::files::{CLIENT_CA, Changes, Locked};
 use super::random_text;
 
 const CA_DAYS: i64 = 3650;
@@ -72,6 +72,13 @@ impl Authority {
     pub(super) fn load(self, directory: &Locked) -> Result<Pair> {
         let file = self.certificate_file();
         let key = directory.require(&self.key_file())?;
+        private_key::parse(&key).with_context(|| {
+            format!(
+                "cannot use {}. If it is damaged, copy it back from another server or from a snapshot",
+                directory.path(&self.key_file()).display()
+            )
+        })?;
+
         let mut pair = Pair { certificate: directory.require(&file)?, key };
         ensure!(
             pair.matches(),
@@ -85,7 +92,7 @@ impl Authority {
         if !certificate::is_fresh(&pair.certificate)
             && let Some(name) = certificate::common_name(&pair.certificate).filter(is_own)
         {
-            let renewed = params(&name).self_signed(&KeyPair::from_pem(&pair.key)?)?;
+            let renewed = params(&name).self_signed(&private_key::parse(&pair.key)?)?;
             pair.certificate.insert_str(0, &renewed.pem());
             directory.commit(&self.changes(&pair))?;
             tracing::info!(file, "renewed the certificate of a CA, which keeps its key");
@@ -131,11 +138,13 @@ impl Authority {
             .into_iter()
             .partition(|block| public_key(block) == public_key(&pair.certificate));
         let mut changes = self.changes(&Pair { certificate: own.concat(), ..pair });
+        let mut has_others = !others.is_empty();
         if self == Authority::Cluster {
+            has_others |= directory.read(CLIENT_CA)?.is_some();
             // What the old CAs vouched for stays: running pods may know no other CA.
-            changes.extend([NEXT, PREVIOUS_KEYS].map(|name| (name.to_owned(), None)));
+            changes.extend([NEXT, PREVIOUS_KEYS, CLIENT_CA].map(|name| (name.to_owned(), None)));
         }
-        Ok((!others.is_empty()).then_some(changes))
+        Ok(has_others.then_some(changes))
     }
 }
 
@@ -146,7 +155,8 @@ fn vouch(directory: &Locked, old: &Pair, next: &Pair) -> Result<Changes> {
     links.retain(|link| trusted.iter().any(|ca| is_signed_by(link, ca)));
     links.insert(0, cross_sign(next, old)?);
     links.truncate(VOUCHERS_MAX);
-    let keys = blocks(&old.key).concat() + &directory.read(PREVIOUS_KEYS)?.unwrap_or_default();
+    let keys =
+        private_key::parse(&old.key)?.serialize_pem() + &directory.read(PREVIOUS_KEYS)?.unwrap_or_default();
     let keys = blocks(&keys).into_iter().take(VOUCHERS_MAX).collect::<String>();
     let mut shortcuts = String::new();
     for key in blocks(&keys).into_iter().skip(LINKS_FOLLOWED) {
@@ -168,11 +178,11 @@ fn vouch(directory: &Locked, old: &Pair, next: &Pair) -> Result<Changes> {
 fn cross_sign(new: &Pair, by: &Pair) -> Result<String> {
     let mut params = params(&certificate::common_name(&new.certificate).context("the new CA has no name")?);
     params.use_authority_key_identifier_extension = true;
-    Ok(params.signed_by(&KeyPair::from_pem(&new.key)?, &issuer(by)?)?.pem())
+    Ok(params.signed_by(&private_key::parse(&new.key)?, &issuer(by)?)?.pem())
 }
 
 pub(super) fn issuer(ca: &Pair) -> Result<Issuer<'static, KeyPair>> {
-    Ok(Issuer::from_ca_cert_pem(&ca.certificate, KeyPair::from_pem(&ca.key)?)?)
+    Ok(Issuer::from_ca_cert_pem(&ca.certificate, private_key::parse(&ca.key)?)?)
 }
 
 fn generate(common_name: &str) -> Result<Pair> {

@@ -25,7 +25,7 @@ pub struct Pair {
 impl Pair {
     /// Whether the key is that of the first certificate.
     pub fn matches(&self) -> bool {
-        let own = KeyPair::from_pem(&self.key).ok().map(|key| key.public_key_raw().to_vec());
+        let own = private_key::parse(&self.key).ok().map(|key| key.public_key_raw().to_vec());
         own.is_some() && own == public_key(&self.certificate)
     }
 }

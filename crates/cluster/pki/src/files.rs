@@ -10,6 +10,8 @@ use anyhow::{Context, Result, ensure};
 use atomic_file::sync_parent;
 use nix::fcntl::{Flock, FlockArg};
 
+/// CAs that API servers trust for clients, and that nobody trusts for servers: k3s has such a CA.
+pub const CLIENT_CA: &str = "adopted-client-ca.crt";
 /// Signs service account tokens.
 pub const SA_KEY: &str = "sa.key";
 /// The public keys that verify them.

@@ -7,16 +7,26 @@ use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::authority::{NEXT, PREVIOUS_KEYS, SHORTCUTS, VOUCHED};
-use super::files::{Changes, Locked, make_directory};
-use super::{SA_KEY, SA_PUBLIC, SERVER_PASSWORD, fingerprint, random_text};
+use super::files::{CLIENT_CA, Changes, Locked, make_directory};
+use super::{SA_KEY, SA_PUBLIC, SERVER_PASSWORD, fingerprint, holders, random_text};
 
 pub(super) const FILE: &str = "generation.json";
 
 /// Every cluster has these.
 const REQUIRED: [&str; 5] = ["ca.crt", "ca.key", "front-proxy-ca.crt", "front-proxy-ca.key", SA_KEY];
 /// Shared if they exist.
-const OPTIONAL: [&str; 8] =
-    [SA_PUBLIC, "etcd-ca.crt", "etcd-ca.key", SERVER_PASSWORD, NEXT, VOUCHED, SHORTCUTS, PREVIOUS_KEYS];
+const OPTIONAL: [&str; 10] = [
+    SA_PUBLIC,
+    "etcd-ca.crt",
+    "etcd-ca.key",
+    SERVER_PASSWORD,
+    NEXT,
+    VOUCHED,
+    SHORTCUTS,
+    PREVIOUS_KEYS,
+    CLIENT_CA,
+    holders::FILE,
+];
 
 /// One version of the shared files.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use x509::CREDENTIAL_GROUP;
 
 use super::files::{Changes, Locked};
 
-const FILE: &str = "holders.json";
+pub(super) const FILE: &str = "holders.json";
 
 /// The user of the kubeconfigs that a server writes.
 pub const ADMIN: &str = "isopod-admin";
@@ -19,6 +19,9 @@ pub struct Holders {
     /// The credential of the servers' certificates in `system:masters`; none until they are first revoked.
     pub admin: Option<String>,
     pub users: Vec<User>,
+    /// The administrators' names in the cluster that was adopted. Their certificates are revoked with Isopod's.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub adopted_admins: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +49,14 @@ pub fn group(credential: &str) -> String {
 impl Holders {
     pub fn read(directory: &Locked) -> Result<Holders> {
         Ok(directory.read_json(FILE)?.unwrap_or_default())
+    }
+
+    /// The users whose certificates are revoked unless they have a valid credential.
+    pub fn revoked_admins(&self) -> Vec<String> {
+        if self.admin.is_none() {
+            return Vec::new();
+        }
+        [ADMIN, KUBELET_CLIENT].map(str::to_owned).into_iter().chain(self.adopted_admins.clone()).collect()
     }
 
     pub fn changes(&self) -> Result<Changes> {

@@ -39,6 +39,7 @@ pub struct Pki {
     directory: PathBuf,
     ca: Pair,
     next_ca: String,
+    client_ca: String,
     /// Follows the certificates of the cluster CA, for clients that trust only an earlier CA.
     vouched: String,
     front_proxy_ca: Pair,
@@ -76,6 +77,7 @@ impl Pki {
             directory: directory.to_owned(),
             ca,
             next_ca: optional(authority::NEXT)?,
+            client_ca: optional(files::CLIENT_CA)?,
             vouched: optional(authority::VOUCHED)? + &optional(authority::SHORTCUTS)?,
             front_proxy_ca: Authority::FrontProxy.load(&locked)?,
             service_account_key,
@@ -92,6 +94,11 @@ impl Pki {
     /// The CAs that a server trusts: those of the bundle, and one that other servers may already sign with.
     pub fn trusted_cas(&self) -> String {
         certificate::blocks(&self.ca.certificate).concat() + &self.next_ca
+    }
+
+    /// The CAs whose client certificates API servers accept.
+    pub fn client_cas(&self) -> String {
+        self.trusted_cas() + &self.client_ca
     }
 
     pub fn front_proxy_ca_certificate(&self) -> &str {

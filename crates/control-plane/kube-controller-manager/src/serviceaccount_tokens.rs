@@ -17,7 +17,6 @@ use kube::api::PostParams;
 use sha2::Digest as _;
 
 use crate::Context;
-use crate::certificates::authority::key_pair;
 use crate::support::deletion;
 use crate::support::errors::ApiError;
 
@@ -38,20 +37,17 @@ struct Signer {
 impl Signer {
     /// Takes a P-256 key in SEC 1 or PKCS#8, or an RSA key in PKCS#1 or PKCS#8.
     fn from_pem(pem: &str) -> anyhow::Result<Signer> {
-        if pem.contains("BEGIN EC PRIVATE KEY") {
-            return Signer::from_pem(&key_pair(pem.as_bytes())?.serialize_pem());
-        }
+        let pair = private_key::parse(pem)?;
+        let pem = pair.serialize_pem();
         let (algorithm, key) = match EncodingKey::from_ec_pem(pem.as_bytes()) {
             Ok(key) => (Algorithm::ES256, key),
             Err(_) => (Algorithm::RS256, EncodingKey::from_rsa_pem(pem.as_bytes())?),
         };
         let mut header = Header::new(algorithm);
         header.typ = None;
-        // The key ID as the API server computes it. Without one, the API server tries all of its keys.
-        header.kid = rcgen::KeyPair::from_pem(pem).ok().map(|key| {
-            let info = rcgen::PublicKeyData::subject_public_key_info(&key);
-            URL_SAFE_NO_PAD.encode(sha2::Sha256::digest(info))
-        });
+        // The key ID as the API server computes it.
+        let info = rcgen::PublicKeyData::subject_public_key_info(&pair);
+        header.kid = Some(URL_SAFE_NO_PAD.encode(sha2::Sha256::digest(info)));
         Ok(Signer { header, key })
     }
 

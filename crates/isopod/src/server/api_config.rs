@@ -8,7 +8,7 @@ use apimachinery::user::UserInfo;
 use kube_apiserver::Component;
 use kube_apiserver::audit::{self, LogConfig};
 use kube_apiserver::authentication::trust::Revocable;
-use pki::holders::{ADMIN, Holders, KUBELET_CLIENT};
+use pki::holders::{ADMIN, Holders};
 use pki::{Pair, Pki, Subject};
 use storage::Store;
 
@@ -76,7 +76,7 @@ pub fn apiserver_config(
     config.secure_port = flags.https_listen_port;
     config.components = ["scheduler", "controller-manager"].map(|name| (name, Component::Within)).to_vec();
     let security = &mut config.security;
-    security.client_ca = Some(pki.trusted_cas().into_bytes());
+    security.client_ca = Some(pki.client_cas().into_bytes());
     security.revocable = Some(revocable(pki.holders()));
     security.request_header_ca = Some(pki.front_proxy_ca_certificate().as_bytes().to_vec());
     security.proxy_client_certificate = Some(front_proxy.certificate.into_bytes());
@@ -114,8 +114,10 @@ pub fn apiserver_config(
 
 fn revocable(holders: &Holders) -> Revocable {
     let users = holders.users.iter().map(|user| user.credential.clone());
-    let required_of = holders.admin.iter().flat_map(|_| [ADMIN, KUBELET_CLIENT]).map(str::to_owned);
-    Revocable { valid: users.chain(holders.admin.clone()).collect(), required_of: required_of.collect() }
+    Revocable {
+        valid: users.chain(holders.admin.clone()).collect(),
+        required_of: holders.revoked_admins().into_iter().collect(),
+    }
 }
 
 pub fn audit(flags: &ServerFlags) -> Result<Option<audit::Config>> {

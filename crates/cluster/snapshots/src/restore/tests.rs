@@ -163,7 +163,7 @@ async fn a_snapshot_that_no_server_could_use_fails_verification() {
     let bad = directory.path().join("bad.tar.gz");
     let config = machine(&data);
     for (name, content, want) in [
-        ("pki/ca.key", Some("damaged"), "is not the key of"),
+        ("pki/ca.key", Some("damaged"), "holds no private key"),
         ("pki/sa.key", None, "sa.key is missing"),
         ("pki/sa.key", Some("-----BEGIN PRIVATE KEY-----\nAAAA"), "sa.key is damaged"),
         ("pki/front-proxy-ca.crt", None, "front-proxy-ca.crt is missing"),

@@ -6,7 +6,7 @@ mod kms;
 mod kms_api;
 mod rewrite;
 
-pub use config::check;
+pub use config::{Context, Rules, check};
 pub use rewrite::Census;
 
 use std::collections::HashSet;
@@ -31,7 +31,6 @@ use crate::config_file::Reloads;
 use crate::file_watch::FileWatch;
 use crate::metrics::Families;
 use crate::tasks::Tasks;
-use config::{Context, Rules};
 
 /// Values below this key are encrypted as Secrets are. The embedding program keeps their earlier values there.
 pub const EARLIER_SECRETS: &str = "/registry/isopod-earlier-secrets/";

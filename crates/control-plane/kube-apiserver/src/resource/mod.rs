@@ -18,6 +18,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 pub use entry::{Entry, Subresource};
+pub use stored::BuiltInDecoder;
 pub use table::Table;
 
 /// Paths of fields, from the root.

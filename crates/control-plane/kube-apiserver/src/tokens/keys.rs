@@ -236,20 +236,11 @@ impl Block {
     fn secret(&self) -> anyhow::Result<Secret> {
         let rejected = |e: ring::error::KeyRejected| anyhow::anyhow!("service account key: {e}");
         let algorithm = &signature::ECDSA_P256_SHA256_FIXED_SIGNING;
-        match self.label.as_str() {
-            "EC PRIVATE KEY" => {
-                let (private, public) = sec1(&self.der)?;
-                let random = SystemRandom::new();
-                EcdsaKeyPair::from_private_key_and_public_key(algorithm, &private, &public, &random)
-                    .map(Secret::Ec)
-                    .map_err(rejected)
-            }
-            "RSA PRIVATE KEY" => RsaKeyPair::from_der(&self.der).map(Secret::Rsa).map_err(rejected),
-            "PRIVATE KEY" => match EcdsaKeyPair::from_pkcs8(algorithm, &self.der, &SystemRandom::new()) {
-                Ok(key) => Ok(Secret::Ec(key)),
-                Err(_) => RsaKeyPair::from_pkcs8(&self.der).map(Secret::Rsa).map_err(rejected),
-            },
-            other => anyhow::bail!("{other} is not a private key"),
+        let key = private_key::parse(x509::pem::encode(&self.label, &self.der))
+            .map_err(|error| anyhow::anyhow!("service account key: {error}"))?;
+        match EcdsaKeyPair::from_pkcs8(algorithm, key.serialized_der(), &SystemRandom::new()) {
+            Ok(key) => Ok(Secret::Ec(key)),
+            Err(_) => RsaKeyPair::from_pkcs8(key.serialized_der()).map(Secret::Rsa).map_err(rejected),
         }
     }
 
@@ -271,6 +262,7 @@ impl Block {
 }
 
 fn blocks(pem: &[u8]) -> anyhow::Result<Vec<Block>> {
+    let pem = pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(pem);
     let mut out = Vec::new();
     for pem in x509_parser::pem::Pem::iter_from_buffer(pem) {
         let pem = pem.map_err(|e| anyhow::anyhow!("PEM: {e}"))?;
@@ -296,44 +288,6 @@ fn der(tag: u8, content: &[u8]) -> Vec<u8> {
 fn rsa_spki(pkcs1: &[u8]) -> Vec<u8> {
     let bits = der(0x03, &[&[0u8][..], pkcs1].concat());
     der(0x30, &[&RSA_ALGORITHM[..], &bits].concat())
-}
-
-/// Private scalar and public point of a SEC 1 P-256 key.
-fn sec1(mut der: &[u8]) -> anyhow::Result<(Vec<u8>, Vec<u8>)> {
-    let malformed = || anyhow::anyhow!("malformed EC private key");
-    let (tag, mut body) = element(&mut der).ok_or_else(malformed)?;
-    anyhow::ensure!(tag == 0x30, "malformed EC private key");
-    let (mut private, mut public) = (None, None);
-    while let Some((tag, content)) = element(&mut body) {
-        match tag {
-            0x04 => private = Some(content.to_vec()),
-            0xa1 => {
-                let mut inner = content;
-                let (_, bits) = element(&mut inner).ok_or_else(malformed)?;
-                public = bits.get(1..).map(<[u8]>::to_vec);
-            }
-            _ => {}
-        }
-    }
-    Ok((private.ok_or_else(malformed)?, public.ok_or_else(malformed)?))
-}
-
-/// Takes one DER element off the front of `input`.
-fn element<'a>(input: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
-    let (&tag, rest) = input.split_first()?;
-    let (&first, mut rest) = rest.split_first()?;
-    let mut length = usize::from(first);
-    if first & 0x80 != 0 {
-        let count = usize::from(first & 0x7f);
-        if count > 4 {
-            return None;
-        }
-        length = rest.get(..count)?.iter().fold(0, |n, b| n << 8 | usize::from(*b));
-        rest = &rest[count..];
-    }
-    let content = rest.get(..length)?;
-    *input = &rest[length..];
-    Some((tag, content))
 }
 
 #[cfg(test)]

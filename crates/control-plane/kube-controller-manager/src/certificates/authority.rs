@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use jiff::Timestamp;
 use rcgen::{KeyPair, SigningKey as _};
+use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use x509::Request;
 use x509::der::{self, extension, oid, positive, sequence, tlv};
 use x509_parser::extensions::ParsedExtension;
@@ -34,7 +34,7 @@ impl Authority {
             ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
             _ => None,
         });
-        let key = key_pair(key_pem)?;
+        let key = private_key::parse(key_pem).context("the signing key")?;
         let algorithm = algorithm(&key)?;
         Ok(Authority {
             subject: certificate.subject().as_raw().to_vec(),
@@ -129,36 +129,6 @@ fn pem(der: &[u8]) -> Vec<u8> {
     }
     out.push_str("-----END CERTIFICATE-----\n");
     out.into_bytes()
-}
-
-const EC_PUBLIC_KEY: &[u64] = &[1, 2, 840, 10045, 2, 1];
-const RSA_ENCRYPTION: &[u64] = &[1, 2, 840, 113549, 1, 1, 1];
-
-/// Parses a key in any of the usual encodings (PKCS #8, PKCS #1, SEC 1).
-pub(crate) fn key_pair(pem: &[u8]) -> anyhow::Result<KeyPair> {
-    let key = PrivateKeyDer::from_pem_slice(pem).context("the signing key is not PEM")?;
-    let wrapped = |algorithm: Vec<u8>, der: &[u8]| {
-        sequence(&[&tlv(der::INTEGER, &[0]), &algorithm, &tlv(der::OCTET_STRING, der)])
-    };
-    let pkcs8 = match &key {
-        PrivateKeyDer::Pkcs8(key) => key.secret_pkcs8_der().to_vec(),
-        PrivateKeyDer::Pkcs1(key) => {
-            wrapped(sequence(&[&oid(RSA_ENCRYPTION), &[0x05, 0x00]]), key.secret_pkcs1_der())
-        }
-        PrivateKeyDer::Sec1(key) => {
-            let der = key.secret_sec1_der();
-            let p384 = oid(&[1, 3, 132, 0, 34]);
-            let curve = if der.windows(p384.len()).any(|w| w == p384) {
-                p384
-            } else {
-                oid(&[1, 2, 840, 10045, 3, 1, 7])
-            };
-            wrapped(sequence(&[&oid(EC_PUBLIC_KEY), &curve]), der)
-        }
-        _ => bail!("the signing key is of an unknown kind"),
-    };
-    let pkcs8 = rustls_pki_types::PrivatePkcs8KeyDer::from(pkcs8);
-    KeyPair::try_from(&pkcs8).context("the signing key")
 }
 
 /// The AlgorithmIdentifier of the signatures a key makes.

@@ -144,8 +144,7 @@ async fn replace(change: &mut Change<'_>, authority: Authority) -> Result<()> {
 
 /// The public key of the key that signs service account tokens.
 fn public_half(files: &Locked) -> Result<String> {
-    let key = KeyPair::from_pem(&files.require(SA_KEY)?);
-    Ok(key.context("read sa.key; to be rotated, it must be in PKCS #8 form")?.public_key_pem())
+    Ok(private_key::parse(files.require(SA_KEY)?).context("read sa.key")?.public_key_pem())
 }
 
 /// Fails unless every node has reported that its certificates are from the present CA.

@@ -194,7 +194,7 @@ impl Jwt {
                 (Some(EncodingKey::from_secret(&secret)), DecodingKey::from_secret(&secret))
             }
             Algorithm::ES256 | Algorithm::ES384 => (
-                private.as_deref().map(EncodingKey::from_ec_pem).transpose()?,
+                private.as_deref().map(elliptic_key).transpose()?,
                 DecodingKey::from_ec_pem(&public.context(need)?)?,
             ),
             Algorithm::EdDSA => (
@@ -238,14 +238,12 @@ impl Jwt {
 
 /// The public half of a private key in PEM, where the library can derive it.
 fn public_key(private: &[u8]) -> Option<Vec<u8>> {
-    let text = std::str::from_utf8(private).ok()?;
-    rcgen::KeyPair::from_pem(text).ok().map(|pair| rcgen::PublicKeyData::subject_public_key_info(&pair)).map(
-        |der| {
-            use base64::Engine;
-            let body = base64::engine::general_purpose::STANDARD.encode(der);
-            format!("-----BEGIN PUBLIC KEY-----\n{body}\n-----END PUBLIC KEY-----\n").into_bytes()
-        },
-    )
+    private_key::parse(private).ok().map(|pair| pair.public_key_pem().into_bytes())
+}
+
+/// The library reads elliptic keys only in PKCS #8.
+fn elliptic_key(pem: &[u8]) -> anyhow::Result<EncodingKey> {
+    Ok(EncodingKey::from_ec_der(private_key::parse(pem)?.serialized_der()))
 }
 
 #[cfg(test)]

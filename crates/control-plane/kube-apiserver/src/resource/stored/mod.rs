@@ -50,7 +50,7 @@ impl BuiltInDecoder {
     }
 
     /// The schema that describes objects of this kind in `api_version`.
-    fn schema_in(&self, api_version: &str) -> Result<&'static Schema, ParseError> {
+    pub fn schema_in(&self, api_version: &str) -> Result<&'static Schema, ParseError> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         schema::for_kind(group, version, self.kind)
             .or(self.schema.filter(|_| retired::has_current_layout(api_version)))

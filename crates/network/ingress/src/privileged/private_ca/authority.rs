@@ -97,7 +97,7 @@ impl Authority {
             _ => None,
         });
         Ok(Authority {
-            key: KeyPair::from_pem(&key)?,
+            key: private_key::parse(&key)?,
             certificate,
             domains: domains.collect(),
             expires: parsed.validity().not_after.timestamp(),

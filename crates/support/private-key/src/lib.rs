@@ -1,0 +1,120 @@
+//! Reads the keys that sign certificates and tokens, in PKCS #8, PKCS #1 (as kubeadm writes them) or SEC 1 (as k3s does).
+
+#![forbid(unsafe_code)]
+
+use rcgen::KeyPair;
+use x509::der::{self, Element, oid, positive, sequence, tlv};
+use x509::pem::Block;
+
+const RSA: &[u64] = &[1, 2, 840, 113549, 1, 1, 1];
+const ELLIPTIC: &[u64] = &[1, 2, 840, 10045, 2, 1];
+const NULL: &[u8] = &[0x05, 0];
+/// The tag of the curve within an elliptic private key (RFC 5915).
+const CURVE: u8 = 0xa0;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    #[error("it holds no private key in PEM, or a damaged one")]
+    Missing,
+    #[error("the key is protected by a passphrase; `openssl pkey` removes that")]
+    Encrypted,
+    #[error("the key is damaged, or not one of RSA (2048 to 4096 bits), P-256, P-384 and Ed25519")]
+    Unusable,
+}
+
+/// The first private key of a PEM text.
+pub fn parse(pem: impl AsRef<[u8]>) -> Result<KeyPair, Error> {
+    convert(key_blocks(pem.as_ref()).first().ok_or(Error::Missing)?)
+}
+
+/// All private keys of a PEM text, which must have at least one.
+pub fn parse_all(pem: impl AsRef<[u8]>) -> Result<Vec<KeyPair>, Error> {
+    let blocks = key_blocks(pem.as_ref());
+    if blocks.is_empty() {
+        return Err(Error::Missing);
+    }
+    blocks.iter().map(convert).collect()
+}
+
+fn key_blocks(pem: &[u8]) -> Vec<Block> {
+    let text = String::from_utf8_lossy(pem);
+    let lines: Vec<&str> = text.trim_start_matches('\u{feff}').lines().map(str::trim).collect();
+    let mut blocks = x509::pem::blocks(&lines.join("\n"));
+    blocks.retain(|block| block.label.ends_with("PRIVATE KEY"));
+    blocks
+}
+
+fn convert(block: &Block) -> Result<KeyPair, Error> {
+    if block.has_headers || block.label == "ENCRYPTED PRIVATE KEY" {
+        return Err(Error::Encrypted);
+    }
+
+    let wrapped = |algorithm: &[u64], parameters: &[u8]| {
+        let algorithm = sequence(&[&oid(algorithm), parameters]);
+        sequence(&[&positive(&[0]), &algorithm, &tlv(der::OCTET_STRING, &block.der)])
+    };
+    let read = |pkcs8: &[u8]| KeyPair::try_from(pkcs8).ok();
+
+    // Like Go, go by the content: some tools put one form under the label of another.
+    read(&block.der)
+        .or_else(|| read(&wrapped(RSA, NULL)))
+        .or_else(|| read(&wrapped(ELLIPTIC, curve(&block.der)?)))
+        .ok_or(Error::Unusable)
+}
+
+fn curve(sec1: &[u8]) -> Option<&[u8]> {
+    let parts = Element::only(sec1, "key").and_then(|key| key.parts(der::SEQUENCE, "key")).ok()?;
+    parts.into_iter().find(|part| part.tag == CURVE).map(|part| part.content)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    fn shell(script: &str, key: &str) -> String {
+        let output = Command::new("sh").args(["-c", script]).env("KEY", key).output().unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    #[test]
+    fn every_usual_form_gives_the_key_that_openssl_reads() {
+        if !prerequisites::program("openssl") {
+            return;
+        }
+        for command in [
+            "openssl genrsa -traditional 2048",
+            "openssl genrsa 2048",
+            "openssl ecparam -genkey -name prime256v1",
+            "openssl ecparam -genkey -name secp384r1 -noout",
+            "openssl genpkey -algorithm ec -pkeyopt ec_paramgen_curve:P-256",
+            "openssl genpkey -algorithm ed25519",
+        ] {
+            let key = shell(command, "");
+            let public = shell(r#"echo "$KEY" | openssl pkey -pubout"#, &key);
+            let from_windows = format!("\u{feff}{}", key.replace('\n', "\r\n"));
+            let mislabelled = key.replace(" RSA PRIVATE", " PRIVATE").replace(" EC PRIVATE", " PRIVATE");
+            for text in [&key, &from_windows, &mislabelled, &format!("{public}{key}")] {
+                assert_eq!(parse(text).unwrap().public_key_pem(), public, "{command}");
+            }
+            assert_eq!(parse_all(key.repeat(2)).unwrap().len(), 2);
+        }
+    }
+
+    #[test]
+    fn a_refusal_names_its_cause() {
+        if !prerequisites::program("openssl") {
+            return;
+        }
+        for (command, error) in [
+            ("openssl genrsa -traditional -aes128 -passout pass:word 1024", Error::Encrypted),
+            ("openssl genpkey -algorithm ed25519 -aes128 -pass pass:word", Error::Encrypted),
+            ("openssl genrsa 1024", Error::Unusable),
+            ("openssl ecparam -name prime256v1", Error::Missing),
+        ] {
+            assert_eq!(parse(shell(command, "")).err(), Some(error), "{command}");
+        }
+    }
+}
