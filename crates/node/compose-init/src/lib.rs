@@ -1,0 +1,90 @@
+//! Does inside the pods of `isopod compose` what Docker's engine does from outside. It is part of a static program, so
+//! it also runs in images without a shell or a C library.
+//!
+//! Stored pod templates hold its command lines. Each is a list of these steps:
+//!
+//! | step | effect |
+//! | --- | --- |
+//! | `install TO` | copies this program, for the pod's other containers |
+//! | `seed FROM VOLUME` | fills an empty volume from a directory |
+//! | `place FROM TO UID GID` | copies a file and sets its owner |
+//! | `write PATH TEXT` | sets a kernel parameter |
+//! | `stop SIGNAL LOWEST_PID` | signals the container's main process, and waits for its end |
+//! | `idle` | waits for SIGTERM |
+
+#![forbid(unsafe_code)]
+
+mod seed;
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+use std::{fs, io};
+
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::unistd::Pid;
+
+/// Nodes import the image only if they lack this name, so a change of the program needs a new tag.
+pub const IMAGE: &str = "isopod.local/compose-init:1";
+/// The program's path in [`IMAGE`].
+pub const PROGRAM: &str = "/compose-init";
+
+pub fn is_this_process() -> bool {
+    std::env::args_os().next().is_some_and(|program| program.to_string_lossy().ends_with(PROGRAM))
+}
+
+pub fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+
+    let mut steps = &arguments[..];
+    while !steps.is_empty() {
+        match run_step(steps) {
+            Ok(rest) => steps = rest,
+            Err(error) => {
+                eprintln!("failed to {}: {error}", steps[..steps.len().min(2)].join(" "));
+                return ExitCode::FAILURE;
+            }
+        }
+    }
+    ExitCode::SUCCESS
+}
+
+/// Runs the first step, and returns the others.
+fn run_step<'a>(steps: &'a [&'a str]) -> io::Result<&'a [&'a str]> {
+    let number = |text: &str| text.parse::<u32>().map_err(io::Error::other);
+    match steps {
+        ["install", to, rest @ ..] => fs::copy(PROGRAM, to).map(|_| rest),
+        ["seed", from, volume, rest @ ..] => seed::seed(Path::new(from), Path::new(volume)).map(|()| rest),
+        ["place", from, to, uid, gid, rest @ ..] => {
+            fs::copy(from, to)?;
+            std::os::unix::fs::chown(to, Some(number(uid)?), Some(number(gid)?)).map(|()| rest)
+        }
+        ["write", path, text, rest @ ..] => fs::write(path, text).map(|()| rest),
+        ["stop", signal, lowest_pid, rest @ ..] => stop(signal.parse()?, number(lowest_pid)?).map(|()| rest),
+        ["idle", rest @ ..] => {
+            let signals = SigSet::from(Signal::SIGTERM);
+            signals.thread_block()?;
+            signals.wait()?;
+            Ok(rest)
+        }
+        _ => Err(io::Error::other("unknown step, or too few arguments")),
+    }
+}
+
+/// The main process is the first whose parent is outside the namespace. A shared namespace has the sandbox before it.
+fn stop(signal: Signal, lowest_pid: u32) -> io::Result<()> {
+    let has_outside_parent = |pid: &u32| {
+        fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains("\nPPid:\t0\n"))
+    };
+    let pids = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    let main = pids.filter(has_outside_parent).filter(|pid| *pid >= lowest_pid).min();
+    let main = Pid::from_raw(main.ok_or(io::ErrorKind::NotFound)?.cast_signed());
+
+    kill(main, signal)?;
+    // The runtime sends SIGTERM as soon as this returns.
+    while kill(main, None).is_ok() {
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
+}
