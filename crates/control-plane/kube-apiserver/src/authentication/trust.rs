@@ -11,13 +11,16 @@ use super::x509::ClientCertificates;
 
 pub use x509::CREDENTIAL_GROUP;
 
+/// The second is that of `admin.conf` in a cluster that was adopted from kubeadm.
+const ADMIN_GROUPS: [&str; 2] = [SYSTEM_MASTERS, "kubeadm:cluster-admins"];
+
 /// Which revocable certificates are valid. They are told apart by a group, because kubelets pass on nothing but a
 /// certificate's user and groups when they ask for authorization.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revocable {
     /// What follows [`CREDENTIAL_GROUP`] in valid certificates.
     pub valid: BTreeSet<String>,
-    /// Members of `system:masters` whose certificates without such a group are revoked.
+    /// Administrators whose certificates without such a group are revoked.
     pub required_of: Vec<String>,
 }
 
@@ -25,7 +28,9 @@ impl Revocable {
     fn refuses(&self, user: &UserInfo) -> bool {
         let mut ids = user.groups.iter().filter_map(|group| group.strip_prefix(CREDENTIAL_GROUP)).peekable();
         match ids.peek() {
-            None => self.required_of.contains(&user.name) && user.in_group(SYSTEM_MASTERS),
+            None => {
+                self.required_of.contains(&user.name) && ADMIN_GROUPS.iter().any(|group| user.in_group(group))
+            }
             Some(_) => !ids.all(|id| self.valid.contains(id)),
         }
     }
@@ -76,6 +81,7 @@ mod tests {
             ("admin", &[SYSTEM_MASTERS, new][..], false),
             ("admin", &[SYSTEM_MASTERS, old], true),
             ("admin", &[SYSTEM_MASTERS], true),
+            ("admin", &["kubeadm:cluster-admins"], true),
             ("admin", &["dev"], false),
             ("other", &[SYSTEM_MASTERS], false),
             ("other", &[old], true),
