@@ -26,7 +26,7 @@ fn main() -> ExitCode {
     let origin = restart::Origin::capture();
     prepare_environment();
     // Called by the runtime under a CNI plugin's name, or with CNI_COMMAND set, this is that plugin.
-    if let Some(plugin) = cni_plugin() {
+    if let Some(plugin) = flannel::cni::plugin_of_this_process() {
         return flannel::cni::main(&plugin);
     }
     if kubelet::copy_worker::is_this_process() {
@@ -133,11 +133,4 @@ fn complete_path() {
     }
     // SAFETY: no other thread runs yet.
     unsafe { std::env::set_var("PATH", path) };
-}
-
-fn cni_plugin() -> Option<String> {
-    std::env::var_os("CNI_COMMAND")?;
-    let is_launched = std::env::args_os().nth(1).is_some_and(|flag| flag == flannel::cni::LAUNCHER_FLAG);
-    let program = std::env::args_os().nth(if is_launched { 2 } else { 0 })?;
-    Some(std::path::Path::new(&program).file_name()?.to_string_lossy().into_owned())
 }

@@ -10,7 +10,7 @@ use nix::fcntl::{Flock, FlockArg};
 use serde_json::{Map, Value, json};
 
 use crate::types::{Doing, Error, NOT_AVAILABLE, Success};
-use crate::{Command, Request, STATE_LINK};
+use crate::{Command, Request, STATE_LINK, capabilities};
 
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
 const DATA_DIR: &str = "/var/lib/cni/flannel";
@@ -142,6 +142,32 @@ fn subnet_file(request: &Request) -> PathBuf {
 }
 
 pub fn run(command: Command, request: &Request) -> Result<Option<Success>, Error> {
+    if command == Command::Del {
+        // Before the address is free for another pod.
+        capabilities::run(command, &with_saved_capabilities(request), &Value::Null)?;
+        return run_delegate(command, request);
+    }
+
+    let result = run_delegate(command, request)?;
+    let added = result.as_ref().map(|success| success.to_json(request.version()));
+    capabilities::run(command, request, added.as_ref().unwrap_or(&request.config["prevResult"]))?;
+    Ok(result)
+}
+
+/// Gives a DEL the ports and limits that its ADD had: the configuration may have lost the capabilities since.
+fn with_saved_capabilities(request: &Request) -> Request {
+    let mut request = request.clone();
+    // The delegate's DEL reports a file that cannot be read.
+    if let Ok(text) = fs::read_to_string(saved_path(&request))
+        && let Ok(saved) = serde_json::from_str::<Value>(&text)
+        && let Some(of_pod) = saved.get("runtimeConfig")
+    {
+        request.config["runtimeConfig"] = of_pod.clone();
+    }
+    request
+}
+
+fn run_delegate(command: Command, request: &Request) -> Result<Option<Success>, Error> {
     let fresh = || read_lease(&subnet_file(request)).and_then(|lease| delegate(&request.config, &lease));
     match command {
         Command::Add => {

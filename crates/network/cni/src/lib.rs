@@ -1,4 +1,4 @@
-//! The CNI plugins: the same binary under other names, or under `isopod` with `CNI_COMMAND` set.
+//! The CNI plugins: the pod helper or `isopod`, started under a plugin's name with `CNI_COMMAND` set.
 //!
 //! A plugin delegating to another one of ours calls it in the same process; others are executed from `CNI_PATH`.
 
@@ -6,6 +6,7 @@
 
 mod bandwidth;
 mod bridge;
+mod capabilities;
 mod external;
 mod flannel;
 mod host_local;
@@ -22,6 +23,7 @@ pub mod types;
 mod vlan;
 
 pub use bridge::first_address;
+pub use capabilities::CAPABILITIES;
 pub use masquerade::TABLE as MASQUERADE_TABLE;
 pub use portmap::TABLE as HOSTPORT_TABLE;
 
@@ -150,6 +152,14 @@ fn invoke(kind: &str, command: Command, request: &Request) -> Result<Option<Succ
         ("loopback", Gc | Status) => Ok(None),
         (other, command) => external::invoke(other, command, request),
     }
+}
+
+/// The name under which this process was started, directly or through a launcher, if that was a CNI call.
+pub fn plugin_of_this_process() -> Option<String> {
+    std::env::var_os("CNI_COMMAND")?;
+    let is_launched = std::env::args_os().nth(1).is_some_and(|flag| flag == LAUNCHER_FLAG);
+    let program = std::env::args_os().nth(if is_launched { 2 } else { 0 })?;
+    Some(Path::new(&program).file_name()?.to_string_lossy().into_owned())
 }
 
 /// The entry for the plugin `plugin_name`: environment and standard input in, standard output and exit code out.

@@ -1,6 +1,7 @@
 //! Applying nftables rules through the `nft` command: one transaction per call.
 
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
@@ -15,8 +16,17 @@ pub fn apply_json(commands: &Value) -> io::Result<()> {
     feed(&["-j", "-f", "-"], &commands.to_string())
 }
 
+/// Also looks in the system's directories, which the PATH of a plugin's caller may lack.
+fn command() -> Command {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let system =
+        ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"].map(PathBuf::from);
+    let mut candidates = std::env::split_paths(&path).chain(system).map(|directory| directory.join("nft"));
+    Command::new(candidates.find(|file| file.is_absolute() && file.is_file()).unwrap_or_else(|| "nft".into()))
+}
+
 fn feed(arguments: &[&str], script: &str) -> io::Result<()> {
-    let mut child = Command::new("nft")
+    let mut child = command()
         .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
@@ -52,7 +62,7 @@ pub fn json(arguments: &[&str]) -> io::Result<Value> {
 }
 
 fn list(arguments: &[&str]) -> io::Result<Option<Vec<u8>>> {
-    let output = Command::new("nft")
+    let output = command()
         .args(arguments)
         .output()
         .map_err(|e| io::Error::new(e.kind(), format!("failed to execute nft: {e}")))?;

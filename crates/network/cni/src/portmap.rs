@@ -168,7 +168,7 @@ fn forget_udp_flows(mappings: &[PortMapping], pod: IpAddr) {
 
 pub fn del(request: &Request) -> Result<(), Error> {
     // The runtime passes the mappings it added; none means nothing was ever published.
-    if request.config["runtimeConfig"]["portMappings"].as_array().is_none_or(Vec::is_empty) {
+    if mappings(request).is_ok_and(|mappings| mappings.is_empty()) {
         return Ok(());
     }
     unpublish(request)

@@ -258,6 +258,49 @@ fn succeeds(namespace: &Namespace, script: &str) -> bool {
 }
 
 #[test]
+fn one_call_and_a_chain_set_up_and_delete_the_same() {
+    if !privileged("one_call_and_a_chain_set_up_and_delete_the_same") {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let of_pod = json!({"portMappings": [{"hostPort": 8080, "containerPort": 80}],
+        "bandwidth": {"egressRate": 2_000_000, "egressBurst": 256_000}});
+    let chained =
+        |kind| json!({"cniVersion": "1.0.0", "name": "cbr0", "type": kind, "runtimeConfig": of_pod});
+    let chain = vec![flannel_config(dir.path()), chained("portmap"), chained("bandwidth")];
+    let without_capabilities = vec![flannel_config(dir.path())];
+    let mut one_call = without_capabilities.clone();
+    one_call[0]["runtimeConfig"] = of_pod.clone();
+
+    for (adding, deleting) in
+        [(&one_call, &one_call), (&chain, &one_call), (&one_call, &chain), (&one_call, &without_capabilities)]
+    {
+        let [node, pod] = [(); 2].map(|()| Namespace::new());
+        let run = |command: &'static str, previous: Value, config: &Value| {
+            let path = pod.path.clone();
+            let mut config = config.clone();
+            config["prevResult"] = previous;
+            node.run(move || call(command, config["type"].as_str().unwrap(), "a", &path, &config).unwrap())
+        };
+
+        let result =
+            adding.iter().fold(Value::Null, |previous, config| run("ADD", previous, config).unwrap());
+        run("CHECK", result.clone(), &one_call[0]);
+        serve(&pod, 80, "a");
+        assert_eq!(fetch(&node, "10.244.3.1:8080").unwrap(), "a 10.244.3.1");
+        assert!(succeeds(&node, "ip link | grep -q 'bwp.*tbf'"));
+
+        for _ in 0..2 {
+            for config in deleting.iter().rev() {
+                run("DEL", result.clone(), config);
+            }
+            assert!(!succeeds(&node, "(ip link; nft list ruleset) | grep -E 'bwp|veth|cbr0/a'"));
+            assert!(leaks::Reservations::read(dir.path()).unwrap().is_empty());
+        }
+    }
+}
+
+#[test]
 fn only_addresses_without_a_sandbox_and_a_link_are_freed() {
     if !privileged("only_addresses_without_a_sandbox_and_a_link_are_freed") {
         return;

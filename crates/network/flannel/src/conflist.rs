@@ -6,10 +6,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use cni::{NETWORK, PLUGINS};
+use cni::{CAPABILITIES, NETWORK, PLUGINS};
 use serde_json::{Value, json};
 
 use crate::config::Config;
+use crate::launchers;
 
 /// As the CIS benchmark asks; only the runtime reads the file.
 const MODE: u32 = 0o600;
@@ -23,19 +24,24 @@ fn saved_path(config: &Config) -> PathBuf {
     config.cni_state_dir.join("flannel.conflist.saved")
 }
 
+/// Our plugins as a chain, with `flannel` first.
 fn own_plugins(config: &Config) -> Vec<Value> {
-    vec![
-        json!({
-            "type": "flannel",
-            "subnetFile": config.subnet_env,
-            "dataDir": config.cni_state_dir.join("flannel"),
-            "ipam": { "dataDir": config.cni_state_dir.join("networks") },
-            // Readdress the bridge if the node returns with a different subnet.
-            "delegate": { "hairpinMode": true, "isDefaultGateway": true, "forceAddress": true },
-        }),
-        json!({ "type": "portmap", "capabilities": { "portMappings": true } }),
-        json!({ "type": "bandwidth", "capabilities": { "bandwidth": true } }),
-    ]
+    let mut plugins = vec![json!({
+        "type": "flannel",
+        "subnetFile": config.subnet_env,
+        "dataDir": config.cni_state_dir.join("flannel"),
+        "ipam": { "dataDir": config.cni_state_dir.join("networks") },
+        // Readdress the bridge if the node returns with a different subnet.
+        "delegate": { "hairpinMode": true, "isDefaultGateway": true, "forceAddress": true },
+    })];
+    plugins
+        .extend(CAPABILITIES.map(|(plugin, name)| json!({ "type": plugin, "capabilities": { name: true } })));
+    plugins
+}
+
+/// The capabilities with which `flannel` stands for all of [`own_plugins`].
+fn all_capabilities() -> Value {
+    CAPABILITIES.into_iter().map(|(_, name)| (name, true)).collect()
 }
 
 fn read(path: &Path) -> Option<Value> {
@@ -54,7 +60,9 @@ fn chain(config: &Config, earlier: &Value) -> Vec<Value> {
     let mut next = 0;
     for plugin in plugins_of(earlier).iter().filter(|plugin| plugin["type"].is_string()) {
         let has_same_type = |other: &Value| other["type"] == plugin["type"];
-        if own.iter().any(has_same_type) {
+        if plugin["type"] == "flannel" && plugin["capabilities"] == all_capabilities() {
+            next = chain.len();
+        } else if own.iter().any(has_same_type) {
             next = next.max(chain.iter().position(has_same_type).map_or(0, |at| at + 1));
         } else {
             chain.insert(next, plugin.clone());
@@ -64,11 +72,31 @@ fn chain(config: &Config, earlier: &Value) -> Vec<Value> {
     chain
 }
 
+/// Merges our plugins into one entry, which the runtime executes once, unless another program depends on the chain.
+fn merge_own(config: &Config, mut chain: Vec<Value>) -> Vec<Value> {
+    let own = own_plugins(config);
+    let mut names = own.iter().filter_map(|plugin| plugin["type"].as_str());
+    let is_replaced = names.any(|name| launchers::is_third_party(config, name));
+    // Multus keeps copies of this file. After a downgrade, `flannel` would ignore the host ports in a merged one.
+    let is_wrapped = file_in_use(config).is_some_and(|first| first < path(config));
+    if is_replaced || is_wrapped {
+        tracing::debug!(is_replaced, is_wrapped, "keeping portmap and bandwidth as separate CNI plugins");
+        return chain;
+    }
+
+    if let Some(at) = chain.windows(own.len()).position(|plugins| plugins == own) {
+        chain[at]["capabilities"] = all_capabilities();
+        chain.drain(at + 1..at + own.len());
+    }
+    chain
+}
+
 /// Writes the file, and keeps the plugins that others have chained into it.
 pub fn write(config: &Config) -> anyhow::Result<()> {
     let path = path(config);
     let earlier = read(&path).or_else(|| read(&saved_path(config))).unwrap_or_default();
-    let wanted = json!({ "name": NETWORK, "cniVersion": "1.0.0", "plugins": chain(config, &earlier) });
+    let plugins = merge_own(config, chain(config, &earlier));
+    let wanted = json!({ "name": NETWORK, "cniVersion": "1.0.0", "plugins": plugins });
 
     // Whoever has chained a plugin watches the file, so another layout is no reason to write it.
     let present = fs::read(&path).ok().and_then(|text| serde_json::from_slice::<Value>(&text).ok());
@@ -104,14 +132,18 @@ pub(crate) fn remove(config: &Config) -> anyhow::Result<()> {
     fs::remove_file(&path).with_context(|| format!("removing {}", path.display()))
 }
 
-/// The file that the runtime uses, which is the first by name, and the third-party plugins in it.
-pub fn third_party_plugins(config: &Config) -> Option<(PathBuf, Vec<String>)> {
+/// The file that the runtime uses, which is the first by name.
+fn file_in_use(config: &Config) -> Option<PathBuf> {
     let is_configuration = |path: &PathBuf| {
         path.extension().is_some_and(|found| ["conf", "conflist", "json"].iter().any(|known| found == *known))
     };
     let files = fs::read_dir(&config.cni_conf_dir).ok()?.flatten().map(|entry| entry.path());
-    let first = files.filter(is_configuration).min()?;
+    files.filter(is_configuration).min()
+}
 
+/// The file that the runtime uses, and the third-party plugins in it.
+pub fn third_party_plugins(config: &Config) -> Option<(PathBuf, Vec<String>)> {
+    let first = file_in_use(config)?;
     let file = read(&first)?;
     let types = plugins_of(&file).iter().filter_map(|plugin| plugin["type"].as_str());
     let others: Vec<String> = types.filter(|name| !PLUGINS.contains(name)).map(str::to_owned).collect();
@@ -143,6 +175,46 @@ mod tests {
         write(&config).unwrap();
         assert_eq!(read(&path(&config)).unwrap(), file);
         assert!(!saved_path(&config).exists());
+    }
+
+    fn written_types(config: &Config) -> String {
+        write(config).unwrap();
+        let file = read(&path(config)).unwrap();
+        plugins_of(&file).iter().map(|plugin| plugin["type"].as_str().unwrap()).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn a_chain_is_merged_where_that_keeps_its_order() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config_in(dir.path());
+        for (earlier, expected) in [
+            ("flannel portmap bandwidth", "flannel"),
+            ("first flannel portmap bandwidth istio-cni", "first flannel istio-cni"),
+            ("flannel tuning portmap bandwidth", "flannel tuning portmap bandwidth"),
+        ] {
+            let plugins: Value = earlier.split(' ').map(|kind| json!({"type": kind})).collect();
+            store(&path(&config), &json!({"plugins": plugins})).unwrap();
+            for _ in 0..2 {
+                assert_eq!(written_types(&config), expected);
+            }
+        }
+    }
+
+    #[test]
+    fn multus_and_replaced_plugins_get_the_whole_chain() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config_in(dir.path());
+        let merged = json!({"type": "flannel", "capabilities": {"portMappings": true, "bandwidth": true}});
+        store(&path(&config), &json!({"plugins": [merged, {"type": "linkerd-cni"}]})).unwrap();
+
+        for theirs in ["net.d/00-multus.conf", "bin/flannel", "bin/portmap", "bin/bandwidth"] {
+            store(&dir.path().join(theirs), &json!({})).unwrap();
+            assert_eq!(written_types(&config), "flannel portmap bandwidth linkerd-cni", "{theirs}");
+
+            fs::remove_file(dir.path().join(theirs)).unwrap();
+            launchers::install(&config).unwrap();
+            assert_eq!(written_types(&config), "flannel linkerd-cni", "{theirs}");
+        }
     }
 
     #[test]

@@ -84,7 +84,7 @@ mod tests {
         assert!(at("bin/host-local").is_file());
         let list: serde_json::Value =
             serde_json::from_slice(&fs::read(at("net.d/10-flannel.conflist")).unwrap()).unwrap();
-        assert_eq!(list["plugins"][1]["capabilities"]["portMappings"], true);
+        assert_eq!(list["plugins"][0]["capabilities"]["portMappings"], true);
         // A third-party plugin is kept.
         fs::remove_file(at("bin/bridge")).unwrap();
         fs::write(at("bin/bridge"), "theirs").unwrap();

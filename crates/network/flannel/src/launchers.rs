@@ -1,6 +1,6 @@
-//! Makes this program available as CNI plugins in a directory that other programs may share.
+//! Makes the pod helper, or else this program, available as CNI plugins in a directory that other programs may share.
 //!
-//! Each plugin is a relative link to a one-line script in `.isopod/`, whose interpreter is this program. A link to the
+//! Each plugin is a relative link to a one-line script in `.isopod/`, whose interpreter is that program. A link to the
 //! program itself would dangle in a container that has mounted only the directory, where Multus looks for plugins. Older
 //! releases replace links but not files, so the script is not in the link's place.
 
@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use cni::{LAUNCHER_FLAG, PLUGINS, STATE_LINK};
+use nix::sys::statvfs::{FsFlags, statvfs};
 
 use crate::config::Config;
 
@@ -23,13 +24,14 @@ pub fn install(config: &Config) -> anyhow::Result<()> {
     let scripts = config.cni_bin_dir.join(DIRECTORY);
     fs::create_dir_all(&scripts).with_context(|| format!("creating {}", scripts.display()))?;
     set_link(&config.cni_bin_dir.join(STATE_LINK), &config.cni_state_dir.join("flannel"))?;
+    let is_noexec = statvfs(&scripts).is_ok_and(|found| found.flags().contains(FsFlags::ST_NOEXEC));
 
     for plugin in PLUGINS {
         let link = config.cni_bin_dir.join(plugin);
-        if link.exists() && !is_own(&link, &binary) {
+        if is_third_party(config, plugin) {
             continue;
         }
-        let Some(line) = script_for(&binary) else {
+        let Some(line) = script_for(&binary).filter(|_| !is_noexec) else {
             set_link(&link, &binary)?;
             continue;
         };
@@ -65,6 +67,12 @@ pub fn remove(config: &Config) -> anyhow::Result<()> {
 /// Whether [`install`] made this entry of the plugin directory.
 pub fn is_own_entry(config: &Config, entry: &Path) -> bool {
     entry.ends_with(DIRECTORY) || binary(config).is_ok_and(|binary| is_own(entry, &binary))
+}
+
+/// Whether another program has installed a plugin of this name.
+pub(crate) fn is_third_party(config: &Config, plugin: &str) -> bool {
+    let path = config.cni_bin_dir.join(plugin);
+    path.exists() && !is_own_entry(config, &path)
 }
 
 fn is_own(plugin: &Path, binary: &Path) -> bool {
@@ -157,6 +165,25 @@ mod tests {
             assert_eq!(fs::read_to_string(plugin(name)).unwrap(), "theirs");
         }
         assert!(!plugin("flannel").is_symlink());
+    }
+
+    #[test]
+    fn plugins_run_from_a_directory_that_is_mounted_noexec() {
+        if !testkit::netns::privileged("plugins_run_from_a_directory_that_is_mounted_noexec") {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config { plugin_binary: Some("/bin/true".into()), ..config_in(dir.path()) };
+        let node = testkit::netns::Namespace::new();
+        node.run(|| nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap());
+        node.sh(&format!("mount --make-rprivate /; mount -t tmpfs -o noexec tmpfs {:?}", dir.path()));
+
+        node.run(move || {
+            install(&config).unwrap();
+            assert!(
+                std::process::Command::new(config.cni_bin_dir.join("flannel")).status().unwrap().success()
+            );
+        });
     }
 
     #[test]
