@@ -149,8 +149,14 @@ async fn stop(deps: Arc<Dependencies>, handle: Arc<PodHandle>, pod: Pod, limit: 
         crate::runtime::observer::mark_interrupted(instance).await;
     }
     let name = handle.name.clone();
-    let context =
-        PodContext { deps, handle, pod: Arc::new(pod), volumes: Arc::default(), starts: Default::default() };
+    let context = PodContext {
+        deps,
+        handle,
+        pod: Arc::new(pod),
+        volumes: Arc::default(),
+        starts: Default::default(),
+        stopped_sandboxes: Arc::default(),
+    };
     if let Err(error) = context.terminate(&seen, grace).await {
         tracing::warn!(pod = name, %error, "stopping a pod for the shutdown");
     }

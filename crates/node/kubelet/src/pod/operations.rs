@@ -1,5 +1,6 @@
 //! Executes the steps of a plan. They call the runtime and can be slow, so each runs as a task of the pod worker.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,6 +85,8 @@ pub struct PodContext {
     pub pod: Arc<Pod>,
     pub volumes: Volumes,
     pub starts: Starts,
+    /// The sandboxes that this worker has stopped and not yet removed.
+    pub stopped_sandboxes: Arc<parking_lot::Mutex<BTreeSet<String>>>,
 }
 
 impl PodContext {
@@ -658,7 +661,11 @@ impl PodContext {
     }
 
     pub async fn remove_sandbox(&self, id: &str) -> Result<(), Error> {
-        self.deps.cri.stop_sandbox(id).await.or_else(ignore_missing)?;
+        // Each stop runs the network plugins. Only a removal that has failed is preceded by a second one.
+        let is_stopped = self.stopped_sandboxes.lock().remove(id);
+        if !is_stopped {
+            self.deps.cri.stop_sandbox(id).await.or_else(ignore_missing)?;
+        }
         Ok(self.deps.cri.remove_sandbox(id).await.or_else(ignore_missing)?)
     }
 

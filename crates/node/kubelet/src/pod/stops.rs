@@ -63,6 +63,7 @@ impl PodContext {
                 self.warn("FailedKillPod", error.to_string());
                 return Err(error);
             }
+            self.stopped_sandboxes.lock().insert(sandbox.id.clone());
         }
         Ok(())
     }

@@ -76,6 +76,7 @@ async fn run(deps: Arc<Dependencies>, handle: Arc<PodHandle>, stop: Cancellation
         pod: Arc::new(pod),
         volumes: Arc::default(),
         starts: Starts::default(),
+        stopped_sandboxes: Arc::default(),
     };
     let mut worker = Worker {
         context,

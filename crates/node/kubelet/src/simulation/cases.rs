@@ -99,6 +99,20 @@ fn a_stop_that_fails_does_not_cost_the_grace_period() {
 }
 
 #[test]
+fn a_deleted_pods_sandbox_is_stopped_once_unless_its_removal_fails() {
+    for failures in [0, 1] {
+        let mut sim = running(spec(json!({}), json!({})));
+        let sandbox = sim.world().runtime.sandboxes[0].id.clone();
+        sim.fault("RemovePodSandbox", Fault::Fails, failures);
+        sim.world().delete(POD, None);
+        sim.run(60_000);
+        assert_eq!(sim.count(&format!("{sandbox} is removed")), 1);
+        assert_eq!(sim.count(&format!("{sandbox} is stopped")), 1 + failures);
+        sim.end();
+    }
+}
+
+#[test]
 fn a_pod_that_is_deleted_at_any_moment_of_its_start_leaves_nothing() {
     for moment in (0..900).step_by(50) {
         let mut sim = created(spec(json!({}), json!({})));
