@@ -3,7 +3,9 @@
 set -eu
 cd "$(dirname "$0")"
 prefix=${1:-/usr/local}
-for need in containerd runc nft; do
+runtime=runc
+! command -v crun >/dev/null || runtime=crun
+for need in containerd $runtime nft; do
   PATH=$PATH:/usr/sbin:/sbin command -v "$need" >/dev/null || echo "missing: $need; install it before isopod up" >&2
 done
 [ ! -d /run/systemd/system ] || ./check-before-restart bin/isopod

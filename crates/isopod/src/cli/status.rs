@@ -127,6 +127,12 @@ pub async fn run(flags: &ServerFlags) -> Result<()> {
     );
 
     let node_dir = plan.map_or_else(|| flags.run_dir.clone(), |plan| plan.run_of(1));
+    if let Some(report) = record.as_ref().and_then(|record| node_check::runtime_report(record, &node_dir)) {
+        print_line!("runtime     {}", report.summary);
+        for warning in &report.warnings {
+            print_line!("              {warning}");
+        }
+    }
     let network = node_check::peers::check(flags, &node_dir, &client, &nodes, &pods.items)
         .await
         .unwrap_or_else(|error| vec![Finding::Unknown(format!("cannot try other nodes: {error:#}"))]);

@@ -232,6 +232,9 @@ async fn finish(flags: &ServerFlags) -> Result<()> {
     if let Some(record) = Record::read(&flags.run_dir)?
         && let Some(node) = &record.node
     {
+        for warning in node_check::runtime_report(&record, &flags.run_dir).unwrap_or_default().warnings {
+            eprintln!("isopod: warning: {warning}");
+        }
         let tried = async {
             let client = status::client_of(&record.kubeconfig).await?;
             let object = kube::Api::<Node>::all(client.clone()).get_opt(&node.name).await?;

@@ -105,7 +105,8 @@ pub fn node(flags: &ServerFlags, problems: &mut Vec<String>) {
         );
     }
     if flags.container_runtime_endpoint.is_none() {
-        for (program, package) in [("containerd", "containerd"), ("ctr", "containerd"), ("runc", "runc")] {
+        let runtime = if find_program("crun").is_some() { "crun" } else { "runc" };
+        for (program, package) in [("containerd", "containerd"), ("ctr", "containerd"), (runtime, runtime)] {
             if find_program(program).is_none() {
                 problems.push(format!(
                     "{program} is missing. Install it (apt-get install {package}), or use a running runtime with \
@@ -253,6 +254,7 @@ mod tests {
     #[test]
     fn settings_for_containerd_are_checked_before_the_start() {
         for (line, want) in [
+            ("--container-shim isopod --container-runtime-endpoint unix:///x", "cannot be used with"),
             ("--default-runtime other", "is missing"),
             ("--private-registry /nonexistent", "/nonexistent"),
             ("--containerd-config-dir /nonexistent", "not a directory"),

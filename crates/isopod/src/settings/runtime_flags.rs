@@ -3,16 +3,19 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use kubelet::runtime::containerd::Additions;
+use kubelet::runtime::containerd::{Additions, Shim};
 
 pub const DROP_INS: &str = "/etc/isopod/containerd.d";
 pub const REGISTRIES: &str = "/etc/isopod/registries.yaml";
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct RuntimeFlags {
-    /// Runtime of pods without a RuntimeClass: runc, crun, nvidia, gvisor, kata, or one of a drop-in file [default: runc]
+    /// Runtime of pods without a RuntimeClass: runc, crun, nvidia, gvisor, kata, or one of a drop-in file [default: crun if it works, else runc]
     #[arg(long, value_name = "NAME")]
     default_runtime: Option<String>,
+    /// Shim of new pods on runc and crun; containerd's is also used if Isopod's fails a trial [default: isopod]
+    #[arg(long, value_name = "NAME", value_parser = ["isopod", "containerd"])]
+    container_shim: Option<String>,
     /// Directory of *.toml files that are merged into containerd's configuration [default: /etc/isopod/containerd.d]
     #[arg(long, value_name = "DIR")]
     containerd_config_dir: Option<PathBuf>,
@@ -40,6 +43,9 @@ impl RuntimeFlags {
             }
             return Ok(());
         }
+        if self.container_shim.as_deref() == Some("containerd") {
+            config.containerd.shim = Shim::Containerd;
+        }
         config.containerd.additions = Additions::read(self.default_runtime.as_deref(), drop_ins, registries)?;
         // The default directory may be created later.
         config.containerd.additions.drop_in_dir.get_or_insert_with(|| DROP_INS.into());
@@ -53,6 +59,7 @@ impl RuntimeFlags {
     pub fn words(&self) -> Vec<String> {
         let words = [
             self.default_runtime.as_ref().map(|name| format!("--default-runtime={name}")),
+            self.container_shim.as_ref().map(|name| format!("--container-shim={name}")),
             self.containerd_config_dir
                 .as_ref()
                 .map(|path| format!("--containerd-config-dir={}", path.display())),

@@ -211,6 +211,7 @@ impl Config {
                 registry_dir: data_dir.join("containerd/registries"),
                 systemd_cgroup: false,
                 selinux: false,
+                shim: Default::default(),
                 additions: Default::default(),
             },
             cluster_dns: vec![],

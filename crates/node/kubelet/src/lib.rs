@@ -84,11 +84,13 @@ async fn run_with(
     config.check()?;
     node::eviction::make_room(&config.root_dir);
     node::directories::prepare(&config)?;
+    let runs_containerd = config.container_runtime_endpoint.is_none() && handles.cri.is_none();
     let endpoint = match &config.container_runtime_endpoint {
         Some(endpoint) => endpoint.clone(),
         None => {
             config.containerd.systemd_cgroup = config.systemd_cgroup;
-            if handles.cri.is_none() {
+            if runs_containerd {
+                config.containerd.presume_choice();
                 config.containerd.ensure().await?;
             }
             config.containerd.endpoint()
@@ -121,6 +123,12 @@ async fn run_with(
     // Paths below it are compared with the mount table, in which symbolic links are resolved.
     config.root_dir = config.root_dir.canonicalize().context("resolving the root directory")?;
     let cgroups = handles.cgroups.unwrap_or_else(|| prepare_cgroups(&config, &machine));
+    if runs_containerd {
+        let parent = cgroups.trials();
+        let choice = Box::pin(config.containerd.choose(&cri, &parent));
+        let Some(chosen) = shutdown.run_until_cancelled(choice).await else { return Ok(()) };
+        chosen?;
+    }
     let runtime = RuntimeInfo {
         name: version.runtime_name,
         version: version.runtime_version,

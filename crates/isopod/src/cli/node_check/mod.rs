@@ -5,10 +5,12 @@ pub mod peers;
 mod ping;
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use k8s_openapi::api::core::v1::{Node, Service};
+use kubelet::runtime::containerd::Report;
 use kubelet::trial;
 
 use crate::host::run_dir::Record;
@@ -56,6 +58,12 @@ pub fn conditions(node: &Node) -> Vec<String> {
             _ => None,
         });
     problems.collect()
+}
+
+/// The shim and runtime that the node with this run directory has chosen. `None` with an external runtime.
+pub fn runtime_report(record: &Record, run_dir: &Path) -> Option<Report> {
+    let node = record.node.as_ref().filter(|node| node.container_runtime_endpoint.is_none())?;
+    kubelet::Config::new(&node.name, &record.data_dir, run_dir).containerd.report()
 }
 
 /// Says what works, or fails with the cause and the remedy. `None` where there is nothing to try: without a node, or

@@ -1,19 +1,14 @@
 //! Shows whether a node works: its runtime starts a sandbox, from whose network a Service is dialled. The sandbox has no
 //! object in the API, so no admission rule, quota or controller is concerned with it.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use crate::resources::cgroup::Cgroups;
-use crate::runtime::cri::api::{LinuxPodSandboxConfig, PodSandboxConfig, PodSandboxMetadata};
 use crate::runtime::cri::{Cri, CriError};
+use crate::runtime::trial::{remove_sandboxes, sandbox_config};
 
-/// Marks the sandbox. It lacks the label with a pod's UID, so the kubelet leaves it alone.
-const LABEL: &str = "isopod.io/trial";
-/// A sandbox this old was left by a trial that was interrupted.
-const ABANDONED_AFTER: jiff::SignedDuration = jiff::SignedDuration::from_mins(5);
 /// The rules for Services may still be on their way, so attempts are short.
 const ATTEMPT: Duration = Duration::from_millis(250);
 
@@ -42,38 +37,14 @@ pub async fn run<T: Send + 'static>(
     // Fails soon if the runtime hangs.
     cri.version().await?;
     let cgroups = Cgroups::detect(cri.systemd_cgroup().await.unwrap_or(false), cgroup_root, 0);
-    let (name, uid) = ("isopod-trial".to_owned(), format!("{:032x}", rand::random::<u128>()));
-    let config = PodSandboxConfig {
-        hostname: name.clone(),
-        labels: BTreeMap::from([(LABEL.to_owned(), uid.clone())]),
-        metadata: Some(PodSandboxMetadata {
-            name,
-            uid: uid.clone(),
-            namespace: "kube-system".into(),
-            attempt: 0,
-        }),
-        linux: Some(LinuxPodSandboxConfig { cgroup_parent: cgroups.best_effort(), ..Default::default() }),
-        ..PodSandboxConfig::default()
-    };
+    let mark = format!("{:032x}", rand::random::<u128>());
+    let config = sandbox_config(&mark, &cgroups.best_effort());
     let outcome = match cri.run_sandbox(config, String::new()).await {
         Ok(id) => dial_from(&cri, &id, services, within, further_check).await,
         Err(error) => Err(error.into()),
     };
-    let removed = remove(&cri, &uid).await;
+    let removed = remove_sandboxes(&cri, &mark).await;
     outcome.and_then(|reached| Ok(removed.map(|()| reached)?))
-}
-
-/// Removes this trial's sandbox, which a failed start may have left too, and abandoned ones.
-async fn remove(cri: &Cri, own: &str) -> Result<(), CriError> {
-    for sandbox in cri.list_sandboxes(None).await? {
-        let age =
-            jiff::Timestamp::now().duration_since(crate::model::observed::timestamp(sandbox.created_at));
-        if sandbox.labels.get(LABEL).is_some_and(|uid| uid == own || age.abs() > ABANDONED_AFTER) {
-            cri.stop_sandbox(&sandbox.id).await?;
-            cri.remove_sandbox(&sandbox.id).await?;
-        }
-    }
-    Ok(())
 }
 
 async fn dial_from<T: Send + 'static>(

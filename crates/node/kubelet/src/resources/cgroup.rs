@@ -408,6 +408,14 @@ impl Cgroups {
         }
     }
 
+    /// The cgroup parent, in CRI, for a trial that the node's start waits for. Busy pods would starve a best-effort one.
+    pub fn trials(&self) -> String {
+        match self.systemd {
+            true => format!("{}.slice", self.pods.replace('/', "-")),
+            false => format!("/{}", self.pods),
+        }
+    }
+
     /// A container's cgroup directory for `controller`.
     pub fn container_dir(&self, controller: &str, pod: &Pod, id: &str) -> Option<PathBuf> {
         let parent = self.pod_dir(controller, pod)?;

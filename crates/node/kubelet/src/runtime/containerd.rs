@@ -1,6 +1,7 @@
 //! The managed containerd process: configured, started in its own session so that it and its shims outlive a crash of
 //! Isopod, found again through its socket and pid file, and stopped on request.
 
+mod choice;
 mod config;
 mod registries;
 pub mod runtimes;
@@ -16,6 +17,7 @@ use backoff::Backoff;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+pub use self::choice::{Report, Shim};
 pub use self::config::Additions;
 use super::cri::Cri;
 use super::snapshotter;
@@ -25,6 +27,10 @@ const USUAL_START: Duration = Duration::from_secs(30);
 const LONGEST_START: Duration = Duration::from_secs(300);
 /// The file that identifies the CNI configuration directory with which containerd was started.
 const CNI_CONF_DIR_ID: &str = "cni-conf-dir-id";
+/// By how many percent containerd's heap grows between collections. Isopod's shim does not pass it on.
+const GOGC_ALONE: &str = "50";
+/// containerd's shim passes it on to runc. With less, each of runc's short runs collects garbage.
+const GOGC_WITH_RUNC: &str = "200";
 
 /// Paths and settings of Isopod's own containerd.
 #[derive(Clone)]
@@ -41,6 +47,7 @@ pub struct Containerd {
     pub systemd_cgroup: bool,
     /// Gives pods' processes and files SELinux labels.
     pub selinux: bool,
+    pub shim: Shim,
     pub additions: Additions,
 }
 
@@ -129,7 +136,9 @@ impl Containerd {
             }
             stop_process(pid, Duration::from_secs(5)).await;
         }
-        find_program("runc").context("runc is not installed: install the package runc")?;
+        find_program("runc")
+            .or_else(|| find_program("crun"))
+            .context("neither crun nor runc is installed")?;
         for dir in [&self.root, &self.state, &self.cni_bin_dir, &self.cni_conf_dir, &self.registry_dir] {
             fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
         }
@@ -151,8 +160,7 @@ impl Containerd {
             .arg("--config")
             .arg(self.config_file())
             .env("PATH", search_path())
-            // runc inherits this. With less, each of its short runs collects garbage; with more, containerd grows.
-            .env("GOGC", "200")
+            .env("GOGC", if self.additions.choice.own_shim { GOGC_ALONE } else { GOGC_WITH_RUNC })
             .current_dir("/")
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -286,6 +294,7 @@ impl Containerd {
             let _ = kill(shim, Signal::SIGKILL);
         }
         let _ = fs::remove_file(self.pid_file());
+        let _ = fs::remove_file(self.report_file());
         Ok(())
     }
 }
@@ -388,6 +397,7 @@ pub(crate) mod tests {
         let command = |words: &[&str]| (words.join("\0") + "\0").into_bytes();
         for (words, want) in [
             (&["/usr/bin/containerd-shim-runc-v2", "-id", "a", "-address", "/run/x.sock"][..], true),
+            (&["/d/bin/containerd-shim-isopod-v2", "-address", "/run/x.sock"], true),
             (&["containerd-shim-runc-v2", "-address", "/run/y.sock"], false),
             (&["/usr/bin/containerd", "-address", "/run/x.sock"], false),
             (&["containerd-shim-runc-v2", "-address"], false),

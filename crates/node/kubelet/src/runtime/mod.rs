@@ -13,6 +13,7 @@ pub mod pod_logs;
 mod snapshotter;
 pub(crate) mod stats;
 pub(crate) mod stopping;
+pub(crate) mod trial;
 
 use self::cri::Cri;
 

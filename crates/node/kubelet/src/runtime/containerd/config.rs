@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
+use super::choice::{Choice, Shim};
 use super::registries::Registries;
 use super::runtimes::{self, Installed, RUNC_SHIM, RUNTIMES, Runtime};
-use super::{Containerd, find_program, has_sys_resource};
+use super::{Containerd, GOGC_WITH_RUNC, find_program, has_sys_resource};
 use crate::host::files;
 use crate::runtime::snapshotter::OVERLAYFS;
 
@@ -27,12 +28,16 @@ const UNUSED_PLUGINS: [&str; 4] = [
     "io.containerd.tracing.processor.v1.otlp",
     "io.containerd.nri.v1.nri",
 ];
+/// The handlers that may get Isopod's shim. It starts sandboxes itself, which other runtimes need to see.
+const PLAIN_HANDLERS: [&str; 3] = ["runc", "crun", "test-handler"];
 
 /// What the machine and its administrator add to the configuration.
 #[derive(Clone, Default)]
 pub struct Additions {
     default_handler: Option<String>,
     runtimes: Installed,
+    lacks_runc: bool,
+    pub(super) choice: Choice,
     /// Where the drop-in files are read again before each start of containerd.
     pub drop_in_dir: Option<PathBuf>,
     /// All drop-in files, merged.
@@ -47,7 +52,8 @@ impl Additions {
         drop_ins: Option<&Path>,
         registries: Option<&Path>,
     ) -> Result<Additions> {
-        let mut additions = Additions { runtimes: runtimes::detect(find_program), ..Additions::default() };
+        let mut additions = Additions::default();
+        additions.detect(find_program);
         let by_class = RUNTIMES.iter().find(|runtime| Some(runtime.class) == default_runtime);
         additions.default_handler =
             by_class.map(|runtime| runtime.handler).or(default_runtime).map(str::to_owned);
@@ -62,6 +68,34 @@ impl Additions {
                 Registries::read(&text).with_context(|| format!("in {}", path.display()))?;
         }
         Ok(additions)
+    }
+
+    fn detect(&mut self, find: impl Fn(&str) -> Option<PathBuf>) {
+        self.lacks_runc = find("runc").is_none();
+        self.runtimes = runtimes::detect(find);
+    }
+
+    fn crun(&self) -> Option<&Path> {
+        self.runtimes.iter().find(|(runtime, _)| runtime.handler == "crun").map(|(_, path)| path.as_path())
+    }
+
+    /// crun serves the handler `runc` on a machine that has only crun.
+    fn stand_in_for_runc(&self) -> Option<&Path> {
+        self.crun().filter(|_| self.lacks_runc)
+    }
+
+    /// Whether crun and runc are both there and interchangeable. With a drop-in file for either handler, another default
+    /// would change the settings of ordinary pods.
+    pub(super) fn may_prefer_crun(&self) -> bool {
+        let given = runtimes_in(&self.drop_ins);
+        let is_chosen = self.default_handler.is_some() || given.get("default_runtime_name").is_some();
+        let is_adjusted = ["runc", "crun"].iter().any(|handler| given["runtimes"].get(handler).is_some());
+        self.crun().is_some() && !self.lacks_runc && !is_chosen && !is_adjusted
+    }
+
+    fn default_handler(&self) -> &str {
+        let preferred = if self.choice.crun && self.may_prefer_crun() { "crun" } else { "runc" };
+        self.default_handler.as_deref().unwrap_or(preferred)
     }
 
     fn read_drop_ins(&mut self) -> Result<()> {
@@ -127,7 +161,33 @@ fn merge(base: &mut Value, over: Value) {
 
 /// The part of a configuration that has the runtimes.
 fn runtimes_in(config: &Value) -> &Value {
-    &config["plugins"][if config["version"] == 3 { CRI_RUNTIME } else { CRI }]["containerd"]
+    &config["plugins"][runtime_plugin(config)]["containerd"]
+}
+
+fn runtime_plugin(config: &Value) -> &'static str {
+    if config["version"] == 3 { CRI_RUNTIME } else { CRI }
+}
+
+/// The name of the OCI runtime in a handler's settings. `None` if the handler has a shim of another kind.
+fn oci_runtime(handler: &Value) -> Option<&str> {
+    let program = handler["options"]["BinaryName"].as_str().filter(|name| !name.is_empty());
+    program.unwrap_or("runc").rsplit('/').next().filter(|_| handler["runtime_type"] == RUNC_SHIM)
+}
+
+/// Gives the handlers of runc and crun this shim, unless a drop-in file names another.
+///
+/// Their `runtime_type` stays: only with that one does containerd pass on their options and ask for their features. It is also
+/// stored with each pod, where a release without this shim has to understand it.
+fn set_shim(config: &mut Value, shim: &Path) {
+    let plugin = runtime_plugin(config);
+    for name in PLAIN_HANDLERS {
+        if let Some(handler) = config.pointer_mut(&format!("/plugins/{plugin}/containerd/runtimes/{name}"))
+            && matches!(oci_runtime(handler), Some("runc" | "crun"))
+            && handler["runtime_path"].as_str().is_none_or(str::is_empty)
+        {
+            handler["runtime_path"] = shim.to_string_lossy().into();
+        }
+    }
 }
 
 fn known_runtimes_in(config: &Value) -> Vec<&'static Runtime> {
@@ -154,6 +214,45 @@ impl Containerd {
         known_runtimes_in(&self.settings(OVERLAYFS))
     }
 
+    /// The handler on which the choice is tried: the default one, unless that is neither crun nor runc.
+    pub(super) fn trial_handler(&self) -> &'static str {
+        if runtimes_in(&self.settings(OVERLAYFS))["default_runtime_name"] == "crun" { "crun" } else { "runc" }
+    }
+
+    /// Whether a trial would run on Isopod's shim.
+    pub(super) fn may_use_own_shim(&self) -> bool {
+        let mut with_shim = self.clone();
+        with_shim.additions.choice = Choice { own_shim: true, crun: false };
+        let config = with_shim.settings(OVERLAYFS);
+        self.has_own_shim(&runtimes_in(&config)["runtimes"][with_shim.trial_handler()])
+    }
+
+    fn has_own_shim(&self, handler: &Value) -> bool {
+        handler["runtime_path"].as_str().is_some_and(|path| self.shim == Shim::Isopod(path.into()))
+    }
+
+    /// Says what pods without a RuntimeClass run on.
+    pub(super) fn describe_default(&self) -> String {
+        let config = self.settings(OVERLAYFS);
+        let name = runtimes_in(&config)["default_runtime_name"].as_str().unwrap_or_default();
+        let handler = &runtimes_in(&config)["runtimes"][name];
+        let Some(program) = oci_runtime(handler) else { return format!("new pods run on {name}") };
+
+        let shim = match handler["runtime_path"].as_str() {
+            _ if self.has_own_shim(handler) => "Isopod's shim",
+            None | Some("") => "containerd's shim",
+            Some(path) => path,
+        };
+        format!("new pods run on {program}, with {shim}")
+    }
+
+    /// The sandbox image, which a drop-in file may have changed.
+    pub(super) fn configured_sandbox_image(&self) -> String {
+        let plugins = &self.additions.drop_ins["plugins"];
+        let given = plugins[CRI_IMAGES]["pinned_images"]["sandbox"].as_str();
+        given.or(plugins[CRI]["sandbox_image"].as_str()).unwrap_or(&self.sandbox_image).to_owned()
+    }
+
     /// The known runtimes that containerd was last started with.
     pub(crate) fn started_runtimes(&self) -> Option<Vec<&'static Runtime>> {
         let config: Value = toml::from_str(&fs::read_to_string(self.config_file()).ok()?).ok()?;
@@ -163,7 +262,7 @@ impl Containerd {
     /// These settings with the runtimes that are installed now, unless the default runtime is no longer among them.
     pub(super) fn with_current_runtimes(&self, find: impl Fn(&str) -> Option<PathBuf>) -> Containerd {
         let mut current = self.clone();
-        current.additions.runtimes = runtimes::detect(find);
+        current.additions.detect(find);
         if current.config(OVERLAYFS).is_ok() { current } else { self.clone() }
     }
 
@@ -177,6 +276,11 @@ impl Containerd {
     pub(super) fn config(&self, snapshotter: &str) -> Result<String> {
         let config = self.settings(snapshotter);
         check_mirrors(&config)?;
+        ensure!(
+            self.additions.default_handler.as_deref() != Some("runc")
+                || self.additions.stand_in_for_runc().is_none(),
+            "the default runtime \"runc\" is missing. Install runc"
+        );
         let default = runtimes_in(&config)["default_runtime_name"].as_str().unwrap_or_default();
         if runtimes_in(&config)["runtimes"].get(default).is_none() {
             let known = RUNTIMES.iter().find(|runtime| runtime.handler == default);
@@ -199,7 +303,14 @@ impl Containerd {
             "oom_score": 0,
             "grpc": {"address": self.socket().to_string_lossy()},
             "debug": {"level": "warn"},
-            "plugins": {CRI: {"stream_server_address": "127.0.0.1", "stream_server_port": "0"}},
+            "plugins": {
+                CRI: {"stream_server_address": "127.0.0.1", "stream_server_port": "0"},
+                // Looks for garbage once a second. By default the interval follows the length of a collection, and on a fast disk
+                // an idle containerd wakes many times a second.
+                "io.containerd.gc.v1.scheduler": {"pause_threshold": 0.0},
+                // Keeps containerd's own value from the shims. Only containerd 2 has this setting.
+                "io.containerd.shim.v1.manager": {"env": [format!("GOGC={GOGC_WITH_RUNC}")]},
+            },
         });
         let mut registry = json!({"config_path": self.registry_dir.to_string_lossy()});
         if !self.additions.registries.logins.is_empty() {
@@ -227,11 +338,19 @@ impl Containerd {
             config["required_plugins"] = json!([CRI]);
             merge(&mut config, self.additions.drop_ins.clone());
         }
+        if let Shim::Isopod(path) = &self.shim
+            && self.additions.choice.own_shim
+        {
+            set_shim(&mut config, path);
+        }
         config
     }
 
     fn runtime_settings(&self) -> Value {
-        let runc = json!({"runtime_type": RUNC_SHIM, "options": {"SystemdCgroup": self.systemd_cgroup}});
+        let mut runc = json!({"runtime_type": RUNC_SHIM, "options": {"SystemdCgroup": self.systemd_cgroup}});
+        if let Some(crun) = self.additions.stand_in_for_runc() {
+            runc["options"]["BinaryName"] = crun.to_string_lossy().into();
+        }
         // Upstream's tests of RuntimeClasses expect the second.
         let mut runtimes = json!({"runc": runc, "test-handler": runc});
         for (runtime, program) in &self.additions.runtimes {
@@ -246,8 +365,14 @@ impl Containerd {
             "cdi_spec_dirs": ["/etc/cdi", "/var/run/cdi"],
             "disable_apparmor": !Path::new("/sys/kernel/security/apparmor").exists(),
             "enable_selinux": self.selinux,
-            "cni": {"bin_dir": self.cni_bin_dir.to_string_lossy(), "conf_dir": self.cni_conf_dir.to_string_lossy(), "max_conf_num": 1},
-            "containerd": {"default_runtime_name": self.additions.default_handler.as_deref().unwrap_or("runc"), "runtimes": runtimes},
+            "cni": {
+                "bin_dir": self.cni_bin_dir.to_string_lossy(),
+                "conf_dir": self.cni_conf_dir.to_string_lossy(),
+                "max_conf_num": 1,
+                // Saves containerd 2 a run of the loopback plugin.
+                "use_internal_loopback": true,
+            },
+            "containerd": {"default_runtime_name": self.additions.default_handler(), "runtimes": runtimes},
         })
     }
 }
@@ -284,6 +409,59 @@ mod tests {
                 ["gvisor", "kata"]
             );
         }
+    }
+
+    /// With its best candidate, on a machine that has these programs. `setting` is in the table of containerd's runtimes.
+    fn preferred(programs: &str, default: Option<&str>, setting: &str) -> Containerd {
+        let mut containerd = crate::Config::new("n", "/d", "/r").containerd;
+        containerd.shim = Shim::Isopod("/d/shim".into());
+        let additions = &mut containerd.additions;
+        additions.default_handler = default.map(str::to_owned);
+        additions.detect(|name| programs.split(' ').any(|p| p == name).then(|| Path::new("/bin").join(name)));
+        additions.add_drop_in(&format!("[plugins.'{CRI}'.containerd]\n{setting}")).unwrap();
+        containerd.additions.choice = containerd.candidates()[0];
+        containerd
+    }
+
+    #[test]
+    fn crun_and_isopods_shim_are_preferred_unless_the_user_has_chosen() {
+        for (programs, default, setting, want) in [
+            ("runc crun", None, "", "crun, with Isopod's shim"),
+            ("runc", None, "", "runc, with Isopod's shim"),
+            ("crun", None, "", "crun, with Isopod's shim"),
+            ("runc crun", Some("runc"), "", "runc, with Isopod's shim"),
+            ("runc crun containerd-shim-runsc-v1", Some("runsc"), "", "runsc"),
+            ("runc crun", None, "default_runtime_name = 'runc'", "runc, with Isopod's shim"),
+            ("runc crun", None, "runtimes.runc.base_runtime_spec = '/s'", "runc, with Isopod's shim"),
+            ("runc crun", None, "runtimes.runc.options.BinaryName = '/x'", "x, with containerd's shim"),
+            ("runc crun", None, "runtimes.runc.runtime_path = '/x'", "runc, with /x"),
+            ("runc crun", None, "runtimes.runc.runtime_type = 'io.containerd.x.v1'", "runc"),
+        ] {
+            let summary = preferred(programs, default, setting).describe_default();
+            assert_eq!(summary, format!("new pods run on {want}"), "{programs}; {setting}");
+        }
+    }
+
+    #[test]
+    fn crun_does_not_stand_in_for_a_runc_that_was_asked_for() {
+        let refusal = preferred("crun", Some("runc"), "").config(OVERLAYFS).unwrap_err();
+        assert!(refusal.to_string().contains("Install runc"), "{refusal}");
+    }
+
+    #[test]
+    fn nvidia_gvisor_and_kata_keep_their_shims() {
+        let programs = "runc nvidia-container-runtime containerd-shim-runsc-v1 containerd-shim-kata-v2";
+        let config = preferred(programs, None, "").settings(OVERLAYFS);
+        for (name, path) in [("runc", Some("/d/shim")), ("nvidia", None), ("runsc", None), ("kata", None)] {
+            assert_eq!(runtimes_in(&config)["runtimes"].get(name).unwrap()["runtime_path"].as_str(), path);
+        }
+    }
+
+    #[test]
+    fn runc_takes_over_when_a_preferred_crun_is_uninstalled() {
+        let only_runc = |name: &str| (name == "runc").then(|| PathBuf::from(name));
+        let current = preferred("runc crun", None, "").with_current_runtimes(only_runc);
+        assert_eq!(current.describe_default(), "new pods run on runc, with Isopod's shim");
     }
 
     #[test]
