@@ -1,0 +1,18 @@
+//! The small program that containerd runs for each pod, as its shim and as its CNI plugins.
+//!
+//! The crate `embedded-helper` builds it into Isopod's binary, which is too costly to load that often.
+
+#![forbid(unsafe_code)]
+
+use std::process::ExitCode;
+
+/// The program's file name. containerd and security monitors recognize a shim by its prefix.
+pub const NAME: &str = "containerd-shim-isopod-v2";
+
+/// Acts as the CNI plugin whose name the program was started under, and otherwise as the shim.
+pub fn main() -> ExitCode {
+    match cni::plugin_of_this_process() {
+        Some(plugin) if cni::PLUGINS.contains(&plugin.as_str()) => cni::main(&plugin),
+        _ => shim::main(),
+    }
+}
