@@ -132,7 +132,7 @@ fn over_limits(pod: &Pod, volumes: &Used, containers: &Used) -> Option<(&'static
 }
 
 fn memchr_contains(haystack: &[u8], needle: &[u8]) -> bool {
-    haystack.windows(needle.len()).any(|w| w == needle)
+    memchr::memmem::find(haystack, needle).is_some()
 }
 
 #[cfg(test)]
