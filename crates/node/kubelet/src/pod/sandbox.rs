@@ -92,6 +92,14 @@ pub fn groups_policy(pod: &Pod) -> SupplementalGroupsPolicy {
     }
 }
 
+fn annotations(pod: &Pod) -> BTreeMap<String, String> {
+    let mut annotations = pod.metadata.annotations.clone().unwrap_or_default();
+    if spec::spec(pod).share_process_namespace == Some(true) {
+        annotations.insert(cri::SHARED_PROCESSES_ANNOTATION.into(), "true".into());
+    }
+    annotations
+}
+
 pub fn config(
     pod: &Pod,
     attempt: u32,
@@ -153,7 +161,7 @@ pub fn config(
         dns_config,
         port_mappings: if spec::host_network(pod) { vec![] } else { port_mappings },
         labels,
-        annotations: pod.metadata.annotations.clone().unwrap_or_default(),
+        annotations: annotations(pod),
         linux: Some(LinuxPodSandboxConfig {
             cgroup_parent: cgroups.parent(pod),
             security_context: Some(LinuxSandboxSecurityContext {

@@ -12,6 +12,7 @@ use super::registries::Registries;
 use super::runtimes::{self, Installed, RUNC_SHIM, RUNTIMES, Runtime};
 use super::{Containerd, GOGC_WITH_RUNC, find_program, has_sys_resource};
 use crate::host::files;
+use crate::runtime::cri::SHARED_PROCESSES_ANNOTATION;
 use crate::runtime::snapshotter::OVERLAYFS;
 
 /// The one CRI plugin of the configuration's version 2; in version 3 it keeps only the streaming server.
@@ -186,6 +187,10 @@ fn set_shim(config: &mut Value, shim: &Path) {
             && handler["runtime_path"].as_str().is_none_or(str::is_empty)
         {
             handler["runtime_path"] = shim.to_string_lossy().into();
+            match &mut handler["pod_annotations"] {
+                Value::Array(passed_on) => passed_on.push(SHARED_PROCESSES_ANNOTATION.into()),
+                unset => *unset = json!([SHARED_PROCESSES_ANNOTATION]),
+            }
         }
     }
 }
@@ -446,6 +451,13 @@ mod tests {
     fn crun_does_not_stand_in_for_a_runc_that_was_asked_for() {
         let refusal = preferred("crun", Some("runc"), "").config(OVERLAYFS).unwrap_err();
         assert!(refusal.to_string().contains("Install runc"), "{refusal}");
+    }
+
+    #[test]
+    fn the_shim_gets_its_annotation_beside_those_of_a_drop_in() {
+        let config = preferred("runc", None, "runtimes.runc.pod_annotations = ['a']").settings(OVERLAYFS);
+        let passed_on = &runtimes_in(&config)["runtimes"]["runc"]["pod_annotations"];
+        assert_eq!(*passed_on, json!(["a", SHARED_PROCESSES_ANNOTATION]));
     }
 
     #[test]

@@ -34,6 +34,9 @@ pub const PRIORITY_ANNOTATION: &str = "isopod.io/priority";
 /// For the fields `reset` and `first_resources` of an observed instance, as JSON.
 pub const RESET_ANNOTATION: &str = "isopod.io/reset";
 pub const RESOURCES_ANNOTATION: &str = "isopod.io/resources";
+/// On the sandbox of a pod with `shareProcessNamespace`, which its OCI spec does not show otherwise. Isopod's shim leaves such
+/// a sandbox to the OCI runtime.
+pub const SHARED_PROCESSES_ANNOTATION: &str = "isopod.io/shared-process-namespace";
 
 const SNAPSHOTS: &str = "containerd.services.snapshots.v1.Snapshots";
 
