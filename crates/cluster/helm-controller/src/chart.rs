@@ -1,0 +1,125 @@
+//! A `HelmChart` object, and what the controller remembers on it.
+
+use anyhow::Result;
+use client::Client;
+use kube::ResourceExt;
+use kube::api::DynamicObject;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::definitions::CHARTS;
+use crate::guard::UNREVIEWED;
+
+/// That of k3s, so that either controller can finish what the other began.
+const FINALIZER: &str = "wrangler.cattle.io/on-helm-chart-remove";
+pub const UNMANAGED: &str = "helmcharts.helm.cattle.io/unmanaged";
+const MANAGED_BY: &str = "helmcharts.cattle.io/managed-by";
+/// An annotation, because k3s' definition of the kind would drop further fields of the status.
+const STATE: &str = "isopod.io/helm-state";
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct State {
+    /// The digest of the inputs that are deployed. Empty after a failure.
+    pub inputs: String,
+    /// The digest of Helm's last record as the controller left it.
+    pub record: String,
+    /// The release's namespace.
+    pub namespace: String,
+    /// Helm was started, and its end was not seen.
+    pub running: bool,
+}
+
+pub struct Chart(pub DynamicObject);
+
+impl Chart {
+    /// The name of the object and of its release.
+    pub fn name(&self) -> &str {
+        self.0.metadata.name.as_deref().unwrap_or_default()
+    }
+
+    pub fn namespace(&self) -> &str {
+        self.0.metadata.namespace.as_deref().unwrap_or_default()
+    }
+
+    pub fn target_namespace(&self) -> &str {
+        self.0.data["spec"]["targetNamespace"]
+            .as_str()
+            .filter(|name| !name.is_empty())
+            .unwrap_or(self.namespace())
+    }
+
+    pub fn stores_in_config_maps(&self) -> bool {
+        self.0.data["spec"]["driver"] == "configmap"
+    }
+
+    pub fn is_deleted(&self) -> bool {
+        self.0.metadata.deletion_timestamp.is_some()
+    }
+
+    pub fn has_other_controller(&self) -> bool {
+        self.0.annotations().get(MANAGED_BY).is_some_and(|name| name != "helm-controller")
+    }
+
+    pub fn is_unmanaged(&self) -> bool {
+        self.0.annotations().contains_key(UNMANAGED)
+    }
+
+    pub fn is_unreviewed(&self) -> bool {
+        self.0.annotations().contains_key(UNREVIEWED)
+    }
+
+    pub fn was_run_by_k3s(&self) -> bool {
+        self.0.data["status"]["jobName"].is_string()
+    }
+
+    pub fn has_finalizer(&self) -> bool {
+        self.0.finalizers().iter().any(|name| name == FINALIZER)
+    }
+
+    /// `None` if the controller has never handled the release.
+    pub fn state(&self) -> Option<State> {
+        if let Some(text) = self.0.annotations().get(STATE) {
+            return Some(serde_json::from_str(text).unwrap_or_default());
+        }
+
+        // `kubectl replace` drops annotations, but not the status.
+        let conditions = self.0.data["status"]["conditions"].as_array()?;
+        conditions
+            .iter()
+            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+            .then(State::default)
+    }
+
+    pub async fn set_state(&mut self, client: &Client, state: &State) -> Result<()> {
+        let metadata = json!({"uid": self.0.uid(), "annotations": {STATE: serde_json::to_string(state)?}});
+        // The spec stays as it was read, even if the user has changed it since.
+        self.0.metadata = CHARTS.patch(client, &self.0, json!({"metadata": metadata})).await?.metadata;
+        Ok(())
+    }
+
+    pub async fn set_finalizer(&mut self, client: &Client, is_wanted: bool) -> Result<()> {
+        if self.has_finalizer() == is_wanted {
+            return Ok(());
+        }
+
+        let others = self.0.finalizers().iter().map(String::as_str).filter(|name| *name != FINALIZER);
+        let finalizers: Vec<&str> = others.chain(is_wanted.then_some(FINALIZER)).collect();
+        let metadata = json!({"resourceVersion": self.0.resource_version(), "finalizers": finalizers});
+        self.0.metadata = CHARTS.patch(client, &self.0, json!({"metadata": metadata})).await?.metadata;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_state_stays_readable() {
+        let stored = r#"{"inputs":"a","record":"b","namespace":"shop","running":true}"#;
+        let object = json!({"metadata": {"annotations": {"isopod.io/helm-state": stored}}});
+        let want = State { inputs: "a".into(), record: "b".into(), namespace: "shop".into(), running: true };
+        assert_eq!(Chart(serde_json::from_value(object).unwrap()).state(), Some(want));
+    }
+}

@@ -1,0 +1,104 @@
+//! Decides what a release needs. No plan uninstalls it, because that would delete its volume claims. Pure.
+
+use crate::chart::State;
+use crate::spec::FailurePolicy;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Plan {
+    Keep,
+    /// Another program deployed the release. It is upgraded only if its chart or values differ.
+    Adopt,
+    Install,
+    Upgrade,
+    /// Another Helm may be working on the release.
+    Wait,
+    /// The release has failed, and is left to the administrator.
+    Abort,
+}
+
+/// What Helm has recorded of a release.
+pub struct Observed<'a> {
+    pub status: &'a str,
+    pub was_deployed: bool,
+    /// The last revision began longer ago than an operation can take.
+    pub is_stale: bool,
+}
+
+pub fn is_unfinished(status: &str) -> bool {
+    !["deployed", "failed", "uninstalled"].contains(&status)
+}
+
+pub fn plan(
+    release: Option<Observed<'_>>,
+    state: Option<&State>,
+    digest: &str,
+    policy: FailurePolicy,
+) -> Plan {
+    let Some(release) = release else { return Plan::Install };
+    let was_interrupted = release.is_stale || state.is_some_and(|state| state.running);
+
+    match (release.status, state) {
+        ("deployed", None) => Plan::Adopt,
+        ("deployed", Some(state)) if state.inputs == digest => Plan::Keep,
+        ("uninstalled", _) => Plan::Install,
+        ("failed", _) if policy == FailurePolicy::Abort => Plan::Abort,
+        (status, _) if is_unfinished(status) && !was_interrupted => Plan::Wait,
+        _ if release.was_deployed || policy == FailurePolicy::Retry => Plan::Upgrade,
+        _ => Plan::Install,
+    }
+}
+
+/// Whether a deployed version meets `spec.version`, as far as that shows without the repository.
+/// k3s resolves a range when the spec changes, and does not follow later versions.
+pub fn meets_version(wanted: &str, deployed: &str, was_run_by_k3s: bool) -> bool {
+    let wanted = wanted.trim_start_matches('v');
+    let numbers: Vec<&str> = wanted.split(['-', '+']).next().unwrap_or_default().split('.').collect();
+    let is_range = numbers.len() != 3 || numbers.iter().any(|number| number.parse::<u64>().is_err());
+    wanted.is_empty() || wanted == deployed.trim_start_matches('v') || (is_range && was_run_by_k3s)
+}
+
+#[cfg(test)]
+mod tests {
+    use FailurePolicy::{Abort, Reinstall, Retry};
+
+    use super::*;
+
+    #[test]
+    fn a_release_is_changed_only_if_it_differs_failed_or_was_interrupted() {
+        let same = State { inputs: "now".into(), ..State::default() };
+        let other = State::default();
+        let running = State { running: true, ..State::default() };
+        assert_eq!(plan(None, Some(&same), "now", Abort), Plan::Install);
+
+        for (status, was_deployed, is_stale, state, policy, want) in [
+            ("deployed", true, true, None, Reinstall, Plan::Adopt),
+            ("deployed", true, true, Some(&same), Reinstall, Plan::Keep),
+            ("deployed", true, false, Some(&other), Abort, Plan::Upgrade),
+            ("failed", true, false, Some(&same), Reinstall, Plan::Upgrade),
+            ("failed", false, false, Some(&other), Reinstall, Plan::Install),
+            ("failed", false, false, Some(&other), Retry, Plan::Upgrade),
+            ("failed", true, false, None, Abort, Plan::Abort),
+            ("uninstalled", true, false, None, Abort, Plan::Install),
+            ("pending-upgrade", true, false, Some(&same), Reinstall, Plan::Wait),
+            ("pending-upgrade", true, true, None, Reinstall, Plan::Upgrade),
+            ("pending-install", false, false, Some(&running), Reinstall, Plan::Install),
+        ] {
+            let release = Observed { status, was_deployed, is_stale };
+            assert_eq!(plan(Some(release), state, "now", policy), want, "{status} {state:?} {policy:?}");
+        }
+    }
+
+    #[test]
+    fn an_adopted_release_does_not_move_to_the_newest_version() {
+        for (wanted, was_run_by_k3s, want) in [
+            ("", false, true),
+            ("v1.2.3", false, true),
+            ("1.2.4", true, false),
+            ("1.2.3-rc.1", true, false),
+            ("1.x", true, true),
+            ("^2.0.0", false, false),
+        ] {
+            assert_eq!(meets_version(wanted, "1.2.3", was_run_by_k3s), want, "{wanted}");
+        }
+    }
+}
