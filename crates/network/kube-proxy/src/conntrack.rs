@@ -24,6 +24,9 @@ impl Wanted<'_> {
         if let Some(service) = self.by_address.get(&flow.destination) {
             return !service.endpoints.contains(&flow.answered_by);
         }
+        if let Some(service) = self.by_address.get(&(flow.destination.0, 0)) {
+            return !service.endpoints.contains(&(flow.answered_by.0, 0));
+        }
         let Some(service) = self.by_node_port.get(&flow.destination.1) else { return false };
         // The same port number on another host's address is not a node port.
         let redirected = flow.destination != flow.answered_by;

@@ -11,6 +11,8 @@ pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// The endpoint slice controller puts it on slices of services without a cluster IP.
 pub const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+/// The `appProtocol` of a port whose endpoints also get what is sent to the cluster IP's undeclared ports.
+const ALL_PORTS: &str = "isopod.io/all-ports";
 /// The older form of `loadBalancerSourceRanges`, which counts if the field is empty.
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
@@ -100,6 +102,8 @@ pub struct Service {
     pub external_local: bool,
     pub health_check_port: u16,
     pub ports: Vec<ServicePort>,
+    /// The name of the first port with [`ALL_PORTS`].
+    pub all_ports: Option<String>,
 }
 
 impl Service {
@@ -157,7 +161,9 @@ impl Service {
                 node_port: p.node_port.unwrap_or(0).try_into().ok()?,
             })
         });
+        let all_ports = spec.ports.iter().flatten().find(|p| p.app_protocol.as_deref() == Some(ALL_PORTS));
         Some(Service {
+            all_ports: all_ports.map(|port| port.name.clone().unwrap_or_default()),
             namespace: service.metadata.namespace.clone().unwrap_or_default(),
             name: service.metadata.name.clone().unwrap_or_default(),
             cluster_ips,

@@ -13,6 +13,7 @@ use crate::model::{Endpoint, Family, Service, ServicePort, Slice, endpoints_of};
 
 pub const CLUSTER_IPS: &str = "cluster-ips";
 pub const SERVICE_IPS: &str = "service-ips";
+pub const ALL_PORT_IPS: &str = "all-port-ips";
 pub const NODE_PORTS: &str = "service-nodeports";
 pub const NO_ENDPOINT_IPS: &str = "no-endpoint-services";
 pub const NO_ENDPOINT_NODE_PORTS: &str = "no-endpoint-nodeports";
@@ -107,6 +108,7 @@ pub struct NoLocal {
 pub struct UdpService {
     /// `None` for a node port.
     pub ip: Option<IpAddr>,
+    /// 0, here and in the endpoints, for all undeclared ports.
     pub port: u16,
     pub endpoints: BTreeSet<(IpAddr, u16)>,
 }
@@ -195,6 +197,9 @@ impl Port<'_> {
         let refusal = if any { "drop".to_owned() } else { format!("goto {REJECT_CHAIN}") };
 
         self.put(CLUSTER_IPS, self.cluster_ip.to_string(), None);
+        if service.all_ports.as_ref() == Some(&self.port.name) {
+            self.forward_all_ports();
+        }
         let key = self.key(self.cluster_ip);
         // Most services have a cluster IP alone and few endpoints. Chains of their own would make the table slow to load.
         let chosen = if service.internal_local { &self.choice.local } else { &self.choice.cluster };
@@ -271,6 +276,18 @@ impl Port<'_> {
                 self.rules.udp.insert(UdpService { ip: None, port: node_port, endpoints });
             }
         }
+    }
+
+    /// Sends what matches no declared port to the same port of the first endpoint.
+    fn forward_all_ports(&mut self) {
+        let chosen = if self.service.internal_local { &self.choice.local } else { &self.choice.cluster };
+        let Some(ip) = chosen.first().map(|endpoint| endpoint.ip) else { return };
+
+        let chain = self.chain("all-ports");
+        let hairpin = format!("{} saddr {ip} jump {MARK_CHAIN}", self.family.name());
+        self.put(ALL_PORT_IPS, self.cluster_ip.to_string(), Some(format!("goto {chain}")));
+        self.put_chain(chain, vec![hairpin, format!("dnat to {ip}")]);
+        self.rules.udp.insert(UdpService { ip: Some(self.cluster_ip), port: 0, endpoints: [(ip, 0)].into() });
     }
 
     /// Enters the endpoints of the service address `key` into the maps from which shared chains choose.

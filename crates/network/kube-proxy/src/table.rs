@@ -184,6 +184,7 @@ impl Base {
     set {CLUSTER_IPS} {{ type {kind}; }}
     set {HAIRPINS} {{ type {kind} . {kind} . inet_proto . inet_service; }}
     map {SERVICE_IPS} {{ type {kind} . inet_proto . inet_service : verdict; }}
+    map {ALL_PORT_IPS} {{ type {kind} : verdict; }}
     map {NODE_PORTS} {{ type inet_proto . inet_service : verdict; }}
     map {NO_ENDPOINT_IPS} {{ type {kind} . inet_proto . inet_service : verdict; }}
     map {NO_ENDPOINT_NODE_PORTS} {{ type inet_proto . inet_service : verdict; }}
@@ -211,6 +212,7 @@ impl Base {
     chain services {{
         {masquerade_cluster_ips}
         {ip} daddr . meta l4proto . th dport vmap @{SERVICE_IPS}
+        {ip} daddr vmap @{ALL_PORT_IPS}
         {node_port_match}meta l4proto . th dport vmap @{NODE_PORTS}
     }}
     chain masquerading {{

@@ -350,3 +350,22 @@ fn cleanup_leaves_the_table_of_another_kube_proxy() {
         });
     }
 }
+
+#[test]
+fn a_service_of_all_ports_forwards_undeclared_ones() {
+    let Some(c) = cluster("a_service_of_all_ports_forwards_undeclared_ones") else { return };
+    let mut table = Table::new(base(Family::V4));
+    c.node.nft(table.full().concat());
+    let ports = json!([{"name": "p80", "port": 80, "appProtocol": "isopod.io/all-ports"}]);
+    let svc = service(json!({"ports": ports}), json!([]));
+
+    c.node.nft(change(&mut table, Some(rules(&svc, &[slice("TCP", 80, ONLY_B)]))));
+    assert_eq!(c.a.ask("10.96.0.10:8080").unwrap(), "b 10.244.0.2");
+    assert_eq!(c.b.ask("10.96.0.10:8080").unwrap(), "b 10.244.0.1");
+
+    c.node.nft(change(&mut table, Some(rules(&svc, &[slice("TCP", 80, &BOTH[..1])]))));
+    assert_eq!(c.b.ask("10.96.0.10:8080").unwrap(), "a 10.244.0.3");
+
+    c.node.nft(change(&mut table, Some(rules(&svc, &[]))));
+    assert_eq!(c.a.ask("10.96.0.10:8080"), Err(ErrorKind::ConnectionRefused));
+}
