@@ -9,6 +9,7 @@ use hashbrown::{HashMap, HashSet};
 use serde::Deserialize;
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+const ALIASES_MAX: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Port {
@@ -28,6 +29,8 @@ pub enum Kind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
     pub kind: Kind,
+    /// Lower case.
+    pub aliases: Box<[Box<str>]>,
     pub ports: Box<[Port]>,
 }
 
@@ -58,6 +61,8 @@ type Key = Box<str>;
 #[derive(Default)]
 pub struct Index {
     services: HashMap<Key, Service>,
+    /// The names of the services that claim an alias.
+    aliases: HashMap<Key, Vec<Box<str>>>,
     slices: HashMap<Key, Vec<(Box<str>, Slice)>>,
     /// Which service a slice belongs to, by the slice's key.
     slice_owner: HashMap<Key, Key>,
@@ -91,6 +96,13 @@ impl RawPort {
 struct RawService {
     #[serde(default)]
     spec: RawSpec,
+    #[serde(default)]
+    metadata: RawMetadata,
+}
+
+#[derive(Default, Deserialize)]
+struct RawMetadata {
+    annotations: Option<std::collections::BTreeMap<String, String>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -108,7 +120,11 @@ struct RawSpec {
 
 impl Service {
     pub fn decode(body: &[u8]) -> Option<Service> {
-        let spec = apimachinery::object::read::<RawService>(body).ok()?.spec;
+        let RawService { spec, metadata } = apimachinery::object::read(body).ok()?;
+        let aliases = metadata.annotations.and_then(|mut all| all.remove(crate::names::ALIASES_ANNOTATION));
+        let aliases = aliases.iter().flat_map(|list| list.split(',')).take(ALIASES_MAX);
+        let aliases = aliases.map(|alias| alias.trim().to_ascii_lowercase().into()).collect();
+
         let kind = if spec.kind == "ExternalName" {
             Kind::ExternalName(spec.external_name.trim_end_matches('.').into())
         } else if spec.cluster_ip == "None" {
@@ -123,7 +139,7 @@ impl Service {
             }
             Kind::ClusterIp(ips.into())
         };
-        Some(Service { kind, ports: spec.ports.into_iter().filter_map(RawPort::read).collect() })
+        Some(Service { kind, aliases, ports: spec.ports.into_iter().filter_map(RawPort::read).collect() })
     }
 }
 
@@ -195,7 +211,27 @@ impl Index {
         self.endpoint_ips.get(&ip).into_iter().flatten().filter_map(|k| k.split_once('/'))
     }
 
+    /// The service that has this alias. Of several, all nodes choose the same.
+    pub fn by_alias(&self, namespace: &str, alias: &str) -> Option<&str> {
+        self.aliases.get(&key(namespace, alias))?.iter().min().map(|name| &**name)
+    }
+
+    fn put_aliases(&mut self, namespace: &str, name: &str, service: Option<&Service>) {
+        for alias in self.services.get(&key(namespace, name)).into_iter().flat_map(|old| &old.aliases) {
+            let alias = key(namespace, alias);
+            let mut owners = self.aliases.remove(&alias).unwrap_or_default();
+            owners.retain(|owner| **owner != *name);
+            if !owners.is_empty() {
+                self.aliases.insert(alias, owners);
+            }
+        }
+        for alias in service.into_iter().flat_map(|new| &new.aliases) {
+            self.aliases.entry(key(namespace, alias)).or_default().push(name.into());
+        }
+    }
+
     pub fn put_service(&mut self, namespace: &str, name: &str, service: Option<Service>) {
+        self.put_aliases(namespace, name, service.as_ref());
         let key = key(namespace, name);
         if let Some(Service { kind: Kind::ClusterIp(ips), .. }) = self.services.remove(&key) {
             for ip in ips {

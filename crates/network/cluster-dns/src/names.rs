@@ -2,6 +2,9 @@
 
 use std::net::IpAddr;
 
+/// A Service's annotation: its further names in its namespace, separated by commas. They may have dots and underscores.
+pub const ALIASES_ANNOTATION: &str = "isopod.io/dns-aliases";
+
 /// A name below `svc`.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ServiceName<'a> {

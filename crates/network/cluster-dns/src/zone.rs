@@ -84,7 +84,7 @@ impl Zone {
                 false => Lookup::NxDomain,
             },
             ["pod", namespace, pod] if index.has_namespace(namespace) => pod_record(name, pod, kind),
-            other => match ServiceName::of(other) {
+            other => match alias(index, other).or_else(|| ServiceName::of(other)) {
                 Some(parts) => self.service(index, name, &parts, kind, turn),
                 None => Lookup::NxDomain,
             },
@@ -210,6 +210,14 @@ impl Zone {
         let records = names.map(|n| Record::from_rdata(name.clone(), TTL_S, RData::PTR(PTR(n)))).collect();
         Lookup::Found(Answer { records, ..Answer::default() })
     }
+}
+
+/// The service for which a name is an alias. An alias never hides a service's own name.
+fn alias<'a>(index: &'a Index, labels: &[&'a str]) -> Option<ServiceName<'a>> {
+    let ["svc", namespace, ref rest @ ..] = *labels else { return None };
+    let alias = rest.iter().rev().copied().collect::<Vec<_>>().join(".");
+    let service = index.by_alias(namespace, &alias).filter(|_| index.service(namespace, &alias).is_none())?;
+    Some(ServiceName { namespace, service, port: None, endpoint: None })
 }
 
 pub fn one(name: &Name, data: RData) -> Lookup {
@@ -349,6 +357,29 @@ mod tests {
             }
             other => format!("{other:?}"),
         }
+    }
+
+    #[test]
+    fn aliases_count_in_their_namespace_while_their_service_exists() {
+        let mut index = index();
+        let annotations = json!({crate::names::ALIASES_ANNOTATION: "My_DB, db.example.org,web"});
+        let body = json!({"metadata": {"annotations": annotations}, "spec": {"clusterIP": "10.96.0.8"}});
+        index.put_service("default", "my-db", Service::decode(body.to_string().as_bytes()));
+        let address = |index: &Index, name: &str| {
+            let name = Name::from_ascii(format!("{name}.svc.cluster.local.")).unwrap();
+            match Zone::new("cluster.local").unwrap().lookup(index, &name, RecordType::A, 1, 0) {
+                Lookup::Found(answer) => answer.records[0].data.to_string(),
+                other => format!("{other:?}"),
+            }
+        };
+
+        assert_eq!(address(&index, "my_db.default"), "10.96.0.8");
+        assert_eq!(address(&index, "db.example.org.default"), "10.96.0.8");
+        assert_eq!(address(&index, "web.default"), "10.96.0.7");
+        assert_eq!(address(&index, "my_db.empty"), "NxDomain");
+
+        index.put_service("default", "my-db", None);
+        assert_eq!(index.by_alias("default", "my_db"), None);
     }
 
     #[test]
