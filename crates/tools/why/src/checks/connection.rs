@@ -108,8 +108,11 @@ pub fn route<'a>(chain: &mut Chain<'a>, pod: &'a Value, host: &str, port: &Value
         Some(name) => {
             let mut wanted = port.clone();
             let found = chain.facts.get(SERVICE, name.namespace, name.service)?;
-            // The name of a headless Service is that of its pods, at any port.
-            let is_headless = found.is_some_and(|service| service["spec"]["clusterIP"] == "None");
+            // The name of a headless Service is that of its pods, at any port. One of all ports acts alike.
+            let is_headless = found.is_some_and(|service| {
+                service["spec"]["clusterIP"] == "None"
+                    || service.list("spec.ports").iter().any(service::stands_for_all_ports)
+            });
             if is_headless && number.is_some() {
                 wanted = Value::Null;
             }
@@ -273,7 +276,12 @@ where
 /// Whether a name of one label may resolve without a Service in the pod's namespace.
 fn has_other_meaning(chain: &Chain<'_>, pod: &Value, host: &str) -> Flow<bool> {
     let extra = chain.facts.get(crate::kinds::CONFIG_MAP, "kube-system", "kube-dns").optional()?.flatten();
+    let services = chain.facts.list(SERVICE, pod.namespace()).optional()?.unwrap_or_default();
+    let aliases = services.iter().filter_map(|service| {
+        service["metadata"]["annotations"][cluster_dns::names::ALIASES_ANNOTATION].as_str()
+    });
     Ok(pod.has("spec.dnsConfig.searches")
+        || aliases.flat_map(|list| list.split(',')).any(|alias| alias.trim().eq_ignore_ascii_case(host))
         || [pod.name(), pod.text("spec.hostname")].contains(&host)
         || extra.is_some_and(|extra| extra.text("data.hosts").split_whitespace().any(|name| name == host))
         || chain.facts.get(crate::kinds::NODE, "", host).optional()?.flatten().is_some())

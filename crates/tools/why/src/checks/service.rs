@@ -49,7 +49,9 @@ pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
     if let (Some(endpoint), Some(port), false) = (endpoints.first(), ports.last(), chain.is_brief) {
         policy::mention(chain, (endpoint.address, endpoint.pod), (port.text("protocol"), endpoint.port))?;
     }
-    if let (Some(endpoint), Some(port)) = (endpoints.first(), ports.last()) {
+    if let (Some(endpoint), Some(port)) = (endpoints.first(), ports.last())
+        && !stands_for_all_ports(port)
+    {
         front_page::check(chain, service, port, endpoint)?;
     }
     for field in ["externalTrafficPolicy", "internalTrafficPolicy"]
@@ -86,6 +88,11 @@ pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
         }
     };
     step.after(chain.facts.since(service, "metadata.creationTimestamp")).end()
+}
+
+/// Whether kube-proxy forwards undeclared ports, too. Nothing needs to listen on this one.
+pub fn stands_for_all_ports(port: &Value) -> bool {
+    port["appProtocol"] == "isopod.io/all-ports"
 }
 
 /// Whether it is the headless Service under which pods have their names. Its port may be a placeholder.
@@ -225,6 +232,7 @@ pub fn reach<'a>(chain: &mut Chain<'a>, service: &Value, ports: &[&Value]) -> Fl
                     .fix("Add a selector, or an EndpointSlice with the label kubernetes.io/service-name and the port's name and protocol.")
                     .end();
             }
+            (false, true) if stands_for_all_ports(port) => {}
             (false, true) => listen(chain, service, port, &endpoints)?,
             (false, false) => {
                 let addresses = list(
