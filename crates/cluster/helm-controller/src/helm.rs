@@ -12,7 +12,7 @@ use crate::chart::Chart;
 use crate::inputs::{Credentials, Inputs};
 use crate::source::Source;
 use crate::spec::{ServerSide, Spec};
-use crate::workspace::Workspace;
+use crate::workspace::{self, Workspace};
 use crate::{Config, identity};
 
 /// The name under which a chart's repository is added.
@@ -79,7 +79,7 @@ impl Helm {
         command.args(verb.split(' ')).args(options).arg("--").args(operands);
 
         let limit = time_limit(self.timeout);
-        let output = tokio::time::timeout(limit, command.output())
+        let output = tokio::time::timeout(limit, workspace::output(command))
             .await
             .with_context(|| format!("helm {verb} did not end within {} s", limit.as_secs()))?
             .with_context(|| {

@@ -165,7 +165,7 @@ impl Reconciler {
         let Err(error) = outcome else { return Ok(None) };
 
         let count = earlier.map_or(0, |failures| failures.count);
-        let delay = (count < retries.unwrap_or(DEFAULT_RETRIES)).then(|| RETRY.delay(count));
+        let delay = (count < retries.unwrap_or(DEFAULT_RETRIES)).then(|| RETRY.after(count + 1));
         let retry_at = delay.map(|delay| Instant::now() + delay);
         self.failures.lock().insert(key, Failures { revision: revision.into(), count: count + 1, retry_at });
 

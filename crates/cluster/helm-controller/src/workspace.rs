@@ -12,6 +12,7 @@ use nix::sys::stat::Mode;
 use nix::unistd::{Gid, Uid, setgid, setgroups, setuid};
 use sha2::{Digest, Sha256};
 use tokio::process::Command;
+use tokio_util::sync::CancellationToken;
 
 use crate::Config;
 
@@ -104,6 +105,16 @@ impl Workspace {
         unsafe { command.pre_exec(move || Ok(drop_privileges(user)?)) };
         command
     }
+}
+
+/// Runs a command from a thread that outlives it. The kernel kills the process when the thread that started it ends,
+/// which a worker thread of the runtime may do at any time.
+pub async fn output(mut command: Command) -> Result<std::process::Output> {
+    let dropped = CancellationToken::new();
+    let _guard = dropped.clone().drop_guard();
+    let run =
+        move || tokio::runtime::Handle::current().block_on(dropped.run_until_cancelled(command.output()));
+    Ok(tokio::task::spawn_blocking(run).await?.context("the command was cancelled")??)
 }
 
 fn drop_privileges(user: Option<u32>) -> nix::Result<()> {
