@@ -83,6 +83,14 @@ pub async fn publish(
         let_read(admin, namespace, name, role, subjects).await?;
     }
     let dns = json!([user(CLUSTER_DNS)]);
+    let_read(
+        admin,
+        "kube-system",
+        cluster_dns::CUSTOM_CONFIG_MAP,
+        "system:isopod:node-dns-custom",
+        dns.clone(),
+    )
+    .await?;
     let_read(admin, "kube-system", cluster_dns::CONFIG_MAP, "system:isopod:node-dns", dns).await
 }
 

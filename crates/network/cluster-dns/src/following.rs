@@ -1,4 +1,4 @@
-//! Keeps the server's view of the nodes and of its ConfigMap up to date.
+//! Keeps the server's view of the nodes and of its ConfigMaps up to date.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::clients;
 use crate::hosts::{self, Hosts};
 use crate::index::Kind;
 use crate::server::Shared;
-use crate::settings::{CONFIG_MAP, NAMESPACE, Settings};
+use crate::settings::{CONFIG_MAP, CUSTOM_CONFIG_MAP, NAMESPACE, Settings};
 
 /// The server also runs under roles that may read neither.
 const LISTED_WITHIN: Duration = Duration::from_secs(2);
@@ -25,6 +25,10 @@ pub fn selection() -> Selection {
     Selection::namespace(NAMESPACE).with_name(CONFIG_MAP)
 }
 
+pub fn custom_selection() -> Selection {
+    Selection::namespace(NAMESPACE).with_name(CUSTOM_CONFIG_MAP)
+}
+
 pub struct Following {
     shared: Arc<Shared>,
     listen: Vec<SocketAddr>,
@@ -33,6 +37,7 @@ pub struct Following {
     known: Arc<Projection<(Vec<IpAddr>, Option<(Name, Vec<IpAddr>)>)>>,
     nodes_changed: Arc<Notify>,
     map: Informer<ConfigMap>,
+    custom_map: Informer<ConfigMap>,
     map_changed: Arc<Notify>,
     events: EventRecorder,
 }
@@ -44,14 +49,19 @@ impl Following {
         let wake = nodes_changed.clone();
         let read = |node: &Node| Some((clients::addresses_of(node), hosts::of_node(node)));
         let known = nodes.project(read, move || wake.notify_one());
-        let wake = map_changed.clone();
-        map.subscribe(move |_| wake.notify_one());
+
+        let custom_map = client.informer_selected::<ConfigMap>(custom_selection());
+        for map in [&map, &custom_map] {
+            let wake = map_changed.clone();
+            map.subscribe(move |_| wake.notify_one());
+        }
+
         let events = client.recorder("cluster-dns", "");
-        Following { shared, listen, nodes, known, nodes_changed, map, map_changed, events }
+        Following { shared, listen, nodes, known, nodes_changed, map, custom_map, map_changed, events }
     }
 
     pub async fn begin(&self) {
-        let listed = async { tokio::join!(self.nodes.synced(), self.map.synced()) };
+        let listed = async { tokio::join!(self.nodes.synced(), self.map.synced(), self.custom_map.synced()) };
         let _ = tokio::time::timeout(LISTED_WITHIN, listed).await;
         self.apply_nodes();
         self.apply_map();
@@ -88,14 +98,25 @@ impl Following {
         {
             own.extend(ips.iter().map(|ip| SocketAddr::new(*ip, 53)));
         }
-        *self.shared.settings.write() = Settings::read(&data, &self.shared.zone, &own);
+
+        let mut settings = Settings::read(&data, &self.shared.zone, &own);
+        if let Some(data) = self.custom_map.get_typed(NAMESPACE, CUSTOM_CONFIG_MAP).and_then(|map| map.data) {
+            settings.add_custom(&data, &self.shared.zone, &own);
+        }
+        *self.shared.settings.write() = settings;
         self.shared.forwarder.forget();
     }
 
     fn report(&self) {
-        let problems = self.shared.settings.read().problems.join("; ");
-        if let Some(map) = self.map.get_typed(NAMESPACE, CONFIG_MAP).filter(|_| !problems.is_empty()) {
-            tracing::warn!("leaving out entries of the ConfigMap {NAMESPACE}/{CONFIG_MAP}: {problems}");
+        let settings = self.shared.settings.read();
+        self.report_on(&self.map, CONFIG_MAP, &settings.problems);
+        self.report_on(&self.custom_map, CUSTOM_CONFIG_MAP, &settings.custom_problems);
+    }
+
+    fn report_on(&self, informer: &Informer<ConfigMap>, name: &str, problems: &[String]) {
+        let problems = problems.join("; ");
+        if let Some(map) = informer.get_typed(NAMESPACE, name).filter(|_| !problems.is_empty()) {
+            tracing::warn!("leaving out entries of the ConfigMap {NAMESPACE}/{name}: {problems}");
             self.events.warning(&reference(&map), "InvalidSettings", format!("Left out: {problems}"));
         }
     }

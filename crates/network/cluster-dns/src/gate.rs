@@ -1,5 +1,7 @@
 //! What the server gets to see when it runs confined.
 
+use std::collections::HashMap;
+
 use client::{Resource, Selection, SourceEvent, reference_to};
 use k8s_openapi::api::core::v1::ObjectReference;
 use privsep::{Gate, WatchId};
@@ -12,16 +14,18 @@ pub fn new_gate() -> Box<dyn Gate> {
 
 #[derive(Default)]
 struct DnsGate {
-    map_watch: Option<WatchId>,
-    map: Option<ObjectReference>,
+    /// The watches of ConfigMaps, each with the object that it has shown.
+    maps: HashMap<WatchId, Option<ObjectReference>>,
 }
 
 impl Gate for DnsGate {
     fn open(&mut self, watch: WatchId, resource: &Resource, selection: &Selection) -> bool {
         match (resource.group.as_str(), resource.plural.as_str()) {
             ("", "services" | "namespaces" | "nodes") | ("discovery.k8s.io", "endpointslices") => true,
-            ("", "configmaps") if *selection == following::selection() => {
-                self.map_watch = Some(watch);
+            ("", "configmaps")
+                if [following::selection(), following::custom_selection()].contains(selection) =>
+            {
+                self.maps.insert(watch, None);
                 true
             }
             _ => false,
@@ -29,7 +33,7 @@ impl Gate for DnsGate {
     }
 
     fn close(&mut self, watch: WatchId) {
-        self.map_watch.take_if(|own| *own == watch);
+        self.maps.remove(&watch);
     }
 
     fn pass(&mut self, watch: WatchId, event: SourceEvent) -> Vec<(WatchId, SourceEvent)> {
@@ -38,15 +42,14 @@ impl Gate for DnsGate {
             SourceEvent::Applied(object) => Some(object),
             _ => None,
         };
-        if let Some(map) = object.filter(|_| self.map_watch == Some(watch)) {
-            self.map =
-                Some(ObjectReference { resource_version: None, ..reference_to(map, "v1", "ConfigMap") });
+        if let Some((map, shown)) = object.zip(self.maps.get_mut(&watch)) {
+            *shown = Some(ObjectReference { resource_version: None, ..reference_to(map, "v1", "ConfigMap") });
         }
         vec![(watch, event)]
     }
 
     fn may_report(&self, about: &ObjectReference) -> bool {
-        self.map.as_ref() == Some(about)
+        self.maps.values().flatten().any(|map| map == about)
     }
 }
 
@@ -59,6 +62,7 @@ mod tests {
         for (plural, selection, want) in [
             ("services", Selection::all(), true),
             ("configmaps", following::selection(), true),
+            ("configmaps", following::custom_selection(), true),
             ("configmaps", Selection::namespace("kube-system"), false),
             ("secrets", following::selection(), false),
             ("pods", Selection::all(), false),

@@ -2,11 +2,12 @@
 //!
 //! [`index`] caches services and endpoints, [`zone`] answers from it (pure), [`server`] implements the protocol,
 //! [`forward`] queries the node's resolvers, [`clients`] decides who gets answers. [`following`] watches the nodes and the
-//! ConfigMap, from which [`hosts`] and [`settings`] are made (both pure).
+//! ConfigMaps, from which [`hosts`] and [`settings`] are made (both pure).
 
 #![forbid(unsafe_code)]
 
 mod clients;
+mod corefile;
 mod following;
 mod forward;
 mod gate;
@@ -43,7 +44,7 @@ use crate::forward::{Forwarder, Upstreams};
 pub use crate::gate::new_gate;
 use crate::index::Index;
 use crate::server::{Counts, Shared};
-pub use crate::settings::CONFIG_MAP;
+pub use crate::settings::{CONFIG_MAP, CUSTOM_CONFIG_MAP, coredns_custom_problems};
 use crate::zone::Zone;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

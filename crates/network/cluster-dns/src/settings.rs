@@ -6,12 +6,23 @@ use std::sync::Arc;
 
 use hickory_proto::rr::Name;
 
+use crate::corefile::Custom;
 use crate::hosts::{self, Hosts};
 use crate::zone::Zone;
 
 pub const NAMESPACE: &str = "kube-system";
 /// That of kube-dns, whose keys for stub domains and resolvers are taken over.
 pub const CONFIG_MAP: &str = "kube-dns";
+/// That in which users of k3s extend CoreDNS.
+pub const CUSTOM_CONFIG_MAP: &str = "coredns-custom";
+
+/// The parts of the data of k3s' ConfigMap `coredns-custom` that the server would leave out.
+pub fn coredns_custom_problems(data: &BTreeMap<String, String>, cluster_domain: &str) -> Vec<String> {
+    let Ok(zone) = Zone::new(cluster_domain) else { return vec![format!("{cluster_domain} is no domain")] };
+    let mut settings = Settings::default();
+    settings.add_custom(data, &zone, &[]);
+    settings.custom_problems
+}
 
 #[derive(Debug, Default)]
 pub struct Settings {
@@ -20,6 +31,8 @@ pub struct Settings {
     resolvers: Vec<(Name, Arc<[SocketAddr]>)>,
     /// The entries that were left out.
     pub problems: Vec<String>,
+    /// The same for `coredns-custom`.
+    pub custom_problems: Vec<String>,
 }
 
 impl Settings {
@@ -51,6 +64,36 @@ impl Settings {
             }
         }
         settings
+    }
+
+    /// Adds the data of `coredns-custom`. A domain that has resolvers already keeps them.
+    pub fn add_custom(&mut self, data: &BTreeMap<String, String>, zone: &Zone, own: &[SocketAddr]) {
+        let custom = Custom::read(data);
+        let earlier = self.problems.len();
+        self.problems.extend(custom.problems);
+
+        custom.hosts.iter().for_each(|line| self.add_hosts(line, zone));
+        for (text, resolvers) in &custom.forwards {
+            let domain = if text == "." { Some(Name::root()) } else { self.name(text, zone, false) };
+            let Some(domain) = domain else { continue };
+            if self.resolvers.iter().any(|(known, _)| *known == domain) {
+                self.problems.push(format!("{text} has resolvers already"));
+                continue;
+            }
+
+            self.add_resolvers(domain, resolvers, own);
+            // Resolvers that only CoreDNS can use must not cut the cluster off from all outside names.
+            self.resolvers.pop_if(|(domain, addresses)| domain.is_root() && addresses.is_empty());
+        }
+        for (from, to) in &custom.rewrites {
+            match (self.name(from, zone, false), hosts::name(to)) {
+                (Some(from), Some(to)) => self.hosts.add_alias(from, to),
+                (_, None) => self.problems.push(format!("{to} is no name")),
+                (None, _) => {}
+            }
+        }
+
+        self.custom_problems = self.problems.split_off(earlier);
     }
 
     /// The resolvers of the longest domain that has `name`.
