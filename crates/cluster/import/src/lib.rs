@@ -1,0 +1,30 @@
+//! Carries the store and the keys of a k3s or kubeadm cluster over to Isopod.
+//!
+//! [`Cluster::read`] loads the old store into memory and decodes each object as the API server will.
+//! [`Cluster::survey`] describes it, [`Cluster::edit`] retires the add-ons that Isopod replaces, and [`Cluster::write`]
+//! makes Isopod's store of it. An object that is not edited keeps its bytes, and no file of the old cluster is changed.
+
+#![forbid(unsafe_code)]
+
+mod cluster;
+mod decode;
+mod edits;
+mod keys;
+mod later_writes;
+mod object;
+mod source;
+mod survey;
+#[cfg(test)]
+mod tests;
+mod unknown_fields;
+mod volumes;
+mod write;
+
+pub use cluster::{Cluster, Config};
+pub use edits::{Change, Edits};
+pub use etcd::remote::Options as EtcdOptions;
+pub use keys::Keys;
+pub use later_writes::{Baseline, Write, written_since};
+pub use source::Source;
+pub use survey::{Node, Survey, Workload};
+pub use volumes::Volume;

@@ -1,0 +1,75 @@
+//! What the trial decoding refuses.
+
+use super::*;
+use crate::object::Id;
+
+/// A pod whose message ends with these bytes.
+fn pod_with(object: Value, more: &[u8]) -> (String, Vec<u8>) {
+    let (key, value) = stored("pods", "a/p", object);
+    (key, protobuf::wrap("v1", "Pod", &[protobuf::unwrap(&value).unwrap().raw, more].concat()))
+}
+
+#[tokio::test]
+async fn what_would_be_lost_is_refused_by_name() {
+    let raw = |key: &str, value: &str| (format!("/registry/{key}"), value.as_bytes().to_vec());
+    // Field 99 of the spec, and of a volume's source, which is inlined.
+    let in_spec = |value| [0x12, 3, 0x98, 0x06, value];
+    let in_volume = [0x12, 7, 0x0a, 5, 0x12, 3, 0x98, 0x06, 1];
+    let managed = json!({"metadata": {"managedFields": [{"apiVersion": "v1", "fieldsV1": {"f:spec": {"f:novel": {}}}}]}});
+    let node = |stage| {
+        stored("nodes", "n", json!({"metadata": {"annotations": {"k3s.io/encryption-config-hash": stage}}}))
+    };
+
+    for ((key, value), want) in [
+        (pod_with(json!({}), &in_spec(1)), "spec.(protobuf field 99)"),
+        (pod_with(json!({}), &in_volume), "spec.volumes.(protobuf field 99)"),
+        (pod_with(json!({}), &in_spec(0)), ""),
+        (pod_with(managed, &in_spec(0)), "lost: spec.novel"),
+        (raw("pods/a/p", r#"{"apiVersion": "v1", "kind": "Pod", "spec": {"novel": 1}}"#), "lost: spec.novel"),
+        (raw("pods/a/p", r#"{"apiVersion": "v2", "kind": "Pod"}"#), "v2 Pod is not known"),
+        (raw("pods/a/p", "damaged"), "pods a/p: it cannot be decoded"),
+        (raw("secrets/a/s", "k8s:enc:aescbc:v1:key:x"), "secrets a/s: it is encrypted"),
+        (raw("novelties/a/n", "x"), "no resource novelties"),
+        (raw("podsecuritypolicy/p", "x"), ""),
+        (raw("example.com/pandas/p", r#"{"metadata": {}, "any": 1}"#), ""),
+        (raw("example.com/pandas/p", "{"), "pandas.example.com p"),
+        (stored("persistentvolumes", "v", json!({"spec": {"cinder": {"volumeID": "1"}}})), "type cinder"),
+        (
+            stored("pods", "a/p", json!({"spec": {"volumes": [{"flexVolume": {"driver": "d"}}]}})),
+            "type flexVolume",
+        ),
+        (node("reencrypt_active-5f"), "stage reencrypt_active"),
+        (node("reencrypt_finished-5f"), ""),
+    ] {
+        let kine = Kine::new();
+        kine.put(&key, &value);
+        let cluster = kine.read().await;
+
+        let refusals = cluster.survey().refusals.concat();
+        assert!(refusals.contains(want) && refusals.is_empty() == want.is_empty(), "{want:?}: {refusals}");
+        assert_eq!(cluster.write(&kine.path("etcd")).await.is_ok(), want.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn an_edited_object_is_encrypted_and_needs_its_key() {
+    let kine = Kine::new();
+    let configure = |letter: &str| {
+        let keys = json!({"keys": [{"name": "one", "secret": letter.repeat(32)}]});
+        let config = json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration",
+            "resources": [{"resources": ["configmaps"], "providers": [{"aesgcm": keys}, {"identity": {}}]}]});
+        std::fs::write(kine.path("encryption.json"), config.to_string()).unwrap();
+    };
+    configure("A");
+    kine.add("configmaps", "a/c", json!({"data": {"k": "v"}}));
+
+    let mut cluster = kine.read().await;
+    let id = Id::new("configmaps", "a", "c");
+    let object = cluster.objects[&id].value();
+    cluster.replace(&id, &object).unwrap();
+    kine.put("/registry/configmaps/a/c", &cluster.objects[&id].stored.value);
+    assert_eq!(kine.read().await.get("configmaps", "a", "c"), Some(object));
+
+    configure("B");
+    assert!(kine.read().await.survey().refusals[0].starts_with("configmaps a/c: it cannot be decrypted"));
+}
