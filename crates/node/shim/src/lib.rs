@@ -7,3 +7,6 @@ pub fn main() -> ExitCode {
     eprintln!("this build of the shim does not serve the task API");
     ExitCode::FAILURE
 }
+
+pub mod cgroup;
+pub mod pause;
