@@ -57,7 +57,17 @@ pub(crate) async fn drain_through(
     chosen: impl Fn(&str) -> bool,
     report: impl Fn(Progress),
 ) -> cri::Result<()> {
-    let mut containers = cri.list_containers(None).await?;
+    let containers = cri.list_containers(None).await?;
+    drain_containers(cri, containers, chosen, report).await
+}
+
+/// Like [`drain`], for a caller that has listed the containers and added the annotations that another kubelet omits.
+pub async fn drain_containers(
+    cri: Cri,
+    mut containers: Vec<api::Container>,
+    chosen: impl Fn(&str) -> bool,
+    report: impl Fn(Progress),
+) -> cri::Result<()> {
     containers.retain(|container| container.state() == api::ContainerState::Running);
     let sandboxes = cri.list_sandboxes(None).await?.into_iter();
     let pods = sandboxes.filter(|sandbox| sandbox.metadata.as_ref().is_some_and(|meta| chosen(&meta.uid)));
