@@ -198,6 +198,8 @@ impl Cluster {
             let end = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
             report += &format!("--- the log of {}\n{end}\n", machine.name);
             std::fs::write(kept.join(format!("{}.log", machine.name)), &log).expect("keep a log");
+            let runtime_log = kept.join(format!("{}-containerd.log", machine.name));
+            let _ = std::fs::copy(machine.data("containerd/containerd.log"), runtime_log);
         }
         std::fs::write(kept.join("report"), &report).expect("keep the report");
         Err(format!("{report}--- the whole logs are in {}", kept.display()))

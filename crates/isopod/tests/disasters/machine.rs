@@ -43,7 +43,7 @@ pub struct Machine {
     pub home: PathBuf,
     pub program: PathBuf,
     /// `None` on a server without a node.
-    cgroup_root: Option<String>,
+    pub cgroup_root: Option<String>,
     namespace: Namespace,
 }
 
@@ -149,12 +149,10 @@ impl Machine {
     }
 
     /// Those in its network namespace, which containers are not.
-    fn processes(&self) -> Vec<Pid> {
+    pub fn processes(&self) -> Vec<Pid> {
         let namespace = |pid: i32| std::fs::read_link(format!("/proc/{pid}/ns/net")).ok();
         let own = namespace(self.namespace.tid).expect("the machine's namespace");
-        let entries = std::fs::read_dir("/proc").expect("list the processes").flatten();
-        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-        pids.filter(|pid| namespace(*pid).as_ref() == Some(&own)).map(Pid::from_raw).collect()
+        all_processes().filter(|pid| namespace(pid.as_raw()).as_ref() == Some(&own)).collect()
     }
 
     pub fn runs(&self) -> bool {
@@ -173,12 +171,18 @@ impl Machine {
         });
     }
 
-    /// Stops its server or agent as a service manager does, which leaves the pods running.
-    pub fn terminate(&self) {
+    /// The process of its server or agent.
+    pub fn pid(&self) -> Pid {
         let text = std::fs::read_to_string(self.home.join("run/isopod.pid")).expect("read the pid file");
         let pid = Pid::from_raw(text.trim().parse().expect("a pid"));
         let program = std::fs::read_link(format!("/proc/{pid}/exe")).ok();
         assert_eq!(program.as_ref(), Some(&self.program), "the program that runs on {}", self.name);
+        pid
+    }
+
+    /// Stops its server or agent as a service manager does, which leaves the pods running.
+    pub fn terminate(&self) {
+        let pid = self.pid();
         kill(pid, Signal::SIGTERM).expect("signal the process");
         await_end(pid);
     }
@@ -234,8 +238,14 @@ impl Machine {
     }
 }
 
+/// Those of the sandbox.
+pub fn all_processes() -> impl Iterator<Item = Pid> {
+    let entries = std::fs::read_dir("/proc").expect("list the processes").flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw)
+}
+
 /// Waits until all threads of a process have ended, and with them its locks.
-fn await_end(pid: Pid) {
+pub fn await_end(pid: Pid) {
     until_true("the end of a process", || {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         status.is_empty() || status.contains("State:\tZ") && status.contains("Threads:\t1\n")

@@ -12,6 +12,7 @@ mod operator;
 mod released;
 mod sandbox;
 mod sequences;
+mod short_pods;
 mod steps;
 mod upgrade;
 mod waiting;
@@ -27,6 +28,7 @@ const SEQUENCES: &str = "random_disasters_lose_nothing";
 const RELEASED: &str = "released_data_directories_and_their_snapshots_open";
 const LATE_TOKEN: &str = "an_agent_that_starts_without_a_server_uses_its_new_token_later";
 const HOME_SERVER: &str = "a_single_server_follows_its_network_and_runs_without_one";
+const SHORT_PODS: &str = "short_pods_are_reported_truthfully_and_leave_nothing_despite_kills";
 const UPGRADE: &str = "an_upgrade_and_its_rollback_disturb_nothing";
 
 /// The program that a variable names.
@@ -39,8 +41,10 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let filters: Vec<&String> = arguments.iter().filter(|a| !a.starts_with('-')).collect();
     let is_chosen = |name: &&str| filters.is_empty() || filters.iter().any(|f| name.contains(f.as_str()));
-    let chosen: Vec<&str> =
-        [RELEASED, LATE_TOKEN, HOME_SERVER, SEQUENCES, UPGRADE].into_iter().filter(is_chosen).collect();
+    let chosen: Vec<&str> = [RELEASED, LATE_TOKEN, HOME_SERVER, SHORT_PODS, SEQUENCES, UPGRADE]
+        .into_iter()
+        .filter(is_chosen)
+        .collect();
     if arguments.iter().any(|a| a == "--list") {
         chosen.iter().for_each(|name| println!("{name}: test"));
         return ExitCode::SUCCESS;
@@ -59,6 +63,7 @@ fn main() -> ExitCode {
             (RELEASED, _) => released::run(&sandbox, &tested),
             (LATE_TOKEN, _) => late_token::run(&sandbox, &tested),
             (HOME_SERVER, _) => home_server::run(&sandbox, &tested),
+            (SHORT_PODS, _) => short_pods::run(&sandbox, &tested),
             (SEQUENCES, _) => sequences::run(&sandbox, &tested),
             (_, Some(earlier)) => upgrade::run(&sandbox, &earlier, &tested),
             (_, None) => {

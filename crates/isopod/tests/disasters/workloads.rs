@@ -8,7 +8,7 @@ use crate::api;
 use crate::cluster::Cluster;
 use crate::waiting::until;
 
-const PODS: &str = "/api/v1/namespaces/default/pods";
+pub const PODS: &str = "/api/v1/namespaces/default/pods";
 const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 
 #[derive(Clone)]
@@ -25,7 +25,7 @@ fn get(cluster: &Cluster, path: &str) -> Value {
     until(path, || cluster.api.get(cluster.members[0], path))
 }
 
-fn create(cluster: &Cluster, path: &str, object: &Value) {
+pub fn create(cluster: &Cluster, path: &str, object: &Value) {
     let (at, created) = (cluster.members[0], format!("{path}/{}", api::name(object)));
     // An attempt that failed may have created it.
     until(&created, || {
