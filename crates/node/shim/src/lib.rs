@@ -1,12 +1,62 @@
-//! Isopod's containerd shim: one single-threaded process for each pod.
+//! Isopod's containerd shim: one single-threaded process for each pod, in place of `containerd-shim-runc-v2`.
+//!
+//! containerd runs the program with `start` for each container and gets the address of the pod's server
+//! (`bootstrap`). The server (`server`) answers the task API (`task`) by running an OCI runtime (`runtime`).
+//! When a container's connection to the server ends, containerd runs the program with `delete` (`cleanup`).
 
+mod bootstrap;
+mod bundle;
+mod cgroup;
+mod children;
+mod cleanup;
+mod error;
+mod events;
+mod executor;
+mod flags;
+mod log;
+mod messages;
+mod options;
+mod pause;
+mod rootfs;
+mod runtime;
+mod server;
+mod socket;
+mod stdio;
+mod task;
+mod ttrpc;
+
+use std::io::Write;
 use std::process::ExitCode;
 
-/// Runs the shim with the arguments of this process.
+use error::{Context, Result};
+use flags::{Action, Flags};
+
+const PROGRAM: &str = "containerd-shim-isopod-v2";
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Runs the shim with the arguments of this process, which must have a single thread.
 pub fn main() -> ExitCode {
-    eprintln!("this build of the shim does not serve the task API");
-    ExitCode::FAILURE
+    match run() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            let _ = writeln!(std::io::stderr(), "{PROGRAM}: {error}");
+            ExitCode::FAILURE
+        }
+    }
 }
 
-pub mod cgroup;
-pub mod pause;
+fn run() -> Result<()> {
+    let flags = Flags::parse(std::env::args().skip(1))?;
+    log::set_debug(flags.debug);
+
+    let answer = match flags.action {
+        Action::Serve => return server::run(&flags),
+        Action::Start => bootstrap::start(&flags)?,
+        Action::Delete => cleanup::run(&flags)?,
+        Action::Info => bootstrap::info()?,
+        Action::Version => format!("{PROGRAM}:\n  Version:  {VERSION}\n").into_bytes(),
+    };
+
+    let mut stdout = std::io::stdout();
+    stdout.write_all(&answer).and_then(|()| stdout.flush()).context("failed to answer containerd")
+}

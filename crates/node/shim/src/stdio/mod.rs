@@ -1,0 +1,263 @@
+//! Copies a process's standard streams from and to containerd. A slow reader slows the process; nothing is dropped.
+
+mod logger;
+mod sink;
+mod target;
+mod terminal;
+
+use std::cell::{Cell, RefCell};
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{OpenOptionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use crate::error::{Code, Context, Result};
+use crate::messages::TaskIo;
+use crate::options::Options;
+use crate::{executor, log};
+use logger::Logger;
+use sink::Sink;
+use target::Target;
+use terminal::ConsoleSocket;
+
+const CHUNK_LENGTH: usize = 16 << 10;
+const TERMINAL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a deletion waits for output, which a background process or a stuck reader can hold up forever.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The process's ends of its streams, for the runtime.
+#[derive(Default)]
+pub struct Ends {
+    /// Standard input, output and error.
+    pub streams: [Option<OwnedFd>; 3],
+    pub console_socket: Option<PathBuf>,
+}
+
+/// The shim's ends, until the process exists. Copying earlier would put the runtime's errors into the log.
+pub struct Pending {
+    input: Option<OwnedFd>,
+    sinks: [Option<Sink>; 2],
+    pipes: [Option<OwnedFd>; 3],
+    console: Option<ConsoleSocket>,
+}
+
+#[derive(Default)]
+pub struct Streams {
+    id: String,
+    pub paths: TaskIo,
+    /// Keeps standard input open while clients come and go.
+    input_writer: Cell<Option<File>>,
+    input_closed: Cell<bool>,
+    terminal: RefCell<Weak<OwnedFd>>,
+    /// Width and height, which may arrive before the terminal.
+    size: Cell<Option<(u16, u16)>>,
+    hung_up: Cell<bool>,
+    logger: Cell<Option<Logger>>,
+    open_outputs: Cell<usize>,
+    closed: Cell<bool>,
+}
+
+impl Streams {
+    pub fn new(id: &str, paths: TaskIo) -> Rc<Self> {
+        Rc::new(Self { id: id.into(), paths, ..Self::default() })
+    }
+
+    pub fn is_null(&self) -> bool {
+        let TaskIo { stdin, stdout, stderr, terminal } = &self.paths;
+        stdin.is_empty() && stdout.is_empty() && stderr.is_empty() && !terminal
+    }
+
+    pub async fn open(&self, namespace: &str, bundle: &Path, options: &Options) -> Result<(Ends, Pending)> {
+        let sinks = self.open_sinks(namespace).await?;
+        let input = self.open_input().context(format_args!("failed to open {}", self.paths.stdin))?;
+        let wanted = [input.is_some(), sinks[0].is_some(), sinks[1].is_some()];
+        let mut pending = Pending { input, sinks, pipes: Default::default(), console: None };
+        let mut ends = Ends::default();
+
+        if self.paths.terminal {
+            let console = ConsoleSocket::listen(bundle).context("failed to make the console socket")?;
+            ends.console_socket = Some(console.path());
+            pending.console = Some(console);
+        } else {
+            for number in (0..3).filter(|number| wanted[*number]) {
+                let (theirs, ours) = pipe(number == 0, options).context("failed to make a pipe")?;
+                ends.streams[number] = Some(theirs);
+                pending.pipes[number] = Some(ours);
+            }
+        }
+        Ok((ends, pending))
+    }
+
+    async fn open_sinks(&self, namespace: &str) -> Result<[Option<Sink>; 2]> {
+        let stdout = Target::parse(&self.paths.stdout)?;
+        match &stdout {
+            Target::Logger(program) => {
+                let (logger, pipes) = Logger::start(program, namespace, &self.id).await?;
+                self.logger.set(Some(logger));
+                Ok(pipes.map(|pipe| Some(pipe.into())))
+            }
+            _ if self.paths.terminal => Ok([open_sink(&stdout).await?, None]),
+            Target::File(_) => Ok([open_sink(&stdout).await?, open_sink(&stdout).await?]),
+            _ => Ok([open_sink(&stdout).await?, open_sink(&Target::parse(&self.paths.stderr)?).await?]),
+        }
+    }
+
+    fn open_input(&self) -> io::Result<Option<OwnedFd>> {
+        if self.paths.stdin.is_empty() {
+            return Ok(None);
+        }
+        let reader = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&self.paths.stdin)?;
+        // Opened in any case: a named pipe reports its end only after it has had a writer.
+        let writer = File::options().write(true).custom_flags(libc::O_NONBLOCK).open(&self.paths.stdin)?;
+        self.input_writer.set((!self.input_closed.get()).then_some(writer));
+        Ok(Some(reader.into()))
+    }
+
+    /// Starts copying.
+    pub async fn connect(self: &Rc<Self>, pending: Pending) -> Result<()> {
+        let Pending { input, sinks, pipes: [stdin, outputs @ ..], console } = pending;
+        if let Some(console) = console {
+            let received = executor::timeout(TERMINAL_TIMEOUT, console.receive()).await;
+            let master = received.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()));
+            let [sink, _] = sinks;
+            return self.connect_terminal(master.context("failed to receive the terminal")?, input, sink);
+        }
+
+        if let Some((input, stdin)) = input.zip(stdin) {
+            // A process is free to close its input early.
+            self.spawn(async move { drop(copy(&input, &stdin).await) });
+        }
+        for (pipe, sink) in outputs.into_iter().zip(sinks).filter_map(|(pipe, sink)| pipe.zip(sink)) {
+            let streams = self.begin_output();
+            self.spawn(async move {
+                let result = copy(&pipe, &sink.file).await;
+                drop(pipe);
+                streams.end_output(result, Some(sink)).await;
+            });
+        }
+        Ok(())
+    }
+
+    fn connect_terminal(
+        self: &Rc<Self>,
+        master: OwnedFd,
+        input: Option<OwnedFd>,
+        sink: Option<Sink>,
+    ) -> Result<()> {
+        let master = Rc::new(master);
+        self.terminal.replace(Rc::downgrade(&master));
+        if let Some((width, height)) = self.size.get() {
+            self.resize(width, height)?;
+        }
+
+        if let Some(input) = input {
+            let streams = self.clone();
+            let master = master.clone();
+            self.spawn(async move {
+                executor::unless(executor::until(|| streams.hung_up.get()), copy(&input, &master)).await;
+                // This ends a shell whose user has gone.
+                streams.hang_up();
+            });
+        }
+
+        let streams = self.begin_output();
+        self.spawn(async move {
+            let file = sink.as_ref().map(|sink| &sink.file);
+            let result = terminal::copy_output(&master, file, || streams.hung_up.get()).await;
+            drop(master);
+            streams.end_output(result, sink).await;
+        });
+        Ok(())
+    }
+
+    fn begin_output(self: &Rc<Self>) -> Rc<Self> {
+        self.open_outputs.update(|count| count + 1);
+        self.clone()
+    }
+
+    async fn end_output(&self, result: io::Result<()>, sink: Option<Sink>) {
+        log::tolerate(&self.id, result.context("failed to copy output"));
+        self.open_outputs.update(|count| count - 1);
+        if let Some(sink) = sink {
+            sink.close().await;
+        }
+    }
+
+    /// Runs `work` until the streams are closed.
+    fn spawn(self: &Rc<Self>, work: impl Future<Output = ()> + 'static) {
+        let streams = self.clone();
+        let work = Box::pin(work);
+        executor::spawn(async move {
+            executor::unless(executor::until(|| streams.closed.get()), work).await;
+        });
+    }
+
+    pub fn resize(&self, width: u16, height: u16) -> Result<()> {
+        self.size.set(Some((width, height)));
+        match self.terminal.borrow().upgrade() {
+            Some(master) => terminal::resize(&master, width, height).context("failed to resize the terminal"),
+            None => Ok(()),
+        }
+    }
+
+    /// Lets standard input end once the client has closed its side too.
+    pub fn close_input(&self) {
+        self.input_closed.set(true);
+        self.input_writer.set(None);
+    }
+
+    /// Closes the terminal, if any, after its remaining output.
+    pub fn hang_up(&self) {
+        self.hung_up.set(true);
+    }
+
+    /// Waits for the remaining output, then releases everything.
+    pub async fn close(&self) {
+        if executor::timeout(DRAIN_TIMEOUT, executor::until(|| self.open_outputs.get() == 0)).await.is_none()
+        {
+            log::warn(&self.id, "the output of a deleted process did not end in time");
+        }
+
+        self.closed.set(true);
+        self.close_input();
+        if let Some(logger) = self.logger.take() {
+            logger.stop().await;
+        }
+    }
+}
+
+async fn open_sink(target: &Target) -> Result<Option<Sink>> {
+    let (path, sink) = match target {
+        Target::Null => return Ok(None),
+        Target::Existing(path) => (path, Sink::open(Path::new(path)).await),
+        Target::File(path) => (path, Sink::create(Path::new(path))),
+        Target::Logger(_) => {
+            return Err(Code::InvalidArgument.error("a logger must take standard output too"));
+        }
+    };
+    sink.map(Some).context(format_args!("failed to open {path}"))
+}
+
+/// Returns the process's end and the shim's.
+fn pipe(is_input: bool, options: &Options) -> io::Result<(OwnedFd, OwnedFd)> {
+    let (reader, writer) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)?;
+    let (theirs, ours) = if is_input { (reader, writer) } else { (writer, reader) };
+
+    // Root in a user namespace can open /dev/stdout only if it owns the pipe.
+    fchown(&theirs, Some(options.io_uid), Some(options.io_gid))?;
+    executor::set_nonblocking(&ours)?;
+    Ok((theirs, ours))
+}
+
+async fn copy(from: &OwnedFd, to: &OwnedFd) -> io::Result<()> {
+    loop {
+        let chunk = executor::read(from, CHUNK_LENGTH).await?;
+        if chunk.is_empty() {
+            return Ok(());
+        }
+        executor::write_all(to, &chunk).await?;
+    }
+}
