@@ -38,6 +38,7 @@ mod runtimes;
 mod secrets_encryption;
 mod servers;
 mod several;
+mod shim_choice;
 mod snapshots;
 mod stopping;
 mod undo;
@@ -164,6 +165,10 @@ const SCENARIOS: &[Scenario] = &[
         edge::no_request_fails_when_the_server_is_killed_or_upgraded,
     ),
     ("killed_server_leaves_pods_and_traffic_alone", lifecycle::killed_server_leaves_pods_and_traffic_alone),
+    (
+        "pods_outlive_a_fallback_to_containerds_shim_and_the_return",
+        shim_choice::pods_outlive_a_fallback_to_containerds_shim_and_the_return,
+    ),
     ("down_keeps_state_for_the_next_up", lifecycle::down_keeps_state_for_the_next_up),
     ("down_leaves_nothing_behind", lifecycle::down_leaves_nothing_behind),
 ];
