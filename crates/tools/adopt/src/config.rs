@@ -1,0 +1,71 @@
+//! What the caller supplies.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+
+use crate::settings::Flags;
+
+pub struct Config {
+    pub data_dir: PathBuf,
+    pub run_dir: PathBuf,
+    /// Where Isopod writes the administrator's kubeconfig.
+    pub kubeconfig: PathBuf,
+    pub dry_run: bool,
+    /// Do not ask before changing the machine.
+    pub yes: bool,
+    /// For a machine that follows the first server.
+    pub join: Option<Join>,
+    /// Flags of Isopod that replace the translated ones.
+    pub overrides: Flags,
+    /// Settings to leave behind, and refusals to accept, by name.
+    pub ignored: Vec<String>,
+    /// How long the workloads may take to become ready.
+    pub timeout: Duration,
+}
+
+impl Config {
+    /// Holds the journal, and what was moved out of the way.
+    pub(crate) fn work_dir(&self) -> PathBuf {
+        work_dir(&self.data_dir)
+    }
+}
+
+pub fn work_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("adoption")
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Join {
+    pub server: String,
+    pub token: String,
+}
+
+/// What only the binary knows: its flags, its processes and the terminal.
+#[async_trait::async_trait(?Send)]
+pub trait Host {
+    fn print(&self, text: &str);
+
+    /// Whether the user answers yes.
+    fn confirm(&self, question: &str) -> Result<bool>;
+
+    /// Reads a file of flags with its drop-ins. k3s and Isopod share the format.
+    fn read_flags(&self, file: &Path) -> Result<Flags>;
+
+    /// Fails, with advice, unless `isopod server` has a flag of this name.
+    fn check_flag_name(&self, name: &str) -> Result<()>;
+
+    /// What would keep Isopod from starting with these flags once the old cluster has freed its ports.
+    fn check_start(&self, flags: &Flags) -> Vec<String>;
+
+    /// Whether a unit of systemd can run this program with these directories.
+    async fn has_unit(&self) -> bool;
+
+    /// Whether a server or an agent runs.
+    fn is_running(&self) -> bool;
+
+    /// Unmounts everything below the directories. Returns the mounts that remain.
+    fn unmount_below(&self, directories: &[PathBuf]) -> Result<Vec<PathBuf>>;
+}

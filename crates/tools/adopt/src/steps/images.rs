@@ -1,0 +1,106 @@
+//! Takes the images of k3s' containerd along, as archives that Isopod imports before its first pod.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use kubelet::cri::Cri;
+use kubelet::cri::api::Image;
+
+use super::context::Context;
+use super::moving;
+use super::runtime::Runtime;
+use crate::{files, program};
+
+const PREFIX: &str = "isopod-adopt-";
+/// In the work directory: the IDs of the exported images, one to a line.
+const EXPORTED: &str = "images.txt";
+
+fn names(image: &Image) -> impl Iterator<Item = &String> {
+    image.repo_tags.iter().chain(&image.repo_digests)
+}
+
+pub async fn export(context: &Context<'_>, may_lose: bool) -> Result<()> {
+    remove_archives(context)?;
+    let Some(runtime) = Runtime::open(context).await? else { return Ok(()) };
+    let mut images = runtime.cri.list_images().await?;
+    images.retain(|image| names(image).next().is_some());
+    let directory = context.config.data_dir.join("images");
+    kubelet::files::make_private(&directory)?;
+
+    // One archive has each shared layer once, but fails as a whole.
+    let archive = |name: &str| directory.join(format!("{PREFIX}{name}.tar"));
+    if !images.is_empty() && write_archive(&runtime.cri, &images, &archive("all")).await.is_err() {
+        let containers = runtime.cri.list_containers(None).await?;
+        for (number, image) in std::mem::take(&mut images).into_iter().enumerate() {
+            let file = archive(&number.to_string());
+            let Err(error) = write_archive(&runtime.cri, std::slice::from_ref(&image), &file).await else {
+                images.push(image);
+                continue;
+            };
+
+            let name = names(&image).next().unwrap_or(&image.id);
+            let mut references = names(&image).chain([&image.id]);
+            let is_used =
+                references.any(|name| containers.iter().any(|container| container.image_ref == *name));
+            ensure!(
+                may_lose || !is_used,
+                "the image {name} is in use and cannot be copied: {error:#}. If a registry has it, pass --ignore images"
+            );
+            context
+                .host
+                .print(&format!("  {name} is left behind, and will be pulled when needed: {error:#}"));
+        }
+    }
+
+    let ids: Vec<_> = images.iter().map(|image| image.id.as_str()).collect();
+    files::write(&context.config.work_dir().join(EXPORTED), ids.join("\n"), 0o600)
+}
+
+async fn write_archive(cri: &Cri, images: &[Image], archive: &Path) -> Result<()> {
+    let ctr = || {
+        let mut command = program::command("ctr");
+        command.args(kubelet::runtime::ctr::command(cri.socket()).get_args()).arg("images");
+        command
+    };
+    // The CRI also reports names that it has derived, and that containerd does not have.
+    let stored = program::output(ctr().args(["list", "--quiet"])).await?;
+    let is_wanted = |name: &&str| {
+        let full = kubelet::full_image_name(name);
+        images.iter().flat_map(names).any(|wanted| wanted == name || full.as_ref() == Some(wanted))
+    };
+
+    let partial = archive.with_extension("partial");
+    let exported =
+        program::output(ctr().arg("export").arg(&partial).args(stored.lines().filter(is_wanted))).await;
+    if let Err(error) = exported {
+        files::remove(&partial)?;
+        return Err(error);
+    }
+    data_dir::sync(&partial)?;
+    Ok(moving::rename(&partial, archive)?)
+}
+
+fn archives(context: &Context<'_>) -> Result<Vec<PathBuf>> {
+    let mut archives = files::entries(&context.config.data_dir.join("images"))?;
+    archives.retain(|path| files::name(path).starts_with(PREFIX));
+    Ok(archives)
+}
+
+pub fn remove_archives(context: &Context<'_>) -> Result<()> {
+    archives(context)?.iter().try_for_each(|archive| files::remove(archive))
+}
+
+/// Frees the archives' space if Isopod's runtime has all their images.
+pub async fn remove_imported(context: &Context<'_>) -> Result<()> {
+    let Some(archive) = archives(context)?.pop() else { return Ok(()) };
+    let config = context.config;
+    let endpoint = kubelet::Config::new("", &config.data_dir, &config.run_dir).containerd.endpoint();
+    let exported = files::read_text(&config.work_dir().join(EXPORTED))?;
+
+    let present = Cri::new(&endpoint).list_images().await;
+    if present.is_ok_and(|images| exported.lines().all(|id| images.iter().any(|image| image.id == id))) {
+        return remove_archives(context);
+    }
+    context.host.print(&format!("  not all images are imported yet, so {} is kept", archive.display()));
+    Ok(())
+}

@@ -1,0 +1,55 @@
+//! Stand-ins for the binary and the machine.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+
+use crate::config::Host;
+use crate::files;
+use crate::settings::Flags;
+
+/// A directory with these files, in which `ROOT` stands for its path.
+pub fn machine(contents: &[(&str, &str)]) -> tempfile::TempDir {
+    let root = tempfile::tempdir().unwrap();
+    for (name, text) in contents {
+        files::write(&root.path().join(name), text.replace("ROOT", root.path().to_str().unwrap()), 0o600)
+            .unwrap();
+    }
+    root
+}
+
+pub struct TestHost;
+
+#[async_trait::async_trait(?Send)]
+impl Host for TestHost {
+    fn print(&self, _: &str) {}
+
+    fn confirm(&self, _: &str) -> Result<bool> {
+        Ok(false)
+    }
+
+    fn read_flags(&self, file: &Path) -> Result<Flags> {
+        Ok(if file.exists() { serde_json::from_value(files::read_yaml(file)?)? } else { Flags::new() })
+    }
+
+    fn check_flag_name(&self, name: &str) -> Result<()> {
+        ensure!(["node-name", "cluster-domain", "flannel-backend"].contains(&name), "no flag {name}");
+        Ok(())
+    }
+
+    fn check_start(&self, _: &Flags) -> Vec<String> {
+        Vec::new()
+    }
+
+    async fn has_unit(&self) -> bool {
+        false
+    }
+
+    fn is_running(&self) -> bool {
+        false
+    }
+
+    fn unmount_below(&self, _: &[PathBuf]) -> Result<Vec<PathBuf>> {
+        Ok(Vec::new())
+    }
+}
