@@ -113,6 +113,8 @@ fn merged(existing: Value, new: &Value, name: &str) -> Result<Value> {
         Value::Object(_) => existing,
         _ => bail!("not a valid kubeconfig"),
     };
+    check_name_is_free(&config, &new["clusters"][0]["cluster"], name)?;
+
     let user = format!("{name}-admin");
     let context = json!({"cluster": name, "user": user});
     let entries = [
@@ -128,18 +130,32 @@ fn merged(existing: Value, new: &Value, name: &str) -> Result<Value> {
         let entry = json!({"name": name, kind: value});
         match list.iter_mut().find(|entry| entry["name"] == name) {
             None => list.push(entry),
-            // The same address with different keys is the same cluster, recreated.
-            Some(old) if kind != "cluster" || old[kind]["server"] == entry[kind]["server"] => *old = entry,
-            Some(old) => bail!(
-                "{name} is the name of another cluster there, at {}. Rename that one first (kubectl config rename-context)",
-                old[kind]["server"].as_str().unwrap_or("an unknown address")
-            ),
+            Some(old) => *old = entry,
         }
     }
     if config["current-context"].as_str().unwrap_or_default().is_empty() {
         config["current-context"] = json!(name);
     }
     Ok(config)
+}
+
+/// Fails if a context uses another cluster under `name`. The same address with other keys is the same cluster, recreated.
+fn check_name_is_free(config: &Value, cluster: &Value, name: &str) -> Result<()> {
+    let old = config["clusters"].as_array().into_iter().flatten().find(|entry| entry["name"] == name);
+    let context =
+        config["contexts"].as_array().into_iter().flatten().find(|entry| entry["context"]["cluster"] == name);
+
+    if let Some((old, context)) = old.zip(context)
+        && old["cluster"]["server"] != cluster["server"]
+    {
+        bail!(
+            "{name} is the name of another cluster there, at {}. If that one is gone, run kubectl config delete-context {}; \
+             otherwise rename its cluster, user and context in the file",
+            old["cluster"]["server"].as_str().unwrap_or("an unknown address"),
+            context["name"].as_str().unwrap_or(name)
+        );
+    }
+    Ok(())
 }
 
 /// Replaces a user's file atomically, preserving mode and owner or setting them for a new file.
@@ -185,6 +201,14 @@ mod tests {
         let error = merged(other, &new, "work").unwrap_err().to_string();
         assert!(error.contains("https://work"), "{error}");
         assert!(kube::config::Kubeconfig::from_yaml(&serde_saphyr::to_string(&both).unwrap()).is_ok());
+    }
+
+    #[test]
+    fn a_cluster_that_no_context_uses_is_replaced() {
+        let new = parse(config(pki::holders::ADMIN).as_bytes()).unwrap();
+        let left =
+            json!({"clusters": [{"name": "isopod", "cluster": {"server": "https://old"}}], "contexts": null});
+        assert_eq!(merged(left, &new, "isopod").unwrap()["clusters"], new["clusters"]);
     }
 
     fn config(user: &str) -> String {
