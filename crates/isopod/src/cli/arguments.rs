@@ -6,13 +6,13 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use clap::builder::{BoolishValueParser, PathBufValueParser, StringValueParser, TypedValueParser};
+use clap::builder::{PathBufValueParser, StringValueParser, TypedValueParser};
 use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use data_dir::Marker;
 
 use crate::settings::configuration::{self, Setting};
-use crate::settings::{ENCRYPTION_FLAG, k3s};
+use crate::settings::{ENCRYPTION_FLAG, go_flags, k3s};
 
 /// Commands that select a cluster with the same flags, and therefore share the configuration.
 const CONFIGURED: &[&str] = &[
@@ -70,16 +70,7 @@ fn equip_flag(mut flag: Arg) -> Arg {
         flag = flag.value_parser(StringValueParser::new().map(|word: String| with_absolute_path(&word)));
     }
     if matches!(flag.get_action(), ArgAction::SetTrue) {
-        flag = flag
-            .action(ArgAction::Set)
-            .num_args(0..=1)
-            .require_equals(true)
-            .value_name("BOOL")
-            .default_value("false")
-            .hide_default_value(true)
-            .hide_possible_values(true)
-            .default_missing_value("true")
-            .value_parser(BoolishValueParser::new());
+        flag = go_flags::switch_with_value(flag);
     }
     flag
 }
@@ -105,6 +96,7 @@ fn with_absolute_path(word: &str) -> String {
         endings.iter().any(|ending| name.ends_with(ending)) && !is_exception
     };
 
+    let word = &go_flags::with_dashes(word);
     let path =
         word.split_once('=').filter(|(name, value)| names_path(name) && !["true", "false"].contains(value));
     let resolved =
@@ -239,7 +231,7 @@ fn value(definition: &Command, arguments: &[OsString], id: &str) -> Option<Strin
 }
 
 /// The subcommand of a command line, and its position.
-fn command_of<'a>(definition: &'a Command, arguments: &[OsString]) -> Option<(usize, &'a Command)> {
+pub fn command_of<'a>(definition: &'a Command, arguments: &[OsString]) -> Option<(usize, &'a Command)> {
     let mut words = arguments.iter().enumerate().skip(1);
     while let Some((at, word)) = words.next() {
         match word.to_str()? {

@@ -4,11 +4,13 @@ mod api_connection;
 mod arguments;
 mod backup;
 mod certificates;
+mod component_line;
 mod component_version;
 mod components;
 mod connect;
 mod console;
 mod down;
+mod envtest;
 #[cfg(test)]
 mod flag_reference;
 mod help;
@@ -184,6 +186,8 @@ pub enum Command {
     },
     #[command(flatten)]
     Component(components::Component),
+    /// Print a directory for KUBEBUILDER_ASSETS, with which controller-runtime's envtest runs Isopod
+    Envtest(envtest::Flags),
     /// Write manual pages into a directory
     #[command(hide = true)]
     Manual { directory: PathBuf },
@@ -294,6 +298,7 @@ pub fn definition() -> clap::Command {
     for name in ["images", "snapshot", "backup", "volume", "server", "config"] {
         definition = definition.mut_subcommand(name, |command| command.mut_args(|flag| flag.global(true)));
     }
+    definition = component_line::extend_command(definition);
     // The last value of a repeated flag wins, as upstream: installers append the user's flags to their own.
     let definition = component_version::extend_command(arguments::extend_command(definition));
     help::hide_server_flags(definition).args_override_self(true)
@@ -307,6 +312,7 @@ pub fn parse() -> anyhow::Result<Invocation> {
 fn parse_line(written: Vec<OsString>) -> anyhow::Result<Invocation> {
     let mut definition = definition();
     definition.build();
+    let written = component_line::normalize(&definition, written);
     let completed = match arguments::complete(&definition, written.clone()) {
         Ok(completed) => completed,
         Err(error) => {
@@ -397,6 +403,7 @@ pub async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
             completions(shell);
             Ok(())
         }
+        Command::Envtest(flags) => envtest::run(&flags),
         Command::Manual { directory } => manual(&directory),
         Command::Version => {
             version();

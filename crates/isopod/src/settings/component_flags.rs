@@ -4,7 +4,7 @@ use anyhow::{Result, anyhow, bail};
 use clap::{ArgMatches, Args, Command, FromArgMatches as _};
 
 use crate::settings::runtime_flags::RuntimeFlags;
-use crate::settings::{FlagValues, Part, ServerFlags, join};
+use crate::settings::{FlagValues, Part, ServerFlags, go_flags, join};
 
 /// Flags of the components on a node.
 #[derive(Clone, Debug, Default, Args)]
@@ -101,7 +101,8 @@ fn parse<F: Args>(
     defaults: Vec<String>,
     given: &[String],
 ) -> Result<ArgMatches> {
-    for word in given {
+    let given: Vec<String> = given.iter().map(|word| go_flags::with_dashes(word)).collect();
+    for word in &given {
         let name = name_of(word);
         match reserved.iter().find(|(flag, _)| *flag == name) {
             Some((_, "")) => bail!("--{component}-arg {name}: this flag is managed by isopod"),
@@ -113,7 +114,18 @@ fn parse<F: Args>(
     let words = given.iter().map(|word| format!("--{}", word.trim_start_matches('-')));
     let words = defaults.into_iter().filter(is_default).chain(words);
     let command = F::augment_args(Command::new(component).no_binary_name(true).disable_help_flag(true));
-    command.args_override_self(true).try_get_matches_from(words).map_err(|error| {
+    let mut command = go_flags::extend_command(command).args_override_self(true);
+    command.build();
+
+    // One word holds a flag with its value, so a missing value must not take the next flag.
+    let words: Vec<String> = words.collect();
+    let lacks_value = |word: &&String| go_flags::lacks_value(&command, word);
+    if let Some(word) = words.iter().find(lacks_value) {
+        bail!("--{component}-arg {}: expected FLAG=VALUE", name_of(word));
+    }
+
+    let words = go_flags::normalize(&command, words.into_iter().map(std::ffi::OsString::from));
+    command.try_get_matches_from(words).map_err(|error| {
         let text = error.render().to_string();
         let text = text.strip_prefix("error: ").unwrap_or(&text);
         anyhow!("--{component}-arg: {}", text.lines().next().unwrap_or_default())
@@ -260,7 +272,7 @@ mod tests {
     fn components_get_their_flags() {
         let node = NodeFlags {
             node_labels: words("a=b"),
-            kubelet_arg: words("max-pods=100 max-pods=200 --node-labels=c=d"),
+            kubelet_arg: words("max-pods=100 max_pods=200 register-node=T --node-labels=c=d"),
             ..NodeFlags::default()
         };
         let kubelet = node.kubelet().unwrap();
@@ -301,6 +313,8 @@ mod tests {
             "--kubelet-arg hostname-override: use --node-name instead"
         );
         assert_eq!(kubelet("kubeconfig=x"), "--kubelet-arg kubeconfig: this flag is managed by isopod");
+        assert_eq!(kubelet("node_ip=::1"), "--kubelet-arg node-ip: use --node-ip instead");
+        assert_eq!(kubelet("config max-pods=1"), "--kubelet-arg config: expected FLAG=VALUE");
         assert_eq!(kubelet("no-such=1"), "--kubelet-arg: unexpected argument '--no-such' found");
         assert!(kubelet("max-pods=many").starts_with("--kubelet-arg: invalid value 'many' for '--max-pods"));
     }

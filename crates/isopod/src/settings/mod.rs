@@ -2,6 +2,7 @@
 
 pub mod component_flags;
 pub mod configuration;
+pub mod go_flags;
 pub mod k3s;
 pub mod publish;
 pub mod runtime_flags;
