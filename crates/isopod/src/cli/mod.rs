@@ -13,6 +13,7 @@ mod down;
 mod envtest;
 #[cfg(test)]
 mod flag_reference;
+mod helm_charts;
 mod help;
 mod history;
 mod images;
@@ -179,6 +180,8 @@ pub enum Command {
     Trash(trash::Flags),
     /// Bring back a deleted namespace or object with its volumes' files, or revert an object's last change
     Undo(Box<undo::Flags>),
+    /// Add k3s' kinds HelmChart and HelmChartConfig to the cluster
+    EnableHelmCharts(connect::Target),
     /// Inspect network policies
     Policy {
         #[command(subcommand)]
@@ -403,6 +406,7 @@ pub async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
             completions(shell);
             Ok(())
         }
+        Command::EnableHelmCharts(target) => helm_charts::enable(&target).await,
         Command::Envtest(flags) => envtest::run(&flags),
         Command::Manual { directory } => manual(&directory),
         Command::Version => {

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::identities::{administrator, election, service_account_clients};
 use super::local::Local;
 use super::maintenance::{Reloader, with_signers};
-use super::{approver, cluster_info};
+use super::{approver, cluster_info, helm_chart};
 use crate::node::network;
 use crate::settings::{self, FlagValues, ServerFlags};
 
@@ -81,6 +81,8 @@ impl ForCluster {
             &service_account_clients(&self.local),
             admin.clone(),
         );
+
+        helm_chart::start(components, &self.flags, &self.claims.name, self.reloader.signers(), admin.clone());
 
         // Supports joining: publishes cluster-info and approves node CSRs.
         let client = admin.clone();

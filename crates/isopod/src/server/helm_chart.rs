@@ -1,60 +1,129 @@
-//! What to run in place of the objects that k3s installs with Helm.
+//! Starts the controller of k3s' `HelmChart` objects.
 
-use serde_json::Value;
+use std::sync::Arc;
 
-/// The remedy for a `HelmChart` or `HelmChartConfig`, which no controller of Isopod's acts on.
-pub fn instead(object: &Value) -> Option<String> {
-    if !object["apiVersion"].as_str()?.starts_with("helm.cattle.io/") {
-        return None;
+use client::Client;
+use component::Supervisor;
+use tokio::sync::watch;
+
+use super::maintenance::Signers;
+use crate::settings::{Part, ServerFlags};
+
+/// Follows the users of the Ingress proxy and of cluster DNS, and needs no account either.
+const USER: u32 = 65522;
+
+pub fn start(
+    components: &mut Supervisor,
+    flags: &ServerFlags,
+    server_name: &str,
+    signers: watch::Receiver<Signers>,
+    admin: Client,
+) {
+    if !flags.has(Part::HelmController) {
+        return;
     }
-    let (metadata, spec) = (&object["metadata"], &object["spec"]);
-    let Some(chart) = spec["chart"].as_str() else {
-        return Some(
-            "Isopod has no Helm controller. Install the chart with helm, and pass it the values".into(),
-        );
+
+    let config = helm_controller::Config {
+        server_name: server_name.to_owned(),
+        api_url: flags.local_url(),
+        api_ca: Arc::new(move || signers.borrow().ca.clone()),
+        static_dir: flags.data_dir.join("static"),
+        user: USER,
     };
-    let mut words: Vec<String> =
-        ["helm", "upgrade", "--install", metadata["name"].as_str()?, chart].map(String::from).into();
-    let namespace = spec["targetNamespace"].as_str().or(metadata["namespace"].as_str());
-    for (flag, value) in
-        [("repo", spec["repo"].as_str()), ("version", spec["version"].as_str()), ("namespace", namespace)]
-    {
-        words.extend(value.map(|value| format!("--{flag}={value}")));
-    }
-    if spec["createNamespace"] == true {
-        words.push("--create-namespace".into());
-    }
-    // Values may be passwords, and this goes to the log.
-    words.extend(spec["set"].as_object().into_iter().flatten().map(|(key, _)| format!("--set={key}=VALUE")));
-    let has_values = spec["valuesContent"].is_string();
-    words.extend(has_values.then(|| "--values=values.yaml".to_owned()));
-    let first = if has_values { "Save its valuesContent as values.yaml, remove" } else { "Remove" };
-    let command: Vec<String> = words.iter().map(|word| quoted(word)).collect();
-    Some(format!("Isopod has no Helm controller. {first} the object, and run: {}", command.join(" ")))
-}
-
-/// One word for a shell.
-fn quoted(word: &str) -> String {
-    let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "-_=./:@".contains(c));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+    components.keep_running("helm-controller", move |shutdown| {
+        helm_controller::run(config.clone(), admin.clone(), shutdown)
+    });
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use std::time::Duration;
+
+    use serde_json::{Value, json};
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
+    use crate::server::identities::component;
+    use crate::server::testing::TwoServers;
 
-    #[test]
-    fn a_chart_gets_the_command_that_installs_it() {
-        let chart = json!({"apiVersion": "helm.cattle.io/v1", "kind": "HelmChart",
-            "metadata": {"name": "web", "namespace": "kube-system"},
-            "spec": {"chart": "a;b", "repo": "https://charts.example.org", "targetNamespace": "shop",
-                "createNamespace": true, "set": {"password": "hidden"}, "valuesContent": "a: 1"}});
-        let want = "Isopod has no Helm controller. Save its valuesContent as values.yaml, remove the object, and run: \
-            helm upgrade --install web 'a;b' --repo=https://charts.example.org --namespace=shop --create-namespace \
-            --set=password=VALUE --values=values.yaml";
-        assert_eq!(instead(&chart).as_deref(), Some(want));
-        assert_eq!(instead(&json!({"apiVersion": "v1", "spec": {"chart": "a"}})), None);
+    const CHARTS: &str = "/apis/helm.cattle.io/v1/namespaces/default/helmcharts";
+    const SECRETS: &str = "/api/v1/namespaces/default/secrets";
+
+    async fn send(client: &Client, method: &str, path: &str, body: Value) -> kube::Result<Value> {
+        let content_type =
+            if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
+        let request = http::Request::builder().method(method).uri(path).header("content-type", content_type);
+        let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
+        client.kube().request(request.body(body).unwrap()).await
+    }
+
+    async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
+        let poll = async {
+            while !condition().await {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(90), poll).await.expect(what);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn all_rights_in_a_namespace_do_not_suffice_to_install_or_change_a_chart() {
+        let servers = TwoServers::start().await;
+        let admin = &servers.admin;
+        let tenant = &component(&servers.local, "tenant", &[], "test");
+        let binding = json!({"metadata": {"name": "a"}, "subjects": [{"kind": "User", "name": "tenant"}],
+            "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"}});
+        send(admin, "POST", "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings", binding)
+            .await
+            .unwrap();
+
+        // The tenant writes a chart and its values while the policy is missing.
+        helm_controller::enable(admin).await.unwrap();
+        let policy = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies/isopod-helm";
+        send(admin, "DELETE", policy, Value::Null).await.unwrap();
+        let chart = json!({"apiVersion": "helm.cattle.io/v1", "kind": "HelmChart", "metadata": {"name": "a"},
+            "spec": {"chartContent": "AAAA", "valuesSecrets": [{"name": "a", "keys": ["values"]}]}});
+        eventually("the chart is created", async || {
+            send(tenant, "POST", CHARTS, chart.clone()).await.is_ok()
+        })
+        .await;
+        let labelled = json!({"metadata": {"name": "a", "labels": {"isopod.io/helm-values": "true"}}});
+        send(tenant, "POST", SECRETS, labelled.clone()).await.unwrap();
+
+        let config = helm_controller::Config {
+            server_name: "a".into(),
+            api_url: String::new(),
+            api_ca: Arc::new(String::new),
+            static_dir: servers.data_dir(0),
+            user: USER,
+        };
+        tokio::spawn(helm_controller::run(config, admin.clone(), CancellationToken::new()));
+        let [chart_path, secret_path] = [CHARTS, SECRETS].map(|collection| format!("{collection}/a"));
+        let reports = async |text: &str| {
+            let status =
+                async || send(admin, "GET", &chart_path, Value::Null).await.unwrap()["status"].to_string();
+            eventually(text, async || status().await.contains(text)).await;
+        };
+
+        reports("isopod.io/unreviewed-").await;
+        let reviewed = json!({"metadata": {"annotations": null}});
+        send(admin, "PATCH", &chart_path, reviewed.clone()).await.unwrap();
+        reports("label secret a").await;
+        send(admin, "PATCH", &secret_path, labelled).await.unwrap();
+        reports("has no key values").await;
+
+        for (method, path, body) in [
+            ("POST", CHARTS, chart),
+            ("PATCH", chart_path.as_str(), reviewed),
+            ("DELETE", chart_path.as_str(), Value::Null),
+            ("DELETE", CHARTS, Value::Null),
+            ("PATCH", secret_path.as_str(), json!({"metadata": {"labels": null}})),
+            ("DELETE", secret_path.as_str(), Value::Null),
+        ] {
+            let error = send(tenant, method, path, body).await.unwrap_err().to_string();
+            assert!(error.contains("only a cluster administrator"), "{method} {path}: {error}");
+        }
+        send(tenant, "POST", SECRETS, json!({"metadata": {"name": "other"}})).await.unwrap();
+        send(tenant, "DELETE", &format!("{SECRETS}/other"), Value::Null).await.unwrap();
     }
 }

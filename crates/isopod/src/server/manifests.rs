@@ -22,8 +22,10 @@ const MANAGER: &str = "isopod-manifests";
 /// On an object, `"true"` lets pruning delete it and `"false"` forbids that.
 const PRUNE_ANNOTATION: &str = "isopod.io/prune";
 /// Kinds whose deletion destroys data, and which are pruned only with the annotation.
-const HOLD_DATA: [&str; 6] = [
+const HOLD_DATA: [&str; 8] = [
     "CustomResourceDefinition",
+    "HelmChart",
+    "HelmChartConfig",
     "Namespace",
     "PersistentVolume",
     "PersistentVolumeClaim",
@@ -103,6 +105,7 @@ pub async fn run(
     data_dir: PathBuf,
     admin: Client,
     claims: Claims,
+    has_helm_controller: bool,
     shutdown: CancellationToken,
 ) -> Result<()> {
     let directory = data_dir.join("manifests");
@@ -117,7 +120,13 @@ pub async fn run(
     while !shutdown.is_cancelled() {
         let watcher = watch(&directory)?;
         let complete = match read(&directory) {
-            Ok(wanted) => apply_all(&admin, &claims, &directory, &record, wanted).await?,
+            Ok(wanted) => {
+                let prepare = prepare_charts(&admin, &wanted, has_helm_controller);
+                if shutdown.run_until_cancelled(prepare).await.is_none() {
+                    break;
+                }
+                apply_all(&admin, &claims, &directory, &record, wanted).await?
+            }
             Err(error) => {
                 tracing::warn!("{error:#}; the objects of its manifests are left unchanged");
                 claim(&claims, &read_record(&record)?, &[]).await
@@ -140,6 +149,23 @@ pub async fn run(
         }
     }
     Ok(())
+}
+
+/// Adds the kinds of Helm charts to the cluster when a manifest needs them.
+async fn prepare_charts(admin: &Client, wanted: &Wanted, has_helm_controller: bool) {
+    let mut objects = wanted.objects.iter().map(|(object, _)| object);
+    let Some(chart) =
+        objects.find(|object| object.api_version.split('/').next() == Some(helm_controller::GROUP))
+    else {
+        return;
+    };
+
+    let file = chart.file.display();
+    if !has_helm_controller {
+        tracing::warn!("{file}: Isopod does not install this chart, because helm-controller is disabled");
+    } else if let Err(error) = helm_controller::enable(admin).await {
+        tracing::warn!("{file}: failed to enable Helm charts: {error:#}");
+    }
 }
 
 fn watch(directory: &Path) -> Result<Watcher> {
@@ -199,10 +225,11 @@ fn read(directory: &Path) -> Result<Wanted> {
             }
         }
     }
-    // Other objects depend on these.
+    // Other objects depend on the first two. A chart must not be installed before its values exist.
     let rank = |object: &Applied| match object.kind.as_str() {
         "Namespace" => 0,
         "CustomResourceDefinition" => 1,
+        "HelmChart" => 3,
         _ => 2,
     };
     wanted.objects.sort_by_key(|(object, _)| rank(object));
@@ -373,12 +400,7 @@ async fn api(admin: &Client, kinds: &mut Kinds, object: &Applied) -> Result<Api<
 }
 
 async fn apply(admin: &Client, kinds: &mut Kinds, object: &Applied, value: &Value) -> Result<Option<String>> {
-    let api = api(admin, kinds, object).await.map_err(|error| match super::helm_chart::instead(value) {
-        Some(remedy) if error.downcast_ref::<kube::Error>().is_some_and(is_missing_kind) => {
-            anyhow::anyhow!(remedy)
-        }
-        _ => error,
-    })?;
+    let api = api(admin, kinds, object).await?;
     let applied = api.patch(&object.name, &PatchParams::apply(MANAGER).force(), &Patch::Apply(value)).await?;
     Ok(applied.metadata.uid)
 }
@@ -518,7 +540,13 @@ mod tests {
 
     #[test]
     fn objects_that_hold_data_are_pruned_only_if_they_opt_in() {
-        for kind in ["PersistentVolumeClaim", "PersistentVolume", "Namespace", "CustomResourceDefinition"] {
+        for kind in [
+            "PersistentVolumeClaim",
+            "PersistentVolume",
+            "Namespace",
+            "CustomResourceDefinition",
+            "HelmChart",
+        ] {
             assert!(!may_prune(kind, None) && may_prune(kind, Some("true")), "{kind}");
         }
         assert!(may_prune("ConfigMap", None) && !may_prune("ConfigMap", Some("false")));

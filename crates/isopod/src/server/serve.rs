@@ -347,8 +347,9 @@ impl Server<'_> {
         let data_dir = self.flags.data_dir.clone();
         let admin = admin.clone();
         let claims = self.claims();
+        let has_helm_controller = self.flags.has(settings::Part::HelmController);
         components.keep_running("manifests", move |shutdown| {
-            manifests::run(data_dir.clone(), admin.clone(), claims.clone(), shutdown)
+            manifests::run(data_dir.clone(), admin.clone(), claims.clone(), has_helm_controller, shutdown)
         });
     }
 

@@ -19,6 +19,7 @@ use super::local::Local;
 /// The servers `a` and `b`, and one API server.
 pub struct TwoServers {
     pub admin: Client,
+    pub local: Local,
     pub claims: [Claims; 2],
     directory: tempfile::TempDir,
     _stop: DropGuard,
@@ -53,7 +54,7 @@ impl TwoServers {
         handle.ready().await;
         let local = Local::new(handle, Informers::new(stop.clone()));
         let admin = component(&local, "system:isopod", &[SYSTEM_MASTERS], "isopod");
-        TwoServers { admin, claims, directory, _stop: stop.drop_guard() }
+        TwoServers { admin, local, claims, directory, _stop: stop.drop_guard() }
     }
 
     pub fn data_dir(&self, server: usize) -> PathBuf {

@@ -17,7 +17,7 @@ const COUNTERPARTS: &[(&[&str], &str)] = &[
         &["disable-cloud-controller", "kube-cloud-controller-manager-arg"],
         "leave it out, as Isopod has no cloud controller",
     ),
-    (&["disable-helm-controller", "helm-job-image"], "leave it out, and install charts with helm"),
+    (&["helm-job-image"], "leave it out, and install helm on the servers"),
     (&["docker"], "leave it out, and copy images from Docker with isopod images load"),
     (&["pause-image"], "use --pod-infra-container-image"),
     (&["protect-kernel-defaults"], "use --kubelet-arg protect-kernel-defaults=true"),

@@ -74,6 +74,8 @@ pub enum Part {
     ClusterDns,
     /// The API metrics.k8s.io, for kubectl top and autoscaling
     MetricsServer,
+    /// The controller that installs k3s' HelmChart objects
+    HelmController,
 }
 
 /// An address whose flag can be turned off again although it is remembered.
@@ -183,6 +185,9 @@ pub struct ServerFlags {
     /// Built-in components to disable, for example to replace them with your own
     #[arg(long, value_delimiter = ',', value_name = "PART")]
     pub disable: Vec<Part>,
+    /// The same as --disable helm-controller
+    #[arg(long)]
+    pub disable_helm_controller: bool,
     /// Run only the control plane, without a node
     #[arg(long)]
     pub disable_agent: bool,
@@ -268,7 +273,7 @@ pub struct ServerFlags {
 
 impl ServerFlags {
     pub fn has(&self, part: Part) -> bool {
-        !self.disable.contains(&part)
+        !self.disable.contains(&part) && (part != Part::HelmController || !self.disable_helm_controller)
     }
 
     /// `--trash-retention` in the form that other machines get, unless it is the default.

@@ -4,7 +4,7 @@ use clap::ValueEnum;
 use membership::Settings;
 use membership::agreement::INHERITED;
 
-use super::{ServerFlags, join};
+use super::{Part, ServerFlags, join};
 
 impl ServerFlags {
     /// The flags that can change, but must be the same on all servers, by name.
@@ -28,13 +28,12 @@ impl ServerFlags {
 
     /// A server's disabled components, sorted.
     fn disabled(&self) -> Vec<String> {
-        let mut names: Vec<String> = self
-            .disable
+        let mut names: Vec<String> = Part::value_variants()
             .iter()
+            .filter(|part| !self.has(**part))
             .filter_map(|part| Some(part.to_possible_value()?.get_name().to_owned()))
             .collect();
         names.sort();
-        names.dedup();
         names
     }
 }
@@ -49,6 +48,7 @@ mod tests {
     #[test]
     fn only_flags_that_mean_something_else_differ() {
         for (cluster, server, want) in [
+            ("--disable helm-controller", "--disable-helm-controller", None),
             ("--disable ingress,cluster-dns", "--disable coredns --disable ingress", None),
             ("--flannel-backend wireguard", "--flannel-backend wireguard-native", None),
             ("", "--api-vip none", None),

@@ -21,7 +21,7 @@ use crate::settings::{self, Settings};
 pub const SNAPSHOT: &str = "snapshot.tar.gz";
 pub const SETTINGS: &str = "settings.json";
 pub const FILES: &str = "files";
-pub const USER_DIRECTORIES: [&str; 2] = ["manifests", "images"];
+pub const USER_DIRECTORIES: [&str; 3] = ["manifests", "images", "static"];
 const OBJECTS: &str = "objects";
 const NAMESPACES: &str = "/api/v1/namespaces";
 /// Larger files that a flag names are no configuration.

@@ -1,0 +1,22 @@
+//! `isopod enable-helm-charts`: adds k3s' kinds for Helm charts to a cluster.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use client::{Client, Informers, RemoteSource};
+use tokio_util::sync::CancellationToken;
+
+use crate::cli::connect::Target;
+use crate::host::output::print_line;
+
+pub async fn enable(target: &Target) -> Result<()> {
+    let connection = target.connect().await?;
+    let source = Arc::new(RemoteSource::new(connection.clone()));
+    let client = Client::new(connection, source, Informers::new(CancellationToken::new()), "isopod");
+
+    helm_controller::enable(&client).await?;
+    print_line!(
+        "Administrators can now apply HelmChart and HelmChartConfig objects. Every server needs helm."
+    );
+    Ok(())
+}
