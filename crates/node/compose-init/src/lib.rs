@@ -1,5 +1,5 @@
-//! Does inside the pods of `isopod compose` what Docker's engine does from outside. It is part of a static program, so
-//! it also runs in images without a shell or a C library.
+//! Does inside the pods of `isopod compose` what Docker's engine does from outside. It brings its own loader and C
+//! library, so it runs in any image, also one without a shell.
 //!
 //! Stored pod templates hold its command lines. Each is a list of these steps:
 //!
@@ -26,11 +26,20 @@ use nix::unistd::Pid;
 
 /// Nodes import the image only if they lack this name, so a change of the program needs a new tag.
 pub const IMAGE: &str = "isopod.local/compose-init:1";
-/// The program's path in [`IMAGE`].
-pub const PROGRAM: &str = "/compose-init";
+/// Where [`IMAGE`] has [`PROGRAM`], [`LOADER`] and the libraries.
+pub const DIRECTORY: &str = "/helper";
+pub const PROGRAM: &str = "compose-init";
+pub const LOADER: &str = "ld.so";
+
+/// The command line for [`DIRECTORY`] or a copy of it.
+pub fn command(directory: &str, steps: &[&str]) -> Vec<String> {
+    let start =
+        [&format!("{directory}/{LOADER}"), "--library-path", directory, &format!("{directory}/{PROGRAM}")];
+    start.iter().chain(steps).map(|word| (*word).to_owned()).collect()
+}
 
 pub fn is_this_process() -> bool {
-    std::env::args_os().next().is_some_and(|program| program.to_string_lossy().ends_with(PROGRAM))
+    std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with(PROGRAM))
 }
 
 pub fn main() -> ExitCode {
@@ -54,7 +63,7 @@ pub fn main() -> ExitCode {
 fn run_step<'a>(steps: &'a [&'a str]) -> io::Result<&'a [&'a str]> {
     let number = |text: &str| text.parse::<u32>().map_err(io::Error::other);
     match steps {
-        ["install", to, rest @ ..] => fs::copy(PROGRAM, to).map(|_| rest),
+        ["install", to, rest @ ..] => seed::seed(Path::new(DIRECTORY), Path::new(to)).map(|()| rest),
         ["seed", from, volume, rest @ ..] => seed::seed(Path::new(from), Path::new(volume)).map(|()| rest),
         ["place", from, to, uid, gid, rest @ ..] => {
             fs::copy(from, to)?;

@@ -1,0 +1,65 @@
+//! Gets each `--host` a certificate: by ACME if the servers order them, and otherwise from the cluster's private CA.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use api::value::Read;
+use serde_json::{Value, json};
+
+use super::namespace::{Namespace, POLL_INTERVAL};
+use crate::model::Site;
+use crate::names::annotation;
+
+const PRIVATE_DOMAINS: &str = "ingress.isopod.local/private-domains";
+/// No public CA issues certificates below these.
+const RESERVED_DOMAINS: [&str; 6] = ["home.arpa", "home", "internal", "lan", "local", "localhost"];
+/// The API does not show a server's `--acme-email`, but such a server records an order at once.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
+const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(90);
+
+pub async fn builtin_class(namespace: &Namespace) -> Result<Option<Value>> {
+    namespace.get("IngressClass", "isopod").await
+}
+
+fn is_within(host: &str, domain: &str) -> bool {
+    host.strip_suffix(domain.trim()).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+}
+
+/// `applied` is when the Ingress was. Returns whether the certificate is the private CA's.
+pub async fn secure(namespace: &Namespace, site: &Site, applied: Instant) -> Result<bool> {
+    let host = &site.host;
+    let secret = format!("{host}-tls");
+    let is_reserved = !host.contains('.') || RESERVED_DOMAINS.iter().any(|domain| is_within(host, domain));
+    let begun = Instant::now();
+    loop {
+        let Some(class) = builtin_class(namespace).await? else {
+            eprintln!(
+                "note: the built-in Ingress is off. Put the certificate of {host} into the Secret {secret}"
+            );
+            return Ok(false);
+        };
+        let domains = annotation(&class, PRIVATE_DOMAINS);
+        let is_private = domains.split(',').any(|domain| is_within(host, domain));
+        if namespace.get("Secret", &secret).await?.is_some() {
+            return Ok(is_private);
+        }
+
+        let has_acme = namespace.other("kube-system").get("ConfigMap", "isopod-acme").await?.is_some();
+        if !is_private && (is_reserved || !has_acme && applied.elapsed() > ORDER_TIMEOUT) {
+            let domains = format!("{domains},{host}");
+            let metadata = json!({"resourceVersion": class.text("metadata.resourceVersion"),
+                "annotations": {PRIVATE_DOMAINS: domains.trim_start_matches(',')}});
+            namespace.patch_metadata(&class, metadata).await?;
+            eprintln!(
+                "note: no public CA is asked for {host}, so it was added to private-domains of the IngressClass"
+            );
+        }
+
+        ensure!(
+            begun.elapsed() < CERTIFICATE_TIMEOUT,
+            "the project runs, but {host} has no certificate yet:\n{}",
+            namespace.explain(&json!({"kind": "Ingress", "metadata": {"name": host}})).await
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

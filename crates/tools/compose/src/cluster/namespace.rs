@@ -1,0 +1,237 @@
+//! Reads and writes the objects of a project's namespace as JSON.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use api::value::{Read, Write};
+use base64::prelude::*;
+use client::Resource;
+use http::Method;
+use serde_json::{Value, json};
+
+use crate::model::{Settings, scalar};
+use crate::names::{PROJECT_LABEL, SERVICE_LABEL, SETTINGS, annotation, id, label, name_of, object_name};
+
+pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub const WORKLOADS: [&str; 3] = ["Deployment", "StatefulSet", "Job"];
+/// What a service has besides its workload and its claims.
+pub const ACCESSORIES: [&str; 4] = ["Ingress", "Service", "Secret", "NetworkPolicy"];
+pub const CLAIM: &str = "PersistentVolumeClaim";
+/// How long a deletion may take beyond its pods' grace period.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub struct Namespace {
+    pub kube: kube::Client,
+    pub name: String,
+    project: String,
+}
+
+fn resource(kind: &str) -> Resource {
+    let regular = format!("{}s", kind.to_lowercase());
+    let (group, plural) = match kind {
+        "Deployment" | "StatefulSet" => ("apps", &*regular),
+        "Job" => ("batch", &*regular),
+        "Ingress" => ("networking.k8s.io", "ingresses"),
+        "IngressClass" => ("networking.k8s.io", "ingressclasses"),
+        "NetworkPolicy" => ("networking.k8s.io", "networkpolicies"),
+        _ => ("", &*regular),
+    };
+    Resource::new(group, "v1", plural)
+}
+
+fn unless_absent(answer: Result<Value>) -> Result<Option<Value>> {
+    match answer {
+        Err(error) if error.downcast_ref::<Refused>().is_some_and(|refused| refused.code == 404) => Ok(None),
+        answer => answer.map(Some),
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+struct Refused {
+    code: u16,
+    message: String,
+}
+
+impl Namespace {
+    pub fn new(kube: kube::Client, project: &str) -> Namespace {
+        Namespace { kube, name: object_name(project), project: project.to_owned() }
+    }
+
+    pub fn other(&self, name: &str) -> Namespace {
+        Namespace::new(self.kube.clone(), name)
+    }
+
+    pub fn owns(&self, object: &Value) -> bool {
+        label(object, PROJECT_LABEL) == self.name
+    }
+
+    /// `None` if the namespace does not exist, and an error if it is not this project's.
+    pub async fn settings(&self) -> Result<Option<Settings>> {
+        let name = &self.name;
+        let Some(namespace) = self.get("Namespace", name).await? else { return Ok(None) };
+        ensure!(
+            self.owns(&namespace),
+            "the namespace {name} is not a Compose project. Choose another name with -p, or share it: \
+             kubectl label namespace {name} {PROJECT_LABEL}={name}"
+        );
+
+        let settings: Settings = match annotation(&namespace, SETTINGS) {
+            "" => return Ok(Some(Settings::default())),
+            text => serde_json::from_str(text)
+                .with_context(|| format!("namespace {name}: annotation {SETTINGS}"))?,
+        };
+        ensure!(
+            settings.project == self.project,
+            "the namespace {name} belongs to the project {}",
+            settings.project
+        );
+        Ok(Some(settings))
+    }
+
+    fn path(&self, kind: &str, name: &str) -> Result<String> {
+        let is_namespaced = !matches!(kind, "Namespace" | "IngressClass");
+        Ok(resource(kind).object_path(is_namespaced.then_some(self.name.as_str()), name)?)
+    }
+
+    fn path_of(&self, object: &Value) -> Result<String> {
+        self.path(object.text("kind"), name_of(object))
+    }
+
+    async fn request(&self, method: Method, path: &str, format: &str, body: Option<&Value>) -> Result<Value> {
+        let request = http::Request::builder().method(method).uri(path);
+        let request = request.header(http::header::CONTENT_TYPE, format!("application/{format}"));
+        let request = request.body(body.map(Value::to_string).unwrap_or_default().into_bytes())?;
+        self.kube.request(request).await.map_err(|error| match error {
+            kube::Error::Api(status) => Refused { code: status.code, message: status.message }.into(),
+            error => error.into(),
+        })
+    }
+
+    pub async fn get(&self, kind: &str, name: &str) -> Result<Option<Value>> {
+        unless_absent(self.request(Method::GET, &self.path(kind, name)?, "json", None).await)
+    }
+
+    /// The object of the same kind and name, as it is now.
+    pub async fn live(&self, object: &Value) -> Result<Option<Value>> {
+        self.get(object.text("kind"), name_of(object)).await
+    }
+
+    async fn items(&self, kind: &str, path: &str) -> Result<Vec<Value>> {
+        let mut items = self.request(Method::GET, path, "json", None).await?.list("items").to_vec();
+        items.iter_mut().for_each(|item| item["kind"] = json!(kind));
+        Ok(items)
+    }
+
+    /// The project's objects of these kinds.
+    pub async fn list(&self, kinds: &[&str]) -> Result<Vec<Value>> {
+        let selector = client::path::query_value(&format!("{PROJECT_LABEL}={}", self.name));
+        let mut objects = Vec::new();
+        for kind in kinds {
+            let path = format!("{}?labelSelector={selector}", resource(kind).path(Some(&self.name)));
+            objects.extend(self.items(kind, &path).await?);
+        }
+        Ok(objects)
+    }
+
+    pub async fn list_everywhere(&self, kind: &str) -> Result<Vec<Value>> {
+        self.items(kind, &resource(kind).path(None)).await
+    }
+
+    /// The pods of these services, or of all, oldest first.
+    pub async fn pods(&self, services: &[String]) -> Result<Vec<Value>> {
+        let mut pods = self.list(&["Pod"]).await?;
+        let belongs = |pod: &Value, service: &str| label(pod, SERVICE_LABEL) == object_name(service);
+        for service in services {
+            ensure!(
+                pods.iter().any(|pod| belongs(pod, service)),
+                "the project has no container of a service {service}"
+            );
+        }
+
+        pods.retain(|pod| !label(pod, SERVICE_LABEL).is_empty());
+        pods.retain(|pod| services.is_empty() || services.iter().any(|service| belongs(pod, service)));
+        pods.sort_by_key(|pod| pod.text("metadata.creationTimestamp").to_owned());
+        Ok(pods)
+    }
+
+    pub async fn apply(&self, object: &Value) -> Result<Value> {
+        // A key that leaves `stringData` would stay in the Secret.
+        let mut body = object.clone();
+        body.remove("stringData");
+        for (key, text) in object.entries("stringData") {
+            body["data"][key] = json!(BASE64_STANDARD.encode(scalar(text)));
+        }
+
+        let path = format!("{}?fieldManager=isopod-compose&force=true", self.path_of(object)?);
+        let applied = self.request(Method::PATCH, &path, "apply-patch+yaml", Some(&body)).await;
+        applied.with_context(|| format!("apply {}", id(object)))
+    }
+
+    /// Has the server check the creation of an object like this one.
+    pub async fn dry_run(&self, object: &Value) -> Result<()> {
+        let mut body = object.clone();
+        body.remove("metadata.namespace");
+        body.remove("metadata.name");
+        body["metadata"]["generateName"] = json!("dry-run-");
+
+        let path = format!(
+            "{}?dryRun=All&fieldValidation=Strict",
+            resource(object.text("kind")).path(Some(&self.name))
+        );
+        self.request(Method::POST, &path, "json", Some(&body)).await.map(drop)
+    }
+
+    pub async fn patch_metadata(&self, object: &Value, metadata: Value) -> Result<()> {
+        let patch = json!({"metadata": metadata});
+        let patched =
+            self.request(Method::PATCH, &self.path_of(object)?, "merge-patch+json", Some(&patch)).await;
+        patched.map(drop).with_context(|| format!("update {}", id(object)))
+    }
+
+    /// Deletes these very objects, and waits until they and their pods are gone.
+    pub async fn delete(&self, objects: &[Value]) -> Result<()> {
+        for object in objects {
+            tracing::debug!(object = id(object), "deleting");
+            let policy = if WORKLOADS.contains(&object.text("kind")) { "Foreground" } else { "Background" };
+            let options =
+                json!({"propagationPolicy": policy, "preconditions": {"uid": object.text("metadata.uid")}});
+            let answer = self.request(Method::DELETE, &self.path_of(object)?, "json", Some(&options)).await;
+            // A conflict means that another object has taken the name.
+            if let Err(error) = answer
+                && !error.downcast_ref::<Refused>().is_some_and(|refused| matches!(refused.code, 404 | 409))
+            {
+                return Err(error.context(format!("delete {}", id(object))));
+            }
+        }
+
+        let begun = std::time::Instant::now();
+        for object in objects {
+            let pod = if object["kind"] == "Pod" { object } else { object.at("spec.template") };
+            let grace = Duration::from_secs(pod.int("spec.terminationGracePeriodSeconds").unsigned_abs());
+            while self
+                .live(object)
+                .await?
+                .is_some_and(|live| live.at("metadata.uid") == object.at("metadata.uid"))
+            {
+                let id = id(object);
+                ensure!(
+                    begun.elapsed() < DELETION_TIMEOUT + grace,
+                    "{id} is not gone. See isopod why -n {} {id}",
+                    self.name
+                );
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// The answer of `isopod why`.
+    pub async fn explain(&self, object: &Value) -> String {
+        let subject = why::Object::new(object.text("kind"), Some(&self.name), name_of(object));
+        match why::ask(&self.kube, &why::Question::Object(subject), why::Options { probe: true }).await {
+            Ok(answer) => answer.to_string(),
+            Err(error) => format!("failed to examine {}: {error}", id(object)),
+        }
+    }
+}

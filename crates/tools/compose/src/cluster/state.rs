@@ -1,0 +1,115 @@
+//! How far a service has come, from its workload and its pods. Pure.
+
+use api::value::Read;
+use serde_json::Value;
+
+use crate::names::{REVISION, SERVICE_LABEL, annotation, label, name_of};
+
+/// An application often exits once or twice while its database starts.
+const RESTARTS_MAX: i64 = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum State {
+    Failed,
+    Starting,
+    /// Its health check does not pass.
+    Running,
+    Ready,
+    Completed,
+}
+
+impl State {
+    pub fn meets(self, condition: &str) -> bool {
+        self >= match condition {
+            "service_completed_successfully" => State::Completed,
+            "service_healthy" => State::Ready,
+            _ => State::Running,
+        }
+    }
+}
+
+pub fn has_condition(object: &Value, kind: &str) -> bool {
+    object
+        .list("status.conditions")
+        .iter()
+        .any(|condition| condition["type"] == kind && condition["status"] == "True")
+}
+
+/// Of a pod or a workload.
+pub fn revision(object: &Value) -> &str {
+    annotation(if object.has("spec.template") { object.at("spec.template") } else { object }, REVISION)
+}
+
+/// The status of the service's own container.
+pub fn container_status(pod: &Value) -> &Value {
+    let mut statuses = pod.list("status.containerStatuses").iter();
+    statuses.find(|status| status["name"] == label(pod, SERVICE_LABEL)).unwrap_or(&Value::Null)
+}
+
+pub fn has_ended(pod: &Value) -> bool {
+    matches!(pod.text("status.phase"), "Succeeded" | "Failed")
+}
+
+pub fn of_pod(pod: &Value) -> State {
+    let mut statuses =
+        pod.list("status.initContainerStatuses").iter().chain(pod.list("status.containerStatuses"));
+    let is_stuck = statuses.any(|status| {
+        let reason = status.text("state.waiting.reason");
+        let has_crashed = reason == "CrashLoopBackOff" || status.int("state.terminated.exitCode") != 0;
+        matches!(reason, "ImagePullBackOff" | "InvalidImageName")
+            || has_crashed && status.int("restartCount") >= RESTARTS_MAX
+    });
+
+    match container_status(pod).has("state.running") {
+        true if has_condition(pod, "Ready") => State::Ready,
+        true => State::Running,
+        false if is_stuck => State::Failed,
+        false => State::Starting,
+    }
+}
+
+pub fn of_workload(workload: &Value, pods: &[Value]) -> State {
+    if has_condition(workload, "Complete") {
+        return State::Completed;
+    }
+    if has_condition(workload, "Failed") {
+        return State::Failed;
+    }
+
+    let own = pods
+        .iter()
+        .filter(|pod| label(pod, SERVICE_LABEL) == name_of(workload) && revision(pod) == revision(workload));
+    let states: Vec<State> =
+        own.filter(|pod| !pod.has("metadata.deletionTimestamp") && !has_ended(pod)).map(of_pod).collect();
+    let wanted = workload.maybe_int("spec.replicas").unwrap_or(1);
+    let missing = ((states.len() as i64) < wanted).then_some(State::Starting);
+    states.into_iter().chain(missing).min().unwrap_or(State::Ready)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_pods_of_the_current_revision_count() {
+        let template = json!({"metadata": {"annotations": {REVISION: "new"}}});
+        let workload = json!({"metadata": {"name": "db"}, "spec": {"replicas": 1, "template": template}});
+        let running = json!({"running": {}});
+        let crashing = json!({"waiting": {"reason": "CrashLoopBackOff"}});
+        for (revision, state, ready, restarts, want) in [
+            ("new", &running, "True", 9, State::Ready),
+            ("new", &running, "False", 0, State::Running),
+            ("old", &running, "True", 0, State::Starting),
+            ("old", &crashing, "False", 9, State::Starting),
+            ("new", &crashing, "False", 1, State::Starting),
+            ("new", &crashing, "False", 3, State::Failed),
+        ] {
+            let pod = json!({"metadata": {"labels": {SERVICE_LABEL: "db"}, "annotations": {REVISION: revision}},
+                "status": {"conditions": [{"type": "Ready", "status": ready}],
+                    "containerStatuses": [{"name": "db", "state": state, "restartCount": restarts}]}});
+            assert_eq!(of_workload(&workload, &[pod]), want, "{revision} {state} {restarts}");
+        }
+    }
+}

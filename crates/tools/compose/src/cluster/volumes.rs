@@ -1,0 +1,127 @@
+//! Creates a project's claims, and copies Docker's volumes into them.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use api::value::Read;
+use serde_json::{Value, json};
+
+use super::namespace::{Namespace, POLL_INTERVAL};
+use crate::convert::helper_container;
+use crate::engine::Engine;
+use crate::model::Plan;
+use crate::names::{EXTERNAL, annotation, name_of};
+
+/// On a claim from its creation until its copy is complete. No service starts on such a claim.
+const COPYING: &str = "compose.isopod.io/copying";
+
+/// The directory to copy into each claim.
+pub type Copies = BTreeMap<String, String>;
+
+/// Changes nothing.
+pub async fn find_copies(namespace: &Namespace, plan: &Plan, is_wanted: bool) -> Result<Copies> {
+    let mut copies = Copies::new();
+    for claim in &plan.claims {
+        let name = name_of(&claim.object);
+        let Some(docker_name) = &claim.docker_name else { continue };
+        let live = namespace.live(&claim.object).await?;
+        if live.as_ref().is_some_and(|live| annotation(live, COPYING).is_empty()) {
+            if is_wanted {
+                eprintln!("note: volume {name}: it exists already, so nothing is copied into it");
+            }
+            continue;
+        }
+
+        let engine =
+            Engine::find().and_then(|engine| Ok(engine.volumes()?.contains(docker_name).then_some(engine)));
+        match engine {
+            Ok(Some(engine)) if is_wanted => {
+                copies.insert(name.to_owned(), engine.idle_volume(docker_name)?);
+            }
+            Err(error) if is_wanted => return Err(error.context("--copy-volumes")),
+            _ if live.is_some() => {
+                bail!("volume {name}: the copy of {docker_name} is incomplete. Finish it with --copy-volumes")
+            }
+            _ if !annotation(&claim.object, EXTERNAL).is_empty() => bail!(
+                "volume {name}: external: there is no such claim. Copy Docker's {docker_name} with --copy-volumes, or create the claim"
+            ),
+            Ok(Some(_)) => eprintln!(
+                "note: volume {name}: it starts without the files of Docker's {docker_name}. For those, run down --volumes, then up --copy-volumes"
+            ),
+            _ if is_wanted => eprintln!("note: volume {name}: there is no volume {docker_name} to copy"),
+            _ => {}
+        }
+    }
+    Ok(copies)
+}
+
+pub async fn create(namespace: &Namespace, plan: &Plan, copies: &Copies, timeout: Duration) -> Result<()> {
+    for claim in &plan.claims {
+        let mut object = claim.object.clone();
+        if copies.contains_key(name_of(&object)) {
+            object["metadata"]["annotations"][COPYING] = json!("true");
+        }
+        match namespace.live(&object).await? {
+            None => drop(namespace.apply(&object).await?),
+            Some(live) if namespace.owns(&live) => {
+                let external = &object["metadata"]["annotations"][EXTERNAL];
+                namespace.patch_metadata(&live, json!({"annotations": {EXTERNAL: external}})).await?;
+            }
+            Some(_) => {}
+        }
+    }
+
+    for claim in plan.claims.iter().map(|claim| &claim.object) {
+        let name = name_of(claim);
+        let Some(directory) = copies.get(name) else { continue };
+        eprintln!("copying {directory} into the volume {name}");
+        run(namespace, &copier(plan, claim, directory), timeout)
+            .await
+            .with_context(|| format!("volume {name}"))?;
+        namespace.patch_metadata(claim, json!({"annotations": {COPYING: null}})).await?;
+    }
+    Ok(())
+}
+
+fn copier(plan: &Plan, claim: &Value, directory: &str) -> Value {
+    let mut container = helper_container("copy", &["seed", "/from", "/to"]);
+    container["volumeMounts"] =
+        json!([{"name": "from", "mountPath": "/from", "readOnly": true}, {"name": "to", "mountPath": "/to"}]);
+    let spec = json!({
+        "restartPolicy": "Never",
+        "automountServiceAccountToken": false,
+        "terminationGracePeriodSeconds": 1,
+        "affinity": plan.units.first().map(|unit| unit.workload.at("spec.template.spec.affinity")),
+        "containers": [container],
+        "volumes": [
+            {"name": "from", "hostPath": {"path": directory, "type": "Directory"}},
+            {"name": "to", "persistentVolumeClaim": {"claimName": name_of(claim)}},
+        ],
+    });
+    let metadata =
+        json!({"name": format!("isopod-copy-{}", name_of(claim)), "labels": claim.at("metadata.labels")});
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+}
+
+/// `timeout` limits only the pod's start.
+async fn run(namespace: &Namespace, pod: &Value, timeout: Duration) -> Result<()> {
+    let begun = Instant::now();
+    // No pod is admitted into a new namespace before that account exists.
+    while namespace.get("ServiceAccount", "default").await?.is_none() && begun.elapsed() < timeout {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    namespace.delete(namespace.live(pod).await?.filter(|live| namespace.owns(live)).as_slice()).await?;
+    namespace.apply(pod).await?;
+
+    loop {
+        let live = namespace.live(pod).await?.context("the copying pod was deleted")?;
+        let phase = live.text("status.phase");
+        if phase == "Succeeded" {
+            return namespace.delete(&[live]).await;
+        }
+        let is_working = phase == "Running" || phase == "Pending" && begun.elapsed() < timeout;
+        ensure!(is_working, "the copy failed:\n{}", namespace.explain(pod).await);
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

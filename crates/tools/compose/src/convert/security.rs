@@ -1,0 +1,120 @@
+//! A service's user, privileges and kernel namespaces.
+
+use api::value::Read;
+use serde_json::{Value, json};
+
+use super::draft::{Draft, add_step, push};
+use crate::model::{scalar, texts};
+
+pub fn add(draft: &mut Draft<'_>) {
+    add_privileges(draft);
+    add_accounts(draft);
+    add_namespaces(draft);
+    add_sysctls(draft);
+}
+
+fn add_privileges(draft: &mut Draft<'_>) {
+    let service = draft.service;
+    // Docker filters system calls by default, and Kubernetes does not.
+    let mut context = match service.flag("privileged") {
+        true => json!({"privileged": true}),
+        false => json!({"seccompProfile": {"type": "RuntimeDefault"}}),
+    };
+    if service.flag("read_only") {
+        context["readOnlyRootFilesystem"] = json!(true);
+    }
+    for (key, field) in [("cap_add", "add"), ("cap_drop", "drop")] {
+        for name in texts(&service[key]) {
+            push(&mut context["capabilities"][field], json!(name.to_uppercase().trim_start_matches("CAP_")));
+        }
+    }
+
+    for option in texts(&service["security_opt"]) {
+        match option.split_once([':', '=']).unwrap_or((option, "true")) {
+            ("no-new-privileges", "true") => context["allowPrivilegeEscalation"] = json!(false),
+            ("no-new-privileges", "false") | ("apparmor", "docker-default") => {}
+            ("seccomp", "unconfined") => context["seccompProfile"] = json!({"type": "Unconfined"}),
+            ("apparmor", "unconfined") => context["appArmorProfile"] = json!({"type": "Unconfined"}),
+            ("apparmor", name) => {
+                context["appArmorProfile"] = json!({"type": "Localhost", "localhostProfile": name})
+            }
+            ("label", "disable") => context["seLinuxOptions"] = json!({"type": "spc_t"}),
+            _ => draft.refuse("security_opt", format!("{option} is not supported")),
+        }
+    }
+    draft.container["securityContext"] = context;
+
+    if !matches!(service.text("runtime"), "" | "runc") {
+        draft.pod["runtimeClassName"] = service["runtime"].clone();
+    }
+}
+
+fn add_accounts(draft: &mut Draft<'_>) {
+    let service = draft.service;
+    let (user, group) = service.text("user").split_once(':').unwrap_or((service.text("user"), ""));
+    for (name, field, is_group) in [(user, "runAsUser", false), (group, "runAsGroup", true)] {
+        if !name.is_empty() {
+            draft.container["securityContext"][field] = account(draft, "user", name, is_group);
+        }
+    }
+    for group in service.list("group_add") {
+        let number = account(draft, "group_add", &scalar(group), true);
+        push(&mut draft.pod["securityContext"]["supplementalGroups"], number);
+    }
+}
+
+fn account(draft: &mut Draft<'_>, key: &str, name: &str, is_group: bool) -> Value {
+    let table = draft.image.map(|image| if is_group { &image.groups } else { &image.users });
+    let number =
+        name.parse::<u32>().ok().or((name == "root").then_some(0)).or_else(|| table?.get(name).copied());
+    match (number, table) {
+        (Some(_), _) => {}
+        (None, Some(_)) => draft.refuse(key, format!("{name} was not found in the image")),
+        (None, None) => draft.refuse(
+            key,
+            format!("{name} must be looked up in the image. Write its number, or run up as root on the node"),
+        ),
+    }
+    json!(number)
+}
+
+fn add_namespaces(draft: &mut Draft<'_>) {
+    let service = draft.service;
+    for (key, field) in [("pid", "hostPID"), ("ipc", "hostIPC")] {
+        match service.text(key) {
+            "" | "private" | "shareable" => {}
+            "host" => draft.pod[field] = json!(true),
+            other => {
+                draft.refuse(key, format!("{other} is not supported: each service has a pod of its own"))
+            }
+        }
+    }
+    if !matches!(service.text("userns_mode"), "" | "host") {
+        draft.refuse("userns_mode", "only host is supported");
+    }
+
+    // The sandbox is then process 1, and reaps orphans.
+    if service.flag("init") && !service.has("pid") {
+        draft.pod["shareProcessNamespace"] = json!(true);
+    }
+}
+
+/// A kubelet admits only a few parameters, so a privileged init container sets them. Docker's rule applies: a parameter
+/// must belong to a namespace of the container's own.
+fn add_sysctls(draft: &mut Draft<'_>) {
+    for (name, value) in draft.service.entries("sysctls") {
+        let is_ipc = ["kernel.msg", "kernel.sem", "kernel.shm", "fs.mqueue."]
+            .iter()
+            .any(|start| name.starts_with(start));
+        if is_ipc && draft.service["ipc"] != "host" || name.starts_with("net.") && !draft.uses_host_network()
+        {
+            draft.setup["securityContext"] = json!({"privileged": true});
+            add_step(
+                &mut draft.setup,
+                &["write", &format!("/proc/sys/{}", name.replace('.', "/")), &scalar(value)],
+            );
+        } else {
+            draft.refuse("sysctls", format!("{name} would change the whole machine. Set it there"));
+        }
+    }
+}

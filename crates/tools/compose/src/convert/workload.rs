@@ -1,0 +1,141 @@
+//! Chooses the controller of a service's pods, and completes their template.
+
+use api::value::Read;
+use apimachinery::validation::qualified_name;
+use serde_json::{Value, json};
+
+use super::draft::Draft;
+use super::process::health_timeout;
+use crate::model::{Unit, texts};
+use crate::names::{DEPENDS_ON, REVISION, SERVICE_LABEL, digest, object_name};
+
+pub fn finish(mut draft: Draft<'_>) {
+    if is_awaited(&draft, "service_healthy") && !draft.container.has("readinessProbe") {
+        match draft.image {
+            Some(_) => {
+                draft.refuse("healthcheck", "another service waits for it to be healthy, but it has no check")
+            }
+            None => draft
+                .note("healthcheck", "the image's check is unknown, so it counts as healthy once it runs"),
+        }
+    }
+
+    let retries = job_retries(&mut draft);
+    let selector = json!({"matchLabels": draft.selector()});
+    let replicas = draft.replicas();
+    let (api_version, kind, mut spec) = match retries {
+        Some(retries) => {
+            draft.pod["restartPolicy"] = json!("Never");
+            let evicted = json!({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]});
+            let spec = json!({"parallelism": replicas, "completions": replicas, "backoffLimit": retries,
+                "podFailurePolicy": {"rules": [evicted]}});
+            ("batch/v1", "Job", spec)
+        }
+        // Only a StatefulSet waits for the end of a deleted or evicted pod before it starts the next.
+        None if draft.writes_data => (
+            "apps/v1",
+            "StatefulSet",
+            json!({"replicas": replicas, "selector": selector, "podManagementPolicy": "Parallel"}),
+        ),
+        None => (
+            "apps/v1",
+            "Deployment",
+            json!({"replicas": replicas, "selector": selector, "strategy": {"type": "Recreate"}}),
+        ),
+    };
+
+    let mut template = template(&mut draft);
+    // A Job cannot be changed, so all of its spec counts.
+    let inputs = json!([template, draft.secrets, draft.image.map(|image| &image.id), retries.map(|_| &spec)]);
+    template["metadata"]["annotations"][REVISION] = json!(digest(&inputs.to_string()));
+    spec["template"] = template;
+
+    let mut workload = draft.object(api_version, kind, &object_name(draft.name), json!({"spec": spec}));
+    let dependencies: Vec<String> =
+        draft.service.entries("depends_on").map(|(name, _)| object_name(name)).collect();
+    if !dependencies.is_empty() {
+        workload["metadata"]["annotations"][DEPENDS_ON] = json!(dependencies.join(","));
+    }
+
+    let unit = Unit {
+        service: draft.name.to_owned(),
+        workload,
+        dependencies: draft.service["depends_on"].clone(),
+        health_timeout: health_timeout(&draft),
+        secrets: draft.secrets,
+    };
+    draft.plan.units.push(unit);
+}
+
+fn is_awaited(draft: &Draft<'_>, condition: &str) -> bool {
+    draft
+        .project
+        .entries("services")
+        .any(|(_, other)| other["depends_on"][draft.name]["condition"] == condition)
+}
+
+/// How often a service that may finish is retried; `None` for one that is kept running.
+fn job_retries(draft: &mut Draft<'_>) -> Option<i64> {
+    let service = draft.service;
+    let policy = service.at("deploy.restart_policy.condition").as_str().unwrap_or(service.text("restart"));
+    let (policy, limit) = policy.split_once(':').unwrap_or((policy, ""));
+    let limit: Option<i64> = limit.parse().ok().or(service.maybe_int("deploy.restart_policy.max_attempts"));
+    let must_finish = is_awaited(draft, "service_completed_successfully");
+
+    match policy {
+        "no" | "none" | "false" => Some(0),
+        "always" | "unless-stopped" | "any" if !must_finish => None,
+        "" | "on-failure" if !must_finish && limit.is_none() && is_server(draft) => None,
+        "" => Some(0),
+        "on-failure" | "always" | "unless-stopped" | "any" => Some(limit.unwrap_or(i32::MAX.into())),
+        other => {
+            draft.refuse("restart", format!("{other} is not a restart policy"));
+            None
+        }
+    }
+}
+
+/// Most files leave `restart` out, for servers as for scripts. In doubt it is a script, which must not run twice.
+fn is_server(draft: &Draft<'_>) -> bool {
+    let service = draft.service;
+    let runs_default_program = !service.has("entrypoint")
+        && texts(&service["command"]).next().is_none_or(|word| {
+            word.starts_with('-') || draft.image.is_some_and(|image| image.program == word)
+        });
+
+    ["ports", "expose", "healthcheck.test"].iter().any(|key| service.has(key))
+        || !draft.sites().is_empty()
+        || is_awaited(draft, "service_healthy")
+        || runs_default_program && draft.image.is_none_or(|image| !image.ports.is_empty())
+}
+
+fn template(draft: &mut Draft<'_>) -> Value {
+    let mut annotations = json!({});
+    for key in ["labels", "annotations"] {
+        for (name, value) in draft.service.entries(key) {
+            match qualified_name(name).is_empty() {
+                true => annotations[name] = value.clone(),
+                false => {
+                    draft.note(key, format!("{name} is left out: it is not a valid name of an annotation"))
+                }
+            }
+        }
+    }
+    annotations[SERVICE_LABEL] = json!(draft.name);
+    annotations["kubectl.kubernetes.io/default-container"] = draft.container["name"].clone();
+
+    let mut pod = draft.pod.take();
+    pod["containers"] = [&draft.container].into_iter().chain(pod.list("containers")).cloned().collect();
+    if draft.setup.has("args") {
+        pod["initContainers"] =
+            [&draft.setup].into_iter().chain(pod.list("initContainers")).cloned().collect();
+    }
+
+    // Bind mounts, shared volumes, built images and published ports all assume one machine.
+    if let Some(node) = &draft.facts.settings.node {
+        let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
+        pod["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
+            json!({"nodeSelectorTerms": [term]});
+    }
+    json!({"metadata": {"labels": draft.labels, "annotations": annotations}, "spec": pod})
+}

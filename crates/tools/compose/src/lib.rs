@@ -1,0 +1,19 @@
+//! `isopod compose`: runs a Compose project as a namespace of ordinary objects.
+//!
+//! `source` has Compose itself resolve the files. `images` and `cluster::survey` collect the other `model::Facts`.
+//! `convert` makes objects of both (pure), and `cluster` checks, applies, awaits and removes them.
+
+#![forbid(unsafe_code)]
+
+mod cluster;
+mod command;
+mod convert;
+mod engine;
+mod images;
+mod machine;
+mod model;
+mod names;
+mod source;
+
+pub use command::Arguments;
+pub use machine::{Machine, Runtime};

@@ -1,0 +1,33 @@
+//! What the command needs of the program around it.
+
+use anyhow::Result;
+use serde_json::Value;
+
+/// The machine on which the command runs.
+pub trait Machine {
+    type Runtime: Runtime;
+
+    fn connect(&self) -> impl Future<Output = Result<kube::Client>>;
+
+    /// The container runtime of a node on this machine, if this user can reach it.
+    fn runtime(&self, node: &str) -> Option<Self::Runtime>;
+
+    fn print(&self, line: &str);
+}
+
+/// A node's images. Names are as a Compose file has them.
+pub trait Runtime {
+    /// An image's ID and its configuration in OCI's format; `None` if the node lacks it.
+    fn inspect(&self, image: &str) -> impl Future<Output = Result<Option<(String, Value)>>>;
+
+    /// An image's `/etc/passwd` and `/etc/group`.
+    fn accounts(&self, image: &str) -> impl Future<Output = Result<[String; 2]>>;
+
+    /// Imports the image of `compose-init`, which a node with an external runtime lacks.
+    fn provide_helper(&self) -> impl Future<Output = Result<()>>;
+
+    fn pull(&self, image: &str) -> impl Future<Output = Result<()>>;
+
+    /// Copies an image from Docker or Podman, and returns whether either has it.
+    fn load(&self, image: &str) -> impl Future<Output = Result<bool>>;
+}

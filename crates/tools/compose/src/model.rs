@@ -1,0 +1,158 @@
+//! The inputs and the result of a conversion. The project itself stays the JSON that Compose prints.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU16;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// What a project's namespace remembers between commands.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    /// The name before it was made valid for a namespace.
+    pub project: String,
+    pub node: Option<String>,
+    pub sites: Vec<Site>,
+    pub images: BTreeMap<String, Image>,
+}
+
+/// One `--host`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Site {
+    pub service: String,
+    pub port: Option<NonZeroU16>,
+    pub host: String,
+}
+
+impl std::str::FromStr for Site {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Site, String> {
+        let (service, host) = text.split_once('=').ok_or("expected SERVICE=HOST or SERVICE:PORT=HOST")?;
+        let host = host.to_ascii_lowercase();
+        if !apimachinery::validation::is_dns1123_subdomain(&host) || host.parse::<std::net::IpAddr>().is_ok()
+        {
+            return Err(format!("{host:?} is not a host name"));
+        }
+
+        let (service, port) = match service.split_once(':') {
+            Some((service, port)) => {
+                (service, Some(port.parse().map_err(|_| format!("{port:?} is not a port"))?))
+            }
+            None => (service, None),
+        };
+        Ok(Site { service: service.to_owned(), port, host })
+    }
+}
+
+/// What Docker takes from an image and Kubernetes does not.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Image {
+    pub id: String,
+    /// The first word of its command.
+    pub program: String,
+    pub volumes: Vec<String>,
+    /// As `80/tcp`.
+    pub ports: Vec<String>,
+    /// With Compose's keys.
+    pub healthcheck: Value,
+    pub users: BTreeMap<String, u32>,
+    pub groups: BTreeMap<String, u32>,
+}
+
+/// The content of a secret or a config.
+#[derive(Clone, Debug)]
+pub struct File {
+    pub bytes: Vec<u8>,
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
+}
+
+#[derive(Debug, Default)]
+pub struct Facts {
+    pub settings: Settings,
+    pub node_address: Option<String>,
+    pub node_architecture: Option<String>,
+    /// The internal addresses of all nodes.
+    pub node_addresses: Vec<String>,
+    pub pod_ranges: Vec<String>,
+    /// By section and name, as `secrets.password`. Directories and large files are left out, and mounted instead.
+    pub files: BTreeMap<String, File>,
+    /// The sources of bind mounts that exist and are not directories.
+    pub bound_files: BTreeSet<String>,
+}
+
+/// A key that does not have its effect under Compose.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Finding {
+    /// As `service web` or `volume data`.
+    pub owner: String,
+    pub key: String,
+    pub text: String,
+    pub is_refusal: bool,
+}
+
+/// A service with its objects.
+#[derive(Debug)]
+pub struct Unit {
+    pub service: String,
+    pub secrets: Vec<Value>,
+    pub workload: Value,
+    /// Compose's `depends_on`.
+    pub dependencies: Value,
+    /// How long a container may run without passing its health check.
+    pub health_timeout: Duration,
+}
+
+#[derive(Debug)]
+pub struct Claim {
+    pub object: Value,
+    /// `None` for an anonymous volume.
+    pub docker_name: Option<String>,
+}
+
+#[derive(Debug, Default)]
+pub struct Plan {
+    pub namespace: Value,
+    pub claims: Vec<Claim>,
+    /// Policies, Services and Ingresses, which are in place before any pod starts.
+    pub network: Vec<Value>,
+    pub units: Vec<Unit>,
+    pub findings: BTreeSet<Finding>,
+}
+
+impl Plan {
+    /// All but the namespace.
+    pub fn objects(&self) -> impl Iterator<Item = &Value> {
+        let units = self.units.iter().flat_map(|unit| unit.secrets.iter().chain([&unit.workload]));
+        self.claims.iter().map(|claim| &claim.object).chain(&self.network).chain(units)
+    }
+}
+
+pub fn texts(list: &Value) -> impl Iterator<Item = &str> {
+    list.as_array().into_iter().flatten().filter_map(Value::as_str)
+}
+
+/// A string or a number as text. Releases of Compose differ in which they print.
+pub fn scalar(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+/// Whether Docker would create the missing source of a bind mount.
+pub fn creates_source(mount: &Value) -> bool {
+    mount["bind"].is_object() && mount["bind"]["create_host_path"] != false && !is_engine_socket(mount)
+}
+
+pub fn is_engine_socket(mount: &Value) -> bool {
+    mount["source"]
+        .as_str()
+        .is_some_and(|path| path.ends_with("/docker.sock") || path.ends_with("/podman.sock"))
+}

@@ -1,0 +1,67 @@
+//! The names and labels of a project's objects. Claims are found again by them, so they must never change.
+
+use api::value::Read;
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+/// On the namespace and all objects.
+pub const PROJECT_LABEL: &str = "compose.isopod.io/project";
+/// As a label, the service's [`object_name`]; as a pod's annotation, its name in the file.
+pub const SERVICE_LABEL: &str = "compose.isopod.io/service";
+pub const NETWORK_LABEL_PREFIX: &str = "network.compose.isopod.io/";
+/// On a pod: a digest of its template, its Secrets and its image.
+pub const REVISION: &str = "compose.isopod.io/revision";
+/// On a workload: the workloads that it depends on, separated by commas.
+pub const DEPENDS_ON: &str = "compose.isopod.io/depends-on";
+/// On the namespace: what later commands reuse.
+pub const SETTINGS: &str = "compose.isopod.io/settings";
+/// On a claim that `down --volumes` keeps.
+pub const EXTERNAL: &str = "compose.isopod.io/external";
+
+/// A StatefulSet's name must leave room for a hash in a label.
+const NAME_BYTES_MAX: usize = 52;
+
+pub fn digest(text: &str) -> String {
+    Sha256::digest(text)[..5].iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A valid name for any kind of object. Different texts may share one, as `a_b` and `a-b` do.
+pub fn object_name(text: &str) -> String {
+    let name = text.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    match name.trim_matches('-') {
+        "" => digest(text),
+        name if name.len() > NAME_BYTES_MAX => format!("{}-{}", &name[..NAME_BYTES_MAX - 11], digest(text)),
+        name => name.to_owned(),
+    }
+}
+
+pub fn name_of(object: &Value) -> &str {
+    object.text("metadata.name")
+}
+
+pub fn label<'a>(object: &'a Value, key: &str) -> &'a str {
+    object["metadata"]["labels"][key].as_str().unwrap_or_default()
+}
+
+pub fn annotation<'a>(object: &'a Value, key: &str) -> &'a str {
+    object["metadata"]["annotations"][key].as_str().unwrap_or_default()
+}
+
+/// `kind/name`, as kubectl takes it.
+pub fn id(object: &Value) -> String {
+    format!("{}/{}", object.text("kind").to_lowercase(), name_of(object))
+}
+
+/// The image of a service. Built images get their registry spelled out, which Docker and Podman would choose differently.
+pub fn image_of(project: &Value, name: &str, service: &Value) -> String {
+    let image = match service.text("image") {
+        "" => format!("{}-{name}", project.text("name")).to_lowercase(),
+        image => image.to_owned(),
+    };
+    match image.split_once('/') {
+        _ if !service.has("build") => image,
+        Some((host, _)) if host == "localhost" || host.contains(['.', ':']) => image,
+        Some(_) => format!("docker.io/{image}"),
+        None => format!("docker.io/library/{image}"),
+    }
+}

@@ -1,0 +1,181 @@
+//! Reads a project through Compose, and the files that it names.
+
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, bail, ensure};
+use api::value::Read;
+use serde_json::{Value, json};
+
+use crate::model::{Facts, File};
+
+/// A Secret holds 1 MiB.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
+
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct Source {
+    /// A Compose file; later ones override earlier ones [default: compose.yaml and its override]
+    #[arg(long = "file", short, value_name = "FILE")]
+    pub files: Vec<PathBuf>,
+    /// The project's name, and its namespace's [default: the file's name key, or its directory]
+    #[arg(long, short, value_name = "NAME")]
+    pub project_name: Option<String>,
+    /// Also run the services of this profile
+    #[arg(long = "profile", value_name = "PROFILE")]
+    profiles: Vec<String>,
+    /// A file of variables [default: .env]
+    #[arg(long = "env-file", value_name = "FILE")]
+    env_files: Vec<PathBuf>,
+    /// The base of relative paths [default: the first file's directory]
+    #[arg(long, value_name = "DIRECTORY")]
+    project_directory: Option<PathBuf>,
+}
+
+fn find_compose() -> Result<Command> {
+    for (program, words) in [("docker", &["compose"][..]), ("docker-compose", &[])] {
+        let version = Command::new(program).args(words).args(["version", "--short"]).output();
+        if version.is_ok_and(|version| version.status.success() && !version.stdout.starts_with(b"1.")) {
+            let mut command = Command::new(program);
+            command.args(words);
+            return Ok(command);
+        }
+    }
+    bail!(
+        "Compose 2 or later is needed to read the file; it needs no Docker engine. Install the package docker-compose \
+         (Debian 13, conda-forge), docker-compose-v2 (Ubuntu) or docker-compose-plugin (Docker's repository). \
+         Debian 12's docker-compose is too old"
+    )
+}
+
+/// Compose doubles every dollar sign, so that its output can be read as a Compose file again.
+pub fn parse(output: &str) -> Result<Value> {
+    serde_json::from_str(&output.replace("$$", "$")).context("read the output of compose config")
+}
+
+impl Source {
+    /// Adds the flags that came after the subcommand.
+    pub fn and(mut self, later: Source) -> Source {
+        self.files.extend(later.files);
+        self.profiles.extend(later.profiles);
+        self.env_files.extend(later.env_files);
+        self.project_name = later.project_name.or(self.project_name);
+        self.project_directory = later.project_directory.or(self.project_directory);
+        self
+    }
+
+    fn config(&self, arguments: &[&str], input: Option<&Value>) -> Result<String> {
+        let mut command = find_compose()?;
+        for (flag, paths) in [
+            ("--file", &self.files[..]),
+            ("--env-file", &self.env_files[..]),
+            ("--project-directory", self.project_directory.as_slice()),
+        ] {
+            for path in paths {
+                command.arg(flag).arg(path);
+            }
+        }
+        command.args(self.project_name.iter().map(|name| format!("--project-name={name}")));
+        command.args(self.profiles.iter().map(|profile| format!("--profile={profile}")));
+        command.arg("config").args(arguments).stdout(Stdio::piped());
+        command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::inherit() });
+
+        let mut child = command.spawn().context("run Compose")?;
+        if let (Some(mut stdin), Some(input)) = (child.stdin.take(), input) {
+            stdin.write_all(input.to_string().as_bytes())?;
+        }
+        let output = child.wait_with_output()?;
+        ensure!(output.status.success(), "Compose could not read the project");
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    pub fn project(&self) -> Result<Value> {
+        parse(&self.config(&["--format", "json"], None)?)
+    }
+
+    pub fn name(&self) -> Result<String> {
+        match &self.project_name {
+            Some(name) => Ok(name.clone()),
+            None => Ok(self.project().context("name the project with -p")?.text("name").to_owned()),
+        }
+    }
+
+    /// The services of all profiles.
+    pub fn all_services(&self, project: &Value) -> Result<Vec<String>> {
+        // Standard input cannot be read a second time.
+        if self.files.iter().any(|file| file == Path::new("-")) {
+            return Ok(project.entries("services").map(|(name, _)| name.clone()).collect());
+        }
+
+        let all = Source { profiles: vec!["*".into()], ..self.clone() };
+        Ok(all.config(&["--services"], None)?.lines().map(str::to_owned).collect())
+    }
+
+    /// A variable of the environment or of `.env`. Compose does not print a secret's, so it gets a file that uses it.
+    pub fn variable(&self, name: &str) -> Result<String> {
+        let current = std::env::current_dir()?;
+        let directory = match (&self.project_directory, self.files.first()) {
+            (Some(directory), _) => Some(directory.as_path()),
+            (None, Some(file)) => file.parent(),
+            (None, None) => {
+                current.ancestors().find(|path| DEFAULT_FILES.iter().any(|file| path.join(file).exists()))
+            }
+        };
+        let source = Source {
+            files: vec!["-".into()],
+            project_name: Some("variable".into()),
+            project_directory: directory.map(|directory| current.join(directory)),
+            ..self.clone()
+        };
+
+        let file = json!({"services": {"secret": {"image": "none", "environment": {"value": format!("${{{name}?}}")}}}});
+        let project = parse(&source.config(&["--format", "json"], Some(&file))?)?;
+        Ok(project.text("services.secret.environment.value").to_owned())
+    }
+
+    /// Reads the secrets and configs that services use, and looks at the sources of bind mounts.
+    pub fn read_files(&self, project: &Value, facts: &mut Facts) -> Result<()> {
+        for (name, service) in project.entries("services") {
+            for section in ["secrets", "configs"] {
+                for source in service.list(section).iter().map(|reference| reference.text("source")) {
+                    let file = self.file(&project[section][source]);
+                    let file = file.with_context(|| format!("service {name}: {section}: {source}"))?;
+                    facts.files.extend(file.map(|file| (format!("{section}.{source}"), file)));
+                }
+            }
+
+            for mount in service.list("volumes").iter().filter(|mount| mount["type"] == "bind") {
+                let is_file = match std::fs::metadata(mount.text("source")) {
+                    Ok(metadata) => !metadata.is_dir(),
+                    // What cannot be seen is mounted as it is.
+                    Err(error) => error.kind() != ErrorKind::NotFound,
+                };
+                facts.bound_files.extend(is_file.then(|| mount.text("source").to_owned()));
+            }
+        }
+        Ok(())
+    }
+
+    fn file(&self, definition: &Value) -> Result<Option<File>> {
+        let text = match (definition.text("file"), definition.text("environment")) {
+            ("", "") => definition.text("content").to_owned(),
+            ("", variable) => self.variable(variable)?,
+            (path, _) => return read_small_file(Path::new(path)).with_context(|| format!("read {path}")),
+        };
+        Ok(Some(File { bytes: text.into_bytes(), mode: 0o444, uid: 0, gid: 0 }))
+    }
+}
+
+fn read_small_file(path: &Path) -> Result<Option<File>> {
+    let metadata = path.metadata()?;
+    if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
+        return Ok(None);
+    }
+
+    // The owner of a file that all may read is not worth an init container.
+    let mode = metadata.mode() & 0o777;
+    let (uid, gid) = if mode & 0o004 == 0 { (metadata.uid(), metadata.gid()) } else { (0, 0) };
+    Ok(Some(File { bytes: std::fs::read(path)?, mode, uid, gid }))
+}
