@@ -22,6 +22,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use client::Client;
 use component::Supervisor;
+use kubelet::runtime::containerd::Shim;
 use pki::{Pki, Subject};
 use tokio::sync::watch;
 
@@ -95,6 +96,17 @@ pub async fn place_for_runtime(config: &mut flannel::Config, endpoint: &str) -> 
     Ok(())
 }
 
+/// Installs the shim and CNI program. Pods that were started with it need it even if the flags no longer select it.
+fn install_pod_helper(flags: &ServerFlags) -> std::io::Result<PathBuf> {
+    // Earlier releases purge these directories too.
+    let directories = [&flags.data_dir, &flags.run_dir].map(|directory| directory.join("containerd/bin"));
+    embedded_helper::install(&directories)
+        .inspect(|program| tracing::debug!(program = %program.display(), "installed the pod helper"))
+        .inspect_err(
+            |error| tracing::warn!(%error, "the pod helper is unavailable, so pods start more slowly"),
+        )
+}
+
 /// Starts the components. The returned value becomes true once this run has reported the node Ready to the API.
 pub fn start(
     components: &mut Supervisor,
@@ -132,6 +144,11 @@ pub fn start(
     config.rotate_certificates = true;
     node.kubelet.apply(&mut config)?;
     config.flag_values = flags.node.kubelet_values();
+    let pod_helper = install_pod_helper(flags);
+    config.containerd.shim = match &pod_helper {
+        Ok(program) => Shim::Isopod(program.clone()),
+        Err(error) => Shim::Unavailable(error.to_string()),
+    };
     flags.node.runtime.apply(&mut config)?;
     UsualPaths::new(&flags.data_dir, &flags.run_dir).take(&mut config, flags.has(Part::Flannel));
     let endpoint = config.container_runtime_endpoint.clone().unwrap_or_else(|| config.containerd.endpoint());
@@ -175,7 +192,7 @@ pub fn start(
         network::keep_removed(components, "kube-proxy", kube_proxy::cleanup);
     }
 
-    let config = flags.flannel_config()?;
+    let config = flannel::Config { plugin_binary: pod_helper.ok(), ..flags.flannel_config()? };
     if flags.has(Part::Flannel) {
         // A user who can open the lock of the address leases can keep pods from starting.
         kubelet::files::make_private(&config.cni_state_dir).context("create the CNI directory")?;
