@@ -1,0 +1,225 @@
+//! The shim under a private containerd, driven by `ctr`. Both come from `PATH`; `ISOPOD_TEST_RUNTIME` names another
+//! OCI runtime than runc.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Runs `script` with the functions of `host.sh`. It must print `expected`, and leave nothing behind.
+#[track_caller]
+fn check(script: &str, expected: &[&str]) {
+    static NEXT: AtomicUsize = AtomicUsize::new(0);
+    if !(prerequisites::root()
+        && ["containerd", "ctr", "runc", "script"].into_iter().all(prerequisites::program))
+    {
+        return;
+    }
+
+    let namespace = format!("shim-test-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+    let output = Command::new("timeout")
+        .args([
+            "--signal=KILL",
+            "180",
+            "unshare",
+            "--net",
+            "--pid",
+            "--mount-proc",
+            "--kill-child",
+            "bash",
+            "-c",
+        ])
+        .arg(format!("{}\n{script}\nassert_clean", include_str!("host.sh")))
+        .env("SHIM", env!("CARGO_BIN_EXE_pod-helper"))
+        .env("RUNTIME", std::env::var("ISOPOD_TEST_RUNTIME").unwrap_or("runc".into()))
+        .env("CONTAINERD_NAMESPACE", &namespace)
+        .env_remove("CONTAINERD_ADDRESS")
+        .output()
+        .expect("run the script");
+
+    let hierarchies =
+        fs::read_dir("/sys/fs/cgroup").expect("list cgroups").flatten().map(|entry| entry.path());
+    for hierarchy in hierarchies.chain(["/sys/fs/cgroup".into()]) {
+        remove_cgroup(&hierarchy.join(&namespace));
+    }
+
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(String::from_utf8_lossy(&output.stdout).lines().collect::<Vec<_>>(), expected, "{log}");
+    assert!(output.status.success(), "{log}");
+}
+
+fn remove_cgroup(path: &Path) {
+    for entry in fs::read_dir(path).into_iter().flatten().flatten() {
+        remove_cgroup(&entry.path());
+    }
+    let _ = fs::remove_dir(path);
+}
+
+#[test]
+fn streams_and_exit_codes_arrive_whole() {
+    let script = r#"
+        status run short 'echo out; echo error >&2; exit 3' --rm 2>errors
+        grep -x error errors
+        run pod 'sleep 999' -d
+        status execute pod 'kill -40 $$'
+
+        # ctr passes on the end of input only after the process has started.
+        { seq 200000; eventually test -e reading; } | execute pod ': >/test/reading; cat' | cmp - <(seq 200000)
+
+        files=$(ls /proc/"$(shim_of pod)"/fd | wc -l)
+        (for code in 1 2 3 4 5 6; do status execute pod "exit $code" & done; wait) | sort | xargs
+        has_no_more_files() { test "$(ls /proc/"$(shim_of pod)"/fd | wc -l)" -le "$files"; }
+        eventually has_no_more_files
+        remove pod"#;
+    check(script, &["out", "3", "error", "168", "1 2 3 4 5 6"]);
+}
+
+#[test]
+fn a_terminal_has_its_size_input_and_last_output() {
+    let script = r#"
+        echo 'until [ "$(stty size)" = "33 99" ]; do sleep 0.05; done; read word; seq 9000; echo "got $word"; exit 4' >dialog
+        export -f run execute
+        mkfifo keys
+        run pod 'sleep 999' -d
+
+        for command in 'run first "sh /test/dialog" -t --rm' 'execute pod "sh /test/dialog" -t'; do
+            echo hello >keys &
+            SHELL=$BASH script -qec "stty rows 33 cols 99; $command" /dev/null <>keys >screen || echo $?
+            grep -o 'got hello' screen
+        done
+        remove pod"#;
+    check(script, &["4", "got hello", "4", "got hello"]);
+}
+
+#[test]
+fn output_goes_to_a_file_or_a_logger() {
+    let script = r#"
+        printf '#!/bin/sh\nexec 5>&- >/run/test/logged; echo $CONTAINER_ID "$@"; cat <&3; cat <&4' >logger
+        chmod +x logger
+        run a 'echo 1; echo 2 >&2' --rm --log-uri file:///run/test/new/file
+        run b 'echo 3; echo 4 >&2' --rm --log-uri 'binary:///run/test/logger?key=value'
+        sort new/file
+        cat logged"#;
+    check(script, &["1", "2", "b key value", "3", "4"]);
+}
+
+#[test]
+fn failures_name_their_cause() {
+    let script = r#"
+        RUNTIME=no-runtime run a true 2>&1 | grep -o 'failed to run no-runtime'
+        run b true --log-uri binary:///no-logger 2>&1 | grep -o 'failed to run /no-logger'
+        run c true --env PATH=/nowhere 2>&1 | grep -o 'not found in $PATH'
+
+        run pod 'sleep 999' -d
+        ctr task exec --exec-id e pod no-program 2>&1 | grep -o 'OCI runtime exec failed'
+        ctr task resume pod 2>&1 | grep -o 'cannot resume in a running state'
+        remove pod"#;
+    let causes = [
+        "failed to run no-runtime",
+        "failed to run /no-logger",
+        "not found in $PATH",
+        "OCI runtime exec failed",
+        "cannot resume in a running state",
+    ];
+    check(script, &causes);
+}
+
+#[test]
+fn a_container_in_a_shared_pid_namespace_exits_last_of_its_processes() {
+    let script = r#"
+        record_events
+        run pod 'sleep 999 & exec sleep 999' -d --with-ns pid:/proc/1/ns/pid
+        ctr task pause pod
+        status has_state pod PAUSED
+        ctr task resume pod
+        execute pod 'exec sleep 999' -d
+        ctr task ps pod | grep -c '^[0-9]'
+        ctr task metrics pod | awk '/pids.current/ { print $2 }'
+
+        ctr task kill pod
+        eventually has_state pod STOPPED
+        eventually not grep -qsx sleep /proc/[0-9]*/comm
+        collect_exit_code pod
+        task_events
+        grep /tasks/exit events | grep -o 'status":[0-9]*' | cut -d: -f2 | xargs"#;
+    check(
+        script,
+        &["0", "3", "3", "143", "create start paused resumed exec-added exec-started exit delete", "137 143"],
+    );
+}
+
+#[test]
+fn an_oom_kill_is_announced_before_the_exit() {
+    let script = r#"
+        record_events
+        status run pod 'exec tail /dev/zero' --rm --memory-limit 20000000
+        task_events"#;
+    check(script, &["137", "create start oom exit delete"]);
+}
+
+#[test]
+fn exit_code_and_output_wait_for_a_killed_containerd() {
+    let script = r#"
+        mkfifo go
+        run pod 'sleep 999' -d
+        run job 'read word </test/go; echo last words; exit 7' -d --fifo-dir /run/test/fifos
+        kill_containerd
+        echo >go
+        eventually not test -e "/proc/$(pid_of job)"
+
+        start_containerd
+        cat fifos/*/job-stdout
+        collect_exit_code job
+        execute pod 'echo alive'
+        remove pod"#;
+    check(script, &["last words", "7", "alive"]);
+}
+
+#[test]
+fn the_containers_of_a_killed_shim_are_removed_and_reported_as_killed() {
+    let script = r#"
+        record_events
+        run a 'sleep 999' -d
+        run b 'sleep 999' -d
+        kill -9 "$(shim_of a)"
+
+        eventually grep '/tasks/delete.*"a"' events
+        eventually grep '/tasks/delete.*"b"' events
+        grep -c '/tasks/exit.*status":137' events"#;
+    check(script, &["2"]);
+}
+
+#[test]
+fn a_stuck_creation_blocks_nothing_and_is_cleaned_up_after_a_killed_shim() {
+    let script = r#"
+        mkfifo go
+        printf '#!/bin/sh\ncase "$*" in *" create "*) : >/run/test/stuck; read x </run/test/go; esac; exec %s "$@"' \
+            "$RUNTIME" >bin/slow
+        chmod +x bin/slow
+        run pod 'sleep 999' -d
+        RUNTIME=slow run late 'sleep 999' -d &
+        eventually test -e stuck
+
+        status execute pod 'exit 5'
+        status run other 'exit 6' --rm
+        kill -9 "$(shim_of pod)"
+        echo 1<>go
+        wait $! || echo failed"#;
+    check(script, &["5", "6", "failed"]);
+}
+
+#[test]
+fn an_idle_shim_sleeps_behind_a_private_socket() {
+    let script = r#"
+        run pod 'sleep 999' -d
+        execute pod true
+        shim=/proc/$(shim_of pod)
+        stat -c %a /run/containerd/s /run/containerd/s/*
+        ls "$shim/task" | wc -l
+        awk '/^SigBlk/ { print $2 }' "/proc/$(pid_of pod)/status"
+
+        stays_asleep() { before=$(grep ctxt "$shim/status"); sleep 1.5; test "$before" = "$(grep ctxt "$shim/status")"; }
+        eventually stays_asleep
+        remove pod"#;
+    check(script, &["700", "600", "1", "0000000000000000"]);
+}
