@@ -2,8 +2,11 @@
 # Sets up a private containerd, as the first process of new namespaces. A test's script follows.
 set -eu
 mount -t tmpfs tmpfs /run
-# crun refuses most hybrid hosts.
-if mountpoint -q /sys/fs/cgroup/unified; then umount /sys/fs/cgroup/unified; fi
+# crun refuses most hybrid hosts, and writes plain files in place of the hidden hierarchy.
+if mountpoint -q /sys/fs/cgroup/unified; then
+  umount /sys/fs/cgroup/unified
+  mount -t tmpfs tmpfs /sys/fs/cgroup/unified
+fi
 mkdir -p /run/test/{bin,image,layer/bin}
 cd /run/test
 PATH=/run/test/bin:$PATH:/usr/sbin
@@ -68,7 +71,7 @@ assert_clean() {
   eventually not grep /run/test/state /proc/mounts
   eventually not compgen -G '/run/containerd/s/*'
   eventually not compgen -G "/sys/fs/cgroup/$CONTAINERD_NAMESPACE/*/"
-  eventually not compgen -G "/sys/fs/cgroup/*/$CONTAINERD_NAMESPACE/*/"
+  eventually not compgen -G "/sys/fs/cgroup/*/$CONTAINERD_NAMESPACE/*/tasks"
 }
 
 cat >config.toml <<EOF

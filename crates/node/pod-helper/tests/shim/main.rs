@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 fn check(script: &str, expected: &[&str]) {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     if !(prerequisites::root()
-        && ["containerd", "ctr", "runc", "script"].into_iter().all(prerequisites::program))
+        && ["containerd", "ctr", "runc", "script", "python3"].into_iter().all(prerequisites::program))
     {
         return;
     }
@@ -222,4 +222,55 @@ fn an_idle_shim_sleeps_behind_a_private_socket() {
         eventually stays_asleep
         remove pod"#;
     check(script, &["700", "600", "1", "0000000000000000"]);
+}
+
+/// ctr has no command for an update, so this sends the request itself, in version 3 of the API.
+#[test]
+fn limits_are_updated_and_a_signal_reaches_all_processes() {
+    let script = r#"
+        run pod 'sleep 999 & : >/test/started; wait $!' -d --memory-limit 52428800
+        python3 - /run/containerd/s/* <<'END'
+import socket, struct, sys
+field = lambda tag, value: bytes([tag << 3 | 2, len(value)]) + value
+update = field(1, b"pod") + field(2, field(2, b'{"memory":{"limit":41943040}}'))
+request = field(1, b"containerd.task.v3.Task") + field(2, b"Update") + field(3, update)
+shim = socket.socket(socket.AF_UNIX)
+shim.connect(sys.argv[1])
+shim.sendall(struct.pack(">IIBB", len(request), 1, 1, 0) + request)
+shim.recv(1)
+END
+        ctr task metrics pod | grep -o 41943040
+
+        eventually test -e started
+        ctr task kill --all pod
+        eventually has_state pod STOPPED
+        collect_exit_code pod"#;
+    check(script, &["41943040", "143"]);
+}
+
+/// CRIU depends too much on the kernel, so the runtime here only records a checkpoint, and restores by running anew.
+#[test]
+fn checkpoint_and_restore_reach_the_runtime() {
+    let script = r#"
+        cat >bin/recorder <<'END'
+#!/bin/bash
+case "$*" in
+*" checkpoint "*) echo "$*" >/run/test/call ;;
+*" restore "*) exec "$RUNTIME" $(sed -E 's/ restore / run /; s/--(image|work)-path \S+|--no-subreaper//g' <<<"$*") ;;
+*) exec "$RUNTIME" "$@" ;;
+esac
+END
+        chmod +x bin/recorder
+        RUNTIME=recorder run pod '[ -e /test/call ] && exit 8; : >/test/started; sleep 999' -d
+        eventually test -e started
+        ctr container checkpoint --task pod test.invalid/saved:1
+        grep -o -- '--image-path\|--leave-running' call
+        remove pod
+
+        record_events
+        ctr container restore --live copy test.invalid/saved:1 >&2 || true
+        eventually grep /tasks/exit events
+        grep /tasks/exit events | grep -o 'status":[0-9]*' | cut -d: -f2
+        remove copy || true"#;
+    check(script, &["--image-path", "--leave-running", "8"]);
 }
