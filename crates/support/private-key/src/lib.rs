@@ -3,14 +3,14 @@
 #![forbid(unsafe_code)]
 
 use rcgen::KeyPair;
-use x509::der::{self, Element, oid, positive, sequence, tlv};
+use x509::der::{self, oid, positive, sequence, tlv};
 use x509::pem::Block;
 
 const RSA: &[u64] = &[1, 2, 840, 113549, 1, 1, 1];
 const ELLIPTIC: &[u64] = &[1, 2, 840, 10045, 2, 1];
 const NULL: &[u8] = &[0x05, 0];
-/// The tag of the curve within an elliptic private key (RFC 5915).
-const CURVE: u8 = 0xa0;
+const P256: &[u64] = &[1, 2, 840, 10045, 3, 1, 7];
+const P384: &[u64] = &[1, 3, 132, 0, 34];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -58,13 +58,8 @@ fn convert(block: &Block) -> Result<KeyPair, Error> {
     // Like Go, go by the content: some tools put one form under the label of another.
     read(&block.der)
         .or_else(|| read(&wrapped(RSA, NULL)))
-        .or_else(|| read(&wrapped(ELLIPTIC, curve(&block.der)?)))
+        .or_else(|| [P256, P384].into_iter().find_map(|curve| read(&wrapped(ELLIPTIC, &oid(curve)))))
         .ok_or(Error::Unusable)
-}
-
-fn curve(sec1: &[u8]) -> Option<&[u8]> {
-    let parts = Element::only(sec1, "key").and_then(|key| key.parts(der::SEQUENCE, "key")).ok()?;
-    parts.into_iter().find(|part| part.tag == CURVE).map(|part| part.content)
 }
 
 #[cfg(test)]
