@@ -48,6 +48,7 @@ impl Plan<'_> {
                 .push("the releases of HelmCharts keep running; install helm to change them".into());
         }
 
+        self.check_dns(&cluster)?;
         self.check_volumes(&survey.volumes);
         let changes = cluster.edit(&store::edits(&survey.volumes, &self.facts))?;
         self.changes = changes.iter().map(ToString::to_string).collect();
@@ -162,6 +163,23 @@ impl Plan<'_> {
             self.settings.set("cluster-init", true);
             self.settings.set("token", membership::token::random_password());
         }
+    }
+
+    fn check_dns(&mut self, cluster: &import::Cluster) -> Result<()> {
+        let custom = cluster.get("configmaps", "kube-system", cluster_dns::CUSTOM_CONFIG_MAP);
+        let Some(custom) = custom.filter(|map| map.has("data") && self.facts.has("cluster-dns")) else {
+            return Ok(());
+        };
+
+        let domain = self.settings.get("cluster-domain").unwrap_or("cluster.local");
+        for problem in
+            cluster_dns::coredns_custom_problems(&serde_json::from_value(custom["data"].clone())?, domain)
+        {
+            self.settings
+                .notes
+                .push(format!("coredns-custom: {problem}. --set disable=cluster-dns keeps CoreDNS"));
+        }
+        Ok(())
     }
 
     fn check_volumes(&mut self, volumes: &[import::Volume]) {

@@ -29,7 +29,14 @@ impl Plan<'_> {
 
     /// Applies the user's flags, and notes the settings that the steps depend on.
     pub fn fix_settings(&mut self) {
-        self.settings.flags.extend(self.config.overrides.clone());
+        for (name, values) in &self.config.overrides {
+            let adds = ["disable", "tls-san"].contains(&name.as_str()) || name.ends_with("-arg");
+            if !adds || values.is_empty() {
+                self.settings.flags.remove(name);
+            }
+            values.iter().for_each(|value| self.settings.add(name, value));
+        }
+
         self.facts.disabled =
             crate::settings::list(&self.settings.flags, "disable").map(str::to_owned).collect();
         if let Some(directory) = self.settings.get("default-local-storage-path") {
