@@ -14,7 +14,7 @@ use crate::edits::RETIRED;
 use crate::keys::unfinished_rotation;
 use crate::volumes::{self, Volume};
 
-/// How many objects a refusal or warning names.
+/// How many objects a refusal names.
 const NAMES_SHOWN: usize = 5;
 
 #[derive(Clone, Debug, Default)]
@@ -127,17 +127,6 @@ impl Cluster {
             warnings.push(format!(
                 "the node {} runs Kubernetes {}, and Isopod is {VERSION}",
                 node.name, node.version
-            ));
-        }
-
-        let runs_once =
-            |pod: &Value| pod.text("spec.restartPolicy") == "Never" && pod.text("status.phase") == "Running";
-        let pods: Vec<String> =
-            self.entries("pods").filter(|(_, pod)| runs_once(pod)).map(|(id, _)| id.to_string()).collect();
-        if !pods.is_empty() {
-            warnings.push(format!(
-                "{}: running with restartPolicy Never, so the work is interrupted",
-                some_of(&pods)
             ));
         }
         warnings

@@ -24,6 +24,7 @@ mod hardening;
 mod history;
 mod joining;
 mod kubectl;
+mod leaving;
 mod lifecycle;
 mod load_balancers;
 mod machine;
@@ -128,6 +129,7 @@ const SCENARIOS: &[Scenario] = &[
     ("the_hardened_example_meets_the_cis_benchmark", hardening::the_hardened_example_meets_the_cis_benchmark),
     ("three_servers_outlive_each_of_them", servers::three_servers_outlive_each_of_them),
     ("recovery_runbooks_work_as_printed", recovery::runbooks_work_as_printed),
+    ("leaving_takes_objects_secrets_and_tokens_along", leaving::objects_secrets_and_tokens_come_along),
     ("recovery_joins_resume_and_flags_must_agree", recovery::joins_resume_and_flags_must_agree),
     ("acme_three_servers_share_and_renew_certificates", acme::three_servers_share_and_renew_certificates),
     (

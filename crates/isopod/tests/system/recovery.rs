@@ -15,7 +15,12 @@ const VOLUME: &str = "data/volumes/pvc-1_default_data/table";
 
 /// The machines and commands below a heading of the runbooks.
 pub fn commands(heading: &str) -> Vec<(&'static str, &'static str)> {
-    let (_, section) = RUNBOOKS.split_once(&format!("\n## {heading}\n")).expect("the runbook");
+    commands_of(RUNBOOKS, heading)
+}
+
+/// The machines and commands below a heading of a page.
+pub fn commands_of(page: &'static str, heading: &str) -> Vec<(&'static str, &'static str)> {
+    let (_, section) = page.split_once(&format!("\n## {heading}\n")).expect("the runbook");
     let lines = section.lines().take_while(|line| !line.starts_with("## "));
     let commands: Vec<_> = lines.filter_map(|line| line.strip_prefix("    ")?.split_once("# ")).collect();
     assert!(!commands.is_empty(), "{heading} has no commands");
