@@ -169,6 +169,7 @@ fn exit_code_and_output_wait_for_a_killed_containerd() {
 
         start_containerd
         cat fifos/*/job-stdout
+        eventually has_state job STOPPED
         collect_exit_code job
         execute pod 'echo alive'
         remove pod"#;
@@ -273,4 +274,12 @@ END
         grep /tasks/exit events | grep -o 'status":[0-9]*' | cut -d: -f2
         remove copy || true"#;
     check(script, &["--image-path", "--leave-running", "8"]);
+}
+
+/// The ctr of containerd 1.6.20, like its CRI, stops reading as soon as it learns of the exit.
+#[test]
+fn a_reader_that_lags_behind_the_exit_gets_all_output() {
+    let script = r#"
+        run job 'seq 30000; : >/test/written' --rm | { eventually test -e written; sleep 0.5; wc -l; }"#;
+    check(script, &["30000"]);
 }

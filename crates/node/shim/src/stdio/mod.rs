@@ -25,6 +25,8 @@ use terminal::ConsoleSocket;
 
 const CHUNK_LENGTH: usize = 16 << 10;
 const TERMINAL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an exit waits for its output to be read. A detached container has no reader.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a deletion waits for output, which a background process or a stuck reader can hold up forever.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -56,7 +58,9 @@ pub struct Streams {
     size: Cell<Option<(u16, u16)>>,
     hung_up: Cell<bool>,
     logger: Cell<Option<Logger>>,
+    /// The outputs that are still being copied, and those that their reader has not emptied yet.
     open_outputs: Cell<usize>,
+    unread_outputs: Cell<usize>,
     closed: Cell<bool>,
 }
 
@@ -175,6 +179,7 @@ impl Streams {
 
     fn begin_output(self: &Rc<Self>) -> Rc<Self> {
         self.open_outputs.update(|count| count + 1);
+        self.unread_outputs.update(|count| count + 1);
         self.clone()
     }
 
@@ -184,6 +189,7 @@ impl Streams {
         if let Some(sink) = sink {
             sink.close().await;
         }
+        self.unread_outputs.update(|count| count - 1);
     }
 
     /// Runs `work` until the streams are closed.
@@ -212,6 +218,12 @@ impl Streams {
     /// Closes the terminal, if any, after its remaining output.
     pub fn hang_up(&self) {
         self.hung_up.set(true);
+    }
+
+    /// Waits until the output of a process that has exited is read.
+    pub async fn flush(&self) {
+        self.hang_up();
+        executor::timeout(READ_TIMEOUT, executor::until(|| self.unread_outputs.get() == 0)).await;
     }
 
     /// Waits for the remaining output, then releases everything.

@@ -157,6 +157,8 @@ impl Container {
 
             container.init.settled().await;
             Box::pin(container.end_other_processes()).await;
+            // Some releases of containerd, such as 1.6.20, stop reading when they learn of the exit.
+            container.init.streams.flush().await;
             container.init.announce_exit(container.id(), exit, &container.events);
         });
     }
