@@ -136,7 +136,7 @@ pub fn info() -> Result<Vec<u8>> {
 
     let info = RuntimeInfo {
         name: "io.containerd.isopod.v2".into(),
-        version: Some(RuntimeVersion { version: crate::VERSION.into() }),
+        version: Some(RuntimeVersion { version: env!("CARGO_PKG_VERSION").into() }),
         options: packed.is(options::TYPE).then_some(packed),
         features,
     };
