@@ -7,6 +7,7 @@ mod certificates;
 mod component_line;
 mod component_version;
 mod components;
+mod compose;
 mod connect;
 mod console;
 mod down;
@@ -182,6 +183,8 @@ pub enum Command {
     Undo(Box<undo::Flags>),
     /// Add k3s' kinds HelmChart and HelmChartConfig to the cluster
     EnableHelmCharts(connect::Target),
+    /// Run a Compose project
+    Compose(Box<compose::Flags>),
     /// Inspect network policies
     Policy {
         #[command(subcommand)]
@@ -414,6 +417,7 @@ pub async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
             Ok(())
         }
         Command::Console(flags) => console::run(&flags).await,
+        Command::Compose(flags) => compose::run(*flags).await,
         Command::Undo(flags) => undo::run(&flags).await,
         Command::History(flags) => history::run(&flags).await,
         Command::Policy { command } => policy::run(command).await,

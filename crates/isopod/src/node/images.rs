@@ -18,7 +18,7 @@ pub fn socket(flags: &ServerFlags) -> PathBuf {
     }
 }
 
-fn ctr(socket: &Path) -> Result<Command> {
+pub fn ctr(socket: &Path) -> Result<Command> {
     if find_program("ctr").is_none() {
         bail!("ctr is missing; it comes with containerd (apt-get install containerd)");
     }

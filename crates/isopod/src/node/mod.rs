@@ -3,6 +3,7 @@
 pub mod addons;
 mod archive;
 mod archives;
+pub mod compose_init;
 pub mod dns_endpoints;
 mod dns_policies;
 pub mod edge;
@@ -162,6 +163,9 @@ pub fn start(
             Box::pin(async move {
                 if let Some(pause) = pause {
                     pause(endpoint).await?;
+                }
+                if let Err(error) = compose_init::import(&socket).await {
+                    tracing::warn!("failed to import the image for Compose projects: {error:#}");
                 }
                 archives::import_new(&data_dir, &socket).await;
                 Ok(())

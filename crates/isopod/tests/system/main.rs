@@ -13,6 +13,7 @@ mod claims;
 mod cluster;
 mod commands;
 mod components;
+mod compose;
 mod console;
 mod credentials;
 mod devices;
@@ -125,6 +126,10 @@ const SCENARIOS: &[Scenario] = &[
     ("console_works_in_a_browser", console::works_in_a_browser),
     ("history_tells_each_user_what_they_may_read", history::tells_each_user_what_they_may_read),
     ("undo_brings_back_a_namespace_with_its_files", undo::brings_back_a_namespace_with_its_files),
+    (
+        "compose_project_answers_over_https_and_keeps_its_files",
+        compose::a_project_answers_over_https_and_keeps_its_files,
+    ),
     ("history_is_complete_on_a_server_that_was_down", history::is_complete_on_a_server_that_was_down),
     ("the_hardened_example_meets_the_cis_benchmark", hardening::the_hardened_example_meets_the_cis_benchmark),
     ("three_servers_outlive_each_of_them", servers::three_servers_outlive_each_of_them),

@@ -200,7 +200,7 @@ pub fn architecture() -> &'static str {
 }
 
 /// The libraries the dynamic loader would load for `program`, and the loader; none for static programs.
-fn shared_libraries(program: &Path) -> Result<BTreeSet<PathBuf>> {
+pub fn shared_libraries(program: &Path) -> Result<BTreeSet<PathBuf>> {
     let output = Command::new("ldd").arg(program).output().context("run ldd")?;
     let text = String::from_utf8_lossy(&output.stdout);
     if text.contains("not found") {

@@ -26,7 +26,12 @@ pub fn file(node: &str) -> String {
 pub fn reported(node: &Value) -> Vec<String> {
     let images = items(&node["status"]["images"]).iter().map(|image| items(&image["names"]));
     let names = images.filter(|names| !names.iter().any(|name| text(name).contains('@'))).flatten().map(text);
-    names.filter(|name| !name.starts_with("isopod.local/pause:")).map(str::to_owned).collect()
+    names
+        .filter(|name| {
+            !name.starts_with("isopod.local/pause:") && !name.starts_with("isopod.local/compose-init:")
+        })
+        .map(str::to_owned)
+        .collect()
 }
 
 /// The imported images of a node, except those that are `saved` with the same name and content.

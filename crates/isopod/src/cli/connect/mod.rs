@@ -58,6 +58,15 @@ impl Target {
         choice.connect(local).await
     }
 
+    /// The run directory of the addressed cluster if it is on this machine, and otherwise the configured one.
+    pub fn local_run_dir(&self) -> Option<PathBuf> {
+        let local = LocalCluster::find(self.cluster_name.as_deref()).ok()?;
+        let choice = self.choose(&local, &UserFiles::from_environment()).ok()?;
+        let config = kube::Config::new(choice.server()?.0.parse().ok()?);
+        let configured = local.0.run_dir.clone();
+        Some(local.addressed_by(&choice, &config).map_or(configured, |addressed| addressed.0.run_dir))
+    }
+
     fn choose(&self, local: &LocalCluster, user: &UserFiles) -> Result<Choice, Outage> {
         let context = self.context.as_deref();
         let given = self.kubeconfig.as_ref().map_or(&user.listed[..], std::slice::from_ref);

@@ -42,7 +42,21 @@ pub fn find(name: &str) -> Result<Image> {
     bail!("the image {name} was not found:{failures}")
 }
 
+/// Looks only among the images of this process's user, where its builds put them.
+pub fn find_own(name: &str) -> Option<Image> {
+    let programs = ["docker", "podman"].into_iter().filter_map(find_program);
+    programs
+        .map(|program| Image { name: name.to_owned(), program, owner: None })
+        .find(|image| image.id().is_ok())
+}
+
 impl Image {
+    pub fn id(&self) -> Result<String> {
+        let output = self.command(&["image", "inspect", "--format={{.Id}}"]).output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+        Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    }
+
     fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.args(words).args(["--", &self.name]).stdin(Stdio::null());

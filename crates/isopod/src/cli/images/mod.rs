@@ -1,7 +1,7 @@
 //! `isopod images`: manages the images in the node's runtime.
 
 mod archive;
-mod builders;
+pub mod builders;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -127,7 +127,9 @@ impl volume_copy::Node for ThisNode {
                 let repository = name.rsplit_once(':').map(|(repository, _)| repository);
                 let was_pulled =
                     image.repo_digests.iter().any(|digest| digest.split('@').next() == repository);
-                if was_pulled || runtime != "containerd" || name.starts_with("isopod.local/pause:") {
+                let is_built_in =
+                    matches!(repository, Some("isopod.local/pause" | "isopod.local/compose-init"));
+                if was_pulled || runtime != "containerd" || is_built_in {
                     images.others.push(name);
                 } else {
                     images.ids.insert(name.clone(), image.id.clone());

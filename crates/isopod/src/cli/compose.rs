@@ -1,0 +1,154 @@
+//! `isopod compose`: gives the crate `compose` its cluster, and the images of this machine's node.
+
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use kubelet::cri::Cri;
+use serde_json::Value;
+
+use crate::cli::connect::Target;
+use crate::cli::images::builders;
+use crate::cli::tools;
+use crate::host::output::print_line;
+use crate::host::run_dir::Record;
+use crate::node::{compose_init, images};
+
+#[derive(Debug, clap::Args)]
+pub struct Flags {
+    #[command(flatten)]
+    arguments: compose::Arguments,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub async fn run(flags: Flags) -> ! {
+    let code = Box::pin(flags.arguments.run(&flags.target)).await.unwrap_or_else(|error| {
+        eprintln!("isopod: {error:#}");
+        1
+    });
+    std::process::exit(code)
+}
+
+impl compose::Machine for Target {
+    type Runtime = Containerd;
+
+    async fn connect(&self) -> Result<kube::Client> {
+        Ok(Target::connect(self).await?)
+    }
+
+    fn runtime(&self, node: &str) -> Option<Containerd> {
+        let cluster = self.local_run_dir()?;
+        let is_of_node = |run_dir: &PathBuf| {
+            Record::read(run_dir)
+                .ok()
+                .flatten()
+                .and_then(|record| record.node)
+                .is_some_and(|own| own.name == node)
+        };
+        let run_dir = [cluster.join("nodes").join(node), cluster].into_iter().find(is_of_node)?;
+
+        let endpoint = tools::endpoint(&run_dir).ok()?;
+        let socket = PathBuf::from(endpoint.strip_prefix("unix://").unwrap_or(&endpoint));
+        UnixStream::connect(&socket).ok()?;
+        Some(Containerd { cri: Cri::new(&socket.to_string_lossy()), socket, run_dir })
+    }
+
+    fn print(&self, line: &str) {
+        print_line!("{line}");
+    }
+}
+
+pub struct Containerd {
+    cri: Cri,
+    socket: PathBuf,
+    run_dir: PathBuf,
+}
+
+fn full_name(image: &str) -> Result<String> {
+    kubelet::full_image_name(image).with_context(|| format!("{image:?} is not an image's name"))
+}
+
+/// Empty if the image lacks the file. A link out of the image would lead to this machine's.
+fn read_inside(root: &Path, file: &str) -> Result<String> {
+    let path = match root.join(file).canonicalize() {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(String::new()),
+        path => path?,
+    };
+    ensure!(
+        path.starts_with(root) && path.is_file(),
+        "/{file} is not a plain file of the image. Use numbers"
+    );
+    Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
+}
+
+impl Containerd {
+    async fn ctr(&self, arguments: &[&str]) -> Result<Vec<u8>> {
+        let output = images::ctr(&self.socket)?.args(arguments).output().await.context("run ctr")?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+        Ok(output.stdout)
+    }
+
+    async fn id(&self, image: &str) -> Result<Option<String>> {
+        Ok(self.cri.image_status(&full_name(image)?).await?.map(|image| image.id))
+    }
+}
+
+impl compose::Runtime for Containerd {
+    async fn inspect(&self, image: &str) -> Result<Option<(String, Value)>> {
+        let Some(id) = self.id(image).await? else { return Ok(None) };
+        // The CRI's description of an image leaves out its health check.
+        let config = serde_json::from_slice(&self.ctr(&["content", "get", &id]).await?)?;
+        Ok(Some((id, config)))
+    }
+
+    async fn accounts(&self, image: &str) -> Result<[String; 2]> {
+        let id = self.id(image).await?.context("the image is gone")?;
+        let root = self.run_dir.canonicalize()?.join(format!("image-{}", std::process::id()));
+        let target = root.to_string_lossy();
+        std::fs::create_dir_all(&root)?;
+
+        self.ctr(&["images", "mount", &id, &target]).await?;
+        let [users, groups] = ["etc/passwd", "etc/group"].map(|file| read_inside(&root, file));
+        self.ctr(&["images", "unmount", "--rm", &target]).await?;
+        std::fs::remove_dir(&root)?;
+        Ok([users?, groups?])
+    }
+
+    async fn provide_helper(&self) -> Result<()> {
+        compose_init::import(&self.socket).await
+    }
+
+    async fn pull(&self, image: &str) -> Result<()> {
+        let pulled = self.cri.pull_image(&full_name(image)?, None, None).await;
+        pulled.map(drop).map_err(|error| anyhow!("{error}"))
+    }
+
+    async fn load(&self, image: &str) -> Result<bool> {
+        // An archive does not keep a registry's digest.
+        let Some(found) = builders::find_own(image).filter(|_| !image.contains('@')) else {
+            return Ok(false);
+        };
+        let archive = found.save()?;
+        let names = images::import_one(&self.socket, &archive.path()).await?;
+
+        // Podman saves an image that it built under a short name as localhost/NAME.
+        let wanted = full_name(image)?;
+        if let [name] = &names[..]
+            && *name != wanted
+            && name.starts_with("localhost/")
+        {
+            self.ctr(&["images", "tag", "--force", name, &wanted]).await?;
+        }
+
+        // The CRI learns of an import a moment later.
+        let id = found.id()?;
+        for _ in 0..50 {
+            if self.id(image).await?.is_some_and(|known| known.ends_with(&id)) {
+                break;
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+        Ok(true)
+    }
+}
