@@ -233,7 +233,8 @@ impl Helm {
         self.run("upgrade", &options, &[&self.release, archive]).await.map(drop)
     }
 
-    pub async fn uninstall(&self) -> Result<()> {
-        self.run("uninstall", &[self.timeout_option()], &[&self.release]).await.map(drop)
+    pub async fn uninstall(&self, runs_hooks: bool) -> Result<()> {
+        let options = [self.timeout_option(), format!("--no-hooks={}", !runs_hooks)];
+        self.run("uninstall", &options, &[&self.release]).await.map(drop)
     }
 }

@@ -322,18 +322,28 @@ impl Reconciler {
         let namespace = if state.namespace.is_empty() { chart.target_namespace() } else { &state.namespace };
         let Some(release) = Release::read(&self.admin, chart, namespace).await? else { return Ok(()) };
 
-        // The record says which hooks run and what is deleted, and users of the release's namespace can rewrite it.
-        ensure!(
-            namespace == guard::SYSTEM_NAMESPACE || release.digest() == state.record,
-            "Helm's record of the release has changed since this controller deployed it. \
-             Review it with helm get all, then run: helm -n {namespace} uninstall {}",
-            chart.name()
-        );
+        // The record says which hooks run and what is deleted, and users of the release's namespace can rewrite it,
+        // even after these checks. Hooks cannot simply be skipped, because they may protect data.
+        let trusts_record = namespace == guard::SYSTEM_NAMESPACE;
+        if !trusts_record {
+            let remedy = format!(
+                "Review it with helm get all, then run: helm -n {namespace} uninstall {}",
+                chart.name()
+            );
+            ensure!(
+                release.digest() == state.record,
+                "the release has changed since it was deployed. {remedy}"
+            );
+            ensure!(!release.has_delete_hooks()?, "the release has hooks for its deletion. {remedy}");
+        }
 
         let timeout = spec::read::<Spec>(&chart.0.data["spec"])
             .and_then(|spec| spec.timeout())
             .unwrap_or(DEFAULT_TIMEOUT);
-        Helm::prepare(&self.config, &self.admin, chart, namespace, timeout).await?.uninstall().await?;
+        Helm::prepare(&self.config, &self.admin, chart, namespace, timeout)
+            .await?
+            .uninstall(trusts_record)
+            .await?;
         self.events.normal(
             &status::reference(chart),
             "Uninstalled",

@@ -76,6 +76,13 @@ impl Release {
         serde_json::from_slice(&text).context("Helm's record of the release is damaged or larger than 32 MiB")
     }
 
+    pub fn has_delete_hooks(&self) -> Result<bool> {
+        let content = self.content()?;
+        let hooks = content["hooks"].as_array().into_iter().flatten();
+        let mut events = hooks.filter_map(|hook| hook["events"].as_array()).flatten();
+        Ok(events.any(|event| *event == "pre-delete" || *event == "post-delete"))
+    }
+
     /// Deletes this record if a later one exists. `helm install` does not limit the history of its failed attempts.
     pub async fn delete_if_replaced(&self, client: &Client, chart: &Chart) -> Result<()> {
         let namespace = chart.target_namespace();
