@@ -30,7 +30,7 @@ pub async fn run(flags: &Flags, flag_values: FlagValues, shutdown: CancellationT
     let store = Remote::connect(options).await?;
     let advertised = match advertised(flags.advertise_address, flags.bind_address) {
         Some(address) => address,
-        None => machine::default_address()
+        None => or_loopback(machine::default_address(), flags.bind_address)
             .context("find an address to advertise; set it with --advertise-address")?,
     };
     let (certificate, key) = match (&flags.tls_cert_file, &flags.tls_private_key_file) {
@@ -93,6 +93,11 @@ fn advertised(advertise: Option<IpAddr>, bind: IpAddr) -> Option<IpAddr> {
         .or(Some(bind).filter(|a| !a.is_unspecified() && !a.is_loopback()))
 }
 
+/// A server that listens only on loopback, as envtest's does, needs no network.
+fn or_loopback(detected: Result<IpAddr>, bind: IpAddr) -> Result<IpAddr> {
+    detected.or_else(|error| if bind.is_loopback() { Ok(bind) } else { Err(error) })
+}
+
 /// The self-signed certificate in the certificate directory, generated if missing.
 fn self_signed(flags: &Flags, advertised: IpAddr) -> Result<(Vec<u8>, Vec<u8>)> {
     let directory = &flags.cert_dir;
@@ -124,6 +129,13 @@ fn file(path: &Path) -> Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_server_on_loopback_starts_without_a_network() {
+        let offline = |bind: [u8; 4]| or_loopback(Err(anyhow::anyhow!("no address")), bind.into()).ok();
+        assert_eq!(offline([127, 0, 0, 1]), Some([127, 0, 0, 1].into()));
+        assert_eq!(offline([0, 0, 0, 0]), None);
+    }
 
     #[test]
     fn advertise_address_falls_back_to_a_routable_bind_address() {
