@@ -42,7 +42,7 @@ impl Input {
             }
             None => Some(Any::decode(input)?),
         };
-        Ok(Self { params, options: options::unpack(packed.as_ref(), options::TYPE)? })
+        Ok(Self { params, options: Options::unpack(packed.as_ref())? })
     }
 
     fn socket_directory(&self) -> &Path {
@@ -125,7 +125,7 @@ fn enable_core_scheduling() -> Result<()> {
 /// Describes the shim and its OCI runtime. containerd 2 offers user namespaces by these features.
 pub fn info() -> Result<Vec<u8>> {
     let packed = Any::decode(read_input()?.as_slice())?;
-    let options: Options = options::unpack(Some(&packed), options::TYPE)?;
+    let options = Options::unpack(Some(&packed))?;
 
     let binary = options.binary();
     let output =

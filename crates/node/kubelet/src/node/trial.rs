@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use crate::resources::cgroup::Cgroups;
+use crate::runtime::containerd::OWN_SHIM;
 use crate::runtime::cri::{Cri, CriError};
 use crate::runtime::trial::{remove_sandboxes, sandbox_config};
 
@@ -57,7 +58,8 @@ async fn dial_from<T: Send + 'static>(
     let details = cri.sandbox_details(id).await?;
     let info: serde_json::Value =
         details.info.get("info").and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
-    let shares_kernel = info["runtimeType"].as_str().is_none_or(|kind| kind.contains("runc"));
+    let shares_kernel =
+        info["runtimeType"].as_str().is_none_or(|kind| kind.contains("runc") || kind.ends_with(OWN_SHIM));
     let Some(pid) = info["pid"].as_u64().filter(|_| shares_kernel) else { return Ok(None) };
     let address = details.status.and_then(|status| status.network?.ip.parse::<IpAddr>().ok());
     let address = address.ok_or_else(|| Error::Enter(io::Error::other("the pod has no address")))?;

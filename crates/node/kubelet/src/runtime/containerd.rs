@@ -3,6 +3,7 @@
 
 mod choice;
 mod config;
+mod handler;
 mod registries;
 pub mod runtimes;
 
@@ -19,6 +20,7 @@ use nix::unistd::Pid;
 
 pub use self::choice::{Report, Shim};
 pub use self::config::Additions;
+pub(crate) use self::handler::OWN_SHIM;
 use super::cri::Cri;
 use super::snapshotter;
 

@@ -2,6 +2,7 @@
 //! pod has the host's network, as no network plugin may be ready yet. Each call has as much time as for any other pod.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use super::cri::api::*;
@@ -25,6 +26,8 @@ pub enum Error {
     Runtime(#[from] CriError),
     #[error("its container ended with code {0} instead of {KILLED}")]
     ExitCode(i32),
+    #[error("containerd started {0} instead")]
+    OtherShim(String),
 }
 
 impl Error {
@@ -32,6 +35,15 @@ impl Error {
     pub fn is_transient(&self) -> bool {
         matches!(self, Error::Runtime(CriError::Timeout(_) | CriError::Unavailable(_)))
     }
+}
+
+/// What to try.
+pub struct Pod<'a> {
+    pub handler: &'a str,
+    /// The shim that the handler is meant to have, unless it is containerd's.
+    pub shim: Option<&'a Path>,
+    pub image: &'a str,
+    pub cgroup_parent: &'a str,
 }
 
 /// Pulls a sandbox image that is not built in.
@@ -52,8 +64,8 @@ pub async fn ensure_image(cri: &Cri, image: &str) -> Result<(), Error> {
 }
 
 /// Runs the sandbox image as an ordinary container too: a shim may start sandboxes without the OCI runtime.
-pub async fn run(cri: &Cri, handler: &str, image: &str, cgroup_parent: &str) -> Result<(), Error> {
-    let outcome = run_pod(cri, handler, image, cgroup_parent).await;
+pub async fn run(cri: &Cri, pod: Pod<'_>) -> Result<(), Error> {
+    let outcome = run_pod(cri, pod).await;
     // What an earlier candidate cannot remove says nothing about this one.
     if let Err(error) = remove_sandboxes(cri, PURPOSE).await {
         tracing::warn!(%error, "failed to remove a trial pod");
@@ -61,23 +73,34 @@ pub async fn run(cri: &Cri, handler: &str, image: &str, cgroup_parent: &str) -> 
     outcome
 }
 
-async fn run_pod(cri: &Cri, handler: &str, image: &str, cgroup_parent: &str) -> Result<(), Error> {
-    let mut config = sandbox_config(PURPOSE, cgroup_parent);
+async fn run_pod(cri: &Cri, pod: Pod<'_>) -> Result<(), Error> {
+    let mut config = sandbox_config(PURPOSE, pod.cgroup_parent);
     config.hostname.clear();
     config.linux.get_or_insert_default().security_context = Some(LinuxSandboxSecurityContext {
         namespace_options: Some(namespaces()),
         seccomp: Some(default_seccomp()),
         ..Default::default()
     });
-    let sandbox = cri.run_sandbox(config.clone(), handler.to_owned()).await?;
+    let sandbox = cri.run_sandbox(config.clone(), pod.handler.to_owned()).await?;
+    if let (Some(wanted), Some(started)) = (pod.shim, shim_of(cri, &sandbox))
+        && wanted != Path::new(&started)
+    {
+        return Err(Error::OtherShim(started));
+    }
 
-    let container = cri.create_container(&sandbox, container_config(image), config).await?;
+    let container = cri.create_container(&sandbox, container_config(pod.image), config).await?;
     cri.start_container(&container).await?;
     cri.stop_container(&container, 0).await?;
     match cri.container_status(&container).await?.exit_code {
         KILLED => Ok(cri.stop_sandbox(&sandbox).await?),
         code => Err(Error::ExitCode(code)),
     }
+}
+
+/// The program that the managed containerd has recorded in a sandbox's bundle.
+fn shim_of(cri: &Cri, sandbox: &str) -> Option<String> {
+    let bundles = cri.socket().with_file_name("state/io.containerd.runtime.v2.task/k8s.io");
+    std::fs::read_to_string(bundles.join(sandbox).join("shim-binary-path")).ok()
 }
 
 /// A sandbox without a pod in the API, which [`remove_sandboxes`] finds by its `mark`.

@@ -49,7 +49,7 @@ impl Container {
     ) -> Result<Rc<Self>> {
         let CreateRequest { id, bundle, rootfs, terminal, stdin, stdout, stderr, checkpoint, .. } = request;
         let io = TaskIo { stdin, stdout, stderr, terminal };
-        let options = options::unpack(request.options.as_ref(), options::TYPE)?;
+        let options = options::Options::unpack(request.options.as_ref())?;
         let runtime = Rc::new(Runtime::new(namespace, &id, Path::new(&bundle), options));
         let spec = Spec::read(&runtime.bundle)?;
         bundle::write_options(&runtime.bundle, &runtime.options)?;

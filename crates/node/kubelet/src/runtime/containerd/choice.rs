@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::handler::ShimSetting;
 use super::{Containerd, find_program};
 use crate::runtime::cri::Cri;
 use crate::runtime::snapshotter::OVERLAYFS;
@@ -70,6 +71,9 @@ impl Containerd {
 
     /// Takes the choice that [`Self::choose`] will most likely make. Call it before containerd starts.
     pub(crate) fn presume_choice(&mut self) {
+        if let Some(program) = find_program("containerd").filter(|_| matches!(self.shim, Shim::Isopod(_))) {
+            self.additions.shim_setting = ShimSetting::for_program(&program);
+        }
         let recorded = self.valid_report().map(|report| report.choice);
         self.additions.choice = recorded.or(self.candidates().first().copied()).unwrap_or_default();
     }
@@ -115,7 +119,13 @@ impl Containerd {
         let mut failures = Vec::new();
         for choice in candidates {
             self.switch_to(choice).await?;
-            let tried = trial::run(cri, self.trial_handler(), &image, cgroup_parent).await;
+            let pod = trial::Pod {
+                handler: self.trial_handler(),
+                shim: self.chosen_shim(),
+                image: &image,
+                cgroup_parent,
+            };
+            let tried = trial::run(cri, pod).await;
             tracing::debug!(?choice, ?tried, "ran a trial pod");
             match tried {
                 Ok(()) => return Ok(conclude(Some(choice), &failures)),
@@ -234,7 +244,7 @@ mod tests {
     #[test]
     fn a_recorded_choice_holds_until_the_shim_is_replaced() {
         let directory = tempfile::tempdir().unwrap();
-        let shim = directory.path().join("shim");
+        let shim = directory.path().join(super::super::OWN_SHIM);
         fs::write(&shim, "old").unwrap();
         let mut containerd = crate::Config::new("n", "/d", directory.path()).containerd;
         containerd.shim = Shim::Isopod(shim.clone());

@@ -8,11 +8,11 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::choice::{Choice, Shim};
+use super::handler::{self, ShimSetting, has_own_shim, oci_runtime};
 use super::registries::Registries;
 use super::runtimes::{self, Installed, RUNC_SHIM, RUNTIMES, Runtime};
 use super::{Containerd, GOGC_WITH_RUNC, find_program, has_sys_resource};
 use crate::host::files;
-use crate::runtime::cri::SHARED_PROCESSES_ANNOTATION;
 use crate::runtime::snapshotter::OVERLAYFS;
 
 /// The one CRI plugin of the configuration's version 2; in version 3 it keeps only the streaming server.
@@ -39,6 +39,7 @@ pub struct Additions {
     runtimes: Installed,
     lacks_runc: bool,
     pub(super) choice: Choice,
+    pub(super) shim_setting: ShimSetting,
     /// Where the drop-in files are read again before each start of containerd.
     pub drop_in_dir: Option<PathBuf>,
     /// All drop-in files, merged.
@@ -169,32 +170,6 @@ fn runtime_plugin(config: &Value) -> &'static str {
     if config["version"] == 3 { CRI_RUNTIME } else { CRI }
 }
 
-/// The name of the OCI runtime in a handler's settings. `None` if the handler has a shim of another kind.
-fn oci_runtime(handler: &Value) -> Option<&str> {
-    let program = handler["options"]["BinaryName"].as_str().filter(|name| !name.is_empty());
-    program.unwrap_or("runc").rsplit('/').next().filter(|_| handler["runtime_type"] == RUNC_SHIM)
-}
-
-/// Gives the handlers of runc and crun this shim, unless a drop-in file names another.
-///
-/// Their `runtime_type` stays: only with that one does containerd pass on their options and ask for their features. It is also
-/// stored with each pod, where a release without this shim has to understand it.
-fn set_shim(config: &mut Value, shim: &Path) {
-    let plugin = runtime_plugin(config);
-    for name in PLAIN_HANDLERS {
-        if let Some(handler) = config.pointer_mut(&format!("/plugins/{plugin}/containerd/runtimes/{name}"))
-            && matches!(oci_runtime(handler), Some("runc" | "crun"))
-            && handler["runtime_path"].as_str().is_none_or(str::is_empty)
-        {
-            handler["runtime_path"] = shim.to_string_lossy().into();
-            match &mut handler["pod_annotations"] {
-                Value::Array(passed_on) => passed_on.push(SHARED_PROCESSES_ANNOTATION.into()),
-                unset => *unset = json!([SHARED_PROCESSES_ANNOTATION]),
-            }
-        }
-    }
-}
-
 fn known_runtimes_in(config: &Value) -> Vec<&'static Runtime> {
     RUNTIMES.iter().filter(|runtime| runtimes_in(config)["runtimes"].get(runtime.handler).is_some()).collect()
 }
@@ -229,11 +204,26 @@ impl Containerd {
         let mut with_shim = self.clone();
         with_shim.additions.choice = Choice { own_shim: true, crun: false };
         let config = with_shim.settings(OVERLAYFS);
-        self.has_own_shim(&runtimes_in(&config)["runtimes"][with_shim.trial_handler()])
+        has_own_shim(&runtimes_in(&config)["runtimes"][with_shim.trial_handler()])
     }
 
-    fn has_own_shim(&self, handler: &Value) -> bool {
-        handler["runtime_path"].as_str().is_some_and(|path| self.shim == Shim::Isopod(path.into()))
+    /// Isopod's shim, if it is chosen.
+    pub(super) fn chosen_shim(&self) -> Option<&Path> {
+        match &self.shim {
+            Shim::Isopod(path) if self.additions.choice.own_shim => Some(path),
+            _ => None,
+        }
+    }
+
+    fn set_shims(&self, config: &mut Value) {
+        let place = format!("/plugins/{}/containerd/runtimes", runtime_plugin(config));
+        for (name, handler) in config.pointer_mut(&place).and_then(Value::as_object_mut).into_iter().flatten()
+        {
+            handler::reset_copied_type(handler);
+            if let Some(shim) = self.chosen_shim().filter(|_| PLAIN_HANDLERS.contains(&name.as_str())) {
+                handler::set_own_shim(handler, shim, self.additions.shim_setting);
+            }
+        }
     }
 
     /// Says what pods without a RuntimeClass run on.
@@ -244,7 +234,7 @@ impl Containerd {
         let Some(program) = oci_runtime(handler) else { return format!("new pods run on {name}") };
 
         let shim = match handler["runtime_path"].as_str() {
-            _ if self.has_own_shim(handler) => "Isopod's shim",
+            _ if has_own_shim(handler) => "Isopod's shim",
             None | Some("") => "containerd's shim",
             Some(path) => path,
         };
@@ -343,11 +333,7 @@ impl Containerd {
             config["required_plugins"] = json!([CRI]);
             merge(&mut config, self.additions.drop_ins.clone());
         }
-        if let Shim::Isopod(path) = &self.shim
-            && self.additions.choice.own_shim
-        {
-            set_shim(&mut config, path);
-        }
+        self.set_shims(&mut config);
         config
     }
 
@@ -385,6 +371,9 @@ impl Containerd {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::cri::SHARED_PROCESSES_ANNOTATION;
+
+    const SHIM: &str = "/d/containerd-shim-isopod-v2";
 
     /// On a machine that has gVisor.
     fn containerd(default: &str, drop_ins: &[&str]) -> Result<Containerd> {
@@ -419,7 +408,7 @@ mod tests {
     /// With its best candidate, on a machine that has these programs. `setting` is in the table of containerd's runtimes.
     fn preferred(programs: &str, default: Option<&str>, setting: &str) -> Containerd {
         let mut containerd = crate::Config::new("n", "/d", "/r").containerd;
-        containerd.shim = Shim::Isopod("/d/shim".into());
+        containerd.shim = Shim::Isopod(SHIM.into());
         let additions = &mut containerd.additions;
         additions.default_handler = default.map(str::to_owned);
         additions.detect(|name| programs.split(' ').any(|p| p == name).then(|| Path::new("/bin").join(name)));
@@ -464,7 +453,7 @@ mod tests {
     fn nvidia_gvisor_and_kata_keep_their_shims() {
         let programs = "runc nvidia-container-runtime containerd-shim-runsc-v1 containerd-shim-kata-v2";
         let config = preferred(programs, None, "").settings(OVERLAYFS);
-        for (name, path) in [("runc", Some("/d/shim")), ("nvidia", None), ("runsc", None), ("kata", None)] {
+        for (name, path) in [("runc", Some(SHIM)), ("nvidia", None), ("runsc", None), ("kata", None)] {
             assert_eq!(runtimes_in(&config)["runtimes"].get(name).unwrap()["runtime_path"].as_str(), path);
         }
     }
