@@ -9,6 +9,7 @@ mod dns_policies;
 pub mod edge;
 pub mod images;
 mod leaked_addresses;
+mod lost_links;
 pub mod network;
 pub mod pause;
 mod resolvers;
@@ -201,6 +202,11 @@ pub fn start(
         // A user who can open the lock of the address leases can keep pods from starting.
         kubelet::files::make_private(&config.cni_state_dir).context("create the CNI directory")?;
         let state_dir = config.cni_state_dir.clone();
+        components.keep_running("pod-links", {
+            let state_dir = state_dir.clone();
+            let endpoint = endpoint.clone();
+            move |shutdown| lost_links::run(state_dir.clone(), endpoint.clone(), shutdown)
+        });
         components.keep_running("pod-addresses", move |shutdown| {
             leaked_addresses::run(state_dir.clone(), endpoint.clone(), shutdown)
         });

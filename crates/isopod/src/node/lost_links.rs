@@ -1,0 +1,68 @@
+//! Gives pods new sandboxes after another program has deleted their links and their bridge, as the cleanup scripts of other
+//! distributions do. They would otherwise keep running without a network.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use flannel::cni::leaks::Reservations;
+use kubelet::cri::{Cri, api};
+use kubelet::runtime::drain::drain;
+use netwatch::{Events, Protocol, pod_ports};
+use nix::net::if_::if_nametoindex;
+use tokio_util::sync::CancellationToken;
+
+/// Lets the script finish.
+const DEBOUNCE: Duration = Duration::from_secs(2);
+
+pub async fn run(state_dir: PathBuf, endpoint: String, shutdown: CancellationToken) -> Result<()> {
+    let watch = async {
+        let mut events =
+            Events::open(Protocol::Route, &[libc::RTNLGRP_LINK]).context("watch the pods' bridge")?;
+        let mut bridge = index_of(flannel::cni::BRIDGE)?;
+        loop {
+            events.ready().await?;
+            events.drain(|_| {})?;
+
+            let previous = std::mem::replace(&mut bridge, index_of(flannel::cni::BRIDGE)?);
+            if previous.is_some() && previous != bridge {
+                tokio::time::sleep(DEBOUNCE).await;
+                let sandboxes = Cri::new(&endpoint).list_sandboxes(None).await?;
+                let checks = sandboxes.iter().map(|sandbox| stop_if_cut_off(sandbox, &state_dir, &endpoint));
+                for error in futures::future::join_all(checks).await.into_iter().filter_map(Result::err) {
+                    tracing::warn!(%error, "failed to replace a sandbox after the loss of the pods' bridge");
+                }
+            }
+        }
+    };
+    shutdown.run_until_cancelled(watch).await.unwrap_or(Ok(()))
+}
+
+fn index_of(link: &str) -> Result<Option<u32>> {
+    match if_nametoindex(link) {
+        Err(nix::Error::ENODEV) => Ok(None),
+        index => Ok(Some(index.with_context(|| format!("look up the link {link}"))?)),
+    }
+}
+
+/// The kubelet replaces a sandbox that has stopped.
+async fn stop_if_cut_off(sandbox: &api::PodSandbox, state_dir: &Path, endpoint: &str) -> Result<()> {
+    let [_, addresses] = Reservations::directories(state_dir);
+    let mut ports = Vec::new();
+    for file in kubelet::files::entries(&addresses)? {
+        if std::fs::read_to_string(&file).is_ok_and(|owner| owner.starts_with(&sandbox.id))
+            && let Some(address) = file.file_name().and_then(|name| name.to_str()?.parse().ok())
+        {
+            ports.push(index_of(&pod_ports::name(address))?);
+        }
+    }
+    let Some(pod) =
+        sandbox.metadata.as_ref().filter(|_| !ports.is_empty() && ports.iter().all(Option::is_none))
+    else {
+        return Ok(());
+    };
+
+    tracing::warn!(namespace = pod.namespace, pod = pod.name, "the pod's link was deleted; restarting it");
+    drain(endpoint, |uid| uid == pod.uid, drop).await?;
+    Ok(Cri::new(endpoint).stop_sandbox(&sandbox.id).await?)
+}
