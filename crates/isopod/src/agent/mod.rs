@@ -181,6 +181,7 @@ pub async fn run(flags: &AgentFlags) -> Result<()> {
     let plain = flags.as_server(&BTreeMap::new())?;
     // Must come first: until the lock is held, the directories may belong to another server or agent.
     let _lock = Lock::take(&flags.run_dir)?;
+    adopt::check_may_start(&flags.data_dir)?;
     requirements::check_node(&plain)?;
     let _node_lock = node_lock::take()?
         .context("another Isopod node is running on this machine. Stop it with isopod down")?;

@@ -1,5 +1,6 @@
 //! The command line: one binary, a command for the whole cluster and one for each component.
 
+mod adopt;
 mod api_connection;
 mod arguments;
 mod backup;
@@ -74,6 +75,10 @@ pub enum Command {
         #[command(flatten)]
         options: down::Options,
     },
+    /// Take over this machine's k3s or kubeadm cluster, or give it back
+    ///
+    /// Checks everything, prints a plan and asks. Containers restart once. After an interruption, run it again.
+    Adopt(Box<adopt::Flags>),
     /// Show the status of the cluster
     Status(Box<ServerFlags>),
     /// Explain why an object, a URL or a connection does not work
@@ -389,6 +394,7 @@ pub async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
     let Invocation { cli, flag_values, given, arguments } = invocation;
     match cli.command {
         Command::Up(flags) => up::run(&flags, &given, &arguments).await,
+        Command::Adopt(flags) => Box::pin(adopt::run(*flags, definition())).await,
         Command::Status(flags) => status::run(&flags).await,
         Command::Why(flags) => why::run(flags).await,
         Command::Images { flags, command } => images::run(&flags, command).await,

@@ -14,7 +14,7 @@ use crate::settings::component_flags;
 use crate::settings::{ServerFlags, join};
 
 /// What is wrong with the flags and the files that they name, whether or not a server is running.
-fn mistakes(flags: &ServerFlags) -> Vec<String> {
+pub fn mistakes(flags: &ServerFlags) -> Vec<String> {
     let mut problems = Vec::new();
     for check in [flags_agree, component_flags::check, files_are_usable] {
         if let Err(error) = check(flags) {
@@ -49,6 +49,7 @@ pub fn check_configuration(flags: &ServerFlags) -> Result<()> {
 
 /// Reports every problem that would prevent a server with these flags from starting.
 pub fn check(flags: &ServerFlags) -> Result<()> {
+    adopt::check_may_start(&flags.data_dir)?;
     let mut problems = mistakes(flags);
     for check in [kubeconfig_is_free, previous_cluster_is_gone] {
         problems.extend(check(flags).err().map(|error| format!("{error:#}")));

@@ -7,6 +7,7 @@
 
 mod acme;
 mod addresses;
+mod adoption;
 mod backups;
 mod certificates;
 mod claims;
@@ -155,6 +156,7 @@ const SCENARIOS: &[Scenario] = &[
         load_balancers::load_balancers_spread_connections_over_nodes,
     ),
     ("flags_images_and_ports_of_k3s_and_kind_work", moving_in::flags_images_and_ports_of_k3s_and_kind_work),
+    ("k3s_is_adopted_and_gets_its_volume_back", adoption::k3s_is_adopted_and_gets_its_volume_back),
     (
         "down_ends_the_pods_in_a_runtime_that_was_there_before",
         runtimes::down_ends_the_pods_in_a_runtime_that_was_there_before,

@@ -86,6 +86,8 @@ impl Plan<'_> {
         };
         let pods = pods.await.with_context(|| format!("list this node's pods at {}", join.server));
         if self.facts.old.server.is_none() {
+            // An agent gets them from its servers.
+            self.settings.flags.retain(|flag, _| !["cluster-dns", "cluster-domain"].contains(&flag.as_str()));
             machines::verify(join).await?;
             self.add_pods(&pods?);
             return Ok(());

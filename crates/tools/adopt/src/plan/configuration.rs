@@ -40,7 +40,12 @@ impl Plan<'_> {
             files::write(&path, &file.text, 0o600)?;
             flags.entry(file.component.into()).or_default().push(format!("{}={}", file.flag, path.display()));
         }
-        self.settings.refusals.extend(self.host.check_start(&flags));
+        for problem in self.host.check_start(&flags) {
+            let is_about_flag = problem.starts_with("--") || problem.starts_with("kubelet:");
+            let hint =
+                if is_about_flag { ". --ignore NAME leaves a flag or a kubelet's field behind" } else { "" };
+            self.settings.refusals.push(problem + hint);
+        }
 
         // A later drop-in would win without a word.
         for later in files::entries(Path::new(FLAGS_FILE).parent().unwrap_or(Path::new("/")))? {
