@@ -62,7 +62,9 @@ impl Reconciler {
             return Ok(None);
         };
 
-        // Who deletes a namespace or a definition has not asked to uninstall releases elsewhere.
+        // Deleting a namespace or a definition is no request to uninstall releases elsewhere.
+        // Both are read after the chart, whose deletion they may have caused.
+        let is_kind_deleted = is_kind_deleted || definitions::are_being_deleted(&self.admin).await?;
         let home = self.admin.all::<Namespace>().get(namespace).await?;
         let is_let_go = is_kind_deleted || home.metadata.deletion_timestamp.is_some() || chart.is_unmanaged();
         let outcome = match guarded {
