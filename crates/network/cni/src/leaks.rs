@@ -12,9 +12,10 @@ use netlink::route::{Link, Netlink};
 use nix::fcntl::FlockArg;
 use serde_json::json;
 
-use crate::BRIDGE;
+use crate::plugins::{bandwidth, flannel, host_local, portmap};
+use crate::request::{Command, Request, is_identifier};
 use crate::types::{Doing, Error};
-use crate::{Command, NETWORK, Request, bandwidth, flannel, host_local, is_identifier, portmap};
+use crate::{BRIDGE, NETWORK};
 
 /// The addresses of the pod network that were reserved at one moment.
 pub struct Reservations {

@@ -1,5 +1,6 @@
 //! The plugins in real network namespaces, with real traffic.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -8,7 +9,11 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use testkit::netns::{Namespace, privileged};
 
-use super::*;
+use crate::plugins::{flannel, invoke};
+use crate::protocol::answer;
+use crate::request::{Command, Request};
+use crate::types::Error;
+use crate::{STATE_LINK, leaks};
 
 fn call(command: &str, plugin: &str, id: &str, netns: &str, config: &Value) -> Result<Option<Value>, Error> {
     let env = |name: &str| match name {

@@ -46,7 +46,7 @@ pub fn retain(keep: impl Fn(&str) -> bool) -> Result<(), Error> {
         let Some(table) = nft::table(family, TABLE).doing(|| format!("failed to list {TABLE}"))? else {
             continue;
         };
-        let script = crate::portmap::stale_elements(&table, family, TABLE, &keep);
+        let script = super::portmap::stale_elements(&table, family, TABLE, &keep);
         if !script.is_empty() {
             nft::apply(&script).doing(|| format!("failed to clean {TABLE}"))?;
         }

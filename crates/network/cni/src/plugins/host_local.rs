@@ -12,7 +12,7 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::Request;
+use crate::request::Request;
 use crate::types::{Address, Doing, Error, Route, Success, lower_keys};
 
 const DATA_DIR: &str = "/var/lib/cni/networks";

@@ -9,9 +9,11 @@ use std::os::fd::AsFd;
 use ipnet::IpNet;
 use netlink::route::{Link, Mac, Netlink, Route};
 
+use super::vlan::Vlans;
+use super::{ipam, masquerade, sysctl};
+use crate::netns;
+use crate::request::{Command, Request};
 use crate::types::{Address, Doing, Error, Interface, Route as ResultRoute, Success, UNSUPPORTED_FIELD};
-use crate::vlan::Vlans;
-use crate::{Command, Request, ipam, masquerade, netns, sysctl};
 
 struct Conf {
     bridge: String,

@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::{Flock, FlockArg};
 use serde_json::{Map, Value, json};
 
+use super::capabilities;
+use crate::STATE_LINK;
+use crate::request::{Command, Request};
 use crate::types::{Doing, Error, NOT_AVAILABLE, Success};
-use crate::{Command, Request, STATE_LINK, capabilities};
 
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
 const DATA_DIR: &str = "/var/lib/cni/flannel";
@@ -224,7 +226,7 @@ fn run_delegate(command: Command, request: &Request) -> Result<Option<Success>, 
 
 fn call(command: Command, request: &Request, config: Value) -> Result<Option<Success>, Error> {
     let kind = config["type"].as_str().unwrap_or("bridge").to_owned();
-    crate::invoke(&kind, command, &request.with_config(config))
+    super::invoke(&kind, command, &request.with_config(config))
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@ use std::process::{Command as Process, Stdio};
 
 use serde_json::Value;
 
+use crate::request::{Command, Request, is_identifier};
 use crate::types::{DECODING, Doing, Error, Success};
-use crate::{Command, Request, is_identifier};
 
 pub fn invoke(kind: &str, command: Command, request: &Request) -> Result<Option<Success>, Error> {
     if !is_identifier(kind) {

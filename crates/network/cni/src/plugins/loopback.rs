@@ -1,7 +1,8 @@
 //! `loopback`: brings `lo` up.
 
+use crate::netns;
+use crate::request::Request;
 use crate::types::{Address, Doing, Error, Interface, Success};
-use crate::{Request, netns};
 
 pub fn add(request: &Request) -> Result<Success, Error> {
     let ns = netns::open(&request.netns)?

@@ -5,8 +5,8 @@
 
 use serde_json::{Value, json};
 
+use crate::request::{Command, Request};
 use crate::types::Error;
-use crate::{Command, Request};
 
 /// The plugins whose work `flannel` can do, in their order in a chain, each with its capability.
 pub const CAPABILITIES: [(&str, &str); 2] = [("portmap", "portMappings"), ("bandwidth", "bandwidth")];
@@ -28,7 +28,7 @@ pub(crate) fn run(command: Command, request: &Request, previous: &Value) -> Resu
     }));
     for (plugin, capability) in CAPABILITIES {
         if request.config["capabilities"][capability] == true || !of_pod[capability].is_null() {
-            crate::invoke(plugin, command, &chained)?;
+            super::invoke(plugin, command, &chained)?;
         }
     }
     Ok(())

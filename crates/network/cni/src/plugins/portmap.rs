@@ -8,9 +8,10 @@ use netlink::route::Netlink;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::sysctl;
 use crate::nft;
+use crate::request::Request;
 use crate::types::{Doing, Error, INVALID_CONFIG, PortMapping, Success, lower_keys};
-use crate::{Request, sysctl};
 
 pub const TABLE: &str = "isopod-hostport";
 

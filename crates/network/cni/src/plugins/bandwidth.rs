@@ -7,7 +7,7 @@ use std::hash::{Hash, Hasher};
 use netlink::route::{Link, Netlink};
 use serde_json::Value;
 
-use crate::Request;
+use crate::request::Request;
 use crate::types::{Doing, Error, INVALID_CONFIG, Success, lower_keys};
 
 /// A rate in bytes per second and a burst in bytes.
