@@ -48,14 +48,14 @@ fn kill_server(cluster: &Cluster) {
     until("the end of the server", || (!Path::new(&format!("/proc/{pid}")).exists()).then_some(()));
 }
 
-fn start_pod(namespace: &Namespace, name: &str) {
+fn start_pod(namespace: &Namespace<'_>, name: &str) {
     let script = "trap 'exit 3' TERM; sleep 1000 & wait";
     output(&mut namespace.kubectl_command(&["run", name, "--image", BUSYBOX, "--", "sh", "-c", script]));
     namespace.wait("condition=Ready", &format!("pod/{name}"));
 }
 
 /// The pod must still have its first container.
-fn restart_and_delete(namespace: &Namespace, name: &str) {
+fn restart_and_delete(namespace: &Namespace<'_>, name: &str) {
     let pod = format!("pod/{name}");
     let field = |path: &str| namespace.field(&pod, &format!("{{.status.containerStatuses[0].{path}}}"));
     assert_eq!(field("restartCount"), "0");
