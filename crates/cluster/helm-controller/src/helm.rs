@@ -9,11 +9,12 @@ use client::Client;
 use serde_json::Value;
 
 use crate::chart::Chart;
+use crate::config::Config;
+use crate::identity;
 use crate::inputs::{Credentials, Inputs};
 use crate::source::Source;
 use crate::spec::{ServerSide, Spec};
 use crate::workspace::{self, Workspace};
-use crate::{Config, identity};
 
 /// The name under which a chart's repository is added.
 const REPOSITORY: &str = "repo";

@@ -8,7 +8,7 @@ use client::Client;
 use kube::api::PostParams;
 use serde_json::{Value, json};
 
-use crate::Config;
+use crate::config::Config;
 use crate::definitions::{CLUSTER_ROLE_BINDINGS, Kind};
 use crate::guard::SYSTEM_NAMESPACE;
 

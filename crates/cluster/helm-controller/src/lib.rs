@@ -4,6 +4,7 @@
 //! reads Helm's records, and [`plan`] decides (pure). [`reconcile`] acts through [`helm`], which runs in a [`workspace`].
 
 mod chart;
+mod config;
 mod definitions;
 mod guard;
 mod helm;
@@ -17,7 +18,6 @@ mod spec;
 mod status;
 mod workspace;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use client::{Client, RawInformer, Resource, Selection, WorkQueue, run_workers};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+pub use crate::config::Config;
 pub use crate::definitions::GROUP;
 use crate::definitions::{CHARTS, CONFIGS};
 pub use crate::guard::enable;
@@ -35,20 +36,6 @@ use crate::reconcile::Reconciler;
 const WORKERS: usize = 2;
 /// A chart, its configuration and its Secrets are usually applied together.
 const DEBOUNCE: Duration = Duration::from_secs(1);
-
-#[derive(Clone)]
-pub struct Config {
-    /// The name of this server, for messages.
-    pub server_name: String,
-    /// The URL at which Helm reaches the API server.
-    pub api_url: String,
-    /// Returns the API server's current CA bundle, as PEM.
-    pub api_ca: Arc<dyn Fn() -> String + Send + Sync>,
-    /// The directory that `https://%{KUBERNETES_API}%/static/` stands for.
-    pub static_dir: PathBuf,
-    /// The user and group ID of Helm's processes, if this process is root.
-    pub user: u32,
-}
 
 /// Reconciles charts until `shutdown`. While the cluster lacks the kind `HelmChart`, it only waits for that definition.
 pub async fn run(config: Config, admin: Client, shutdown: CancellationToken) -> Result<()> {
@@ -83,7 +70,11 @@ pub async fn run(config: Config, admin: Client, shutdown: CancellationToken) -> 
 
 async fn reconcile_charts(config: &Config, admin: &Client, shutdown: &CancellationToken) -> Result<()> {
     if !definitions::are_being_deleted(admin).await? {
-        enable(admin).await?;
+        definitions::create(admin).await?;
+        // Each sync checks again, and reports a failure on its chart.
+        if let Err(error) = guard::enforce(admin).await {
+            tracing::warn!("no HelmChart can be installed: {error:#}");
+        }
     }
     workspace::remove_leftovers(config);
 

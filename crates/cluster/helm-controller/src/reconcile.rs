@@ -11,14 +11,15 @@ use kube::api::ListParams;
 use parking_lot::Mutex;
 
 use crate::chart::{Chart, State, UNMANAGED};
+use crate::config::Config;
 use crate::definitions::{self, CHARTS};
+use crate::guard;
 use crate::helm::{self, Helm};
 use crate::inputs::{Credentials, Inputs};
 use crate::plan::{self, Observed, Plan};
 use crate::release::Release;
 use crate::spec::{self, DEFAULT_TIMEOUT, FailurePolicy, Spec};
 use crate::status::{self, Phase};
-use crate::{Config, guard};
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(360));
 const DEFAULT_RETRIES: u32 = 1000;

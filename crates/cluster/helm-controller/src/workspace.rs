@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 
-use crate::Config;
+use crate::config::Config;
 
 /// The variables that a process inherits, in either case. Others may hold the server's secrets.
 const INHERITED: [&str; 7] =
