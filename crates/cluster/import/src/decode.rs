@@ -1,9 +1,9 @@
 //! Finds out what a key holds, and decodes its value with the API server's decoders.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use apimachinery::resources::{self, ResourceInfo};
 use bytes::Bytes;
-use kube_apiserver::cache::{Decoder as _, ROOT};
+use kube_apiserver::cache::{Decoder as _, ParseError, ROOT};
 use kube_apiserver::resource::BuiltInDecoder;
 use serde_json::Value;
 
@@ -74,7 +74,12 @@ pub fn to_json(plain: &Bytes, info: Option<&ResourceInfo>) -> Result<Bytes> {
     };
 
     let decoder = BuiltInDecoder::new(info, info.group);
-    let (_, json) = decoder.decode(plain).context("it cannot be decoded")?;
+    let json = match decoder.decode(plain) {
+        Err(error @ ParseError::UnknownKind { .. }) => bail!(
+            "{error}. If that version is an old one, store the object again: kubectl get … -o json | kubectl replace -f -"
+        ),
+        decoded => decoded.context("it cannot be decoded")?.1,
+    };
     let object = serde_json::from_slice(&json).context("it cannot be decoded")?;
 
     let unknown = Vec::from_iter(unknown_fields::find(plain, &object, &decoder)?);

@@ -47,9 +47,10 @@ impl Cluster {
         let revision = etcd::leap::revision_after(self.revision);
         let leases = vec![(LEASE, LEASE_SECONDS, LEASE_SECONDS)];
         let header = Header { revision, compacted: revision, leases, meta_version: 1, ..Header::default() };
-        etcd::restore(&etcd::Directory::open(staged)?, &header, versions)?;
+        let disk = etcd::Directory::open(staged)?;
+        etcd::restore(&disk, &header, versions)?;
 
-        let found = source::isopod::read_in_place(staged).await.context("read it back")?.records.len();
+        let found = source::isopod::read_in_place(disk).await.context("read it back")?.records.len();
         ensure!(found == records.len(), "it has {found} keys instead of {}", records.len());
 
         // This fails if the directory holds anything.

@@ -23,7 +23,7 @@ pub async fn read(store: &Path, scratch: &Path) -> Result<Contents> {
             names.iter().try_for_each(|name| fs::copy(store.join(name), copy.path().join(name)).map(drop));
         if file_names(store)? == names {
             copied?;
-            return read_in_place(copy.path()).await;
+            return read_in_place(etcd::Directory::open(copy.path())?).await;
         }
     }
     bail!("it changes faster than it can be copied")
@@ -34,10 +34,9 @@ fn file_names(directory: &Path) -> io::Result<BTreeSet<OsString>> {
 }
 
 /// Reads a store that no server has open.
-pub async fn read_in_place(directory: &Path) -> Result<Contents> {
-    let disk = Arc::new(etcd::Directory::open(directory)?);
+pub async fn read_in_place(disk: etcd::Directory) -> Result<Contents> {
     let released = disk.released();
-    let engine = etcd::Engine::open(disk, etcd::Options::default())?;
+    let engine = etcd::Engine::open(Arc::new(disk), etcd::Options::default())?;
 
     let contents = present(engine.snapshot());
     drop(engine);

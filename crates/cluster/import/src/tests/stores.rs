@@ -10,6 +10,11 @@ use super::*;
 use crate::{Baseline, written_since};
 
 fn open(directory: &Path) -> etcd::Engine {
+    // A process that another test is just starting may still share the earlier lock.
+    if let Ok(lock) = fs::File::open(directory.join("LOCK")) {
+        lock.lock().unwrap();
+        lock.unlock().unwrap();
+    }
     etcd::Engine::open(Arc::new(etcd::Directory::open(directory).unwrap()), etcd::Options::default()).unwrap()
 }
 
@@ -44,7 +49,7 @@ async fn only_the_newest_row_of_a_key_counts_and_no_file_of_k3s_changes() {
 async fn a_database_that_is_being_written_is_read_at_one_instant() {
     let kine = Kine::new();
     let config = kine.config();
-    kine.connection.execute_batch("PRAGMA wal_autocheckpoint = 200").unwrap();
+    kine.connection.execute_batch("PRAGMA wal_autocheckpoint = 400").unwrap();
     let writer = std::thread::spawn(move || {
         for number in 0..500 {
             kine.add("configmaps", &format!("a/{number}"), json!({"data": {"v": "x".repeat(2000)}}));
