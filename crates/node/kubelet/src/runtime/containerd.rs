@@ -4,6 +4,7 @@
 mod choice;
 mod config;
 mod handler;
+mod netns;
 mod registries;
 pub mod runtimes;
 
@@ -152,6 +153,8 @@ impl Containerd {
     }
 
     async fn start(&self) -> Result<()> {
+        netns::remove_lost(&self.pid_file()).await;
+
         let program = find_program("containerd").context(
             "containerd is not installed: install the packages containerd and runc, \
              or name a runtime with --container-runtime-endpoint",
