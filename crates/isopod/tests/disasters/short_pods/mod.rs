@@ -29,18 +29,25 @@ enum Victim {
     Isopod,
 }
 
+fn setting(name: &str, default: usize) -> usize {
+    std::env::var(name)
+        .map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is not a number")))
+}
+
 /// What is killed after the creation of each of 30 pods.
 fn draw_victims(random: &mut StdRng) -> Vec<Option<Victim>> {
     let mut victims = vec![Some(Victim::Shim); 6];
-    victims.extend([Victim::Containerd, Victim::Containerd, Victim::Isopod].map(Some));
+    for _ in 0..setting("ISOPOD_RESTARTS", 1) {
+        victims.extend([Victim::Containerd, Victim::Containerd, Victim::Isopod].map(Some));
+    }
+    assert!(victims.len() <= 30, "ISOPOD_RESTARTS is at most 8");
     victims.resize(30, None);
     victims.shuffle(random);
     victims
 }
 
 pub fn run(sandbox: &Sandbox, program: &Path) -> bool {
-    let count =
-        std::env::var("ISOPOD_PODS").map_or(30, |text| text.parse().expect("ISOPOD_PODS is a number"));
+    let count = setting("ISOPOD_PODS", 30);
     testkit::seeds::chosen("1").into_iter().all(|seed| {
         let name = format!("short-pods-{seed}");
         let mut cluster = Cluster::new(sandbox, &name, program, true, Duration::from_secs(1));

@@ -65,6 +65,9 @@ impl Pod {
         } else {
             let is_explained = is_disturbed && reported.is_none_or(|code| INTERRUPTED.contains(&code));
             assert!(is_explained, "{name} should exit with {}: {status}", self.exit_code);
+            if !self.has_lost_shim {
+                println!("{name} suffered from a restart: {}", status["containerStatuses"][0]["state"]);
+            }
             let code = reported.map_or("no code".into(), |code| format!("code {code}"));
             format!("{}, failed with {code}", if runs == 1 { "finished" } else { "interrupted" })
         };
