@@ -310,3 +310,17 @@ impl UpFlags {
         findings
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::Args;
+
+    #[test]
+    fn command_lines_are_taken_as_compose_takes_them() {
+        let definition = super::Arguments::augment_args(clap::Command::new("compose").no_binary_name(true));
+        definition.clone().debug_assert();
+        for line in ["-f a up -d --wait -f b", "logs -f -p shop web", "exec -it db sh -c x -p", "down -v"] {
+            definition.clone().try_get_matches_from(line.split(' ')).expect(line);
+        }
+    }
+}

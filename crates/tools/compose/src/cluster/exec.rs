@@ -16,6 +16,7 @@ use super::state::container_status;
 use crate::names::{SERVICE_LABEL, label, name_of};
 
 #[derive(Debug, clap::Args)]
+#[group(skip)]
 pub struct Exec {
     /// Give the command no terminal, even if this is one
     #[arg(long, short = 'T')]

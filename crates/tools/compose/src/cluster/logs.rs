@@ -15,6 +15,7 @@ use super::state::container_status;
 use crate::names::{SERVICE_LABEL, annotation, label, name_of};
 
 #[derive(Debug, clap::Args)]
+#[group(skip)]
 pub struct Logs {
     /// Keep printing, also for containers that start later
     #[arg(long, short)]
