@@ -92,15 +92,15 @@ pub async fn yield_now() {
     until(|| std::mem::replace(&mut yielded, true)).await;
 }
 
+/// A condition for [`until`]: whether `end` has come. It makes the thread wake then.
+pub fn is_due(end: Instant) -> bool {
+    ROUND.with_borrow_mut(|round| round.deadline = Some(round.deadline.map_or(end, |other| other.min(end))));
+    Instant::now() >= end
+}
+
 pub async fn sleep(duration: Duration) {
     let end = Instant::now() + duration;
-    until(|| {
-        ROUND.with_borrow_mut(|round| {
-            round.deadline = Some(round.deadline.map_or(end, |other| other.min(end)))
-        });
-        Instant::now() >= end
-    })
-    .await;
+    until(|| is_due(end)).await;
 }
 
 /// Runs `work`, but drops it and yields `None` if `stop` ends first.

@@ -9,6 +9,7 @@ mod bundle;
 mod cgroup;
 mod children;
 mod cleanup;
+mod deadline;
 mod error;
 mod events;
 mod executor;

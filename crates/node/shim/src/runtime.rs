@@ -5,29 +5,20 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::rc::Rc;
-use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use serde::Deserialize;
 
 use crate::bundle::{self, TempPath};
 use crate::children::{self, Adoption, Capture, Child};
-use crate::error::{Code, Context, Error, Result};
+use crate::deadline::Deadline;
+use crate::error::{Context, Error, Result};
+use crate::log;
 use crate::messages::CheckpointOptions;
 use crate::options::Options;
 use crate::stdio::Ends;
-use crate::{executor, log};
 
 const DEFAULT_ROOT: &str = "/run/containerd/runc";
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// When containerd stops waiting for a request. A runtime that still runs then is killed.
-pub type Deadline = Option<Instant>;
-
-/// For cleaning up, which goes on after containerd has stopped waiting.
-pub fn cleanup_deadline() -> Deadline {
-    Some(Instant::now() + CLEANUP_TIMEOUT)
-}
 
 /// The directories that a container is restored from.
 pub struct Checkpoint {
@@ -52,7 +43,7 @@ impl Runtime {
         matches!(self.options.binary().rsplit('/').next(), Some("runc" | "crun"))
     }
 
-    pub async fn create(&self, ends: Ends, deadline: Deadline) -> Result<Rc<Child>> {
+    pub async fn create(&self, ends: Ends, deadline: &Deadline) -> Result<Rc<Child>> {
         let mut call = self.call("create", deadline);
         call.option("--bundle", &self.bundle);
         call.switch("--no-pivot", self.options.no_pivot_root);
@@ -62,7 +53,7 @@ impl Runtime {
         call.launch(ends, &self.bundle.join(bundle::INIT_PID)).await
     }
 
-    pub async fn restore(&self, from: &Checkpoint, ends: Ends, deadline: Deadline) -> Result<Rc<Child>> {
+    pub async fn restore(&self, from: &Checkpoint, ends: Ends, deadline: &Deadline) -> Result<Rc<Child>> {
         let mut call = self.call("restore", deadline);
         call.command.arg("--detach");
         call.option("--bundle", &self.bundle);
@@ -74,7 +65,7 @@ impl Runtime {
         call.launch(ends, &self.bundle.join(bundle::INIT_PID)).await
     }
 
-    pub async fn exec(&self, spec: &Path, ends: Ends, deadline: Deadline) -> Result<Rc<Child>> {
+    pub async fn exec(&self, spec: &Path, ends: Ends, deadline: &Deadline) -> Result<Rc<Child>> {
         let pid_file = TempPath::new(&self.bundle, "pid");
         let mut call = self.call("exec", deadline);
         call.command.arg("--detach");
@@ -83,11 +74,11 @@ impl Runtime {
     }
 
     /// Runs a command that takes only the container: `start`, `pause` or `resume`.
-    pub async fn run(&self, verb: &'static str, deadline: Deadline) -> Result<()> {
+    pub async fn run(&self, verb: &'static str, deadline: &Deadline) -> Result<()> {
         self.call(verb, deadline).output(None).await.map(drop)
     }
 
-    pub async fn kill(&self, signal: i32, all: bool, deadline: Deadline) -> Result<()> {
+    pub async fn kill(&self, signal: i32, all: bool, deadline: &Deadline) -> Result<()> {
         let mut call = self.call("kill", deadline);
         call.switch("--all", all);
         call.output(Some(signal.to_string())).await.map(drop).map_err(classify_kill_error)
@@ -95,7 +86,8 @@ impl Runtime {
 
     /// Kills and removes the container, if the runtime still knows it.
     pub async fn delete(&self) -> Result<()> {
-        let mut call = self.call("delete", cleanup_deadline());
+        let deadline = Deadline::for_cleanup();
+        let mut call = self.call("delete", &deadline);
         call.command.arg("--force");
         match call.output(None).await {
             Err(error) if !error.message.contains("does not exist") => Err(error),
@@ -103,14 +95,14 @@ impl Runtime {
         }
     }
 
-    pub async fn update(&self, resources: &[u8], deadline: Deadline) -> Result<()> {
+    pub async fn update(&self, resources: &[u8], deadline: &Deadline) -> Result<()> {
         let file = TempPath::with_content(&self.bundle, "resources", resources)?;
         let mut call = self.call("update", deadline);
         call.option("--resources", &file.0);
         call.output(None).await.map(drop)
     }
 
-    pub async fn pids(&self, deadline: Deadline) -> Result<Vec<u32>> {
+    pub async fn pids(&self, deadline: &Deadline) -> Result<Vec<u32>> {
         let mut call = self.call("ps", deadline);
         call.option("--format", "json");
         let pids: Option<Vec<u32>> = serde_json::from_str(&call.output(None).await?)
@@ -122,7 +114,7 @@ impl Runtime {
         &self,
         path: &str,
         options: &CheckpointOptions,
-        deadline: Deadline,
+        deadline: &Deadline,
     ) -> Result<()> {
         let work = self.work_path(&options.work_path);
         let mut call = self.call("checkpoint", deadline);
@@ -150,7 +142,7 @@ impl Runtime {
         if chosen.is_empty() { self.bundle.join("work") } else { chosen.into() }
     }
 
-    fn call(&self, verb: &'static str, deadline: Deadline) -> Call<'_> {
+    fn call<'a>(&'a self, verb: &'static str, deadline: &'a Deadline) -> Call<'a> {
         let root = if self.options.root.is_empty() { DEFAULT_ROOT } else { &self.options.root };
         let log = TempPath::new(&self.bundle, "log");
         let mut command = Command::new(self.options.binary());
@@ -180,7 +172,7 @@ struct Call<'a> {
     command: Box<Command>,
     /// Each call has its own, so that errors are not mixed up and no log grows with every probe.
     log: TempPath,
-    deadline: Deadline,
+    deadline: &'a Deadline,
     death_signal: Option<Signal>,
 }
 
@@ -222,15 +214,8 @@ impl Call<'_> {
         let failure = format!("OCI runtime {} failed", self.verb);
         let child = children::spawn(*self.command, self.death_signal).context(&failure)?;
 
-        if let Some(deadline) = self.deadline
-            && executor::timeout(deadline.saturating_duration_since(Instant::now()), child.wait())
-                .await
-                .is_none()
-        {
-            child.signal(libc::SIGKILL)?;
-            return Err(Code::DeadlineExceeded.error(format!("{failure}: it did not finish in time")));
-        }
-        let status = child.wait().await.status;
+        let exit = self.deadline.limit(&failure, child.wait()).await;
+        let status = exit.inspect_err(|_| drop(child.signal(libc::SIGKILL)))?.status;
         if status == 0 {
             return Ok(());
         }
@@ -265,6 +250,7 @@ fn classify_kill_error(error: Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Code;
 
     #[test]
     fn the_last_error_is_found_among_other_lines() {

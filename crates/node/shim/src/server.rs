@@ -8,8 +8,10 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
 use prost::Message;
 
+use crate::deadline::Deadline;
 use crate::error::{Code, Context, Result};
 use crate::events::{self, Events};
 use crate::executor::{self, Lock};
@@ -20,6 +22,8 @@ use crate::ttrpc::{self, Frame};
 use crate::{children, log, socket};
 
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a call goes on without containerd. The next containerd may wait for it before serving any pod.
+const DISCONNECT_GRACE: Duration = Duration::from_secs(10);
 
 pub fn run(flags: &Flags) -> Result<()> {
     let (listener, path) = take_listener().context("standard input is not the socket that `start` passes")?;
@@ -29,6 +33,9 @@ pub fn run(flags: &Flags) -> Result<()> {
     nix::sys::prctl::set_name(c"containerd-shim").context("failed to name the process")?;
     log::tolerate(&flags.id, children::raise_file_limit().context("failed to raise the limit on open files"));
     children::start_reaping()?;
+
+    // People ask containerd and its shims for stack traces by signal, which must not end the pod.
+    (Signal::SIGUSR1 | Signal::SIGUSR2).thread_block().context("failed to block signals")?;
 
     let events = Events::start(&flags.id, &flags.namespace, socket::path_of(&address).into());
     let service = Rc::new(Service::new(&flags.namespace, events.clone()));
@@ -107,13 +114,21 @@ impl Connection {
             return Err(Code::Unimplemented.error(format!("service {}", request.service)));
         }
 
+        let closed = executor::until(|| self.closed.get());
         if request.method == "Wait" {
-            let closed = executor::until(|| self.closed.get());
             let answer = executor::unless(closed, self.service.wait(&request.payload)).await;
             return answer.unwrap_or_else(|| Err(Code::Unknown.error("the connection is closed")));
         }
-        // Other calls run to their end without containerd, so that no container is left half made.
-        // The box keeps their large state out of the waits, which last as long as the pod.
-        Box::pin(self.service.call(&request)).await
+
+        // The box keeps the large state of other calls out of the waits, which last as long as the pod.
+        let deadline = Deadline::of_request(request.timeout_nanos);
+        let mut call = Box::pin(self.service.call(&request, &deadline));
+        if let Some(answer) = executor::unless(closed, &mut call).await {
+            return answer;
+        }
+
+        // Dropping the call would leave a container half made.
+        deadline.shorten(DISCONNECT_GRACE);
+        call.await
     }
 }

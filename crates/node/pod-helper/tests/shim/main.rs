@@ -283,3 +283,41 @@ fn a_reader_that_lags_behind_the_exit_gets_all_output() {
         run job 'seq 30000; : >/test/written' --rm | { eventually test -e written; sleep 0.5; wc -l; }"#;
     check(script, &["30000"]);
 }
+
+#[test]
+fn a_reader_that_comes_after_the_exit_gets_all_output() {
+    let script = r#"
+        mkfifo go
+        run job 'read word </test/go; seq 22000' -d --fifo-dir /run/test/fifos
+        echo >go
+        eventually has_state job STOPPED
+        ctr task attach job | { read -r; sleep 0.5; tail -n 1; }"#;
+    check(script, &["22000"]);
+}
+
+#[test]
+fn a_stuck_runtime_is_killed_after_containerd_has_gone() {
+    let script = r#"
+        printf '#!/bin/sh\ncase "$*" in *" create "*) echo $$ >/run/test/stuck; exec sleep 999; esac' >bin/stuck
+        chmod +x bin/stuck
+        run pod 'sleep 999' -d
+        RUNTIME=stuck run late true -d &
+        eventually test -s stuck
+
+        kill_containerd
+        start_containerd
+        eventually not test -e "/proc/$(cat stuck)"
+        execute pod 'echo alive'
+        remove pod"#;
+    check(script, &["alive"]);
+}
+
+#[test]
+fn a_request_for_stack_traces_does_not_end_the_pod() {
+    let script = r#"
+        run pod 'sleep 999' -d
+        kill -USR1 "$(shim_of pod)"
+        execute pod 'echo alive'
+        remove pod"#;
+    check(script, &["alive"]);
+}

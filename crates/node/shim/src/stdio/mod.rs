@@ -25,10 +25,9 @@ use terminal::ConsoleSocket;
 
 const CHUNK_LENGTH: usize = 16 << 10;
 const TERMINAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an exit waits for its output to be read. A detached container has no reader.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a deletion waits for output, which a background process or a stuck reader can hold up forever.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// containerd allows ten seconds for its last `Wait` and the deletion together.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The process's ends of its streams, for the runtime.
 #[derive(Default)]
@@ -221,9 +220,9 @@ impl Streams {
     }
 
     /// Waits until the output of a process that has exited is read.
-    pub async fn flush(&self) {
+    pub async fn flush(&self, limit: Duration) {
         self.hang_up();
-        executor::timeout(READ_TIMEOUT, executor::until(|| self.unread_outputs.get() == 0)).await;
+        executor::timeout(limit, executor::until(|| self.unread_outputs.get() == 0)).await;
     }
 
     /// Waits for the remaining output, then releases everything.

@@ -5,12 +5,14 @@
 use std::cell::{Cell, OnceCell};
 use std::path::Path;
 use std::rc::Rc;
+use std::time::Duration;
 
 use super::execs::Execs;
 use super::process::{Process, Status};
 use crate::bundle::{self, Spec};
 use crate::cgroup::{Cgroup, OomWatch};
 use crate::children::{self, Child};
+use crate::deadline::Deadline;
 use crate::error::{Code, Context, Result};
 use crate::events::{Events, Topic};
 use crate::executor::{self, Guard, Lock};
@@ -19,8 +21,11 @@ use crate::messages::{
     TaskDelete, TaskIo, TaskStart,
 };
 use crate::pause::{self, Outcome};
-use crate::runtime::{Checkpoint, Deadline, Runtime, cleanup_deadline};
+use crate::runtime::{Checkpoint, Runtime};
 use crate::{log, options, rootfs};
+
+/// How long an exit waits for its output to be read. A detached container has no reader.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Container {
     pub runtime: Rc<Runtime>,
@@ -45,7 +50,7 @@ impl Container {
         namespace: &str,
         events: Rc<Events>,
         request: CreateRequest,
-        deadline: Deadline,
+        deadline: &Deadline,
     ) -> Result<Rc<Self>> {
         let CreateRequest { id, bundle, rootfs, terminal, stdin, stdout, stderr, checkpoint, .. } = request;
         let io = TaskIo { stdin, stdout, stderr, terminal };
@@ -82,7 +87,7 @@ impl Container {
         Ok(container)
     }
 
-    async fn set_up(self: &Rc<Self>, mounts: &[Mount], deadline: Deadline) -> Result<()> {
+    async fn set_up(self: &Rc<Self>, mounts: &[Mount], deadline: &Deadline) -> Result<()> {
         let runtime = &self.runtime;
         if self.has_mounts {
             let mount = if self.is_sandbox { rootfs::mount_volatile } else { rootfs::mount };
@@ -97,7 +102,7 @@ impl Container {
             Some(child) => Ok(child),
             None => runtime.create(ends, deadline).await,
         };
-        self.supervise(self.init.launch(runtime, create).await?);
+        self.supervise(self.init.launch(runtime, deadline, create).await?);
         Ok(())
     }
 
@@ -158,7 +163,7 @@ impl Container {
             container.init.settled().await;
             Box::pin(container.end_other_processes()).await;
             // Some releases of containerd, such as 1.6.20, stop reading when they learn of the exit.
-            container.init.streams.flush().await;
+            container.init.streams.flush(READ_TIMEOUT).await;
             container.init.announce_exit(container.id(), exit, &container.events);
         });
     }
@@ -189,28 +194,28 @@ impl Container {
 
     async fn end_other_processes(&self) {
         if !self.has_own_pid_namespace && !self.is_own_pause.get() {
-            match self.runtime.kill(libc::SIGKILL, true, cleanup_deadline()).await {
+            match self.runtime.kill(libc::SIGKILL, true, &Deadline::for_cleanup()).await {
                 Err(error) if error.code != Code::NotFound => log::warn(self.id(), error),
                 _ => {}
             }
         }
         // Frozen processes cannot die. Some runtimes have thawed them already, and refuse.
         if self.init.status() == Status::Paused
-            && let Err(error) = self.runtime.run("resume", cleanup_deadline()).await
+            && let Err(error) = self.runtime.run("resume", &Deadline::for_cleanup()).await
         {
             log::debug(self.id(), error);
         }
         self.execs.end_all().await;
     }
 
-    pub async fn start(self: &Rc<Self>, deadline: Deadline) -> Result<u32> {
+    pub async fn start(self: &Rc<Self>, deadline: &Deadline) -> Result<u32> {
         let _changing = self.changing.acquire().await;
         self.init.status().require(&[Status::Created], "start")?;
         let _starting = self.init.starting.acquire().await;
 
         if let Some(checkpoint) = &self.checkpoint {
             let restore = async |ends| self.runtime.restore(checkpoint, ends, deadline).await;
-            self.supervise(self.init.launch(&self.runtime, restore).await?);
+            self.supervise(self.init.launch(&self.runtime, deadline, restore).await?);
         } else if !self.is_own_pause.get() {
             self.runtime.run("start", deadline).await?;
         }
@@ -243,12 +248,12 @@ impl Container {
         self.execs.add(request)
     }
 
-    pub async fn start_exec(&self, exec_id: &str, deadline: Deadline) -> Result<u32> {
+    pub async fn start_exec(&self, exec_id: &str, deadline: &Deadline) -> Result<u32> {
         self.require(&[Status::Created, Status::Running], "exec")?;
         self.execs.start(exec_id, deadline).await
     }
 
-    pub async fn kill(&self, signal: i32, all: bool, deadline: Deadline) -> Result<()> {
+    pub async fn kill(&self, signal: i32, all: bool, deadline: &Deadline) -> Result<()> {
         let Some(child) = self.init.child.get() else {
             return Err(Code::NotFound.error("the container has not been restored"));
         };
@@ -263,7 +268,7 @@ impl Container {
         self.runtime.kill(signal, all, deadline).await
     }
 
-    pub async fn freeze(&self, deadline: Deadline) -> Result<()> {
+    pub async fn freeze(&self, deadline: &Deadline) -> Result<()> {
         let _changing = self.begin_change(&[Status::Running], "pause").await?;
         self.init.set_status(Status::Pausing);
         self.runtime.run("pause", deadline).await.inspect_err(|_| self.init.set_status(Status::Running))?;
@@ -273,7 +278,7 @@ impl Container {
         Ok(())
     }
 
-    pub async fn thaw(&self, deadline: Deadline) -> Result<()> {
+    pub async fn thaw(&self, deadline: &Deadline) -> Result<()> {
         let _changing = self.begin_change(&[Status::Paused], "resume").await?;
         self.runtime.run("resume", deadline).await?;
 
@@ -282,13 +287,13 @@ impl Container {
         Ok(())
     }
 
-    pub async fn update(&self, resources: &[u8], deadline: Deadline) -> Result<()> {
+    pub async fn update(&self, resources: &[u8], deadline: &Deadline) -> Result<()> {
         let _changing =
             self.begin_change(&[Status::Created, Status::Running, Status::Paused], "update").await?;
         self.runtime.update(resources, deadline).await
     }
 
-    pub async fn checkpoint(&self, request: &CheckpointRequest, deadline: Deadline) -> Result<()> {
+    pub async fn checkpoint(&self, request: &CheckpointRequest, deadline: &Deadline) -> Result<()> {
         let options = options::unpack(request.options.as_ref(), "containerd.runc.v1.CheckpointOptions")?;
         let _changing = self.begin_change(&[Status::Running, Status::Paused], "checkpoint").await?;
         self.runtime.checkpoint(&request.path, &options, deadline).await
@@ -302,7 +307,7 @@ impl Container {
 
     /// Like a zombie, the first process is listed until it is deleted. When containerd 2 starts, it discards
     /// tasks without processes, and their exit codes with them.
-    pub async fn pids(&self, deadline: Deadline) -> Result<Vec<u32>> {
+    pub async fn pids(&self, deadline: &Deadline) -> Result<Vec<u32>> {
         if !self.is_own_pause.get() && !self.init.is_reaped() {
             match self.runtime.pids(deadline).await {
                 Ok(pids) if !pids.is_empty() => return Ok(pids),

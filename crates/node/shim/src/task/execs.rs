@@ -10,10 +10,11 @@ use serde_json::value::RawValue;
 use super::process::{Process, Status};
 use crate::bundle::TempPath;
 use crate::children::Exit;
+use crate::deadline::Deadline;
 use crate::error::{Code, Context, Result};
 use crate::events::{Events, Topic};
 use crate::messages::{DeleteResponse, ExecRequest, ProcessRef, TaskExecStarted, TaskIo};
-use crate::runtime::{Deadline, Runtime};
+use crate::runtime::Runtime;
 use crate::{executor, log};
 
 /// How long a container's exit waits for those of its executed processes.
@@ -66,15 +67,17 @@ impl Execs {
         Ok(())
     }
 
-    pub async fn start(&self, id: &str, deadline: Deadline) -> Result<u32> {
+    pub async fn start(&self, id: &str, deadline: &Deadline) -> Result<u32> {
         let exec = self.find(id)?;
         let process = exec.process.clone();
         let _starting = exec.process.starting.acquire().await;
         process.status().require(&[Status::Created], "start")?;
 
         let run = async |ends| self.runtime.exec(&exec.spec.0, ends, deadline).await;
-        let child =
-            process.launch(&self.runtime, run).await.inspect_err(|_| process.set_exit(Exit::unknown()))?;
+        let child = process
+            .launch(&self.runtime, deadline, run)
+            .await
+            .inspect_err(|_| process.set_exit(Exit::unknown()))?;
 
         let pid = process.pid();
         let event = TaskExecStarted { container_id: self.runtime.id.clone(), exec_id: id.into(), pid };

@@ -6,10 +6,11 @@ mod process;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use prost::Message;
 
+use crate::deadline::Deadline;
 use crate::error::{Code, Result};
 use crate::events::Events;
 use crate::messages::{
@@ -17,7 +18,6 @@ use crate::messages::{
     KillRequest, PidResponse, PidsResponse, ProcessDetails, ProcessInfo, ProcessRef, Request, ResizeRequest,
     StateResponse, StatsResponse, UpdateRequest, WaitResponse,
 };
-use crate::runtime::Deadline;
 use crate::{executor, log};
 use container::Container;
 use process::Status;
@@ -26,6 +26,8 @@ use process::Status;
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long `State` waits for a start that is under way. containerd allows two seconds.
 const START_GRACE: Duration = Duration::from_secs(1);
+/// How long `Wait` on a stopped container waits for its output to be read.
+const LATE_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct Service {
     namespace: String,
@@ -77,15 +79,19 @@ impl Service {
     pub async fn wait(&self, payload: &[u8]) -> Result<Vec<u8>> {
         let ProcessRef { id, exec_id } = Message::decode(payload)?;
         let process = self.container(&id).await?.process(&exec_id)?;
+
+        // A containerd that was away at the exit has only just begun to read, and may stop at this answer.
+        if exec_id.is_empty() && process.status() == Status::Stopped {
+            Box::pin(process.streams.flush(LATE_READ_TIMEOUT)).await;
+        }
+
         let exit = process.wait().await;
         encode(WaitResponse { exit_status: exit.status, exited_at: Some(exit.at) })
     }
 
     /// Answers every other method.
-    pub async fn call(&self, request: &Request) -> Result<Vec<u8>> {
+    pub async fn call(&self, request: &Request, deadline: &Deadline) -> Result<Vec<u8>> {
         let payload = request.payload.as_slice();
-        let timeout = u64::try_from(request.timeout_nanos).ok().filter(|nanos| *nanos > 0);
-        let deadline = timeout.map(|nanos| Instant::now() + Duration::from_nanos(nanos));
         let ContainerRef { id } = Message::decode(payload)?;
         let container = self.container(&id);
         let exec_id = || ProcessRef::decode(payload).map(|process| process.exec_id);
@@ -137,7 +143,7 @@ impl Service {
         }
     }
 
-    async fn create(&self, request: CreateRequest, deadline: Deadline) -> Result<PidResponse> {
+    async fn create(&self, request: CreateRequest, deadline: &Deadline) -> Result<PidResponse> {
         let id = request.id.clone();
         if self.shutting_down.get() {
             return Err(Code::FailedPrecondition.error("the shim is shutting down"));
@@ -173,7 +179,7 @@ fn encode(response: impl Message) -> Result<Vec<u8>> {
     Ok(response.encode_to_vec())
 }
 
-async fn start(container: Rc<Container>, exec_id: &str, deadline: Deadline) -> Result<PidResponse> {
+async fn start(container: Rc<Container>, exec_id: &str, deadline: &Deadline) -> Result<PidResponse> {
     let pid = match exec_id {
         "" => container.start(deadline).await?,
         _ => container.start_exec(exec_id, deadline).await?,
@@ -181,7 +187,7 @@ async fn start(container: Rc<Container>, exec_id: &str, deadline: Deadline) -> R
     Ok(PidResponse { pid })
 }
 
-async fn kill(container: Rc<Container>, request: KillRequest, deadline: Deadline) -> Result<()> {
+async fn kill(container: Rc<Container>, request: KillRequest, deadline: &Deadline) -> Result<()> {
     match request.exec_id.as_str() {
         "" => container.kill(request.signal as i32, request.all, deadline).await,
         exec_id => container.execs.kill(exec_id, request.signal as i32).await,
@@ -213,7 +219,7 @@ async fn state(container: Rc<Container>, exec_id: String) -> Result<StateRespons
     })
 }
 
-async fn pids(container: Rc<Container>, deadline: Deadline) -> Result<PidsResponse> {
+async fn pids(container: Rc<Container>, deadline: &Deadline) -> Result<PidsResponse> {
     let details = |exec_id| Any::pack("containerd.runc.v1.ProcessDetails", &ProcessDetails { exec_id });
     let pids = container.pids(deadline).await?.into_iter();
     let processes =

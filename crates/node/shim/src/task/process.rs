@@ -4,6 +4,7 @@ use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 
 use crate::children::{Child, Exit};
+use crate::deadline::Deadline;
 use crate::error::{Code, Result};
 use crate::events::{Events, Topic};
 use crate::executor::{self, Lock};
@@ -59,10 +60,12 @@ impl Process {
     pub async fn launch(
         &self,
         runtime: &Runtime,
+        deadline: &Deadline,
         start: impl AsyncFnOnce(Ends) -> Result<Rc<Child>>,
     ) -> Result<Rc<Child>> {
-        let (ends, pending) =
-            self.streams.open(&runtime.namespace, &runtime.bundle, &runtime.options).await?;
+        let open = Box::pin(self.streams.open(&runtime.namespace, &runtime.bundle, &runtime.options));
+        let (ends, pending) = deadline.limit("opening the standard streams failed", open).await??;
+
         let child = start(ends).await?;
         self.streams.connect(pending).await.inspect_err(|_| drop(child.signal(libc::SIGKILL)))?;
         Ok(self.child.get_or_init(|| child).clone())
