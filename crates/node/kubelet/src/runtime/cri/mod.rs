@@ -89,6 +89,20 @@ pub(crate) type Channel = tower::util::BoxCloneSyncService<
     tonic::transport::Error,
 >;
 
+/// containerd passes a deadline on to the shim, which then kills a stuck OCI runtime. A cancellation never gets there.
+fn with_deadline<T>(message: T, timeout: Option<Duration>) -> tonic::Request<T> {
+    // A pod's grace period can be longer than the header can express.
+    const LONGEST: Duration = Duration::from_secs(24 * 3600);
+    // The caller's timer must end first, since tonic reports its own as a cancellation.
+    const MARGIN: Duration = Duration::from_secs(1);
+
+    let mut request = tonic::Request::new(message);
+    if let Some(timeout) = timeout.filter(|timeout| *timeout <= LONGEST) {
+        request.set_timeout(timeout + MARGIN);
+    }
+    request
+}
+
 /// A connection to the runtime. Cheap to clone; reconnects by itself.
 #[derive(Clone)]
 pub struct Cri {
@@ -147,7 +161,7 @@ impl Cri {
             let path = http::uri::PathAndQuery::try_from(format!("/{service}/{method}"))
                 .map_err(|e| CriError::Failed(e.to_string()))?;
             let codec = tonic_prost::ProstCodec::<Req, Resp>::default();
-            let mut request = tonic::Request::new(request);
+            let mut request = with_deadline(request, timeout);
             if service.starts_with("containerd.") {
                 let namespace = tonic::metadata::MetadataValue::from_static("k8s.io");
                 request.metadata_mut().insert("containerd-namespace", namespace);
@@ -547,6 +561,15 @@ fn systemd_in(config: &str) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn the_runtime_gets_the_deadline_of_a_call() {
+        for (seconds, expected) in [(Some(120), Some("121000m")), (Some(u64::MAX), None), (None, None)] {
+            let request = super::with_deadline((), seconds.map(std::time::Duration::from_secs));
+            let sent = request.metadata().get("grpc-timeout").map(|value| value.to_str().unwrap());
+            assert_eq!(sent, expected, "{seconds:?}");
+        }
+    }
+
     #[test]
     fn reads_the_cgroup_driver_of_an_older_containerd() {
         let config = |options: &str| {
