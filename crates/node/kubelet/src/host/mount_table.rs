@@ -6,6 +6,10 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use nix::errno::Errno;
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
+use nix::sys::stat::Mode;
+
 const MOUNTINFO: &str = "/proc/self/mountinfo";
 
 /// Bytes, because mount points need not be UTF-8.
@@ -112,6 +116,24 @@ fn unescape(bytes: &[u8]) -> OsString {
     OsString::from_vec(out)
 }
 
+/// Asks the kernel about this one path where it can: the table grows with every pod, and each start of a pod asks.
+pub(crate) fn is_mount_point(path: &Path) -> io::Result<bool> {
+    match open_within_parents_mount(path) {
+        Ok(()) | Err(Errno::ENOENT) => Ok(false),
+        Err(Errno::EXDEV) => Ok(true),
+        Err(_) => Ok(MountTable::read()?.is_mount_point(path)),
+    }
+}
+
+/// Fails at a mount point without entering its file system, which may be dead.
+fn open_within_parents_mount(path: &Path) -> nix::Result<()> {
+    let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::EINVAL)?;
+    let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
+    let parent = open(&Path::new(".").join(parent), flags, Mode::empty())?;
+    let how = OpenHow::new().flags(flags | OFlag::O_NOFOLLOW).resolve(ResolveFlag::RESOLVE_NO_XDEV);
+    openat2(&parent, name, how).map(drop)
+}
+
 /// The mount points at or below a directory.
 pub fn mount_points_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(MountTable::read()?.points_below(dir))
@@ -126,6 +148,23 @@ pub fn as_mounted(path: &Path) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_kernel_and_the_table_agree_on_mount_points() {
+        let directory = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/", directory.path().join("link")).unwrap();
+        let table = MountTable::read().unwrap();
+        for (path, want) in
+            [("/", true), ("link/proc", true), ("link", false), ("", false), ("no/such", false)]
+        {
+            let path = directory.path().join(path);
+            assert_eq!(
+                (is_mount_point(&path).unwrap(), table.is_mount_point(&path)),
+                (want, want),
+                "{path:?}"
+            );
+        }
+    }
 
     #[test]
     fn a_bind_mount_is_found_by_a_directory_of_its_source() {

@@ -8,11 +8,15 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use nix::mount::{MntFlags, MsFlags};
 
-use crate::host::mount_table::MountTable;
+use crate::host::mount_table::{self, MountTable};
 
 #[async_trait]
 pub(crate) trait Mounts: Send + Sync {
     fn table(&self) -> io::Result<MountTable>;
+
+    fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
+        Ok(self.table()?.is_mount_point(path))
+    }
 
     fn mount(
         &self,
@@ -35,6 +39,10 @@ struct Kernel;
 impl Mounts for Kernel {
     fn table(&self) -> io::Result<MountTable> {
         MountTable::read()
+    }
+
+    fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
+        mount_table::is_mount_point(path)
     }
 
     fn mount(
@@ -77,10 +85,6 @@ impl std::ops::Deref for Mounter {
 }
 
 impl Mounter {
-    pub fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
-        Ok(self.table()?.is_mount_point(path))
-    }
-
     /// The mount points at or below a directory.
     pub fn points_below(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         Ok(self.table()?.points_below(dir))
