@@ -33,7 +33,12 @@ pub enum Error {
 impl Error {
     /// Whether the machine's load or a restart of containerd may be the cause.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Error::Runtime(CriError::Timeout(_) | CriError::Unavailable(_)))
+        match self {
+            Error::Runtime(CriError::Timeout(_) | CriError::Unavailable(_)) => true,
+            // One of containerd's own timeouts.
+            Error::Runtime(CriError::Failed(message)) => message.contains("deadline exceeded"),
+            _ => false,
+        }
     }
 }
 
