@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 
+use super::installation::{Found, Installation, Kind, Server, Store};
 use super::unit::{self, Unit};
-use super::{Found, Installation, Kind, Server, Store, k3s_flags};
+use super::{k3s_flags, node};
 use crate::config::Host;
 use crate::settings::{Flags, KUBELET, Settings, last, list};
 use crate::{files, program};
@@ -30,12 +31,12 @@ pub fn find(root: &Path, host: &dyn Host, settings: &mut Settings) -> Result<Opt
 
     k3s_flags::translate(&flags, is_server, host, settings);
     for (name, value) in &unit.environment {
-        super::keep_proxy(name, value, settings);
+        node::keep_proxy(name, value, settings);
     }
-    super::name_node(&directory.join("agent/client-kubelet.crt"), settings)?;
+    node::name_node(&directory.join("agent/client-kubelet.crt"), settings)?;
     implied_files(root, &directory, settings)?;
 
-    let kubelet_dir = super::take_kubelet_dir(root, settings);
+    let kubelet_dir = node::take_kubelet_dir(root, settings);
     let static_pods =
         settings.get("pod-manifest-path").map_or(directory.join("agent/pod-manifests"), PathBuf::from);
     let beside_k3s = unit.command.first().and_then(|program| Path::new(program).parent()).map(Path::to_owned);

@@ -7,7 +7,8 @@ use anyhow::{Context, Result};
 use api::value::{Read, Write};
 use serde_json::Value;
 
-use super::{Found, Installation, Kind, Server, Store, unit};
+use super::installation::{Found, Installation, Kind, Server, Store};
+use super::{node, unit};
 use crate::files;
 use crate::settings::{Flags, GeneratedFile, KUBELET, Settings, last, list, parse_arguments};
 
@@ -67,8 +68,8 @@ pub fn find(root: &Path, settings: &mut Settings) -> Result<Option<Found>> {
 
     let unit = unit::read(root, "kubelet.service")?;
     translate_kubelet(root, &unit.command, settings)?;
-    let kubelet_dir = super::take_kubelet_dir(root, settings);
-    super::name_node(&kubelet_dir.join("pki/kubelet-client-current.pem"), settings)?;
+    let kubelet_dir = node::take_kubelet_dir(root, settings);
+    node::name_node(&kubelet_dir.join("pki/kubelet-client-current.pem"), settings)?;
 
     let manifests = settings.get("pod-manifest-path").map_or(directory.join("manifests"), PathBuf::from);
     let mut control_plane = BTreeMap::new();
@@ -159,7 +160,7 @@ fn translate_kubelet(root: &Path, command: &[String], settings: &mut Settings) -
 fn pod_flags(pod: &Value, settings: &mut Settings) -> Flags {
     let container = &pod["spec"]["containers"][0];
     for variable in container.list("env") {
-        super::keep_proxy(variable.text("name"), variable.text("value"), settings);
+        node::keep_proxy(variable.text("name"), variable.text("value"), settings);
     }
     if pod.list("spec.containers").len() > 1 {
         let why = format!("the further containers of {} would no longer run", pod.text("metadata.name"));

@@ -1,4 +1,5 @@
 use super::*;
+use crate::files;
 use crate::settings::{API_SERVER, CONTROLLER_MANAGER, KUBELET};
 use crate::testing::{TestHost, machine};
 
