@@ -184,7 +184,7 @@ pub struct PidResponse {
     pub pid: u32,
 }
 
-#[derive(Clone, Message)]
+#[derive(Clone, Copy, Message)]
 pub struct DeleteResponse {
     #[prost(uint32)]
     pub pid: u32,

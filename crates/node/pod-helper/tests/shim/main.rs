@@ -177,6 +177,27 @@ fn exit_code_and_output_wait_for_a_killed_containerd() {
 }
 
 #[test]
+fn an_exit_code_survives_a_containerd_that_is_killed_during_the_deletion() {
+    let script = r#"
+        printf '#!/bin/sh\ncase "$*" in *" delete "*) : >/run/test/deleting
+            until test -e /run/test/go; do sleep 0.1; done; esac; exec %s "$@"' "$RUNTIME" >bin/slow
+        chmod +x bin/slow
+        run pod 'sleep 999' -d
+        RUNTIME=slow run job 'exit 7' -d --null-io
+        eventually has_state job STOPPED
+        ctr task delete job &
+        eventually test -e deleting
+
+        kill_containerd
+        touch go
+        eventually compgen -G 'state/*/*/job/deleted'
+        start_containerd
+        collect_exit_code job
+        remove pod"#;
+    check(script, &["7"]);
+}
+
+#[test]
 fn the_containers_of_a_killed_shim_are_removed_and_reported_as_killed() {
     let script = r#"
         record_events

@@ -41,7 +41,7 @@ pub struct Container {
     is_sandbox: bool,
     /// Orders changes of state. Queries, signals and executed processes do not take it.
     changing: Lock,
-    deleted: Cell<bool>,
+    deleted: Cell<Option<DeleteResponse>>,
 }
 
 impl Container {
@@ -72,7 +72,7 @@ impl Container {
             has_own_pid_namespace: spec.has_own_pid_namespace(),
             is_sandbox: spec.is_sandbox(),
             changing: Lock::default(),
-            deleted: Cell::new(false),
+            deleted: Cell::new(None),
         });
         if let Err(error) = container.set_up(&rootfs, deadline).await {
             log::tolerate(&id, container.destroy().await);
@@ -318,11 +318,16 @@ impl Container {
         Ok(vec![self.init.pid()])
     }
 
-    /// Can be repeated after a failure.
+    /// Whether it has ended with an exit code that a user waits for.
+    pub fn has_result(&self) -> bool {
+        !self.is_sandbox && self.init.status() == Status::Stopped
+    }
+
+    /// Can be repeated.
     pub async fn delete(&self) -> Result<DeleteResponse> {
         let _changing = self.changing.acquire().await;
-        if self.deleted.get() {
-            return Err(Code::NotFound.error("the container is already deleted"));
+        if let Some(response) = self.deleted.get() {
+            return Ok(response);
         }
         if self.init.is_reaped() {
             self.init.wait().await;
@@ -334,7 +339,7 @@ impl Container {
         self.execs.release_all();
         self.unmount().await?;
 
-        self.deleted.set(true);
+        self.deleted.set(Some(response));
         log::tolerate(self.id(), bundle::write(&self.runtime.bundle.join(bundle::DELETED), b""));
         let DeleteResponse { pid, exit_status, exited_at } = response;
         self.events.publish(

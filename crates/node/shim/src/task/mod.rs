@@ -90,7 +90,12 @@ impl Service {
     }
 
     /// Answers every other method.
-    pub async fn call(&self, request: &Request, deadline: &Deadline) -> Result<Vec<u8>> {
+    pub async fn call(
+        &self,
+        request: &Request,
+        deadline: &Deadline,
+        disconnected: &Cell<bool>,
+    ) -> Result<Vec<u8>> {
         let payload = request.payload.as_slice();
         let ContainerRef { id } = Message::decode(payload)?;
         let container = self.container(&id);
@@ -100,7 +105,7 @@ impl Service {
         match request.method.as_str() {
             "Create" => encode(Box::pin(self.create(Message::decode(payload)?, deadline)).await?),
             "Start" => encode(Box::pin(start(container.await?, &exec_id()?, deadline)).await?),
-            "Delete" => encode(self.delete(container.await?, &exec_id()?).await?),
+            "Delete" => encode(self.delete(container.await?, &exec_id()?, disconnected).await?),
             "State" => encode(state(container.await?, exec_id()?).await?),
             "Pids" => encode(pids(container.await?, deadline).await?),
             "Stats" => encode(StatsResponse { stats: Some(container.await?.stats()?) }),
@@ -162,13 +167,22 @@ impl Service {
         Ok(PidResponse { pid })
     }
 
-    async fn delete(&self, container: Rc<Container>, exec_id: &str) -> Result<DeleteResponse> {
+    async fn delete(
+        &self,
+        container: Rc<Container>,
+        exec_id: &str,
+        disconnected: &Cell<bool>,
+    ) -> Result<DeleteResponse> {
         if !exec_id.is_empty() {
             return container.execs.delete(exec_id).await;
         }
 
+        let has_result = container.has_result();
         let result = container.delete().await;
-        if result.is_ok() || container.is_abandoned() {
+
+        // containerd stores the exit code only after this answer. If it has died, it asks and deletes again.
+        let is_still_needed = has_result && disconnected.get();
+        if (result.is_ok() && !is_still_needed) || container.is_abandoned() {
             self.containers.borrow_mut().retain(|other| !Rc::ptr_eq(other, &container));
         }
         result
