@@ -90,10 +90,11 @@ impl Instance {
         self.restarts + u32::from(self.was_started())
     }
 
-    /// The runtime aborts a start when its caller disconnects, as a killed kubelet does, and reports a failure. The
+    /// The runtime aborts a start when its caller disconnects, as a killed kubelet does, and reports a failure. A
+    /// containerd 1.6 that was killed during a start keeps an empty task, and fails the next start. In both cases the
     /// container never ran, so starting it again is not a restart.
     pub fn forget_interrupted_start(&mut self) {
-        let interrupted = ["context canceled", "start failed: : signal: killed"];
+        let interrupted = ["context canceled", "start failed: : signal: killed", ": already exists"];
         if self.exited() && self.started_at <= 0 && interrupted.iter().any(|text| self.message.contains(text))
         {
             (self.state, self.exit_code, self.finished_at) = (ContainerState::Created, 0, 0);
@@ -173,6 +174,7 @@ mod tests {
                 0,
                 ContainerState::Created,
             ),
+            ("failed to create containerd task: task c0fd: already exists", 0, ContainerState::Created),
             ("exec: \"nothing\": executable file not found in $PATH: unknown", 0, ContainerState::Exited),
             ("context canceled", 1, ContainerState::Exited),
         ] {
