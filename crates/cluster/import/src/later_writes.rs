@@ -19,12 +19,15 @@ const TRANSIENT: [&str; 5] = ["certificatesigningrequests", "csinodes", "events"
 /// Resources that stand for data, whoever wrote their objects.
 const VOLUMES: [&str; 2] = ["persistentvolumeclaims", "persistentvolumes"];
 /// The field managers of the cluster's own components.
-const COMPONENTS: [&str; 6] = [
+const COMPONENTS: &[&str] = &[
     "isopod",
     "kube-apiserver",
     "kube-controller-manager",
     "kubelet",
     "flannel",
+    "bootstrap-signer",
+    "endpoint-controller",
+    "root-ca-cert-publisher",
     "clusterrole-aggregation-controller",
 ];
 
@@ -136,6 +139,16 @@ fn digest(mut object: Value) -> String {
     ] {
         object.remove(path);
     }
+
+    // A node's components write these together with its status.
+    if object["kind"] == "Node" {
+        for path in ["metadata.labels", "metadata.annotations"] {
+            let mut entries = object.at(path).as_object().cloned().unwrap_or_default();
+            entries.retain(|key, _| !key.contains("isopod.io/") && !key.starts_with("flannel."));
+            object.put(path, entries);
+        }
+    }
+
     object.sort_all_objects();
     pki::fingerprint(object.to_string().as_bytes())
 }

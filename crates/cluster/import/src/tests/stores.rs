@@ -158,6 +158,7 @@ async fn later_writes_of_users_are_listed_and_those_of_components_are_not() {
         kine.add("configmaps", name, json!({}));
     }
     kine.add("deployments", "a/web", json!({}));
+    kine.add("nodes", "one", json!({}));
     let store = kine.path("etcd");
     let baseline = kine.read().await.write(&store).await.unwrap();
 
@@ -169,6 +170,8 @@ async fn later_writes_of_users_are_listed_and_those_of_components_are_not() {
         ("configmaps", "a/new", by("helm")),
         ("configmaps", "a/settings", by("isopod")),
         ("deployments", "a/web", json!({"status": {"replicas": 1}})),
+        ("endpoints", "a/web", by("endpoint-controller")),
+        ("nodes", "one", json!({"metadata": {"labels": {"isopod.io/cluster-dns": "true"}}})),
         ("events", "a/e", json!({})),
         ("persistentvolumes", "v", by("kube-controller-manager")),
         ("pods", "a/p", json!({"metadata": {"ownerReferences": [{"controller": true}]}})),
