@@ -91,10 +91,15 @@ impl Instance {
     }
 
     /// The runtime aborts a start when its caller disconnects, as a killed kubelet does, and reports a failure. A
-    /// containerd 1.6 that was killed during a start keeps an empty task, and fails the next start. In both cases the
+    /// containerd that was killed during a start keeps an empty task or removes its pipes, and fails the next start. The
     /// container never ran, so starting it again is not a restart.
     pub fn forget_interrupted_start(&mut self) {
-        let interrupted = ["context canceled", "start failed: : signal: killed", ": already exists"];
+        let interrupted = [
+            "context canceled",
+            "start failed: : signal: killed",
+            ": already exists",
+            "-stdout: No such file",
+        ];
         if self.exited() && self.started_at <= 0 && interrupted.iter().any(|text| self.message.contains(text))
         {
             (self.state, self.exit_code, self.finished_at) = (ContainerState::Created, 0, 0);
@@ -175,6 +180,7 @@ mod tests {
                 ContainerState::Created,
             ),
             ("failed to create containerd task: task c0fd: already exists", 0, ContainerState::Created),
+            ("failed to open /io/31/c0fd-stdout: No such file or directory", 0, ContainerState::Created),
             ("exec: \"nothing\": executable file not found in $PATH: unknown", 0, ContainerState::Exited),
             ("context canceled", 1, ContainerState::Exited),
         ] {
