@@ -85,6 +85,7 @@ fn fill_store(host: &Host) {
     let script = "trap 'echo stopped >>/data/rows; exit' TERM; httpd -h /data; sleep 1000 & wait";
     let objects = json!({
         "namespaces/default": {"kind": "Namespace", "metadata": {"name": "default", "uid": "1"}},
+        "namespaces/kube-system": {"kind": "Namespace", "metadata": {"name": "kube-system", "uid": "0"}},
         "minions/old": {"kind": "Node", "metadata": {"name": "old", "uid": "2"}},
         "persistentvolumes/pvc-1": {"kind": "PersistentVolume", "metadata": {"name": "pvc-1", "uid": "3"},
             "spec": {"hostPath": {"path": host.0.join(VOLUME)}, "claimRef": {"namespace": "default", "name": "data", "uid": "4"},

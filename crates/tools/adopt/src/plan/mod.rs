@@ -176,7 +176,10 @@ impl Plan<'_> {
     async fn add_unit(&mut self) {
         let old = &self.facts.old;
         let was_enabled = systemctl(&["is-enabled", &old.unit]).await.is_ok();
-        let was_active = systemctl(&["is-active", &old.unit]).await.is_ok();
+        // A k3s agent that has restarted since its server was adopted never finishes starting.
+        let state = program::command("systemctl").args(["is-active", &old.unit]).output().await;
+        let was_active =
+            state.is_ok_and(|state| state.status.success() || state.stdout.starts_with(b"activating"));
         if was_enabled || was_active {
             self.steps.push(Step::StopUnit { was_enabled, was_active });
         }

@@ -21,7 +21,6 @@ pub async fn clean(facts: &Facts) -> Result<()> {
         interfaces.push("kube-ipvs0");
     }
     if facts.has("flannel") {
-        // The chains of host ports are shared with Podman, and the runtime has removed those of its pods.
         chains.push("FLANNEL-");
         tables.extend(["flannel-ipv4", "flannel-ipv6"]);
         interfaces.extend(FLANNEL_INTERFACES);
@@ -38,6 +37,9 @@ pub async fn clean(facts: &Facts) -> Result<()> {
             continue;
         };
         let script = match output(&mut command(save)).await {
+            Ok(rules) if facts.has("flannel") => {
+                removals(&rules, &[&chains[..], &host_port_chains(&rules)].concat())
+            }
             Ok(rules) => removals(&rules, &chains),
             // A kernel may lack a variant, which then has no rules.
             Err(error) => {
@@ -63,6 +65,13 @@ pub async fn clean(facts: &Facts) -> Result<()> {
         output(command(find("ip").unwrap_or_else(|| "ip".into())).args(["link", "delete", name])).await?;
     }
     Ok(())
+}
+
+/// The chains for the host ports of flannel's pods, which stay if the runtime fails to remove a sandbox. Podman has
+/// chains with the same prefix.
+fn host_port_chains(saved: &str) -> Vec<&str> {
+    let jumps = saved.lines().filter(|line| line.contains(r#"dnat name: \"cbr0\""#));
+    jumps.filter_map(|line| line.rsplit(' ').next()).filter(|chain| chain.starts_with("CNI-DN-")).collect()
 }
 
 /// Input for `iptables-restore --noflush` that deletes the chains with these prefixes, and the jumps to them.
@@ -94,6 +103,13 @@ fn removals(saved: &str, prefixes: &[&str]) -> String {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn only_the_host_ports_of_flannels_pods_are_removed() {
+        let saved = r#"-A CNI-HOSTPORT-DNAT -m comment --comment "dnat name: \"cbr0\" id: \"a\"" -j CNI-DN-1
+-A CNI-HOSTPORT-DNAT -m comment --comment "dnat name: \"podman\" id: \"b\"" -j CNI-DN-2"#;
+        assert_eq!(super::host_port_chains(saved), ["CNI-DN-1"]);
+    }
+
     #[test]
     fn the_rules_of_other_programs_stay() {
         let saved = "*filter\n:INPUT DROP [0:0]\n-A INPUT -m comment --comment \"like -j KUBE-X\" -j ACCEPT\nCOMMIT\n\
