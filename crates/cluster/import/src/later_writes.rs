@@ -73,6 +73,8 @@ impl Cluster {
 }
 
 /// Compares Isopod's store, which may be in use, with the baseline. Statuses and what controllers write are left out.
+///
+/// A replicated store records that a write is committed only with the next one, so its very last write may be missing.
 pub async fn written_since(
     baseline: &Baseline,
     store: &Path,
