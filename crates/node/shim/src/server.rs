@@ -122,7 +122,7 @@ impl Connection {
 
         // The box keeps the large state of other calls out of the waits, which last as long as the pod.
         let deadline = Deadline::of_request(request.timeout_nanos);
-        let mut call = Box::pin(self.service.call(&request, &deadline, &self.closed));
+        let mut call = Box::pin(self.service.call(&request, &deadline));
         if let Some(answer) = executor::unless(closed, &mut call).await {
             return answer;
         }

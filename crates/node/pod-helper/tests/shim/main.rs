@@ -197,6 +197,27 @@ fn an_exit_code_survives_a_containerd_that_is_killed_during_the_deletion() {
     check(script, &["7"]);
 }
 
+/// containerd runs the shim's `delete` action after the server has answered, and before it stores the exit code.
+#[test]
+fn an_exit_code_survives_a_containerd_that_is_killed_after_the_deletion() {
+    let script = r#"
+        run pod 'sleep 999' -d
+        run job 'exit 7' -d --null-io
+        eventually has_state job STOPPED
+        printf '#!/bin/sh\n: >/run/test/deleting; exec tail -f /dev/null' >bin/stuck
+        chmod +x bin/stuck
+        ln -sf stuck bin/containerd-shim-runc-v2
+        ctr task delete job &
+        eventually test -e deleting
+
+        kill_containerd
+        ln -sf "$SHIM" bin/containerd-shim-runc-v2
+        start_containerd
+        collect_exit_code job
+        remove pod"#;
+    check(script, &["7"]);
+}
+
 #[test]
 fn the_containers_of_a_killed_shim_are_removed_and_reported_as_killed() {
     let script = r#"

@@ -33,6 +33,9 @@ pub struct Service {
     namespace: String,
     events: Rc<Events>,
     containers: RefCell<Vec<Rc<Container>>>,
+    /// Deleted containers answer until containerd removes their bundles. It stores an exit code only after that, and
+    /// asks again if it dies meanwhile. They do not keep the server running.
+    deleted: RefCell<Vec<Rc<Container>>>,
     /// The IDs of the containers that are being created.
     creating: RefCell<Vec<String>>,
     shutting_down: Cell<bool>,
@@ -44,6 +47,7 @@ impl Service {
             namespace: namespace.into(),
             events,
             containers: RefCell::default(),
+            deleted: RefCell::default(),
             creating: RefCell::default(),
             shutting_down: Cell::new(false),
         }
@@ -72,7 +76,11 @@ impl Service {
     /// Waits for a creation that is under way: containerd would forget a container that is reported missing.
     async fn container(&self, id: &str) -> Result<Rc<Container>> {
         executor::until(|| !self.creating.borrow().iter().any(|other| other == id)).await;
-        self.find(id).ok_or_else(|| Code::NotFound.error(format!("the container {id} does not exist")))
+
+        let mut deleted = self.deleted.borrow_mut();
+        deleted.retain(|container| container.runtime.bundle.join(crate::bundle::DELETED).exists());
+        let found = self.find(id).or_else(|| deleted.iter().rfind(|container| container.id() == id).cloned());
+        found.ok_or_else(|| Code::NotFound.error(format!("the container {id} does not exist")))
     }
 
     /// Answers `Wait`. Unlike [`Self::call`], it may be dropped at any time.
@@ -90,12 +98,7 @@ impl Service {
     }
 
     /// Answers every other method.
-    pub async fn call(
-        &self,
-        request: &Request,
-        deadline: &Deadline,
-        disconnected: &Cell<bool>,
-    ) -> Result<Vec<u8>> {
+    pub async fn call(&self, request: &Request, deadline: &Deadline) -> Result<Vec<u8>> {
         let payload = request.payload.as_slice();
         let ContainerRef { id } = Message::decode(payload)?;
         let container = self.container(&id);
@@ -105,7 +108,7 @@ impl Service {
         match request.method.as_str() {
             "Create" => encode(Box::pin(self.create(Message::decode(payload)?, deadline)).await?),
             "Start" => encode(Box::pin(start(container.await?, &exec_id()?, deadline)).await?),
-            "Delete" => encode(self.delete(container.await?, &exec_id()?, disconnected).await?),
+            "Delete" => encode(self.delete(container.await?, &exec_id()?).await?),
             "State" => encode(state(container.await?, exec_id()?).await?),
             "Pids" => encode(pids(container.await?, deadline).await?),
             "Stats" => encode(StatsResponse { stats: Some(container.await?.stats()?) }),
@@ -167,22 +170,17 @@ impl Service {
         Ok(PidResponse { pid })
     }
 
-    async fn delete(
-        &self,
-        container: Rc<Container>,
-        exec_id: &str,
-        disconnected: &Cell<bool>,
-    ) -> Result<DeleteResponse> {
+    async fn delete(&self, container: Rc<Container>, exec_id: &str) -> Result<DeleteResponse> {
         if !exec_id.is_empty() {
             return container.execs.delete(exec_id).await;
         }
 
         let has_result = container.has_result();
         let result = container.delete().await;
-
-        // containerd stores the exit code only after this answer. If it has died, it asks and deletes again.
-        let is_still_needed = has_result && disconnected.get();
-        if (result.is_ok() && !is_still_needed) || container.is_abandoned() {
+        if result.is_ok() && has_result {
+            self.deleted.borrow_mut().push(container.clone());
+        }
+        if result.is_ok() || container.is_abandoned() {
             self.containers.borrow_mut().retain(|other| !Rc::ptr_eq(other, &container));
         }
         result
