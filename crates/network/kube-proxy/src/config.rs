@@ -11,6 +11,9 @@ use ipnet::IpNet;
 use crate::ruleset::LocalTraffic;
 use crate::table::NodePortAddresses;
 
+pub(crate) const HEALTHZ_PORT: u16 = 10256;
+pub(crate) const METRICS_PORT: u16 = 10249;
+
 #[derive(Clone, Debug)]
 pub struct Config {
     pub node_name: String,
@@ -100,6 +103,11 @@ impl Config {
             feature_gates: FeatureGates::default(),
         }
     }
+}
+
+/// Parses an address whose port may be left out.
+pub(crate) fn socket_address(text: &str, default_port: u16) -> Result<SocketAddr, std::net::AddrParseError> {
+    text.parse().map(|ip| SocketAddr::new(ip, default_port)).or_else(|_| text.parse())
 }
 
 /// Flags of the stand-alone proxy, named as upstream's.
@@ -203,10 +211,10 @@ impl Flags {
                 NodePortAddresses::Cidrs(cidrs.context("--nodeport-addresses")?)
             }
         };
-        let address = |text: &str, flag: &str| -> anyhow::Result<Option<SocketAddr>> {
+        let address = |text: &str, flag: &str, port: u16| -> anyhow::Result<Option<SocketAddr>> {
             match text {
                 "" => Ok(None),
-                text => text.parse().map(Some).with_context(|| format!("--{flag} {text:?}")),
+                text => socket_address(text, port).map(Some).with_context(|| format!("--{flag} {text:?}")),
             }
         };
         let feature_gates = FeatureGates(self.feature_gates);
@@ -219,8 +227,8 @@ impl Flags {
             localhost_node_ports: self.iptables_localhost_nodeports
                 && node_port_addresses == NodePortAddresses::All,
             node_port_addresses,
-            healthz_bind_address: address(&self.healthz_bind_address, "healthz-bind-address")?,
-            metrics_bind_address: address(&self.metrics_bind_address, "metrics-bind-address")?,
+            healthz_bind_address: address(&self.healthz_bind_address, "healthz-bind-address", HEALTHZ_PORT)?,
+            metrics_bind_address: address(&self.metrics_bind_address, "metrics-bind-address", METRICS_PORT)?,
             node_ip: self.bind_address.filter(|ip| !ip.is_unspecified()),
             conntrack_min: self.conntrack_min,
             conntrack_max_per_core: self.conntrack_max_per_core,
@@ -262,6 +270,14 @@ pub(crate) mod tests {
 
     fn parameters(line: &str) -> Vec<(&'static str, u64)> {
         flags(line).into_config("node").unwrap().conntrack.parameters()
+    }
+
+    #[test]
+    fn a_bind_address_without_a_port_gets_the_usual_one() {
+        let config =
+            flags("--metrics-bind-address=0.0.0.0 --healthz-bind-address=::1").into_config("node").unwrap();
+        assert_eq!(config.metrics_bind_address, "0.0.0.0:10249".parse().ok());
+        assert_eq!(config.healthz_bind_address, "[::1]:10256".parse().ok());
     }
 
     #[test]

@@ -11,12 +11,10 @@ use component::feature_gates::FeatureGates;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::config::{Flags, duration};
+use crate::config::{Flags, HEALTHZ_PORT, METRICS_PORT, duration, socket_address};
 
 const KIND: &str = "KubeProxyConfiguration";
 const API_VERSION: &str = "kubeproxy.config.k8s.io/v1alpha1";
-const HEALTHZ_PORT: u16 = 10256;
-const METRICS_PORT: u16 = 10249;
 
 /// Upstream's other settings.
 const WITHOUT_EFFECT: &[&str] = &[
@@ -171,7 +169,7 @@ impl Settings {
             (&mut flags.metrics_bind_address, "metricsBindAddress", self.metrics_bind_address, METRICS_PORT),
         ] {
             let Some(text) = given(text) else { continue };
-            let address = text.parse().map(|ip| SocketAddr::new(ip, port)).or_else(|_| text.parse());
+            let address = socket_address(&text, port);
             *flag = address.with_context(|| format!("{field} {text:?}"))?.to_string();
         }
         if let Some(text) = given(self.cluster_cidr) {
