@@ -119,6 +119,7 @@ fn unrecorded(flags: &ServerFlags) -> Result<Option<Record>> {
         name: flags.node_name()?,
         container_runtime_endpoint: flags.container_runtime_endpoint.clone(),
         cgroup_root: flags.cgroup_root.clone(),
+        cgroup_root_existed: false,
         enabled_forwarding: Vec::new(),
     };
     Ok(Some(Record {
@@ -226,7 +227,11 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: boo
     if let Err(error) = kubelet::remove_secrets_from_disk(&config.root_dir, |_| false) {
         eprintln!("isopod: failed to delete the secrets that pods have on the disk: {error}");
     }
-    node_cleanup::remove_cgroups(&node.cgroup_root);
+    if node.cgroup_root_existed {
+        node_cleanup::remove_pod_cgroups(&node.cgroup_root);
+    } else {
+        node_cleanup::remove_cgroups(&node.cgroup_root);
+    }
     Ok(())
 }
 

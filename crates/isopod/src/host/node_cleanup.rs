@@ -39,15 +39,29 @@ pub fn mounts() -> Result<Vec<PathBuf>> {
     Ok(kubelet::mount_table::mount_points_below(Path::new("/"))?)
 }
 
-/// Removes `kubepods` below the cgroup `root` with all below it, in every hierarchy, and `root` where nothing else is in it.
-pub fn remove_cgroups(root: &str) {
+fn hierarchies() -> impl Iterator<Item = PathBuf> {
     let top = Path::new("/sys/fs/cgroup");
-    // cgroup v1 hierarchies. Under v2 these are cgroups, with no child of that name.
-    let hierarchies = std::fs::read_dir(top).into_iter().flatten().flatten().map(|entry| entry.path());
-    for hierarchy in std::iter::once(top.to_owned()).chain(hierarchies) {
-        let root = root.trim_matches('/');
-        remove_cgroup(&hierarchy.join(root).join("kubepods"));
-        let mut above = Path::new(root);
+    // cgroup v1 hierarchies. Under v2 these are cgroups, with no child of the root's name.
+    let below = std::fs::read_dir(top).into_iter().flatten().flatten().map(|entry| entry.path());
+    std::iter::once(top.to_owned()).chain(below)
+}
+
+pub fn has_cgroup(root: &str) -> bool {
+    hierarchies().any(|hierarchy| hierarchy.join(root.trim_matches('/')).is_dir())
+}
+
+/// Removes `kubepods` below the cgroup `root` with all below it, in every hierarchy.
+pub fn remove_pod_cgroups(root: &str) {
+    for hierarchy in hierarchies() {
+        remove_cgroup(&hierarchy.join(root.trim_matches('/')).join("kubepods"));
+    }
+}
+
+/// Removes the pods' cgroups, and `root` where nothing else is in it.
+pub fn remove_cgroups(root: &str) {
+    remove_pod_cgroups(root);
+    for hierarchy in hierarchies() {
+        let mut above = Path::new(root.trim_matches('/'));
         while !above.as_os_str().is_empty() && std::fs::remove_dir(hierarchy.join(above)).is_ok() {
             above = above.parent().unwrap_or(Path::new(""));
         }

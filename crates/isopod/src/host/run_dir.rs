@@ -42,6 +42,8 @@ pub struct NodeRecord {
     /// None: a containerd that Isopod started.
     pub container_runtime_endpoint: Option<String>,
     pub cgroup_root: String,
+    /// It was there before the node, and stays after it.
+    pub cgroup_root_existed: bool,
     /// Kernel settings that were off before the node turned them on.
     pub enabled_forwarding: Vec<String>,
 }
@@ -187,6 +189,10 @@ impl Record {
         // An earlier server may have enabled them for a node that is still running.
         let earlier = Record::read(&flags.run_dir).ok().flatten().and_then(|record| record.node);
         let node = NodeRecord {
+            cgroup_root_existed: match &earlier {
+                Some(node) if node.cgroup_root == flags.cgroup_root => node.cgroup_root_existed,
+                _ => crate::host::node_cleanup::has_cgroup(&flags.cgroup_root),
+            },
             enabled_forwarding: earlier
                 .map_or_else(crate::host::forwarding::disabled, |node| node.enabled_forwarding),
             name: flags.node_name()?,
