@@ -69,6 +69,8 @@ pub struct Found {
     pub data_files: Vec<(PathBuf, PathBuf)>,
     pub static_pods: Vec<PathBuf>,
     pub killall_script: Option<PathBuf>,
+    /// A link `ctr` to k3s. It hides the `ctr` of Isopod's containerd, and may be too new to import images there.
+    pub ctr_link: Option<PathBuf>,
 }
 
 impl Installation {

@@ -46,6 +46,8 @@ pub fn find(root: &Path, host: &dyn Host, settings: &mut Settings) -> Result<Opt
         data_files: data_files(&directory, &flags)?,
         static_pods: files::entries(&static_pods)?,
         killall_script: program::find("k3s-killall.sh", &script_dirs),
+        ctr_link: program::find("ctr", &script_dirs)
+            .filter(|ctr| ctr.read_link().is_ok_and(|target| target.ends_with("k3s"))),
         installation: Installation {
             kind: Kind::K3s,
             unit: unit.name,

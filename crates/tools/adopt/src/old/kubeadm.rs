@@ -96,6 +96,7 @@ pub fn find(root: &Path, settings: &mut Settings) -> Result<Option<Found>> {
         data_files: Vec::new(),
         static_pods,
         killall_script: None,
+        ctr_link: None,
         installation: Installation {
             kind: Kind::Kubeadm,
             unit: unit.name,

@@ -171,3 +171,15 @@ fn kubeadms_own_wiring_stays_behind_and_the_users_settings_come_along() {
     assert_eq!(found.installation.state(), Path::new("/host"));
     assert_eq!(found.static_pods.iter().map(|path| files::name(path)).collect::<Vec<_>>(), ["vip.yaml"]);
 }
+
+#[test]
+fn only_a_ctr_that_is_k3s_makes_way() {
+    for (target, expected) in [("k3s", true), ("ctr-2", false)] {
+        let root = machine(&[(&format!("usr/local/bin/{target}"), ""), ("var/lib/rancher/k3s/agent/a", "")]);
+        let link = root.path().join("usr/local/bin/ctr");
+        std::os::unix::fs::symlink(target, &link).unwrap();
+
+        let found = find(root.path(), &TestHost, &mut Settings::default()).unwrap();
+        assert_eq!(found.ctr_link, expected.then_some(link));
+    }
+}

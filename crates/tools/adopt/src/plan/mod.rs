@@ -169,6 +169,9 @@ impl Plan<'_> {
                 .push(Step::Move { from: script.clone(), to: self.config.work_dir().join("k3s-killall.sh") });
             self.steps.push(Step::Write { path: script, text: KILLALL_REPLACEMENT.into(), mode: 0o755 });
         }
+        if let Some(link) = self.found.ctr_link.clone() {
+            self.steps.push(Step::Move { from: link, to: self.config.work_dir().join("ctr") });
+        }
         self.steps.push(Step::HandOver);
         Ok(())
     }
