@@ -153,6 +153,10 @@ impl adopt::Host for Host {
         run_dir::server(&self.server.run_dir).is_some()
     }
 
+    fn node_record(&self) -> PathBuf {
+        self.server.run_dir.join(run_dir::RECORD)
+    }
+
     fn unmount_below(&self, directories: &[PathBuf]) -> Result<Vec<PathBuf>> {
         node_cleanup::unmount_below(directories)
     }

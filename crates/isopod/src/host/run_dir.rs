@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 const LOCK: &str = "isopod.lock";
 const PID: &str = "isopod.pid";
-const RECORD: &str = "isopod.json";
+pub const RECORD: &str = "isopod.json";
 const PROGRESS: &str = "progress.json";
 const CONFINED: &str = "confined";
 pub const INGRESS_PROCESS: &str = "isopod-ingress";

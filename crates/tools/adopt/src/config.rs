@@ -66,6 +66,9 @@ pub trait Host {
     /// Whether a server or an agent runs.
     fn is_running(&self) -> bool;
 
+    /// A file that exists from the start of a node until `isopod down`.
+    fn node_record(&self) -> PathBuf;
+
     /// Unmounts everything below the directories. Returns the mounts that remain.
     fn unmount_below(&self, directories: &[PathBuf]) -> Result<Vec<PathBuf>>;
 }

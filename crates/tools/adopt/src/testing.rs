@@ -49,6 +49,10 @@ impl Host for TestHost {
         false
     }
 
+    fn node_record(&self) -> PathBuf {
+        PathBuf::new()
+    }
+
     fn unmount_below(&self, _: &[PathBuf]) -> Result<Vec<PathBuf>> {
         Ok(Vec::new())
     }

@@ -6,6 +6,7 @@ mod configuration;
 mod disk;
 mod draft;
 mod parts;
+mod reset_guard;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -171,6 +172,9 @@ impl Plan<'_> {
         }
         if let Some(link) = self.found.ctr_link.clone() {
             self.steps.push(Step::Move { from: link, to: self.config.work_dir().join("ctr") });
+        }
+        if old.kind == Kind::Kubeadm {
+            self.steps.extend(reset_guard::step(&program::search_path(), &self.host.node_record()));
         }
         self.steps.push(Step::HandOver);
         Ok(())
