@@ -1,6 +1,7 @@
 //! How the first server and the further machines wait for each other.
 
-use std::time::Instant;
+use std::io::ErrorKind;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::Node;
@@ -9,11 +10,16 @@ use membership::discovery;
 use membership::join_token::Token;
 use serde_json::json;
 
-use super::context::{Context, Facts, POLL_INTERVAL, REQUEST_TIMEOUT, connect, is_listening};
+use super::context::{Context, Facts, POLL_INTERVAL, REQUEST_TIMEOUT, connect};
 use crate::config::Join;
 use crate::program::quote;
 
 const ETCD_PEER_PORT: u16 = 2380;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A k3s that has lost its quorum exits, and systemd starts it again after five seconds.
+const QUIET_PERIOD: Duration = Duration::from_secs(15);
+/// For `--ignore`.
+const UNREACHABLE: &str = "unreachable-servers";
 
 /// The command for the other servers, or for the workers; `None` if there are none.
 pub fn instructions(context: &Context<'_>, for_servers: bool, token: &str) -> Option<String> {
@@ -34,16 +40,67 @@ pub fn instructions(context: &Context<'_>, for_servers: bool, token: &str) -> Op
 /// Old servers that kept their quorum would go on as a second cluster, with the same volumes and addresses.
 pub async fn await_other_servers(context: &Context<'_>, token: &str) {
     context.host.print(&instructions(context, true, token).unwrap_or_default());
-    for machine in context.facts.others.iter().filter(|machine| machine.is_server) {
-        for address in &machine.addresses {
-            for port in [context.facts.api_address.port(), ETCD_PEER_PORT] {
-                while is_listening((address.as_str(), port)).await {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
+
+    let accepts_unreachable = context.config.ignored.iter().any(|name| name == UNREACHABLE);
+    let servers: Vec<_> = context.facts.others.iter().filter(|machine| machine.is_server).collect();
+    let mut reported = vec![State::Running; servers.len()];
+    let mut quiet_since = Instant::now();
+    loop {
+        let is_last_round = quiet_since.elapsed() > QUIET_PERIOD;
+        for (server, reported) in servers.iter().zip(&mut reported) {
+            let state = probe(&server.addresses, context.facts.api_address.port()).await;
+            if std::mem::replace(reported, state) != state {
+                context.host.print(&format!("  {} {}", server.name, state.describe()));
             }
         }
-        context.host.print(&format!("  {} no longer answers", machine.name));
+
+        if reported.contains(&State::Running)
+            || (reported.contains(&State::Unreachable) && !accepts_unreachable)
+        {
+            quiet_since = Instant::now();
+        } else if is_last_round {
+            return;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// What is known of an old server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Unreachable,
+    Stopped,
+    Running,
+}
+
+impl State {
+    fn describe(self) -> String {
+        match self {
+            State::Unreachable => format!(
+                "cannot be reached, and may still run. If it is off and will not start its old unit again, go on with \
+                 isopod adopt --ignore {UNREACHABLE}"
+            ),
+            State::Stopped => "has stopped".into(),
+            State::Running => "runs".into(),
+        }
+    }
+}
+
+async fn probe(addresses: &[String], api_port: u16) -> State {
+    let mut state = State::Unreachable;
+    for address in addresses {
+        for port in [api_port, ETCD_PEER_PORT] {
+            let connecting = tokio::net::TcpStream::connect((address.as_str(), port));
+            match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
+                Ok(Ok(_)) => return State::Running,
+                Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused && port == api_port => {
+                    state = State::Stopped
+                }
+                _ => {}
+            }
+        }
+    }
+    state
 }
 
 /// Returns the cluster's CAs if the first server knows the token.
@@ -76,4 +133,25 @@ pub async fn prepare_join(context: &Context<'_>, join: &Join) -> Result<()> {
     let patched =
         tokio::time::timeout(REQUEST_TIMEOUT, nodes.patch_status(&context.facts.node, &parameters, &silent));
     patched.await?.context("report that the old kubelet has stopped").map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_server_that_refuses_connections_has_stopped() {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.58.1:0".parse().unwrap()).unwrap();
+        let port = socket.local_addr().unwrap().port();
+        // The first fails without a packet being sent.
+        let addresses = ["\0", "127.0.58.1"].map(str::to_owned);
+
+        assert_eq!(probe(&[], port).await, State::Unreachable);
+        assert_eq!(probe(&addresses[..1], port).await, State::Unreachable);
+        assert_eq!(probe(&addresses, port).await, State::Stopped);
+
+        let _listener = socket.listen(1).unwrap();
+        assert_eq!(probe(&addresses, port).await, State::Running);
+    }
 }
