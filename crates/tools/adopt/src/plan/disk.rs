@@ -30,6 +30,14 @@ impl Plan<'_> {
             }
         }
 
+        if let Some(storage) = old.storage().filter(|storage| is_inside(&volumes_dir, storage)) {
+            self.settings.refusals.push(format!(
+                "the volumes in {} cannot move to {}, which is inside it. Choose a directory beside it",
+                storage.display(),
+                volumes_dir.display()
+            ));
+        }
+
         let mounts = kubelet::mount_table::mount_points_below(Path::new("/"))?;
         let mount_of = |path: &Path| {
             let real = files::nearest(path);
@@ -99,6 +107,11 @@ impl Plan<'_> {
     }
 }
 
+/// Follows links. `path` need not exist yet.
+fn is_inside(path: &Path, directory: &Path) -> bool {
+    directory.canonicalize().is_ok_and(|directory| files::nearest(path).starts_with(directory))
+}
+
 fn megabytes(bytes: u64) -> u64 {
     bytes.div_ceil(1_000_000)
 }
@@ -118,4 +131,24 @@ fn size(path: &Path) -> Result<u64> {
         }
     }
     Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_target_inside_the_old_storage_is_found_through_links() {
+        let root = crate::testing::machine(&[("disk/new/a", "")]);
+        let at = |name: &str| root.path().join(name);
+        std::os::unix::fs::symlink("disk", at("storage")).unwrap();
+        std::os::unix::fs::symlink("disk/new", at("volumes")).unwrap();
+
+        for (target, storage, expected) in [
+            ("volumes", "storage", true),
+            ("disk/later", "storage", true),
+            ("beside", "storage", false),
+            ("volumes", "missing", false),
+        ] {
+            assert_eq!(super::is_inside(&at(target), &at(storage)), expected, "{target} in {storage}");
+        }
+    }
 }
