@@ -47,6 +47,12 @@ impl Plan<'_> {
                 .notes
                 .push("the releases of HelmCharts keep running; install helm to change them".into());
         }
+        if has("plans.upgrade.cattle.io") {
+            self.settings.notes.push(
+                "delete the Plans that upgrade k3s: system-upgrade-controller would cordon nodes for them"
+                    .into(),
+            );
+        }
 
         self.check_dns(&cluster)?;
         self.check_volumes(&survey.volumes);
