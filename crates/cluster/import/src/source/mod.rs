@@ -3,6 +3,8 @@
 mod bolt;
 pub mod isopod;
 mod kine;
+mod replay;
+mod wal;
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -25,7 +27,7 @@ pub enum Source {
     Sqlite(PathBuf),
     /// A file of `etcdctl snapshot save` or `k3s etcd-snapshot`, which may be zipped.
     EtcdSnapshot(PathBuf),
-    /// The data directory of a stopped etcd. If etcd was killed, the writes of its last 100 ms may be missing.
+    /// The data directory of an etcd that was stopped or killed.
     EtcdDirectory(PathBuf),
     Etcd(Options),
 }

@@ -198,3 +198,49 @@ async fn later_writes_of_users_are_listed_and_those_of_components_are_not() {
         "deleted secrets a/b"
     );
 }
+
+/// Leaves a data directory whose database is older than its log, and a snapshot of all that etcd acknowledged.
+const KILLED_ETCD: &str = r#"
+etcd --data-dir data --listen-client-urls unix://client:0 --advertise-client-urls unix://client:0 \
+  --listen-peer-urls unix://peer:0 --initial-advertise-peer-urls unix://peer:0 --initial-cluster default=unix://peer:0 >log 2>&1 &
+trap 'kill -9 $!; wait' EXIT
+ctl() { etcdctl --endpoints unix://client:0 --dial-timeout 60s --command-timeout 60s "$@"; }
+update() { printf 'mod("%s") = "%s"\n\nput %s %s\n\n\n' $1 $2 $1 $3 | ctl txn; }
+ctl put deleted 1
+ctl snapshot save early
+update kept 0 first
+ctl del deleted
+ctl del absent
+lease=$(ctl lease grant 600 | cut -d ' ' -f 2)
+ctl put expired 1 --lease $lease
+ctl lease revoke $lease
+update kept 3 second
+update kept 7 third
+update kept 7 conflict
+ctl snapshot save late
+rm data/member/snap/db
+head -c -32 early >data/member/snap/db
+"#;
+
+#[tokio::test]
+async fn the_last_writes_of_a_killed_etcd_come_from_its_log() {
+    if !prerequisites::program("etcd") || !prerequisites::program("etcdctl") {
+        return;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    shell(directory.path(), KILLED_ETCD);
+    let read = async |source: Source| source.read(directory.path()).await.unwrap();
+
+    let acknowledged = read(Source::EtcdSnapshot(path("late"))).await;
+    let found = read(Source::EtcdDirectory(path("data"))).await;
+    assert_eq!(found.records[0].value, "third");
+    assert_eq!((found.revision, found.records), (acknowledged.revision, acknowledged.records));
+
+    let log = path("data/member/wal/0000000000000000-0000000000000000.wal");
+    let mut torn = fs::read(&log).unwrap();
+    let last_value = torn.windows(5).position(|bytes| bytes == b"third").unwrap();
+    torn[last_value..].fill(0);
+    fs::write(&log, torn).unwrap();
+    assert_eq!(read(Source::EtcdDirectory(path("data"))).await.records[0].value, "second");
+}
