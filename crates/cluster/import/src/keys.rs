@@ -3,12 +3,14 @@
 //! k3s has one CA for servers and another for clients. The first becomes Isopod's CA, because kubeconfigs and pods trust
 //! it. Of the second only the certificate comes along: API servers accept its clients, and nobody its servers.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use jiff::{SignedDuration, Timestamp};
-use pki::certificate::{blocks, common_name, public_key};
+use pki::authority::VOUCHED;
+use pki::certificate::{blocks, common_name, is_signed_by, public_key};
 use pki::files::{self, CLIENT_CA, Changes, Locked};
 use pki::holders::Holders;
 use pki::{Pair, SA_KEY, SA_PUBLIC};
@@ -16,6 +18,9 @@ use x509_parser::prelude::{GeneralName, parse_x509_pem};
 
 /// Isopod renews only the CAs that it made, so it warns of one that expires within this time.
 const EXPIRY_WARNING: SignedDuration = SignedDuration::from_hours(365 * 24);
+
+/// The members of `system:masters` for which k3s issues certificates.
+const K3S_ADMINS: [&str; 3] = ["system:admin", "system:apiserver", "system:k3s-supervisor"];
 
 /// Keys that have been read and checked.
 #[derive(Clone, Default)]
@@ -37,7 +42,7 @@ impl Keys {
         }
 
         let tls = server.join("tls");
-        let mut keys = Keys::with_admins(&["system:admin"])?;
+        let mut keys = Keys::with_admins(&K3S_ADMINS)?;
         keys.add_authority("ca", &tls.join("server-ca"))?;
         keys.add_authority("front-proxy-ca", &tls.join("request-header-ca"))?;
         keys.add_client_authority(&tls)?;
@@ -100,6 +105,12 @@ impl Keys {
             path.display()
         );
 
+        ensure!(
+            has_simple_subject(&pair.certificate) == Some(true),
+            "Isopod cannot sign with the CA {}: its subject repeats or joins attributes, such as DC or OU. Replace the CA first",
+            path.display()
+        );
+
         let expires =
             pki::expires(&pair.certificate).with_context(|| format!("{} is damaged", path.display()))?;
         ensure!(expires > Timestamp::now(), "the CA {} expired at {expires}. Renew it first", path.display());
@@ -110,9 +121,20 @@ impl Keys {
             ));
         }
 
+        if name == "ca" {
+            self.add_intermediates(&pair.certificate);
+        }
         self.files.insert(format!("{name}.crt"), Some(pair.certificate));
         self.files.insert(format!("{name}.key"), Some(pair.key));
         Ok(())
+    }
+
+    /// Servers send these along, for clients that trust only a root, or only the CA from before `k3s certificate rotate-ca`.
+    fn add_intermediates(&mut self, bundle: &str) {
+        let chain: String = blocks(bundle).into_iter().filter(|ca| !is_signed_by(ca, ca)).collect();
+        if !chain.is_empty() {
+            self.files.insert(VOUCHED.to_owned(), Some(chain));
+        }
     }
 
     fn add_client_authority(&mut self, tls: &Path) -> Result<()> {
@@ -123,8 +145,7 @@ impl Keys {
         for certificate in certificates(&path)? {
             let name = common_name(&certificate).unwrap_or_default();
             let is_trusted = for_clients.iter().any(|other| {
-                public_key(other) == public_key(&certificate)
-                    || pki::certificate::is_signed_by(&certificate, other)
+                public_key(other) == public_key(&certificate) || is_signed_by(&certificate, other)
             });
             ensure!(
                 is_trusted || name.starts_with("k3s-server-"),
@@ -209,6 +230,18 @@ fn certificates(path: &Path) -> Result<Vec<String>> {
     let found = x509::pem::certificates(&read(path)?);
     ensure!(!found.is_empty(), "{} holds no certificate", path.display());
     Ok(found)
+}
+
+/// rcgen keeps one value of each attribute, so with any other subject its certificates would name the wrong issuer.
+fn has_simple_subject(certificate: &str) -> Option<bool> {
+    let (_, block) = parse_x509_pem(certificate.as_bytes()).ok()?;
+    let parsed = block.parse_x509().ok()?;
+
+    let subject = parsed.subject();
+    let mut seen = HashSet::new();
+    let are_distinct =
+        subject.iter_attributes().all(|attribute| seen.insert(attribute.attr_type().to_id_string()));
+    Some(are_distinct && seen.len() == subject.iter().count())
 }
 
 fn alternative_names(certificate: &str) -> Option<Vec<String>> {

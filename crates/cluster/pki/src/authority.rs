@@ -16,7 +16,7 @@ const CA_DAYS: i64 = 3650;
 /// The cluster CA that servers already trust, and that does not sign yet.
 pub(super) const NEXT: &str = "ca-next.crt";
 /// Each cluster CA signed by its predecessor, newest first, for clients that trust only an older one.
-pub(super) const VOUCHED: &str = "ca-vouched.crt";
+pub const VOUCHED: &str = "ca-vouched.crt";
 /// The signing CA signed by each predecessor that is further back than verifiers follow [`VOUCHED`].
 pub(super) const SHORTCUTS: &str = "ca-shortcuts.crt";
 /// The keys of earlier cluster CAs that are still trusted, newest first, with which [`SHORTCUTS`] are signed.

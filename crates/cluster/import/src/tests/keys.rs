@@ -39,7 +39,10 @@ fn the_client_ca_vouches_only_for_clients_on_every_server_until_it_is_revoked() 
     assert_eq!(open().trusted_cas(), text("tls/server-ca.crt"));
     assert!(is_signed_by(&open().admin().unwrap().certificate, &text("tls/server-ca.crt")));
     assert_eq!(blocks(open().service_account_public_keys().unwrap()).len(), 2);
-    assert_eq!(open().holders().adopted_admins, ["system:admin"]);
+    assert_eq!(
+        open().holders().adopted_admins,
+        ["system:admin", "system:apiserver", "system:k3s-supervisor"]
+    );
 
     let lock = || Locked::open(&path("joined")).unwrap();
     let rotation = Authority::Cluster.promote(&lock(), &Authority::Cluster.successor().unwrap()).unwrap();
@@ -60,6 +63,7 @@ fn keys_that_would_not_work_or_would_admit_more_are_refused() {
     for (change, want) in [
         ("rm server-ca.key", "external CA"),
         ("key >server-ca.key", "is not the key of"),
+        ("openssl req -x509 -key server-ca.key -subj /DC=org/DC=example/CN=ca -out server-ca.crt", "repeats"),
         (": >client-ca.crt", "holds no certificate"),
         ("ca company; cat company.crt >>server-ca.crt", "trusts only for servers"),
         ("openssl genpkey -algorithm ed25519 >service.key", "RSA or P-256"),
@@ -70,4 +74,28 @@ fn keys_that_would_not_work_or_would_admit_more_are_refused() {
         let error = format!("{:#}", Keys::k3s(directory.path()).unwrap_err());
         assert!(error.contains(want), "{error}");
     }
+}
+
+#[test]
+fn a_kubeconfig_from_before_k3s_rotated_its_ca_still_trusts_the_server() {
+    if !prerequisites::program("openssl") {
+        return;
+    }
+    let rotation = "
+        sign() { openssl req -x509 -key $1.key -subj /CN=k3s-$1@1 -CA $2.crt -CAkey $2.key; }
+        ca server-old; ca server-root
+        (sign server-ca server-root; cat server-root.crt; sign server-root server-old; cat server-old.crt) >server-ca.crt
+        cat server-root.key >>server-ca.key";
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    shell(directory.path(), &format!("{K3S}{rotation}"));
+
+    Keys::k3s(directory.path()).unwrap().install(&path("pki")).unwrap();
+    let subject = pki::Subject { common_name: "server", ..Default::default() };
+    let served = Pki::open(&path("pki")).unwrap().leaf("server", &subject).unwrap();
+    std::fs::write(path("served"), served.certificate).unwrap();
+    shell(
+        directory.path(),
+        "for ca in old root ca; do openssl verify -CAfile tls/server-$ca.crt -untrusted served served; done",
+    );
 }
