@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::clock::Clock;
 use apimachinery::openapi::VERSION;
+use apimachinery::resources::ResourceInfo;
 use bytes::Bytes;
 use kube_apiserver::encryption::{self, Rules, Unopened};
 use serde_json::Value;
@@ -13,6 +14,7 @@ use storage::{KeyValue, Revision};
 
 use crate::decode::{self, Key};
 use crate::object::{Id, Object};
+use crate::old_versions;
 use crate::source::{Contents, Source};
 
 #[derive(Clone, Debug)]
@@ -68,9 +70,8 @@ impl Cluster {
         let key = String::from_utf8_lossy(&stored.key).into_owned();
         match decode::classify(&key) {
             Key::Object(id, info) => {
-                match self.decrypt(&stored).await.and_then(|plain| decode::to_json(&plain, info)) {
-                    Ok(json) => self.objects.extend([(id, Object { stored, json })]),
-                    Err(error) => self.refused.entry(format!("{error:#}")).or_default().push(id.to_string()),
+                if let Err(error) = self.add_object(&id, info, stored).await {
+                    self.refused.entry(format!("{error:#}")).or_default().push(id.to_string());
                 }
             }
             Key::Unknown(resource) => {
@@ -81,6 +82,18 @@ impl Cluster {
             Key::Foreign => self.foreign.push(stored),
             Key::Bookkeeping => tracing::debug!(key, "leaving out a key that only the old servers need"),
         }
+    }
+
+    async fn add_object(&mut self, id: &Id, info: Option<&ResourceInfo>, stored: KeyValue) -> Result<()> {
+        let plain = self.decrypt(&stored).await?;
+        let converted = old_versions::convert(&plain).context("it cannot be converted")?;
+        let json = decode::to_json(converted.as_ref().unwrap_or(&plain), info)?;
+
+        self.objects.insert(id.clone(), Object { stored, json });
+        if converted.is_some() {
+            self.replace(id, &self.objects[id].value())?;
+        }
+        Ok(())
     }
 
     async fn decrypt(&self, stored: &KeyValue) -> Result<Bytes> {

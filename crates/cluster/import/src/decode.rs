@@ -13,12 +13,13 @@ use crate::unknown_fields;
 /// What the old servers noted for themselves. Isopod derives the allocated addresses and ports from the Services.
 const BOOKKEEPING: [&str; 4] = ["health", "masterleases", "peerserverleases", "ranges"];
 /// Resources that Kubernetes has removed. Their objects stay in a store through every upgrade.
-const REMOVED: [&str; 9] = [
+const REMOVED: [&str; 10] = [
     "auditsinks",
     "clustercidrs",
     "initializerconfigurations",
     "podpresets",
     "podschedulingcontexts",
+    "podschedulings",
     "podsecuritypolicy",
     "resourceclaimparameters",
     "resourceclasses",

@@ -2,7 +2,8 @@
 //!
 //! [`Cluster::read`] loads the old store into memory and decodes each object as the API server will.
 //! [`Cluster::survey`] describes it, [`Cluster::edit`] retires the add-ons that Isopod replaces, and [`Cluster::write`]
-//! makes Isopod's store of it. An object that is not edited keeps its bytes, and no file of the old cluster is changed.
+//! makes Isopod's store of it. An object that is neither edited nor converted keeps its bytes, and no file of the old
+//! cluster is changed.
 
 #![forbid(unsafe_code)]
 
@@ -12,6 +13,7 @@ mod edits;
 mod keys;
 mod later_writes;
 mod object;
+mod old_versions;
 mod source;
 mod survey;
 #[cfg(test)]

@@ -123,6 +123,14 @@ impl Cluster {
             ));
         }
 
+        // Isopod approves their nodes even where the old cluster's administrator did that by hand.
+        let tokens = self.entries("secrets").filter(|(_, secret)| is_lasting_join_token(secret));
+        for (id, _) in tokens {
+            warnings.push(format!(
+                "the bootstrap token in {id} never expires, and stays valid. Delete it unless you need it"
+            ));
+        }
+
         if let Some(node) = nodes.iter().find(|node| minor(&node.version) > minor(VERSION)) {
             warnings.push(format!(
                 "the node {} runs Kubernetes {}, and Isopod is {VERSION}",
@@ -163,6 +171,12 @@ impl Cluster {
             revisions.map(|(id, secret)| format!("{}/{}", id.namespace, secret.text("metadata.labels.name")));
         names.collect::<BTreeSet<_>>().into_iter().collect()
     }
+}
+
+fn is_lasting_join_token(secret: &Value) -> bool {
+    secret["type"] == "bootstrap.kubernetes.io/token"
+        && secret.text("metadata.namespace") == "kube-system"
+        && !secret.has("data.expiration")
 }
 
 fn node(object: &Value) -> Node {

@@ -10,6 +10,15 @@ use kube_apiserver::resource::BuiltInDecoder;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use serde_json::Value;
 
+/// Fields that Kubernetes has removed, by kind, parent, name and number. The old API server ignores them too.
+const REMOVED: [(&str, &str, &str, u32); 5] = [
+    ("NetworkPolicy", "", "status", 3),
+    ("PersistentVolumeClaim", "spec.resources.", "claims", 3),
+    ("PersistentVolumeClaim", "status.", "resizeStatus", 6),
+    ("Service", "spec.", "ipFamily", 15),
+    ("Service", "spec.", "topologyKeys", 16),
+];
+
 /// The paths of the unknown fields in `stored`, which `decoder` has decoded to `object`.
 pub fn find(stored: &[u8], object: &Value, decoder: &BuiltInDecoder) -> Result<BTreeSet<String>> {
     if stored.starts_with(b"{") {
@@ -28,8 +37,17 @@ pub fn find(stored: &[u8], object: &Value, decoder: &BuiltInDecoder) -> Result<B
     numbers.search(envelope.raw, decoder.schema_in(&envelope.api_version)?, &[], "")?;
 
     // Go also writes fields that are not set, as zeros. Only the managed fields show whether somebody meant a zero.
-    let named = if numbers.has_any { named_by_managers(object, decoder) } else { BTreeSet::new() };
+    let mut named = if numbers.has_any { named_by_managers(object, decoder) } else { BTreeSet::new() };
+    named.remove("metadata.clusterName");
+    for (_, parent, name, number) in REMOVED.into_iter().filter(|(kind, ..)| envelope.kind == *kind) {
+        named.remove(&format!("{parent}{name}"));
+        numbers.with_values.remove(&numbered(parent, number));
+    }
     Ok(if named.is_empty() { numbers.with_values } else { named })
+}
+
+fn numbered(parent: &str, number: u32) -> String {
+    format!("{parent}(protobuf field {number})")
 }
 
 #[derive(Default)]
@@ -48,7 +66,7 @@ impl UnknownNumbers {
             let Some(field) = fields.find(|field| u32::from(field.numbers[level]) == number) else {
                 self.has_any = true;
                 if content.iter().any(|byte| *byte != 0) {
-                    self.with_values.insert(format!("{path}(protobuf field {number})"));
+                    self.with_values.insert(numbered(path, number));
                 }
                 continue;
             };
@@ -80,7 +98,7 @@ impl UnknownNumbers {
 }
 
 /// Takes a field off the front of a message, and returns its number and content.
-fn next_field<'a>(message: &mut &'a [u8]) -> Result<(u32, &'a [u8])> {
+pub fn next_field<'a>(message: &mut &'a [u8]) -> Result<(u32, &'a [u8])> {
     let (number, wire_type) = decode_key(message)?;
     let length = match wire_type {
         WireType::Varint => 1 + message.iter().take_while(|byte| **byte >= 0x80).count(),

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::object::Id;
+use crate::old_versions::delimited;
 
 /// A pod whose message ends with these bytes.
 fn pod_with(object: Value, more: &[u8]) -> (String, Vec<u8>) {
@@ -72,4 +73,71 @@ async fn an_edited_object_is_encrypted_and_needs_its_key() {
 
     configure("B");
     assert!(kine.read().await.survey().refusals[0].starts_with("configmaps a/c: it cannot be decrypted"));
+}
+
+#[tokio::test]
+async fn objects_that_nobody_has_written_for_years_are_carried_over() {
+    let nested = |path: &[u32], content: &[u8]| {
+        path.iter().rfold(content.to_vec(), |inner, number| delimited(*number, &inner))
+    };
+    let backend = |port: &[u8]| [delimited(1, b"web"), delimited(2, port)].concat();
+    let service = |port: Value| json!({"service": {"name": "web", "port": port}});
+
+    for (prefix, version, kind, fields, pointer, want) in [
+        (
+            "flowschemas",
+            "flowcontrol.apiserver.k8s.io/v1beta1",
+            "FlowSchema",
+            nested(&[2], &[0x10, 9]),
+            "/spec/matchingPrecedence",
+            json!(9),
+        ),
+        (
+            "endpointslices",
+            "discovery.k8s.io/v1beta1",
+            "EndpointSlice",
+            nested(&[2, 7, 1, 1], b"z"),
+            "/endpoints/0/hints/forZones/0/name",
+            json!("z"),
+        ),
+        (
+            "ingress",
+            "networking.k8s.io/v1beta1",
+            "Ingress",
+            nested(&[2, 1], &backend(b"\x08\x00\x10\x50\x1a\x00")),
+            "/spec/defaultBackend",
+            service(json!({"number": 80})),
+        ),
+        (
+            "ingress",
+            "extensions/v1beta1",
+            "Ingress",
+            nested(&[2, 3, 2, 1, 1, 2], &backend(b"\x08\x01\x10\x00\x1a\x04http")),
+            "/spec/rules/0/http/paths/0",
+            json!({"pathType": "ImplementationSpecific", "backend": service(json!({"name": "http"}))}),
+        ),
+        ("services/specs", "v1", "Service", nested(&[2, 15], b"IPv4"), "/spec/type", json!("ClusterIP")),
+    ] {
+        let kine = Kine::new();
+        let key = format!("/registry/{prefix}/old");
+        kine.put(&key, &protobuf::wrap(version, kind, &[nested(&[1, 1], b"old"), fields].concat()));
+        let cluster = kine.read().await;
+        assert_eq!(cluster.survey().refusals, [""; 0]);
+
+        let crate::decode::Key::Object(id, info) = crate::decode::classify(&key) else { panic!("{key}") };
+        let served = crate::decode::to_json(&cluster.objects[&id].stored.value, info).unwrap();
+        assert_eq!(serde_json::from_slice::<Value>(&served).unwrap().pointer(pointer), Some(&want), "{kind}");
+    }
+}
+
+#[tokio::test]
+async fn a_join_token_that_never_expires_is_named() {
+    let kine = Kine::new();
+    for (name, data) in
+        [("kube-system/lasting", json!({})), ("kube-system/brief", json!({"expiration": "MjAzMA=="}))]
+    {
+        kine.add("secrets", name, json!({"type": "bootstrap.kubernetes.io/token", "data": data}));
+    }
+    let warnings = kine.read().await.survey().warnings;
+    assert!(matches!(&warnings[..], [only] if only.contains("kube-system/lasting")), "{warnings:?}");
 }
