@@ -7,7 +7,7 @@ use kube::api::DynamicObject;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::definitions::CHARTS;
+use crate::definitions::{CHARTS, CONFIG_MAPS, Kind, SECRETS};
 use crate::guard::UNREVIEWED;
 
 /// That of k3s, so that either controller can finish what the other began.
@@ -51,6 +51,11 @@ impl Chart {
 
     pub fn stores_in_config_maps(&self) -> bool {
         self.0.data["spec"]["driver"] == "configmap"
+    }
+
+    /// The kind of Helm's records.
+    pub fn record_kind(&self) -> Kind {
+        if self.stores_in_config_maps() { CONFIG_MAPS } else { SECRETS }
     }
 
     pub fn is_deleted(&self) -> bool {

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, bail};
 use client::Client;
 use kube::ResourceExt;
 use kube::api::{DynamicObject, ListParams, PostParams};
 use serde_json::{Value, json};
 
 use crate::definitions::{self, CHARTS, CLUSTER_ROLE_BINDINGS, CONFIGS, GROUP, Kind, SECRETS};
+use crate::other_controller;
 
 /// Whoever controls this namespace controls the cluster already, through the controllers' service accounts.
 pub const SYSTEM_NAMESPACE: &str = "kube-system";
@@ -21,8 +22,8 @@ const MARKED_FOR: &str = "isopod.io/marked-for";
 
 const NAME: &str = "isopod-helm";
 const ADMISSION: &str = "admissionregistration.k8s.io";
-const POLICIES: Kind = Kind::new(ADMISSION, "ValidatingAdmissionPolicy", "validatingadmissionpolicies");
-const BINDINGS: Kind =
+pub const POLICIES: Kind = Kind::new(ADMISSION, "ValidatingAdmissionPolicy", "validatingadmissionpolicies");
+pub const BINDINGS: Kind =
     Kind::new(ADMISSION, "ValidatingAdmissionPolicyBinding", "validatingadmissionpolicybindings");
 
 /// The policy refuses this name to everybody, which shows that it is enforced.
@@ -33,6 +34,12 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Adds the kinds `HelmChart` and `HelmChartConfig` to the cluster, reserved for administrators. May be repeated.
 pub async fn enable(admin: &Client) -> Result<()> {
+    if let Some(deployment) = other_controller::find(admin).await? {
+        bail!(
+            "the Deployment {deployment} installs the charts of this cluster; Isopod takes over once it is deleted"
+        );
+    }
+
     apply_policy(admin).await?;
     definitions::create(admin).await?;
     enforce(admin).await
@@ -42,7 +49,7 @@ pub async fn enable(admin: &Client) -> Result<()> {
 pub async fn enforce(admin: &Client) -> Result<()> {
     let policy_uid = apply_policy(admin).await?;
     for kind in [CHARTS, CONFIGS] {
-        probe(admin, kind)
+        probe(admin, kind, SYSTEM_NAMESPACE, json!({"spec": {}}))
             .await
             .with_context(|| format!("check that only administrators can write a {}", kind.name))?;
     }
@@ -60,32 +67,39 @@ fn policy() -> Value {
         has_label("object"),
         has_label("oldObject")
     );
-    let is_cleanup = "request.userInfo.username in ['system:serviceaccount:kube-system:namespace-controller', \
-                      'system:serviceaccount:kube-system:generic-garbage-collector']";
-    // No such resource exists, so only cluster-wide wildcards and deliberate grants match.
-    let is_administrator = "authorizer.group('isopod.io').resource('helmcharts').check('escalate').allowed()";
-    let rule = |group: &str, resources: &[&str]| {
-        json!({"apiGroups": [group], "apiVersions": ["*"], "resources": resources, "scope": "*",
-            "operations": ["CREATE", "UPDATE", "DELETE"]})
-    };
 
     json!({"spec": {
         "failurePolicy": "Fail",
         "matchConstraints": {"resourceRules": [
-            rule(GROUP, &[CHARTS.plural, "helmcharts/status", CONFIGS.plural]),
-            rule("", &[SECRETS.plural]),
+            writes_of(GROUP, &[CHARTS.plural, "helmcharts/status", CONFIGS.plural]),
+            writes_of("", &[SECRETS.plural]),
         ]},
         "matchConditions": [{"name": "covered", "expression": is_covered}],
-        "validations": [
-            {
-                "expression": format!("{is_cleanup} || {is_administrator}"),
-                "reason": "Forbidden",
-                "message": format!("charts are installed with all rights, so only a cluster administrator may change \
-                    a HelmChart, a HelmChartConfig or a Secret with the label {VALUES_LABEL}"),
-            },
-            {"expression": format!("oldObject != null || object.metadata.name != '{PROBE_NAME}'"), "message": PROBE_REFUSAL},
-        ],
+        "validations": validations(&format!("a HelmChart, a HelmChartConfig or a Secret with the label {VALUES_LABEL}")),
     }})
+}
+
+/// A policy's rule that matches all writes of `resources`.
+pub fn writes_of(group: &str, resources: &[&str]) -> Value {
+    json!({"apiGroups": [group], "apiVersions": ["*"], "resources": resources, "scope": "*",
+        "operations": ["CREATE", "UPDATE", "DELETE"]})
+}
+
+/// A policy's validations that admit only administrators, and answer [`probe`]. The refusal names `what`.
+pub fn validations(what: &str) -> Value {
+    let is_cleanup = "request.userInfo.username in ['system:serviceaccount:kube-system:namespace-controller', \
+                      'system:serviceaccount:kube-system:generic-garbage-collector']";
+    // No such resource exists, so only cluster-wide wildcards and deliberate grants match.
+    let is_administrator = "authorizer.group('isopod.io').resource('helmcharts').check('escalate').allowed()";
+
+    json!([
+        {
+            "expression": format!("{is_cleanup} || {is_administrator}"),
+            "reason": "Forbidden",
+            "message": format!("charts are installed with all rights, so only a cluster administrator may change {what}"),
+        },
+        {"expression": format!("oldObject != null || object.metadata.name != '{PROBE_NAME}'"), "message": PROBE_REFUSAL},
+    ])
 }
 
 /// Returns the policy's UID.
@@ -97,13 +111,17 @@ async fn apply_policy(admin: &Client) -> Result<String> {
     policy.uid().context("the admission policy has no UID")
 }
 
-async fn probe(admin: &Client, kind: Kind) -> Result<()> {
-    let object = DynamicObject::new(PROBE_NAME, &kind.resource()).data(json!({"spec": {}}));
+/// Waits until a policy is enforced for objects with these `fields`.
+pub async fn probe(admin: &Client, kind: Kind, namespace: &str, mut fields: Value) -> Result<()> {
+    fields["apiVersion"] = json!(kind.resource().api_version);
+    fields["kind"] = json!(kind.name);
+    fields["metadata"]["name"] = json!(PROBE_NAME);
+    let object: DynamicObject = serde_json::from_value(fields)?;
     let dry_run = PostParams { dry_run: true, ..PostParams::default() };
 
     let mut last_error = None;
     for _ in 0..PROBE_ATTEMPTS {
-        match kind.within(admin, SYSTEM_NAMESPACE).create(&dry_run, &object).await {
+        match kind.within(admin, namespace).create(&dry_run, &object).await {
             Err(kube::Error::Api(status)) if status.message.contains(PROBE_REFUSAL) => return Ok(()),
             outcome => last_error = outcome.err(),
         }

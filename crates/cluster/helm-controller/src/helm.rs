@@ -205,7 +205,7 @@ impl Helm {
         }
 
         // Helm 3 applies on the client's side, where there are no conflicts.
-        if self.run("version", &["--short".into()], &[]).await?.starts_with(b"v3.") {
+        if self.is_version_3().await? {
             ensure!(server_side != Some(true), "spec.serverSide needs Helm 4 on the server");
             return Ok(options);
         }
@@ -213,6 +213,18 @@ impl Helm {
         options.push(format!("--server-side={server_side}"));
         options.push(format!("--force-conflicts={}", server_side && inputs.force_conflicts));
         Ok(options)
+    }
+
+    async fn is_version_3(&self) -> Result<bool> {
+        Ok(self.run("version", &["--short".into()], &[]).await?.starts_with(b"v3."))
+    }
+
+    /// The record of a revision, by default the last, with those of its objects that exist in `info.resources`.
+    pub async fn status(&self, revision: Option<u64>) -> Result<Value> {
+        let mut options = vec!["--output=json".to_owned()];
+        options.extend(revision.map(|revision| format!("--revision={revision}")));
+        options.extend(self.is_version_3().await?.then(|| "--show-resources".to_owned()));
+        Ok(serde_json::from_slice(&self.run("status", &options, &[&self.release]).await?)?)
     }
 
     fn timeout_option(&self) -> String {
@@ -229,7 +241,7 @@ impl Helm {
 
     pub async fn upgrade(&self, inputs: &Inputs, archive: &str, was_server_side: bool) -> Result<()> {
         let mut options = self.deploy_options(inputs, was_server_side).await?;
-        // Without any values Helm would reuse those of its record, which the admission policy does not cover.
+        // Without any values Helm would reuse those of its record, which others may have written.
         options.push("--reset-values".into());
         self.run("upgrade", &options, &[&self.release, archive]).await.map(drop)
     }

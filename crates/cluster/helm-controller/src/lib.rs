@@ -2,6 +2,7 @@
 //!
 //! [`guard`] reserves these objects for administrators. [`inputs`] collects what a chart is installed from, [`release`]
 //! reads Helm's records, and [`plan`] decides (pure). [`reconcile`] acts through [`helm`], which runs in a [`workspace`].
+//! [`records`] keeps the users of a namespace from steering Helm.
 
 mod chart;
 mod config;
@@ -10,8 +11,10 @@ mod guard;
 mod helm;
 mod identity;
 mod inputs;
+mod other_controller;
 mod plan;
 mod reconcile;
+mod records;
 mod release;
 mod source;
 mod spec;
@@ -69,6 +72,8 @@ pub async fn run(config: Config, admin: Client, shutdown: CancellationToken) -> 
 }
 
 async fn reconcile_charts(config: &Config, admin: &Client, shutdown: &CancellationToken) -> Result<()> {
+    other_controller::wait_until_absent(admin).await?;
+
     if !definitions::are_being_deleted(admin).await? {
         definitions::create(admin).await?;
         // Each sync checks again, and reports a failure on its chart.

@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 use crate::chart::{Chart, State, UNMANAGED};
 use crate::config::Config;
 use crate::definitions::{self, CHARTS};
-use crate::guard;
 use crate::helm::{self, Helm};
 use crate::inputs::{Credentials, Inputs};
 use crate::plan::{self, Observed, Plan};
 use crate::release::Release;
 use crate::spec::{self, DEFAULT_TIMEOUT, FailurePolicy, Spec};
 use crate::status::{self, Phase};
+use crate::{guard, other_controller, records};
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(360));
 const DEFAULT_RETRIES: u32 = 1000;
@@ -53,6 +53,11 @@ impl Reconciler {
     }
 
     pub async fn sync(&self, namespace: &str, name: &str) -> Result<Requeue> {
+        if let Some(deployment) = other_controller::find(&self.admin).await? {
+            tracing::warn!(namespace, name, "leaving a HelmChart to the Deployment {deployment}");
+            return Ok(Some(other_controller::RECHECK));
+        }
+
         let is_kind_deleted = definitions::are_being_deleted(&self.admin).await?;
         // Before the chart is read, because this may mark it as unreviewed.
         let guarded = if is_kind_deleted { Ok(()) } else { guard::enforce(&self.admin).await };
@@ -60,6 +65,7 @@ impl Reconciler {
         let chart = CHARTS.within(&self.admin, namespace).get_opt(name).await?.map(Chart);
         let Some(mut chart) = chart.filter(|chart| !chart.has_other_controller()) else {
             self.failures.lock().remove(&(namespace.into(), name.into()));
+            records::unreserve(&self.admin, namespace, name).await?;
             return Ok(None);
         };
 
@@ -85,6 +91,7 @@ impl Reconciler {
     }
 
     async fn let_go(&self, chart: &mut Chart) -> Result<Requeue> {
+        records::unreserve(&self.admin, chart.namespace(), chart.name()).await?;
         chart.set_finalizer(&self.admin, false).await?;
         if chart.is_unmanaged() && !chart.is_deleted() {
             self.report(chart, Phase::Unmanaged, "the release is neither changed nor uninstalled").await?;
@@ -192,6 +199,8 @@ impl Reconciler {
     ) -> Result<()> {
         let helm =
             Helm::prepare(&self.config, &self.admin, chart, chart.target_namespace(), inputs.timeout).await?;
+        records::reserve(&self.admin, chart, chart.target_namespace()).await?;
+
         let recorded = release.map(Release::content).transpose()?.unwrap_or_default();
         let [name, version] =
             ["name", "version"].map(|key| recorded["chart"]["metadata"][key].as_str().unwrap_or_default());
@@ -213,6 +222,14 @@ impl Reconciler {
             if metadata["name"] == name && metadata["version"] == version {
                 return self.record(chart, inputs, Ok(()), None).await;
             }
+        }
+
+        // Before the check, because it rewrites a record.
+        if let Some(release) = release.filter(|release| plan::is_unfinished(release.status())) {
+            release.mark_failed(&self.admin).await?;
+        }
+        if plan != Plan::Install {
+            records::check(&self.admin, &helm, chart, chart.target_namespace()).await?;
         }
 
         self.begin(chart, inputs, plan, release).await?;
@@ -249,9 +266,6 @@ impl Reconciler {
         chart
             .set_state(&self.admin, &State { inputs: String::new(), namespace, running: true, ..earlier })
             .await?;
-        if let Some(release) = release.filter(|release| plan::is_unfinished(release.status())) {
-            release.mark_failed(&self.admin).await?;
-        }
 
         let has_failed = release.is_some_and(|release| release.status() == "failed");
         let message = match has_failed && inputs.failure_policy == FailurePolicy::Reinstall {
@@ -325,8 +339,8 @@ impl Reconciler {
         let namespace = if state.namespace.is_empty() { chart.target_namespace() } else { &state.namespace };
         let Some(release) = Release::read(&self.admin, chart, namespace).await? else { return Ok(()) };
 
-        // The record says which hooks run and what is deleted, and users of the release's namespace can rewrite it,
-        // even after these checks. Hooks cannot simply be skipped, because they may protect data.
+        // The record says which hooks run, and users of the release's namespace may have written it before it was
+        // reserved. Hooks cannot simply be skipped, because they may protect data.
         let trusts_record = namespace == guard::SYSTEM_NAMESPACE;
         if !trusts_record {
             let remedy = format!(
@@ -343,10 +357,11 @@ impl Reconciler {
         let timeout = spec::read::<Spec>(&chart.0.data["spec"])
             .and_then(|spec| spec.timeout())
             .unwrap_or(DEFAULT_TIMEOUT);
-        Helm::prepare(&self.config, &self.admin, chart, namespace, timeout)
-            .await?
-            .uninstall(trusts_record)
-            .await?;
+        let helm = Helm::prepare(&self.config, &self.admin, chart, namespace, timeout).await?;
+        records::reserve(&self.admin, chart, namespace).await?;
+        records::check(&self.admin, &helm, chart, namespace).await?;
+
+        helm.uninstall(trusts_record).await?;
         self.events.normal(
             &status::reference(chart),
             "Uninstalled",

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::chart::Chart;
-use crate::definitions::{CONFIG_MAPS, Kind, SECRETS};
+use crate::definitions::{Kind, SECRETS};
 
 /// Whoever may write Secrets in the release's namespace can make a record of any unpacked size.
 const UNPACKED_BYTES_MAX: u64 = 32 << 20;
@@ -28,7 +28,7 @@ pub struct Release {
 
 impl Release {
     pub async fn read(client: &Client, chart: &Chart, namespace: &str) -> Result<Option<Release>> {
-        let kind = if chart.stores_in_config_maps() { CONFIG_MAPS } else { SECRETS };
+        let kind = chart.record_kind();
         let api = kind.within(client, namespace);
         let selector = ListParams::default().labels(&format!("owner=helm,name={}", chart.name()));
         let records = api.list_metadata(&selector).await.context("list Helm's records of the release")?.items;
