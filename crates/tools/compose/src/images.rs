@@ -83,7 +83,7 @@ pub async fn inspect(runtime: &impl Runtime, project: &Value) -> Result<BTreeMap
     for (name, service) in project.entries("services") {
         let reference = image_of(project, name, service);
         let Some((id, config)) = runtime.inspect(&reference).await? else { continue };
-        let image = images.entry(reference.clone()).or_insert_with(|| describe(id, &config["config"]));
+        let image = images.entry(reference.clone()).or_insert_with(|| describe(id, &config));
 
         let accounts = service.text("user").split_terminator(':').chain(texts(&service["group_add"]));
         let names: Vec<&str> =
@@ -107,7 +107,16 @@ fn numbers(table: &str, names: &[&str]) -> Vec<(String, u32)> {
     table.lines().rev().filter_map(entry).collect()
 }
 
-fn describe(id: String, config: &Value) -> Image {
+/// A script is often built on the image of its database: `FROM mongo`, then `CMD mongoimport`.
+fn inherits_ports(history: &[Value]) -> bool {
+    let steps = history.iter().rev().map(|step| step.text("created_by"));
+    // Builders other than BuildKit put a shell's command line before the instruction.
+    let instructions = steps.filter_map(|step| step.rsplit("#(nop)").next()?.split_whitespace().next());
+    instructions.take_while(|word| *word != "EXPOSE").filter(|word| *word == "CMD").count() > 1
+}
+
+fn describe(id: String, image: &Value) -> Image {
+    let config = &image["config"];
     let keys = |field: &str| config.entries(field).map(|(key, _)| key.clone()).collect();
     let check = &config["Healthcheck"];
     let duration = |field: &str| check[field].as_u64().map(|nanoseconds| format!("{nanoseconds}ns"));
@@ -119,10 +128,52 @@ fn describe(id: String, config: &Value) -> Image {
 
     Image {
         id,
-        program: texts(&config["Cmd"]).next().unwrap_or_default().to_owned(),
+        program: match config.list("Cmd") {
+            [Value::String(only)] => only.clone(),
+            _ => String::new(),
+        },
+        inherits_ports: inherits_ports(image.list("history")),
         volumes: keys("Volumes"),
         ports: keys("ExposedPorts"),
         healthcheck: healthcheck.unwrap_or_default(),
         ..Image::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Facts;
+
+    fn workload(image: &Value, mut service: Value) -> Value {
+        let mut facts = Facts::default();
+        facts.settings.images.insert("app".into(), describe("1".into(), image));
+        service["image"] = json!("app");
+        let project = json!({"name": "shop", "services": {"a": service}});
+        crate::convert::convert(&project, &facts).units.remove(0).workload
+    }
+
+    #[test]
+    fn a_script_in_the_image_of_a_server_runs_once() {
+        let words = |line: &str| json!(line.split_whitespace().collect::<Vec<_>>());
+        for (default, history, command, kind) in [
+            ("postgres", "CMD a,EXPOSE 1,CMD b", "", "Deployment"),
+            ("postgres", "", "postgres -c a=b", "Deployment"),
+            ("redis-server", "", "redis-server /etc/redis.conf", "Deployment"),
+            ("npm start", "", "npm run seed", "Job"),
+            ("flask run", "", "flask --app shop db upgrade", "Job"),
+            ("/app", "", "/app migrate", "Job"),
+            ("/bin/sh", "", "/bin/sh -c seed", "Job"),
+            ("mongoimport", "EXPOSE 1,CMD a,/bin/sh -c #(nop)  CMD b", "", "Job"),
+        ] {
+            let history: Value = history.split(',').map(|step| json!({"created_by": step})).collect();
+            let config = json!({"Cmd": words(default), "ExposedPorts": {"1/tcp": {}}});
+            let image = json!({"config": config, "history": history});
+            assert_eq!(
+                workload(&image, json!({"command": words(command)}))["kind"],
+                kind,
+                "{default}: {command}"
+            );
+        }
     }
 }

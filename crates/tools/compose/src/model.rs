@@ -52,11 +52,13 @@ impl std::str::FromStr for Site {
 #[serde(default)]
 pub struct Image {
     pub id: String,
-    /// The first word of its command.
+    /// Its command, if that is one word.
     pub program: String,
     pub volumes: Vec<String>,
     /// As `80/tcp`.
     pub ports: Vec<String>,
+    /// Whether the ports are those of a base image whose command it replaces.
+    pub inherits_ports: bool,
     /// With Compose's keys.
     pub healthcheck: Value,
     pub users: BTreeMap<String, u32>,

@@ -89,6 +89,7 @@ fn scripts_run_once_and_writers_never_overlap() {
         (json!({"command": ["serve"], "expose": ["80"]}), "Deployment"),
         (json!({"command": ["work"], "restart": "always"}), "Deployment"),
         (json!({"command": ["migrate"]}), "Job"),
+        (json!({"command": ["migrate"], "healthcheck": {"test": ["NONE"]}}), "Job"),
         (json!({"restart": "no"}), "Job"),
         (json!({"restart": "on-failure:3"}), "Job"),
         (json!({"volumes": [volume("db_data", "/data")]}), "StatefulSet"),

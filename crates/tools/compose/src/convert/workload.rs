@@ -9,6 +9,9 @@ use super::process::health_timeout;
 use crate::model::{Unit, texts};
 use crate::names::{DEPENDS_ON, REVISION, SERVICE_LABEL, digest, object_name};
 
+/// The commands of base images. What they run is up to their arguments.
+const INTERPRETERS: [&str; 6] = ["sh", "bash", "node", "bun", "python", "python3"];
+
 pub fn finish(mut draft: Draft<'_>) {
     if is_awaited(&draft, "service_healthy") && !draft.container.has("readinessProbe") {
         match draft.image {
@@ -98,15 +101,29 @@ fn job_retries(draft: &mut Draft<'_>) -> Option<i64> {
 /// Most files leave `restart` out, for servers as for scripts. In doubt it is a script, which must not run twice.
 fn is_server(draft: &Draft<'_>) -> bool {
     let service = draft.service;
-    let runs_default_program = !service.has("entrypoint")
-        && texts(&service["command"]).next().is_none_or(|word| {
-            word.starts_with('-') || draft.image.is_some_and(|image| image.program == word)
-        });
-
-    ["ports", "expose", "healthcheck.test"].iter().any(|key| service.has(key))
+    let has_check = service.has("healthcheck.test") && draft.container.has("readinessProbe");
+    service.has("ports")
+        || service.has("expose")
+        || has_check
         || !draft.sites().is_empty()
         || is_awaited(draft, "service_healthy")
-        || runs_default_program && draft.image.is_none_or(|image| !image.ports.is_empty())
+        || runs_server_of_image(draft)
+}
+
+/// Whether the service starts the program for which its image has `EXPOSE`, with nothing but options or a file.
+fn runs_server_of_image(draft: &Draft<'_>) -> bool {
+    let command: Vec<&str> = texts(&draft.service["command"]).collect();
+    let is_default = |word: &str| draft.image.is_some_and(|image| image.program == word);
+    let keeps_program = match command[..] {
+        [] => true,
+        [option, ..] if option.starts_with('-') => true,
+        [program, ..] if INTERPRETERS.contains(&program.rsplit('/').next().unwrap_or(program)) => false,
+        [program] => is_default(program),
+        [program, argument, ..] => is_default(program) && argument.starts_with(['-', '/']),
+    };
+
+    let has_server = draft.image.is_none_or(|image| !image.ports.is_empty() && !image.inherits_ports);
+    has_server && keeps_program && !draft.service.has("entrypoint")
 }
 
 fn template(draft: &mut Draft<'_>) -> Value {
