@@ -133,6 +133,7 @@ fn describe(id: String, image: &Value) -> Image {
             _ => String::new(),
         },
         inherits_ports: inherits_ports(image.list("history")),
+        stop_signal: config.text("StopSignal").to_owned(),
         volumes: keys("Volumes"),
         ports: keys("ExposedPorts"),
         healthcheck: healthcheck.unwrap_or_default(),
@@ -151,6 +152,16 @@ mod tests {
         service["image"] = json!("app");
         let project = json!({"name": "shop", "services": {"a": service}});
         crate::convert::convert(&project, &facts).units.remove(0).workload
+    }
+
+    #[test]
+    fn the_images_own_stop_signal_needs_no_hook() {
+        for (own, wanted, has_hook) in
+            [("", "SIGTERM", false), ("2", "int", false), ("", "SIGINT", true), ("SIGQUIT", "SIGTERM", true)]
+        {
+            let workload = workload(&json!({"config": {"StopSignal": own}}), json!({"stop_signal": wanted}));
+            assert_eq!(workload.to_string().contains("preStop"), has_hook, "{own} {wanted}");
+        }
     }
 
     #[test]

@@ -61,6 +61,8 @@ pub struct Image {
     pub inherits_ports: bool,
     /// With Compose's keys.
     pub healthcheck: Value,
+    /// Empty for the default, SIGTERM.
+    pub stop_signal: String,
     pub users: BTreeMap<String, u32>,
     pub groups: BTreeMap<String, u32>,
 }

@@ -162,19 +162,28 @@ fn add_hooks(draft: &mut Draft<'_>) {
     }
 }
 
+fn parse_signal(name: &str) -> Option<Signal> {
+    match name.parse::<i32>() {
+        _ if name.is_empty() => Some(Signal::SIGTERM),
+        Ok(number) => Signal::try_from(number).ok(),
+        Err(_) => format!("SIG{}", name.to_uppercase().trim_start_matches("SIG")).parse().ok(),
+    }
+}
+
 fn add_stop_signal(draft: &mut Draft<'_>) {
     let service = draft.service;
     // With 0, a pod's successor could start before the pod has ended.
     draft.pod["terminationGracePeriodSeconds"] =
         json!(seconds(&service["stop_grace_period"]).unwrap_or(10).max(1));
 
-    let name = service.text("stop_signal").to_uppercase();
-    let signal = match name.parse::<i32>() {
-        _ if name.is_empty() => return,
-        Ok(number) => Signal::try_from(number),
-        Err(_) => format!("SIG{}", name.trim_start_matches("SIG")).parse(),
+    let Some(name) = service["stop_signal"].as_str() else { return };
+    let Some(signal) = parse_signal(name) else {
+        return draft.refuse("stop_signal", format!("{name} cannot be sent"));
     };
-    let Ok(signal) = signal else { return draft.refuse("stop_signal", format!("{name} cannot be sent")) };
+    // The runtime sends the image's signal by itself.
+    if draft.image.is_some_and(|image| parse_signal(&image.stop_signal) == Some(signal)) {
+        return;
+    }
     if service.has("pre_stop") || service.has("pid") {
         return draft.refuse("stop_signal", "it cannot be combined with pre_stop or pid");
     }
