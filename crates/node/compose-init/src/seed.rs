@@ -46,7 +46,11 @@ pub fn seed(from: &Path, volume: &Path) -> io::Result<()> {
             let entry = entry?;
             fs::rename(entry.path(), volume.join(entry.file_name()))?;
         }
-        copy_metadata(&complete, volume)?;
+        // Docker fills volumes before any service starts, so it never undoes the chown of a preparing service.
+        let was_given_away = directory.metadata()?.uid() != 0 && complete.metadata()?.uid() == 0;
+        if !was_given_away {
+            copy_metadata(&complete, volume)?;
+        }
         fs::remove_dir(&complete)?;
     }
     directory.sync_all()
@@ -154,6 +158,20 @@ mod tests {
             names.sort();
             assert_eq!(names, after, "{before:?}");
         }
+    }
+
+    #[test]
+    fn an_empty_volume_keeps_the_owner_that_another_service_gave_it() {
+        if !prerequisites::root() {
+            return;
+        }
+        let image = directory_with(&[]);
+        let volume = directory_with(&[]);
+        lchown(&volume, Some(1000), None).unwrap();
+
+        seed(image.path(), volume.path()).unwrap();
+
+        assert_eq!(volume.path().metadata().unwrap().uid(), 1000);
     }
 
     #[test]
