@@ -28,6 +28,10 @@ pub async fn check(namespace: &Namespace, plan: &Plan, facts: &Facts) -> Result<
         let is_claim = object["kind"] == super::namespace::CLAIM;
         if !is_claim && live.as_ref().is_some_and(|live| !namespace.owns(live)) {
             problems.push(format!("{owner}: {} exists, and is not the project's", id(object)));
+        } else if is_claim && live.as_ref().is_some_and(|live| live.has("metadata.deletionTimestamp")) {
+            problems.push(format!(
+                "{owner}: it is being deleted, and goes with its last pod. Save its files, then run down"
+            ));
         } else if !(is_claim && live.is_some())
             && let Err(error) = stand_in.dry_run(object).await
         {

@@ -59,7 +59,8 @@ pub async fn find_copies(namespace: &Namespace, plan: &Plan, is_wanted: bool) ->
 pub async fn create(namespace: &Namespace, plan: &Plan, copies: &Copies, timeout: Duration) -> Result<()> {
     for claim in &plan.claims {
         let mut object = claim.object.clone();
-        if copies.contains_key(name_of(&object)) {
+        if let Some(directory) = copies.get(name_of(&object)) {
+            discard_unwatched_copy(namespace, &object, &copier(plan, &object, directory)).await?;
             object["metadata"]["annotations"][COPYING] = json!("true");
         }
         match namespace.live(&object).await? {
@@ -82,6 +83,21 @@ pub async fn create(namespace: &Namespace, plan: &Plan, copies: &Copies, timeout
         namespace.patch_metadata(claim, json!({"annotations": {COPYING: null}})).await?;
     }
     Ok(())
+}
+
+/// The pod of an interrupted `up` goes on copying, and Docker may have written to the original during or after that.
+async fn discard_unwatched_copy(namespace: &Namespace, claim: &Value, pod: &Value) -> Result<()> {
+    let unfinished = namespace.live(claim).await?.filter(|live| !annotation(live, COPYING).is_empty());
+    let Some(claim) = unfinished else { return Ok(()) };
+    let pod = namespace.live(pod).await?.filter(|live| namespace.owns(live));
+    // The next pod removes a failed copy, which may have filled the disk, without the trash.
+    if pod.as_ref().is_some_and(|pod| pod.text("status.phase") == "Failed") {
+        return Ok(());
+    }
+
+    eprintln!("note: volume {}: its copy was interrupted, and starts again", name_of(&claim));
+    namespace.delete(pod.as_slice()).await?;
+    namespace.delete(&[claim]).await
 }
 
 fn copier(plan: &Plan, claim: &Value, directory: &str) -> Value {
