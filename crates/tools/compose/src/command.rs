@@ -7,7 +7,7 @@ use anyhow::{Result, anyhow, ensure};
 use api::value::Read;
 use serde_json::Value;
 
-use crate::cluster::namespace::Namespace;
+use crate::cluster::namespace::{Namespace, WORKLOADS};
 use crate::cluster::survey::survey;
 use crate::cluster::{down, exec, logs, preflight, ps, up, volumes};
 use crate::convert::convert;
@@ -87,8 +87,11 @@ struct UpFlags {
     /// How long to wait for the services
     #[arg(long, alias = "timeout", value_name = "SECONDS", default_value_t = 300)]
     wait_timeout: u64,
-    /// Accepted as by Compose: up always detaches, waits and removes orphans
-    #[arg(long = "detach", short = 'd', aliases = ["wait", "remove-orphans"], hide = true, action = clap::ArgAction::Count)]
+    /// Replace the project's services even if they all came from another file
+    #[arg(long)]
+    remove_orphans: bool,
+    /// Accepted as by Compose: up always detaches and waits
+    #[arg(long = "detach", short = 'd', alias = "wait", hide = true, action = clap::ArgAction::Count)]
     _detach: u8,
 }
 
@@ -229,6 +232,11 @@ impl UpFlags {
         ensure!(is_local || !self.copy_volumes, "--copy-volumes must run on the project's node");
         self.conversion.add_facts(source, &project, &mut facts)?;
         facts.settings.sites.retain(|site| all_services.contains(&site.service));
+
+        let earlier = std::mem::replace(&mut facts.settings.origin, source.origin()?);
+        if earlier != facts.settings.origin && !self.remove_orphans {
+            preflight::check_same_application(&namespace.list(&WORKLOADS).await?, &all_services, &earlier)?;
+        }
 
         // What does not depend on the images is refused before minutes are spent on them.
         let runtime =

@@ -13,6 +13,8 @@ use serde_json::Value;
 pub struct Settings {
     /// The name before it was made valid for a namespace.
     pub project: String,
+    /// The files of the last `up`, or else its directory.
+    pub origin: String,
     pub node: Option<String>,
     pub sites: Vec<Site>,
     pub images: BTreeMap<String, Image>,

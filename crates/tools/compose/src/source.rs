@@ -102,6 +102,16 @@ impl Source {
         }
     }
 
+    /// The files as absolute paths, or the directory in which Compose looks for them.
+    pub fn origin(&self) -> Result<String> {
+        let current = std::env::current_dir()?;
+        let mut paths: Vec<PathBuf> = self.files.iter().map(|file| current.join(file)).collect();
+        if paths.is_empty() {
+            paths.push(self.project_directory.iter().fold(current, |base, directory| base.join(directory)));
+        }
+        Ok(paths.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>().join(", "))
+    }
+
     /// The services of all profiles.
     pub fn all_services(&self, project: &Value) -> Result<Vec<String>> {
         // Standard input cannot be read a second time.

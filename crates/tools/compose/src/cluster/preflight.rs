@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::namespace::Namespace;
 use super::state::has_ended;
 use crate::model::{Facts, Plan};
-use crate::names::{SERVICE_LABEL, id, label, name_of};
+use crate::names::{SERVICE_LABEL, id, label, name_of, object_name};
 
 pub async fn check(namespace: &Namespace, plan: &Plan, facts: &Facts) -> Result<()> {
     // The server checks objects only in a namespace that exists.
@@ -51,6 +51,19 @@ pub async fn check(namespace: &Namespace, plan: &Plan, facts: &Facts) -> Result<
     problems.extend(port_conflicts(namespace, plan, facts, ingresses.first()).await?);
 
     ensure!(problems.is_empty(), "nothing was changed:\n  {}", problems.join("\n  "));
+    Ok(())
+}
+
+/// Unrelated files get one project name if they are in the same directory, or in directories of the same name.
+pub fn check_same_application(workloads: &[Value], services: &[String], origin: &str) -> Result<()> {
+    let running: Vec<&str> = workloads.iter().map(name_of).collect();
+    let keeps_any = services.iter().any(|service| running.contains(&object_name(service).as_str()));
+    ensure!(
+        running.is_empty() || origin.is_empty() || keeps_any,
+        "nothing was changed: a project of this name runs {} from {origin}. \
+         Choose another name with -p, or replace it with --remove-orphans",
+        running.join(", ")
+    );
     Ok(())
 }
 
@@ -144,4 +157,17 @@ fn is_bound(port: &Value) -> bool {
         _ => None,
     };
     error.is_some_and(|error| error.kind() == ErrorKind::AddrInUse)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unrelated_file_does_not_replace_a_project() {
+        let running = ["my-db", "web"].map(|name| json!({"metadata": {"name": name}}));
+        assert!(check_same_application(&running, &["wiki".into()], "/a.yaml").is_err());
+        assert!(check_same_application(&running, &["my_db".into()], "/a.yaml").is_ok());
+        assert!(check_same_application(&[], &["wiki".into()], "/a.yaml").is_ok());
+    }
 }
