@@ -13,8 +13,8 @@ use crate::names::annotation;
 const PRIVATE_DOMAINS: &str = "ingress.isopod.local/private-domains";
 /// No public CA issues certificates below these.
 const RESERVED_DOMAINS: [&str; 6] = ["home.arpa", "home", "internal", "lan", "local", "localhost"];
-/// The API does not show a server's `--acme-email`, but such a server records an order at once.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The ConfigMap in kube-system that a server with `--acme-email` creates when it starts.
+const ACME_HOSTS: &str = "isopod-acme-hosts";
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub async fn builtin_class(namespace: &Namespace) -> Result<Option<Value>> {
@@ -25,11 +25,16 @@ fn is_within(host: &str, domain: &str) -> bool {
     host.strip_suffix(domain.trim()).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
-/// `applied` is when the Ingress was. Returns whether the certificate is the private CA's.
-pub async fn secure(namespace: &Namespace, site: &Site, applied: Instant) -> Result<bool> {
+/// A private domain takes all names below it from ACME, and a single word such as `shop` may be a top-level domain.
+fn may_become_private(host: &str, has_acme: bool) -> bool {
+    !has_acme || RESERVED_DOMAINS.iter().any(|domain| is_within(host, domain))
+}
+
+/// Returns whether the certificate is the private CA's.
+pub async fn secure(namespace: &Namespace, site: &Site) -> Result<bool> {
     let host = &site.host;
     let secret = format!("{host}-tls");
-    let is_reserved = !host.contains('.') || RESERVED_DOMAINS.iter().any(|domain| is_within(host, domain));
+    let has_acme = namespace.other("kube-system").get("ConfigMap", ACME_HOSTS).await?.is_some();
     let begun = Instant::now();
     loop {
         let Some(class) = builtin_class(namespace).await? else {
@@ -44,8 +49,7 @@ pub async fn secure(namespace: &Namespace, site: &Site, applied: Instant) -> Res
             return Ok(is_private);
         }
 
-        let has_acme = namespace.other("kube-system").get("ConfigMap", "isopod-acme").await?.is_some();
-        if !is_private && (is_reserved || !has_acme && applied.elapsed() > ORDER_TIMEOUT) {
+        if !is_private && may_become_private(host, has_acme) {
             let domains = format!("{domains},{host}");
             let metadata = json!({"resourceVersion": class.text("metadata.resourceVersion"),
                 "annotations": {PRIVATE_DOMAINS: domains.trim_start_matches(',')}});
@@ -57,9 +61,23 @@ pub async fn secure(namespace: &Namespace, site: &Site, applied: Instant) -> Res
 
         ensure!(
             begun.elapsed() < CERTIFICATE_TIMEOUT,
-            "the project runs, but {host} has no certificate yet:\n{}",
+            "the project runs, but {host} has no certificate yet. If no public CA can issue one, add the name to \
+             the annotation {PRIVATE_DOMAINS} of the IngressClass isopod.\n{}",
             namespace.explain(&json!({"kind": "Ingress", "metadata": {"name": host}})).await
         );
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn with_acme_only_reserved_names_become_private() {
+        for (host, is_reserved) in
+            [("a.home.arpa", true), ("a.milan", false), ("shop", false), ("a.org", false)]
+        {
+            assert_eq!(super::may_become_private(host, true), is_reserved, "{host}");
+            assert!(super::may_become_private(host, false), "{host}");
+        }
     }
 }

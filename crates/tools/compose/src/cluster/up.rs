@@ -55,7 +55,6 @@ impl Up<'_> {
             namespace.delete(in_the_way.as_slice()).await?;
             namespace.apply(object).await?;
         }
-        let applied = Instant::now();
 
         let outcome = self.start_services().await;
         self.mark_running_jobs().await?;
@@ -67,7 +66,7 @@ impl Up<'_> {
 
         let mut is_private = false;
         for site in self.sites {
-            is_private |= https::secure(namespace, site, applied).await?;
+            is_private |= https::secure(namespace, site).await?;
         }
         (self.print)(&format!("\n{}", ps::table(namespace).await?));
         if is_private {

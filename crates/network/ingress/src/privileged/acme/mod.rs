@@ -179,7 +179,12 @@ impl Issuer {
 
     async fn holders(&self) -> Result<Holders> {
         let map = self.client.namespaced::<ConfigMap>(NAMESPACE).get_opt(HOLDERS).await;
-        Ok(map.context("read who has which host")?.and_then(|map| map.data).unwrap_or_default())
+        let map = map.context("read who has which host")?;
+        // Its existence shows `isopod compose` that certificates are ordered, even before the first one.
+        if map.is_none() {
+            self.apply(HOLDERS, json!({})).await.context("create the record of who has which host")?;
+        }
+        Ok(map.and_then(|map| map.data).unwrap_or_default())
     }
 
     /// From now on, another namespace cannot stop the renewal by naming a host.
