@@ -165,14 +165,12 @@ pub fn start(
                 if let Some(pause) = pause {
                     pause(endpoint).await?;
                 }
-                if let Err(error) = compose_init::import(&socket).await {
-                    tracing::warn!("failed to import the image for Compose projects: {error:#}");
-                }
                 archives::import_new(&data_dir, &socket).await;
                 Ok(())
             })
         });
         config.on_runtime_ready = Some(import);
+        compose_init::import_on_demand(components, &clients.kubelet, &node.name, images::socket(flags));
         components.keep_running("images", move |shutdown| {
             archives::run(archives.clone(), archives_socket.clone(), shutdown)
         });

@@ -23,7 +23,7 @@ pub trait Runtime {
     /// An image's `/etc/passwd` and `/etc/group`.
     fn accounts(&self, image: &str) -> impl Future<Output = Result<[String; 2]>>;
 
-    /// Imports the image of `compose-init`, which a node with an external runtime lacks.
+    /// Imports the image of `compose-init`. A node does so only once a pod waits for it, and not into an external runtime.
     fn provide_helper(&self) -> impl Future<Output = Result<()>>;
 
     fn pull(&self, image: &str) -> impl Future<Output = Result<()>>;
