@@ -84,10 +84,15 @@ impl Zone {
                 false => Lookup::NxDomain,
             },
             ["pod", namespace, pod] if index.has_namespace(namespace) => pod_record(name, pod, kind),
-            other => match alias(index, other).or_else(|| ServiceName::of(other)) {
-                Some(parts) => self.service(index, name, &parts, kind, turn),
-                None => Lookup::NxDomain,
-            },
+            other => {
+                let look_up = |parts: Option<ServiceName<'_>>| {
+                    parts.map_or(Lookup::NxDomain, |parts| self.service(index, name, &parts, kind, turn))
+                };
+                match look_up(ServiceName::of(other)) {
+                    Lookup::NxDomain => look_up(alias(index, other)),
+                    found => found,
+                }
+            }
         }
     }
 
@@ -362,7 +367,7 @@ mod tests {
     #[test]
     fn aliases_count_in_their_namespace_while_their_service_exists() {
         let mut index = index();
-        let annotations = json!({crate::names::ALIASES_ANNOTATION: "My_DB, db.example.org,web"});
+        let annotations = json!({crate::names::ALIASES_ANNOTATION: "My_DB, db.example.org,web,db-0.db"});
         let body = json!({"metadata": {"annotations": annotations}, "spec": {"clusterIP": "10.96.0.8"}});
         index.put_service("default", "my-db", Service::decode(body.to_string().as_bytes()));
         let address = |index: &Index, name: &str| {
@@ -376,6 +381,7 @@ mod tests {
         assert_eq!(address(&index, "my_db.default"), "10.96.0.8");
         assert_eq!(address(&index, "db.example.org.default"), "10.96.0.8");
         assert_eq!(address(&index, "web.default"), "10.96.0.7");
+        assert_eq!(address(&index, "db-0.db.default"), "10.244.0.5");
         assert_eq!(address(&index, "my_db.empty"), "NxDomain");
 
         index.put_service("default", "my-db", None);
