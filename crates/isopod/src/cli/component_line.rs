@@ -51,7 +51,7 @@ mod tests {
         let mut definition = built();
         for (line, want) in [
             ("/opt/bin/etcd -name a -unsafe-no-fsync=1", "etcd --name=a --unsafe-no-fsync=1"),
-            ("etcd --cors=a -cors b --cert-file=", "etcd --cors=b"),
+            ("etcd --cors=a -cors b --cert-file=", "etcd --cors=a --cors=b"),
             (
                 "etcd --quota-backend-bytes 0x10 --max-txn-ops=1_000",
                 "etcd --quota-backend-bytes=16 --max-txn-ops=1000",
@@ -66,8 +66,12 @@ mod tests {
                 "kube-apiserver --api-audiences=a,b --api-audiences=c",
             ),
             ("kube-apiserver --event-ttl 1h.5m3µs", "kube-apiserver --event-ttl=1h.5m3µs"),
-            ("kube-scheduler -v 4 --master= --secure-port=010", "kube-scheduler --v 4 --secure-port=8"),
-            ("kubelet --node-ip=::1 --node_ip=::2 -v=2", "kubelet --node-ip=::2 --v=2"),
+            ("kube-scheduler -v 4 --master= --secure-port=010", "kube-scheduler --v 4 --secure-port=10"),
+            ("kubelet --node-ip=::1 --node_ip=::2 -v=2", "kubelet --node-ip=::1 --node-ip=::2 --v=2"),
+            (
+                "kubelet --register-with-taints a:NoSchedule --register-with-taints b:NoSchedule",
+                "kubelet --register-with-taints=a:NoSchedule --register-with-taints=b:NoSchedule",
+            ),
             ("kubelet --resolv-conf= --eviction-hard=", "kubelet --resolv-conf= --eviction-hard="),
             ("kube-proxy --cluster-cidr= --masquerade_all=F", "kube-proxy --masquerade-all=F"),
             ("isopod kubectl --a_b -v2", "kubectl --a_b -v2"),

@@ -10,11 +10,8 @@ use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, Command};
 use ipnet::IpNet;
 
-/// The programs that use Go's package `flag`, where one dash is as good as two and a repeated list replaces the earlier one.
+/// The programs that use Go's package `flag`, where one dash is as good as two.
 const PLAIN_FLAG_PROGRAMS: [&str; 2] = ["etcd", "flannel"];
-/// Lists that Kubernetes reads as one value, so that the last one wins.
-const WHOLE_LISTS: [&str; 4] =
-    ["cluster-cidr", "node-ip", "register-with-taints", "service-cluster-ip-range"];
 
 /// Lets a component's booleans take Go's values, on the command line and in variables.
 pub fn extend_command(command: Command) -> Command {
@@ -99,18 +96,12 @@ fn set(words: &mut Vec<OsString>, program: &str, flag: &Arg, value: &str) {
     let name = flag.get_long().unwrap_or_default();
     let prefix = format!("--{name}=");
     let is_list = flag.get_value_delimiter().is_some();
-    let is_unset = value.is_empty() && is_unset_if_empty(program, flag);
 
-    let replaces_earlier = if is_list {
-        WHOLE_LISTS.contains(&name) || (PLAIN_FLAG_PROGRAMS.contains(&program) && name != "feature-gates")
-    } else {
-        // An empty address changes nothing.
-        is_unset && matches!(flag.get_action(), ArgAction::Set) && !has_type::<IpAddr>(flag)
-    };
-    if replaces_earlier {
-        words.retain(|word| !word.as_encoded_bytes().starts_with(prefix.as_bytes()));
-    }
-    if is_unset {
+    if value.is_empty() && is_unset_if_empty(program, flag) {
+        // An empty list or address changes nothing.
+        if !is_list && matches!(flag.get_action(), ArgAction::Set) && !has_type::<IpAddr>(flag) {
+            words.retain(|word| !word.as_encoded_bytes().starts_with(prefix.as_bytes()));
+        }
         return;
     }
 
@@ -144,7 +135,7 @@ fn list_item<'a>(flag: &Arg, item: &'a str) -> &'a str {
     item.strip_prefix('"').and_then(|item| item.strip_suffix('"')).unwrap_or(item)
 }
 
-/// Reads an integer as it is written in Go's source.
+/// Reads an integer as it is written in Go's source, except that `010` is ten, on which command lines for Isopod rely.
 fn integer(text: &str) -> Option<i128> {
     let digits = text.strip_prefix(['+', '-']).unwrap_or(text).to_ascii_lowercase();
     if digits.contains(['+', '-']) || digits.split('_').any(str::is_empty) {
@@ -156,7 +147,6 @@ fn integer(text: &str) -> Option<i128> {
         Some(("0x", rest)) => (16, rest),
         Some(("0o", rest)) => (8, rest),
         Some(("0b", rest)) => (2, rest),
-        _ if digits.starts_with('0') => (8, digits.as_str()),
         _ => (10, digits.as_str()),
     };
     let magnitude = i128::from_str_radix(digits, radix).ok()?;
