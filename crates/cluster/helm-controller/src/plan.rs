@@ -57,6 +57,15 @@ pub fn meets_version(wanted: &str, deployed: &str, was_run_by_k3s: bool) -> bool
     wanted.is_empty() || wanted == deployed.trim_start_matches('v') || (is_range && was_run_by_k3s)
 }
 
+/// Compares the numbers of two versions.
+pub fn is_older(version: &str, other: &str) -> bool {
+    let numbers = |text: &str| -> Vec<u64> {
+        let parts = text.trim_start_matches('v').split(['.', '-', '+']);
+        parts.take(3).map_while(|part| part.parse().ok()).collect()
+    };
+    numbers(version) < numbers(other)
+}
+
 #[cfg(test)]
 mod tests {
     use FailurePolicy::{Abort, Reinstall, Retry};
@@ -85,6 +94,15 @@ mod tests {
         ] {
             let release = Observed { status, was_deployed, is_stale };
             assert_eq!(plan(Some(release), state, "now", policy), want, "{status} {state:?} {policy:?}");
+        }
+    }
+
+    #[test]
+    fn a_downgrade_is_recognized_by_its_numbers() {
+        for (version, want) in
+            [("1.9.0", true), ("v1.10.1+up2", true), ("1.10.2", false), ("2.0.0-rc.1", false)]
+        {
+            assert_eq!(is_older(version, "1.10.2"), want, "{version}");
         }
     }
 

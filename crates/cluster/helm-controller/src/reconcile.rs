@@ -217,9 +217,14 @@ impl Reconciler {
         }
 
         let archive = self.fetch(&helm, chart, inputs).await?;
-        if may_stay {
+        if release.is_some_and(|release| release.was_deployed) && chart.state().is_none() {
             let metadata = helm.metadata(&archive).await?;
-            if metadata["name"] == name && metadata["version"] == version {
+            let wanted = metadata["version"].as_str().unwrap_or_default();
+            ensure!(
+                metadata["name"] == name && !plan::is_older(wanted, version),
+                "the existing release runs {name} {version}, and is not taken over with another chart or an older version. Name that one in the spec first"
+            );
+            if may_stay && wanted == version {
                 return self.record(chart, inputs, Ok(()), None).await;
             }
         }

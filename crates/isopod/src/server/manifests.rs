@@ -81,6 +81,10 @@ impl Applied {
         self.identity() == other.identity()
     }
 
+    fn is_for_helm(&self) -> bool {
+        self.api_version.split('/').next() == Some(helm_controller::GROUP)
+    }
+
     /// How other servers recognize it: by its UID, too, because they may write it in another way.
     fn claims(&self) -> impl Iterator<Item = String> {
         let (name, namespace, kind, group) = self.identity();
@@ -116,12 +120,14 @@ pub async fn run(
         kubelet::files::make_private(&directory)
             .with_context(|| format!("create {}", directory.display()))?;
     }
+
+    let may_enable_charts = may_enable_charts(&read_record(&record)?);
     let mut delays = RETRY.delays();
     while !shutdown.is_cancelled() {
         let watcher = watch(&directory)?;
         let complete = match read(&directory) {
             Ok(wanted) => {
-                let prepare = prepare_charts(&admin, &wanted, has_helm_controller);
+                let prepare = prepare_charts(&admin, &wanted, has_helm_controller, may_enable_charts);
                 if shutdown.run_until_cancelled(prepare).await.is_none() {
                     break;
                 }
@@ -151,19 +157,23 @@ pub async fn run(
     Ok(())
 }
 
+/// Charts that an earlier start has seen were enabled then, or else were installed in another way, and their files
+/// may be out of date.
+fn may_enable_charts(recorded: &[Applied]) -> bool {
+    !recorded.iter().any(Applied::is_for_helm)
+}
+
 /// Adds the kinds of Helm charts to the cluster when a manifest needs them.
-async fn prepare_charts(admin: &Client, wanted: &Wanted, has_helm_controller: bool) {
+async fn prepare_charts(admin: &Client, wanted: &Wanted, has_helm_controller: bool, may_enable: bool) {
     let mut objects = wanted.objects.iter().map(|(object, _)| object);
-    let Some(chart) =
-        objects.find(|object| object.api_version.split('/').next() == Some(helm_controller::GROUP))
-    else {
+    let Some(chart) = objects.find(|object| object.is_for_helm()) else {
         return;
     };
 
     let file = chart.file.display();
     if !has_helm_controller {
         tracing::warn!("{file}: Isopod does not install this chart, because helm-controller is disabled");
-    } else if let Err(error) = helm_controller::enable(admin).await {
+    } else if may_enable && let Err(error) = helm_controller::enable(admin).await {
         tracing::warn!("{file}: failed to enable Helm charts: {error:#}");
     }
 }
@@ -400,7 +410,16 @@ async fn api(admin: &Client, kinds: &mut Kinds, object: &Applied) -> Result<Api<
 }
 
 async fn apply(admin: &Client, kinds: &mut Kinds, object: &Applied, value: &Value) -> Result<Option<String>> {
-    let api = api(admin, kinds, object).await?;
+    let api = match api(admin, kinds, object).await {
+        Err(error)
+            if object.is_for_helm() && error.downcast_ref::<kube::Error>().is_some_and(is_missing_kind) =>
+        {
+            bail!(
+                "Helm charts are not enabled. Check that the file is up to date, then run: isopod enable-helm-charts"
+            )
+        }
+        api => api?,
+    };
     let applied = api.patch(&object.name, &PatchParams::apply(MANAGER).force(), &Patch::Apply(value)).await?;
     Ok(applied.metadata.uid)
 }
@@ -535,6 +554,14 @@ mod tests {
                 std::fs::write(directory.path().join(name), text).unwrap();
             }
             assert_eq!(stale(&recorded, &read(directory.path()).unwrap()).len(), pruned, "{files:?}");
+        }
+    }
+
+    #[test]
+    fn a_chart_that_an_earlier_release_only_logged_does_not_enable_charts() {
+        for (api_version, want) in [("helm.cattle.io/v1", false), ("apps/v1", true)] {
+            let recorded = Applied { api_version: api_version.into(), ..Applied::default() };
+            assert_eq!(may_enable_charts(&[recorded]), want, "{api_version}");
         }
     }
 
