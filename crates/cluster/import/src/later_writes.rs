@@ -21,6 +21,7 @@ const VOLUMES: [&str; 2] = ["persistentvolumeclaims", "persistentvolumes"];
 /// The field managers of the cluster's own components.
 const COMPONENTS: &[&str] = &[
     "isopod",
+    "isopod-helm",
     "kube-apiserver",
     "kube-controller-manager",
     "kubelet",

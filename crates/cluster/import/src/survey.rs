@@ -16,6 +16,9 @@ use crate::volumes::{self, Volume};
 
 /// How many objects a refusal names.
 const NAMES_SHOWN: usize = 5;
+/// Isopod binds a ClusterRole `system:NAME` to each of these service accounts of kube-system.
+const OWN_ACCOUNTS: [&str; 5] =
+    ["cluster-dns", "flannel", "ingress", "local-path-provisioner", "network-policy"];
 
 #[derive(Clone, Debug, Default)]
 pub struct Survey {
@@ -121,6 +124,14 @@ impl Cluster {
             warnings.push(format!(
                 "objects of the resource {resource} are left behind: Kubernetes has removed it"
             ));
+        }
+
+        for name in OWN_ACCOUNTS {
+            if self.get("serviceaccounts", "kube-system", name).is_some() {
+                warnings.push(format!(
+                    "Isopod uses the service account kube-system/{name} too, so its pods and tokens gain the ClusterRole system:{name}"
+                ));
+            }
         }
 
         // Isopod approves their nodes even where the old cluster's administrator did that by hand.

@@ -131,13 +131,20 @@ async fn objects_that_nobody_has_written_for_years_are_carried_over() {
 }
 
 #[tokio::test]
-async fn a_join_token_that_never_expires_is_named() {
+async fn credentials_that_may_gain_access_are_named() {
     let kine = Kine::new();
     for (name, data) in
         [("kube-system/lasting", json!({})), ("kube-system/brief", json!({"expiration": "MjAzMA=="}))]
     {
         kine.add("secrets", name, json!({"type": "bootstrap.kubernetes.io/token", "data": data}));
     }
+    for name in ["kube-system/ingress", "shop/flannel"] {
+        kine.add("serviceaccounts", name, json!({}));
+    }
+
     let warnings = kine.read().await.survey().warnings;
-    assert!(matches!(&warnings[..], [only] if only.contains("kube-system/lasting")), "{warnings:?}");
+    assert!(
+        matches!(&warnings[..], [account, token] if account.contains("system:ingress") && token.contains("lasting")),
+        "{warnings:?}"
+    );
 }
