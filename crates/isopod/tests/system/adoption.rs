@@ -129,6 +129,8 @@ pub fn k3s_is_adopted_and_gets_its_volume_back(cluster: &Cluster) {
         assert!(refusal.contains("Nothing was changed"), "{refusal}");
         assert!(!host.0.join("data").exists() && !Path::new("/etc/isopod").exists());
 
+        let cgroup_roots: Vec<_> = cluster.cgroups().iter().map(|parent| parent.join("adopted")).collect();
+        cgroup_roots.iter().for_each(|root| fs::create_dir_all(root).unwrap());
         output(&mut host.isopod("adopt --yes --ignore kubelet-dir,disk-space --timeout 2m"));
         assert_eq!(output(&mut host.isopod("kubectl exec web -- cat /data/rows")).trim(), "before");
         assert!(!host.0.join(VOLUME).exists());
@@ -152,5 +154,11 @@ pub fn k3s_is_adopted_and_gets_its_volume_back(cluster: &Cluster) {
         assert_eq!(host.read("bin/k3s-killall.sh"), "original");
         assert!(host.read("/run/systemctl.log").ends_with("disable\nstop\ndaemon-reload\nenable\n"));
         assert!(old_store() == before);
+
+        // The old kubelet does not start without its cgroup root.
+        assert!(!cgroup_roots.is_empty() && cgroup_roots.iter().all(|root| root.is_dir()));
+        for parent in cluster.cgroups() {
+            let _ = fs::remove_dir(parent.join("adopted"));
+        }
     });
 }
