@@ -7,6 +7,7 @@ mod handler;
 mod netns;
 mod registries;
 pub mod runtimes;
+mod shims;
 
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -243,7 +244,7 @@ impl Containerd {
 
     /// Starts containerd again, as it was configured, if it has died and left containers running.
     pub async fn revive(&self) -> Result<()> {
-        if self.running_pid().is_some() || shims(&self.socket().to_string_lossy()).is_empty() {
+        if self.running_pid().is_some() || shims::of(&self.socket()).is_empty() {
             return Ok(());
         }
         self.start().await
@@ -295,7 +296,7 @@ impl Containerd {
             stop_process(pid, Duration::from_secs(10)).await;
         }
         // Nothing else tracks the shims whose sandbox creation failed or was cancelled.
-        for shim in shims(&self.socket().to_string_lossy()) {
+        for shim in shims::of(&self.socket()) {
             let _ = kill(shim, Signal::SIGKILL);
         }
         let _ = fs::remove_file(self.pid_file());
@@ -376,41 +377,9 @@ fn proxy_differs(environment: &str, own: impl Fn(&str) -> Option<String>) -> boo
     )
 }
 
-/// The shims of the containerd at `socket`.
-fn shims(socket: &str) -> Vec<Pid> {
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = processes.filter_map(|p| p.file_name().to_str()?.parse::<i32>().ok());
-    let is_shim =
-        |pid: &i32| is_shim_of(&fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default(), socket);
-    pids.filter(is_shim).map(Pid::from_raw).collect()
-}
-
-/// Whether a NUL-separated command line is that of a shim of the containerd at `socket`.
-fn is_shim_of(command: &[u8], socket: &str) -> bool {
-    let words: Vec<&[u8]> = command.split(|b| *b == 0).collect();
-    let program = words.first().and_then(|w| w.rsplit(|b| *b == b'/').next()).unwrap_or_default();
-    program.starts_with(b"containerd-shim")
-        && words.windows(2).any(|w| w[0] == b"-address" && w[1] == socket.as_bytes())
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-
-    #[test]
-    fn shims_are_matched_by_socket_address() {
-        let command = |words: &[&str]| (words.join("\0") + "\0").into_bytes();
-        for (words, want) in [
-            (&["/usr/bin/containerd-shim-runc-v2", "-id", "a", "-address", "/run/x.sock"][..], true),
-            (&["/d/bin/containerd-shim-isopod-v2", "-address", "/run/x.sock"], true),
-            (&["containerd-shim-runc-v2", "-address", "/run/y.sock"], false),
-            (&["/usr/bin/containerd", "-address", "/run/x.sock"], false),
-            (&["containerd-shim-runc-v2", "-address"], false),
-            (&[], false),
-        ] {
-            assert_eq!(is_shim_of(&command(words), "/run/x.sock"), want, "{words:?}");
-        }
-    }
 
     /// CVE-2024-25621.
     #[test]
