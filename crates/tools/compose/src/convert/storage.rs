@@ -156,7 +156,11 @@ fn add_claim(draft: &mut Draft<'_>, target: &str, mount: &Value, definition: &Va
     let docker_name = definition["name"].as_str().map(str::to_owned);
     let name = match &docker_name {
         Some(name) => {
-            object_name(name.strip_prefix(&format!("{}_", draft.project.text("name"))).unwrap_or(name))
+            let within_project = name.strip_prefix(&format!("{}_", draft.project.text("name")));
+            if within_project.is_none() {
+                draft.note("volumes", format!("other projects that name {name} get a volume of their own. Share files by a bind mount"));
+            }
+            object_name(within_project.unwrap_or(name))
         }
         None => format!("{}-{}", object_name(mount.text("owner")), digest(target)),
     };

@@ -12,7 +12,8 @@ fn plan_with(mut services: Value, facts: &Facts) -> Plan {
     }
     let project = json!({"name": "shop", "services": services,
         "networks": {"default": {"name": "shop_default", "ipam": {}}, "back": {"name": "shop_back", "internal": true}},
-        "volumes": {"db_data": {"name": "shop_db_data"}, "db-data": {"name": "shop_db-data"}}});
+        "volumes": {"db_data": {"name": "shop_db_data"}, "db-data": {"name": "shop_db-data"},
+            "media": {"name": "media"}}});
     convert(&project, facts)
 }
 
@@ -79,6 +80,15 @@ fn what_cannot_be_honoured_is_named_with_its_service() {
     ] {
         assert_eq!(refusals(&plan(json!({"web": service}))), [format!("service web: {key}")]);
     }
+}
+
+#[test]
+fn a_volume_that_other_projects_may_name_gets_a_note() {
+    let plan = plan(json!({"web": {"volumes": [volume("media", "/a"), volume("db_data", "/b")]}}));
+    let notes: Vec<&str> = plan.findings.iter().map(|finding| finding.text.as_str()).collect();
+
+    assert!(matches!(notes[..], [note] if note.starts_with("other projects that name media")), "{notes:?}");
+    assert!(refusals(&plan).is_empty());
 }
 
 #[test]
