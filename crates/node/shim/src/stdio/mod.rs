@@ -163,6 +163,10 @@ impl Streams {
                 executor::unless(executor::until(|| streams.hung_up.get()), copy(&input, &master)).await;
                 // This ends a shell whose user has gone.
                 streams.hang_up();
+                drop(master);
+
+                // containerd drops the output that it has not read yet if it fails to write input.
+                while executor::read(&input, CHUNK_LENGTH).await.is_ok_and(|chunk| !chunk.is_empty()) {}
             });
         }
 
@@ -270,5 +274,34 @@ async fn copy(from: &OwnedFd, to: &OwnedFd) -> io::Result<()> {
             return Ok(());
         }
         executor::write_all(to, &chunk).await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use super::*;
+
+    fn connection() -> [OwnedFd; 2] {
+        let ends = <[UnixStream; 2]>::from(UnixStream::pair().unwrap()).map(OwnedFd::from);
+        ends.iter().for_each(|end| executor::set_nonblocking(end).unwrap());
+        ends
+    }
+
+    #[test]
+    fn input_after_a_terminals_end_neither_fails_nor_blocks() {
+        let [master, process] = connection();
+        let [input, containerd] = connection();
+        let streams = Streams::new("exec", TaskIo::default());
+
+        let written = executor::block_on(executor::timeout(Duration::from_secs(60), async {
+            streams.connect_terminal(master, Some(input), None).unwrap();
+            streams.hang_up();
+            assert!(executor::read(&process, 1).await.unwrap().is_empty(), "the terminal is closed");
+
+            executor::write_all(&containerd, &vec![0; 1 << 20]).await
+        }));
+        assert!(matches!(written, Some(Ok(()))), "{written:?}");
     }
 }
