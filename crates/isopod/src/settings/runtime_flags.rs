@@ -13,7 +13,7 @@ pub struct RuntimeFlags {
     /// Runtime of pods without a RuntimeClass: runc, crun, nvidia, gvisor, kata, or one of a drop-in file [default: crun if it works, else runc]
     #[arg(long, value_name = "NAME")]
     default_runtime: Option<String>,
-    /// Shim of new pods on runc and crun; containerd's is also used if Isopod's fails a trial [default: containerd]
+    /// Shim of new pods on runc and crun; containerd's is also used if Isopod's fails a trial [default: isopod]
     #[arg(long, value_name = "NAME", value_parser = ["isopod", "containerd"])]
     container_shim: Option<String>,
     /// Directory of *.toml files that are merged into containerd's configuration [default: /etc/isopod/containerd.d]
@@ -43,7 +43,7 @@ impl RuntimeFlags {
             }
             return Ok(());
         }
-        if self.container_shim.as_deref() != Some("isopod") {
+        if self.container_shim.as_deref() == Some("containerd") {
             config.containerd.shim = Shim::Containerd;
         }
         config.containerd.additions = Additions::read(self.default_runtime.as_deref(), drop_ins, registries)?;

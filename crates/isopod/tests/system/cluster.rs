@@ -43,10 +43,7 @@ impl Cluster {
 
     /// Starts the server and waits for the node.
     pub fn up(&self) -> String {
-        output(
-            &mut self
-                .isopod("up", &["--kubelet-arg=max-pods=107".as_ref(), "--container-shim=isopod".as_ref()]),
-        )
+        output(&mut self.isopod("up", &["--kubelet-arg=max-pods=107".as_ref()]))
     }
 
     pub fn down(&self, purge: bool) -> String {
