@@ -4,7 +4,7 @@
 # make deny     check the licences and sources of the dependencies
 # make package  build Debian packages and tarballs for amd64 and arm64 (ARCH=amd64: only that)
 # make demo     reach the example every way a user would
-# make bench    print the figures of docs/performance.md
+# make bench    print the figures of docs/reference/performance.md
 # make down     stop the cluster and leave nothing behind (make purge also deletes its state)
 
 SHELL := /bin/bash

@@ -1,11 +1,11 @@
-//! Generates docs/flags.md from the definition of the command line.
+//! Generates docs/reference/flags.md from the definition of the command line.
 
 use clap::{Arg, Command};
 
 const HEAD: &str = "# Commands and flags
 
 Generated from the command line's definition; `isopod COMMAND --help` has longer explanations. A flag that several commands share is
-described under the first of them. [configuration.md](configuration.md) shows how to set flags in variables and files.
+described under the first of them. [configuration.md](../guides/configuration.md) shows how to set flags in variables and files.
 ";
 
 /// A flag's name, and its row of the table.
@@ -82,12 +82,12 @@ fn describe(page: &mut String, path: &str, command: &Command, described: &mut Ve
 
 #[test]
 fn the_page_in_the_docs_is_current() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/flags.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/flags.md");
     let mut current = HEAD.to_owned();
     describe(&mut current, "isopod", &super::definition(), &mut Vec::new());
     if std::env::var_os("ISOPOD_WRITE_DOCS").is_some() {
         return std::fs::write(path, current).unwrap();
     }
     let page = std::fs::read_to_string(path).unwrap();
-    assert!(page == current, "docs/flags.md is outdated: run this test with ISOPOD_WRITE_DOCS=1");
+    assert!(page == current, "docs/reference/flags.md is outdated: run this test with ISOPOD_WRITE_DOCS=1");
 }

@@ -244,7 +244,7 @@ mod tests {
         let read = |path: &str| {
             std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)).unwrap()
         };
-        let (package, page) = (read("scripts/package"), read("docs/host.md"));
+        let (package, page) = (read("scripts/package"), read("docs/reference/host.md"));
         for (name, least) in [("containerd", CONTAINERD_MIN), ("nftables", NFT_MIN), ("Linux", LINUX_MIN)] {
             assert!(page.contains(&format!("| {name} | {least} |")), "{name}");
             assert!(name == "Linux" || package.contains(&format!("{name} (>= {least})")), "{name}");

@@ -1,5 +1,5 @@
 //! Three servers and a worker, as real processes, go through random disasters and through an upgrade. The tests need what
-//! those of `system` need, and `ISOPOD_SYSTEM_TESTS=off` leaves them out too. docs/development.md lists their variables.
+//! those of `system` need, and `ISOPOD_SYSTEM_TESTS=off` leaves them out too. docs/internals/development.md lists their variables.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 

@@ -1,4 +1,4 @@
-//! The steps of docs/upgrading.md, there and back, on servers that are nodes too and under a load of writes.
+//! The steps of docs/guides/upgrading.md, there and back, on servers that are nodes too and under a load of writes.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! PostgreSQL and SQLite under write load go through the runbooks of docs/recovery.md that concern volumes.
+//! PostgreSQL and SQLite under write load go through the runbooks of docs/guides/recovery.md that concern volumes.
 
 use std::process::Command;
 

@@ -92,7 +92,7 @@ impl Drop for Server {
     }
 }
 
-/// The steps of docs/credentials.md, with one server stopped for those that allow it.
+/// The steps of docs/guides/credentials.md, with one server stopped for those that allow it.
 pub fn nothing_that_a_removed_server_held_stays_valid(cluster: &Cluster) {
     let [first, second, third, removed] = [2, 3, 4, 5].map(|number| Server::new(cluster, number));
     first.up("--cluster-init --token chosen-in-advance");

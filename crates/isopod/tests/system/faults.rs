@@ -1,5 +1,5 @@
 //! Injects network and machine faults and measures the recovery time. The times are printed; those in
-//! docs/failures.md come from here.
+//! docs/reference/failures.md come from here.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,9 +1,9 @@
-//! The commands of docs/leaving.md, with the distribution's etcd.
+//! The commands of docs/guides/leaving.md, with the distribution's etcd.
 
 use crate::cluster::Cluster;
 use crate::recovery::{Machines, commands_of};
 
-const PAGE: &str = include_str!("../../../../docs/leaving.md");
+const PAGE: &str = include_str!("../../../../docs/guides/leaving.md");
 
 /// Without a variable that names upstream's API server, Isopod's standalone one takes the same flags.
 const BEFORE: &str = r#"

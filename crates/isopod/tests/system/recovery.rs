@@ -1,4 +1,4 @@
-//! Disasters, and the commands of docs/recovery.md that mend them.
+//! Disasters, and the commands of docs/guides/recovery.md that mend them.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -9,7 +9,7 @@ use nix::unistd::Pid;
 use crate::cluster::{Cluster, until};
 use crate::machine::{Machine, output, try_output};
 
-const RUNBOOKS: &str = include_str!("../../../../docs/recovery.md");
+const RUNBOOKS: &str = include_str!("../../../../docs/guides/recovery.md");
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 const VOLUME: &str = "data/volumes/pvc-1_default_data/table";
 

@@ -1,5 +1,5 @@
 //! Takes the steps of a sequence. A fault stays until a later step needs it mended, so that steps meet each other's
-//! leftovers. Nothing is mended by other means than those of docs/recovery.md and docs/credentials.md.
+//! leftovers. Nothing is mended by other means than those of docs/guides/recovery.md and docs/guides/credentials.md.
 
 mod addresses;
 mod commands;

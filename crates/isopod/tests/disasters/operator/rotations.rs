@@ -1,4 +1,4 @@
-//! The commands of docs/credentials.md.
+//! The commands of docs/guides/credentials.md.
 
 use rand::Rng;
 

@@ -1,4 +1,4 @@
-//! The runbooks of docs/recovery.md, and changes of the membership.
+//! The runbooks of docs/guides/recovery.md, and changes of the membership.
 
 use rand::Rng;
 
@@ -83,7 +83,7 @@ impl Operator<'_> {
         self.cluster.members.iter().any(|other| generation(*other) != generation(at))
     }
 
-    /// "Lost files" of docs/credentials.md.
+    /// "Lost files" of docs/guides/credentials.md.
     fn copy_key(&mut self, at: usize, key: &str) {
         let why = self.cluster.finish(self.cluster.start(at, "up")).expect_err("a start without a key");
         assert!(why.contains(key), "the error does not name {key}:\n{why}");

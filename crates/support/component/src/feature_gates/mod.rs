@@ -1,5 +1,5 @@
 //! Upstream's feature gates. [`table`] says what Isopod does about each; flags, configuration files, the metric and
-//! docs/feature-gates.md follow from it.
+//! docs/reference/feature-gates.md follow from it.
 
 mod gate;
 mod table;

@@ -145,7 +145,7 @@ fn row(gate: &Gate) -> String {
 #[test]
 fn the_page_in_the_docs_is_current() {
     const HEAD: &str = "| gate | stage | default | in Isopod |\n| --- | --- | --- | --- |\n";
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/feature-gates.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/feature-gates.md");
     let page = std::fs::read_to_string(path).unwrap();
     let mut current = format!("{}{HEAD}", page.split_once(HEAD).unwrap().0);
     for gate in GATES {
@@ -154,5 +154,5 @@ fn the_page_in_the_docs_is_current() {
     if std::env::var_os("ISOPOD_WRITE_DOCS").is_some() {
         return std::fs::write(path, current).unwrap();
     }
-    assert!(page == current, "docs/feature-gates.md is outdated: run this test with ISOPOD_WRITE_DOCS=1");
+    assert!(page == current, "docs/reference/feature-gates.md is outdated: run this test with ISOPOD_WRITE_DOCS=1");
 }
