@@ -164,7 +164,7 @@ pub async fn serve_beside(
     let server = async {
         match serve(serving, client, diagnostics, shutdown).await {
             Err(error) if optional => {
-                tracing::warn!(%address, "health and metrics are not served: {error:#}");
+                tracing::warn!(%address, "failed to serve a component's health and metrics endpoints: {error:#}");
                 Ok(())
             }
             ended => ended,
@@ -197,7 +197,7 @@ pub async fn serve(
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => stream,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection");
+                    tracing::warn!(%error, address = %serving.address, "failed to accept a connection to the health and metrics port");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 }

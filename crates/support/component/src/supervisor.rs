@@ -74,9 +74,15 @@ impl Supervisor {
                 match outcome {
                     _ if shutdown.is_cancelled() => break,
                     Ok(Ok(())) if restart == Restart::OnFailure => break,
-                    Ok(Ok(())) => tracing::error!(component = name, "exited unexpectedly; restarting"),
-                    Ok(Err(error)) => tracing::error!(component = name, "failed: {error:#}; restarting"),
-                    Err(panic) => tracing::error!(component = name, "crashed: {panic}; restarting"),
+                    Ok(Ok(())) => {
+                        tracing::error!(component = name, "the component exited unexpectedly; restarting it")
+                    }
+                    Ok(Err(error)) => {
+                        tracing::error!(component = name, "the component failed: {error:#}; restarting it")
+                    }
+                    Err(panic) => {
+                        tracing::error!(component = name, "the component crashed: {panic}; restarting it")
+                    }
                 }
                 if started.elapsed() > HEALTHY_AFTER {
                     delays.reset();
@@ -98,8 +104,11 @@ impl Supervisor {
             }
         };
         if tokio::time::timeout(STOP_WITHIN, stopped).await.is_err() {
-            let left = self.tasks.len();
-            tracing::warn!(left, "components did not stop in time; no longer waiting for them");
+            let still_running = self.tasks.len();
+            tracing::warn!(
+                still_running,
+                "some components did not stop within {STOP_WITHIN:?}; continuing the shutdown"
+            );
         }
     }
 }

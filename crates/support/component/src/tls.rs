@@ -51,7 +51,10 @@ impl Tls {
                 }
                 // Certificate and key mismatch between their two writes; the next connection retries.
                 Err(error) => {
-                    tracing::warn!(error = format!("{error:#}"), "keeping the old serving certificate");
+                    tracing::warn!(
+                        error = format!("{error:#}"),
+                        "failed to reload the serving certificate; the previous certificate stays in use"
+                    );
                 }
             }
         }

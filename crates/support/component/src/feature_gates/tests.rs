@@ -154,5 +154,8 @@ fn the_page_in_the_docs_is_current() {
     if std::env::var_os("ISOPOD_WRITE_DOCS").is_some() {
         return std::fs::write(path, current).unwrap();
     }
-    assert!(page == current, "docs/reference/feature-gates.md is outdated: run this test with ISOPOD_WRITE_DOCS=1");
+    assert!(
+        page == current,
+        "docs/reference/feature-gates.md is outdated: run this test with ISOPOD_WRITE_DOCS=1"
+    );
 }
