@@ -20,6 +20,7 @@ mod help;
 mod history;
 mod images;
 mod kubeconfig;
+mod kubectl_version;
 mod kubelet_certificates;
 mod local_cluster;
 mod node_check;

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use crate::cli::Tool;
+use crate::cli::{Tool, kubectl_version};
 use crate::host::process::find_program;
 use crate::host::run_dir::Record;
 use crate::settings::Place;
@@ -39,7 +39,11 @@ pub fn print_kubeconfig(place: &Place) -> Result<()> {
 }
 
 pub fn kubectl(tool: &Tool) -> Result<()> {
-    let mut command = program("kubectl", "kubernetes-client")?;
+    let Some(path) = find_program("kubectl") else {
+        bail!("kubectl is not installed. {}", kubectl_version::how_to_install());
+    };
+
+    let mut command = Command::new(path);
     let kubeconfig = kubeconfig(&tool.place);
     match std::fs::File::open(&kubeconfig) {
         Ok(_) => {

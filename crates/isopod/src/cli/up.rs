@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use k8s_openapi::api::core::v1::Node;
 
-use crate::cli::{local_cluster, node_check, status};
+use crate::cli::{kubectl_version, local_cluster, node_check, status};
 use crate::host::output::print_line;
 use crate::host::run_dir::{self, Progress, Record};
 use crate::host::{process, unit};
@@ -32,6 +32,7 @@ pub async fn run(
 ) -> Result<()> {
     if flags.nodes.is_some() || local_cluster::Plan::find(flags).is_some() {
         local_cluster::up(flags, arguments).await?;
+        warn_about_kubectl(flags).await;
         return unit::keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &lasting(given));
     }
     if flags.publish.iter().any(|port| port.0.is_some()) {
@@ -251,7 +252,14 @@ async fn finish(flags: &ServerFlags) -> Result<()> {
         }
     }
     report_address(flags);
+    warn_about_kubectl(flags).await;
     Ok(())
+}
+
+async fn warn_about_kubectl(flags: &ServerFlags) {
+    if let Some(warning) = kubectl_version::warning(&flags.write_kubeconfig).await {
+        eprintln!("isopod: warning: {warning}");
+    }
 }
 
 fn report_address(flags: &ServerFlags) {
