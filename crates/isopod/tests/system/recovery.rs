@@ -18,11 +18,12 @@ pub fn commands(heading: &str) -> Vec<(&'static str, &'static str)> {
     commands_of(RUNBOOKS, heading)
 }
 
-/// The machines and commands below a heading of a page.
+/// The machines and commands below a heading of a page: its lines that start with a prompt such as `a# `.
 pub fn commands_of(page: &'static str, heading: &str) -> Vec<(&'static str, &'static str)> {
     let (_, section) = page.split_once(&format!("\n## {heading}\n")).expect("the runbook");
     let lines = section.lines().take_while(|line| !line.starts_with("## "));
-    let commands: Vec<_> = lines.filter_map(|line| line.strip_prefix("    ")?.split_once("# ")).collect();
+    let candidates = lines.filter_map(|line| line.split_once("# "));
+    let commands: Vec<_> = candidates.filter(|(machine, _)| machine.len() == 1).collect();
     assert!(!commands.is_empty(), "{heading} has no commands");
     commands
 }
