@@ -12,6 +12,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use crate::Config;
 use crate::context::{Context, Metrics};
@@ -95,7 +96,7 @@ pub async fn run_with_metrics(
     for entry in &config.controllers {
         let name = crate::config::canonical(entry.trim_start_matches('-'));
         if name != "*" && !CONTROLLERS.iter().any(|(known, _)| *known == name) {
-            tracing::warn!(name, "no controller of this name");
+            tracing::warn!(name, "ignoring an unknown controller name in --controllers");
         }
     }
     if let (None, Some(path)) = (&config.root_ca, &config.root_ca_file) {
@@ -211,8 +212,10 @@ async fn run_all(ctx: Context, controllers: &'static [(&'static str, Start)]) {
 
 async fn run_one(name: &'static str, start: Start, ctx: Context) -> anyhow::Result<()> {
     let running = Running::new(name, ctx.clone());
+    let span = tracing::error_span!("controller", %name);
+
     // One that still waits for its informers would not notice the shutdown.
-    running.ctx.shutdown.run_until_cancelled(start(ctx)).await.unwrap_or(Ok(()))
+    running.ctx.shutdown.run_until_cancelled(start(ctx).instrument(span)).await.unwrap_or(Ok(()))
 }
 
 /// One run of a controller. However it ends, its subscribers end with it; they hold their context, so they never do by

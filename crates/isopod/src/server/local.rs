@@ -65,7 +65,12 @@ impl tower_service::Service<http::Request<kube::client::Body>> for InProcess {
         let (handle, user) = (self.handle.clone(), self.user.clone());
         let mut request = request.map(Body::wrap);
         request.headers_mut().entry(http::header::USER_AGENT).or_insert_with(|| self.agent.clone());
-        Box::pin(async move { Ok(handle.call(request, user).await) })
+        Box::pin(async move {
+            let write = client::LoggedWrite::begin(&request);
+            let response = handle.call(request, user).await;
+            write.finish(response.status());
+            Ok(response)
+        })
     }
 }
 
@@ -75,7 +80,9 @@ impl WriteSink for InProcess {
         let mut request = request.map(Body::full);
         request.headers_mut().entry(http::header::USER_AGENT).or_insert_with(|| self.agent.clone());
         Box::pin(async {
+            let write = client::LoggedWrite::begin(&request);
             let response = self.handle.call(request, self.user.clone()).await;
+            write.finish(response.status());
             if response.status().is_success() { Ok(()) } else { Err(api_error(response).await) }
         })
     }

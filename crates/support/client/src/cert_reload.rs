@@ -76,7 +76,11 @@ impl<F: Fn(kube::Config) -> Result<kube::Client, ClientError>> ReloadingConnecti
                     (state.client, state.changed) = (client, changed);
                 }
                 // Certificate and key mismatch between their two writes.
-                Err(error) => tracing::warn!(%error, "still using the old client certificate"),
+                Err(error) => tracing::warn!(
+                    kubeconfig = ?self.kubeconfig,
+                    %error,
+                    "failed to load the renewed client certificate; still using the old one"
+                ),
             }
         }
         state.client.clone()

@@ -86,11 +86,15 @@ fn outbound_client(
 }
 
 async fn send(client: outbound::Client, request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
+    let write = crate::LoggedWrite::begin(&request);
     let (head, body) = request.into_parts();
     let in_memory = body.try_clone();
     let body = match in_memory {
         Some(whole) => outbound::Body::Whole(whole.collect_bytes().await?),
         None => outbound::Body::stream(body),
     };
-    Ok(client.send(Request::from_parts(head, body)).await?)
+
+    let response = client.send(Request::from_parts(head, body)).await?;
+    write.finish(response.status());
+    Ok(response)
 }

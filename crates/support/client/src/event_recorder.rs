@@ -118,6 +118,8 @@ impl EventRecorder {
             message.truncate(end);
             message.push_str(" ...");
         }
+        crate::workers::activity::log_event(regarding, reason, &message);
+
         let record = Record {
             regarding: regarding.clone(),
             event_type,

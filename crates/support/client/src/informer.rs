@@ -392,7 +392,12 @@ impl RawInformer {
     }
 
     fn log_undecodable(&self, object: &Encoded, error: &serde_json::Error) {
-        tracing::warn!(resource = %self.resource(), key = object.key(), %error, "skipping an object that does not decode");
+        tracing::warn!(
+            resource = %self.resource(),
+            key = object.key(),
+            %error,
+            "failed to decode the object; skipping it"
+        );
     }
 
     /// The cache holds every change up to this revision.

@@ -81,7 +81,10 @@ impl LeaderElector {
         };
         leading.cancel();
         if lost {
-            tracing::error!(lease = self.election.name, "lost the lease");
+            tracing::error!(
+                lease = self.election.name,
+                "failed to renew the leader election Lease; this instance is no longer the leader"
+            );
             return true;
         }
         if !ended {

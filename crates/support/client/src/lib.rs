@@ -50,5 +50,6 @@ pub use service_accounts::ServiceAccounts;
 pub use source::{SourceEvent, WatchSource};
 pub use tls::tls_config;
 pub use work_queue::WorkQueue;
+pub use workers::activity::LoggedWrite;
 pub use workers::run_workers;
 pub use write_sink::WriteSink;

@@ -1,5 +1,7 @@
 //! The loop every controller runs.
 
+pub(crate) mod activity;
+
 use std::fmt::Debug;
 use std::future::Future;
 use std::hash::Hash;
@@ -10,11 +12,16 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use crate::WorkQueue;
 
+const FAILED: &str = "failed to reconcile the object; will be retried with back-off";
+
 /// Processes keys, at most `n` at a time, until `shutdown`. `work` returns an optional requeue delay; on failure the
 /// key is retried with back-off. No task or future exists while idle.
+///
+/// Each call of `work` runs in a span that names the key, inside the caller's span, which names the controller.
 pub async fn run_workers<K, F, Fut, E>(queue: WorkQueue<K>, n: usize, shutdown: CancellationToken, work: F)
 where
     K: Clone + Eq + Hash + Debug + Send + Sync + 'static,
@@ -30,15 +37,18 @@ where
             key = queue.next(), if running.len() < n => key,
         };
         let Some(key) = key else { break };
+
+        // At error level, so that every warning names its object.
+        let span = tracing::error_span!("reconcile", object = ?key);
         // Many controllers plan before they return their future; a panic there is one key's failure, too.
-        let sync = std::panic::catch_unwind(AssertUnwindSafe(|| work(key.clone())));
+        let sync = std::panic::catch_unwind(AssertUnwindSafe(|| span.in_scope(|| work(key.clone()))));
         let sync = Box::pin(async move {
             match sync {
                 Ok(sync) => sync.await.map_err(Into::into),
                 Err(panic) => std::panic::resume_unwind(panic),
             }
         });
-        running.spawn(process(queue.clone(), key, sync));
+        running.spawn(activity::logged(process(queue.clone(), key, sync)).instrument(span));
     }
     queue.close();
     running.shutdown().await;
@@ -53,20 +63,22 @@ where
         Ok(Ok(again)) => {
             queue.forget(&key);
             if let Some(delay) = again {
+                activity::log_requeue(delay);
                 queue.add_after(key.clone(), delay);
             }
         }
         Ok(Err(error)) => {
+            let failures = queue.failures(&key).saturating_add(1);
             // A race with another writer or with our own cache: the next sync resolves it.
-            if is_conflict(&error) || queue.failures(&key) < 2 {
-                tracing::debug!(?key, error = describe(&error), "will be retried");
+            if is_conflict(&error) || failures <= 2 {
+                tracing::debug!(failures, error = describe(&error), "{FAILED}");
             } else {
-                tracing::warn!(?key, error = describe(&error), "will be retried");
+                tracing::warn!(failures, error = describe(&error), "{FAILED}");
             }
             queue.add_rate_limited(key.clone());
         }
         Err(_) => {
-            tracing::error!(?key, "worker panicked; will be retried");
+            tracing::error!("the controller panicked, which is a bug; the object will be retried");
             queue.add_rate_limited(key.clone());
         }
     }
