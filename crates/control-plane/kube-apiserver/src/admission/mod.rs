@@ -236,7 +236,7 @@ impl Chain {
         }
         let began = Instant::now();
         let outcome = self.policies.mutate(&self.context, request, second);
-        self.took(PLUGIN, Step::Admit, request.operation, &outcome, began);
+        self.took(PLUGIN, Step::Admit, request, &outcome, began);
         outcome
     }
 
@@ -257,22 +257,38 @@ impl Chain {
                 Async(plugin) => plugin(self, request).await,
             };
             // Reuse this end time as the next start: reading the clock costs as much as most plugins.
-            began = self.took(id, step, operation, &outcome, began);
+            began = self.took(id, step, request, &outcome, began);
             outcome?;
         }
         Ok(())
     }
 
+    /// Records the duration of a plugin and logs its refusal. Returns the current time.
     fn took<T>(
         &self,
         plugin: PluginId,
         step: Step,
-        operation: Operation,
+        request: &AdmissionRequest<'_>,
         outcome: &Result<T, Status>,
         began: Instant,
     ) -> Instant {
         let now = Instant::now();
-        self.context.metrics.built_in(plugin, step, operation, outcome.is_err(), now - began);
+        self.context.metrics.built_in(plugin, step, request.operation, outcome.is_err(), now - began);
+
+        if let Err(status) = outcome {
+            tracing::debug!(
+                plugin = plugin.name(),
+                operation = ?request.operation,
+                resource = request.resource,
+                namespace = request.namespace,
+                name = request.name,
+                user = request.user.name,
+                code = status.code,
+                // The message of a webhook or policy may quote the object.
+                reason = (request.resource != "secrets").then_some(tracing::field::display(status)),
+                "an admission plugin refused the request"
+            );
+        }
         now
     }
 
@@ -288,7 +304,7 @@ impl Chain {
         }
         let began = Instant::now();
         let outcome = self.webhooks.mutate(&self.context, request, round, second).await;
-        self.took(PLUGIN, Step::Admit, request.operation, &outcome, began);
+        self.took(PLUGIN, Step::Admit, request, &outcome, began);
         outcome
     }
 
