@@ -409,7 +409,9 @@ impl Prepared {
         if let Some(audit) = &server.audit
             && tokio::time::timeout(grace, audit.end()).await.is_err()
         {
-            tracing::error!("audit events are still waiting");
+            tracing::error!(
+                "timed out writing audit events during shutdown; the remaining events may be lost"
+            );
         }
         if let Some(encrypted) = &server.encrypted {
             encrypted.end();

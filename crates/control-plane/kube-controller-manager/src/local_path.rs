@@ -382,7 +382,8 @@ impl Provisioner {
                 volume = volume.metadata.name,
                 node,
                 path,
-                "the node is gone; its directory may remain there"
+                "cannot delete the volume's directory because its Node no longer exists; the data may \
+                 remain on that machine"
             );
             return Ok(());
         }

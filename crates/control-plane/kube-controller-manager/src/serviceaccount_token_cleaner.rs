@@ -46,7 +46,10 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let work = async {
         loop {
             if let Err(error) = sweep(&ctx, &secrets, &accounts, &pods).await {
-                tracing::error!(error = format!("{error:#}"), "looking for unused service account tokens");
+                tracing::error!(
+                    error = format!("{error:#}"),
+                    "failed to look for unused legacy service account tokens"
+                );
             }
             tokio::time::sleep(INTERVAL).await;
         }
@@ -118,7 +121,12 @@ async fn sweep(
         };
         match done {
             Err(error) if !error.is_not_found() && !error.is_conflict() => {
-                tracing::error!(namespace, name, %error, "cleaning up a service account token");
+                tracing::error!(
+                    namespace,
+                    name,
+                    %error,
+                    "failed to invalidate or delete the Secret of an unused legacy service account token"
+                );
             }
             _ => {}
         }

@@ -145,7 +145,7 @@ impl Extenders {
                 Err(error) => tracing::warn!(
                     extender = extender.config.url_prefix,
                     %error,
-                    "extender failed to score nodes"
+                    "the scheduler extender failed to score nodes; continuing without its scores"
                 ),
             }
         }
@@ -291,7 +291,11 @@ impl Extender {
     fn forgive(&self, outcome: Result<(), ExtenderError>) -> Result<(), ExtenderError> {
         match outcome {
             Err(error) if self.config.ignorable => {
-                tracing::warn!(extender = self.config.url_prefix, %error, "skipped");
+                tracing::warn!(
+                    extender = self.config.url_prefix,
+                    %error,
+                    "failed to call the scheduler extender; skipping it because it is ignorable"
+                );
                 Ok(())
             }
             other => other,

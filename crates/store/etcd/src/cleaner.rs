@@ -121,7 +121,7 @@ impl Drop for DataWriter<'_> {
         if let Some((name, _)) = self.open.take()
             && let Err(error) = self.disk.remove(&name.to_string())
         {
-            tracing::warn!(%error, %name, "could not remove an unfinished file");
+            tracing::warn!(%error, %name, "failed to remove an unfinished file from etcd's data directory");
         }
     }
 }

@@ -92,7 +92,7 @@ impl DiskHealth {
                 key = %String::from_utf8_lossy(&record.key),
                 revision = record.mod_revision,
                 why,
-                "a value is damaged"
+                "a value in etcd's data directory is damaged and cannot be read"
             );
             self.found_damage.send_modify(|count| *count += 1);
         }
@@ -103,7 +103,11 @@ impl DiskHealth {
         let mut damaged = self.damaged.lock();
         // No revision is negative.
         if damaged.len() < DAMAGED_MAX && damaged.insert((-(index as Revision), 0)) {
-            tracing::error!(index, %error, "an entry of the log is damaged");
+            tracing::error!(
+                index,
+                %error,
+                "an entry of etcd's write-ahead log is damaged and cannot be read"
+            );
             self.found_damage.send_modify(|count| *count += 1);
         }
     }

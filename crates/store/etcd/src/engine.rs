@@ -203,7 +203,8 @@ impl Engine {
         let alarm = Alarm { member: self.shared.member.load(Ordering::Relaxed), kind: AlarmKind::NoSpace };
         tracing::warn!(
             quota,
-            "the quota is exceeded; puts are refused until space is freed and the alarm is disarmed"
+            "etcd's storage quota is exceeded; writes are refused until space is freed and the NOSPACE \
+             alarm is disarmed"
         );
         // Boxed, to keep the future of every write small.
         Box::pin(self.set_alarm(alarm, true)).await?;
@@ -434,7 +435,7 @@ impl Engine {
             if !due.notes.is_empty()
                 && let Err(error) = self.propose_in(term, Command::LeaseRemaining(due.notes)).await
             {
-                tracing::warn!(%error, "could not checkpoint lease TTLs");
+                tracing::warn!(%error, "failed to save the remaining TTLs of etcd leases");
             }
             drop(noting);
         };
@@ -446,7 +447,7 @@ impl Engine {
                 Ok(_) => drop(self.shared.counts.expired.fetch_add(1, Ordering::Relaxed)),
                 Err(Error::LeaseNotFound) => {}
                 Err(error) => {
-                    tracing::warn!(lease, %error, "could not revoke an expired lease");
+                    tracing::warn!(lease, %error, "failed to revoke an expired etcd lease");
                     self.shared.timers.lock().retry(lease, now + Duration::from_secs(1), term);
                 }
             }

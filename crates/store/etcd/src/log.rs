@@ -414,7 +414,11 @@ impl Log {
         if let Err(error) = self.file.append(&self.buffer) {
             let refused = Error::Unavailable(format!("append to the log: {error}"));
             if self.shared.files.disk_health.refused(&refused, error.kind(), self.buffer.len()) {
-                tracing::error!(%error, "the disk refuses writes");
+                tracing::error!(
+                    %error,
+                    "failed to append to etcd's write-ahead log; writes are refused until the disk accepts \
+                     data again"
+                );
             }
             return Err(match self.file.truncate(self.file_len) {
                 Ok(()) => Failure::Refused(refused),
@@ -507,7 +511,7 @@ impl Log {
         };
         let done = self.roll(file_bytes_max).and_then(|()| self.begin_task());
         if let Err(error) = done {
-            tracing::warn!(%error, "could not clean up the data directory");
+            tracing::warn!(%error, "failed to start reclaiming space in etcd's data directory");
             self.refuse_defragmenting(&format!("clean up the data directory: {error}"));
         }
     }
@@ -709,7 +713,11 @@ impl Log {
                 // Removing large files takes a while too.
                 for name in needless {
                     if let Err(error) = shared.disk.remove(&name) {
-                        tracing::warn!(%error, name, "could not remove a file that is no longer needed");
+                        tracing::warn!(
+                            %error,
+                            name,
+                            "failed to remove an obsolete file from etcd's data directory"
+                        );
                     }
                 }
             }
@@ -732,7 +740,7 @@ impl Log {
     }
 
     fn failed_task(&mut self, what: &str, error: &dyn std::fmt::Display) {
-        tracing::error!(%error, "{what} failed; will be retried");
+        tracing::error!(%error, "failed to {what} in etcd's data directory; will be retried");
         self.retry_at = Some(Instant::now() + RETRY_AFTER);
         self.refuse_defragmenting(&format!("{what}: {error}"));
     }
@@ -754,7 +762,7 @@ impl Log {
                 }
                 self.forget(empty);
             }
-            Err(error) => self.failed_task("the checkpoint", &error),
+            Err(error) => self.failed_task("write a checkpoint", &error),
         }
     }
 
@@ -784,7 +792,7 @@ impl Log {
             }
             Err(error) => {
                 self.bad.extend(victims);
-                self.failed_task("cleaning files", &error);
+                self.failed_task("reclaim space", &error);
             }
         }
     }

@@ -253,7 +253,8 @@ fn replay_logs(disk: &dyn Disk, files: &Files, recovered: &mut Recovered) -> Res
                     segment = text,
                     at = end,
                     bytes = len - end,
-                    "cut off a torn tail: the last append did not complete and was never acknowledged"
+                    "discarded an incomplete write at the end of etcd's write-ahead log; the write was \
+                     never acknowledged to a client"
                 );
                 recovered.files[*at].1 = end;
             }

@@ -86,7 +86,7 @@ pub(crate) const SLOW: Duration = Duration::from_millis(100);
 impl Shared {
     /// Stops all writes for good. The first error is the one that is kept.
     pub fn fail(&self, error: Error) {
-        tracing::error!(%error, "the store cannot continue");
+        tracing::error!(%error, "etcd had a fatal error and accepts no writes until it is restarted");
         self.failed.lock().get_or_insert(error);
         self.has_failed.cancel();
     }

@@ -54,7 +54,11 @@ impl Proxy {
         if matches!(self, Proxy::EnvironmentIfPublic) {
             static WARNING: Once = Once::new();
             WARNING.call_once(|| {
-                tracing::warn!(host, "connecting directly: only http:// proxies are supported")
+                tracing::warn!(
+                    host,
+                    "ignoring the proxy in the environment and connecting directly: only http:// proxies \
+                     are supported"
+                )
             });
             return Ok(None);
         }

@@ -164,7 +164,12 @@ impl<'a> Session<'a> {
             let events = self.parent.source().list_watch(&resource, &selection);
             self.watches.insert(id, events.chain(futures::stream::pending()).boxed());
         } else {
-            tracing::warn!(?resource, ?selection, "refusing a watch of a confined process");
+            tracing::warn!(
+                ?resource,
+                ?selection,
+                "refused a watch request from a sandboxed child process: the watch is not permitted, is a \
+                 duplicate or exceeds the limit"
+            );
         }
     }
 

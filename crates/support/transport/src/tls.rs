@@ -53,7 +53,10 @@ pub fn provider(names: &[String]) -> Result<CryptoProvider, Unusable> {
         .collect();
     for name in &wanted {
         if OLD_SUITES.contains(&name.as_str()) {
-            tracing::warn!(name, "this cipher suite is not offered any more");
+            tracing::warn!(
+                name,
+                "ignoring a configured TLS cipher suite that is obsolete and not supported"
+            );
         } else if !known.contains(name) {
             return Err(Unusable::Unknown(name.clone()));
         }

@@ -128,7 +128,12 @@ pub(super) async fn validate(
     let status = match outcome {
         Ok(status) => status,
         Err(failure) if backend.settings.default_allow => {
-            tracing::warn!(%failure, "the image policy webhook failed; the pod is admitted");
+            tracing::warn!(
+                namespace = request.namespace,
+                pod = request.name,
+                %failure,
+                "failed to call the image policy webhook; admitting the pod because defaultAllow is set"
+            );
             audit.insert(format!("{AUDIT_PREFIX}failed-open"), "true".to_owned());
             let annotations = object(&mut request.object["metadata"], "annotations");
             annotations.insert("alpha.image-policy.k8s.io/failed-open".to_owned(), "true".into());

@@ -396,7 +396,7 @@ async fn register_local(objects: &dyn Objects, writer: &dyn Writer, local: Vec<(
             },
         });
         if let Err(error) = writer.create(GROUP, "v1", "apiservices", object).await {
-            tracing::debug!(name, %error, "no APIService for a group of this server");
+            tracing::debug!(name, %error, "failed to create the APIService of a local API group");
         }
     }
 }
@@ -408,7 +408,7 @@ pub async fn withdraw_resource_metrics(objects: &dyn Objects, writer: &dyn Write
     if service.is_some_and(|service| !service["spec"]["service"].is_object())
         && let Err(error) = writer.delete(GROUP, "apiservices", "", &name).await
     {
-        tracing::warn!(name, %error, "cannot delete the APIService of the built-in metrics");
+        tracing::warn!(name, %error, "failed to delete the APIService of the built-in metrics API");
     }
 }
 

@@ -48,7 +48,7 @@ impl Errors {
 
     fn report(&self, plugin: &str, events: usize, why: &str) {
         self.0.add(&[plugin], events as f64);
-        tracing::error!(plugin, events, why, "could not write audit events");
+        tracing::error!(plugin, events, why, "failed to write audit events");
     }
 }
 
@@ -122,7 +122,7 @@ impl Backend {
         if let Some(worker) = worker
             && let Err(error) = worker.await
         {
-            tracing::error!(%error, "a task of the audit log crashed");
+            tracing::error!(%error, "the task that writes audit events crashed; events may be lost");
         }
     }
 }

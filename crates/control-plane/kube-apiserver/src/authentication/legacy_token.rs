@@ -180,9 +180,17 @@ impl LegacyTokens {
                 secret["metadata"]["labels"] = json!({});
             }
             secret["metadata"]["labels"][LAST_USED] = json!(today);
+            let namespace = secret["metadata"]["namespace"].clone();
+            let name = secret["metadata"]["name"].clone();
+
             // A concurrent change to the secret is not overwritten; the next use retries.
             if let Err(error) = writer.update("", "v1", "secrets", secret).await {
-                tracing::warn!(%error, "Failed to label legacy service account token with last-used date");
+                tracing::warn!(
+                    %namespace,
+                    %name,
+                    %error,
+                    "failed to label the Secret of a legacy service account token with its last-used date"
+                );
             }
         });
     }

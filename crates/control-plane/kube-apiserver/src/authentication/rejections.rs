@@ -19,7 +19,7 @@ impl Rejections {
             return;
         }
         let left_out = self.left_out.swap(0, Ordering::Relaxed);
-        tracing::warn!(credential, why, left_out, "Unable to authenticate the request");
+        tracing::warn!(credential, why, suppressed = left_out, "Unable to authenticate the request");
     }
 
     fn is_due(&self, now: u64) -> bool {

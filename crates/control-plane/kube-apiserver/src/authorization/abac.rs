@@ -64,7 +64,7 @@ impl Policies {
                 }
             };
             for field in unknown {
-                tracing::warn!("policy file {path}, line {}: {}: {}", i + 1, field.field, field.message);
+                tracing::warn!("ABAC policy file {path}, line {}: {}: {}", i + 1, field.field, field.message);
             }
         }
         Ok(Policies(policies))

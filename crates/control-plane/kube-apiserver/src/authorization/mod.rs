@@ -195,7 +195,11 @@ impl Chain {
                         reloads.succeeded(&last_content);
                     }
                     Err(error) => {
-                        tracing::error!(error = format!("{error:#}"), "reloading authorization config");
+                        tracing::error!(
+                            error = format!("{error:#}"),
+                            "failed to reload the authorization config file; keeping the previous \
+                             configuration"
+                        );
                         reloads.failed();
                     }
                 }

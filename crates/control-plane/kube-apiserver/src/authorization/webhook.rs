@@ -141,7 +141,7 @@ impl Webhook {
         let opinion = match answer {
             Ok(opinion) => opinion,
             Err(failure) => {
-                tracing::error!(webhook = self.name, %failure, "Failed to make webhook authorizer request");
+                tracing::error!(webhook = self.name, %failure, "failed to call the authorization webhook");
                 if self.on_failure == Verdict::NoOpinion {
                     self.metrics.fail_open.inc(&[&self.name, result]);
                 }

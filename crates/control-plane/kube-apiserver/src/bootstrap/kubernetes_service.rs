@@ -102,7 +102,10 @@ impl Bootstrap {
             match result {
                 // After a conflict, the other write brings the next pass.
                 Err(error) if !matches!(error.code, 404 | 409) => {
-                    tracing::warn!(%error, "the kubernetes service is not up to date");
+                    tracing::warn!(
+                        %error,
+                        "failed to update the Service default/kubernetes or its endpoints"
+                    );
                     settled = false;
                 }
                 _ => {}

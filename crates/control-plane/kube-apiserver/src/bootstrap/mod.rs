@@ -274,7 +274,12 @@ impl Bootstrap {
     async fn ensure(&self, item: Item) -> bool {
         let Err(error) = self.try_ensure(&item).await else { return true };
         let name = item.object["metadata"]["name"].as_str().unwrap_or_default();
-        tracing::warn!(resource = item.resource, name, %error, "failed to write a default object");
+        tracing::warn!(
+            resource = item.resource,
+            name,
+            %error,
+            "failed to create or update a built-in API object"
+        );
         false
     }
 

@@ -199,7 +199,10 @@ impl Cache {
             loop {
                 tokio::select! {
                     ended = self.follow() => if let Err(error) = ended {
-                        tracing::warn!(%error, "watch cache: relisting");
+                        tracing::warn!(
+                            %error,
+                            "the watch cache lost its watch on etcd; listing all objects again"
+                        );
                     },
                     () = self.readable_again() => tracing::info!("watch cache: relisting what was unreadable"),
                 }

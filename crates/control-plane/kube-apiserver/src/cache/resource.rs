@@ -248,7 +248,13 @@ impl ResourceCache {
     /// As [`ResourceCache::encoded`]; objects that cannot be read are logged.
     fn readable(&self, kv: &KeyValue) -> Option<Arc<Encoded>> {
         self.encoded(kv)
-            .inspect_err(|error| tracing::error!(key = ?kv.key, %error, "stored object is unreadable"))
+            .inspect_err(|error| {
+                tracing::error!(
+                    key = ?kv.key,
+                    %error,
+                    "failed to decode an object that is stored in etcd"
+                )
+            })
             .ok()
     }
 

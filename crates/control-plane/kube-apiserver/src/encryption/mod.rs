@@ -184,7 +184,11 @@ impl Shared {
                 }
                 Err(error) => {
                     let path = watch.path().display();
-                    tracing::error!("error processing encryption config file {path}: {error:#}");
+                    tracing::error!(
+                        %path,
+                        error = format!("{error:#}"),
+                        "failed to reload the encryption config file; keeping the previous configuration"
+                    );
                     reloads.failed();
                 }
             }
@@ -260,7 +264,12 @@ impl Shared {
                 })
             }
             Err(Unopened::Wrong(why)) => {
-                tracing::error!(key = %String::from_utf8_lossy(&kv.key), %why, "cannot decrypt");
+                tracing::error!(
+                    key = %String::from_utf8_lossy(&kv.key),
+                    %why,
+                    "failed to decrypt a stored object; check that the encryption configuration still has \
+                     its key"
+                );
                 Ok(Arc::new(KeyValue { value: Bytes::new(), ..(*kv).clone() }))
             }
             Err(Unopened::NotNow(why)) => Err(Error::Unavailable(format!("decrypting: {why}"))),

@@ -256,7 +256,9 @@ fn forbid_anonymous_everything(security: &mut Security) {
         && security.authorization_file.is_none()
         && security.authorization.modes().contains(&Mode::AlwaysAllow)
     {
-        tracing::warn!("AnonymousAuth is not allowed with the AlwaysAllow authorizer: it is turned off");
+        tracing::warn!(
+            "anonymous authentication is disabled because --authorization-mode includes AlwaysAllow"
+        );
         security.anonymous = false;
     }
 }

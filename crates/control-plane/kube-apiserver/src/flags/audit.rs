@@ -194,7 +194,8 @@ impl AuditFlags {
         let has_backend = log.is_some() || webhook.is_some();
         if policy.is_some() != has_backend {
             tracing::warn!(
-                "nothing is audited without both --audit-policy-file and --audit-log-path or a webhook"
+                "auditing is off: it needs both --audit-policy-file and a backend (--audit-log-path or \
+                 --audit-webhook-config-file)"
             );
         }
         Ok(policy.filter(|_| has_backend).map(|policy| Config { policy, log, webhook }))

@@ -84,7 +84,7 @@ pub async fn serve(
                 Ok((stream, _)) => stream,
                 Err(error) => {
                     // Most likely out of file descriptors: other connections must close first.
-                    tracing::warn!(%error, "accept failed");
+                    tracing::warn!(%error, "failed to accept a connection to the API server");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
                 }

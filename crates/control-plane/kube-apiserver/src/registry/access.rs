@@ -268,7 +268,12 @@ enum Position {
 /// The object as the informer's client would get it.
 fn in_wanted_version(entry: &Entry, object: Arc<Encoded>) -> Arc<Encoded> {
     output::in_version(entry, &object).unwrap_or_else(|error| {
-        tracing::warn!(object = object.key(), %error, "cannot be converted; an informer gets it as it is stored");
+        tracing::warn!(
+            object = object.key(),
+            %error,
+            "failed to convert the object to the API version that a built-in component watches; sending the \
+             stored version"
+        );
         object
     })
 }
@@ -358,7 +363,11 @@ impl Registry {
                         }
                     }
                     Err(error) => {
-                        tracing::error!(%error, resource = wanted.resource, "selection of an informer")
+                        tracing::error!(
+                            %error,
+                            resource = wanted.resource,
+                            "a built-in component cannot watch the resource because its selector is invalid"
+                        )
                     }
                 }
             }

@@ -140,7 +140,11 @@ impl Controller {
             }
             let outcome = self.reconcile_one(definition, Value::clone(&outline), accepted.clone()).await;
             if let Err(error) = &outcome {
-                tracing::debug!(name = definition.name(), %error, "custom resource definition");
+                tracing::debug!(
+                    name = definition.name(),
+                    %error,
+                    "failed to reconcile the CustomResourceDefinition"
+                );
                 settled = false;
             }
             if let Some(known) = self.known.get_mut(definition.name()) {
@@ -180,7 +184,7 @@ impl Controller {
                     Known { resource_version, outline: Arc::new(outline), done: None, clean_up: None };
                 self.known.insert(name.to_owned(), known);
             }
-            Err(error) => tracing::error!(name, %error, "unreadable definition"),
+            Err(error) => tracing::error!(name, %error, "failed to decode the CustomResourceDefinition"),
         }
     }
 

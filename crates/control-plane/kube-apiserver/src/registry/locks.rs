@@ -58,7 +58,11 @@ impl Registry {
 
     pub(super) async fn unlock(&self, lease: LeaseId) {
         if let Err(error) = self.store.lease_revoke(lease).await {
-            tracing::warn!(lease, %error, "failed to release locks; they expire with their lease");
+            tracing::warn!(
+                lease,
+                %error,
+                "failed to release the API server's locks in etcd; the locks expire with their lease"
+            );
         }
     }
 }

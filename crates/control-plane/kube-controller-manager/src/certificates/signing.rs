@@ -51,7 +51,11 @@ async fn sign(
     let request = match Request::parse(&csr.spec.request.0) {
         Ok(request) => request,
         Err(error) => {
-            tracing::warn!(name, error = format!("{error:#}"), "a certificate request cannot be read");
+            tracing::warn!(
+                name,
+                error = format!("{error:#}"),
+                "failed to parse spec.request of the CertificateSigningRequest"
+            );
             return Ok(None);
         }
     };
@@ -79,7 +83,7 @@ async fn sign(
                     tracing::warn!(
                         name,
                         error = format!("{error:#}"),
-                        "a certificate request cannot be signed"
+                        "failed to sign the CertificateSigningRequest"
                     );
                     return Ok(Some(Duration::from_secs(60)));
                 }

@@ -236,7 +236,11 @@ pub async fn release(client: &Client, shared: &Shared, pod: &Pod, allocations: &
             if let Some(made) = made
                 && let Err(error) = delete(client, &made).await
             {
-                tracing::warn!(pod = pod.key(), %error, "failed to delete the claim for extended resources");
+                tracing::warn!(
+                    pod = pod.key(),
+                    %error,
+                    "failed to delete the ResourceClaim for the pod's extended resources"
+                );
             }
             continue;
         }

@@ -32,8 +32,13 @@ impl StatusPatch {
         if condition.is_none() && nominated.is_none() {
             return StatusPatch { client, request: None };
         }
-        let request = request(pod, condition, nominated)
-            .inspect_err(|error| tracing::warn!(pod = pod.key(), %error, "failed to build the status patch"));
+        let request = request(pod, condition, nominated).inspect_err(|error| {
+            tracing::warn!(
+                pod = pod.key(),
+                %error,
+                "failed to build the patch for the pod's scheduling status"
+            )
+        });
         StatusPatch { client, request: request.ok().map(Box::new) }
     }
 

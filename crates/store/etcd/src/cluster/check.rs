@@ -53,15 +53,23 @@ pub async fn run(engine: Engine, interval: Duration) {
                 for member in members {
                     tracing::error!(
                         member = format!("{member:x}"),
-                        "this member's data differs from that of the others"
+                        "an etcd member's data differs from the other members' data; raising the CORRUPT \
+                         alarm"
                     );
                     let alarm = Alarm { member, kind: AlarmKind::Corrupt };
                     if let Err(error) = engine.set_alarm(alarm, true).await {
-                        tracing::warn!(%error, "could not raise the alarm");
+                        tracing::warn!(
+                            member = format!("{member:x}"),
+                            %error,
+                            "failed to raise the CORRUPT alarm for the etcd member"
+                        );
                     }
                 }
             }
-            Err(error) => tracing::warn!(%error, "could not compare the members' data"),
+            Err(error) => tracing::warn!(
+                %error,
+                "failed to compare the etcd members' data in the periodic corruption check"
+            ),
         }
     }
 }

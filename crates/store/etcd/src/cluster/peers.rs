@@ -215,8 +215,8 @@ impl Peers {
             drop(engine);
             if !std::mem::replace(&mut logged, true) {
                 tracing::error!(
-                    "a member says that this one was removed, but the majority does not. If that member was reset, it is a \
-                     cluster of its own now: stop it"
+                    "another etcd member reports that this member was removed, but the majority disagrees. \
+                     If the other member was reset, it is now a separate cluster: stop it"
                 );
             }
             tokio::time::sleep(JUDGE_AGAIN).await;
@@ -245,7 +245,7 @@ impl Peers {
                 accepted = listener.accept() => match accepted {
                     Ok((stream, _)) => stream,
                     Err(error) => {
-                        tracing::warn!(%error, "failed to accept a peer connection");
+                        tracing::warn!(%error, "failed to accept a connection from an etcd peer");
                         tokio::time::sleep(RETRY.first).await;
                         continue;
                     }
@@ -298,7 +298,7 @@ impl Peers {
             None
         };
         if let Some(why) = refused {
-            tracing::warn!(member = format!("{from:x}"), why, "rejected a peer connection");
+            tracing::warn!(member = format!("{from:x}"), why, "rejected a connection from an etcd peer");
             return Ok(write_line(&mut stream, &json!({ "error": why })).await?);
         }
         let sums = hello["sums"].as_bool().unwrap_or_default();
@@ -308,7 +308,10 @@ impl Peers {
             "letters" => {
                 while let Some(mut bytes) = read_frame(&mut stream).await? {
                     if sums && !strip_sum(&mut bytes) {
-                        tracing::warn!(member = format!("{from:x}"), "messages were damaged in transit");
+                        tracing::warn!(
+                            member = format!("{from:x}"),
+                            "Raft messages from an etcd peer have a wrong checksum; closing the connection"
+                        );
                         break;
                     }
                     let (mut bytes, mut messages) = (Bytes::from(bytes), Vec::new());
@@ -358,7 +361,7 @@ impl Peers {
         let answer = match written.await? {
             Ok(()) => json!({}),
             Err(error) => {
-                tracing::warn!(%error, "could not install the leader's snapshot");
+                tracing::warn!(%error, "failed to install the snapshot from the etcd leader");
                 json!({ "error": error.to_string() })
             }
         };
@@ -421,7 +424,11 @@ impl Peers {
                 Err(error) => {
                     if std::mem::take(&mut reached) {
                         let error = format!("{error:#}");
-                        tracing::warn!(member = format!("{member:x}"), error, "cannot reach a member");
+                        tracing::warn!(
+                            member = format!("{member:x}"),
+                            error,
+                            "failed to reach an etcd member; will be retried"
+                        );
                     }
                 }
             }
@@ -567,7 +574,11 @@ impl Network for Peers {
             match &sent {
                 Ok(()) => tracing::info!(member, "snapshot transfer completed"),
                 Err(error) => {
-                    tracing::warn!(member, error = format!("{error:#}"), "snapshot transfer failed")
+                    tracing::warn!(
+                        member,
+                        error = format!("{error:#}"),
+                        "failed to send a snapshot to an etcd member"
+                    )
                 }
             }
             if let Some(engine) = peers.engine() {

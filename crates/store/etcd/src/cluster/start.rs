@@ -276,7 +276,7 @@ impl Replication {
                 Err(error) if !listen => {
                     tracing::warn!(
                         error = format!("{error:#}"),
-                        "no other members can be added while this fails"
+                        "failed to listen for etcd peers; no other server can join until this is fixed"
                     );
                 }
                 listening => listening?,

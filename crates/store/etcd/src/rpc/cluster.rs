@@ -165,7 +165,11 @@ impl Member {
         for alarm in alarms {
             // The removal stands; a member that has removed itself can no longer write.
             if let Err(error) = self.engine.set_alarm(alarm, false).await {
-                tracing::warn!(%error, "could not disarm an alarm of the removed member");
+                tracing::warn!(
+                    member = format!("{id:x}"),
+                    %error,
+                    "failed to disarm an alarm of the removed etcd member"
+                );
             }
         }
         let members = self.members().into_iter().filter(|member| member.id != id).collect();

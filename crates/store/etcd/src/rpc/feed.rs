@@ -197,7 +197,10 @@ impl Feed {
                 }
                 Err(error) => {
                     if !matches!(error, storage::Error::Compacted { .. }) {
-                        tracing::error!(%error, "cannot read events");
+                        tracing::error!(
+                            %error,
+                            "failed to read changes for etcd's watchers; will be retried"
+                        );
                         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
                         continue;
                     }

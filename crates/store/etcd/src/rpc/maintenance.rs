@@ -196,7 +196,7 @@ impl Member {
             let written = member.write_snapshot(&sender);
             member.metrics.snapshots.observe(begun.elapsed());
             if let Err(error) = written {
-                tracing::warn!(%error, "a snapshot was not finished");
+                tracing::warn!(%error, "failed to send a complete etcd snapshot to the client");
                 let _ =
                     sender.blocking_send(Err(Status::unavailable(format!("etcdserver: snapshot: {error}"))));
             }

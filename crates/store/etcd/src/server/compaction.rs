@@ -72,7 +72,7 @@ async fn compact(engine: &Engine, revision: Revision) {
     match engine.compact_to(revision, false).await {
         Ok(()) => tracing::info!(revision, "compacted"),
         Err(storage::Error::Compacted { .. }) => {}
-        Err(error) => tracing::warn!(revision, %error, "cannot compact"),
+        Err(error) => tracing::warn!(revision, %error, "failed to compact etcd's history"),
     }
 }
 

@@ -294,7 +294,7 @@ impl Prepared {
         drop(member);
         // Wait until the data directory is unlocked, so that it can be reopened.
         if tokio::time::timeout(GRACE, released.cancelled()).await.is_err() {
-            tracing::warn!("the store is still in use");
+            tracing::warn!("timed out waiting for etcd to release its data directory during shutdown");
         }
         outcome.context("the store has stopped")
     }
@@ -308,7 +308,7 @@ async fn contain_damage(member: Arc<Member>) {
         if *found.borrow_and_update() > 0 {
             let alarm = Alarm { member: member.header.member_id, kind: AlarmKind::Corrupt };
             if let Err(error) = member.raise(alarm).await {
-                tracing::warn!(%error, "could not raise the alarm for damaged data");
+                tracing::warn!(%error, "failed to raise etcd's CORRUPT alarm after finding damaged data");
             }
             if member.engine.is_replicated() && member.engine.leads() {
                 member.hand_over().await;
@@ -362,7 +362,7 @@ async fn accept(
                 Ok((stream, _)) => stream,
                 Err(error) => {
                     // Most likely out of file descriptors: other connections must close first.
-                    tracing::warn!(%error, "accept failed");
+                    tracing::warn!(%error, "failed to accept a connection from an etcd client");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
                 }

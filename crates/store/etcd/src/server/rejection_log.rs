@@ -42,7 +42,12 @@ impl RejectionLog {
     pub fn log(&self, peer: Option<SocketAddr>, why: &dyn Display) {
         let Some(passed_over) = self.0.lock().admit(Instant::now()) else { return };
         let peer = peer.map_or_else(|| "unknown".to_owned(), |peer| peer.to_string());
-        tracing::warn!(%peer, error = %why, passed_over, "rejected connection: the TLS handshake failed");
+        tracing::warn!(
+            %peer,
+            error = %why,
+            suppressed = passed_over,
+            "rejected connection: the TLS handshake failed"
+        );
     }
 }
 

@@ -189,7 +189,11 @@ impl Reloaded {
                     }
                     // Certificate and key mismatch between their two writes.
                     Err(error) => {
-                        tracing::warn!(error = format!("{error:#}"), "the new certificate cannot be used yet")
+                        tracing::warn!(
+                            certificate = %self.certificate.display(),
+                            error = format!("{error:#}"),
+                            "failed to load etcd's new certificate; still using the previous one"
+                        )
                     }
                 }
             }

@@ -49,7 +49,11 @@ impl PeerTrust {
             match Verifiers::read(&self.path) {
                 Ok(new) => *held = new,
                 Err(error) => {
-                    tracing::warn!(error = format!("{error:#}"), "keeping the previous CAs of members")
+                    tracing::warn!(
+                        path = ?self.path,
+                        error = format!("{error:#}"),
+                        "failed to read the CA file for etcd peers; keeping the previous CAs"
+                    )
                 }
             }
         }

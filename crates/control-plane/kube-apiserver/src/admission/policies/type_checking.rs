@@ -112,7 +112,7 @@ pub async fn run(registry: Arc<Registry>, shutdown: CancellationToken) {
                 // The conflicting change triggers another pass.
                 Err(status) if matches!(status.code, 404 | 409) => {}
                 Err(status) => {
-                    tracing::debug!(%status, "status of a validating admission policy");
+                    tracing::debug!(%status, "failed to update the status of a ValidatingAdmissionPolicy");
                     settled = false;
                 }
             }

@@ -330,7 +330,11 @@ impl Webhooks {
             }
             CallError::Fatal(status) => Err(status),
             CallError::Failed(why) if hook.ignores_failures() => {
-                tracing::warn!(webhook = hook.name, why, "webhook call failed, failing open");
+                tracing::warn!(
+                    webhook = hook.name,
+                    why,
+                    "failed to call the admission webhook; skipping it because its failurePolicy is Ignore"
+                );
                 Ok(())
             }
             CallError::Failed(why) => {

@@ -194,7 +194,12 @@ impl Issuer {
                     return;
                 }
                 Err(why) => {
-                    tracing::error!(issuer = issuer.url, %why, "a JWT issuer is unreachable");
+                    tracing::error!(
+                        issuer = issuer.url,
+                        %why,
+                        "failed to fetch the JWT issuer's discovery document; its tokens are rejected until \
+                         a retry succeeds"
+                    );
                     self.health.send_replace(Some(why.to_string()));
                 }
             }

@@ -66,7 +66,12 @@ impl Reloading {
                     Ok(text) if text == last_content => continue,
                     Ok(text) => text,
                     Err(error) => {
-                        tracing::error!(%error, "failed to read authentication config file");
+                        tracing::error!(
+                            path = %watch.path().display(),
+                            %error,
+                            "failed to read the authentication config file; keeping the previous \
+                             configuration"
+                        );
                         reloads.failed();
                         continue;
                     }
@@ -81,7 +86,11 @@ impl Reloading {
                 });
                 match config {
                     Err(error) => {
-                        tracing::error!(error = format!("{error:#}"), "failed to load authentication config");
+                        tracing::error!(
+                            path = %watch.path().display(),
+                            error = format!("{error:#}"),
+                            "the authentication config file is invalid; keeping the previous configuration"
+                        );
                         reloads.failed();
                         // Retrying the same content would fail again.
                         last_content = text;
@@ -94,8 +103,10 @@ impl Reloading {
                         }
                         Err(error) => {
                             tracing::error!(
+                                path = %watch.path().display(),
                                 error = format!("{error:#}"),
-                                "failed to update authentication config"
+                                "failed to apply the authentication config file; keeping the previous \
+                                 configuration"
                             );
                             reloads.failed();
                         }

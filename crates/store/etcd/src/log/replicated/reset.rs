@@ -60,7 +60,10 @@ impl Log {
         self.kept = Some(Kept { hard, before: (self.index, term), ..Kept::default() });
         // Publishes the new revision and alarms.
         self.apply_commands(Vec::new());
-        tracing::warn!(member = format!("{member:x}"), "this is the only member of the cluster now");
+        tracing::warn!(
+            member = format!("{member:x}"),
+            "etcd's membership was reset; this is the only member of the cluster now"
+        );
         Ok(())
     }
 
