@@ -78,7 +78,9 @@ async fn reconcile_charts(config: &Config, admin: &Client, shutdown: &Cancellati
         definitions::create(admin).await?;
         // Each sync checks again, and reports a failure on its chart.
         if let Err(error) = guard::enforce(admin).await {
-            tracing::warn!("no HelmChart can be installed: {error:#}");
+            tracing::warn!(
+                "failed to set up the admission policy for HelmCharts, so no HelmChart can be installed: {error:#}"
+            );
         }
     }
     workspace::remove_leftovers(config);

@@ -27,7 +27,9 @@ pub async fn find(admin: &Client) -> Result<Option<String>> {
 pub async fn wait_until_absent(admin: &Client) -> Result<()> {
     let Some(deployment) = find(admin).await? else { return Ok(()) };
 
-    tracing::warn!("leaving HelmCharts to the Deployment {deployment} while it exists");
+    tracing::warn!(
+        "the Deployment {deployment} runs another Helm controller, so Isopod ignores HelmCharts while it exists"
+    );
     while find(admin).await?.is_some() {
         tokio::time::sleep(RECHECK).await;
     }

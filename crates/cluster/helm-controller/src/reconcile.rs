@@ -54,7 +54,11 @@ impl Reconciler {
 
     pub async fn sync(&self, namespace: &str, name: &str) -> Result<Requeue> {
         if let Some(deployment) = other_controller::find(&self.admin).await? {
-            tracing::warn!(namespace, name, "leaving a HelmChart to the Deployment {deployment}");
+            tracing::warn!(
+                namespace,
+                name,
+                "ignoring the HelmChart, because the Deployment {deployment} runs another Helm controller"
+            );
             return Ok(Some(other_controller::RECHECK));
         }
 

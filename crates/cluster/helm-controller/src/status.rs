@@ -57,7 +57,7 @@ pub async fn report(
         tracing::warn!(
             namespace = chart.namespace(),
             name = chart.name(),
-            "a HelmChart failed; kubectl describe shows why"
+            "failed to reconcile the HelmChart; `kubectl describe helmchart` shows the cause"
         );
         events.warning(&reference(chart), &reason, message);
     } else {

@@ -41,7 +41,7 @@ pub fn remove_leftovers(config: &Config) {
             && entry.metadata().is_ok_and(|metadata| metadata.uid() == Uid::effective().as_raw())
             && let Err(error) = fs::remove_dir_all(entry.path())
         {
-            tracing::warn!(%error, path = %entry.path().display(), "failed to delete a directory of Helm's");
+            tracing::warn!(%error, path = %entry.path().display(), "failed to delete the temporary directory of an earlier Helm run");
         }
     }
 }

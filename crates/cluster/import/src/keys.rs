@@ -182,8 +182,10 @@ impl Keys {
 
     fn add_names(&mut self, path: &Path) -> Result<()> {
         let Some(certificate) = files::read(path)? else {
-            self.warnings
-                .push(format!("{} is missing, so the names in it do not come along", path.display()));
+            self.warnings.push(format!(
+                "{} is missing, so its subject alternative names are not imported",
+                path.display()
+            ));
             return Ok(());
         };
         let names =

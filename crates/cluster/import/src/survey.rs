@@ -122,7 +122,7 @@ impl Cluster {
         let mut warnings: Vec<String> = counts.keys().filter_map(|resource| unserved(resource)).collect();
         for resource in &self.removed {
             warnings.push(format!(
-                "objects of the resource {resource} are left behind: Kubernetes has removed it"
+                "objects of the resource {resource} are not imported: Kubernetes has removed that resource"
             ));
         }
 

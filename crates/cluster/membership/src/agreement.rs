@@ -65,7 +65,7 @@ pub async fn reach(config: &Config, member: &Member) -> Result<()> {
             } else {
                 if !std::mem::replace(&mut has_refused, true) {
                     let why = format!(
-                        "{refusal}. Until it is stopped, this server runs only its store, for the quorum"
+                        "{refusal}. Until it is stopped, this server runs only its datastore, so that the cluster keeps its quorum"
                     );
                     tracing::error!("{why}");
                     (config.progress.refuse)(why);
@@ -76,7 +76,7 @@ pub async fn reach(config: &Config, member: &Member) -> Result<()> {
         }
         let change = (KEY.into(), Some(serde_json::to_vec(&merged)?.into()));
         if let Err(error) = engine.meta_write(None, vec![change]).await {
-            tracing::warn!(%error, "could not record the cluster's flags yet");
+            tracing::warn!(%error, "failed to save the cluster-wide flags in the datastore; trying again");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }

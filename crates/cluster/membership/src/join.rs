@@ -42,7 +42,7 @@ pub async fn run(config: &Config) -> Result<Vec<(String, String)>> {
                 Err(error) if is_final(&error) => return Err(error),
                 Err(error) => error,
             };
-        tracing::warn!("cannot join yet: {why:#}; trying again");
+        tracing::warn!("failed to join the cluster: {why:#}; trying again");
         tokio::time::sleep(delays.next_delay()).await;
     };
 
@@ -85,7 +85,9 @@ fn tokens(config: &Config) -> Result<Vec<ServerToken>> {
     let kept = kept.and_then(|text| ServerToken::parse(&text).ok());
     match (token::given(config), kept) {
         (Err(error), Some(kept)) => {
-            tracing::warn!("{error:#}; using the token in the data directory");
+            tracing::warn!(
+                "failed to read the configured token: {error:#}; using the token in the data directory"
+            );
             Ok(vec![kept])
         }
         (given, kept) => Ok([given?].into_iter().chain(kept).collect()),

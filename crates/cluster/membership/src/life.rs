@@ -201,7 +201,9 @@ pub fn removed(data_dir: &Path) -> anyhow::Error {
         }
     });
     if let Err(error) = recorded {
-        tracing::warn!("could not record this server's removal: {error:#}");
+        tracing::warn!(
+            "failed to record in the data directory that this server was removed from the cluster: {error:#}"
+        );
     }
     removal()
 }

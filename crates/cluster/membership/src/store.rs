@@ -144,7 +144,8 @@ pub async fn take_seat(
     if let Some(server) = config.server.as_ref().filter(|_| is_alone) {
         tracing::warn!(
             server,
-            "this server has a store of its own and does not join; isopod server rejoin would replace it"
+            "--server is ignored, because this server already has its own datastore. To replace that datastore and \
+             join the other cluster, run: isopod server rejoin"
         );
     }
 
@@ -194,11 +195,13 @@ async fn await_quorum(marker: &Marker, member: &Member) -> Result<()> {
             |record: &&Record| record.id != member.header.member_id && !answering.contains(&record.id);
         let silent: Vec<String> = engine.members().iter().filter(is_silent).map(label).collect();
         let why = if silent.is_empty() {
-            format!("the other servers do not reach this one: open port {PEER_PORT}/tcp between all servers")
+            format!(
+                "the other servers cannot reach this server: open port {PEER_PORT}/tcp between all servers"
+            )
         } else {
             format!(
-                "waiting for a quorum: no answer from {} on port {PEER_PORT}. If a clock is wrong, set it; if the cluster was \
-                 restored, run isopod server rejoin; if those servers are lost for good, isopod server --cluster-reset",
+                "waiting for a quorum: no answer from {} on port {PEER_PORT}. Check the servers' clocks. If the cluster was \
+                 restored, run isopod server rejoin. If those servers are permanently lost, run isopod server --cluster-reset",
                 silent.join(", ")
             )
         };
@@ -228,7 +231,7 @@ pub async fn follow_members(config: Config, engine: WeakEngine, own: u64) {
         if std::mem::replace(&mut seen, version) != version
             && let Err(error) = remember_peers(&config, &engine.members(), own)
         {
-            tracing::warn!("could not record the other servers: {error:#}");
+            tracing::warn!("failed to save the list of servers in the data directory: {error:#}");
         }
     }
 }

@@ -98,7 +98,7 @@ pub async fn pin_chosen(config: &Config) -> Result<()> {
                 "{server} does not know the token. Use the one that its first server was started with, or the file \
                  server-token of a server's data directory"
             ),
-            Err(why) => tracing::warn!(server, "cannot join yet: {why}; trying again"),
+            Err(why) => tracing::warn!(server, "failed to join the cluster: {why}; trying again"),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -137,7 +137,9 @@ pub fn chosen_password(text: &str) -> Result<String> {
     }
     ensure!(is_password(text), "a token has 1 to {PASSWORD_MAX} printable ASCII characters, and no space");
     if text.len() < PASSWORD_SHORT {
-        tracing::warn!("the chosen token is short, and whoever guesses it controls the cluster");
+        tracing::warn!(
+            "the server token is shorter than {PASSWORD_SHORT} characters, and anyone who guesses it controls the cluster"
+        );
     }
     Ok(text.to_owned())
 }
@@ -174,7 +176,9 @@ pub fn prepare(config: &Config, pki: &Pki) -> Result<()> {
     let chosen = match chosen {
         // Earlier releases ignored the flag without --server, so it may name a token for agents, or a file that is gone.
         Some(Err(error)) if super::store_version(data_dir).is_some() => {
-            tracing::warn!("the configured token is not used: {error:#}");
+            tracing::warn!(
+                "--token or --token-file is ignored, and the cluster keeps its current token: {error:#}"
+            );
             None
         }
         chosen => chosen,
@@ -194,7 +198,7 @@ pub fn prepare(config: &Config, pki: &Pki) -> Result<()> {
         (Some(present), chosen) => {
             if chosen.is_some_and(|chosen| chosen.ok().as_ref() != Some(&present)) {
                 tracing::warn!(
-                    "the configured token is not used, because the cluster has another. To change it: isopod token rotate \
+                    "the configured token is not used, because the cluster has a different token. To change it: isopod token rotate \
                      --new-token TOKEN"
                 );
             }

@@ -79,7 +79,7 @@ impl Inventory {
                 snapshot = fullest.file.as_str(),
                 objects_before = fullest.objects,
                 objects_now = objects,
-                "most of the cluster's objects were deleted, so retention keeps a snapshot from before"
+                "most of the cluster's objects were deleted, so a snapshot from before the deletion is kept beyond the retention limit"
             );
 
             // The fullest may be days older, and gone from a bucket that has a shorter retention.

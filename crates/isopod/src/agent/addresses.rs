@@ -63,7 +63,9 @@ async fn keep_certified(member: Arc<Member>) {
 
         match certificates.request(&member.node.kube(), Identity::Serving).await {
             Ok(_) => tracing::info!("the kubelet's certificate now names this node's addresses"),
-            Err(error) => tracing::warn!("the kubelet's certificate lacks this node's address: {error:#}"),
+            Err(error) => tracing::warn!(
+                "failed to get a kubelet serving certificate for this node's addresses: {error:#}; trying again"
+            ),
         }
     }
 }

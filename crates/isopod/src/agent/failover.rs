@@ -71,7 +71,7 @@ impl Choice {
             .collect();
         // If none is ready, moving gains nothing.
         if let Ok((to, _)) = futures::future::select_ok(asked).await {
-            tracing::warn!("the server {from} is not ready; using {to}");
+            tracing::warn!("the server {from} is not ready; this node switches to the server {to}");
             let (_, left) = std::mem::replace(&mut *self.current.lock(), (to, CancellationToken::new()));
             left.cancel();
         }

@@ -98,7 +98,10 @@ impl Member {
             if let Some(now) = now.filter(|now| *now != self.cluster.lock().settings) {
                 // Keep the previous settings if the node could not start with the new ones.
                 if let Err(error) = parse_settings(&now) {
-                    tracing::warn!("keeping the previous cluster settings: {error:#}");
+                    tracing::warn!(
+                        "the cluster settings in the ConfigMap kube-system/{SETTINGS} are invalid, so this node keeps the \
+                         previous settings: {error:#}"
+                    );
                 } else {
                     tracing::info!("the cluster's settings have changed; restarting this node's components");
                     end.cancel();

@@ -284,7 +284,9 @@ async fn use_later(member: Arc<Member>, token: Token, end: CancellationToken) {
         match has_rejoined {
             Ok(true) => return end.cancel(),
             Ok(false) => {}
-            Err(error) => tracing::warn!("cannot join with the new token yet: {error:#}"),
+            Err(error) => {
+                tracing::warn!("failed to rejoin the cluster with the new token: {error:#}; trying again")
+            }
         }
     }
 }
@@ -314,7 +316,7 @@ async fn join(
             Err(Failure::Refused(why)) => bail!("{why}"),
             Err(Failure::Unavailable(error)) => error,
         };
-        tracing::warn!(server, "cannot join yet: {failure:#}; trying again");
+        tracing::warn!(server, "failed to join the cluster: {failure:#}; trying again");
         tokio::time::sleep(delays.next_delay()).await;
     }
 }

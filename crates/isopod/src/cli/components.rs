@@ -74,7 +74,7 @@ pub async fn run(component: Component, flag_values: FlagValues) -> Result<()> {
                 let own = client.clone();
                 let credentials = move |account: &str| {
                     accounts.client(account).unwrap_or_else(|error| {
-                        tracing::error!(account, %error, "no service account client; using the controller manager's identity");
+                        tracing::error!(account, %error, "failed to create a client for a controller's service account; the controller uses the controller manager's identity");
                         own.clone()
                     })
                 };

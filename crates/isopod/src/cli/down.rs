@@ -102,7 +102,9 @@ fn release_host_paths(paths: &UsualPaths, purge: bool) {
                 print_line!("{}", purge::describe_kept(&path));
             }
         }
-        Err(error) => eprintln!("isopod: failed to free the node's paths on the host: {error:#}"),
+        Err(error) => eprintln!(
+            "isopod: failed to remove Isopod's links in the host's kubelet and CNI directories: {error:#}"
+        ),
     }
 }
 
@@ -173,7 +175,7 @@ fn show(progress: Progress) {
             print_line!("stopping {pods}, within {seconds} s (--force does not wait)");
         }
         Progress::Stopped { pod } => print_line!("  stopped {pod}"),
-        Progress::Failed { pod, why } => eprintln!("isopod: pod {pod}: {why}"),
+        Progress::Failed { pod, why } => eprintln!("isopod: failed to stop the pod {pod} gracefully: {why}"),
     }
 }
 
@@ -225,7 +227,7 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: boo
         eprintln!("isopod: {} could not be unmounted", path.display());
     }
     if let Err(error) = kubelet::remove_secrets_from_disk(&config.root_dir, |_| false) {
-        eprintln!("isopod: failed to delete the secrets that pods have on the disk: {error}");
+        eprintln!("isopod: failed to delete the pods' Secret files from the disk: {error}");
     }
     if node.cgroup_root_existed {
         node_cleanup::remove_pod_cgroups(&node.cgroup_root);

@@ -58,7 +58,7 @@ pub async fn connect(
             purposes.push(Purpose::Client);
         } else {
             tracing::warn!(
-                "certificates are not renewed: the kubeconfig does not name {}",
+                "the kubelet's client certificate will not be renewed, because the kubeconfig does not refer to {}",
                 current.display()
             );
         }
@@ -142,7 +142,7 @@ impl KubeletCertificates {
         }
         tracing::info!(node = self.node, "requesting a certificate for the node");
         while let Err(error) = self.try_bootstrap(bootstrap, kubeconfig).await {
-            tracing::warn!("the node has no certificate yet: {error:#}; trying again");
+            tracing::warn!("failed to get the kubelet's client certificate: {error:#}; trying again");
             tokio::time::sleep(RETRY_AFTER).await;
         }
     }
@@ -202,7 +202,7 @@ impl KubeletCertificates {
                     next = next.min(match self.renew_if_due(&client, &nodes, *purpose).await {
                         Ok(left) => left,
                         Err(error) => {
-                            tracing::warn!("failed to renew a certificate: {error:#}");
+                            tracing::warn!(?purpose, "failed to renew the kubelet's certificate: {error:#}");
                             RETRY_AFTER
                         }
                     });

@@ -151,7 +151,7 @@ async fn save(flags: &ServerFlags, config: &Config, name: &str) -> Result<()> {
     if saved.without_quorum {
         eprintln!(
             "isopod: warning: this server has no quorum, so the snapshot may lack the latest changes. If the other servers \
-             work, save one there"
+             are healthy, save a snapshot on one of them"
         );
     }
 

@@ -109,7 +109,7 @@ pub async fn run(flags: Flags) -> Result<()> {
     let Contents { volumes, failures, without_trash } =
         read(&client, flags.node.as_deref(), LIST_TIMEOUT).await?;
     for node in without_trash {
-        eprintln!("isopod: node {node} has no trash; upgrade it");
+        eprintln!("isopod: node {node} has no trash for deleted volumes; upgrade Isopod on that node");
     }
     for (node, error) in &failures {
         eprintln!("isopod: failed to read the trash of node {node}: {}", message(error));

@@ -37,7 +37,7 @@ pub async fn run(
     }
     if flags.publish.iter().any(|port| port.0.is_some()) {
         eprintln!(
-            "isopod: warning: --publish has no effect without --nodes: this node has the host's ports anyway"
+            "isopod: warning: --publish has no effect without --nodes: a single node uses the host's ports directly"
         );
     }
     if let Some(pid) = run_dir::server(&flags.run_dir) {

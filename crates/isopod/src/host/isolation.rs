@@ -53,7 +53,7 @@ impl Relay {
                 match listener.accept().await {
                     Ok((client, _)) => drop(tokio::spawn(forward(client, address))),
                     Err(error) => {
-                        tracing::warn!(%error, %address, "failed to accept a connection");
+                        tracing::warn!(%error, %address, "failed to accept a connection to the rehearsal's API server");
                         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 }

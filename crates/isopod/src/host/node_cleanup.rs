@@ -84,7 +84,7 @@ pub fn remove_pod_logs(data_dir: &Path) {
     // A configured directory may be the user's own, so it stays even if it is empty.
     for logs in pod_logs::known_directories(&root).iter().filter(|logs| *logs != default) {
         if let Err(error) = pod_logs::remove(&root, logs, &uids) {
-            tracing::warn!(%error, "failed to remove the logs of pods");
+            tracing::warn!(directory = %logs.display(), %error, "failed to remove the logs of pods");
         }
     }
     remove_logs_of(&root, &uids, default);
@@ -92,7 +92,7 @@ pub fn remove_pod_logs(data_dir: &Path) {
 
 fn remove_logs_of(root: &Path, uids: &[String], logs: &Path) {
     if let Err(error) = pod_logs::remove(root, logs, uids) {
-        tracing::warn!(%error, "failed to remove the logs of pods");
+        tracing::warn!(directory = %logs.display(), %error, "failed to remove the logs of pods");
     }
     for directory in [&logs.with_file_name("containers"), logs] {
         // Removed only if it holds no other logs.

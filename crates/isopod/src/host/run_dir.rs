@@ -219,7 +219,7 @@ impl Record {
     /// Removes the address that the server may have had when it was killed.
     pub fn remove_api_vip(&self) {
         if let Some(Err(error)) = self.api_vip.map(service_lb::Floating::remove) {
-            tracing::warn!(%error, "could not remove the address of --api-vip, which expires by itself");
+            tracing::warn!(%error, "failed to remove the --api-vip address from the network interface; the address will expire by itself");
         }
     }
 

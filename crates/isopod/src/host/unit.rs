@@ -120,7 +120,10 @@ impl Drop for Trial {
         };
         match restored {
             Ok(()) => print_line!("took the flags out of {} again", self.file.display()),
-            Err(error) => eprintln!("isopod: {} still has the new flags: {error:#}", self.file.display()),
+            Err(error) => eprintln!(
+                "isopod: failed to restore the previous flags in {}: {error:#}",
+                self.file.display()
+            ),
         }
     }
 }

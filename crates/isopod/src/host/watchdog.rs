@@ -17,7 +17,9 @@ pub async fn run() {
     let Some(period) = period else { return };
     loop {
         if KUBELET.is_stuck() {
-            tracing::error!("the kubelet is stuck; leaving it to the watchdog to restart this process");
+            tracing::error!(
+                "the kubelet is stuck; systemd's watchdog will restart Isopod unless the kubelet recovers"
+            );
         } else {
             progress::is_alive();
         }

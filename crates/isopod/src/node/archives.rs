@@ -67,7 +67,7 @@ pub async fn import_new(data_dir: &Path, socket: &Path) -> bool {
     let present = match images::names(socket).await {
         Ok(names) => names,
         Err(error) => {
-            tracing::warn!("{error:#}");
+            tracing::warn!("failed to list containerd's images, so no image archive was imported: {error:#}");
             return false;
         }
     };
@@ -82,18 +82,18 @@ pub async fn import_new(data_dir: &Path, socket: &Path) -> bool {
         }
         match images::import_one(socket, &path).await {
             Ok(images) => {
-                tracing::info!(archive = %path.display(), images = images.join(" "), "imported");
+                tracing::info!(archive = %path.display(), images = images.join(" "), "imported an image archive");
                 imported.insert(path, Imported { bytes, modified, images });
             }
             Err(error) => {
-                tracing::warn!("{error:#}");
+                tracing::warn!(archive = %path.display(), "failed to import an image archive: {error:#}");
                 complete = false;
             }
         }
     }
     let written = serde_json::to_vec_pretty(&imported).map_err(std::io::Error::from);
     if let Err(error) = written.and_then(|text| std::fs::write(&record, text)) {
-        tracing::warn!(%error, "write {}", record.display());
+        tracing::warn!(file = %record.display(), %error, "failed to record which image archives were imported");
     }
     complete
 }

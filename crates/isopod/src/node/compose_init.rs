@@ -42,7 +42,9 @@ async fn import_when(needed: Arc<Notify>, socket: PathBuf) {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         while let Err(error) = import(&socket).await {
-            tracing::warn!("failed to import the image for Compose projects: {error:#}");
+            tracing::warn!(
+                "failed to import the init container image for Compose projects: {error:#}; trying again"
+            );
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }

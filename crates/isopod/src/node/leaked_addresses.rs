@@ -43,7 +43,10 @@ async fn free_with_retries(state_dir: &Path, endpoint: &str) {
     while let Err(error) = free(state_dir.to_owned(), endpoint).await {
         failures += 1;
         if failures == FAILURES_BEFORE_WARNING {
-            tracing::warn!(error = format!("{error:#}"), "failed to free leaked pod addresses");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to release the IP addresses of removed pods; trying again"
+            );
         }
         tokio::time::sleep(delays.next_delay()).await;
     }

@@ -29,8 +29,10 @@ pub async fn run(state_dir: PathBuf, endpoint: String, shutdown: CancellationTok
                 tokio::time::sleep(DEBOUNCE).await;
                 let sandboxes = Cri::new(&endpoint).list_sandboxes(None).await?;
                 let checks = sandboxes.iter().map(|sandbox| stop_if_cut_off(sandbox, &state_dir, &endpoint));
-                for error in futures::future::join_all(checks).await.into_iter().filter_map(Result::err) {
-                    tracing::warn!(%error, "failed to replace a sandbox after the loss of the pods' bridge");
+                for (sandbox, outcome) in sandboxes.iter().zip(futures::future::join_all(checks).await) {
+                    let Err(error) = outcome else { continue };
+                    let pod = sandbox.metadata.clone().unwrap_or_default();
+                    tracing::warn!(namespace = pod.namespace, pod = pod.name, %error, "failed to restart a pod after the pod network's bridge was deleted");
                 }
             }
         }
@@ -62,7 +64,11 @@ async fn stop_if_cut_off(sandbox: &api::PodSandbox, state_dir: &Path, endpoint: 
         return Ok(());
     };
 
-    tracing::warn!(namespace = pod.namespace, pod = pod.name, "the pod's link was deleted; restarting it");
+    tracing::warn!(
+        namespace = pod.namespace,
+        pod = pod.name,
+        "the pod's network interface was deleted; restarting the pod"
+    );
     drain(endpoint, |uid| uid == pod.uid, drop).await?;
     Ok(Cri::new(endpoint).stop_sandbox(&sandbox.id).await?)
 }

@@ -105,7 +105,7 @@ fn install_pod_helper(flags: &ServerFlags) -> std::io::Result<PathBuf> {
     embedded_helper::install(&directories)
         .inspect(|program| tracing::debug!(program = %program.display(), "installed the pod helper"))
         .inspect_err(
-            |error| tracing::warn!(%error, "the pod helper is unavailable, so pods start more slowly"),
+            |error| tracing::warn!(%error, "failed to install Isopod's shim and CNI binary, so pods start more slowly"),
         )
 }
 

@@ -76,7 +76,10 @@ async fn follow_certificates(handle: Handle, flags: Flags, shutdown: Cancellatio
                     *before = now;
                 }
                 // Certificate and key mismatch between their two writes.
-                Err(error) => tracing::warn!("the old certificate stays in use: {error:#}"),
+                Err(error) => tracing::warn!(
+                    file = %files[0].display(),
+                    "failed to reload a certificate of the API server, so the old certificate stays in use: {error:#}"
+                ),
             }
         }
     }

@@ -61,7 +61,10 @@ impl Keeper {
     pub async fn close(self) {
         self.stop.cancel();
         if tokio::time::timeout(CLOSE_TIMEOUT, self.task).await.is_err() {
-            tracing::warn!("the latest earlier values of Secrets are not stored");
+            tracing::warn!(
+                "timed out saving the previous values of Secrets at shutdown; `isopod undo` may be unable to revert the \
+                 latest changes to Secrets"
+            );
         }
     }
 }
@@ -83,7 +86,7 @@ async fn follow_keys(store: &Encrypted, migrated: &Notify) {
         if store.encrypts(EARLIER_SECRETS.as_bytes())
             && let Err(error) = store.rewrite(EARLIER_SECRETS).await
         {
-            tracing::warn!(%error, "failed to encrypt the earlier values of Secrets with the current key");
+            tracing::warn!(%error, "failed to re-encrypt the previous Secret values that are kept for `isopod undo`; trying again");
             migrated.notify_one();
         }
         tokio::time::sleep(REWRITE_PAUSE).await;

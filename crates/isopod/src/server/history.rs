@@ -105,7 +105,9 @@ impl Recording {
         let Some((_, running, stop)) = self.0 else { return };
         drop(stop);
         if tokio::time::timeout(CLOSED_WITHIN, running).await.is_err() {
-            tracing::warn!("the latest history is not saved yet");
+            tracing::warn!(
+                "timed out saving the change history at shutdown; `isopod history` may lack the latest changes"
+            );
         }
     }
 }

@@ -155,7 +155,9 @@ impl Reloader {
 pub async fn run(reloader: Arc<Reloader>, shutdown: CancellationToken) -> Result<()> {
     while shutdown.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
         if let Some(Err(error)) = shutdown.run_until_cancelled(reloader.reload()).await {
-            tracing::error!("cannot renew certificates; going on with the present ones: {error:#}");
+            tracing::error!(
+                "failed to renew this server's certificates, so the current certificates stay in use: {error:#}"
+            );
         }
     }
     Ok(())

@@ -134,7 +134,9 @@ pub async fn run(
                 apply_all(&admin, &claims, &directory, &record, wanted).await?
             }
             Err(error) => {
-                tracing::warn!("{error:#}; the objects of its manifests are left unchanged");
+                tracing::warn!(
+                    "failed to read the manifests directory: {error:#}; the objects of its manifests are left unchanged"
+                );
                 claim(&claims, &read_record(&record)?, &[]).await
             }
         };
@@ -211,7 +213,10 @@ fn read(directory: &Path) -> Result<Wanted> {
             } else if matches!(extension.as_str(), "yaml" | "yml" | "json") {
                 files.push(path);
             } else if !path.exists() {
-                tracing::warn!("{} leads nowhere; nothing is pruned", path.display());
+                tracing::warn!(
+                    "{} is a broken symbolic link; objects removed from manifests are not deleted until the link is fixed",
+                    path.display()
+                );
                 wanted.is_partial = true;
             }
         }
@@ -230,7 +235,11 @@ fn read(directory: &Path) -> Result<Wanted> {
             Ok(objects) => wanted.objects.extend(objects),
             Err(_) if skip => {}
             Err(error) => {
-                tracing::warn!("{}: {error:#}; it is not applied, and nothing is pruned", file.display());
+                tracing::warn!(
+                    "failed to read the manifest {}: {error:#}. The file is not applied, and objects removed from manifests \
+                     are not deleted until the file is fixed",
+                    file.display()
+                );
                 wanted.is_partial = true;
             }
         }
@@ -294,7 +303,7 @@ async fn claim(claims: &Claims, recorded: &[Applied], stale: &[Applied]) -> bool
     let held: BTreeSet<String> =
         recorded.iter().filter(|object| !stale.contains(object)).flat_map(Applied::claims).collect();
     let outcome = claims.set(Subject::Objects, &held).await;
-    outcome.inspect_err(|error| tracing::warn!(%error, "cannot record this server's manifests yet")).is_ok()
+    outcome.inspect_err(|error| tracing::warn!(%error, "failed to record which objects this server's manifests define; trying again")).is_ok()
 }
 
 /// Another server whose manifests have the object.
@@ -344,7 +353,12 @@ async fn apply_all(
             }
             Err(error) => {
                 complete = false;
-                tracing::warn!("{}: {} {}: {error:#}", object.file.display(), object.kind, object.name);
+                tracing::warn!(
+                    "failed to apply {} {} from the manifest {}: {error:#}",
+                    object.kind,
+                    object.name,
+                    object.file.display()
+                );
             }
         }
     }
@@ -367,7 +381,7 @@ async fn apply_all(
             Err(error) => {
                 complete = false;
                 tracing::warn!(
-                    "delete {} {}, which is no longer in any manifest: {error:#}",
+                    "failed to delete {} {}, which is no longer in any manifest: {error:#}",
                     object.kind,
                     object.name
                 );
@@ -446,7 +460,7 @@ async fn prune(admin: &Client, claims: &Claims, kinds: &mut Kinds, object: &Appl
     if !may_prune(kind, annotation.map(String::as_str)) {
         tracing::warn!(
             namespace,
-            "kept {kind} {name}, which is no longer in {file}; delete it with kubectl if it should go"
+            "kept {kind} {name}, which is no longer in {file}; delete it with kubectl if you no longer need it"
         );
         return Ok(());
     }

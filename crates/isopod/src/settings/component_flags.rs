@@ -231,7 +231,9 @@ impl ControlPlaneFlags {
         let matches = parse::<kube_scheduler::Flags>("kube-scheduler", KUBE_SCHEDULER, defaults, given)?;
         let flags = kube_scheduler::Flags::from_arg_matches(&matches)?;
         if flags.write_config_to.is_some() {
-            tracing::warn!("--write-config-to has an effect only on isopod kube-scheduler");
+            tracing::warn!(
+                "--write-config-to is ignored here; only the command `isopod kube-scheduler` supports it"
+            );
         }
         let mut configuration = flags.configuration()?;
         make_optional(&mut configuration.serving);

@@ -68,7 +68,7 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
     if outcome.as_ref().is_err_and(|error| error.is::<WriteFailed>())
         && let Err(error) = lock.check().and_then(|()| run.make_room())
     {
-        say!("warning: cannot free space in the repository: {error:#}");
+        say!("warning: failed to free space in the backup repository: {error:#}");
     }
 
     let failure = outcome.as_ref().err().map(|error| format!("{error:#}"));
@@ -210,7 +210,8 @@ impl Run<'_> {
         let names = images::not_among(&present, &self.own_images);
         for image in names.iter().filter(|image| self.own_images.ids.contains_key(*image)) {
             say!(
-                "warning: the image {image:?} on {node} differs from this server's, which a restore gives to other nodes"
+                "warning: the image {image:?} on {node} differs from this server's image of that name. A restore \
+                 gives other nodes this server's image"
             );
         }
         if names.is_empty() {

@@ -167,7 +167,7 @@ async fn plan(project: &Value, facts: &mut Facts, runtime: Option<&impl Runtime>
     plan.findings.iter().for_each(|finding| eprintln!("note: {}", describe(finding)));
     if !unknown.is_empty() {
         eprintln!(
-            "note: VOLUME and HEALTHCHECK in the images of {} count only once up has run as root on the node",
+            "note: VOLUME and HEALTHCHECK in the images of {} are ignored until `isopod compose up` has run as root on the node",
             unknown.join(", ")
         );
     }
@@ -198,7 +198,7 @@ impl Conversion {
         let (mut facts, is_local) = match machine.connect().await {
             Ok(kube) => survey(&Namespace::new(kube, project.text("name")), self.node.clone()).await?,
             Err(_) => {
-                eprintln!("note: no cluster answers, so the default pod ranges are assumed");
+                eprintln!("note: no cluster is reachable, so the default pod CIDRs are assumed");
                 let mut facts =
                     Facts { pod_ranges: DEFAULT_POD_RANGES.map(String::from).into(), ..Facts::default() };
                 facts.settings.node = self.node.clone();

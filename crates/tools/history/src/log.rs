@@ -134,7 +134,7 @@ impl Log {
             let mut summary = Summary::new(bytes, found.is_damaged);
             found.blocks.iter().for_each(|block| summary.add(block, &mut state.progress));
             if found.is_damaged {
-                tracing::warn!(file = %self.path(number).display(), "a part of the history is damaged");
+                tracing::warn!(file = %self.path(number).display(), "a file of the change history is damaged; `isopod history` will lack some changes");
             }
             state.files.insert(number, summary);
             state.next_file = number.saturating_add(1);
@@ -351,6 +351,6 @@ fn complain(path: &Path, outcome: io::Result<()>) {
     if let Err(error) = outcome
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(file = %path.display(), %error, "cannot drop old history");
+        tracing::warn!(file = %path.display(), %error, "failed to prune old entries of the change history");
     }
 }

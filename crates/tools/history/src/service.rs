@@ -58,7 +58,9 @@ impl Shared {
         let was_failing = self.is_failing.swap(outcome.is_err(), Ordering::Relaxed);
         match outcome {
             Ok(true) => self.grown.send_replace(()),
-            Err(error) if !was_failing => tracing::warn!(%error, "cannot write the history"),
+            Err(error) if !was_failing => {
+                tracing::warn!(%error, "failed to write the change history; `isopod history` will have a gap")
+            }
             _ => {}
         }
     }
@@ -100,7 +102,7 @@ impl History {
         let mut ticks = tokio::time::interval(PRUNE_EVERY);
         while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
             if let Err(error) = self.erase_encrypted(shutdown.clone()).await {
-                tracing::warn!(%error, "cannot remove encrypted resources from the history");
+                tracing::warn!(%error, "failed to erase resources that are now encrypted at rest from the change history; trying again later");
             }
         }
     }
@@ -124,7 +126,7 @@ impl History {
                 () = shutdown.cancelled() => Ok(()),
             };
             if let Err(error) = outcome {
-                tracing::warn!(%error, "cannot keep the history");
+                tracing::warn!(%error, "failed to write or prune the change history on disk");
             }
         }
         let closing = self.blocking(|shared| {
@@ -132,7 +134,7 @@ impl History {
             shared.log.sync()
         });
         if let Err(error) = closing.await {
-            tracing::warn!(%error, "cannot save the history");
+            tracing::warn!(%error, "failed to save the change history at shutdown; `isopod history` may lack the latest changes");
         }
     }
 

@@ -78,7 +78,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) {
             match save(&api, &ledger).await {
                 Ok(()) => saved = ledger.clone(),
                 Err(error) => {
-                    tracing::warn!(%error, "failed to write the ConfigMap kube-system/{CONFIG_MAP}")
+                    tracing::warn!(%error, "failed to save the list of sent notifications in the ConfigMap kube-system/{CONFIG_MAP}")
                 }
             }
         }
@@ -89,14 +89,16 @@ async fn load(api: &Api<ConfigMap>, retry_delay: Duration) -> Ledger {
     let stored = loop {
         match api.get_opt(CONFIG_MAP).await {
             Ok(stored) => break stored,
-            Err(error) => tracing::warn!(%error, "failed to read the ConfigMap kube-system/{CONFIG_MAP}"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to read the list of sent notifications from the ConfigMap kube-system/{CONFIG_MAP}")
+            }
         }
         sleep(retry_delay).await;
     };
 
     let Some(text) = stored.and_then(|stored| stored.data?.remove(KEY)) else { return Ledger::default() };
     serde_json::from_str(&text).unwrap_or_else(|error| {
-        tracing::warn!(%error, "the ConfigMap kube-system/{CONFIG_MAP} is damaged; lasting problems are posted again");
+        tracing::warn!(%error, "the ConfigMap kube-system/{CONFIG_MAP} is damaged; notifications of ongoing problems will be sent again");
         Ledger::default()
     })
 }

@@ -37,7 +37,7 @@ pub async fn everything(client: &kube::Client) -> Survey {
     match why::broken(client, None, why::Options::default()).await {
         Ok(overview) => add_objects(&mut survey, &overview),
         Err(error) => {
-            tracing::warn!(%error, "failed to check the cluster's objects for notifications");
+            tracing::warn!(%error, "failed to check the cluster's objects for problems to report to --notify-url");
             survey.undecided.push("object/".into());
         }
     }

@@ -66,7 +66,7 @@ fn files(directory: &Path) -> Result<Vec<(PathBuf, u64)>> {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             tracing::warn!(
                 ?directory,
-                "found no log of etcd; if it was killed, its last writes may be missing"
+                "found no etcd write-ahead log; if etcd was killed, the import may lack its last writes"
             );
             return Ok(Vec::new());
         }
@@ -96,7 +96,7 @@ fn read_entries(path: &Path) -> Result<Vec<Entry>> {
         let Some(record) = Record::decode(frame).ok().filter(is_intact) else {
             tracing::warn!(
                 ?path,
-                "etcd's log has an incomplete or damaged record; ignoring the rest of the file"
+                "etcd's write-ahead log has an incomplete or damaged record; ignoring the rest of the file"
             );
             break;
         };

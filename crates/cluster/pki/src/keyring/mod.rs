@@ -144,7 +144,7 @@ impl Keyring {
         loop {
             match in_time(async { keyring.catch_up(&records, records.newest().await?.0) }).await {
                 Err(Error::Store(error)) => {
-                    tracing::warn!(%error, "cannot read the cluster's newest keys yet")
+                    tracing::warn!(%error, "failed to read the cluster's CAs and keys from the datastore; trying again")
                 }
                 outcome => break outcome.map(drop)?,
             }
@@ -183,7 +183,9 @@ impl Keyring {
             };
             if complaint != error.to_string() {
                 complaint = error.to_string();
-                tracing::warn!("cannot follow the cluster's keys: {complaint}");
+                tracing::warn!(
+                    "failed to synchronize this server's CAs and keys with the other servers: {complaint}"
+                );
             }
             if matches!(error, Error::LeftOut) {
                 self.left_out.cancel();

@@ -69,7 +69,9 @@ pub async fn check_store(staged: &Path, marker: &Marker, config: &Config) -> Res
 
 async fn decrypt_all(engine: etcd::Engine, text: Vec<u8>) -> Result<()> {
     if needs_kms_plugin(&text) {
-        tracing::warn!("the snapshot's objects were not decrypted, because that needs a KMS plugin");
+        tracing::warn!(
+            "skipped the check that the snapshot's objects can be decrypted, because that needs a KMS plugin"
+        );
         return Ok(());
     }
 

@@ -99,7 +99,7 @@ impl Saver {
     async fn save(self: &Arc<Self>, name: &str) -> Result<Saved> {
         let quorum = self.engine.linearize().await;
         if let Err(error) = &quorum {
-            tracing::warn!(%error, "there is no quorum: the snapshot may lack the latest writes");
+            tracing::warn!(%error, "the datastore has no quorum, so the snapshot may lack the latest writes");
         }
 
         let _writing = self.writing.lock().await;

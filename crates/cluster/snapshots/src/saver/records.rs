@@ -20,7 +20,7 @@ pub fn success(config: &Config) {
 
 /// `failed_upload` is the file, if the snapshot was saved and only its upload has failed.
 pub fn failure(config: &Config, why: String, failed_upload: Option<String>) {
-    tracing::error!("a snapshot has failed: {why}");
+    tracing::error!("failed to save or upload a datastore snapshot: {why}");
     update(config, |marker| {
         marker.snapshot_failure = Some(why);
         marker.snapshots.failed_upload = failed_upload;

@@ -66,7 +66,7 @@ impl Uploads {
         loop {
             if let Err(error) = self.upload_pending().await {
                 let delay = delays.next_delay();
-                tracing::warn!(retry_in = ?delay, "failed to upload a snapshot that the bucket lacks: {error:#}");
+                tracing::warn!(retry_in = ?delay, "failed to upload a snapshot to the S3 bucket: {error:#}");
                 let _ = tokio::time::timeout(delay, self.wake.notified()).await;
             } else {
                 delays.reset();
@@ -95,7 +95,7 @@ impl Uploads {
             && let Err(error) =
                 scheduled.prune_bucket(&bucket, self.config.flags.etcd_snapshot_retention).await
         {
-            tracing::warn!("failed to delete old snapshots in the bucket: {error:#}");
+            tracing::warn!("failed to delete old snapshots in the S3 bucket: {error:#}");
         }
         Ok(())
     }

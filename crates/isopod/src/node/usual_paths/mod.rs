@@ -78,7 +78,10 @@ impl UsualPaths {
             Ok(())
         };
         if let Err(error) = placed {
-            tracing::warn!(error = format!("{error:#}"), "failed to use {CNI_CONF_DIR} and {CNI_BIN_DIR}");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to update Isopod's links for the CNI directories {CNI_CONF_DIR} and {CNI_BIN_DIR}"
+            );
         }
 
         // Other network plugins install themselves there.

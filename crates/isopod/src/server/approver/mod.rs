@@ -72,7 +72,11 @@ async fn carry_out(
         Decision::Approve(message) => ("Approved", "AutoApproved", message.to_owned()),
         Decision::Deny(message) => {
             let user = csr.spec.username.as_deref().unwrap_or_default();
-            tracing::warn!(user, "denied a node's certificate: {message}");
+            tracing::warn!(
+                request = csr.metadata.name.as_deref(),
+                user,
+                "denied a node's certificate signing request: {message}"
+            );
             ("Denied", "NotAllowed", message)
         }
         Decision::None | Decision::Wait(_) => return Ok(()),

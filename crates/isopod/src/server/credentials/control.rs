@@ -80,7 +80,11 @@ pub async fn ask(data_dir: &Path, request: &Request) -> Result<Option<String>> {
 pub fn start(components: &mut Supervisor, operator: Operator) {
     let listener = match listen(&operator.data_dir.join(DIRECTORY)) {
         Ok(listener) => listener,
-        Err(error) => return tracing::warn!("commands that rotate keys cannot reach this server: {error:#}"),
+        Err(error) => {
+            return tracing::warn!(
+                "failed to open the control socket, so key rotation commands will fail on this server: {error:#}"
+            );
+        }
     };
     let shared = Arc::new((listener, operator));
     components.keep_running("credentials", move |shutdown| {

@@ -135,7 +135,7 @@ impl Secrets {
             if !may_pass(&error) || began.elapsed() > STARTED_WITHIN {
                 return Err(error).context("--secrets-encryption");
             }
-            tracing::warn!("cannot encrypt secrets yet: {error:#}");
+            tracing::warn!("failed to turn on the encryption of Secrets: {error:#}; trying again");
             tokio::time::sleep(TRY_AGAIN_AFTER).await;
         }
         Ok(())

@@ -145,7 +145,10 @@ fn trashed_directories(api: &Api) -> Result<Vec<String>> {
                     .iter()
                     .map(|entry| text(&entry["name"]).to_owned()),
             ),
-            Err(error) => say!("warning: cannot look into the trash of {}: {error:#}", name(node)),
+            Err(error) => say!(
+                "warning: failed to list the deleted volumes in the trash of node {}: {error:#}",
+                name(node)
+            ),
         }
     }
     Ok(names)
@@ -156,7 +159,7 @@ fn can_be_copied(object: &Value) -> bool {
     let shared = pod_spec(object).into_iter().flat_map(writable_without_claim).next();
     if let Some(place) = &shared {
         say!(
-            "warning: {} is left out, because it would write to the original's {place}",
+            "warning: {} is not restored, because it would write to the original's {place}",
             undo::object::Id::of(object)
         );
     }

@@ -55,7 +55,8 @@ pub async fn secure(namespace: &Namespace, site: &Site) -> Result<bool> {
                 "annotations": {PRIVATE_DOMAINS: domains.trim_start_matches(',')}});
             namespace.patch_metadata(&class, metadata).await?;
             eprintln!(
-                "note: no public CA is asked for {host}, so it was added to private-domains of the IngressClass"
+                "note: {host} gets its certificate from the cluster's private CA; the host was added to the IngressClass's \
+                 private-domains annotation"
             );
         }
 

@@ -51,7 +51,9 @@ impl Logs {
             streams.extend(pods.into_iter().map(|pod| self.copy(namespace, pod, print)));
             let next_look = tokio::time::Instant::now() + 4 * POLL_INTERVAL;
             while let Ok(Some(outcome)) = tokio::time::timeout_at(next_look, streams.next()).await {
-                outcome.unwrap_or_else(|error| eprintln!("isopod: {error:#}"));
+                outcome.unwrap_or_else(|error| {
+                    eprintln!("isopod: failed to follow a container's log: {error:#}")
+                });
             }
             tokio::time::sleep_until(next_look).await;
             pods = namespace.pods(&[]).await?;

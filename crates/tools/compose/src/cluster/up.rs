@@ -106,7 +106,7 @@ impl Up<'_> {
             if !self.plan.units.iter().any(awaits) {
                 self.namespace.patch_metadata(job, json!({"annotations": {LEFT_RUNNING: "true"}})).await?;
                 eprintln!(
-                    "note: service {service}: restart: it runs once. To keep it running, set restart: unless-stopped"
+                    "note: service {service}: restart: the service runs only once. To keep it running, set restart: unless-stopped"
                 );
             }
         }

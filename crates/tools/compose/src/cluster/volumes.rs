@@ -47,7 +47,7 @@ pub async fn find_copies(namespace: &Namespace, plan: &Plan, is_wanted: bool) ->
                 "volume {name}: external: there is no such claim. Copy Docker's {docker_name} with --copy-volumes, or create the claim"
             ),
             Ok(Some(_)) => eprintln!(
-                "note: volume {name}: it starts without the files of Docker's {docker_name}. For those, run down, delete this claim, and run up --copy-volumes"
+                "note: volume {name}: it starts without the files of Docker's {docker_name}. To copy them, run down, delete the PersistentVolumeClaim, and run up --copy-volumes"
             ),
             _ if is_wanted => eprintln!("note: volume {name}: there is no volume {docker_name} to copy"),
             _ => {}

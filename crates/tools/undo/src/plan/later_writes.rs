@@ -42,7 +42,7 @@ impl Facts {
                 entry.before.as_ref().is_some_and(|object| object["type"] == "helm.sh/release.v1");
             if !deleted.contains(&id) {
                 self.warnings
-                    .push(format!("{id} keeps its later changes; undo it by itself, with the same --to"));
+                    .push(format!("{id} keeps its later changes; to revert them, run isopod undo for that object with the same --to"));
             } else if returning.contains(&id) && !is_release {
                 self.warnings.push(format!("{id} returns without its changes after that time"));
             }

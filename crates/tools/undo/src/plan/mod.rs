@@ -107,7 +107,7 @@ impl Plan {
                     Some(volume) => plan.add_volume(&mut stored, present.live(), volume)?,
                     None => plan.warnings.push(format!(
                         "{id} was still waiting for the volume {name}, and returns without files. To recover them, \
-                         give --to a time at which it was bound"
+                         set --to to a time at which the claim was bound"
                     )),
                 }
             }
@@ -179,7 +179,7 @@ impl Plan {
             Present::Exists(live) if !is_unfinished(&stored, live) => {
                 if kind(live) == NAMESPACE {
                     self.warnings.push(format!(
-                        "{id} exists. Whoever has access to it now gets the Secrets and files that return"
+                        "{id} exists. Whoever has access to it now can read the restored Secrets and files"
                     ));
                 }
                 self.kept.push(id);

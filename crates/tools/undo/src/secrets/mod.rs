@@ -94,7 +94,7 @@ impl EarlierSecrets {
     pub async fn run(&self, store: &dyn Store, shutdown: &CancellationToken) {
         shutdown.run_until_cancelled(self.keep_storing(store)).await;
         if let Err(error) = self.flush(store).await {
-            tracing::warn!(%error, "failed to store the last earlier values of Secrets");
+            tracing::warn!(%error, "failed to save the previous values of Secrets for `isopod undo` at shutdown");
         }
     }
 
@@ -108,7 +108,7 @@ impl EarlierSecrets {
 
             let mut delays = RETRY.delays();
             while let Err(error) = self.maintain(store, must_prune).await {
-                tracing::warn!(%error, "failed to keep the earlier values of Secrets; trying again");
+                tracing::warn!(%error, "failed to save the previous values of Secrets for `isopod undo`; trying again");
                 must_prune |= error == storage::Error::NoSpace;
                 tokio::time::sleep(delays.next_delay()).await;
             }
@@ -157,7 +157,7 @@ impl EarlierSecrets {
                 tracing::warn!(
                     namespace = key.namespace,
                     name = key.name,
-                    "dropping the earlier value of a Secret: {why}"
+                    "the Secret's previous value is too large to save, so `isopod undo` cannot restore it: {why}"
                 );
                 store.write(self.put(&Key::gap(&key.namespace, key.time), b"{}")).await.map(drop)
             }
@@ -175,7 +175,7 @@ impl EarlierSecrets {
         for gap in &pruning.gaps {
             tracing::warn!(
                 namespace = gap.namespace,
-                "dropping earlier values of Secrets, which take too much space"
+                "the previous Secret values kept for `isopod undo` exceed their size limit; deleting the oldest in this namespace"
             );
             store.write(self.put(gap, b"{}")).await?;
         }
