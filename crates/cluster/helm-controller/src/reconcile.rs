@@ -38,6 +38,15 @@ struct Failures {
     retry_at: Option<Instant>,
 }
 
+/// One attempt to install or upgrade a release.
+#[derive(Clone, Copy)]
+struct Attempt<'a> {
+    inputs: &'a Inputs,
+    plan: Plan,
+    /// The release as it was before the attempt.
+    release: Option<&'a Release>,
+}
+
 pub struct Reconciler {
     config: Config,
     admin: Client,
@@ -133,7 +142,12 @@ impl Reconciler {
             is_stale: release.age() > helm::time_limit(inputs.timeout),
         });
         let plan = plan::plan(observed, chart.state().as_ref(), &inputs.digest, inputs.failure_policy);
-        tracing::debug!(namespace = chart.namespace(), name = chart.name(), ?plan, "planned a HelmChart");
+        tracing::debug!(
+            ?plan,
+            release_status = release.as_ref().map(Release::status),
+            inputs_changed = chart.state().map(|state| state.inputs != inputs.digest),
+            "planned a HelmChart"
+        );
 
         match (plan, &release) {
             (Plan::Keep, Some(release)) => {
@@ -150,11 +164,12 @@ impl Reconciler {
         }
 
         if let Some(requeue) = self.remaining_backoff(chart, &inputs.revision) {
+            tracing::debug!(retry_in = ?requeue, "not running Helm, because the last attempt failed");
             return Ok(requeue);
         }
         // A missing program uses up no retries.
         helm::find_program(&self.config)?;
-        let outcome = self.deploy(chart, &inputs, plan, release.as_ref()).await;
+        let outcome = self.deploy(chart, Attempt { inputs: &inputs, plan, release: release.as_ref() }).await;
         self.end_attempt(chart, &inputs.revision, inputs.spec.back_off_limit, outcome).await
     }
 
@@ -194,13 +209,8 @@ impl Reconciler {
         helm.fetch(&self.config, inputs, &credentials).await
     }
 
-    async fn deploy(
-        &self,
-        chart: &mut Chart,
-        inputs: &Inputs,
-        plan: Plan,
-        release: Option<&Release>,
-    ) -> Result<()> {
+    async fn deploy(&self, chart: &mut Chart, attempt: Attempt<'_>) -> Result<()> {
+        let Attempt { inputs, plan, release } = attempt;
         let helm =
             Helm::prepare(&self.config, &self.admin, chart, chart.target_namespace(), inputs.timeout).await?;
         records::reserve(&self.admin, chart, chart.target_namespace()).await?;
@@ -241,7 +251,7 @@ impl Reconciler {
             records::check(&self.admin, &helm, chart, chart.target_namespace()).await?;
         }
 
-        self.begin(chart, inputs, plan, release).await?;
+        self.begin(chart, attempt).await?;
         let outcome = match plan {
             Plan::Install => helm.install(inputs, &archive).await,
             _ => helm.upgrade(inputs, &archive, recorded["apply_method"] == "ssa").await,
@@ -254,13 +264,8 @@ impl Reconciler {
     }
 
     /// Records that Helm is about to change the release, so that an interruption is recognized.
-    async fn begin(
-        &self,
-        chart: &mut Chart,
-        inputs: &Inputs,
-        plan: Plan,
-        release: Option<&Release>,
-    ) -> Result<()> {
+    async fn begin(&self, chart: &mut Chart, attempt: Attempt<'_>) -> Result<()> {
+        let Attempt { inputs, plan, release } = attempt;
         let earlier = chart.state().unwrap_or_default();
         let namespace = chart.target_namespace().to_owned();
         if !earlier.namespace.is_empty() && earlier.namespace != namespace {
