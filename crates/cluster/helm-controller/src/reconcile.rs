@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use api::value::Read as _;
 use backoff::Backoff;
 use client::{Client, EventRecorder};
 use k8s_openapi::api::core::v1::Namespace;
@@ -157,7 +158,7 @@ impl Reconciler {
             }
             (Plan::Abort, Some(release)) => bail!(
                 "the release has failed and failurePolicy is abort. Run helm rollback, or set failurePolicy to retry. {}",
-                release.content()?["info"]["description"].as_str().unwrap_or_default()
+                release.content()?.text("info.description")
             ),
             (Plan::Wait, _) => bail!("waiting for another run of Helm on this release to end"),
             _ => {}
@@ -216,8 +217,7 @@ impl Reconciler {
         records::reserve(&self.admin, chart, chart.target_namespace()).await?;
 
         let recorded = release.map(Release::content).transpose()?.unwrap_or_default();
-        let [name, version] =
-            ["name", "version"].map(|key| recorded["chart"]["metadata"][key].as_str().unwrap_or_default());
+        let [name, version] = ["name", "version"].map(|key| recorded.at("chart.metadata").text(key));
 
         let may_stay = plan == Plan::Adopt && {
             let values = helm.merged_values(inputs).await?;
@@ -233,7 +233,7 @@ impl Reconciler {
         let archive = self.fetch(&helm, chart, inputs).await?;
         if release.is_some_and(|release| release.was_deployed) && chart.state().is_none() {
             let metadata = helm.metadata(&archive).await?;
-            let wanted = metadata["version"].as_str().unwrap_or_default();
+            let wanted = metadata.text("version");
             ensure!(
                 metadata["name"] == name && !plan::is_older(wanted, version),
                 "the existing release runs {name} {version}, and is not taken over with another chart or an older version. Name that one in the spec first"

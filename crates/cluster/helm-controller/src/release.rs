@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use api::value::Read as _;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use client::Client;
 use kube::ResourceExt;
@@ -61,7 +62,7 @@ impl Release {
     }
 
     fn encoded(&self) -> &str {
-        self.record.data["data"]["release"].as_str().unwrap_or_default()
+        self.record.data.text("data.release")
     }
 
     /// The record's JSON, with the chart and the user's values.
@@ -78,7 +79,7 @@ impl Release {
 
     pub fn has_delete_hooks(&self) -> Result<bool> {
         let content = self.content()?;
-        let hooks = content["hooks"].as_array().into_iter().flatten();
+        let hooks = content.list("hooks").iter();
         let mut events = hooks.filter_map(|hook| hook["events"].as_array()).flatten();
         Ok(events.any(|event| *event == "pre-delete" || *event == "post-delete"))
     }

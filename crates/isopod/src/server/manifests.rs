@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use api::value::Read as _;
 use backoff::Backoff;
 use client::{Api, Client};
 use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, Preconditions, PropagationPolicy};
@@ -53,14 +54,13 @@ struct Applied {
 
 impl Applied {
     fn of(file: &Path, object: &Value) -> Result<Applied> {
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let metadata = &object["metadata"];
         let applied = Applied {
             file: file.to_owned(),
-            api_version: text(&object["apiVersion"]),
-            kind: text(&object["kind"]),
-            namespace: text(&metadata["namespace"]),
-            name: text(&metadata["name"]),
+            api_version: object.text("apiVersion").to_owned(),
+            kind: object.text("kind").to_owned(),
+            namespace: metadata.text("namespace").to_owned(),
+            name: metadata.text("name").to_owned(),
             uid: None,
         };
         if applied.api_version.is_empty() || applied.kind.is_empty() || applied.name.is_empty() {

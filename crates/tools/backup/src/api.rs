@@ -5,6 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use api::value::Read as _;
 use http::{Method, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
@@ -25,16 +26,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const RELAY_BUFFER_BYTES: usize = 256 << 10;
 const EXEC_ERROR_BYTES_MAX: u64 = 500;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// A string field; empty if it is not set.
-pub fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-/// A list field; empty if it is not set.
-pub fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
 
 /// For threads that belong to a Tokio runtime and may block.
 pub struct Api {
@@ -117,11 +108,11 @@ impl Api {
             let mut objects = page["items"].as_array_mut().map(std::mem::take).unwrap_or_default();
             for object in objects.iter_mut().filter(|object| object["kind"].is_null()) {
                 object["apiVersion"] = page["apiVersion"].clone();
-                object["kind"] = text(&page["kind"]).strip_suffix("List").into();
+                object["kind"] = page.text("kind").strip_suffix("List").into();
             }
             visit(objects)?;
 
-            next = client::path::query_value(text(&page["metadata"]["continue"]));
+            next = client::path::query_value(page.text("metadata.continue"));
             if next.is_empty() {
                 return Ok(());
             }
@@ -176,7 +167,7 @@ impl Api {
             if code != StatusCode::SWITCHING_PROTOCOLS {
                 let body = response.into_body().collect_bytes().await?;
                 match serde_json::from_slice::<Value>(&body) {
-                    Ok(status) => bail!("{}", text(&status["message"])),
+                    Ok(status) => bail!("{}", status.text("message")),
                     Err(_) if code == StatusCode::NOT_FOUND => {
                         bail!("its kubelet cannot copy volumes; upgrade Isopod there")
                     }
@@ -255,10 +246,9 @@ impl Api {
 fn kubelet_listens(node: &Value) -> bool {
     let port =
         node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64().unwrap_or_default() as u16;
-    let addresses =
-        items(&node["status"]["addresses"]).iter().filter(|address| address["type"] == "InternalIP");
+    let addresses = node.list("status.addresses").iter().filter(|address| address["type"] == "InternalIP");
     addresses
-        .filter_map(|address| text(&address["address"]).parse().ok())
+        .filter_map(|address| address.text("address").parse().ok())
         .any(|address| TcpStream::connect_timeout(&SocketAddr::new(address, port), PROBE_TIMEOUT).is_ok())
 }
 
@@ -285,7 +275,7 @@ pub fn claim_path(namespace: &str, name: &str) -> Result<String> {
 }
 
 pub fn is_ready(node: &Value) -> bool {
-    items(&node["status"]["conditions"])
+    node.list("status.conditions")
         .iter()
         .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }

@@ -12,9 +12,10 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use api::value::Read as _;
 use serde_json::Value;
 
-use crate::api::{Api, items, name, namespace, text};
+use crate::api::{Api, name, namespace};
 use crate::index::Index;
 use crate::settings::{self, Settings};
 
@@ -40,16 +41,16 @@ impl<'a> Writer<'a> {
         self.add_collection(api, NAMESPACES, index)?;
         self.add_group(api, &["/api/v1".to_owned()], index)?;
 
-        for group in items(&api.require("/apis")?["groups"]) {
-            let versions = std::iter::once(&group["preferredVersion"]).chain(items(&group["versions"]));
+        for group in api.require("/apis")?.list("groups") {
+            let versions = std::iter::once(&group["preferredVersion"]).chain(group.list("versions"));
             let mut paths: Vec<String> =
-                versions.map(|version| format!("/apis/{}", text(&version["groupVersion"]))).collect();
+                versions.map(|version| format!("/apis/{}", version.text("groupVersion"))).collect();
             paths.dedup();
             // An extension's server or webhook that is down must not prevent the backup of everything else.
             if let Err(error) = self.add_group(api, &paths, index) {
                 index.failures.push(format!(
                     "a restored namespace would lack objects of {}: {error:#}",
-                    text(&group["name"])
+                    group.text("name")
                 ));
             }
         }
@@ -60,11 +61,11 @@ impl<'a> Writer<'a> {
         let mut seen = BTreeSet::from(["events".to_owned()]);
         // Metrics are not stored, and their servers are often down.
         for version in versions.iter().filter(|version| !version.contains("metrics.k8s.io/")) {
-            for resource in items(&api.require(version)?["resources"]) {
-                let plural = text(&resource["name"]);
+            for resource in api.require(version)?.list("resources") {
+                let plural = resource.text("name");
                 let is_stored = ["list", "create"]
                     .iter()
-                    .all(|verb| items(&resource["verbs"]).iter().any(|has| has == verb));
+                    .all(|verb| resource.list("verbs").iter().any(|has| has == verb));
                 if resource["namespaced"] == true
                     && is_stored
                     && !plural.contains('/')
@@ -186,7 +187,7 @@ mod tests {
     #[test]
     fn the_first_format_is_read_and_its_objects_are_not_unpacked() {
         let objects = read_objects(RELEASED, |_| true).unwrap();
-        let found = objects.iter().map(|object| (text(&object["kind"]), name(object)));
+        let found = objects.iter().map(|object| (object.text("kind"), name(object)));
         assert!(found.eq([("Namespace", "shop"), ("PersistentVolumeClaim", "db")]));
 
         let directory = tempfile::tempdir().unwrap();

@@ -6,10 +6,11 @@
 use std::io::{self, Read, Write};
 
 use anyhow::{Context, Result};
+use api::value::Read as _;
 use serde_json::{Value, json};
 use volume_copy::{Images, client};
 
-use crate::api::{Api, items, text};
+use crate::api::Api;
 use crate::output::say;
 use crate::volumes::{pod_spec, short_hash};
 
@@ -24,8 +25,9 @@ pub fn file(node: &str) -> String {
 
 /// The imported images in a Node's status, which lists only the largest.
 pub fn reported(node: &Value) -> Vec<String> {
-    let images = items(&node["status"]["images"]).iter().map(|image| items(&image["names"]));
-    let names = images.filter(|names| !names.iter().any(|name| text(name).contains('@'))).flatten().map(text);
+    let images = node.list("status.images").iter().map(|image| image.list("names"));
+    let has_digest = |names: &[Value]| names.iter().filter_map(Value::as_str).any(|name| name.contains('@'));
+    let names = images.filter(|names| !has_digest(names)).flatten().filter_map(Value::as_str);
     names
         .filter(|name| {
             !name.starts_with("isopod.local/pause:") && !name.starts_with("isopod.local/compose-init:")
@@ -45,9 +47,9 @@ pub fn is_used_by(image: &str, object: &Value) -> bool {
     let is_mirror = object["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_string();
     let Some(spec) = pod_spec(object).filter(|_| !is_mirror) else { return false };
 
-    let containers = items(&spec["containers"]).iter().chain(items(&spec["initContainers"]));
-    let volumes = items(&spec["volumes"]).iter().map(|volume| &volume["image"]["reference"]);
-    containers.map(|container| &container["image"]).chain(volumes).map(text).any(|written| {
+    let containers = spec.list("containers").iter().chain(spec.list("initContainers"));
+    let volumes = spec.list("volumes").iter().map(|volume| volume.text("image.reference"));
+    containers.map(|container| container.text("image")).chain(volumes).any(|written| {
         let written = written.strip_prefix("docker.io/").unwrap_or(written);
         let short = ["", "docker.io/", "docker.io/library/"]
             .into_iter()
@@ -100,7 +102,7 @@ fn select(archive: impl Read, names: &[String], out: &mut dyn Write) -> io::Resu
     let mut manifests = Vec::new();
     for name in names {
         let found =
-            items(&index["manifests"]).iter().find(|manifest| manifest["annotations"][IMAGE_NAME] == *name);
+            index.list("manifests").iter().find(|manifest| manifest["annotations"][IMAGE_NAME] == *name);
         let found = found.ok_or_else(|| io::Error::other(format!("the archive lacks the image {name}")))?;
         manifests
             .push(json!({"mediaType": found["mediaType"], "digest": found["digest"], "size": found["size"],

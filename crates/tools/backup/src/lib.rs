@@ -25,7 +25,7 @@ pub mod settings;
 pub mod status;
 mod volumes;
 
-pub use api::Api;
+pub use self::api::Api;
 pub use config::{Config, Flags};
 pub use create::{CreateOptions, Server, create};
 pub use inspect::{check, list, verify};

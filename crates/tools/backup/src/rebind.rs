@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use api::value::Read as _;
 use apimachinery::object::typed;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use k8s_openapi::api::core::v1::{Node, PodSpec};
@@ -16,8 +17,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::api::{
-    Api, PODS, SYSTEM_CONFIG_MAPS, VOLUMES, claim_path, controller, is_terminating, name, namespace, text,
-    uid, wait_until,
+    Api, PODS, SYSTEM_CONFIG_MAPS, VOLUMES, claim_path, controller, is_terminating, name, namespace, uid,
+    wait_until,
 };
 use crate::lock::Lock;
 use crate::output::say;
@@ -54,7 +55,7 @@ impl Journal {
 
     fn verified(config_map: &Value, key: &hmac::Key) -> Result<Journal> {
         let Some(journal) = config_map["data"]["journal"].as_str() else { return Ok(Journal::default()) };
-        let signature = BASE64_STANDARD.decode(text(&config_map["data"]["signature"])).unwrap_or_default();
+        let signature = BASE64_STANDARD.decode(config_map.text("data.signature")).unwrap_or_default();
         ensure!(
             hmac::verify(key, format!("{}\n{journal}", uid(config_map)).as_bytes(), &signature).is_ok(),
             "no server wrote it, or the cluster's CA has changed since. Create those of its volumes that are yours, and delete it"
@@ -240,7 +241,7 @@ mod tests {
                 Journal { volumes: vec![volume("old")], released: vec![volume("new")], pods: vec![] };
             journal.adapt(|volume| if volume.path() == "old" { has_old } else { Some(true) });
             let released =
-                journal.released.first().map(|other| text(&other.0["spec"]["persistentVolumeReclaimPolicy"]));
+                journal.released.first().map(|other| other.0.text("spec.persistentVolumeReclaimPolicy"));
             assert_eq!((journal.volumes[0].path(), released), (kept, policy));
         }
     }

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::Result;
+use api::value::Read as _;
 use apimachinery::cron::Schedule;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::api::{Api, CLAIMS, SYSTEM_CONFIG_MAPS, VOLUMES, text};
+use crate::api::{Api, CLAIMS, SYSTEM_CONFIG_MAPS, VOLUMES};
 use crate::catalog::Backup;
 use crate::index::Index;
 use crate::{output, rebind, volumes};
@@ -57,7 +58,7 @@ pub struct VolumeBackup {
 
 impl Status {
     pub fn of(config_map: &Value) -> Status {
-        serde_json::from_str(text(&config_map["data"]["status"])).unwrap_or_else(|error| Status {
+        serde_json::from_str(config_map.text("data.status")).unwrap_or_else(|error| Status {
             failure: Some(format!("the ConfigMap kube-system/{CONFIG_MAP} is damaged: {error}")),
             ..Status::default()
         })

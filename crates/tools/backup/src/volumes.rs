@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use api::value::Read as _;
 use apimachinery::quantity::Quantity;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::api::{controller, items, name, namespace, text, uid};
+use crate::api::{controller, name, namespace, uid};
 
 const NODE: &str = "local.path.provisioner/selected-node";
 const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -44,7 +45,7 @@ impl Volume {
     }
 
     pub fn node(&self) -> &str {
-        text(&self.0["metadata"]["annotations"][NODE])
+        self.0.at("metadata.annotations")[NODE].as_str().unwrap_or_default()
     }
 
     fn source(&self) -> &'static str {
@@ -52,7 +53,7 @@ impl Volume {
     }
 
     pub fn path(&self) -> &str {
-        text(&self.0["spec"][self.source()]["path"])
+        self.0["spec"][self.source()].text("path")
     }
 
     pub fn directory(&self) -> &str {
@@ -62,7 +63,7 @@ impl Volume {
     /// The namespace and name of its claim.
     pub fn claim(&self) -> (&str, &str) {
         let claim = &self.0["spec"]["claimRef"];
-        (text(&claim["namespace"]), text(&claim["name"]))
+        (claim.text("namespace"), claim.text("name"))
     }
 
     /// The node and the path in [`LEFT_BEHIND`].
@@ -71,8 +72,7 @@ impl Volume {
     }
 
     pub fn capacity(&self) -> u64 {
-        Quantity::parse(text(&self.0["spec"]["capacity"]["storage"]))
-            .map_or(0, |size| size.value().max(0) as u64)
+        Quantity::parse(self.0.text("spec.capacity.storage")).map_or(0, |size| size.value().max(0) as u64)
     }
 
     /// A name for its directory, of the provisioner's form. With a suffix, no earlier copy on a node is taken for it.
@@ -124,8 +124,8 @@ pub fn is_pod(object: &Value) -> bool {
 }
 
 pub fn claims_of(pod: &Value) -> impl Iterator<Item = (&str, &str)> {
-    let has_ended = matches!(text(&pod["status"]["phase"]), "Succeeded" | "Failed");
-    let volumes = items(&pod["spec"]["volumes"]).iter().filter(move |_| !has_ended);
+    let has_ended = matches!(pod.text("status.phase"), "Succeeded" | "Failed");
+    let volumes = pod.list("spec.volumes").iter().filter(move |_| !has_ended);
     volumes
         .filter_map(|volume| Some((namespace(pod), volume["persistentVolumeClaim"]["claimName"].as_str()?)))
 }
@@ -153,7 +153,7 @@ pub fn coverage(volumes: &[Value], claims: &[Value], pods: &[Value]) -> Coverage
     let claims: BTreeMap<&str, &Value> = claims.iter().map(|claim| (uid(claim), claim)).collect();
     let mut coverage = Coverage::default();
     for object in volumes {
-        let claim = claims.get(text(&object["spec"]["claimRef"]["uid"]));
+        let claim = claims.get(object.text("spec.claimRef.uid"));
         let why = match (Volume::of(object), claim) {
             _ if is_being_reclaimed(object) => continue,
             (None, _) => "it is not a local-path volume",
@@ -181,20 +181,20 @@ pub fn coverage(volumes: &[Value], claims: &[Value], pods: &[Value]) -> Coverage
 /// The lasting storage that a pod's spec names directly and mounts for writing, such as `hostPath /srv`.
 pub fn writable_without_claim(spec: &Value) -> Vec<String> {
     let mut places = Vec::new();
-    for volume in items(&spec["volumes"]) {
-        let containers = items(&spec["containers"]).iter().chain(items(&spec["initContainers"]));
-        let mut mounts = containers.flat_map(|container| items(&container["volumeMounts"]));
+    for volume in spec.list("volumes") {
+        let containers = spec.list("containers").iter().chain(spec.list("initContainers"));
+        let mut mounts = containers.flat_map(|container| container.list("volumeMounts"));
         if let Some(kind) = ["hostPath", "nfs", "iscsi"].into_iter().find(|kind| volume[kind].is_object())
             && mounts.any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true)
         {
-            places.push(format!("{kind} {}", volume[kind]["path"].as_str().unwrap_or(text(&volume["name"]))));
+            places.push(format!("{kind} {}", volume[kind]["path"].as_str().unwrap_or(volume.text("name"))));
         }
     }
     places
 }
 
 pub fn is_being_reclaimed(volume: &Value) -> bool {
-    matches!(text(&volume["status"]["phase"]), "Released" | "Failed")
+    matches!(volume.text("status.phase"), "Released" | "Failed")
         && volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api::value::Read as _;
 use futures::StreamExt;
 use jiff::{SignedDuration, Timestamp};
 use membership::members::{self, Server};
@@ -52,12 +53,9 @@ pub async fn everything(client: &kube::Client) -> Survey {
         return survey;
     };
     let mut readings = vec![];
-    for node in nodes["items"].as_array().into_iter().flatten() {
+    for node in nodes.list("items") {
         if !why::is_ignored(node, "disk-full") {
-            readings.push(disks(
-                client.clone(),
-                node["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
-            ));
+            readings.push(disks(client.clone(), node.text("metadata.name").to_owned()));
         }
     }
     let mut readings = futures::stream::iter(readings).buffer_unordered(NODES_AT_ONCE);
@@ -149,7 +147,7 @@ fn full_disks(node: &str, summary: &Value, volumes_disk: &Value) -> Survey {
     ];
     let mut disks: Vec<(String, &Value)> =
         own.iter().map(|(name, disk)| ((*name).to_owned(), *disk)).collect();
-    let pods = summary["pods"].as_array().into_iter().flatten();
+    let pods = summary.list("pods").iter();
     for volume in pods.filter_map(|pod| pod["volume"].as_array()).flatten() {
         if let Some((namespace, name)) =
             volume["pvcRef"]["namespace"].as_str().zip(volume["pvcRef"]["name"].as_str())

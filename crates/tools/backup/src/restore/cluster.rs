@@ -4,12 +4,13 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use api::value::Read as _;
 use serde_json::Value;
 
 use super::options::Options;
 use super::source::{Restore, Source};
 use super::{hooks, images, lost_volumes};
-use crate::api::{Api, NODES, PODS, items, name, text, uid};
+use crate::api::{Api, NODES, PODS, name, uid};
 use crate::cluster_archive::{self, FILES, SETTINGS, SNAPSHOT, USER_DIRECTORIES};
 use crate::config::{Config, make_private_directory};
 use crate::index::{CLUSTER_FILE, IMAGES_FILE, Index};
@@ -209,7 +210,7 @@ pub fn start_and_finish(
     let before = hooks::Before::read(api)?;
     let survivors = remove_lost_nodes(config, api, options)?;
     let is_stranded = |pod: &Value| {
-        let node = text(&pod["spec"]["nodeName"]);
+        let node = pod.text("spec.nodeName");
         !node.is_empty() && node != config.node_name && !survivors.iter().any(|survivor| survivor == node)
     };
     let restore = Restore { config, api, lock, source, options };
@@ -254,9 +255,8 @@ pub fn start_and_finish(
 /// Deletes the Nodes of machines that are gone. Returns the other machines, whose volumes are newer than the backup.
 fn remove_lost_nodes(config: &Config, api: &Api, options: &Options) -> Result<Vec<String>> {
     let own = api.node(&config.node_name)?.unwrap_or_default();
-    let is_own = |address: &Value| {
-        address["type"] == "InternalIP" && items(&own["status"]["addresses"]).contains(address)
-    };
+    let is_own =
+        |address: &Value| address["type"] == "InternalIP" && own.list("status.addresses").contains(address);
 
     let mut marker = unfinished(config)?.context("another command has finished the restore")?;
     marker.kept_nodes.extend(options.keep_node.iter().cloned());
@@ -266,7 +266,7 @@ fn remove_lost_nodes(config: &Config, api: &Api, options: &Options) -> Result<Ve
     for node in api.list(NODES)?.iter().filter(|node| name(node) != config.node_name) {
         let name = name(node).to_owned();
         // This machine would answer for the one whose address it has taken.
-        let can_answer = !items(&node["status"]["addresses"]).iter().any(is_own);
+        let can_answer = !node.list("status.addresses").iter().any(is_own);
         let is_kept = marker.keeps_all_nodes || marker.kept_nodes.contains(&name);
         if is_kept || can_answer && api.kubelet_answers(node)? {
             say!(

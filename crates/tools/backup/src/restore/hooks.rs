@@ -6,12 +6,11 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use api::value::Read as _;
 use serde_json::{Value, json};
 
 use super::source::Restore;
-use crate::api::{
-    Api, CLAIMS, PODS, controller, is_terminating, items, name, namespace, pod_path, text, uid, wait_until,
-};
+use crate::api::{Api, CLAIMS, PODS, controller, is_terminating, name, namespace, pod_path, uid, wait_until};
 use crate::output::say;
 use crate::volumes::{Volume, claims_of, short_hash, writable_without_claim};
 
@@ -44,7 +43,7 @@ fn init_timeout(pod: &Value) -> Duration {
 pub fn due<'a>(pods: &'a [Value], restored: &[Volume], returns: impl Fn(&Value) -> bool) -> Vec<&'a Value> {
     let is_due = |pod: &&Value| {
         let is_mirror = pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_string();
-        let has_ended = matches!(text(&pod["status"]["phase"]), "Succeeded" | "Failed");
+        let has_ended = matches!(pod.text("status.phase"), "Succeeded" | "Failed");
         let is_restored = restored.iter().any(|volume| volume.is_used_by(pod));
         !is_mirror && !has_ended && (is_restored || claims_of(pod).next().is_none() && returns(pod))
     };
@@ -194,7 +193,7 @@ pub fn run_post(api: &Api, pods: &[&Value], restored: &[Volume], before: &Before
         say!("running {what}, once its container runs");
 
         let container =
-            annotation(stored, "post", "container").unwrap_or(text(&stored["spec"]["containers"][0]["name"]));
+            annotation(stored, "post", "container").unwrap_or(stored.at("spec.containers")[0].text("name"));
         let mut found = None;
         let limit = timeout(stored, "post", "wait-timeout").unwrap_or(WAIT_TIMEOUT);
         let waited = wait_until(&format!("the container {container:?} runs"), limit, || {
@@ -238,9 +237,7 @@ pub fn warn_of_skipped(pods: &[&Value]) {
 
 fn can_run_hook(live: &Value, stored: &Value, container: &str, before: &[Value]) -> bool {
     fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
-        items(&pod["status"]["containerStatuses"])
-            .iter()
-            .chain(items(&pod["status"]["initContainerStatuses"]))
+        pod.list("status.containerStatuses").iter().chain(pod.list("status.initContainerStatuses"))
     }
     let Some(status) = statuses(live).find(|status| status["name"] == container) else { return false };
 

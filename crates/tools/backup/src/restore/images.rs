@@ -1,10 +1,11 @@
 //! Imports the images that restored workloads need.
 
 use anyhow::Result;
+use api::value::Read as _;
 use serde_json::Value;
 
 use super::source::Restore;
-use crate::api::{NODES, PODS, is_ready, items, name, text};
+use crate::api::{NODES, PODS, is_ready, name};
 use crate::catalog::Backup;
 use crate::images::{import, is_used_by, lacking};
 use crate::index::{IMAGES_FILE, SavedImages};
@@ -72,12 +73,10 @@ fn may_supply(node: &str, image: &str, stored: &[Value]) -> bool {
 
     let mut containers = others
         .iter()
-        .flat_map(|pod| {
-            ["containerStatuses", "initContainerStatuses"].map(|list| items(&pod["status"][list]))
-        })
+        .flat_map(|pod| ["containerStatuses", "initContainerStatuses"].map(|list| pod["status"].list(list)))
         .flatten();
     let was_pulled =
-        containers.any(|container| container["image"] == image && text(&container["imageID"]).contains('@'));
+        containers.any(|container| container["image"] == image && container.text("imageID").contains('@'));
     others.is_empty() || !own.is_empty() && !was_pulled
 }
 

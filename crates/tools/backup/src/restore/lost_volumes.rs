@@ -3,11 +3,12 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use api::value::Read as _;
 use serde_json::Value;
 
 use super::source::{Restore, Transfer};
 use super::{hooks, images};
-use crate::api::{Api, NODES, PODS, VOLUMES, controller, is_ready, items, name, namespace};
+use crate::api::{Api, NODES, PODS, VOLUMES, controller, is_ready, name, namespace};
 use crate::output::say;
 use crate::rebind::{self, Journal};
 use crate::volumes::{LEFT_BEHIND, Volume, is_being_reclaimed, short_hash};
@@ -122,7 +123,8 @@ fn send_all(
         if name(node) == volume.node() {
             // Such a pod is not stopped, because the files that it has open may be newer than the backup.
             for pod in api.list(PODS)?.iter().filter(|pod| volume.is_used_by(pod)) {
-                if items(&pod["status"]["containerStatuses"])
+                if pod
+                    .list("status.containerStatuses")
                     .iter()
                     .any(|status| status["state"]["running"].is_object())
                 {
@@ -190,7 +192,7 @@ fn send_all(
 fn take_from_trash(api: &Api, volume: &Volume) -> Result<bool> {
     let path = format!("{NODES}/{}/proxy/localVolumes", volume.node());
     let is_in_trash =
-        items(&api.require(&path)?["trash"]).iter().any(|entry| entry["name"] == volume.directory());
+        api.require(&path)?.list("trash").iter().any(|entry| entry["name"] == volume.directory());
     if is_in_trash {
         api.post(&format!("{path}/{}/restore", volume.directory()), &Value::Null)?;
         say!("took {volume} from the trash of {}, whose files are newer than the backup", volume.node());

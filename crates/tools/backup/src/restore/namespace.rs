@@ -1,13 +1,12 @@
 //! Restores what a namespace lacks, or makes a copy of it. Objects that exist stay as they are.
 
 use anyhow::{Result, anyhow, ensure};
+use api::value::Read as _;
 use serde_json::{Value, json};
 
 use super::source::{RESTORED_FROM, Restore, Transfer, VolumeCopy};
 use super::{hooks, images, lost_volumes};
-use crate::api::{
-    Api, NODES, VOLUMES, claim_path, controller, is_ready, is_terminating, items, name, namespace, text,
-};
+use crate::api::{Api, NODES, VOLUMES, claim_path, controller, is_ready, is_terminating, name, namespace};
 use crate::output::say;
 use crate::rebind;
 use crate::volumes::{
@@ -91,17 +90,17 @@ pub fn restore(restore: &Restore<'_>, from: &str) -> Result<()> {
 /// Whether the controller of a stored pod exists. Then the restore does not bring that pod back.
 fn has_controller(api: &Api, pod: &Value) -> Result<bool> {
     let Some(owner) =
-        controller(pod).filter(|owner| matches!(text(&owner["apiVersion"]), "apps/v1" | "batch/v1"))
+        controller(pod).filter(|owner| matches!(owner.text("apiVersion"), "apps/v1" | "batch/v1"))
     else {
         return Ok(false);
     };
-    let plural = format!("{}s", text(&owner["kind"]).to_lowercase());
+    let plural = format!("{}s", owner.text("kind").to_lowercase());
     let path = format!(
         "/apis/{}/namespaces/{}/{}/{}",
-        text(&owner["apiVersion"]),
+        owner.text("apiVersion"),
         namespace(pod),
         client::path::segment(&plural)?,
-        client::path::segment(text(&owner["name"]))?
+        client::path::segment(owner.text("name"))?
     );
     Ok(api.get(&path)?.is_some())
 }
@@ -127,7 +126,7 @@ fn prepare_workloads(
     if returning.iter().any(|pod| hooks::init_pod(pod).is_some()) {
         let kinds = ["Namespace", "ServiceAccount", "Role", "RoleBinding", "Secret", "NetworkPolicy"];
         let needed = objects.iter().filter(|object| {
-            kinds.contains(&text(&object["kind"])) && object["metadata"]["ownerReferences"].is_null()
+            kinds.contains(&object.text("kind")) && object["metadata"]["ownerReferences"].is_null()
         });
         restore.api.recreate(needed.cloned().collect())?;
         hooks::run_init(restore, nodes.first().unwrap_or(&restore.config.node_name), returning)?;
@@ -141,9 +140,7 @@ fn trashed_directories(api: &Api) -> Result<Vec<String>> {
     for node in api.list(NODES)?.iter().filter(|node| is_ready(node)) {
         match api.get(&format!("{NODES}/{}/proxy/localVolumes", name(node))) {
             Ok(listing) => names.extend(
-                items(&listing.unwrap_or_default()["trash"])
-                    .iter()
-                    .map(|entry| text(&entry["name"]).to_owned()),
+                listing.unwrap_or_default().list("trash").iter().map(|entry| entry.text("name").to_owned()),
             ),
             Err(error) => say!(
                 "warning: failed to list the deleted volumes in the trash of node {}: {error:#}",
@@ -174,12 +171,12 @@ fn plan_claim<'a>(
 ) -> Result<Option<Transfer<'a>>> {
     let Restore { api, source, options, .. } = *restore;
     let label = format!("{}/{}", namespace(claim), name(claim));
-    let original = text(&claim["spec"]["volumeName"]).to_owned();
+    let original = claim.text("spec.volumeName").to_owned();
     let origin = format!("{}/{original}", source.backup.name);
     let copy = source.copy_of(&original);
 
     if let Some(live) = api.get(&claim_path(namespace(claim), name(claim))?)? {
-        let bound = text(&live["spec"]["volumeName"]);
+        let bound = live.text("spec.volumeName");
         claim["spec"]["volumeName"] = live["spec"]["volumeName"].clone();
         let Some(copy) = copy else { return Ok(None) };
         let (unused, exists) = unused_name(restore, trash, &origin, &label)?;
