@@ -114,7 +114,10 @@ async fn run_with(
     if let Some(ready) = config.on_runtime_ready.clone().filter(|_| version.runtime_name == "containerd") {
         match ready(endpoint.clone()).await {
             Err(error) if config.container_runtime_endpoint.is_some() => {
-                tracing::warn!(error = format!("{error:#}"), "no images were given to the container runtime");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to import images into the container runtime"
+                );
             }
             result => result.context("preparing the container runtime")?,
         }
@@ -248,7 +251,7 @@ async fn run_with(
     spawn(Box::pin(node::shutdown::run(workers)));
     tasks.shutdown.cancelled().await;
     if tokio::time::timeout(Duration::from_secs(5), tasks.ended()).await.is_err() {
-        tracing::warn!("some of the kubelet's tasks did not end in time");
+        tracing::warn!("timed out waiting for the kubelet's tasks to stop; shutting down anyway");
     }
     Ok(())
 }
@@ -268,7 +271,9 @@ async fn image_dir(cri: &cri::Cri, config: &Config) -> std::path::PathBuf {
         Some(path) => path,
         None if config.container_runtime_endpoint.is_none() => config.containerd.root.clone(),
         None => {
-            tracing::warn!("the container runtime's disk for images is not known; assuming the kubelet's");
+            tracing::warn!(
+                "the container runtime did not report its image filesystem; assuming the kubelet's filesystem"
+            );
             config.root_dir.clone()
         }
     }
@@ -318,7 +323,7 @@ async fn remove_secrets_of_stopped_pods(cri: &cri::Cri, root: &std::path::Path) 
         anyhow::Ok(remove_secrets_from_disk(root, |uid| running.iter().any(|other| *other == uid))?)
     };
     if let Err(error) = removed.await {
-        tracing::warn!(%error, "failed to look for secrets on the disk and delete them");
+        tracing::warn!(%error, "failed to delete the secret volumes of stopped pods from the disk");
     }
 }
 
@@ -328,7 +333,13 @@ async fn own_health(tasks: &Tasks, address: std::net::SocketAddr, heartbeat: Hea
     let listener = match plain::bind(address).await {
         Ok(listener) => listener,
         // Most likely another kubelet on the same machine holds the port.
-        Err(error) => return tracing::warn!(%error, "the kubelet's health is not served"),
+        Err(error) => {
+            return tracing::warn!(
+                %address,
+                %error,
+                "failed to listen on the kubelet's healthz address; continuing without it"
+            );
+        }
     };
     let handler: plain::Handler = Arc::new(move |path| match path {
         "/healthz" | "/livez" | "/readyz" | "/healthz/ping" | "/healthz/log" | "/healthz/syncloop" => {

@@ -49,7 +49,11 @@ impl Freezer {
         if let Err(error) = self.set(self.thaw)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::error!(file = %self.control.display(), %error, "failed to thaw a pod");
+            tracing::error!(
+                file = %self.control.display(),
+                %error,
+                "failed to unfreeze a pod's cgroup after copying its volume"
+            );
         }
     }
 }

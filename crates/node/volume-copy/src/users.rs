@@ -109,7 +109,7 @@ pub fn answer_calls(mut control: Control, users: &mut dyn Users, thaw: impl FnOn
     }
     if owes_post_hooks {
         for why in users.run_post_hooks().failures {
-            tracing::warn!("after an interrupted copy, {why}");
+            tracing::warn!("failed to run a post hook after an interrupted volume copy: {why}");
         }
     }
 }

@@ -22,7 +22,7 @@ impl Outage {
     pub fn failed(&self, error: &str) {
         let (now, mut outage) = (Instant::now(), self.0.lock());
         let Some(state) = outage.as_mut() else {
-            tracing::warn!(error, "the API server cannot be reached; pods run on");
+            tracing::warn!(error, "the API server cannot be reached; pods keep running");
             *outage = Some(State { since: now, logged: now, failures: 1 });
             return;
         };

@@ -104,13 +104,19 @@ fn has_finished(handle: &PodHandle) -> bool {
 /// Removes a container, and its logs, which are not served without it. Returns whether it is gone.
 async fn remove_exited(deps: &ReclaimDependencies, handle: &PodHandle, instance: &Instance) -> bool {
     if let Err(error) = deps.cri.remove_container(&instance.id).await {
-        tracing::warn!(pod = handle.name, container = instance.name, %error, "removing an exited container");
+        tracing::warn!(
+            namespace = handle.namespace,
+            pod = handle.name,
+            container = instance.name,
+            %error,
+            "failed to remove an exited container"
+        );
         return false;
     }
     tracing::info!(pod = handle.name, container = instance.name, "exited container removed");
     let log = PathBuf::from(&instance.log_path);
     if let Err(error) = blocking(move || pod_logs::remove_of_instance(&log)).await {
-        tracing::warn!(log = instance.log_path, %error, "removing an old log");
+        tracing::warn!(log = instance.log_path, %error, "failed to remove an old container log");
     }
     handle.observe_again();
     true
@@ -197,7 +203,7 @@ async fn remove_images(deps: &ReclaimDependencies, unused: Vec<Image>, target: u
                 tracing::info!(image = image.repo_tags.join(","), bytes = image.size, "unused image removed");
                 freed += image.size;
             }
-            Err(error) => tracing::warn!(%error, "removing an image"),
+            Err(error) => tracing::warn!(image = image.id, %error, "failed to remove an unused image"),
         }
     }
     freed
@@ -218,7 +224,7 @@ async fn rotate_logs(deps: &ReclaimDependencies) {
                 _ => Ok(()),
             };
             if let Err(error) = rotated {
-                tracing::warn!(log = instance.log_path, %error, "rotating a log");
+                tracing::warn!(log = instance.log_path, %error, "failed to rotate a container log");
             }
         }
     }

@@ -69,7 +69,12 @@ fn follow(mut bus: RpcConn, lock: &Lock, shutdown: &watch::Sender<bool>) {
         if !begins {
             match inhibit(&mut bus) {
                 Ok(new) => *lock.lock() = Some(new),
-                Err(error) => tracing::warn!(%error, "the next shutdown will not wait for pods"),
+                Err(error) => {
+                    tracing::warn!(
+                        %error,
+                        "failed to take logind's inhibitor lock; the next shutdown will not wait for pods"
+                    )
+                }
             }
         }
         shutdown.send_replace(begins);
@@ -120,7 +125,10 @@ fn allow(bus: &mut RpcConn, delay: Duration) -> Result<(), Error> {
         }
         std::thread::sleep(Duration::from_millis(100));
     }
-    tracing::warn!("a shutdown waits for pods no longer than InhibitDelayMaxSec of logind.conf says");
+    tracing::warn!(
+        needed = ?delay,
+        "failed to raise logind's InhibitDelayMaxSec, so a shutdown may cut pods' grace periods short; raise it in logind.conf"
+    );
     Ok(())
 }
 

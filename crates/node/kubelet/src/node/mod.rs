@@ -97,7 +97,9 @@ async fn register(deps: &Arc<StatusDependencies>) -> bool {
     match answered(deps, attempt).await {
         Ok(_) => return true,
         Err(RequestError::Unreachable) => {}
-        Err(error) => tracing::warn!(%error, "registering the node"),
+        Err(error) => {
+            tracing::warn!(node = deps.config.node_name, %error, "failed to register the node; will retry")
+        }
     }
     false
 }
@@ -196,7 +198,11 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
                 Err(error) => {
                     sent = None;
                     if !matches!(error, RequestError::Unreachable) {
-                        tracing::warn!(%error, "reporting the node's status");
+                        tracing::warn!(
+                            node = deps.config.node_name,
+                            %error,
+                            "failed to update the node's status; will retry"
+                        );
                     }
                 }
             }
@@ -211,7 +217,7 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
         if unready_checks == CHECKS_BEFORE_WARNING
             && let Some(condition) = new.conditions.iter().flatten().find(|c| c.type_ == "Ready" && !ready)
         {
-            tracing::warn!(why = condition.message, "the node is not ready");
+            tracing::warn!(reason = condition.message, "the node is not ready");
         }
         let pause = if settled {
             let period = deps.config.node_status_report_frequency;
@@ -244,7 +250,7 @@ async fn restore_labels(deps: &StatusDependencies, node: &Node) {
     if let Err(error) =
         answered(deps, nodes.patch_status(&deps.config.node_name, &Default::default(), &patch)).await
     {
-        tracing::debug!(%error, "restoring the node's labels");
+        tracing::debug!(%error, "failed to restore the node's labels");
     }
 }
 
@@ -271,7 +277,7 @@ async fn revive_runtime(deps: &StatusDependencies) {
     }
     eviction::make_room(&deps.config.root_dir);
     if let Err(error) = deps.config.containerd.ensure().await {
-        tracing::warn!(error = format!("{error:#}"), "starting containerd again");
+        tracing::warn!(error = format!("{error:#}"), "failed to restart containerd");
     }
 }
 
@@ -389,7 +395,7 @@ async fn keep_lease(deps: Arc<StatusDependencies>) {
                     break;
                 }
                 Err(error) => {
-                    tracing::debug!(?error, "renewing the node's lease");
+                    tracing::debug!(?error, "failed to renew the node's lease");
                     if !deps.tasks.pause(delays.next_delay()).await {
                         return;
                     }

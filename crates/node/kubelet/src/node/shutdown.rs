@@ -158,7 +158,12 @@ async fn stop(deps: Arc<Dependencies>, handle: Arc<PodHandle>, pod: Pod, limit: 
         stopped_sandboxes: Arc::default(),
     };
     if let Err(error) = context.terminate(&seen, grace).await {
-        tracing::warn!(pod = name, %error, "stopping a pod for the shutdown");
+        tracing::warn!(
+            namespace = context.handle.namespace,
+            pod = name,
+            %error,
+            "failed to stop a pod for the node's shutdown"
+        );
     }
     let volumes = context.handle.volumes();
     crate::volumes::teardown::flush(&context.deps.volumes.mounter, &volumes).await;

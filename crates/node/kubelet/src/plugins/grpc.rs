@@ -205,7 +205,7 @@ where
             accepted = accepted => match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "accepting a connection of a plugin");
+                    tracing::warn!(%error, "failed to accept a connection from a kubelet plugin");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 }
@@ -224,7 +224,7 @@ where
                 .serve_connection(TokioIo::new(stream), service)
                 .await;
             if let Err(error) = served {
-                tracing::debug!(%error, "a plugin's connection");
+                tracing::debug!(%error, "a connection from a kubelet plugin failed");
             }
         });
     }

@@ -73,7 +73,11 @@ pub(crate) async fn run(paths: PluginPaths, handlers: Handlers, shutdown: Cancel
     let watcher = match watcher {
         Ok(watcher) => watcher,
         Err(error) => {
-            tracing::warn!(%error, "plugins cannot register");
+            tracing::warn!(
+                directory = %registry.display(),
+                %error,
+                "failed to watch the plugin directory; CSI and DRA drivers cannot register"
+            );
             return;
         }
     };
@@ -137,7 +141,7 @@ async fn follow<A, R>(
                 // A socket often appears shortly before its plugin is serving.
                 if !failed.insert(socket.path.clone()) {
                     let socket = socket.path.display();
-                    tracing::warn!(%socket, %error, "a plugin could not be registered");
+                    tracing::warn!(%socket, %error, "failed to register a kubelet plugin");
                 }
                 retry_at.insert(socket, Instant::now() + RETRY);
             }

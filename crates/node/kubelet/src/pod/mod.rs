@@ -4,6 +4,7 @@ pub mod cdi;
 pub mod container;
 pub mod container_edits;
 mod dependencies;
+mod log;
 pub mod network;
 pub mod operations;
 pub mod plan;

@@ -520,26 +520,26 @@ impl PodContext {
         if resized.is_err()
             && let Err(error) = self.update_cgroup(container)
         {
-            tracing::warn!(pod = self.handle.name, %error, "setting the pod's resources");
+            tracing::warn!( %error, "failed to set the limits of the pod's cgroup");
         }
         deps.events.normal(&reference, "Started", "Container started");
         deps.resources.alignment.started();
         let logs = &deps.config.pod_logs_dir;
         let log = sandbox::log_dir(&deps.config, &self.pod).join(container::log_name(name, restarts));
         if let Err(error) = log_links::add(logs, &self.pod, name, &id, &log) {
-            tracing::warn!(pod = self.handle.name, container = name, %error, "linking a log for collectors");
+            tracing::warn!(
+                container = name,
+                %error,
+                "failed to create the container's log symlink; log collectors may miss its log"
+            );
         }
         if let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.post_start.as_ref()) {
+            tracing::debug!(container = name, "running the postStart hook");
             self.handle.observe_again();
             let ip = pod_ips.first().map(String::as_str);
             if let Err(failure) = lifecycle::run(&deps.cri, &id, container, ip, hook).await {
                 let text = failure.to_string();
-                tracing::info!(
-                    pod = self.handle.name,
-                    container = name,
-                    error = text,
-                    "postStart hook failed"
-                );
+                tracing::info!(container = name, error = text, "postStart hook failed");
                 deps.events.warning(&reference, "FailedPostStartHook", "PostStartHook failed");
                 let log_path = log.to_string_lossy().into_owned();
                 let instance = Instance { id, name: name.to_owned(), log_path, ..Instance::default() };
@@ -655,7 +655,7 @@ impl PodContext {
     pub async fn remove_instance(&self, instance: &Instance) -> Result<(), Error> {
         let log = PathBuf::from(&instance.log_path);
         if let Err(error) = blocking(move || pod_logs::remove_of_instance(&log)).await {
-            tracing::warn!(log = instance.log_path, %error, "removing an old log");
+            tracing::warn!(log = instance.log_path, %error, "failed to remove an old container log");
         }
         Ok(self.deps.cri.remove_container(&instance.id).await.or_else(ignore_missing)?)
     }

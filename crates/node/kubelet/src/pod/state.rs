@@ -105,11 +105,11 @@ impl Operation {
 }
 
 impl Operation {
-    /// For the log.
+    /// Completes "failed to" in the log.
     pub fn name(&self) -> &'static str {
         match self {
             Operation::Planned(action) => match action {
-                plan::Action::CreateSandbox { .. } => "create the sandbox",
+                plan::Action::CreateSandbox { .. } => "create the pod's sandbox",
                 plan::Action::ResetSandbox => "stop unusable sandboxes",
                 plan::Action::Start { .. } => "start a container",
                 plan::Action::Kill { .. } => "stop a container",
@@ -121,10 +121,10 @@ impl Operation {
             Operation::Resize { .. } => "resize a container",
             Operation::StopWithin { .. } => "shorten a grace period",
             Operation::Terminate { .. } => "stop the pod",
-            Operation::Clean => "clean up",
-            Operation::Remove => "remove containers and logs",
-            Operation::WriteStatus { .. } => "write the status",
-            Operation::DeleteObject => "delete the API object",
+            Operation::Clean => "remove the pod's volumes and cgroup",
+            Operation::Remove => "remove the pod's containers and logs",
+            Operation::WriteStatus { .. } => "update the pod's status",
+            Operation::DeleteObject => "delete the Pod object",
         }
     }
 }

@@ -48,7 +48,7 @@ impl PodContext {
             return Err(error);
         }
         self.deps.resources.dra.unprepare(&self.handle.uid).await.map_err(|e| {
-            tracing::warn!(pod = self.handle.name, error = %e, "failed to unprepare devices");
+            tracing::warn!(pod = self.handle.name, error = %e, "failed to unprepare the pod's DRA devices");
             e.into()
         })
     }
@@ -86,6 +86,7 @@ impl PodContext {
     async fn pre_stop(&self, instance: &Instance) {
         let Some((_, container)) = spec::find(&self.pod, &instance.name) else { return };
         let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.pre_stop.as_ref()) else { return };
+        tracing::debug!(container = instance.name, "running the preStop hook");
         let ips = self.pod_ips(&self.handle.observed());
         let exited = async {
             while !self.handle.observed().by_id(&instance.id).is_some_and(|i| i.exited()) {
@@ -108,7 +109,7 @@ impl PodContext {
         let (began, mut left) = (Instant::now(), grace);
         let stop = |left: i64| self.deps.cri.stop_container(id, left.max(stopping::LAST_SECONDS));
         while let Err(error) = stop(left).await.or_else(ignore_missing) {
-            tracing::warn!(pod = self.handle.name, container = id, %error, "stopping a container");
+            tracing::warn!(pod = self.handle.name, container = id, %error, "failed to stop a container");
             sleep(PAUSE).await;
             left = grace - began.elapsed().as_secs() as i64;
             if left <= 0 {

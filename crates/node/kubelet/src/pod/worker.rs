@@ -10,13 +10,14 @@ use k8s_openapi::api::core::v1::{Container, Node, Pod, PodStatus};
 use pod_rules::placement::{NodeView, node_matches};
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
-use super::operations::{PodContext, SandboxError};
+use super::operations::PodContext;
 use super::probes::Probes;
 use super::resize_admission::{self, Resize};
 use super::starts::Starts;
 use super::state::{Action, Event, Failure, ObjectId, Operation, Stage, State, View, Volumes, step};
-use super::{Dependencies, plan, status, stops, user_namespace};
+use super::{Dependencies, log, plan, status, stops, user_namespace};
 use crate::host::clock;
 use crate::model::api_error::RequestError;
 use crate::model::observed::{Instance, Observed};
@@ -54,7 +55,7 @@ pub fn start(deps: &Arc<Dependencies>, handle: Arc<PodHandle>) {
     let stop = tasks.shutdown.child_token();
     tasks.spawn(async move {
         let uid = handle.uid.clone();
-        run(deps.clone(), handle.clone(), stop).await;
+        run(deps.clone(), handle.clone(), stop).instrument(log::span(&handle)).await;
         if !deps.tasks.shutdown.is_cancelled() {
             deps.pods.remove(&uid);
             if let Some(pod) = handle.take_returned().filter(|_| deps.pods.get(&uid).is_none()) {
@@ -67,7 +68,7 @@ pub fn start(deps: &Arc<Dependencies>, handle: Arc<PodHandle>) {
 /// Runs until the pod is fully removed, or the kubelet stops.
 async fn run(deps: Arc<Dependencies>, handle: Arc<PodHandle>, stop: CancellationToken) {
     let Some(pod) = handle.decode() else {
-        tracing::error!(pod = handle.name, namespace = handle.namespace, "a pod cannot be read");
+        tracing::error!("failed to decode the Pod object; the pod will not run");
         return;
     };
     let context = PodContext {
@@ -111,6 +112,7 @@ async fn run(deps: Arc<Dependencies>, handle: Arc<PodHandle>, stop: Cancellation
             worker.ended(ended);
         }
         if worker.state.as_ref().is_some_and(|state| state.stage == Stage::Removed) {
+            tracing::debug!("removed the pod from the node");
             worker.context.deps.images.forget(&handle.uid);
             worker.context.deps.metrics.forget_pod(&handle.uid, &handle.namespace, &handle.name);
             return;
@@ -159,14 +161,14 @@ impl Worker {
             Ok(again_at) => again_at,
             // What was seen before may lack the effects of the operations that have ended since.
             Err(error) => {
-                tracing::warn!(pod = self.handle().name, %error, "reading a pod's containers from the runtime");
+                tracing::warn!(%error, "failed to read the pod's containers from the runtime; will retry");
                 self.handle().runtime_changed.store(true, Ordering::Release);
                 return Some(clock::now() + SignedDuration::from_secs(1));
             }
         };
         let Some(observed) = self.observed.clone() else { return observe_at };
         let desired = update.pod.decode::<Pod>().unwrap_or_else(|error| {
-            tracing::error!(pod = self.handle().name, %error, "a pod cannot be read");
+            tracing::error!(%error, "failed to decode the updated Pod object; using the previous version");
             Pod::clone(&self.context.pod)
         });
         let old = self.old_status(&update, &desired);
@@ -193,7 +195,12 @@ impl Worker {
             volumes,
             objects_changed: self.handle().volume_objects_changed.swap(false, Ordering::AcqRel),
         };
+
+        let stage = state.stage;
+        let cause = log::termination_cause(&view);
         let actions = step(&mut state, Event::Observed(view), clock::now());
+        log::termination(stage, &state, cause);
+
         let mut wake_at = sooner(observe_at, self.carry_out(actions));
         if state.stage != Stage::Running {
             self.resize.abandon();
@@ -231,6 +238,7 @@ impl Worker {
             // Its network was torn down, or never set up.
             sandbox.ready &= spec::host_network(&self.context.pod) || !sandbox.ips.is_empty();
         }
+        log::runtime_changed(self.observed.as_deref(), &observed);
         let observed = Arc::new(observed);
         self.handle().set_observed(observed.clone());
         deps.pods.own(self.handle(), &observed);
@@ -335,15 +343,19 @@ impl Worker {
         let node = labels.as_ref().map(|labels| NodeView { name, labels });
         let admit = |()| deps.pods.admit(self.handle(), pod, runs || has_room, &deps.node.allocatable, node);
         if let Err(refusal) = allocated.and_then(admit) {
-            tracing::info!(
-                pod = self.handle().name,
-                namespace = self.handle().namespace,
-                refusal.message,
-                "refused"
-            );
+            tracing::info!(reason = refusal.reason, detail = refusal.message, "rejected the pod");
             deps.events.warning(&reference, &refusal.reason, refusal.message.clone());
             return Some(Verdict { reason: refusal.reason, message: refusal.message, disruption: false });
         }
+
+        tracing::debug!(
+            uid = self.handle().uid,
+            is_static = self.handle().is_static,
+            is_critical,
+            checked_resources = !runs,
+            node_pressure = ?pressure.names(),
+            "admitted the pod"
+        );
         None
     }
 
@@ -393,7 +405,9 @@ impl Worker {
 
     fn begin(&mut self, operation: Operation) {
         let (context, observed) = (self.context.clone(), self.observed.clone().unwrap_or_default());
-        let task = self.tasks.spawn(Box::pin(execute(context, observed, operation.clone())));
+        log::operation_begins(&operation, &observed);
+        let task =
+            self.tasks.spawn(Box::pin(execute(context, observed, operation.clone())).in_current_span());
         self.operations.insert(task.id(), operation);
     }
 
@@ -410,15 +424,7 @@ impl Worker {
             self.context.deps.metrics.user_namespace_started(worked);
         }
         if let Err(failure) = &result {
-            let handle = self.handle();
-            let (namespace, pod, operation) = (&handle.namespace, &handle.name, operation.name());
-            match failure {
-                Failure::NoObject | Failure::Quiet | Failure::Sandbox(SandboxError::NotAttached) => {}
-                // Also reported in its waiting reason and in an event.
-                Failure::Start(error) => tracing::debug!(pod, namespace, operation, ?error, "failed"),
-                Failure::Sandbox(error) => tracing::warn!(pod, namespace, operation, %error, "failed"),
-                Failure::Other(error) => tracing::warn!(pod, namespace, operation, error, "failed"),
-            }
+            log::operation_failed(&operation, failure);
         }
         let actions = step(&mut state, Event::Ended { operation, result }, clock::now());
         self.state = Some(state);
@@ -480,6 +486,7 @@ impl Worker {
         };
         let new = Arc::new(new);
         let before = self.handle().set_status(new.clone());
+        log::status_changed(before.as_deref().unwrap_or(&old), &new);
         deps.metrics.status_changed(before.as_deref().unwrap_or(&old), &new, self.handle().seen_since);
         (object, crate::model::status_patch::difference(&old, &new))
     }

@@ -152,7 +152,7 @@ impl Cgroups {
                     ("TasksMax", pids.unwrap_or(u64::MAX)),
                 ];
                 if let Err(error) = slices::make(&name, &properties) {
-                    tracing::warn!(name, %error, "slice");
+                    tracing::warn!(name, %error, "failed to create a systemd slice for pods");
                 }
             }
             return;
@@ -163,15 +163,19 @@ impl Cgroups {
             (format!("{}/besteffort", self.pods), CPU_SHARES_MIN),
         ] {
             if let Err(error) = self.make(&path).and_then(|()| self.set_shares(&path, shares)) {
-                tracing::warn!(path, %error, "control group");
+                tracing::warn!(path, %error, "failed to set up a cgroup for pods");
             }
         }
         if let Err(error) = self.limit_memory(&self.pods, memory) {
-            tracing::warn!(path = self.pods, %error, "limiting the memory of all pods together");
+            tracing::warn!(
+                path = self.pods,
+                %error,
+                "failed to set the memory limit of the cgroup of all pods"
+            );
         }
         let pids = self.pids_total.map_or_else(|| "max".to_owned(), |pids| pids.to_string());
         if let Err(error) = self.write("pids", &self.pods, "pids.max", &pids) {
-            tracing::warn!(path = self.pods, %error, "limiting the processes of all pods together");
+            tracing::warn!(path = self.pods, %error, "failed to set the PID limit of the cgroup of all pods");
         }
     }
 
@@ -297,7 +301,11 @@ impl Cgroups {
         totals.cpu_limit = totals.cpu_limit.filter(|_| self.has_cpu_quota(pod));
         let dir = self.pod_dir("memory", pod);
         if let Err(error) = check_memory_limit("pod".to_owned(), dir.as_deref(), totals.memory_limit) {
-            tracing::warn!(pod = spec::name(pod), %error, "the pod keeps its memory limit");
+            tracing::warn!(
+                pod = spec::name(pod),
+                %error,
+                "failed to lower the pod's memory limit; keeping the old limit"
+            );
             totals.memory_limit = error.old_limit.map(|limit| limit as i64);
         }
         if self.systemd {
@@ -372,7 +380,7 @@ impl Cgroups {
     fn remove(&self, path: String) {
         if self.systemd {
             if let Err(error) = slices::remove(&path) {
-                tracing::warn!(name = path, %error, "removing a pod's slice");
+                tracing::warn!(name = path, %error, "failed to remove a pod's systemd slice");
             }
             if let Some(base) = self.controller("hugetlb").filter(|_| !self.v2) {
                 remove_tree(&base.join(slice_path(&path)));

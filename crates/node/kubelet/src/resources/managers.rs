@@ -87,7 +87,11 @@ impl Managers {
             && self.alignment.is_active()
             && observed.running().next().is_some()
         {
-            tracing::warn!(pod = spec::name(pod), refusal.message, "the running pod keeps what it has");
+            tracing::warn!(
+                pod = spec::name(pod),
+                error = refusal.message,
+                "failed to allocate exclusive resources to a running pod; it keeps its current CPUs and memory"
+            );
             return Ok(());
         }
         // The next pod may be waiting for the lock already.

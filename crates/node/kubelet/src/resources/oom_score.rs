@@ -15,7 +15,11 @@ const BEST_EFFORT: i64 = 1000;
 /// Sets the score of this process. The containerd that it starts inherits it; containers get their own.
 pub fn set_own(score: i32) {
     if let Err(error) = write_score(Path::new("/proc/self/oom_score_adj"), score) {
-        tracing::warn!(score, %error, "oomScoreAdj is not applied: the kernel may kill this process before pods");
+        tracing::warn!(
+            score,
+            %error,
+            "failed to apply oomScoreAdj; the kernel may kill this process before pods"
+        );
     }
 }
 

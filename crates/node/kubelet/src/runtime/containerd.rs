@@ -184,7 +184,7 @@ impl Containerd {
         // Reaps containerd if it exits before this process.
         std::thread::Builder::new().name("containerd-wait".into()).stack_size(64 << 10).spawn(move || {
             if let Ok(status) = child.wait() {
-                tracing::warn!(%status, "containerd ended");
+                tracing::warn!(pid, %status, "containerd exited");
             }
         })?;
         self.wait_for_start().await?;
@@ -290,7 +290,7 @@ impl Containerd {
         if answers(&self.endpoint()).await
             && let Err(error) = super::end_pods(&self.endpoint(), |_| true).await
         {
-            tracing::warn!(%error, "listing pods to end them");
+            tracing::warn!(%error, "failed to list the pods to stop; their containers may keep running");
         }
         if let Some(pid) = self.running_pid() {
             stop_process(pid, Duration::from_secs(10)).await;

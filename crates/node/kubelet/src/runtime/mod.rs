@@ -38,10 +38,10 @@ pub async fn end_pods(endpoint: &str, chosen: impl Fn(&str) -> bool) -> cri::Res
         let cri = cri.clone();
         tasks.spawn(async move {
             if let Err(error) = cri.stop_sandbox(&sandbox.id).await {
-                tracing::warn!(sandbox = %sandbox.id, %error, "stopping");
+                tracing::warn!(sandbox = %sandbox.id, %error, "failed to stop a pod's sandbox");
             }
             if let Err(error) = cri.remove_sandbox(&sandbox.id).await {
-                tracing::warn!(sandbox = %sandbox.id, %error, "removing");
+                tracing::warn!(sandbox = %sandbox.id, %error, "failed to remove a pod's sandbox");
             }
         });
     }

@@ -185,7 +185,11 @@ pub async fn mark_interrupted(instance: &Instance) {
     if !instance.log_path.is_empty()
         && let Err(error) = blocking(move || std::fs::write(path, id)).await
     {
-        tracing::warn!(container = instance.id, %error, "failed to record that a container is interrupted");
+        tracing::warn!(
+            container = instance.id,
+            %error,
+            "failed to record that the kubelet stops this container; exit code 0 may be taken for success"
+        );
     }
 }
 

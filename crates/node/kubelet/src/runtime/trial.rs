@@ -73,7 +73,7 @@ pub async fn run(cri: &Cri, pod: Pod<'_>) -> Result<(), Error> {
     let outcome = run_pod(cri, pod).await;
     // What an earlier candidate cannot remove says nothing about this one.
     if let Err(error) = remove_sandboxes(cri, PURPOSE).await {
-        tracing::warn!(%error, "failed to remove a trial pod");
+        tracing::warn!(%error, "failed to remove the trial pod that tested the container runtime");
     }
     outcome
 }

@@ -119,7 +119,7 @@ async fn accept<F>(
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => stream,
                 Err(error) => {
-                    tracing::warn!(%error, "accepting a connection");
+                    tracing::warn!(%error, "failed to accept a connection to the kubelet API");
                     if !deps.tasks.pause(Duration::from_millis(100)).await {
                         return;
                     }

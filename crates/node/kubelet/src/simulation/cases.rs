@@ -888,3 +888,34 @@ fn a_static_pod_is_replaced_while_the_api_hangs() {
         sim.world().api.hangs = true;
     }
 }
+
+#[test]
+fn the_debug_log_names_the_pod_explains_a_restart_and_is_silent_once_the_pod_is_healthy() {
+    // With a single subscriber, tracing lets the thread that first reaches a log call disable it for all threads.
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_ansi(false).with_max_level(tracing::Level::DEBUG);
+    let _logging = tracing::subscriber::set_default(subscriber.with_writer(file.reopen().unwrap()).finish());
+    let pod_log = || {
+        let log = std::fs::read_to_string(file.path()).unwrap();
+        let lines = log.lines().filter(|line| line.contains("pod_worker{pod=default/alpha}"));
+        lines.collect::<Vec<_>>().join("\n")
+    };
+
+    let mut sim = running(spec(json!({"livenessProbe": exec("liveness", 10, 1)}), json!({})));
+    sim.run(120_000);
+    let log = pod_log();
+    for decision in [
+        "admitted the pod",
+        r#"the probe failed container="main" probe="Liveness""#,
+        r#"stopping the container container="main" reason="Container main failed liveness probe"#,
+        r#"starting the container container="main" kind=Main restarts=1"#,
+        r#"the pod's phase changed from="Pending" to="Running""#,
+    ] {
+        assert!(log.contains(decision), "{decision:?} is not in:\n{log}");
+    }
+
+    sim.run(120_000);
+    assert_eq!(pod_log(), log);
+    sim.end();
+}

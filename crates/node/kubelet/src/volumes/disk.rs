@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nix::mount::{MntFlags, MsFlags};
 use nix::sys::statvfs::{FsFlags, statvfs};
+use tracing::Instrument;
 
 use super::mounter::Mounter;
 use crate::host::locks::Locks;
@@ -85,14 +86,14 @@ async fn is_empty(mounter: &Mounter, device: &str) -> Result<bool, Error> {
 async fn prepare(mounter: &Mounter, device: &Path, fs_type: &str) -> Result<(), Error> {
     let (mounter, device, fs_type) = (mounter.clone(), device.display().to_string(), fs_type.to_owned());
     let guard = PREPARING.lock(&device).await;
-    let task = tokio::spawn(async move {
+    let work = async move {
         let _guard = guard;
         match is_empty(&mounter, &device).await? {
             true => format(&mounter, &device, &fs_type).await,
             false => check(&mounter, &device).await,
         }
-    });
-    task.await.map_err(io::Error::other)?
+    };
+    tokio::spawn(work.in_current_span()).await.map_err(io::Error::other)?
 }
 
 /// Whether a disk is being formatted or checked, perhaps for a pod that has ended.
@@ -123,7 +124,7 @@ async fn check(mounter: &Mounter, device: &str) -> Result<(), Error> {
         Ok((code, output)) => {
             tracing::warn!(device, code, output, "fsck repaired a disk, or could not check it")
         }
-        Err(error) => tracing::warn!(device, %error, "mounting a disk that is not checked"),
+        Err(error) => tracing::warn!(device, %error, "failed to run fsck; mounting the disk unchecked"),
     }
     Ok(())
 }

@@ -122,7 +122,15 @@ impl PodVolumes {
             if self.mounted.get(&volume.name).is_some_and(|known| known.plugin == HOST_PATH) {
                 continue;
             }
-            let mut fail = |step, message| {
+            if !mounted {
+                tracing::debug!(volume = volume.name, "setting up a volume");
+            }
+            let mut fail = |step, message: String| {
+                if mounted {
+                    tracing::debug!(volume = volume.name, error = %message, "failed to refresh a volume");
+                } else {
+                    tracing::debug!(volume = volume.name, reason = %message, "waiting for a volume");
+                }
                 failures.push(Failure { volume: volume.name.clone(), step, mounted, message })
             };
             let claim = match claims::resolve(&deps.client, pod, volume).await {
@@ -140,6 +148,7 @@ impl PodVolumes {
             if !mounted && step == Step::SetUp {
                 deps.metrics.volume_operation(&plugin, "volume_mount", started_at.elapsed(), outcome.is_ok());
                 if outcome.is_ok() {
+                    tracing::debug!(volume = volume.name, %plugin, "the volume is ready");
                     deps.metrics.volume_ready(&plugin, handle.seen_since.elapsed());
                 }
             }

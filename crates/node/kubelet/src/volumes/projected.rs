@@ -85,7 +85,10 @@ impl Setup<'_> {
             let fresh = in_memory::ensure(&self.deps.mounter, &path, is_in_use)?;
             let is_adopted = is_in_use && !self.handle.volumes().contains_key(name);
             if is_adopted && !self.deps.mounter.is_mount_point(&path)? {
-                tracing::warn!(volume = %path.display(), "this volume stays on the disk until its pod is restarted");
+                tracing::warn!(
+                    volume = %path.display(),
+                    "a volume that belongs in memory (tmpfs) stays on the disk until its pod is restarted"
+                );
             }
             fresh
         } else {
@@ -231,7 +234,12 @@ impl Setup<'_> {
                 let Some(old) = self.tokens.get_mut(&key).filter(|old| now < old.expires) else {
                     return Err(error.into());
                 };
-                tracing::warn!(pod = self.handle.name, volume, %error, "failed to renew a token");
+                tracing::warn!(
+                    pod = self.handle.name,
+                    volume,
+                    %error,
+                    "failed to renew a service account token"
+                );
                 (old.issued_at, old.refresh_at) = (old.issued_at.min(now), now + RENEWAL_INTERVAL_MIN);
                 return Ok(old.text.clone());
             }

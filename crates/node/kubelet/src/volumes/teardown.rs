@@ -30,7 +30,7 @@ pub async fn pod(deps: &Dependencies, uid: &str) -> Result<(), super::csi::Error
     let (unpublished, removed) = futures::join!(super::csi::volumes::tear_down(&deps.csi, uid), own);
     if let Err(error) = removed {
         // Removing the pod's directory tries again.
-        tracing::warn!(uid, %error, "failed to remove a pod's own volumes");
+        tracing::warn!(uid, %error, "failed to remove a pod's ephemeral volumes");
     }
     let uid = uid.to_owned();
     if unpublished.is_err() {

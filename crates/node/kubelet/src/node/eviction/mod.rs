@@ -85,6 +85,11 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
         let due = watch.observe(&seen, Instant::now());
         let pressure = watch.pressure(Instant::now());
         if std::mem::replace(&mut *deps.node.pressure.lock(), pressure) != pressure {
+            tracing::debug!(
+                conditions = ?pressure.names(),
+                observed = ?seen.0,
+                "the node's pressure changed"
+            );
             deps.node.changed.notify_one();
         }
         // The reserve file must not itself fill the disk.
@@ -126,6 +131,7 @@ async fn reclaim(
     due: &[Threshold],
     seen: &Observations,
 ) -> bool {
+    tracing::debug!(?threshold, observed = ?seen.0, "an eviction threshold is met");
     let resource = threshold.signal.resource();
     let message = format!("Attempting to reclaim {resource}");
     deps.events.warning(&deps.node.reference(), "EvictionThresholdMet", message);
@@ -151,7 +157,11 @@ async fn reclaim(
     let mut candidates = match measure.candidates(deps).await {
         Ok(candidates) => candidates,
         Err(error) => {
-            tracing::warn!(resource, %error, "the node is low on a resource, and pods' usage is not known");
+            tracing::warn!(
+                resource,
+                %error,
+                "the node is low on a resource, but reading the pods' usage failed; no pod is evicted yet"
+            );
             return false;
         }
     };
@@ -160,6 +170,16 @@ async fn reclaim(
         tracing::warn!(resource, "the node is low on a resource, and there is no pod to evict");
         return false;
     };
+    tracing::debug!(
+        pod = victim.pod.handle.name,
+        namespace = victim.pod.handle.namespace,
+        resource,
+        priority = victim.priority,
+        used = victim.used,
+        requested = victim.requested,
+        "the pod ranks first for eviction"
+    );
+
     let own = i64::from(victim.pod.grace);
     let grace = if threshold.is_hard() { 1 } else { own.min(deps.config.eviction.pod_grace_max) };
     deps.metrics.evicted(threshold.signal.name());
@@ -221,7 +241,7 @@ enum Cause {
 }
 
 fn evict(deps: &ReclaimDependencies, victim: &Arc<PodHandle>, cause: Cause, message: String, grace: i64) {
-    tracing::warn!(pod = victim.name, namespace = victim.namespace, message, "evicting a pod");
+    tracing::warn!(pod = victim.name, namespace = victim.namespace, reason = message, "evicting a pod");
     if let Some(pod) = victim.decode() {
         deps.events.warning(&crate::model::events::pod_reference(&pod), "Evicted", message.clone());
     }
@@ -262,7 +282,7 @@ fn may_evict(handle: &PodHandle, pod: &Pod) -> bool {
 /// Releases the reserve if the disk of the kubelet's directory is too full for the runtime to start or to record an exit.
 pub fn make_room(root: &std::path::Path) {
     if free_disk(root).is_some_and(|(free, ..)| free < ROOM) && reserve::release(root) {
-        tracing::warn!("the disk is full; gave up the room that was set aside, so that pods can end");
+        tracing::warn!("the disk is full; deleted the kubelet's reserve file so that pods can terminate");
     }
 }
 

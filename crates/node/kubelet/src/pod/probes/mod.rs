@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, ExecAction, ObjectReference, Pod, Probe};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
+use tracing::Instrument;
 
 use super::Dependencies;
 use super::plan::Unhealthy;
@@ -149,7 +150,7 @@ impl Probes {
                     container: container.clone(),
                     kind,
                 };
-                self.running.insert(key, self.tasks.spawn(task.run()));
+                self.running.insert(key, self.tasks.spawn(task.run().in_current_span()));
             }
         }
         self.running.retain(|key, task| {
@@ -202,6 +203,13 @@ impl Task {
         let delay = Duration::from_secs(
             self.probe.initial_delay_seconds.and_then(|d| u64::try_from(d).ok()).unwrap_or(0),
         );
+        tracing::debug!(
+            container = self.container.name,
+            probe = self.kind.name(),
+            initial_delay = ?delay,
+            "starting to probe the container"
+        );
+
         let due = self.started_at + delay;
         if let Ok(wait) = Duration::try_from(due.duration_since(clock::now())) {
             // The clock may have gone back since the container started.
@@ -222,6 +230,7 @@ impl Task {
             let started_at = Instant::now();
             let Some(outcome) = self.probe_unless_frozen().await else { continue };
             self.count(&outcome, started_at.elapsed());
+            self.log_failure(&outcome);
             let (ok, message) = match outcome {
                 Outcome::Success => (true, String::new()),
                 Outcome::Warning(text) => {
@@ -272,6 +281,13 @@ impl Task {
                 old.map(|o| o.0) != Some(verdict)
             };
             if changed {
+                tracing::debug!(
+                    container = self.container.name,
+                    probe = self.kind.name(),
+                    passing = verdict,
+                    consecutive = successes + failures,
+                    "the probe's result changed"
+                );
                 self.handle.notify();
             }
             match (self.kind, verdict) {
@@ -280,6 +296,22 @@ impl Task {
                 _ => {}
             }
         }
+    }
+
+    /// Logs every failure, so that a debug log which is turned on later still shows why a pod is not ready.
+    fn log_failure(&self, outcome: &Outcome) {
+        let (Outcome::Failure(text) | Outcome::Unknown(text)) = outcome else { return };
+        // A command and its output may contain secrets.
+        let error = match self.probe.exec {
+            Some(_) => "the command failed or timed out; the pod's events have its output",
+            None => text.as_str(),
+        };
+        tracing::debug!(
+            container = self.container.name,
+            probe = self.kind.name(),
+            %error,
+            "the probe failed"
+        );
     }
 
     /// `None` if a backup froze the pod at any time during the probe, whose result then says nothing about the container.

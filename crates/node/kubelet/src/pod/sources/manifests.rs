@@ -41,7 +41,11 @@ pub async fn run(deps: Arc<Dependencies>, pods: Informer<Pod>, all_read: Cancell
     let watch = path.as_deref().and_then(|p| match watch(p) {
         Ok(watch) => Some(watch),
         Err(error) => {
-            tracing::warn!(path = %p.display(), %error, "static pods cannot be watched; they are read now and then");
+            tracing::warn!(
+                path = %p.display(),
+                %error,
+                "failed to watch the static pod path; polling it instead"
+            );
             None
         }
     });
@@ -62,7 +66,7 @@ pub async fn run(deps: Arc<Dependencies>, pods: Informer<Pod>, all_read: Cancell
             errors.extend(remote.pods.values().filter_map(|pod| add(&mut found, url, pod.clone())));
         }
         for error in errors.difference(&reported) {
-            tracing::warn!("{error}");
+            tracing::warn!("failed to load {error}");
         }
         reported = errors;
         // A manifest that states its UID keeps it when it changes. Its pod and mirror go before they are made anew.
@@ -333,7 +337,12 @@ async fn mirror(
         }
         Err(kube::Error::Api(status)) if refusals.is_news(&handle.uid, status.code) => {
             let (pod, namespace, error) = (&handle.name, &handle.namespace, &status.message);
-            tracing::warn!(pod, namespace, error, "a static pod runs, but its mirror pod was refused");
+            tracing::warn!(
+                pod,
+                namespace,
+                error,
+                "failed to create the mirror pod; the static pod runs, but kubectl does not show it"
+            );
             false
         }
         Err(error) => {
@@ -366,7 +375,7 @@ async fn remove_mirror(deps: &Dependencies, mirror: &Encoded) {
     let preconditions = Some(Preconditions { uid: Some(mirror.uid().to_owned()), resource_version: None });
     let params = DeleteParams { grace_period_seconds: Some(0), preconditions, ..DeleteParams::default() };
     if let Err(error) = api.delete(mirror.name(), &params).await {
-        tracing::debug!(pod = mirror.name(), %error, "removing a mirror");
+        tracing::debug!(pod = mirror.name(), %error, "failed to delete a mirror pod");
     }
 }
 

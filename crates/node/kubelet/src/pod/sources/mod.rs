@@ -102,9 +102,10 @@ fn present(deps: &Arc<Dependencies>, pod: Arc<Encoded>) {
     }
     if !crate::model::spec::is_plain_uid(pod.uid()) {
         return tracing::error!(
+            namespace = pod.namespace(),
             pod = pod.name(),
             uid = pod.uid(),
-            "a pod is ignored: its UID cannot name a directory"
+            "ignoring a pod whose UID is not a valid directory name"
         );
     }
     super::worker::start(deps, Arc::new(PodHandle::new(pod, false)));

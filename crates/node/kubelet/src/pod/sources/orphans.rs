@@ -68,9 +68,9 @@ fn subdirectories(dir: &Path) -> Vec<String> {
     directories.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
-fn succeeded(result: Result<(), CriError>) -> bool {
+fn succeeded(uid: &str, result: Result<(), CriError>) -> bool {
     let Some(error) = result.err().filter(|error| !error.is_not_found()) else { return true };
-    tracing::warn!(%error, "failed to remove an orphaned pod from the runtime");
+    tracing::warn!(uid, %error, "failed to remove an orphaned pod from the runtime");
     false
 }
 
@@ -83,8 +83,8 @@ async fn clean_up(deps: &Arc<Dependencies>) -> bool {
     let (mut done, mut running, uids) = (true, Vec::new(), subdirectories(&root.join("pods")));
     for container in &containers {
         let Some(uid) = container.labels.get(POD_UID_LABEL).filter(is_orphan) else { continue };
-        if succeeded(cri.stop_container(&container.id, GRACE_SECONDS).await) {
-            done &= succeeded(cri.remove_container(&container.id).await);
+        if succeeded(uid, cri.stop_container(&container.id, GRACE_SECONDS).await) {
+            done &= succeeded(uid, cri.remove_container(&container.id).await);
         } else {
             // It may still use its volumes and devices.
             running.push(uid);
@@ -94,8 +94,8 @@ async fn clean_up(deps: &Arc<Dependencies>) -> bool {
     for sandbox in &sandboxes {
         let Some(uid) = sandbox.labels.get(POD_UID_LABEL).filter(is_orphan) else { continue };
         tracing::info!(sandbox = sandbox.id, uid, "cleaning up an orphaned pod");
-        done &= succeeded(cri.stop_sandbox(&sandbox.id).await);
-        done &= succeeded(cri.remove_sandbox(&sandbox.id).await);
+        done &= succeeded(uid, cri.stop_sandbox(&sandbox.id).await);
+        done &= succeeded(uid, cri.remove_sandbox(&sandbox.id).await);
     }
     let is_stopped = |uid: &String| is_orphan(&uid) && !running.contains(&uid);
     // A pod gets its cgroup first, so it may have any of these without the others.

@@ -32,7 +32,7 @@ pub async fn run(deps: Arc<Dependencies>, orphans: Arc<Notify>) {
                 None
             }
             Some(Err(error)) => {
-                tracing::debug!(%error, "listing the runtime's containers");
+                tracing::debug!(%error, "failed to list the runtime's containers");
                 (listed_at.elapsed() >= UNLISTED_MAX)
                     .then(|| format!("container runtime does not list its pods: {error}"))
             }

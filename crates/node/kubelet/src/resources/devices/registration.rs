@@ -58,7 +58,11 @@ pub(crate) async fn run(registrar: Arc<Registrar>) {
     let listener = match grpc::listen(&directory.join(SOCKET)) {
         Ok(listener) => listener,
         Err(error) => {
-            tracing::error!(%error, directory = %directory.display(), "device plugins cannot register");
+            tracing::error!(
+                %error,
+                directory = %directory.display(),
+                "failed to open the registration socket; device plugins cannot register"
+            );
             return;
         }
     };

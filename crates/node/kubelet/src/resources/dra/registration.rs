@@ -195,7 +195,9 @@ pub(crate) async fn delete_slices(registrar: &Registrar, driver: Option<&str>) {
         match deleted {
             Ok(_) => return,
             Err(kube::Error::Api(status)) if status.code == 404 => return,
-            Err(error) => tracing::debug!(error = api_message(&error), selector, "deleting ResourceSlices"),
+            Err(error) => {
+                tracing::debug!(error = api_message(&error), selector, "failed to delete ResourceSlices")
+            }
         }
         if !registrar.tasks.pause(RETRY).await {
             return;
@@ -228,7 +230,11 @@ async fn follow_health(
             };
             match reports.await {
                 Err(status) if status.code() == Code::Unimplemented => return,
-                Err(status) => tracing::debug!(driver, error = grpc::describe(&status), "devices' health"),
+                Err(status) => tracing::debug!(
+                    driver,
+                    error = grpc::describe(&status),
+                    "failed to watch the health of a DRA driver's devices"
+                ),
                 Ok(()) => {}
             }
             // A dead instance must not keep erasing what its successor reports.

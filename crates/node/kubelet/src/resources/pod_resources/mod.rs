@@ -24,7 +24,11 @@ pub(crate) async fn run(root: std::path::PathBuf, managers: Arc<Managers>, shutd
     let listener = match grpc::listen(&socket) {
         Ok(listener) => listener,
         Err(error) => {
-            tracing::error!(%error, socket = %socket.display(), "the pod-resources API is not served");
+            tracing::error!(
+                %error,
+                socket = %socket.display(),
+                "failed to listen on the socket of the pod-resources API"
+            );
             return;
         }
     };

@@ -63,7 +63,7 @@ pub async fn follow(cri: Cri, shutdown: CancellationToken, notify: impl Fn(Event
                 // Log an outage only once, however long it lasts.
                 interrupted &= began.elapsed() < Duration::from_secs(5);
                 if !std::mem::replace(&mut interrupted, true) {
-                    tracing::warn!(%error, "runtime events interrupted");
+                    tracing::warn!(%error, "lost the container runtime's event stream; reconnecting");
                 }
                 notify(Event::Interrupted);
                 tokio::select! {

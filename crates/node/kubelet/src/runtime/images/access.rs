@@ -216,7 +216,9 @@ fn read_all<T: DeserializeOwned>(directory: &Path) -> Result<Vec<T>> {
         let read = fs::read(&path).map_err(anyhow::Error::from);
         match read.and_then(|text| Ok(serde_json::from_slice(&text)?)) {
             Ok(record) => all.push(record),
-            Err(error) => tracing::warn!(path = %path.display(), %error, "an image's record cannot be read"),
+            Err(error) => {
+                tracing::warn!(path = %path.display(), %error, "failed to read an image pull record")
+            }
         }
     }
     Ok(all)
@@ -271,7 +273,7 @@ impl ImageAccess {
         if let Err(error) =
             written.and_then(|text| crate::host::files::replace(&self.path(kind, name), &text))
         {
-            tracing::warn!(image = name, %error, "recording the pull of an image");
+            tracing::warn!(image = name, %error, "failed to write an image pull record");
             return false;
         }
         true
@@ -280,7 +282,7 @@ impl ImageAccess {
     fn remove(&self, kind: &str, name: &str) {
         match fs::remove_file(self.path(kind, name)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!(image = name, %error, "removing the record of an image");
+                tracing::warn!(image = name, %error, "failed to remove an image pull record");
             }
             _ => {}
         }

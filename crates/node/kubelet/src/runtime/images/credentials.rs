@@ -66,7 +66,7 @@ pub async fn of<'a, E: std::fmt::Display, F: Future<Output = Result<Option<(Stri
                 images.events.warning(&pod_reference(pod), "FailedToRetrieveImagePullSecret", text);
             }
             Err(error) => {
-                tracing::debug!(%error, secret = name, "image pull secret");
+                tracing::debug!(%error, secret = name, "failed to read an image pull secret");
                 out.is_incomplete = true;
             }
         }
@@ -284,7 +284,12 @@ impl Plugins {
                 }
                 Err(error) => {
                     let error = format!("{error:#}");
-                    tracing::warn!(plugin = plugin.name, image, error, "no credentials from a plugin");
+                    tracing::warn!(
+                        plugin = plugin.name,
+                        image,
+                        error,
+                        "failed to get credentials from an image credential provider"
+                    );
                 }
             }
         }

@@ -106,6 +106,7 @@ impl Images {
                 let message = format!(
                     "Container image \"{wanted}\" already present on machine and can be accessed by the pod"
                 );
+                tracing::debug!(image = wanted, policy, "the image is already on the node");
                 self.events.normal(reference, "Pulled", message);
                 self.used.lock().insert(image.id.clone(), now);
                 return Ok(image);
@@ -129,6 +130,13 @@ impl Images {
         let of_node = self.plugins.ask(&name).await;
         credentials.extend(of_node.into_iter().map(|login| Credential { login, secret: None }));
         self.events.normal(reference, "Pulling", format!("Pulling image \"{wanted}\""));
+        tracing::debug!(
+            image = wanted,
+            policy,
+            credentials = credentials.len(),
+            queued_behind_other_pulls = self.serial.available_permits() == 0,
+            "pulling the image"
+        );
         let requested = Instant::now();
         let (mut pull, result) = {
             let _guard = self.serial.acquire().await;
@@ -160,6 +168,7 @@ impl Images {
         };
         match pulled {
             Ok((image, took)) => {
+                tracing::debug!(image = wanted, bytes = image.size, ?took, "pulled the image");
                 self.failed.lock().remove(&key);
                 self.events.normal(
                     reference,

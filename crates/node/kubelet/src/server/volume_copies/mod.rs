@@ -28,7 +28,11 @@ pub fn clean_up(deps: &Dependencies) {
     for directory in volume_copy::clean_up(&deps.config.local_volumes_dir) {
         std::thread::spawn(move || {
             if let Err(error) = remove_tree(&directory) {
-                tracing::warn!(directory = %directory.display(), %error, "failed to delete an unfinished copy");
+                tracing::warn!(
+                    directory = %directory.display(),
+                    %error,
+                    "failed to delete an unfinished copy of a volume"
+                );
             }
         });
     }
@@ -98,7 +102,11 @@ impl volume_copy::Node for ThisNode {
         if capacity > 0
             && let Err(error) = project_quota::limit(directory, capacity)
         {
-            tracing::warn!(%error, "a copied volume's size is not limited: setting its project quota failed");
+            tracing::warn!(
+                directory = %directory.display(),
+                %error,
+                "a copied volume's size is not limited: setting its project quota failed"
+            );
         }
     }
 

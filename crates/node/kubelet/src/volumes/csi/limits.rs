@@ -36,7 +36,11 @@ pub async fn run(csi: Arc<Csi>) {
         for name in names {
             let last = *updated.entry(name.clone()).or_insert_with(Instant::now);
             if let Err(error) = update_if_due(&csi, &name, last, &mut updated).await {
-                tracing::debug!(driver = name, %error, "the node's limit of volumes was not updated");
+                tracing::debug!(
+                    driver = name,
+                    %error,
+                    "failed to update the CSI driver's volume limit for this node"
+                );
             }
         }
     }
@@ -74,7 +78,11 @@ pub async fn check(csi: &Csi, pod: &Pod, driver: (&str, &CSIDriverSpec), status:
     csi.events.warning(&pod_reference(pod), EXCEEDED, message.clone());
     handle.set_verdict(Verdict { reason: EXCEEDED.into(), message, disruption: false }, None);
     if let Err(error) = registration::refresh(csi, driver.0).await {
-        tracing::warn!(driver = driver.0, %error, "the node's limit of volumes was not updated");
+        tracing::warn!(
+            driver = driver.0,
+            %error,
+            "failed to update the CSI driver's volume limit for this node"
+        );
     }
 }
 

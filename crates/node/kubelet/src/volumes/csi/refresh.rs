@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
+use tracing::Instrument;
 
 use super::{Csi, Error};
 use crate::model::events::pod_reference;
@@ -33,12 +34,12 @@ pub(super) fn start(csi: &Csi, pod: &Pod, volume: &str, work: BoxFuture<'static,
             Ok(_) | Err(Error::ShuttingDown) => {}
             // Usual just after the kubelet's start, and so not worth an event.
             Err(error @ Error::NotRegistered(_)) => {
-                tracing::info!(volume = name, %error, "a volume was not published again")
+                tracing::info!(volume = name, %error, "failed to republish a CSI volume; will retry")
             }
             Err(error) => events.warning(&reference, "FailedMount", setup_message(&name, &error)),
         }
     });
-    of_pod.insert(volume.to_owned(), csi.tasks.spawn(task));
+    of_pod.insert(volume.to_owned(), csi.tasks.spawn(task.in_current_span()));
 }
 
 /// Ends a pod's refreshes, so that none publishes a volume after its teardown.

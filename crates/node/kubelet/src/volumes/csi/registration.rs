@@ -84,7 +84,7 @@ async fn refresh_until_done(csi: Arc<Csi>, name: String) {
     loop {
         match refresh(&csi, &name).await {
             Ok(()) | Err(Error::NotRegistered(_)) => return,
-            Err(error) => tracing::warn!(driver = name, %error, "failed to enter the driver in the CSINode"),
+            Err(error) => tracing::warn!(driver = name, %error, "failed to add the driver to the CSINode"),
         }
         tokio::time::sleep(RETRY).await;
     }

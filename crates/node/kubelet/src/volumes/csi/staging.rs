@@ -176,7 +176,7 @@ pub fn release(csi: &Arc<Csi>, volume: Volume) {
                 driver = volume.driver,
                 volume = volume.handle,
                 %error,
-                "a volume was not unstaged"
+                "failed to unstage a CSI volume"
             );
             if csi.tasks.shutdown.run_until_cancelled(tokio::time::sleep(delays.next_delay())).await.is_none()
             {

@@ -86,7 +86,12 @@ impl Host {
         }
         let Some(first) = paths.first() else { return Err(last_error) };
         if !pending.is_empty() {
-            tracing::warn!(error = %last_error, "an iSCSI disk is attached without some of its paths");
+            tracing::warn!(
+                iqn = disk.iqn,
+                lun = disk.lun,
+                error = %last_error,
+                "an iSCSI disk is attached without some of its paths"
+            );
         }
         let deadline = Instant::now() + timeout;
         loop {
@@ -212,7 +217,7 @@ impl Host {
             let deleted =
                 self.admin(&["-m", "iface", "-I", &disk.interface], &["-o", "delete"], &NOTHING_FOUND).await;
             if let Err(error) = deleted {
-                tracing::warn!(%error, "failed to delete an iSCSI interface");
+                tracing::warn!(interface = disk.interface, %error, "failed to delete an iSCSI interface");
             }
         }
         Ok(())

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument;
 
 use self::renewal::Renewal;
 use self::request::Requester;
@@ -124,7 +125,7 @@ fn start(deps: &Dependencies, handle: &Arc<PodHandle>, pod: &Pod) -> Vec<Source>
                 metrics: deps.metrics.clone(),
                 outcome: sender,
             };
-            let _task = AbortOnDropHandle::new(tokio::spawn(renewal.run()));
+            let _task = AbortOnDropHandle::new(tokio::spawn(renewal.run().in_current_span()));
             sources.push(Source {
                 volume: volume.name.clone(),
                 index,
