@@ -86,6 +86,7 @@ impl Following {
         for (name, addresses) in known.iter().filter_map(|(_, named)| named.as_ref()) {
             addresses.iter().for_each(|address| names.add(name, *address));
         }
+        tracing::debug!(nodes = known.len(), "updating the DNS records of nodes");
         *self.shared.nodes.write() = names;
         self.shared.clients.set_nodes(known.into_iter().flat_map(|(addresses, _)| addresses));
     }
@@ -103,6 +104,10 @@ impl Following {
         if let Some(data) = self.custom_map.get_typed(NAMESPACE, CUSTOM_CONFIG_MAP).and_then(|map| map.data) {
             settings.add_custom(&data, &self.shared.zone, &own);
         }
+        tracing::debug!(
+            invalid_entries = settings.problems.len() + settings.custom_problems.len(),
+            "applying the DNS ConfigMaps and clearing the cache"
+        );
         *self.shared.settings.write() = settings;
         self.shared.forwarder.forget();
     }
@@ -116,7 +121,9 @@ impl Following {
     fn report_on(&self, informer: &Informer<ConfigMap>, name: &str, problems: &[String]) {
         let problems = problems.join("; ");
         if let Some(map) = informer.get_typed(NAMESPACE, name).filter(|_| !problems.is_empty()) {
-            tracing::warn!("leaving out entries of the ConfigMap {NAMESPACE}/{name}: {problems}");
+            tracing::warn!(
+                "ignoring invalid or unsupported entries of the ConfigMap {NAMESPACE}/{name}: {problems}"
+            );
             self.events.warning(&reference(&map), "InvalidSettings", format!("Left out: {problems}"));
         }
     }

@@ -290,13 +290,24 @@ impl Index {
     }
 
     pub fn apply_service(&mut self, object: &Encoded, exists: bool) {
+        let _span = tracing::debug_span!("sync_service", service = %object.key()).entered();
         let service = if exists { Service::decode(&object.body) } else { None };
+        match &service {
+            Some(service) => tracing::debug!(kind = ?service.kind, "updating the Service's DNS records"),
+            None => tracing::debug!("removing the Service's DNS records"),
+        }
         self.put_service(object.namespace(), object.name(), service);
     }
 
     pub fn apply_slice(&mut self, object: &Encoded, exists: bool) {
+        let _span = tracing::debug_span!("sync_endpoints", slice = %object.key()).entered();
         let owner = object.attributes.label(SERVICE_NAME_LABEL).filter(|_| exists);
         let of = owner.and_then(|service| Some((service, Slice::decode(&object.body)?)));
+        tracing::debug!(
+            service = owner,
+            ready = of.as_ref().map_or(0, |(_, slice)| slice.endpoints.len()),
+            "updating the DNS records of endpoints"
+        );
         self.put_slice(object.namespace(), object.name(), of);
     }
 }

@@ -243,6 +243,13 @@ impl Network {
         if self.peers.get(node) == peer.as_ref() {
             return Ok(());
         }
+        tracing::debug!(
+            node,
+            from = ?self.peers.get(node).map(|old| (old.subnet, old.public_ip)),
+            to = ?peer.as_ref().map(|new| (new.subnet, new.public_ip)),
+            "changing the route to the node's pods"
+        );
+
         if matches!(self.backend, Backend::Vxlan { .. })
             && peer.as_ref().is_some_and(|peer| self.tunnelled(peer))
         {

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Node as ApiNode;
 use kube::api::{Patch, PatchParams};
 use netlink::route::Netlink;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use crate::backend::{self, Network};
 use crate::config::Config;
@@ -83,10 +84,15 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
             }
         };
         let Some(name) = key else { return Ok(()) };
-        match daemon.sync_node(&name, &mut rules).await {
+        let span = tracing::debug_span!("sync_node", node = %name);
+        match daemon.sync_node(&name, &mut rules).instrument(span).await {
             Ok(()) => queue.forget(&name),
             Err(error) => {
-                tracing::warn!(node = name, error = format!("{error:#}"), "will be retried");
+                tracing::warn!(
+                    node = name,
+                    error = format!("{error:#}"),
+                    "failed to sync the pod network for a node; will retry"
+                );
                 queue.add_rate_limited(name.clone());
             }
         }
@@ -170,7 +176,10 @@ impl Daemon {
     async fn catch_up(&mut self, rules: &mut Rules) {
         if let Err(error) = self.sync_own_node(rules).await {
             // It is in the queue as well and will be retried from there.
-            tracing::warn!(error = format!("{error:#}"), "the network of this node is not up yet");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to set up this node's pod network; will retry"
+            );
         }
     }
 
@@ -200,6 +209,7 @@ impl Daemon {
         let now = k8s_openapi::jiff::Timestamp::now();
         let now = k8s_openapi::jiff::Timestamp::from_second(now.as_second()).unwrap_or(now).to_string();
         if let Some(patch) = node.patch(self.config.backend, &own.collect::<Vec<_>>(), &now) {
+            tracing::debug!(pod_cidrs = ?pod_network.leases, "publishing the pod network on the Node");
             self.api
                 .patch_status(&self.config.node_name, &PatchParams::default(), &Patch::Strategic(&patch))
                 .await
@@ -293,7 +303,7 @@ impl Daemon {
             Some(error) if families.is_empty() => return Err(error),
             Some(error) => tracing::warn!(
                 error = format!("{error:#}"),
-                "pods of this node reach those of other nodes in one IP family only: the node has no address of the other"
+                "this node has an address in only one IP family; its pods reach other nodes in that family only"
             ),
             None => {}
         }

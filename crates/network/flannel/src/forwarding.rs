@@ -34,7 +34,11 @@ pub fn enable(family: Family, netlink: &mut Netlink) -> anyhow::Result<()> {
     }
     for path in BRIDGE_FILTERS {
         if let Err(error) = std::fs::write(path, "1") {
-            tracing::warn!(path, %error, "pods on one node may not reach each other through services");
+            tracing::warn!(
+                path,
+                %error,
+                "failed to set a sysctl; pods on this node may not reach each other through Services"
+            );
         }
     }
     Ok(())
@@ -51,7 +55,7 @@ pub fn restore(family: Family) -> anyhow::Result<()> {
 
     tracing::warn!(
         path,
-        "another program turned off a setting that pods need; turning it on again. Look for it in /etc/sysctl.d"
+        "another program turned off a sysctl that pods need; turning it on again. Look for it in /etc/sysctl.d"
     );
     enable(family, &mut Netlink::open().context("opening netlink")?)
 }

@@ -30,7 +30,7 @@ impl Links {
     pub fn open() -> Links {
         let groups = [GROUP_LINK, GROUP_IPV4_ADDRESS, GROUP_IPV4_ROUTE, GROUP_IPV6_ADDRESS, GROUP_IPV6_ROUTE];
         let events = Events::open(Protocol::Route, &groups)
-            .inspect_err(|error| tracing::warn!(%error, "routes that disappear will not be restored"));
+            .inspect_err(|error| tracing::warn!(%error, "failed to watch network interfaces; deleted routes to pods will not be restored"));
         Links { events: events.ok() }
     }
 
@@ -42,7 +42,10 @@ impl Links {
                 Ok(true) => return,
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "routes that disappear will no longer be restored");
+                    tracing::warn!(
+                        %error,
+                        "failed to read network interface events; deleted routes to pods will no longer be restored"
+                    );
                     self.events = None;
                 }
             }

@@ -86,7 +86,10 @@ impl Rules {
     async fn accept(&self) {
         let cluster = self.cluster.clone();
         if let Err(error) = blocking(move || host_firewall::apply(&cluster)).await {
-            tracing::warn!(%error, "the host's firewall may block pods: could not add accept rules");
+            tracing::warn!(
+                %error,
+                "failed to add accept rules to the host's firewall, which may block pod traffic"
+            );
         }
     }
 
@@ -112,7 +115,7 @@ impl Rules {
         if std::mem::take(&mut self.is_due)
             && let Err(error) = self.masquerade().await
         {
-            tracing::error!(%error, "could not restore the rules of the pod network; will be retried");
+            tracing::error!(%error, "failed to restore the nftables rules of the pod network; will retry");
         }
         if self.changes.is_empty() {
             return;
@@ -136,7 +139,7 @@ impl Rules {
                 (now, _) => Ok(now),
             })
             .await
-            .inspect_err(|error| tracing::warn!(table = *table, %error, "could not restore rules of pods"))
+            .inspect_err(|error| tracing::warn!(table = *table, %error, "failed to restore the nftables rules of pods"))
             .unwrap_or_default();
         }
         if !self.leases.is_empty() {

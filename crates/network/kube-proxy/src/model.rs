@@ -114,7 +114,7 @@ impl Service {
         }
         let typed: core::Service = object
             .decode()
-            .map_err(|error| tracing::warn!(service = object.key(), %error, "skipping a service that does not decode"))
+            .map_err(|error| tracing::warn!(service = object.key(), %error, "failed to decode a Service; ignoring it"))
             .ok()?;
         Service::of(&typed)
     }
@@ -229,7 +229,7 @@ impl Slice {
     pub fn decode(object: &Encoded, node: &str) -> Option<Slice> {
         let typed: EndpointSlice = object
             .decode()
-            .map_err(|error| tracing::warn!(slice = object.key(), %error, "skipping an endpoint slice that does not decode"))
+            .map_err(|error| tracing::warn!(slice = object.key(), %error, "failed to decode an EndpointSlice; ignoring it"))
             .ok()?;
         Slice::of(&typed, node)
     }

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use crate::categorize::Place;
 use crate::config::Config;
@@ -80,7 +81,13 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
                 Ok(listener) => {
                     servers.spawn(plain::serve(listener, handler, shutdown.clone()));
                 }
-                Err(error) => tracing::warn!(%error, "continuing without this listener"),
+                Err(error) => {
+                    tracing::warn!(
+                        %address,
+                        %error,
+                        "failed to listen on kube-proxy's healthz or metrics address; continuing without it"
+                    )
+                }
             }
         }
     }
@@ -155,6 +162,23 @@ fn configure_connection_tracking(config: &Config) {
 /// A service's key with its current state and endpoints.
 type Change = (String, Option<(Service, Vec<Slice>)>);
 
+fn log_change((key, state): &Change) {
+    let Some((service, slices)) = state else {
+        tracing::debug!(service = key, "the Service needs no rules: it is deleted or not proxied");
+        return;
+    };
+
+    let endpoints = || slices.iter().flat_map(|slice| &slice.endpoints);
+    tracing::debug!(
+        service = key,
+        cluster_ips = ?service.cluster_ips,
+        endpoints = endpoints().count(),
+        ready = endpoints().filter(|endpoint| endpoint.ready).count(),
+        on_this_node = endpoints().filter(|endpoint| endpoint.local).count(),
+        "syncing the Service's rules"
+    );
+}
+
 /// Changes of one IP family that have not been applied yet.
 #[derive(Default)]
 struct Pending {
@@ -184,7 +208,7 @@ impl Proxier {
             let begin = Instant::now();
             let fine = tokio::select! {
                 () = shutdown.cancelled() => return,
-                fine = self.sync() => fine,
+                fine = self.sync().instrument(tracing::debug_span!("sync_services")) => fine,
             };
             if fine && !tracking_configured {
                 configure_connection_tracking(&self.config);
@@ -234,6 +258,7 @@ impl Proxier {
         let portions = std::iter::once(&[][..]).chain(keys.chunks(DECODE_BATCH));
         for keys in portions {
             let changes = self.decode(keys);
+            changes.iter().for_each(log_change);
             for (base, pending) in bases.iter().zip(&mut pending) {
                 self.stage_changes(base, &changes, begin, pending);
             }
@@ -323,12 +348,21 @@ impl Proxier {
             Ok(applied) => {
                 let full = applied == Applied::Whole;
                 self.metrics.synced(begin.elapsed(), full);
-                tracing::debug!(family = family.label(), full, took = ?begin.elapsed(), "rules applied");
+                tracing::debug!(
+                    family = family.label(),
+                    full,
+                    took = ?begin.elapsed(),
+                    "applied the rules for Services"
+                );
                 self.forget_stale(family, pending.udp).await;
                 true
             }
             Err(error) => {
-                tracing::error!(family = family.label(), %error, "the rules could not be applied; will be retried");
+                tracing::error!(
+                    family = family.label(),
+                    %error,
+                    "failed to apply the nftables rules for Services; will retry"
+                );
                 false
             }
         }
@@ -345,7 +379,7 @@ impl Proxier {
         match outcome {
             Ok(Ok(0)) | Err(_) => {}
             Ok(Ok(flows)) => tracing::debug!(flows, "deleted stale UDP conntrack entries"),
-            Ok(Err(error)) => tracing::warn!(%error, "could not delete stale UDP conntrack entries"),
+            Ok(Err(error)) => tracing::warn!(%error, "failed to delete stale UDP conntrack entries"),
         }
     }
 

@@ -83,7 +83,12 @@ impl ClusterPolicy {
     pub fn decode(kind: ClusterKind, object: &Encoded) -> Option<ClusterPolicy> {
         let read = object.decode();
         let read = read.inspect_err(|error| {
-            tracing::warn!(kind = kind.name(), policy = object.name(), %error, "skipping a policy that does not decode");
+            tracing::warn!(
+                kind = kind.name(),
+                policy = object.name(),
+                %error,
+                "failed to decode a policy; it is not enforced"
+            );
         });
         ClusterPolicy::of(kind, read.ok()?)
     }
@@ -280,7 +285,7 @@ impl RuleView {
             tracing::warn!(
                 kind = kind.name(),
                 policy,
-                "a rule names peers in a way that is not supported, such as domainNames: it allows nothing to them"
+                "a rule has an unsupported type of peer, such as domainNames; the rule allows no traffic to that peer"
             );
             // The API requires failing closed: an unknown peer must not allow anything.
             if action != Action::Allow {

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Namespace, Node, Pod as ApiPod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use nftables::{Applied, Driver, Table};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use crate::dirty::{Dirty, Kind};
 use crate::model::{Labels, Pod, Policy};
@@ -117,7 +118,7 @@ impl Controller {
         loop {
             let fine = tokio::select! {
                 () = shutdown.cancelled() => return,
-                fine = self.sync() => fine,
+                fine = self.sync().instrument(tracing::debug_span!("sync_policies")) => fine,
             };
             if !fine {
                 tokio::select! {
@@ -183,6 +184,9 @@ impl Controller {
 
         // The ports come first: an address must be tied to its pod before the policies believe it.
         let mut changes = self.cluster.take_changes();
+        for (object, part) in &changes.policies {
+            tracing::debug!(object, removed = part.is_none(), "syncing the object's network policy rules");
+        }
         if let Some(ports) = &mut self.ports {
             let guard = ports.sync(self.cluster.has_policies(), changes.ports).await;
             changes.policies.push(guard.change(&ports.bridge));
@@ -193,8 +197,12 @@ impl Controller {
         let outcome = self.driver.sync("inet", &difference, || vec![self.table.full().concat()]).await;
         match &outcome {
             Ok(Applied::Nothing) => {}
-            Ok(applied) => tracing::debug!(?applied, took = ?begin.elapsed(), "rules applied"),
-            Err(error) => tracing::error!(%error, "the rules could not be applied; will be retried"),
+            Ok(applied) => {
+                tracing::debug!(?applied, took = ?begin.elapsed(), "applied the network policy rules")
+            }
+            Err(error) => {
+                tracing::error!(%error, "failed to apply the nftables rules for network policies; will retry")
+            }
         }
         outcome.is_ok()
     }

@@ -134,9 +134,13 @@ impl Pod {
     pub fn decode(object: &Encoded) -> Option<Pod> {
         let view: PodView = object
             .decode()
-            .map_err(
-                |error| tracing::warn!(pod = object.key(), %error, "skipping a pod that does not decode"),
-            )
+            .map_err(|error| {
+                tracing::warn!(
+                    pod = object.key(),
+                    %error,
+                    "failed to decode a Pod; network policies ignore it"
+                )
+            })
             .ok()?;
         Pod::of(view)
     }
@@ -293,7 +297,7 @@ impl Policy {
     pub fn decode(object: &Encoded) -> Option<Policy> {
         let typed: networking::NetworkPolicy = object
             .decode()
-            .map_err(|error| tracing::warn!(policy = object.key(), %error, "skipping a policy that does not decode"))
+            .map_err(|error| tracing::warn!(policy = object.key(), %error, "failed to decode a NetworkPolicy; it is not enforced"))
             .ok()?;
         Some(Policy::of(&typed))
     }

@@ -32,7 +32,12 @@ impl PortFilter {
             if self.guard != Some(Guard::Off) {
                 match remove().await {
                     Ok(()) => self.guard = Some(Guard::Off),
-                    Err(error) => tracing::warn!(%error, "failed to remove the rules for the pods' ports"),
+                    Err(error) => {
+                        tracing::warn!(
+                            %error,
+                            "failed to remove the nftables rules for the pods' bridge ports"
+                        )
+                    }
                 }
             }
             return Guard::Off;
@@ -43,7 +48,7 @@ impl PortFilter {
             && self.guard != Some(Guard::AllAddresses)
         {
             tracing::warn!(
-                "pods on this node cannot use multicast or route for others, even if no policy selects them: {error}"
+                "failed to filter the pods' bridge ports, so pods on this node cannot use multicast or route for others, even if no policy selects them: {error}"
             );
         }
         *self.guard.insert(if outcome.is_ok() { Guard::PodAddresses } else { Guard::AllAddresses })

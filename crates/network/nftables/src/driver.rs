@@ -112,7 +112,11 @@ impl Driver {
         self.catch_up();
         let outcome = apply(script).await;
         self.skip_own_events();
-        outcome.inspect_err(|error| tracing::warn!(%error, "could not delete stale chains")).is_ok()
+        outcome
+            .inspect_err(
+                |error| tracing::warn!(table = self.table, %error, "failed to delete stale nftables chains"),
+            )
+            .is_ok()
     }
 
     /// Waits until a sync is due, after a failure or a change by another program. Safe to cancel.
@@ -131,7 +135,12 @@ impl Driver {
     async fn update(&mut self, family: &str, difference: &str) -> bool {
         let Err(error) = self.nft.apply(difference).await else { return true };
         self.failures += 1;
-        tracing::warn!(family, table = self.table, %error, "a transaction failed; replacing the whole table");
+        tracing::warn!(
+            family,
+            table = self.table,
+            %error,
+            "an nftables transaction failed; replacing the whole table"
+        );
         false
     }
 

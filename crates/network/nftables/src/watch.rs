@@ -30,5 +30,8 @@ impl Watch {
 }
 
 fn warn(error: &io::Error) {
-    tracing::warn!(%error, "rules that another program removes will not be restored");
+    tracing::warn!(
+        %error,
+        "failed to watch nftables; rules that another program removes will not be restored"
+    );
 }

@@ -58,7 +58,7 @@ pub async fn run_with(
     if spreader.is_none()
         && let Err(error) = cleanup().await
     {
-        tracing::warn!(%error, "could not remove earlier rules of load balancers");
+        tracing::warn!(%error, "failed to remove old nftables rules of load balancers");
     }
     let mut neighbours = Neighbours::new(config.node_ips.clone());
     loop {
@@ -87,7 +87,10 @@ pub async fn run_with(
         if let Some(spreader) = &mut spreader
             && let Err(error) = spreader.sync(&balancers).await
         {
-            tracing::error!(%error, "cannot spread the connections of load balancers; will be retried");
+            tracing::error!(
+                %error,
+                "failed to apply the rules that spread load balancer connections over nodes; will retry"
+            );
         }
         neighbours.announce(own);
         tokio::select! {

@@ -15,6 +15,7 @@ use memchr::memmem;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use crate::other_controller::{ADVICE, Removals, address_writer, holds_finalizer};
 use crate::plan::{Config, Outcome, Serving, addresses_now, is_wanted, key, plan};
@@ -235,13 +236,14 @@ impl Controller {
         self.refused.retain(|key, _| outcomes.contains_key(key));
         for service in &services {
             let key = key(service);
+            let span = tracing::debug_span!("sync_load_balancer", service = %key);
             let outcome = match outcomes.get(&key) {
-                Some(Outcome::Addresses(addresses)) => self.ensure(service, addresses).await,
-                Some(Outcome::Refused(why)) => self.refuse(service, &key, why).await,
-                None => self.delete(service).await,
+                Some(Outcome::Addresses(addresses)) => self.ensure(service, addresses).instrument(span).await,
+                Some(Outcome::Refused(why)) => self.refuse(service, &key, why).instrument(span).await,
+                None => self.delete(service).instrument(span).await,
             };
             if let Err(error) = outcome {
-                tracing::debug!(service = key, %error, "will be retried");
+                tracing::debug!(service = key, %error, "failed to update the Service's status; will retry");
                 fine = false;
             }
         }
@@ -289,6 +291,8 @@ impl Controller {
         if has_finalizer(service) && now == addresses && is_published && ports::recorded(service) == holds {
             return Ok(());
         }
+
+        tracing::debug!(from = ?now, to = ?addresses, "updating the load balancer's addresses and ports");
         let (events, regarding) = (&self.events, reference(service));
         let first = !has_finalizer(service);
         if first {
@@ -310,6 +314,7 @@ impl Controller {
 
     async fn refuse(&mut self, service: &Service, key: &str, why: &str) -> kube::Result<()> {
         if self.refused.get(key).is_none_or(|before| before != why) {
+            tracing::debug!(reason = why, "the load balancer gets no address");
             let message = format!("Error syncing load balancer: {why}");
             self.events.warning(&reference(service), "SyncLoadBalancerFailed", message);
             self.refused.insert(key.to_owned(), why.to_owned());
@@ -327,6 +332,8 @@ impl Controller {
         if !has_finalizer(service) || is_other_class(service) {
             return Ok(());
         }
+
+        tracing::debug!("removing the load balancer: the Service is deleted or has another type");
         let regarding = reference(service);
         self.events.normal(&regarding, "DeletingLoadBalancer", "Deleting load balancer");
         write(&self.client, service, &[], None, false).await?;

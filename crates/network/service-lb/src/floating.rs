@@ -48,7 +48,11 @@ impl Floating {
 impl Drop for Floating {
     fn drop(&mut self) {
         if let Err(error) = Floating::remove(self.address) {
-            tracing::warn!(address = %self.address, %error, "could not remove an address, which expires by itself");
+            tracing::warn!(
+                address = %self.address,
+                %error,
+                "failed to remove the floating IP address from this node; it will expire by itself"
+            );
         }
     }
 }

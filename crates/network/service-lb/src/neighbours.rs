@@ -121,7 +121,10 @@ impl Neighbours {
         let interfaces = match interfaces() {
             Ok(interfaces) => interfaces,
             Err(error) => {
-                tracing::warn!(%error, "cannot list the interfaces to announce load balancers on");
+                tracing::warn!(
+                    %error,
+                    "failed to list network interfaces; load balancer announcements are not updated"
+                );
                 return;
             }
         };
@@ -157,12 +160,16 @@ async fn answer(
     let arp = match arp_socket(&interface) {
         Ok(arp) => arp,
         Err(error) => {
-            tracing::error!(interface = name, %error, "cannot announce addresses here");
+            tracing::error!(
+                interface = name,
+                %error,
+                "failed to open an ARP socket; load balancer addresses are not announced on this interface"
+            );
             return;
         }
     };
     let mut discovery = Discovery::open(&name, &interface)
-        .inspect_err(|error| tracing::warn!(interface = name, %error, "announcing IPv4 addresses only"))
+        .inspect_err(|error| tracing::warn!(interface = name, %error, "failed to set up IPv6 neighbour discovery; announcing only IPv4 load balancer addresses"))
         .ok();
     let (mut known, mut left): (BTreeSet<IpAddr>, u32) = Default::default();
     let (mut frame, mut message) = ([0; 128], [0; 1500]);
@@ -331,7 +338,11 @@ impl Discovery {
         }
         for group in groups.difference(&self.groups) {
             if let Err(error) = self.socket.join_multicast_v6(group, self.index) {
-                tracing::warn!(%group, %error, "IPv6 neighbour discovery may fail for a load balancer");
+                tracing::warn!(
+                    %group,
+                    %error,
+                    "failed to join a multicast group; IPv6 neighbour discovery may fail for a load balancer"
+                );
             }
         }
         self.groups = groups;

@@ -75,7 +75,11 @@ pub async fn serve_and(
             let mut messages = vec![];
             for (port, outcome) in [(config.http_port, http), (config.https_port, https)] {
                 if let Err(error) = outcome {
-                    tracing::warn!(port, %error, "this node serves no Ingresses, as it cannot listen on the port");
+                    tracing::warn!(
+                        port,
+                        %error,
+                        "failed to listen on the port; this node serves no Ingresses"
+                    );
                     let node = &config.node_name;
                     messages.push(format!(
                         "Node {node} serves no Ingresses: it cannot listen on port {port}: {error}"
@@ -306,6 +310,9 @@ impl Informers {
         used.lock().extend(services.iter().cloned());
         services.extend(services.iter().filter_map(|key| objects::alias(&*self, key)).collect::<Vec<_>>());
         *used.lock() = services;
+
+        let _span = tracing::debug_span!("sync_routes").entered();
+        let served = ingresses.len();
         let attached = attach(&input, &*self);
         let rivals = self.rivals.values();
         let mut warnings: BTreeSet<Warning> = ingresses.iter().flat_map(|i| ports_lost(i, &rivals)).collect();
@@ -313,6 +320,15 @@ impl Informers {
         let mut table = table::make(ingresses, &*self, &attached.claims, &settings);
         warnings.extend(table.warnings);
         table.certificates.extend(attached.certificates);
+        tracing::debug!(
+            ingresses = served,
+            of_other_classes = all.len() - served,
+            ingress_endpoints = table.routes.endpoints().count(),
+            gateway_backends = attached.rules.backends().count(),
+            warnings = warnings.len(),
+            "rebuilt the routing table"
+        );
+
         tables.settings.store(Arc::new(settings));
         resolver.certificates.store(Arc::new(table.certificates));
         tables.rules.store(Arc::new(attached.rules));

@@ -53,7 +53,7 @@ async fn listen(at: SocketAddr, tables: Arc<Tables>) {
         match UdpSocket::bind(at).await {
             Ok(socket) => break Arc::new(socket),
             Err(error) if !std::mem::replace(&mut is_reported, true) => {
-                tracing::warn!(%at, %error, "a UDP listener is not served until its port is free");
+                tracing::warn!(address = %at, %error, "failed to bind a Gateway's UDP listener; will retry");
             }
             Err(_) => tokio::time::sleep(BIND_AGAIN).await,
         }

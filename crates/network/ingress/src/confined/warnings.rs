@@ -38,6 +38,11 @@ impl Reporter {
             let Some(ingress) = ingresses.get(&warning.ingress) else { continue };
             let id = (ingress.metadata.uid.clone(), warning.clone());
             let at = before.remove(&id).filter(|at| at.elapsed() < REPEAT).unwrap_or_else(|| {
+                tracing::debug!(
+                    ingress = warning.ingress,
+                    reason = warning.reason,
+                    "the Ingress is not served as written; its events have the details"
+                );
                 self.events.warning(&reference(*ingress), warning.reason, &warning.message);
                 Instant::now()
             });

@@ -98,7 +98,9 @@ impl Recorder {
         let (has_claims, next) = match self.store(&claims, now).await {
             Ok(record) => (!record.is_empty(), record.next_expiry()),
             Err(error) => {
-                tracing::warn!("failed to record the owners of hosts: {error:#}");
+                tracing::warn!(
+                    "failed to record which namespaces own the Ingress and Gateway hosts: {error:#}"
+                );
                 (true, Some(now + RETRY_SECONDS))
             }
         };

@@ -187,9 +187,13 @@ fn all<T: DeserializeOwned>(informer: &RawInformer) -> Vec<T> {
     let decode = |object: &Arc<Encoded>| {
         let outcome = object.decode();
         outcome
-            .inspect_err(
-                |error| tracing::warn!(key = object.key(), %error, "skipping an object that does not decode"),
-            )
+            .inspect_err(|error| {
+                tracing::warn!(
+                    key = object.key(),
+                    %error,
+                    "failed to decode a Gateway API object; ignoring it"
+                )
+            })
             .ok()
     };
     informer.list(None).iter().filter_map(decode).collect()

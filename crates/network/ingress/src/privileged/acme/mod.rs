@@ -117,7 +117,9 @@ impl Issuer {
         let owners = match self.owners(&ours, &classes).await {
             Ok(owners) => owners,
             Err(error) => {
-                tracing::warn!("no certificate is ordered for now: {error:#}");
+                tracing::warn!(
+                    "failed to find which namespaces own the hosts; no ACME certificate is ordered for now: {error:#}"
+                );
                 return i64::MAX;
             }
         };
@@ -244,7 +246,7 @@ impl Issuer {
                 let message = format!("Secret {} has a new certificate for {hosts}", wanted.secret);
                 self.events.tell(wanted, EventType::Normal, "CertificateIssued", &message);
                 if let Err(error) = self.hold(wanted).await {
-                    tracing::warn!("the namespace of {hosts} was not recorded: {error:#}");
+                    tracing::warn!("failed to record which namespace owns {hosts}: {error:#}");
                 }
             }
             Err(error) => {
