@@ -268,6 +268,13 @@ pub fn decide(
         return Decision::Node(snapshot.nodes[slot].name.clone());
     }
     let feasible = feasible(profile, pod, snapshot, memory);
+    tracing::debug!(
+        nodes = feasible.refused.nodes,
+        feasible = feasible.scores.len(),
+        rejected_by = ?feasible.refused.plugins(),
+        "filtered the nodes"
+    );
+
     match choose(&feasible.scores, tie) {
         Some(slot) => Decision::Node(snapshot.nodes[slot].name.clone()),
         None => Decision::Unschedulable(feasible.refused),
@@ -295,6 +302,12 @@ fn choose_from_caches(
     }
     let rows = memory.rows.get(profile, pod, snapshot);
     let relations = memory.relations.get(profile, pod, snapshot);
+    tracing::debug!(
+        nodes = snapshot.known_nodes(),
+        feasible = rows.feasible_slots().len(),
+        "filtered the nodes, before pod affinity and topology spread"
+    );
+
     let Some(relations) = relations else {
         return rows
             .choose(tie)

@@ -27,6 +27,7 @@ use k8s_openapi::api::resource::v1::ResourceClaim;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, Span};
 
 use self::binding::Placement;
 use self::eviction::Eviction;
@@ -427,6 +428,11 @@ enum Outcome {
     },
 }
 
+/// The span of a pod's scheduling attempt. At error level, so that every warning names the pod.
+fn attempt_span(pod: &Pod) -> Span {
+    tracing::error_span!("schedule", pod = %format_args!("{}/{}", pod.namespace, pod.name))
+}
+
 /// Runs until `shutdown`.
 pub async fn run(
     configuration: Configuration,
@@ -479,7 +485,10 @@ impl Scheduler {
             };
             if let Some(next) = next {
                 match next {
-                    Due::Pod(pod) => self.decide(pod, &mut writes).await,
+                    Due::Pod(pod) => {
+                        let span = attempt_span(&pod);
+                        self.decide(pod, &mut writes).instrument(span).await;
+                    }
                     Due::Group(group, pods) => self.decide_group(&group, pods, &mut writes).await,
                 }
                 continue;
@@ -512,12 +521,18 @@ impl Scheduler {
         let Some(this) = self.reporter(&pod) else { return };
 
         if !pod.gates.is_empty() && this.profile.gates {
+            tracing::debug!(
+                gates = ?pod.gates,
+                "not scheduling the pod until its scheduling gates are removed"
+            );
+
             let message = format!("Scheduling is blocked due to non-empty scheduling gates: {:?}", pod.gates);
             self.shared.state.lock().queue.hold(&pod.uid, "SchedulingGates", Instant::now());
             writes.report(&pod.uid, this.condition(&pod, "SchedulingGated", &message, None), permit);
             return;
         }
         if devices::awaits_generated_claim(&this.profile, &pod) {
+            tracing::debug!("not scheduling the pod until its ResourceClaims are created");
             // Every such pod waits briefly, which is no failure to report. Its next status update requeues it.
             self.shared.state.lock().queue.hold(&pod.uid, devices::NAME, Instant::now());
             return;
@@ -579,6 +594,7 @@ impl Scheduler {
         match outcome {
             Outcome::Nothing | Outcome::Consult { .. } | Outcome::Found { .. } => {}
             Outcome::Bind { node, volumes, devices } => {
+                tracing::debug!(node, "chose a node for the pod");
                 let placement = Placement::new(&self.shared, pod.clone(), node, volumes, devices);
                 writes.spawn_for(&pod.uid, this.bind(placement, began, permit));
             }
@@ -608,6 +624,13 @@ impl Scheduler {
                 });
             }
             Outcome::Evict { why, candidate, displaced } => {
+                tracing::debug!(
+                    node = candidate.node,
+                    priority = pod.priority,
+                    victims = ?candidate.victims.iter().map(|victim| victim.key()).collect::<Vec<_>>(),
+                    "preempting pods of lower priority to make room"
+                );
+
                 ended(Ended::Unschedulable);
                 for other in displaced {
                     writes.spawn_for(&other.uid, this.nominate(&other, "").send());

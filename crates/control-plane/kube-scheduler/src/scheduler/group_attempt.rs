@@ -10,6 +10,7 @@ use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 use super::writes::Writes;
 use super::{Outcome, Scheduler, State};
@@ -266,7 +267,7 @@ impl Scheduler {
                 pod = Arc::new(Pod { member, ..(*pod).clone() });
             }
             let outcome = match &error {
-                None => self.find_node(&pod).await,
+                None => self.find_node(&pod).instrument(super::attempt_span(&pod)).await,
                 Some(error) => Outcome::Failed(String::clone(error)),
             };
             if let (Outcome::Failed(message), None) = (&outcome, &error) {
@@ -339,7 +340,7 @@ impl Scheduler {
         for (pod, outcome) in decided {
             let Some(permit) = writes.permit().await else { return };
             let Some(this) = self.reporter(&pod) else { continue };
-            self.carry_out(this, pod, outcome, began, permit, writes);
+            super::attempt_span(&pod).in_scope(|| self.carry_out(this, pod, outcome, began, permit, writes));
         }
         if comparable {
             self.metrics.group_ended(&profile, ended, began.elapsed());

@@ -46,6 +46,15 @@ impl Reporter {
     ) -> StatusPatch {
         let write = self.record(pod, (reason, message, nominated));
         if write != Write::Nothing {
+            tracing::debug!(
+                reason,
+                details = message,
+                requested_milli_cpu = pod.requests.milli_cpu,
+                requested_memory_bytes = pod.requests.memory,
+                priority = pod.priority,
+                "failed to schedule the pod"
+            );
+
             self.recorder.warning(&reference(pod), "FailedScheduling", message);
         }
         self.patch(pod, write, Some((reason, message)), nominated)

@@ -52,7 +52,9 @@ impl Shared {
         let shared = self.clone();
         let pod = pod.clone();
         let began = Instant::now();
-        let outcome = match tokio::task::spawn_blocking(move || locked_step(&shared, &pod)).await {
+        let span = tracing::Span::current();
+        let traced_step = move || span.in_scope(|| locked_step(&shared, &pod));
+        let outcome = match tokio::task::spawn_blocking(traced_step).await {
             Ok(outcome) => outcome,
             Err(error) => std::panic::resume_unwind(error.try_into_panic().ok()?),
         };

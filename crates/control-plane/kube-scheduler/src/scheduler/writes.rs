@@ -6,6 +6,7 @@ use hashbrown::HashMap;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
+use tracing::Instrument;
 
 use super::status_patch::StatusPatch;
 
@@ -48,6 +49,7 @@ impl Writes {
         let (running, ended) = oneshot::channel();
         let earlier = self.latest.insert(uid.to_owned(), ended);
         let uid = uid.to_owned();
+        let write = write.in_current_span();
         self.tasks.spawn(async move {
             if let Some(earlier) = earlier {
                 let _closed = earlier.await;
