@@ -28,6 +28,7 @@ use anyhow::Result;
 use client::{Client, RawInformer, Resource, Selection, WorkQueue, run_workers};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 pub use crate::config::Config;
 pub use crate::definitions::GROUP;
@@ -112,6 +113,7 @@ async fn reconcile_charts(config: &Config, admin: &Client, shutdown: &Cancellati
         let reconciler = reconciler.clone();
         async move { reconciler.sync(&namespace, &name).await }
     })
+    .instrument(tracing::error_span!("controller", name = %"helm-controller"))
     .await;
     Ok(())
 }

@@ -300,4 +300,48 @@ mod tests {
         };
         tokio::time::timeout(std::time::Duration::from_secs(20), released).await.unwrap();
     }
+
+    #[tokio::test]
+    async fn the_debug_log_explains_a_stalled_rollout() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        // For the whole process, because a subscriber of one thread misses what other tests have logged first.
+        let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(file.reopen().unwrap()));
+        subscriber.with_ansi(false).with_max_level(tracing::Level::DEBUG).init();
+
+        let template = |version: &str| json!({"spec": {"containers": [{"name": version, "env": [{"name": "A", "value": "hunter2"}]}]}});
+        let deployment = json!({"metadata": {"namespace": "n", "name": "shop", "uid": "d"},
+            "spec": {"replicas": 2, "selector": {"matchLabels": {"a": "b"}}, "template": template("new")}});
+        let owner = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "shop", "uid": "d",
+            "controller": true});
+        let set = |name: &str, replicas: i32, available: i32| {
+            json!({"metadata": {"namespace": "n", "name": name, "uid": name, "labels": {"a": "b"},
+                    "ownerReferences": [owner]},
+                "spec": {"replicas": replicas, "selector": {}, "template": template(name)},
+                "status": {"replicas": replicas, "availableReplicas": available}})
+        };
+        let objects = vec![
+            ("deployments", deployment),
+            ("replicasets", set("old", 2, 2)),
+            ("replicasets", set("new", 1, 0)),
+        ];
+        let api = FakeApi::with(objects).await;
+
+        let &(name, start) = CONTROLLERS.iter().find(|(name, _)| *name == "deployment-controller").unwrap();
+        tokio::spawn(run_one(name, start, api.ctx.clone()));
+        // The counts are the last write of a reconciliation.
+        while api.request().await.accept().await["status"]["updatedReplicas"].is_null() {}
+
+        let log = String::from_utf8_lossy(&std::fs::read(file.path()).unwrap()).into_owned();
+        let span = r#"controller{name=deployment-controller}:reconcile{object="n/shop"}"#;
+        let log = log.lines().filter(|line| line.contains(span)).collect::<Vec<_>>().join("\n");
+        for expected in [
+            "maxSurge allows no more new pods, and maxUnavailable allows no fewer old pods",
+            "new_replicas=1 new_available=0 old_replicas=2 old_available=2 max_surge=1 max_unavailable=0",
+            r#"method=PUT path="/apis/apps/v1/namespaces/n/replicasets/new" status=201"#,
+            "the rollout is not complete",
+        ] {
+            assert!(log.contains(expected), "{expected} is missing from:\n{log}");
+        }
+        assert!(!log.contains("hunter2"), "{log}");
+    }
 }

@@ -199,6 +199,14 @@ async fn sync(ctx: &Context, name: &str) -> anyhow::Result<Option<Duration>> {
     }
     let age = deleted_at.0.duration_until(ctx.clock.now()).unsigned_abs();
     let remains = empty(ctx, name, deleted_at.0).await?;
+    tracing::debug!(
+        remaining = ?remains.objects,
+        finalizers = ?remains.finalizers,
+        failures = ?remains.failures,
+        discovery_failures = ?remains.discovery_failures,
+        "requested the deletion of the terminating namespace's objects"
+    );
+
     if update_conditions(&mut namespace, &remains, ctx.clock.now()) {
         match api.replace_status(name, &PostParams::default(), &namespace).await.ignore_not_found()? {
             Some(updated) => namespace = updated,

@@ -144,6 +144,14 @@ impl Controller {
             *self.since.lock().entry(object.uid().to_owned()).or_insert_with(|| (Instant::now(), delay));
         let delay = revised_delay(first, delay);
         let left = delay.saturating_sub(since.elapsed());
+        tracing::debug!(
+            node = pods::node_name(&pod),
+            taints = ?taints.iter().map(|taint| &taint.key).collect::<Vec<_>>(),
+            tolerated_for = ?delay,
+            evict_in = ?left,
+            "the pod will be evicted because of its node's NoExecute taints"
+        );
+
         if !left.is_zero() {
             return Ok(Some(left));
         }

@@ -169,6 +169,8 @@ impl Controller {
         let mut again = Ok(None);
         if !owner.deleting && !spec.suspend.unwrap_or(false) {
             again = self.start(&mut cron, &owner, &spec).await;
+        } else {
+            tracing::debug!("starting no Job: the CronJob is suspended or being deleted");
         }
         // Also if no job could be started: the finished ones that this status records may have been deleted above.
         if cron.status.as_ref() != Some(&before) {
@@ -251,7 +253,7 @@ impl Controller {
             let surplus = ended.len().saturating_sub(limit.max(0) as usize);
             for job in ended.into_iter().take(surplus) {
                 if let Err(error) = self.delete(cron, owner, &reference(job)).await {
-                    tracing::debug!(error = format!("{error:#}"), "deleting a finished job");
+                    tracing::debug!(error = format!("{error:#}"), "failed to delete a finished Job");
                 }
             }
         }
@@ -309,6 +311,16 @@ impl Controller {
             self.recorder.warning(&regarding, "InvalidSchedule", text);
             return Ok(None);
         };
+        tracing::debug!(
+            schedule = spec.schedule,
+            time_zone = zone.iana_name(),
+            due = due.at.map(tracing::field::display),
+            runs_due = due.missed,
+            %next,
+            concurrency_policy = spec.concurrency_policy,
+            "evaluated the CronJob's schedule"
+        );
+
         let again = Some(until_just_after(next, now));
         let Some(at) = due.at else { return Ok(again) };
         if due.missed > MISSED_MAX {

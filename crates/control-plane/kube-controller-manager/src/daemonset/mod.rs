@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound};
 use crate::support::expectations::{Expectations, RECHECK};
+use crate::support::logging::some_names;
 use crate::support::nodes::Placement;
 use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pacing;
@@ -196,6 +197,19 @@ impl Controller {
             if plan.create.is_empty() && plan.delete.is_empty() && !on_delete {
                 plan = plan::roll(&observed);
             }
+            tracing::debug!(
+                nodes = nodes.len(),
+                nodes_with_pods = by_node.len(),
+                not_ready = some_names(
+                    by_node.values().flatten().filter(|p| !p.is_ready()).map(|p| &*p.metadata.name)
+                ),
+                revision = hash,
+                on_delete,
+                create_on = some_names(plan.create.iter().map(String::as_str)),
+                delete = some_names(plan.delete.iter().map(|pod| pod.metadata.name.as_str())),
+                "planned the DaemonSet's pods"
+            );
+
             result = self.carry_out(key, &set, &owner, &hash, plan).await;
             if result.is_ok() {
                 let in_use = |r: &ControllerRevision| {

@@ -212,6 +212,15 @@ pub(super) fn roll(o: &Observed<'_>) -> Plan {
         nodes.filter(|(node, should)| *should || o.on(node).iter().any(|pod| !is_gone(pod))).collect();
     let desired = nodes.iter().filter(|(_, should)| *should).count();
     let (surge, unavailable) = o.limits(desired as i32);
+    tracing::debug!(
+        eligible_nodes = desired,
+        outdated = o.pods.values().flatten().filter(|pod| !o.is_current(pod)).count(),
+        unavailable = o.pods.values().flatten().filter(|pod| !o.is_available(pod)).count(),
+        max_surge = surge,
+        max_unavailable = unavailable,
+        "checking whether the rolling update can replace pods"
+    );
+
     let mut plan = Plan::default();
     let (mut missing, mut surging, mut served) = (0, 0, 0_usize);
     let mut displaced: Vec<&Pod> = Vec::new();

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector as MetaSelector, ObjectMeta};
 use kube::api::PostParams;
 
+use super::explain;
 use super::math::{self, Size, Targets};
 use super::progress;
 use super::replica_sets::{
@@ -170,6 +171,13 @@ impl Controller {
         // Only a rolling update shares pods among several ReplicaSets. Recreating ends the old ones, whatever their size.
         let scales = targets.rolling || sets.all().iter().filter(|s| replicas(s) > 0).count() <= 1;
         if paused || (scaling && scales) {
+            tracing::debug!(
+                paused,
+                scaling,
+                desired = targets.replicas,
+                "not advancing the rollout: the Deployment is paused or its replica count has changed"
+            );
+
             self.take_new(&mut deployment, &mut sets, false).await?;
             self.scale(&deployment, &mut sets).await?;
             if paused {
@@ -205,6 +213,10 @@ impl Controller {
                 moved |= self.resize(deployment, set, size).await?;
             }
         }
+        if !moved {
+            explain::blocked(targets, new, measure(new), &sizes);
+        }
+
         if !moved && progress::is_complete(deployment, &deployment.status.clone().unwrap_or_default()) {
             self.clean_up(deployment, sets).await?;
         }
@@ -220,6 +232,7 @@ impl Controller {
             }
         }
         if moved || self.old_pods_run(sets) {
+            tracing::debug!("the Recreate strategy is waiting for all old pods to stop");
             return Ok(());
         }
         self.take_new(deployment, sets, true).await?;
@@ -279,6 +292,14 @@ impl Controller {
             return Ok(());
         }
         let wanted = new_set(deployment, sets, next);
+        tracing::debug!(
+            replica_set = name(&wanted),
+            revision = next,
+            replicas = replicas(&wanted),
+            old_replica_sets = sets.old.len(),
+            "no ReplicaSet matches the pod template; creating one"
+        );
+
         let api = self.sets_api(deployment);
         let owner = Owner::of(deployment);
         let has_deadline = progress::deadline(deployment).is_some();
@@ -364,10 +385,21 @@ impl Controller {
     /// Scales one ReplicaSet and annotates it with the Deployment's scale. Returns whether its size changed.
     async fn resize(&self, deployment: &Deployment, set: &mut ReplicaSet, size: i32) -> anyhow::Result<bool> {
         let before = replicas(set);
-        let annotated = annotate_scale(set, Targets::of(deployment));
+        let targets = Targets::of(deployment);
+        let annotated = annotate_scale(set, targets);
         if size == before && !annotated {
             return Ok(false);
         }
+        tracing::debug!(
+            replica_set = name(set),
+            from = before,
+            to = size,
+            desired = targets.replicas,
+            max_surge = targets.max_surge,
+            max_unavailable = targets.max_unavailable,
+            "scaling a ReplicaSet"
+        );
+
         if let Some(spec) = &mut set.spec {
             spec.replicas = Some(size);
         }
@@ -461,6 +493,7 @@ impl Controller {
         let now = self.ctx.clock.now();
         let status = progress::rollout_status(&deployment, &sets.all(), sets.new.as_ref(), now);
         let again = progress::requeue_after(&deployment, &status, now);
+        explain::status(&deployment, &status, again);
         self.write(deployment, status).await?;
         Ok(again)
     }

@@ -145,6 +145,16 @@ impl Controller {
         // Those that a finalizer keeps can be neither reused nor deleted again.
         slices.retain(|slice| slice.metadata.deletion_timestamp.is_none());
         let plan = plan::plan(&service, &pods, &slices, max, &shares, zone);
+        tracing::debug!(
+            selected_pods = pods.len(),
+            ready_pods = pods.iter().filter(|pod| pod.is_ready()).count(),
+            slices = slices.len(),
+            create = plan.create.len(),
+            update = plan.update.len(),
+            delete = plan.delete.len(),
+            "planned the Service's EndpointSlices"
+        );
+
         for why in &plan.unbalanced {
             self.recorder.warning(&reference(&service), "TopologyAwareHintsDisabled", why);
         }

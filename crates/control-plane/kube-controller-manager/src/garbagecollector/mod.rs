@@ -262,9 +262,11 @@ impl Collector {
                 "ownerReferences": owners}});
             dynamic::merge(&kube, resource, &item.namespace, &item.name, patch)
         };
+        let owner_states = || owners.iter().map(|owner| &owner.name).zip(&states).collect::<Vec<_>>();
         let (preconditions, propagation) = match plan(&observed) {
             Action::Keep => return Ok(cached.iter().any(Option::is_none).then_some(RECHECK_OWNER)),
             Action::DropOwners(rest) => {
+                tracing::debug!(owners = ?owner_states(), "removing references to deleted owners");
                 set_owners(rest).await?;
                 return Ok(None);
             }
@@ -280,7 +282,12 @@ impl Collector {
                 (json!({"uid": item.uid, "resourceVersion": live.resource_version}), propagation)
             }
         };
-        tracing::debug!(?item, propagation, "deleting");
+        tracing::debug!(
+            owners = ?owner_states(),
+            propagation,
+            "deleting the object: its owners are gone or being deleted"
+        );
+
         dynamic::delete(&kube, resource, &item.namespace, &item.name, preconditions, propagation).await?;
         Ok(None)
     }

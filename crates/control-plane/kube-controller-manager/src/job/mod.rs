@@ -284,6 +284,21 @@ impl Controller {
             plan.awaiting_retry.clear();
         }
         *sync = Some(SyncLabels::new(&job, &plan, settled));
+        tracing::debug!(
+            parallelism = spec.parallelism,
+            completions = spec.completions,
+            active = plan.active.len(),
+            succeeded = before.succeeded,
+            failed = before.failed,
+            backoff_limit = spec.backoff_limit,
+            suspended,
+            waiting_for_cache = !settled,
+            create = if let Work::Create(pods) = &plan.work { pods.len() } else { 0 },
+            delete = if let Work::Delete(pods) = &plan.work { pods.len() } else { 0 },
+            finish_reason = plan.finish.as_ref().and_then(|condition| condition.reason.as_deref()),
+            seconds_to_recheck = plan.again.map(|delay| delay.as_secs()),
+            "planned the Job's pods"
+        );
 
         let failure = self.work(key, &job, &owner, &mut plan, settled).await;
         // The deadline must not wait for the backoff of a sync that fails.

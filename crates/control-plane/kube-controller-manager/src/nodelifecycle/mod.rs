@@ -196,6 +196,12 @@ impl Controller {
             // Set first, so that the back-off of a refused write does not postpone it.
             self.queue.add_after(name.to_owned(), grace - silent_for + Duration::from_millis(10));
         } else if let Some(conditions) = plan::silence(&node, now) {
+            tracing::debug!(
+                ?silent_for,
+                ?grace,
+                "no heartbeat within the grace period; setting the node's conditions to Unknown"
+            );
+
             node.status.get_or_insert_default().conditions = Some(conditions);
             let api = self.ctx.client.all::<Node>();
             api.replace_status(name, &PostParams::default(), &node).await.ignore_not_found()?;
@@ -225,8 +231,21 @@ impl Controller {
                 Turn::After(left) => (evict, again) = (false, Some(left)),
                 Turn::Halted => evict = false,
             }
+            tracing::debug!(
+                zone = zone_of(node),
+                allowed = evict,
+                seconds_to_recheck = again.map(|delay| delay.as_secs()),
+                "checked the zone's rate limit for evicting pods from the unhealthy node"
+            );
         }
         if let Some(taints) = plan::taints(node, evict, now) {
+            tracing::debug!(
+                ready = plan::ready(node),
+                eviction_allowed = evict,
+                taints = ?taints.iter().map(|taint| (&taint.key, &taint.effect)).collect::<Vec<_>>(),
+                "updating the node's taints to match its conditions"
+            );
+
             let patch = json!({"metadata": {"resourceVersion": node.metadata.resource_version}, "spec": {"taints": taints}});
             patch_node(&self.ctx, name, &Patch::Merge(patch)).await?;
             if begins && evict {

@@ -125,7 +125,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
                     Ok(SyncOutcome::Deferred) => SHORT_WINDOW_RETRY,
                     Ok(SyncOutcome::Done) => controller.ctx.config.autoscaling.sync_period,
                     Err(error) => {
-                        tracing::debug!(autoscaler = key, error, "not scaled");
+                        tracing::debug!(error, "failed to compute or apply the replica count");
                         controller.ctx.config.autoscaling.sync_period
                     }
                 };
@@ -289,6 +289,18 @@ impl Controller {
                 window,
                 now,
             );
+            tracing::debug!(
+                current,
+                metric,
+                proposed = replicas,
+                desired = outcome.replicas,
+                min = bounds.min,
+                max = bounds.max,
+                stabilization = outcome.able_to_scale.0,
+                limit = outcome.limit.0,
+                "computed the replica count from the metrics"
+            );
+
             report.condition(ABLE, true, outcome.able_to_scale.0, outcome.able_to_scale.1);
             report.condition(LIMITED, outcome.limited, outcome.limit.0, outcome.limit.1);
             // Metrics propose zero, but `minReplicas` has been raised since.

@@ -18,6 +18,7 @@ use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
 use crate::support::expectations::{Expectations, OwnWrites, RECHECK};
+use crate::support::logging::some_names;
 use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slow_start};
 use crate::support::pod_view::PodView;
@@ -136,6 +137,22 @@ impl<K: Replicated> Controller<K> {
         let failure_text = failure.as_ref().map(message);
         let status = plan::status(&set, &pods, failure_text.as_deref(), now);
         let min_ready_seconds = set.min_ready_seconds();
+        let names = |wanted: fn(&PodView) -> bool| {
+            some_names(active.iter().filter(|pod| wanted(pod)).map(|pod| pod.metadata.name.as_str()))
+        };
+        tracing::debug!(
+            desired = set.replicas(),
+            active = active.len(),
+            ready = status.ready,
+            available = status.available,
+            min_ready_seconds,
+            unscheduled = names(|pod| !pod.is_scheduled()),
+            pending_on_node = names(|pod| pod.is_scheduled() && pod.status.phase == "Pending"),
+            running_not_ready = names(|pod| pod.status.phase == "Running" && !pod.is_ready()),
+            waiting_for_cache = !settled,
+            "counted the pods"
+        );
+
         self.write_status(key, set, status).await?;
         if let Some(error) = failure {
             return Err(error.into());
@@ -157,6 +174,13 @@ impl<K: Replicated> Controller<K> {
                 Ok(())
             }
             plan::Replicas::Create(count) => {
+                tracing::debug!(
+                    desired = set.replicas(),
+                    active = active.len(),
+                    count,
+                    "too few pods; creating more"
+                );
+
                 let pod = pod_from_template(&set.template(), owner);
                 self.expectations.expect_creations(key, count);
                 let (created, failure) = slow_start(count, |_| {
@@ -180,6 +204,13 @@ impl<K: Replicated> Controller<K> {
                 failure.map_or(Ok(()), Err)
             }
             plan::Replicas::Delete(doomed) => {
+                tracing::debug!(
+                    desired = set.replicas(),
+                    active = active.len(),
+                    pods = some_names(doomed.iter().map(|pod| pod.metadata.name.as_str())),
+                    "too many pods; deleting the surplus"
+                );
+
                 let uids = doomed.iter().map(|p| p.metadata.uid.clone());
                 self.expectations.expect_deletions(key, uids);
                 let mut deletions: FuturesUnordered<_> = doomed

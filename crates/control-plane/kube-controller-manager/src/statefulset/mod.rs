@@ -18,6 +18,7 @@ use crate::Context;
 use crate::support::deletion;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
 use crate::support::expectations::{Expectations, OwnWrites, RECHECK};
+use crate::support::logging::some_names;
 use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pacing;
 use crate::support::pods;
@@ -148,6 +149,20 @@ impl Controller {
         let now = self.ctx.clock.now();
         let (current, update) = (revision(current), revision(&history.update));
         let plan = plan::plan(&set, &current, &update, &all, history.collisions, now);
+        tracing::debug!(
+            desired = spec.replicas,
+            pods = all.len(),
+            not_ready = some_names(all.iter().filter(|pod| !pods::is_ready(pod)).map(pods::name)),
+            updated = plan.status.updated_replicas,
+            current_revision = current.name,
+            update_revision = update.name,
+            strategy = spec.update_strategy.as_ref().and_then(|s| s.type_.as_deref()),
+            partition = spec.update_strategy.as_ref().and_then(|s| s.rolling_update.as_ref()?.partition),
+            create = plan.steps.iter().filter(|step| matches!(step, Step::Create(_))).count(),
+            delete = plan.steps.iter().filter(|step| matches!(step, Step::Delete(_))).count(),
+            "planned the StatefulSet's pods"
+        );
+
         let mut failure = None;
         let mut unprepared = Vec::new();
         // A surplus pod that owns its claims takes them along if it is evicted, so it gets them only when its turn comes.

@@ -261,6 +261,13 @@ impl View<'_> {
                 steps.push(Step::Claims(Box::new((*pod).clone())));
             }
             if self.ordered && (pods::is_deleting(pod) || !self.is_available(pod)) {
+                tracing::debug!(
+                    pod = pods::name(pod),
+                    phase = pods::phase(pod),
+                    terminating = pods::is_deleting(pod),
+                    "the OrderedReady policy is waiting for this pod to become available"
+                );
+
                 return true;
             }
             let labelled = pod.metadata.labels.as_ref().and_then(|labels| labels.get(POD_NAME));

@@ -9,6 +9,7 @@ pub(crate) mod evictions;
 pub(crate) mod expectations;
 #[cfg(test)]
 pub(crate) mod fake_api;
+pub(crate) mod logging;
 pub(crate) mod nodes;
 pub(crate) mod ownership;
 pub(crate) mod pacing;

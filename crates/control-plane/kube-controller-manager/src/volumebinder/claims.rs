@@ -40,6 +40,15 @@ impl Controller {
                 .as_ref()
                 .is_some_and(|class| text(&class.volume_binding_mode) == "WaitForFirstConsumer");
             volume = self.best_match(key, &claim, delayed);
+            tracing::debug!(
+                storage_class = claim_class(&claim),
+                provisioner = class.as_ref().map(|class| class.provisioner.as_str()),
+                wait_for_first_consumer = delayed,
+                selected_node = annotation(&claim.metadata, SELECTED_NODE),
+                found = volume.as_ref().map_or("none", |volume| text(&volume.metadata.name)),
+                "looked for a PersistentVolume that matches the unbound claim"
+            );
+
             if volume.is_none() {
                 self.provision(key, &mut claim, class.as_ref(), delayed).await?;
             }

@@ -19,6 +19,14 @@ impl Controller {
         let claim = self.claim_of(&volume).await?;
         let action = plan::volume_action(&volume, claim.as_ref());
         if let Some(phase) = plan::next_phase(&volume, action) {
+            tracing::debug!(
+                ?action,
+                phase,
+                claim_exists = claim.is_some(),
+                reclaim_policy = reclaim_policy(&volume),
+                "decided the PersistentVolume's phase"
+            );
+
             let message =
                 "error getting deleter volume plugin for volume: no deletable volume plugin matched";
             let failure = (action == VolumeAction::FailDeletion).then_some(("VolumeFailedDelete", message));

@@ -18,6 +18,7 @@ use kube::api::PostParams;
 use membership::claims::{Claims, Subject};
 use membership::members;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 use x509::Request;
 
 use rules::{Decision, Wanted};
@@ -59,6 +60,7 @@ pub async fn run(
             Ok::<_, kube::Error>(None)
         }
     })
+    .instrument(tracing::error_span!("controller", name = %"kubelet-csr-approver"))
     .await;
     Ok(())
 }
