@@ -29,6 +29,10 @@ const UNUSED_PLUGINS: [&str; 4] = [
     "io.containerd.tracing.processor.v1.otlp",
     "io.containerd.nri.v1.nri",
 ];
+/// The restart monitor's names in containerd 1 and 2. It acts on a container's labels, which an image can set, and can
+/// make the shim run any binary of the host as a logger (CVE-2026-53488). Kubernetes does not use it.
+const RESTART_MONITORS: [&str; 2] =
+    ["io.containerd.internal.v1.restart", "io.containerd.monitor.container.v1.restart"];
 /// The handlers that may get Isopod's shim. It starts sandboxes itself, which other runtimes need to see.
 const PLAIN_HANDLERS: [&str; 3] = ["runc", "crun", "test-handler"];
 
@@ -333,6 +337,10 @@ impl Containerd {
             config["required_plugins"] = json!([CRI]);
             merge(&mut config, self.additions.drop_ins.clone());
         }
+        // After the merge, because a drop-in file replaces the whole list.
+        if let Some(disabled) = config["disabled_plugins"].as_array_mut() {
+            disabled.extend(RESTART_MONITORS.map(Value::from));
+        }
         self.set_shims(&mut config);
         config
     }
@@ -382,6 +390,16 @@ mod tests {
             Additions { default_handler: Some(default.into()), runtimes, ..Additions::default() };
         drop_ins.iter().try_for_each(|text| additions.add_drop_in(text))?;
         Ok(Containerd { additions, ..crate::Config::new("n", "/d", "/r").containerd })
+    }
+
+    /// CVE-2026-53488.
+    #[test]
+    fn the_restart_monitor_is_disabled_whatever_a_drop_in_lists() {
+        for drop_ins in [&[][..], &["disabled_plugins = []"], &["version = 3"]] {
+            let config = containerd("runc", drop_ins).unwrap().settings(OVERLAYFS);
+            let disabled = config["disabled_plugins"].as_array().unwrap();
+            assert!(RESTART_MONITORS.iter().all(|name| disabled.contains(&json!(name))), "{drop_ins:?}");
+        }
     }
 
     #[test]
