@@ -228,17 +228,45 @@ pub async fn offload(work: impl FnOnce() -> Result<()>) -> Result<()> {
 
 /// An inherited pipe would keep its reader from seeing the end.
 fn close_all_but(kept: RawFd) -> io::Result<()> {
-    let entries = fs::read_dir("/proc/self/fd")?.flatten();
-    let open: Vec<RawFd> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
-    for fd in open.into_iter().filter(|fd| *fd > libc::STDERR_FILENO && *fd != kept) {
+    for fd in open_descriptors()?.into_iter().filter(|fd| *fd != kept) {
         let _ = nix::unistd::close(fd);
     }
     Ok(())
 }
 
+/// Keeps the descriptors that the shim has inherited from reaching the OCI runtime. Some runtimes hold them open while
+/// they enter a container's working directory, which an image can point at `/proc/self/fd`.
+pub fn close_inherited_on_exec() -> io::Result<()> {
+    for fd in open_descriptors()? {
+        // SAFETY: the call takes only numbers. It fails only for a descriptor that is closed already.
+        unsafe { libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC) };
+    }
+    Ok(())
+}
+
+/// This process's descriptors other than the standard streams, including the one that was used to list them.
+fn open_descriptors() -> io::Result<Vec<RawFd>> {
+    let entries = fs::read_dir("/proc/self/fd")?.flatten();
+    let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<RawFd>().ok());
+    Ok(numbers.filter(|fd| *fd > libc::STDERR_FILENO).collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// CVE-2024-21626.
+    #[test]
+    fn an_inherited_descriptor_does_not_reach_children() {
+        let directory = tempfile::tempdir().unwrap();
+        let inherited = nix::unistd::dup(File::open(directory.path()).unwrap()).unwrap();
+        let path = format!("/proc/self/fd/{}", inherited.as_raw_fd());
+        let reaches_child = || Command::new("test").args(["-d", &path]).status().unwrap().success();
+        assert!(reaches_child());
+
+        close_inherited_on_exec().unwrap();
+        assert!(!reaches_child());
+    }
 
     #[test]
     fn an_exit_before_the_id_is_known_is_kept() {

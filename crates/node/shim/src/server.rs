@@ -32,6 +32,7 @@ pub fn run(flags: &Flags) -> Result<()> {
     // Security monitors recognize a container's parent by this name.
     nix::sys::prctl::set_name(c"containerd-shim").context("failed to name the process")?;
     log::tolerate(&flags.id, children::raise_file_limit().context("failed to raise the limit on open files"));
+    children::close_inherited_on_exec().context("failed to list the shim's file descriptors")?;
     children::start_reaping()?;
 
     // People ask containerd and its shims for stack traces by signal, which must not end the pod.
