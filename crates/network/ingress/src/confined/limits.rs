@@ -1,4 +1,4 @@
-//! What clients and endpoints may take up. docs/guides/ingress.md lists these.
+//! What clients and endpoints may take up. docs/reference/ingress.md lists these.
 
 use std::os::fd::AsRawFd;
 use std::time::Duration;
