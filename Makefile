@@ -3,6 +3,8 @@
 # make check    formatting, lints and the tests without containers
 # make deny     check the licences and sources of the dependencies
 # make package  build Debian packages and tarballs for amd64 and arm64 (ARCH=amd64: only that)
+# make image    build a container image that runs a cluster
+# make release  build the packages, and collect them with checksums and the install script in target/dist
 # make demo     reach the example every way a user would
 # make bench    print the figures of docs/reference/performance.md
 # make down     stop the cluster and leave nothing behind (make purge also deletes its state)
@@ -10,30 +12,35 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 ROOT := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
-ISOPOD := target/release/isopod
+# Before version 4.4, make does not pass the variables of its command line to $(shell).
+TARGET := $(shell $(if $(CARGO_TARGET_DIR),CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)") scripts/target-directory)
+ISOPOD := $(TARGET)/release/isopod
 KUBECONFIG ?= /etc/isopod/kubeconfig.yaml
 export KUBECONFIG
 
-.PHONY: up test check deny demo bench down purge deps node-deps build quick example lint package
+.PHONY: up test check deny demo bench down purge deps node-deps build quick example lint package image release rust
 
 # Updates the release build if one exists; otherwise uses the quick profile, to avoid waiting for the optimizer.
-up: node-deps $(if $(wildcard target/release/deps),build,quick)
-	$(ROOT) $(ISOPOD) up
+up: node-deps $(shell [ -d "$(TARGET)/release/deps" ] && echo build || echo quick)
+	$(ROOT) "$(ISOPOD)" up
 	$(MAKE) --no-print-directory example
 
-deps:
+rust:
+	@scripts/require-rust
+
+deps: rust
 	$(ROOT) scripts/install-dependencies
 
-node-deps:
+node-deps: rust
 	$(ROOT) scripts/install-dependencies node
 
-build:
+build: rust
 	cargo build --release --locked -p isopod
 
-quick:
+quick: rust
 	cargo build --profile quick --locked -p isopod
-	mkdir -p target/release
-	ln -f target/quick/isopod $(ISOPOD)
+	mkdir -p "$(TARGET)/release"
+	ln -f "$(TARGET)/quick/isopod" "$(ISOPOD)"
 	@echo "This program was built quickly, for a trial. make build and make package optimize it."
 
 example:
@@ -48,20 +55,28 @@ test: deps
 check: deps
 	scripts/check
 
-deny:
+deny: rust
 	scripts/deny
 
-package:
+package: rust
 	scripts/package
 
-lint:
+image: rust
+	$(ROOT) scripts/install-dependencies image
+	ARCH=$${ARCH:-$$(dpkg --print-architecture)} scripts/package
+	scripts/image
+
+release: package
+	scripts/release $(BASE_URL)
+
+lint: rust
 	scripts/lint
 
 bench: deps
 	scripts/bench
 
 down:
-	$(ROOT) $(ISOPOD) down
+	$(ROOT) "$(ISOPOD)" down
 
 purge:
-	$(ROOT) $(ISOPOD) down --purge
+	$(ROOT) "$(ISOPOD)" down --purge
