@@ -1,5 +1,5 @@
-//! Injects network and machine faults and measures the recovery time. The times are printed; those in
-//! docs/reference/failures.md come from here.
+//! Injects network and machine faults and measures the recovery time. The times are printed, and
+//! docs/reference/failures.md summarizes them.
 
 use std::path::Path;
 use std::process::Command;
