@@ -42,7 +42,8 @@ pub async fn revoke(operator: &Operator, keys: &[Key], force: bool) -> Result<St
             check_nodes(operator, &change).await?;
         }
         lines.push(
-            "revoked the earlier CAs, and with them their certificates and the tokens that pin them"
+            "revoked the earlier CAs and their certificates. Join tokens are not revoked: use isopod token \
+             rotate and isopod token delete"
                 .to_owned(),
         );
     }
