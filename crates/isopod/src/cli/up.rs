@@ -30,7 +30,13 @@ pub async fn run(
     given: &BTreeMap<String, Vec<String>>,
     arguments: &[OsString],
 ) -> Result<()> {
-    if flags.nodes.is_some() || local_cluster::Plan::find(flags).is_some() {
+    let plan = local_cluster::Plan::find(flags);
+    let server = plan.as_ref().map_or_else(|| run_dir::server(&flags.run_dir), |plan| plan.server());
+    if server.is_some() {
+        warn_about_new_flags(flags, given).await;
+    }
+
+    if flags.nodes.is_some() || plan.is_some() {
         local_cluster::up(flags, arguments).await?;
         warn_about_kubectl(flags).await;
         return unit::keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &lasting(given));
@@ -107,6 +113,36 @@ pub async fn run(
     }
     outcome?;
     finish(flags).await
+}
+
+/// A running server reads no new flags, and one of them might be meant to protect the cluster.
+async fn warn_about_new_flags(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>) {
+    let saved = match unit::serves(flags).await {
+        true => unit::FLAGS.into(),
+        false => flags.data_dir.join(data_dir::UP_FLAGS),
+    };
+
+    let new = new_flags(given, &saved);
+    if !new.is_empty() {
+        eprintln!(
+            "isopod: warning: the server is already running, so these flags were not applied: {}. \
+             To apply them, run isopod down and repeat this command",
+            new.join(", ")
+        );
+    }
+}
+
+/// The names of the given flags that the file `saved` lacks, or has with other values.
+fn new_flags(given: &BTreeMap<String, Vec<String>>, saved: &Path) -> Vec<String> {
+    let saved = crate::settings::configuration::read(saved, true).unwrap_or_default();
+
+    lasting(given)
+        .into_iter()
+        // Ports are published on the host, without the server.
+        .filter(|(flag, _)| flag != "publish")
+        .filter(|(flag, values)| !saved.iter().any(|old| old.flag == *flag && old.values == *values))
+        .map(|(flag, _)| format!("--{flag}"))
+        .collect()
 }
 
 /// Whether the server runs and has not refused its flags.
@@ -307,6 +343,24 @@ fn log_tail(path: &Path, from: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn only_flags_that_a_running_server_lacks_are_reported() {
+        let flags = |pairs: &[(&str, &str)]| {
+            pairs.iter().map(|(flag, value)| (flag.to_string(), vec![value.to_string()])).collect()
+        };
+        let directory = tempfile::tempdir().unwrap();
+        let saved = directory.path().join("flags.yaml");
+        let first = flags(&[("disable", "ingress"), ("node-name", "a")]);
+        assert_eq!(super::new_flags(&first, &saved), ["--disable", "--node-name"]);
+
+        super::unit::keep_flags(&saved, &first).unwrap();
+        assert!(super::new_flags(&first, &saved).is_empty());
+
+        let second =
+            flags(&[("disable", "servicelb"), ("node-name", "a"), ("nodes", "3"), ("publish", "80")]);
+        assert_eq!(super::new_flags(&second, &saved), ["--disable"]);
+    }
+
     #[test]
     fn a_start_that_hangs_on_a_damaged_value_names_the_repair() {
         let damage = storage::Error::Corrupt("a value does not match its checksum".into());
