@@ -301,7 +301,7 @@ fn parse_net_conf(text: &[u8]) -> anyhow::Result<(Vec<IpNet>, Backend, Tuning)> 
     ];
     for name in conf.as_object().into_iter().flat_map(Map::keys) {
         if !KNOWN.iter().any(|known| known.eq_ignore_ascii_case(name)) {
-            tracing::warn!("Backend.{name} of the network configuration has no effect");
+            tracing::warn!("Backend.{name} in flannel's network configuration has no effect");
         }
     }
     let tuning = Tuning {

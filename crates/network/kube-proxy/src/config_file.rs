@@ -110,7 +110,7 @@ impl Flags {
         let Some(path) = self.config.take() else { return Ok(()) };
         let warnings = std::fs::read(&path).map_err(Into::into).and_then(|bytes| apply(&bytes, self));
         for warning in warnings.with_context(|| format!("--config {}", path.display()))? {
-            tracing::warn!("{}: {warning}", path.display());
+            tracing::warn!("kube-proxy config file {}: {warning}", path.display());
         }
         Ok(())
     }

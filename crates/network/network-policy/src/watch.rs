@@ -78,7 +78,7 @@ impl ClusterPolicies {
         });
         if !served {
             tracing::warn!(
-                "{} is not served as {}: its policies have no effect",
+                "the {} CRD does not serve version {}, so its policies are not enforced",
                 kind.name(),
                 kind.version()
             );

@@ -77,7 +77,7 @@ fn keep_router_advertisements(config: &Config, facts: &Facts) {
             && ipv6_setting(name, "accept_ra") == Some(1)
             && let Err(error) = std::fs::write(ipv6_setting_path(name, "accept_ra"), "2")
         {
-            tracing::warn!(%error, interface = %name, "failed to keep accepting router advertisements");
+            tracing::warn!(%error, interface = %name, "failed to set the sysctl accept_ra to 2; the host may lose its IPv6 default route");
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::config::Config;
 /// Changes the marker if that is possible. Snapshots may go to another disk, and must not stop when this one is full.
 pub fn update(config: &Config, change: impl FnOnce(&mut Marker)) {
     if let Err(error) = Marker::update(&config.data_dir, change) {
-        tracing::warn!("failed to record the outcome of a snapshot: {error:#}");
+        tracing::warn!("failed to record the outcome of an etcd snapshot: {error:#}");
     }
 }
 

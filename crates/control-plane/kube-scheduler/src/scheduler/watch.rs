@@ -221,7 +221,7 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
                 Ok(event) => event,
                 Err(error) => {
                     let object = delta.key();
-                    tracing::warn!(object, %error, "failed to decode the object; keeping its previous state");
+                    tracing::warn!(object, %error, "failed to decode an object that the scheduler watches; keeping its previous state");
                     None
                 }
             };
@@ -256,7 +256,7 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
                 Ok(pod) => shared.state.lock().pod_changed(pod),
                 Err(error) => {
                     let pod = delta.key();
-                    tracing::warn!(pod, %error, "failed to decode the object; skipping it");
+                    tracing::warn!(pod, %error, "failed to decode the Pod; the scheduler ignores this update");
                     return;
                 }
             },
@@ -279,7 +279,7 @@ let Some(shared) = shared.upgrade() else { return };
             _ => match groups.put(delta.object()) {
                 Ok(waiting) => waiting.iter().for_each(|uid| queue.retry(uid)),
                 Err(error) => {
-                    tracing::warn!(group = delta.key(), %error, "failed to decode the object; keeping its previous state");
+                    tracing::warn!(group = delta.key(), %error, "failed to decode the PodGroup; keeping its previous state");
                 }
             },
         }
@@ -304,7 +304,7 @@ let Some(shared) = shared.upgrade() else { return };
             _ => devices.set_taint_rule(delta.object()),
         };
         if let Err(error) = read {
-            tracing::warn!(rule = delta.key(), %error, "failed to decode the object; keeping its previous state");
+            tracing::warn!(rule = delta.key(), %error, "failed to decode the DeviceTaintRule; keeping its previous state");
             return;
         }
         state.queue.cluster_changed(Event::Devices, Instant::now());

@@ -35,7 +35,10 @@ fn files(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
         } else if path.extension().is_some_and(|extension| extension == "conf") {
             found.push(path);
         } else {
-            tracing::warn!("{} is not read: its name does not end in .conf", path.display());
+            tracing::warn!(
+                "ignoring the kubelet drop-in file {}: its name does not end in .conf",
+                path.display()
+            );
         }
     }
     Ok(found)

@@ -108,7 +108,7 @@ impl Containerd {
             Ok(false) => {}
             Err(error) => tracing::warn!(
                 error = format!("{error:#}"),
-                "containerd's changed drop-in files do not work; using them as they were at Isopod's start"
+                "failed to apply containerd's changed drop-in config files; using the versions from when Isopod started"
             ),
         }
         current.ensure_as_configured().await

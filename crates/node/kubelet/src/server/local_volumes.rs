@@ -85,7 +85,7 @@ pub async fn delete(deps: &Dependencies, name: String, volume: Option<&str>) -> 
 
     let volume = volume.or(name.split('_').next()).unwrap_or_default();
     if let Err(error) = local_path::check_deletion(&deps.volumes, &name, volume).await {
-        tracing::warn!(volume = name, %error, "refused to delete a volume");
+        tracing::warn!(volume = name, %error, "refused to delete a local-path volume's directory");
         return Err(refusal(error));
     }
 

@@ -64,7 +64,7 @@ pub async fn flush(mounter: &Mounter, volumes: &HashMap<String, Mounted>) {
         let path = volume.path.display().to_string();
         // A program, because that can be given up if the storage does not answer.
         if let Err(error) = super::disk::succeed(mounter, Path::new("sync"), &["-f", &path], &[]).await {
-            tracing::warn!(volume = name.as_str(), %error, "failed to flush a volume");
+            tracing::warn!(volume = name.as_str(), %error, "failed to sync a volume's cached writes to its storage");
         }
     }
 }
@@ -74,7 +74,7 @@ pub async fn flush(mounter: &Mounter, volumes: &HashMap<String, Mounted>) {
 pub async fn unused_local_disks(deps: &Dependencies) -> bool {
     let released = local::release(&deps.mounter, &deps.paths.root).await;
     if let Err(error) = &released {
-        tracing::warn!(%error, "failed to release an unused disk");
+        tracing::warn!(%error, "failed to release a local volume that no pod uses");
     }
     released.is_ok() && iscsi::in_use(&deps.paths.root).is_empty()
 }
@@ -87,7 +87,7 @@ pub async fn unused_disks(deps: &Dependencies) -> bool {
         local::release(mounter, root).await.map_err(|e| e.to_string()),
     ];
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
-        tracing::warn!(%error, "failed to release an unused disk");
+        tracing::warn!(%error, "failed to release an iSCSI or local volume that no pod uses");
     }
     // Another node gets an iSCSI disk once this one no longer reports it as in use.
     deps.node.changed.notify_one();

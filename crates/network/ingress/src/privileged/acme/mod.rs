@@ -118,7 +118,7 @@ impl Issuer {
             Ok(owners) => owners,
             Err(error) => {
                 tracing::warn!(
-                    "failed to find which namespaces own the hosts; no ACME certificate is ordered for now: {error:#}"
+                    "failed to find which namespaces own the Ingress hostnames; no ACME certificate is ordered for now: {error:#}"
                 );
                 return i64::MAX;
             }
@@ -246,7 +246,7 @@ impl Issuer {
                 let message = format!("Secret {} has a new certificate for {hosts}", wanted.secret);
                 self.events.tell(wanted, EventType::Normal, "CertificateIssued", &message);
                 if let Err(error) = self.hold(wanted).await {
-                    tracing::warn!("failed to record which namespace owns {hosts}: {error:#}");
+                    tracing::warn!("failed to record which namespace owns the hostnames {hosts}: {error:#}");
                 }
             }
             Err(error) => {

@@ -92,7 +92,7 @@ async fn keep_issuing(client: Client) {
         let ingresses = issuer.ingresses.list_typed(None);
         tokio::time::sleep(GATHER).await;
         if let Err(error) = issuer.sync(ingresses, &classes.list_typed(None)).await {
-            tracing::warn!("failed to issue certificates for private names: {error:#}");
+            tracing::warn!("failed to issue Ingress certificates from the private CA: {error:#}");
         }
         let _ = tokio::time::timeout(CHECK_INTERVAL, changed.notified()).await;
     }

@@ -29,7 +29,7 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
         let delay = match blocking(move || trash.expire(Instant::now())).await {
             Ok(next) => next.unwrap_or(IDLE_INTERVAL),
             Err(error) => {
-                tracing::warn!(%error, "failed to erase expired volumes in the trash");
+                tracing::warn!(%error, "failed to erase deleted local-path volumes after --trash-retention");
                 RETRY_INTERVAL
             }
         };
@@ -90,7 +90,7 @@ impl Reclaimer {
         });
         let task = self.deps.tasks.spawn(async move {
             if let Err(error) = pass.await {
-                tracing::warn!(%error, "failed to free disk space in the trash");
+                tracing::warn!(%error, "failed to erase deleted local-path volumes to free disk space");
             }
         });
         (task, found_low)

@@ -101,7 +101,7 @@ impl Containerd {
         let fingerprint = is_conclusive.then(|| self.fingerprint());
         let report = Report { summary: self.describe_default(), warnings, choice, fingerprint };
         if let Err(error) = atomic_file::write(&self.report_file(), serde_json::to_vec(&report)?, 0o644) {
-            tracing::warn!(%error, "failed to record the choice of the shim and runtime");
+            tracing::warn!(%error, "failed to save which containerd shim and OCI runtime were selected");
         }
         Ok(report)
     }

@@ -231,7 +231,10 @@ fn plugins_in(config: &Path) -> Result<Vec<Plugin>> {
     let parsed = config_file::read(&text).and_then(|file| file.decode_whole::<PluginConfig>());
     let parsed = parsed.with_context(|| format!("in {}", config.display()))?;
     for field in parsed.unknown.iter().filter(|field| field.field != "apiVersion") {
-        tracing::warn!("{}: {field}", config.display());
+        tracing::warn!(
+            "ignoring a field of the image credential provider config {}: {field}",
+            config.display()
+        );
     }
     let parsed = parsed.value;
     ensure!(

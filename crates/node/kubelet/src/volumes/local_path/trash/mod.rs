@@ -48,7 +48,7 @@ impl Record {
     fn write(&self, slot: &Path) {
         let json = serde_json::to_vec(self).map_err(io::Error::from);
         if let Err(error) = json.and_then(|json| files::replace(&slot.join(RECORD), &json)) {
-            tracing::warn!(slot = %slot.display(), %error, "failed to write the record of a deleted volume");
+            tracing::warn!(slot = %slot.display(), %error, "failed to save the metadata of a deleted local-path volume in the trash");
         }
     }
 }
@@ -114,7 +114,10 @@ impl Trash {
         match self.move_in(name) {
             // Deleting a claim must be able to free a disk, once all older trash has gone.
             Err(error) if error.kind() == io::ErrorKind::StorageFull && self.entries()?.is_empty() => {
-                tracing::warn!(volume = name, "erasing a deleted volume at once: its disk is full");
+                tracing::warn!(
+                    volume = name,
+                    "the disk is full, so the deleted local-path volume is erased instead of moved to the trash"
+                );
                 directories::delete(&self.volumes_dir, name)
             }
             outcome => outcome,
