@@ -1,4 +1,4 @@
-# A server that follows the CIS Kubernetes benchmark; docs/guides/security.md explains each setting and the exceptions.
+# A server that follows the CIS Kubernetes benchmark; docs/reference/cis-benchmark.md lists the items and the exceptions.
 # Copy this directory's files to /etc/isopod, with mode 0600. An agent needs only kubelet-arg.
 secrets-encryption: true
 authentication-config: /etc/isopod/authentication.yaml

@@ -1,4 +1,4 @@
-//! `examples/hardened` on a real server, against the items of the CIS benchmark that docs/guides/security.md lists.
+//! `examples/hardened` on a real server, against the items of the CIS benchmark that docs/reference/cis-benchmark.md lists.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
