@@ -195,7 +195,12 @@ impl Container {
     async fn end_other_processes(&self) {
         if !self.has_own_pid_namespace && !self.is_own_pause.get() {
             match self.runtime.kill(libc::SIGKILL, true, &Deadline::for_cleanup()).await {
-                Err(error) if error.code != Code::NotFound => log::warn(self.id(), error),
+                Err(error) if error.code != Code::NotFound => {
+                    log::warn(
+                        self.id(),
+                        format_args!("failed to kill the container's remaining processes: {error}"),
+                    );
+                }
                 _ => {}
             }
         }
