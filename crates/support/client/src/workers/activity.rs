@@ -42,6 +42,8 @@ impl LoggedWrite {
 
 pub(crate) fn log_event(regarding: &ObjectReference, reason: &str, note: &str) {
     if HAS_WRITTEN.try_with(|_| ()).is_ok() {
+        // Helm's messages can quote values that come from Secrets.
+        let note = (regarding.kind.as_deref() != Some("HelmChart")).then_some(note);
         tracing::debug!(kind = regarding.kind, name = regarding.name, reason, note, "recording an Event");
     }
 }
