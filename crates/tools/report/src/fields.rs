@@ -53,6 +53,11 @@ pub fn keep_allowed(object: &mut Value, secrets: &mut Secrets) {
     for name in ["name", "namespace"].into_iter().filter_map(|field| object["metadata"][field].as_str()) {
         secrets.add_public(name);
     }
+
+    // Helm's errors may quote the chart's values.
+    if object["involvedObject"]["kind"] == "HelmChart" {
+        object["message"] = scrub::REMOVED.into();
+    }
     reduce(object, "", secrets);
 }
 
@@ -89,6 +94,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_events_of_helm_charts_lose_their_messages() {
+        let mut event = json!({"involvedObject": {"kind": "HelmChart"}, "message": "invalid value PLANTED"});
+        keep_allowed(&mut event, &mut Secrets::default());
+        assert_eq!(event["message"], scrub::REMOVED);
+    }
 
     #[test]
     fn a_pod_keeps_its_state_and_loses_what_may_be_secret() {

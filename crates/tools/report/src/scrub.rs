@@ -84,10 +84,17 @@ impl Secrets {
 
     /// Adds a text that is either one secret or a configuration with secrets in it.
     pub fn add_document(&mut self, text: &str) {
-        self.add(text);
-
         for line in text.lines() {
+            self.add(line);
+
+            // The password in a URL or in a join token.
+            let login = line.rsplit_once('@').map(|(login, _)| login).or(line.strip_prefix("K10"));
+            if let Some((_, password)) = login.and_then(|login| login.rsplit_once(':')) {
+                self.add(password);
+            }
+
             if let Some((_, value)) = line.split_once([':', '=']).filter(|(name, _)| names_credential(name)) {
+                let value = value.split(" #").next().unwrap_or_default();
                 self.add(value.trim().trim_matches(['"', '\'']));
             }
             for (name, value) in words(line).zip(words(line).skip(1)) {
@@ -161,6 +168,24 @@ impl Scrubber {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn parts_of_a_secret_are_found_alone() {
+        for document in [
+            "first\n  two planted\n",
+            "db://me:two planted@db",
+            "K10ab::server:two planted",
+            "password: two planted # old",
+        ] {
+            let mut secrets = Secrets::default();
+            secrets.add_document(document);
+            assert_eq!(
+                secrets.into_scrubber().unwrap().text("got two planted"),
+                "got [removed]",
+                "{document}"
+            );
+        }
+    }
 
     #[test]
     fn credentials_are_recognized_by_their_form() {
