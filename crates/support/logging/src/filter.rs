@@ -49,7 +49,8 @@ impl Filter {
 
         let is_shared = SHARED_BY_CONTROLLERS.iter().any(|module| is_within(target, module));
         level <= self.level_of(components::of_target(target))
-            || is_shared && components::names(CONTROLLERS).any(|name| level <= self.level_of(name))
+            || is_shared
+                && components::names(CONTROLLERS).chain(["helm"]).any(|name| level <= self.level_of(name))
     }
 
     fn level_of(&self, component: &str) -> LevelFilter {
