@@ -301,10 +301,10 @@ impl Task {
     /// Logs every failure, so that a debug log which is turned on later still shows why a pod is not ready.
     fn log_failure(&self, outcome: &Outcome) {
         let (Outcome::Failure(text) | Outcome::Unknown(text)) = outcome else { return };
-        // A command and its output may contain secrets.
+        // A command, its output and the URL in `Get "URL": cause` may contain secrets.
         let error = match self.probe.exec {
             Some(_) => "the command failed or timed out; the pod's events have its output",
-            None => text.as_str(),
+            None => text.split_once("\": ").map_or(text.as_str(), |(_, cause)| cause),
         };
         tracing::debug!(
             container = self.container.name,
