@@ -8,10 +8,9 @@ mod node;
 mod server;
 mod settings;
 
-use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use host::{allocator, heap, limits, log_levels, panics, progress, restart};
+use host::{allocator, heap, limits, panics, progress, restart};
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::prelude::*;
 
@@ -30,7 +29,7 @@ fn main() -> ExitCode {
         return flannel::cni::main(&plugin);
     }
     if kubelet::copy_worker::is_this_process() {
-        set_up(LevelFilter::WARN);
+        set_up(LevelFilter::WARN.into());
         return kubelet::copy_worker::main().map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS);
     }
     limits::raise_for_process();
@@ -54,7 +53,7 @@ fn main() -> ExitCode {
         Err(error) => return fail(&error),
     };
     origin.keep();
-    set_up(invocation.cli.log_level);
+    set_up(invocation.cli.log_level.clone());
     let cores = std::thread::available_parallelism().map_or(WORKERS_MIN, usize::from);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(cores.clamp(WORKERS_MIN, WORKERS_MAX))
@@ -95,15 +94,8 @@ fn detach_from_caller() {
 }
 
 /// Starts the log, and chooses the cryptography of TLS.
-fn set_up(log_level: LevelFilter) {
-    let _ = node::edge::LOG_LEVEL.set(log_level);
-    let colors =
-        std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(colors);
-    tracing_subscriber::registry()
-        .with(lines.with_filter(log_levels::up_to(log_level)))
-        .with(progress::warnings())
-        .init();
+fn set_up(filter: logging::Filter) {
+    tracing_subscriber::registry().with(logging::layer(filter)).with(progress::warnings()).init();
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 

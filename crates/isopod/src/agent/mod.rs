@@ -188,6 +188,7 @@ pub async fn run(flags: &AgentFlags) -> Result<()> {
     let token = flags.token()?;
     data_dir::claim(&flags.data_dir, &BTreeMap::new())?;
     run_dir::write_pid(&flags.run_dir)?;
+    let _log_level = run_dir::serve_log_level(&flags.run_dir);
     let kubeconfig = plain.pki_dir().join("node.kubeconfig");
     Record { kubeconfig, ..Record::of(&plain)? }.write(&flags.run_dir)?;
     // Leave the user's working directory, so that it can be unmounted.

@@ -31,12 +31,14 @@ const CONFIGURED: &[&str] = &[
     "ctr",
     "crictl",
     "logs",
+    "log-level",
+    "report",
 ];
 /// Commands that may target another user's cluster. They ignore a configuration they have no permission to read.
-const CLIENT_COMMANDS: &[&str] = &["status", "kubeconfig", "kubectl", "ctr", "crictl", "logs"];
+const CLIENT_COMMANDS: &[&str] = &["status", "kubeconfig", "kubectl", "ctr", "crictl", "logs", "log-level"];
 
 /// Flags that destroy something or skip a question. No variable or file may set them.
-const DELIBERATE: &[&str] = &["purge", "force", "yes"];
+const DELIBERATE: &[&str] = &["purge", "force", "yes", "reset"];
 
 /// The default ranges of a cluster without IPv4.
 const IPV6_RANGES: [(&str, &str); 2] =
@@ -113,6 +115,8 @@ pub fn complete(definition: &Command, arguments: Vec<OsString>) -> Result<Vec<Os
     }
     let settings = match read_configuration(command, &arguments[at + 1..]) {
         Ok(settings) => settings,
+        // A broken configuration may be the reason for the report, which lists it.
+        Err(_) if command.get_name() == "report" => Vec::new(),
         Err(error) if CLIENT_COMMANDS.contains(&command.get_name()) && is_denied(&error) => Vec::new(),
         Err(error) => return Err(error),
     };
@@ -141,7 +145,11 @@ pub fn complete(definition: &Command, arguments: Vec<OsString>) -> Result<Vec<Os
         && let Some(data_dir) = value(definition, &arguments, "data_dir")
     {
         let has_config = value(definition, &arguments, "config").is_some();
-        for settings in remembered(Path::new(&data_dir), has_config)? {
+        let saved = match remembered(Path::new(&data_dir), has_config) {
+            Err(_) if command.get_name() == "report" => Default::default(),
+            saved => saved?,
+        };
+        for settings in saved {
             arguments = insert(definition, command, arguments, at, &settings);
         }
     }

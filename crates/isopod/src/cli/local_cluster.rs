@@ -129,11 +129,11 @@ impl Plan {
         Ok(())
     }
 
-    fn numbers(&self) -> std::ops::RangeInclusive<u8> {
+    pub fn numbers(&self) -> std::ops::RangeInclusive<u8> {
         1..=self.nodes
     }
 
-    fn name(&self, number: u8) -> String {
+    pub fn name(&self, number: u8) -> String {
         format!("{}-{number}", self.prefix)
     }
 

@@ -23,12 +23,14 @@ mod kubeconfig;
 mod kubectl_version;
 mod kubelet_certificates;
 mod local_cluster;
+mod log_level;
 mod node_check;
 mod policy;
 mod private_ca;
 mod published_ports;
 mod rehearsal;
 mod rejoin;
+mod report;
 mod secrets_encrypt;
 mod servers;
 mod shared_registries;
@@ -58,9 +60,9 @@ use crate::settings::{FlagValues, Place, ServerFlags, secret_flags};
 #[derive(Debug, Parser)]
 #[command(name = "isopod", version, max_term_width = 110)]
 pub struct Cli {
-    /// Log level: error, warn, info, debug or trace
+    /// Log level (error, warn, info or debug), also by component: info,scheduler=debug
     #[arg(long, global = true, default_value = "info", env = "ISOPOD_LOG")]
-    pub log_level: tracing::level_filters::LevelFilter,
+    pub log_level: logging::Filter,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -166,6 +168,10 @@ pub enum Command {
         #[arg(short = 'n', long)]
         tail: Option<u64>,
     },
+    /// Print or change the log filter of the running server or agent
+    LogLevel(log_level::Flags),
+    /// Write an archive for a bug report, without secrets
+    Report(report::Flags),
     /// Print the administrator's kubeconfig or add it to yours; issue, list and revoke those of colleagues
     Kubeconfig {
         #[command(flatten)]
@@ -408,6 +414,8 @@ pub async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
             Ok(())
         }
         Command::Logs { place, follow, tail } => tools::logs(&place, follow, tail),
+        Command::LogLevel(flags) => log_level::run(flags).await,
+        Command::Report(flags) => report::run(flags).await,
         Command::Kubeconfig { place, flags } => kubeconfig::run(&place, flags).await,
         Command::Kubectl(tool) => tools::kubectl(&tool),
         Command::Ctr(tool) => tools::ctr(&tool),

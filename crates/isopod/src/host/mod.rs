@@ -6,7 +6,6 @@ pub mod heap;
 pub mod isolation;
 pub mod limits;
 pub mod log_files;
-pub mod log_levels;
 pub mod namespaces;
 pub mod node_cleanup;
 pub mod node_lock;

@@ -12,10 +12,10 @@ use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Subscriber};
 use tracing_subscriber::Layer;
+use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
-use crate::host::log_levels;
 use crate::host::run_dir::{Progress, Step};
 
 /// The service manager's notification socket, from the environment.
@@ -107,7 +107,9 @@ fn notify(message: &str) {
 
 /// Records the latest warning during startup for `isopod up`.
 pub fn warnings<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
-    Warnings.with_filter(log_levels::up_to(LevelFilter::WARN))
+    let filter = logging::Filter::from(LevelFilter::WARN);
+    let is_warning = filter_fn(move |metadata| filter.allows(metadata.target(), *metadata.level()));
+    Warnings.with_filter(is_warning.with_max_level_hint(LevelFilter::WARN))
 }
 
 struct Warnings;

@@ -19,7 +19,8 @@ const CONFINED: &str = "confined";
 pub const INGRESS_PROCESS: &str = "isopod-ingress";
 
 /// Everything a server or a node writes into its run directory. `down --purge` deletes these and no other entries.
-pub const ENTRIES: &[&str] = &[LOCK, PID, RECORD, PROGRESS, CONFINED, "containerd", "flannel"];
+pub const ENTRIES: &[&str] =
+    &[LOCK, PID, RECORD, PROGRESS, CONFINED, logging::control::SOCKET, "containerd", "flannel"];
 
 /// The resources that a server creates on this machine, recorded before they are created.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -171,6 +172,15 @@ fn is_server_of(run_dir: &Path, exe: &Path, command: &[u8], environment: &[u8]) 
 /// The directory of the processes that face the network.
 pub fn confined(run_dir: &Path) -> privsep::Directory {
     privsep::Directory::new(run_dir.join(CONFINED))
+}
+
+/// Answers `isopod log-level` until the result is dropped. The caller must hold the directory's [`Lock`].
+pub fn serve_log_level(run_dir: &Path) -> Option<logging::control::Listener> {
+    let listener = logging::control::Listener::start(run_dir);
+    if let Err(error) = &listener {
+        tracing::warn!(directory = %run_dir.display(), %error, "failed to create the socket for isopod log-level");
+    }
+    listener.ok()
 }
 
 pub fn write_pid(run_dir: &Path) -> Result<()> {

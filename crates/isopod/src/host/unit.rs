@@ -12,7 +12,7 @@ use crate::host::output::print_line;
 use crate::settings::{DATA_DIR, RUN_DIR, ServerFlags};
 
 pub const SERVER: &str = "isopod.service";
-const AGENT: &str = "isopod-agent.service";
+pub const AGENT: &str = "isopod-agent.service";
 /// Stores the flags passed to `isopod up` for later starts of the unit.
 pub const FLAGS: &str = "/etc/isopod/config.yaml.d/up.yaml";
 

@@ -2,20 +2,16 @@
 //! program, which outlives the server.
 
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 use client::{Client, WatchSource};
 use component::Supervisor;
 use privsep::{Directory, Gate, Keeper, Role};
 use serde::Serialize;
-use tracing::level_filters::LevelFilter;
 
 use crate::host::{heap, process, run_dir};
 use crate::node::network::keep_removed;
-
-/// That of this process, which its children get too.
-pub static LOG_LEVEL: OnceLock<LevelFilter> = OnceLock::new();
 
 /// How a confined process is given what it needs of the API.
 pub struct Access {
@@ -80,7 +76,7 @@ impl Edge {
     ) -> Result<Arc<Keeper>> {
         let directory = run_dir::confined(run_dir);
         let path = directory.path().to_str().context("--run-dir is not UTF-8")?.to_owned();
-        let level = LOG_LEVEL.get().unwrap_or(&LevelFilter::INFO).to_string();
+        let level = logging::initial().to_string();
         let role = Role {
             name: self.process_name(),
             arguments: vec![path, level, serde_json::to_string(config)?],
@@ -114,7 +110,7 @@ impl Edge {
     ///
     /// # Safety
     /// No other thread may run, and no file may be open but the standard ones.
-    pub unsafe fn main(self, set_up: impl FnOnce(LevelFilter)) -> Result<()> {
+    pub unsafe fn main(self, set_up: impl FnOnce(logging::Filter)) -> Result<()> {
         let arguments: Vec<String> = std::env::args().skip(1).collect();
         let [directory, level, config] = arguments.as_slice() else {
             bail!("{} is started by isopod server", self.process_name());

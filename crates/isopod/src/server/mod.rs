@@ -94,6 +94,7 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, reparse: Reparse)
     data_dir::claim(&flags.data_dir, &if joins { BTreeMap::new() } else { flags.fixed()? })?;
     let shutdown = process::shutdown_on_signal()?;
     run_dir::write_pid(&flags.run_dir)?;
+    let _log_level = run_dir::serve_log_level(&flags.run_dir);
     Record::of(flags)?.write(&flags.run_dir)?;
     progress::begin(&flags.run_dir);
 

@@ -189,6 +189,7 @@ impl Link {
             match message {
                 ToChild::Output => dup2_stdout(descriptor?)?,
                 ToChild::Errors => dup2_stderr(descriptor?)?,
+                ToChild::LogFilter(filter) => logging::set(filter.parse().map_err(io::Error::other)?),
                 ToChild::Bound(port) => self.0.lock().answer(port, descriptor),
                 ToChild::NotBound(port, number) => {
                     self.0.lock().answer(port, Err(io::Error::from_raw_os_error(number)));

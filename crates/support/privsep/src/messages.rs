@@ -48,6 +48,8 @@ pub enum ToChild {
     Output,
     /// With its new standard error.
     Errors,
+    /// The parent's log filter, at the start of a session and after each change.
+    LogFilter(String),
     /// With the socket.
     Bound(Port),
     /// With the number of the system's error.

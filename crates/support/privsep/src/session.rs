@@ -76,6 +76,7 @@ pub struct Session<'a> {
     /// Those of the child's next `State`.
     sockets: Sockets,
     waits_until: Option<tokio::time::Instant>,
+    log_filter: tokio::sync::watch::Receiver<logging::Filter>,
 }
 
 impl<'a> Session<'a> {
@@ -89,7 +90,12 @@ impl<'a> Session<'a> {
         writer.send(&ToChild::Errors, Some(output::for_child(io::stderr())?)).await?;
         let (watches, sockets) = (StreamMap::new(), Sockets::new());
         let waits_until = Some(tokio::time::Instant::now() + LISTED_WITHIN);
-        let mut session = Session { parent, gate, reader, writer, watches, sockets, waits_until };
+
+        // An adopted child may still have the filter of an earlier parent.
+        let mut log_filter = logging::subscribe();
+        log_filter.mark_changed();
+
+        let mut session = Session { parent, gate, reader, writer, watches, sockets, waits_until, log_filter };
         for request in requests {
             session.answer(serde_json::from_str(&request)?, None).await?;
         }
@@ -110,6 +116,11 @@ impl<'a> Session<'a> {
                     }
                 }
                 Some((watch, event)) = self.watches.next() => self.gate.pass(watch, event),
+                Ok(()) = self.log_filter.changed() => {
+                    let filter = self.log_filter.borrow_and_update().to_string();
+                    self.writer.send(&ToChild::LogFilter(filter), None).await?;
+                    continue;
+                }
                 () = patience, if waits_until.is_some() => {
                     self.waits_until = None;
                     self.gate.stop_waiting()
