@@ -221,7 +221,10 @@ impl Daemon {
     fn restore_forwarding(&self) {
         for network in self.pod_network.iter().flat_map(|pod_network| &pod_network.families) {
             if let Err(error) = forwarding::restore(network.family) {
-                tracing::warn!(error = format!("{error:#}"), "failed to restore IP forwarding");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to turn the IP forwarding sysctls on again; pod traffic may be dropped"
+                );
             }
         }
     }
@@ -230,7 +233,11 @@ impl Daemon {
         if let Some(pod_network) = &self.pod_network
             && let Err(error) = pod_bridge::restore(&pod_network.leases)
         {
-            tracing::warn!(error = format!("{error:#}"), "failed to restore the pods' bridge");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                bridge = cni::BRIDGE,
+                "failed to restore the pods' bridge; pods on this node may be unreachable"
+            );
         }
     }
 

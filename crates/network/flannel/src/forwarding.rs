@@ -29,7 +29,7 @@ pub fn enable(family: Family, netlink: &mut Netlink) -> anyhow::Result<()> {
     std::fs::write(forwarding_path(family), "1").context("enabling IP forwarding")?;
 
     if let Err(error) = crate::modules::load_bridge_filter() {
-        tracing::warn!("{error}");
+        tracing::warn!(%error, "failed to load br_netfilter; pods cannot reach Services backed by pods on this node");
         return Ok(());
     }
     for path in BRIDGE_FILTERS {

@@ -139,7 +139,7 @@ impl Rules {
                 (now, _) => Ok(now),
             })
             .await
-            .inspect_err(|error| tracing::warn!(table = *table, %error, "failed to restore the nftables rules of pods"))
+            .inspect_err(|error| tracing::warn!(table = *table, %error, "failed to restore the nftables rules for pods; hostPorts may be unreachable"))
             .unwrap_or_default();
         }
         if !self.leases.is_empty() {

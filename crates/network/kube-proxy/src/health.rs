@@ -105,7 +105,7 @@ impl ServiceHealth {
         if self.failed.insert(port, service.to_owned()).as_deref() == Some(service) {
             return;
         }
-        tracing::warn!(service, port, %error, "failed to listen on the Service's healthCheckNodePort");
+        tracing::warn!(service, port, %error, "failed to listen on the Service's healthCheckNodePort; load balancers may treat this node as unhealthy");
         let (namespace, name) = service.split_once('/').unwrap_or(("", service));
         let regarding = ObjectReference {
             api_version: Some("v1".into()),

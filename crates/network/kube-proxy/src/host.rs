@@ -12,7 +12,7 @@ pub const ROUTE_LOCALNET: &str = "net/ipv4/conf/all/route_localnet";
 /// Sets a sysctl. A failure is only logged, because few clusters depend on most of them.
 pub fn set_parameter(key: &str, value: &str) {
     if let Err(error) = std::fs::write(format!("/proc/sys/{key}"), value) {
-        tracing::warn!(key, value, %error, "failed to set a sysctl");
+        tracing::warn!(key, value, %error, "failed to set a sysctl that kube-proxy needs; continuing with its current value");
     }
 }
 

@@ -72,9 +72,10 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     let (health, metrics) = (Arc::new(Health::default()), Arc::new(Metrics::default()));
     config.feature_gates.activate(Component::Proxy, &metrics.families)?;
     let mut servers = JoinSet::new();
-    for (address, handler) in
-        [(config.healthz_bind_address, health.handler()), (config.metrics_bind_address, metrics.handler())]
-    {
+    for (endpoint, address, handler) in [
+        ("healthz", config.healthz_bind_address, health.handler()),
+        ("metrics", config.metrics_bind_address, metrics.handler()),
+    ] {
         if let Some(address) = address {
             // Keep proxying even if the port is in use.
             match plain::bind(address).await {
@@ -85,7 +86,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
                     tracing::warn!(
                         %address,
                         %error,
-                        "failed to listen on kube-proxy's healthz or metrics address; continuing without it"
+                        "failed to listen on kube-proxy's {endpoint} address; Services work, but /{endpoint} is not served"
                     )
                 }
             }
@@ -379,7 +380,9 @@ impl Proxier {
         match outcome {
             Ok(Ok(0)) | Err(_) => {}
             Ok(Ok(flows)) => tracing::debug!(flows, "deleted stale UDP conntrack entries"),
-            Ok(Err(error)) => tracing::warn!(%error, "failed to delete stale UDP conntrack entries"),
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "failed to delete stale UDP conntrack entries; UDP clients of Services may keep sending to removed endpoints")
+            }
         }
     }
 

@@ -35,7 +35,8 @@ impl PortFilter {
                     Err(error) => {
                         tracing::warn!(
                             %error,
-                            "failed to remove the nftables rules for the pods' bridge ports"
+                            table = TABLE_NAME,
+                            "failed to remove the nftables bridge table that network policies no longer need"
                         )
                     }
                 }
@@ -48,7 +49,9 @@ impl PortFilter {
             && self.guard != Some(Guard::AllAddresses)
         {
             tracing::warn!(
-                "failed to filter the pods' bridge ports, so pods on this node cannot use multicast or route for others, even if no policy selects them: {error}"
+                table = TABLE_NAME,
+                %error,
+                "failed to apply the nftables bridge rules for network policies; no pod on this node can use multicast or act as a router"
             );
         }
         *self.guard.insert(if outcome.is_ok() { Guard::PodAddresses } else { Guard::AllAddresses })

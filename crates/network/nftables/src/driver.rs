@@ -170,7 +170,11 @@ impl Driver {
             }
         }
         if any {
-            tracing::warn!("another program removed or changed the rules {}; restoring them", self.subject);
+            tracing::warn!(
+                table = self.table,
+                "another program removed or changed the nftables rules {}; restoring them",
+                self.subject
+            );
             let at = self.restore.schedule(Instant::now());
             self.due = Some(self.due.map_or(at, |due| due.min(at)));
         }

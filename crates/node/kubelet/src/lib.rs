@@ -116,6 +116,7 @@ async fn run_with(
             Err(error) if config.container_runtime_endpoint.is_some() => {
                 tracing::warn!(
                     error = format!("{error:#}"),
+                    %endpoint,
                     "failed to import images into the container runtime"
                 );
             }
@@ -272,6 +273,7 @@ async fn image_dir(cri: &cri::Cri, config: &Config) -> std::path::PathBuf {
         None if config.container_runtime_endpoint.is_none() => config.containerd.root.clone(),
         None => {
             tracing::warn!(
+                path = %config.root_dir.display(),
                 "the container runtime did not report its image filesystem; assuming the kubelet's filesystem"
             );
             config.root_dir.clone()

@@ -84,7 +84,7 @@ impl Assumptions {
     pub fn record(&self, file: &Path) {
         let earlier = Assumptions::load(file).ok().flatten();
         for problem in self.problems() {
-            tracing::warn!("{problem}");
+            tracing::warn!("found a problem in this node's network: {problem}");
         }
         if earlier.as_ref() == Some(self) {
             return;

@@ -33,7 +33,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// and the stored problems current. `config` is called each time, because other servers may join.
 pub async fn changed(config: impl Fn() -> Config, assumed: &Assumptions) {
     while let Err(error) = watch(&config, assumed).await {
-        tracing::warn!("failed to watch the machine's addresses: {error:#}");
+        tracing::warn!("failed to watch this node's IP addresses for changes; will retry: {error:#}");
         sleep(RETRY_DELAY).await;
     }
 }

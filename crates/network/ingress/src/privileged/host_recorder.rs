@@ -99,7 +99,7 @@ impl Recorder {
             Ok(record) => (!record.is_empty(), record.next_expiry()),
             Err(error) => {
                 tracing::warn!(
-                    "failed to record which namespaces own the Ingress and Gateway hosts: {error:#}"
+                    "failed to save which namespace may use each Ingress and Gateway hostname; will retry: {error:#}"
                 );
                 (true, Some(now + RETRY_SECONDS))
             }

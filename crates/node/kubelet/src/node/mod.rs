@@ -277,7 +277,10 @@ async fn revive_runtime(deps: &StatusDependencies) {
     }
     eviction::make_room(&deps.config.root_dir);
     if let Err(error) = deps.config.containerd.ensure().await {
-        tracing::warn!(error = format!("{error:#}"), "failed to restart containerd");
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "failed to restart containerd; no container can start on this node until it runs"
+        );
     }
 }
 

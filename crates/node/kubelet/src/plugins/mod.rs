@@ -155,7 +155,7 @@ fn sockets(registry: &Path, watcher: &Watcher) -> HashSet<Socket> {
     let mut directories = vec![registry.to_owned()];
     while let Some(directory) = directories.pop() {
         if let Err(error) = watcher.add(&directory, CHANGES) {
-            tracing::warn!(%error, directory = %directory.display(), "failed to watch for plugins");
+            tracing::warn!(%error, directory = %directory.display(), "failed to watch a plugin directory; CSI and DRA drivers in it may not be registered");
         }
         for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
             let Ok(file) = entry.metadata() else { continue };

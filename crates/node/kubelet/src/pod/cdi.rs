@@ -80,7 +80,9 @@ fn specs(directories: &[&Path]) -> Vec<Spec> {
         let read = read.and_then(|text| apimachinery::config_file::read(&text).map_err(|e| e.to_string()));
         match read.and_then(|file| serde_json::from_value(file.value).map_err(|e| e.to_string())) {
             Ok(spec) => out.push(spec),
-            Err(error) => tracing::warn!(path = %path.display(), error, "failed to read a CDI spec"),
+            Err(error) => {
+                tracing::warn!(path = %path.display(), error, "failed to read a CDI spec; ignoring the devices that it defines")
+            }
         }
     }
     out

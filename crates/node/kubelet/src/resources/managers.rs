@@ -182,7 +182,9 @@ impl Managers {
         if wanted != *applied {
             match self.cgroups.weigh_burstable(wanted) {
                 Ok(()) => *applied = wanted,
-                Err(error) => tracing::warn!(%error, "failed to set the CPU weight of Burstable pods"),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to set the CPU weight of the Burstable QoS cgroup; its pods' share of CPU may not match their requests")
+                }
             }
         }
     }

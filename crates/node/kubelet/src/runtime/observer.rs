@@ -188,7 +188,8 @@ pub async fn mark_interrupted(instance: &Instance) {
         tracing::warn!(
             container = instance.id,
             %error,
-            "failed to record that the kubelet stops this container; exit code 0 may be taken for success"
+            file = ?interruption_path(instance),
+            "failed to mark a container as stopped by the kubelet; if it exits with code 0, it may be reported as completed"
         );
     }
 }

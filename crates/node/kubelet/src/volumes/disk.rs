@@ -122,7 +122,7 @@ async fn check(mounter: &Mounter, device: &str) -> Result<(), Error> {
         Ok((0, _)) => {}
         Ok((DAMAGED, output)) => return Err(Error::Damaged { device: device.to_owned(), output }),
         Ok((code, output)) => {
-            tracing::warn!(device, code, output, "fsck repaired a disk, or could not check it")
+            tracing::warn!(device, code, output, "fsck exited with a nonzero code; mounting the disk anyway")
         }
         Err(error) => tracing::warn!(device, %error, "failed to run fsck; mounting the disk unchecked"),
     }

@@ -134,7 +134,7 @@ pub async fn release(deps: &Dependencies, uid: &str, volume: &str) {
     if let Err(error) = deps.cri.remove_snapshot(&key(uid, volume)).await
         && !error.is_not_found()
     {
-        tracing::warn!(volume, %error, "failed to release an image volume");
+        tracing::warn!(volume, %error, pod_uid = uid, "failed to remove the containerd snapshot of a pod's image volume; it still uses disk space");
     }
 }
 

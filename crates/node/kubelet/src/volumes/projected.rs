@@ -238,7 +238,7 @@ impl Setup<'_> {
                     pod = self.handle.name,
                     volume,
                     %error,
-                    "failed to renew a service account token"
+                    "failed to renew a service account token; the pod keeps its current token; will retry"
                 );
                 (old.issued_at, old.refresh_at) = (old.issued_at.min(now), now + RENEWAL_INTERVAL_MIN);
                 return Ok(old.text.clone());

@@ -74,7 +74,7 @@ pub async fn flush(mounter: &Mounter, volumes: &HashMap<String, Mounted>) {
 pub async fn unused_local_disks(deps: &Dependencies) -> bool {
     let released = local::release(&deps.mounter, &deps.paths.root).await;
     if let Err(error) = &released {
-        tracing::warn!(%error, "failed to release a local volume that no pod uses");
+        tracing::warn!(%error, "failed to unmount a local PersistentVolume that no pod uses");
     }
     released.is_ok() && iscsi::in_use(&deps.paths.root).is_empty()
 }
@@ -86,8 +86,9 @@ pub async fn unused_disks(deps: &Dependencies) -> bool {
         iscsi::release(mounter, root).await.map_err(|e| e.to_string()),
         local::release(mounter, root).await.map_err(|e| e.to_string()),
     ];
-    for error in results.iter().filter_map(|result| result.as_ref().err()) {
-        tracing::warn!(%error, "failed to release an iSCSI or local volume that no pod uses");
+    for (kind, result) in ["iSCSI", "local"].into_iter().zip(&results) {
+        let Err(error) = result else { continue };
+        tracing::warn!(%error, "failed to release the disk of an unused {kind} volume; it may stay mounted on this node");
     }
     // Another node gets an iSCSI disk once this one no longer reports it as in use.
     deps.node.changed.notify_one();

@@ -118,7 +118,7 @@ impl Issuer {
             Ok(owners) => owners,
             Err(error) => {
                 tracing::warn!(
-                    "failed to find which namespaces own the Ingress hostnames; no ACME certificate is ordered for now: {error:#}"
+                    "failed to check which namespace may use each Ingress hostname; postponing all ACME certificate orders: {error:#}"
                 );
                 return i64::MAX;
             }

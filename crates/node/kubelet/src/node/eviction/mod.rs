@@ -282,7 +282,7 @@ fn may_evict(handle: &PodHandle, pod: &Pod) -> bool {
 /// Releases the reserve if the disk of the kubelet's directory is too full for the runtime to start or to record an exit.
 pub fn make_room(root: &std::path::Path) {
     if free_disk(root).is_some_and(|(free, ..)| free < ROOM) && reserve::release(root) {
-        tracing::warn!("the disk is full; deleted the kubelet's reserve file so that pods can terminate");
+        tracing::warn!(path = %root.display(), "the disk is full; freed the space that the kubelet had set aside so that pods can terminate");
     }
 }
 

@@ -29,7 +29,7 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
         let delay = match blocking(move || trash.expire(Instant::now())).await {
             Ok(next) => next.unwrap_or(IDLE_INTERVAL),
             Err(error) => {
-                tracing::warn!(%error, "failed to erase deleted local-path volumes after --trash-retention");
+                tracing::warn!(%error, path = %deps.config.local_volumes_dir.display(), "failed to remove expired local-path volumes from the trash; will retry");
                 RETRY_INTERVAL
             }
         };
@@ -90,7 +90,7 @@ impl Reclaimer {
         });
         let task = self.deps.tasks.spawn(async move {
             if let Err(error) = pass.await {
-                tracing::warn!(%error, "failed to erase deleted local-path volumes to free disk space");
+                tracing::warn!(%error, "failed to remove local-path volumes from the trash; their disk stays nearly full");
             }
         });
         (task, found_low)

@@ -108,7 +108,7 @@ async fn clean_up(deps: &Arc<Dependencies>) -> bool {
     if let Err(error) =
         pod_logs::remove_async(root, &deps.config.pod_logs_dir, with_logs.filter(is_stopped).collect()).await
     {
-        tracing::warn!(%error, "failed to remove the logs of orphaned pods");
+        tracing::warn!(%error, directory = %deps.config.pod_logs_dir.display(), "failed to remove the logs of orphaned pods");
         done = false;
     }
     let is_cleaned = |uid: &String| deps.pods.get(uid).is_some_and(|pod| pod.cleaned.is_cancelled());

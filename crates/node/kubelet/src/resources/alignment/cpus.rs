@@ -11,7 +11,7 @@ use super::distribution;
 use super::hints::{Hint, Mask, mask, of_units};
 use super::machine::{CpuSet, Machine, Place, format, parse};
 
-const FILE: &str = "cpu_manager_state";
+pub(super) const FILE: &str = "cpu_manager_state";
 
 /// Why exclusive CPUs could not be allocated.
 #[derive(Debug, PartialEq, thiserror::Error)]

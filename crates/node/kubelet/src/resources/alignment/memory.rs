@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::hints::{Hint, Mask, choices, mask};
 use super::machine::Machine;
 
-const FILE: &str = "memory_manager_state";
+pub(super) const FILE: &str = "memory_manager_state";
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

@@ -170,8 +170,9 @@ impl Alignment {
     fn save(&self) {
         let cpus = self.cpus.lock().as_ref().map(|cpus| cpus.write(&self.root));
         let memory = self.memory.lock().as_ref().map(|memory| memory.write(&self.root));
-        for error in [cpus, memory].into_iter().flatten().filter_map(Result::err) {
-            tracing::error!(%error, "failed to write the checkpoint of the CPU or memory manager");
+        for (manager, file, written) in [("CPU", cpus::FILE, cpus), ("memory", memory::FILE, memory)] {
+            let Some(Err(error)) = written else { continue };
+            tracing::error!(%error, file = %self.root.join(file).display(), "failed to write the {manager} manager's checkpoint; its assignments to containers may be lost when the kubelet restarts");
         }
     }
 

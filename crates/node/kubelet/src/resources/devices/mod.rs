@@ -121,7 +121,9 @@ impl Devices {
                 state.resources = registered.into_iter().map(|name| (name, gone())).collect();
             }
             Ok(None) => {}
-            Err(error) => tracing::error!(%error, "failed to read the device manager's checkpoint file"),
+            Err(error) => {
+                tracing::error!(%error, file = %directory.join(checkpoint::FILE).display(), "failed to read the device manager's checkpoint file; earlier assignments of devices to pods are lost")
+            }
         }
         let is_first_start = std::fs::read_dir(&directory).is_ok_and(|mut files| files.next().is_none());
         Devices { is_first_start, directory, state: Mutex::new(state) }
@@ -133,7 +135,7 @@ impl Devices {
         let registered = active.map(|(name, r)| (name.clone(), r.healthy().into_iter().collect())).collect();
         // Under the lock: an older state must not replace a newer one.
         if let Err(error) = checkpoint::write(&self.directory, &state.allocations, registered) {
-            tracing::error!(%error, "failed to write the device manager's checkpoint file");
+            tracing::error!(%error, file = %self.directory.join(checkpoint::FILE).display(), "failed to write the device manager's checkpoint file; assignments of devices to pods may be lost when the kubelet restarts");
         }
     }
 

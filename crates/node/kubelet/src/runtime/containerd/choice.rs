@@ -85,7 +85,7 @@ impl Containerd {
             None => self.choose_by_trial(cri, cgroup_parent).await?,
         };
         for warning in &report.warnings {
-            tracing::warn!("{warning}");
+            tracing::warn!("while selecting the containerd shim and OCI runtime: {warning}");
         }
         tracing::info!("{}", report.summary);
         Ok(())
@@ -101,7 +101,7 @@ impl Containerd {
         let fingerprint = is_conclusive.then(|| self.fingerprint());
         let report = Report { summary: self.describe_default(), warnings, choice, fingerprint };
         if let Err(error) = atomic_file::write(&self.report_file(), serde_json::to_vec(&report)?, 0o644) {
-            tracing::warn!(%error, "failed to save which containerd shim and OCI runtime were selected");
+            tracing::warn!(%error, file = %self.report_file().display(), "failed to save which containerd shim and OCI runtime were selected; they will be tested again at the next start");
         }
         Ok(report)
     }

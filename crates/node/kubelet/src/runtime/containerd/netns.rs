@@ -23,7 +23,7 @@ pub async fn remove_lost(pid_file: &Path) {
     let Ok(started) = fs::metadata(pid_file).and_then(|file| file.modified()) else { return };
     let work = move || sweep(Path::new(DIRECTORY), started, || std::thread::sleep(GRACE));
     if let Err(error) = crate::host::files::blocking(work).await {
-        tracing::warn!(%error, "failed to remove network namespaces left by a containerd crash");
+        tracing::warn!(%error, directory = DIRECTORY, "failed to remove network namespaces left by a containerd crash");
     }
 }
 

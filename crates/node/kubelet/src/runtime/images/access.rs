@@ -273,7 +273,7 @@ impl ImageAccess {
         if let Err(error) =
             written.and_then(|text| crate::host::files::replace(&self.path(kind, name), &text))
         {
-            tracing::warn!(image = name, %error, "failed to write an image pull record");
+            tracing::warn!(image = name, %error, path = %self.path(kind, name).display(), "failed to record which credentials pulled an image");
             return false;
         }
         true
@@ -282,7 +282,7 @@ impl ImageAccess {
     fn remove(&self, kind: &str, name: &str) {
         match fs::remove_file(self.path(kind, name)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!(image = name, %error, "failed to remove an image pull record");
+                tracing::warn!(image = name, %error, path = %self.path(kind, name).display(), "failed to remove an image pull record");
             }
             _ => {}
         }

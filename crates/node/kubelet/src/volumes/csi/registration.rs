@@ -58,7 +58,7 @@ async fn disconnect(csi: &Csi, name: &str) {
     csi.drivers.lock().remove(name);
     tracing::info!(driver = name, "a CSI driver has deregistered");
     if let Err(error) = enter(csi, name, None).await {
-        tracing::warn!(driver = name, %error, "failed to remove the driver from the CSINode");
+        tracing::warn!(driver = name, %error, "failed to remove a deregistered CSI driver from this node's CSINode object");
     }
 }
 
@@ -73,7 +73,7 @@ pub(super) async fn refresh(csi: &Csi, name: &str) -> Result<(), Error> {
 /// went with it, and without them no volume is attached.
 pub async fn enter_again(csi: Arc<Csi>) {
     while let Err(error) = ensure_csinode(&csi).await {
-        tracing::warn!(%error, "failed to write the CSINode");
+        tracing::warn!(%error, "failed to create or update this node's CSINode object, which CSI volumes need to attach; will retry");
         tokio::time::sleep(RETRY).await;
     }
     let names: Vec<String> = csi.drivers.lock().keys().cloned().collect();
@@ -84,7 +84,9 @@ async fn refresh_until_done(csi: Arc<Csi>, name: String) {
     loop {
         match refresh(&csi, &name).await {
             Ok(()) | Err(Error::NotRegistered(_)) => return,
-            Err(error) => tracing::warn!(driver = name, %error, "failed to add the driver to the CSINode"),
+            Err(error) => {
+                tracing::warn!(driver = name, %error, "failed to add a CSI driver to this node's CSINode object; will retry")
+            }
         }
         tokio::time::sleep(RETRY).await;
     }

@@ -176,7 +176,7 @@ pub fn release(csi: &Arc<Csi>, volume: Volume) {
                 driver = volume.driver,
                 volume = volume.handle,
                 %error,
-                "failed to unstage a CSI volume"
+                "failed to unstage a CSI volume; will retry"
             );
             if csi.tasks.shutdown.run_until_cancelled(tokio::time::sleep(delays.next_delay())).await.is_none()
             {

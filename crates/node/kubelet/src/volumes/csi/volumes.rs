@@ -517,7 +517,7 @@ async fn unpublish(csi: &Arc<Csi>, directory: PathBuf, record: Strings) -> Resul
         if !is_unpublished || csi.mounter.is_mount_point(&target)? {
             return Err(error);
         }
-        tracing::warn!(volume = volume.handle, %error, "failed to unpublish a volume whose setup had failed");
+        tracing::warn!(volume = volume.handle, %error, "NodeUnpublishVolume failed for a CSI volume that is not mounted; continuing with its cleanup");
     }
     if csi.mounter.is_mount_point(&target)? {
         return Err(Error::LeftMounted { driver: volume.driver, target });

@@ -48,7 +48,7 @@ impl Record {
     fn write(&self, slot: &Path) {
         let json = serde_json::to_vec(self).map_err(io::Error::from);
         if let Err(error) = json.and_then(|json| files::replace(&slot.join(RECORD), &json)) {
-            tracing::warn!(slot = %slot.display(), %error, "failed to save the metadata of a deleted local-path volume in the trash");
+            tracing::warn!(directory = %slot.display(), %error, "failed to save the metadata of a deleted local-path volume in the trash");
         }
     }
 }
