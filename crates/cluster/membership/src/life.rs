@@ -202,7 +202,7 @@ pub fn removed(data_dir: &Path) -> anyhow::Error {
     });
     if let Err(error) = recorded {
         tracing::warn!(
-            "failed to record in the data directory that this server was removed from the cluster: {error:#}"
+            data_dir = %data_dir.display(), "failed to record in the data directory that this server was removed from the cluster: {error:#}"
         );
     }
     removal()

@@ -22,7 +22,7 @@ impl FileWatch {
     pub fn new(path: &Path) -> FileWatch {
         let watcher = watch(path);
         if let Err(error) = &watcher {
-            tracing::warn!(path = %path.display(), %error, "cannot watch the file; polling it once a minute");
+            tracing::warn!(path = %path.display(), %error, "cannot watch the API server's configuration file for changes; polling it once a minute");
         }
         FileWatch { path: path.to_owned(), watcher: watcher.ok() }
     }

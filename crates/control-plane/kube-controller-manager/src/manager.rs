@@ -149,7 +149,8 @@ pub async fn run_with_metrics(
         anyhow::ensure!(!lost, "lost the lease {lease}");
         Ok(())
     };
-    component::serve_beside(serving, reviewer, diagnostics, shutdown.clone(), work).await
+    component::serve_beside("kube-controller-manager", serving, reviewer, diagnostics, shutdown.clone(), work)
+        .await
 }
 
 /// The service account in kube-system whose role a controller acts under (upstream's bootstrap policy). Most are

@@ -48,7 +48,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             if let Err(error) = sweep(&ctx, &secrets, &accounts, &pods).await {
                 tracing::error!(
                     error = format!("{error:#}"),
-                    "failed to look for unused legacy service account tokens"
+                    "failed to clean up unused legacy service account tokens; trying again later"
                 );
             }
             tokio::time::sleep(INTERVAL).await;

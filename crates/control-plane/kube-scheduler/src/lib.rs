@@ -98,7 +98,8 @@ pub async fn run_configured(
         anyhow::ensure!(!lost, "lost the lease {lease}");
         Ok(())
     };
-    component::serve_beside(serving, client.clone(), diagnostics, shutdown.clone(), work).await
+    component::serve_beside("kube-scheduler", serving, client.clone(), diagnostics, shutdown.clone(), work)
+        .await
 }
 
 /// The body of `/configz`.

@@ -194,7 +194,10 @@ impl Certificates {
                     next = next.min(pki::renew_in(&pair.certificate).unwrap_or_default());
                 }
                 Err(error) => {
-                    tracing::warn!(certificate = identity.file(), "failed to renew a certificate: {error:#}");
+                    tracing::warn!(
+                        certificate = identity.file(),
+                        "failed to renew this node's certificate: {error:#}; trying again later"
+                    );
                     next = next.min(RETRY_AFTER);
                 }
             }

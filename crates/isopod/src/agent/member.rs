@@ -171,7 +171,10 @@ impl Member {
         };
         let servers = self.cluster.lock().servers.clone();
         if let Err(error) = connection.reload(&servers).await {
-            tracing::warn!(certificate = identity.file(), "failed to load a renewed certificate: {error:#}");
+            tracing::warn!(
+                certificate = identity.file(),
+                "failed to load a renewed certificate, so this node still uses the old one: {error:#}"
+            );
         }
     }
 }

@@ -297,7 +297,7 @@ async fn warn_of_skew(client: kube::Client) {
     if let Ok(server) = client.apiserver_version().await
         && let Some(problem) = membership::version::skew_of_node(own, &server.git_version)
     {
-        tracing::warn!("{problem}");
+        tracing::warn!("unsupported version skew: {problem}");
     }
 }
 

@@ -19,7 +19,7 @@ pub async fn rotate_periodically(files: Vec<PathBuf>, shutdown: CancellationToke
             if fs::metadata(file).is_ok_and(|m| m.is_file() && m.len() > SIZE_MAX)
                 && let Err(error) = rotate(file)
             {
-                tracing::warn!(file = %file.display(), %error, "failed to rotate a log file");
+                tracing::warn!(file = %file.display(), %error, "failed to rotate a log file; it keeps growing");
             }
         }
     }

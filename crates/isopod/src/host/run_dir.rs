@@ -178,7 +178,7 @@ pub fn confined(run_dir: &Path) -> privsep::Directory {
 pub fn serve_log_level(run_dir: &Path) -> Option<logging::control::Listener> {
     let listener = logging::control::Listener::start(run_dir);
     if let Err(error) = &listener {
-        tracing::warn!(directory = %run_dir.display(), %error, "failed to create the socket for isopod log-level");
+        tracing::warn!(directory = %run_dir.display(), %error, "failed to create the socket for `isopod log-level`; the log level cannot be changed at run time");
     }
     listener.ok()
 }

@@ -93,7 +93,7 @@ pub async fn import_new(data_dir: &Path, socket: &Path) -> bool {
     }
     let written = serde_json::to_vec_pretty(&imported).map_err(std::io::Error::from);
     if let Err(error) = written.and_then(|text| std::fs::write(&record, text)) {
-        tracing::warn!(file = %record.display(), %error, "failed to record which image archives were imported");
+        tracing::warn!(file = %record.display(), %error, "failed to record which image archives were imported; they will be imported again");
     }
     complete
 }

@@ -44,7 +44,10 @@ pub async fn lost(store: &dyn Store, data_dir: &Path) -> anyhow::Error {
             Ok(None) => {}
             Ok(known) if read(store).await == known => {}
             Ok(Some(_)) => return refusal(&path),
-            Err(error) => tracing::warn!("failed to check the ID of the external datastore: {error:#}"),
+            Err(error) => tracing::warn!(
+                ?path,
+                "failed to read the saved ID of the external datastore, so a replaced datastore would go unnoticed: {error:#}"
+            ),
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }

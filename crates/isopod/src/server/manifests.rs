@@ -135,7 +135,7 @@ pub async fn run(
             }
             Err(error) => {
                 tracing::warn!(
-                    "failed to read the manifests directory: {error:#}; the objects of its manifests are left unchanged"
+                    directory = %directory.display(), "failed to read the manifests directory: {error:#}; the objects of its manifests are left unchanged"
                 );
                 claim(&claims, &read_record(&record)?, &[]).await
             }
@@ -174,9 +174,9 @@ async fn prepare_charts(admin: &Client, wanted: &Wanted, has_helm_controller: bo
 
     let file = chart.file.display();
     if !has_helm_controller {
-        tracing::warn!("{file}: Isopod does not install this chart, because helm-controller is disabled");
+        tracing::warn!(%file, "the HelmChart in this manifest is not installed, because helm-controller is disabled");
     } else if may_enable && let Err(error) = helm_controller::enable(admin).await {
-        tracing::warn!("{file}: failed to enable Helm charts: {error:#}");
+        tracing::warn!(%file, "failed to install the HelmChart CRDs, which this manifest needs: {error:#}");
     }
 }
 
@@ -303,7 +303,7 @@ async fn claim(claims: &Claims, recorded: &[Applied], stale: &[Applied]) -> bool
     let held: BTreeSet<String> =
         recorded.iter().filter(|object| !stale.contains(object)).flat_map(Applied::claims).collect();
     let outcome = claims.set(Subject::Objects, &held).await;
-    outcome.inspect_err(|error| tracing::warn!(%error, "failed to record which objects this server's manifests define; trying again")).is_ok()
+    outcome.inspect_err(|error| tracing::warn!(%error, "failed to tell the other servers which objects come from this server's manifests directory; trying again")).is_ok()
 }
 
 /// Another server whose manifests have the object.

@@ -232,7 +232,7 @@ impl ControlPlaneFlags {
         let flags = kube_scheduler::Flags::from_arg_matches(&matches)?;
         if flags.write_config_to.is_some() {
             tracing::warn!(
-                "--write-config-to is ignored here; only the command `isopod kube-scheduler` supports it"
+                "write-config-to in --kube-scheduler-arg is ignored; only the command `isopod kube-scheduler` supports it"
             );
         }
         let mut configuration = flags.configuration()?;

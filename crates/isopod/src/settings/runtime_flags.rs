@@ -39,7 +39,10 @@ impl RuntimeFlags {
                 given.join(" ")
             );
             for path in drop_ins.into_iter().chain(registries) {
-                tracing::warn!("{} has no effect with --container-runtime-endpoint", path.display());
+                tracing::warn!(
+                    "ignoring the file {}: it configures Isopod's own containerd, but --container-runtime-endpoint is set",
+                    path.display()
+                );
             }
             return Ok(());
         }

@@ -435,7 +435,7 @@ impl Engine {
             if !due.notes.is_empty()
                 && let Err(error) = self.propose_in(term, Command::LeaseRemaining(due.notes)).await
             {
-                tracing::warn!(%error, "failed to save the remaining TTLs of etcd leases");
+                tracing::warn!(%error, "failed to save the remaining TTLs of etcd leases; they may expire late after a restart or leader change");
             }
             drop(noting);
         };
@@ -447,7 +447,7 @@ impl Engine {
                 Ok(_) => drop(self.shared.counts.expired.fetch_add(1, Ordering::Relaxed)),
                 Err(Error::LeaseNotFound) => {}
                 Err(error) => {
-                    tracing::warn!(lease, %error, "failed to revoke an expired etcd lease");
+                    tracing::warn!(lease, %error, "failed to revoke an expired etcd lease; its keys remain for now");
                     self.shared.timers.lock().retry(lease, now + Duration::from_secs(1), term);
                 }
             }

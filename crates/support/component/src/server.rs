@@ -153,6 +153,7 @@ impl Server {
 
 /// Runs a component, and serves its diagnostics meanwhile if that is enabled.
 pub async fn serve_beside(
+    component: &'static str,
     serving: Option<Serving>,
     client: Client,
     diagnostics: Diagnostics,
@@ -164,7 +165,7 @@ pub async fn serve_beside(
     let server = async {
         match serve(serving, client, diagnostics, shutdown).await {
             Err(error) if optional => {
-                tracing::warn!(%address, "failed to serve a component's health and metrics endpoints: {error:#}");
+                tracing::warn!(%address, "failed to serve /healthz and /metrics of {component}, which keeps running without them: {error:#}");
                 Ok(())
             }
             ended => ended,

@@ -53,10 +53,7 @@ pub fn provider(names: &[String]) -> Result<CryptoProvider, Unusable> {
         .collect();
     for name in &wanted {
         if OLD_SUITES.contains(&name.as_str()) {
-            tracing::warn!(
-                name,
-                "ignoring a configured TLS cipher suite that is obsolete and not supported"
-            );
+            tracing::warn!(name, "ignoring a configured TLS cipher suite that is obsolete and not supported");
         } else if !known.contains(name) {
             return Err(Unusable::Unknown(name.clone()));
         }

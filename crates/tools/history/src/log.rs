@@ -351,6 +351,6 @@ fn complain(path: &Path, outcome: io::Result<()>) {
     if let Err(error) = outcome
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(file = %path.display(), %error, "failed to prune old entries of the change history");
+        tracing::warn!(file = %path.display(), %error, "failed to delete old entries of `isopod history`; they keep using disk space");
     }
 }

@@ -102,7 +102,7 @@ impl History {
         let mut ticks = tokio::time::interval(PRUNE_EVERY);
         while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
             if let Err(error) = self.erase_encrypted(shutdown.clone()).await {
-                tracing::warn!(%error, "failed to erase resources that are now encrypted at rest from the change history; trying again later");
+                tracing::warn!(%error, "failed to erase the plaintext copies that `isopod history` has of newly encrypted resources; trying again later");
             }
         }
     }
@@ -126,7 +126,7 @@ impl History {
                 () = shutdown.cancelled() => Ok(()),
             };
             if let Err(error) = outcome {
-                tracing::warn!(%error, "failed to write or prune the change history on disk");
+                tracing::warn!(%error, "failed to update the change history on disk; `isopod history` may have a gap");
             }
         }
         let closing = self.blocking(|shared| {

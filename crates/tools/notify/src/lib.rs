@@ -78,7 +78,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) {
             match save(&api, &ledger).await {
                 Ok(()) => saved = ledger.clone(),
                 Err(error) => {
-                    tracing::warn!(%error, "failed to save the list of sent notifications in the ConfigMap kube-system/{CONFIG_MAP}")
+                    tracing::warn!(%error, "failed to save the list of sent notifications in the ConfigMap kube-system/{CONFIG_MAP}; some may be sent again after a restart")
                 }
             }
         }
@@ -90,7 +90,7 @@ async fn load(api: &Api<ConfigMap>, retry_delay: Duration) -> Ledger {
         match api.get_opt(CONFIG_MAP).await {
             Ok(stored) => break stored,
             Err(error) => {
-                tracing::warn!(%error, "failed to read the list of sent notifications from the ConfigMap kube-system/{CONFIG_MAP}")
+                tracing::warn!(%error, "failed to read the list of sent notifications from the ConfigMap kube-system/{CONFIG_MAP}; trying again")
             }
         }
         sleep(retry_delay).await;

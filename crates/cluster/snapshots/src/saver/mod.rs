@@ -148,7 +148,7 @@ impl Saver {
     async fn take_inventory(&self) -> Option<Inventory> {
         let inventory = Inventory::take(&self.engine).await;
         inventory
-            .inspect_err(|error| tracing::warn!("failed to count an etcd snapshot's objects: {error:#}"))
+            .inspect_err(|error| tracing::warn!("failed to count an etcd snapshot's objects (the snapshot itself is not affected): {error:#}"))
             .ok()
     }
 
@@ -265,7 +265,9 @@ impl Saver {
         if let Ok(saved) = self.clone().save_and_upload(SCHEDULED.to_owned()).await
             && let Err(error) = self.prune_scheduled(saved.uploaded.is_some()).await
         {
-            tracing::warn!("failed to delete old etcd snapshots: {error:#}");
+            tracing::warn!(
+                "failed to delete old etcd snapshots, so they stay until the next scheduled snapshot: {error:#}"
+            );
         }
     }
 

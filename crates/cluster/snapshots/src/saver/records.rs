@@ -7,7 +7,7 @@ use crate::config::Config;
 /// Changes the marker if that is possible. Snapshots may go to another disk, and must not stop when this one is full.
 pub fn update(config: &Config, change: impl FnOnce(&mut Marker)) {
     if let Err(error) = Marker::update(&config.data_dir, change) {
-        tracing::warn!("failed to record the outcome of an etcd snapshot: {error:#}");
+        tracing::warn!(data_dir = %config.data_dir.display(), "failed to record the last snapshot's status in the data directory (snapshot files are not affected): {error:#}");
     }
 }
 
@@ -20,7 +20,12 @@ pub fn success(config: &Config) {
 
 /// `failed_upload` is the file, if the snapshot was saved and only its upload has failed.
 pub fn failure(config: &Config, why: String, failed_upload: Option<String>) {
-    tracing::error!("failed to save or upload a datastore snapshot: {why}");
+    match &failed_upload {
+        Some(file) => {
+            tracing::error!(%file, "saved a datastore snapshot locally, but failed to upload it to S3: {why}")
+        }
+        None => tracing::error!("failed to save a datastore snapshot: {why}"),
+    }
     update(config, |marker| {
         marker.snapshot_failure = Some(why);
         marker.snapshots.failed_upload = failed_upload;

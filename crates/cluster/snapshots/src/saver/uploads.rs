@@ -95,7 +95,9 @@ impl Uploads {
             && let Err(error) =
                 scheduled.prune_bucket(&bucket, self.config.flags.etcd_snapshot_retention).await
         {
-            tracing::warn!("failed to delete old snapshots in the S3 bucket: {error:#}");
+            tracing::warn!(
+                "failed to delete old snapshots in the S3 bucket, so it holds more than --etcd-snapshot-retention: {error:#}"
+            );
         }
         Ok(())
     }

@@ -242,7 +242,7 @@ impl ServiceAllocators {
         }
         for ip in unused {
             if let Err(error) = ip_addresses::release(&*self.writer, *ip, &reservation.service).await {
-                tracing::warn!(%ip, %error, "failed to delete the IPAddress object of a released cluster IP");
+                tracing::warn!(%ip, %error, "failed to delete the IPAddress object of a released cluster IP; the IP stays reserved for now");
             }
         }
     }
@@ -264,7 +264,7 @@ impl ServiceAllocators {
             }
             settled &=
                 ip_addresses::delete_if_leaked(&*self.writer, ip, &object).await.unwrap_or_else(|error| {
-                    tracing::warn!(%ip, %error, "failed to delete a leaked IPAddress object");
+                    tracing::warn!(%ip, %error, "failed to delete an IPAddress object that no Service uses; the IP stays reserved for now");
                     false
                 });
         }
@@ -277,7 +277,7 @@ impl ServiceAllocators {
             if self.objects.get(NETWORKING, "ipaddresses", "", &ip.to_string()).is_none()
                 && let Err(error) = ip_addresses::claim(&*self.writer, *ip, owner).await
             {
-                tracing::warn!(%ip, %error, "failed to create the IPAddress object of a cluster IP");
+                tracing::warn!(%ip, %error, service = owner, "failed to recreate the missing IPAddress object of the Service's cluster IP");
             }
         }
     }

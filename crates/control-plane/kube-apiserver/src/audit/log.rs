@@ -73,7 +73,7 @@ impl Log {
         let full =
             matches!(&*sink, Sink::File { bytes, .. } if *bytes > 0 && *bytes + line.len() as u64 > most);
         if full && let Err(error) = self.set_aside(&mut sink) {
-            tracing::error!(error = format!("{error:#}"), "failed to rotate the audit log");
+            tracing::error!(error = format!("{error:#}"), path = %self.config.path.display(), "failed to rotate the audit log");
         }
         match &mut *sink {
             Sink::Stdout => std::io::stdout().lock().write_all(line),

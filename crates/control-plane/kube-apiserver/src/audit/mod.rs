@@ -41,7 +41,10 @@ pub fn read_policy(path: &Path) -> anyhow::Result<Vec<u8>> {
     let text = std::fs::read(path).with_context(|| format!("read {}", path.display()))?;
     let checked = Policy::read(&text).with_context(|| format!("audit policy file {}", path.display()));
     for warning in checked?.1 {
-        tracing::warn!("audit policy file {}: {warning}", path.display());
+        tracing::warn!(
+            "the audit policy file {} has an unknown or duplicate field, but is still used: {warning}",
+            path.display()
+        );
     }
     Ok(text)
 }

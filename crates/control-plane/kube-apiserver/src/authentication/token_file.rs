@@ -31,11 +31,11 @@ impl TokenFile {
                 );
             };
             if token.is_empty() {
-                tracing::warn!("token file line {line}: the token is empty; the line is ignored");
+                tracing::warn!("ignoring line {line} of --token-auth-file: the token is empty");
                 continue;
             }
             if is_heading(&columns) {
-                tracing::warn!("token file line {line}: column headers are not a token; the line is ignored");
+                tracing::warn!("ignoring line {line} of --token-auth-file: it holds column headers");
                 continue;
             }
             let groups = rest.first().copied().unwrap_or_default();
@@ -44,7 +44,9 @@ impl TokenFile {
             let user =
                 UserInfo { name: (*name).to_owned(), uid: (*uid).to_owned(), groups, ..UserInfo::default() };
             if users.insert((*token).to_owned(), user).is_some() {
-                tracing::warn!("token file line {line}: duplicate token; this line takes precedence");
+                tracing::warn!(
+                    "line {line} of --token-auth-file repeats an earlier token; the later line is used"
+                );
             }
         }
         Ok(TokenFile(users))

@@ -64,7 +64,12 @@ impl Policies {
                 }
             };
             for field in unknown {
-                tracing::warn!("ABAC policy file {path}, line {}: {}: {}", i + 1, field.field, field.message);
+                tracing::warn!(
+                    "ignoring an unknown field in the ABAC policy file {path}, line {}: {}: {}",
+                    i + 1,
+                    field.field,
+                    field.message
+                );
             }
         }
         Ok(Policies(policies))

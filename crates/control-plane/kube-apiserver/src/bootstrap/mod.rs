@@ -165,7 +165,7 @@ impl Bootstrap {
         let _ = known.await;
         self.ensure_kubernetes_service().await;
         if let Err(error) = self.update_service_ports().await {
-            tracing::warn!(%error, "failed to update the ports of the kubernetes service");
+            tracing::warn!(%error, "failed to update the ports of the Service default/kubernetes");
         }
         is_complete
     }

@@ -103,7 +103,11 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
             .map(|s| (*s).to_owned())
             .or_else(|| panic.downcast_ref::<String>().cloned())
             .unwrap_or_default();
-        tracing::error!(path = call.uri.path(), panic = what, "a request handler panicked");
+        tracing::error!(
+            path = call.uri.path(),
+            panic = what,
+            "the API server panicked while handling a request, which is a bug; only this request fails"
+        );
         if let Some(record) = &mut call.record {
             record.panicked();
         }

@@ -17,7 +17,7 @@ pub async fn run(registry: Arc<Registry>, clean_up: impl Fn(), shutdown: Cancell
     let mut schedule = Schedule::default();
     while shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
         if let Err(error) = compact(&registry, &mut schedule).await {
-            tracing::warn!(%error, "failed to compact the store");
+            tracing::warn!(%error, "failed to compact the datastore; old revisions use space until the next compaction");
         }
         clean_up();
         registry.cache.freed().notify_one();

@@ -184,7 +184,9 @@ impl Controller {
                     Known { resource_version, outline: Arc::new(outline), done: None, clean_up: None };
                 self.known.insert(name.to_owned(), known);
             }
-            Err(error) => tracing::error!(name, %error, "failed to decode the CustomResourceDefinition"),
+            Err(error) => {
+                tracing::error!(name, %error, "failed to decode the CustomResourceDefinition; the API server ignores this update")
+            }
         }
     }
 

@@ -54,7 +54,7 @@ async fn sign(
             tracing::warn!(
                 name,
                 error = format!("{error:#}"),
-                "failed to parse spec.request of the CertificateSigningRequest"
+                "failed to parse spec.request of the CertificateSigningRequest; no certificate is issued"
             );
             return Ok(None);
         }

@@ -51,7 +51,7 @@ impl Reporter {
                 Ok(()) => {}
                 Err(kube::Error::Api(status)) if status.code == 404 => {}
                 Err(error) => {
-                    tracing::warn!(preemptor = eviction.uid, victim = victim.key(), %error, "failed to preempt the pod");
+                    tracing::warn!(preemptor = eviction.uid, victim = victim.key(), %error, "failed to evict the victim pod to make room for a pod of higher priority");
                     return false;
                 }
             }

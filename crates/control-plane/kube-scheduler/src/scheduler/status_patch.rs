@@ -36,7 +36,7 @@ impl StatusPatch {
             tracing::warn!(
                 pod = pod.key(),
                 %error,
-                "failed to build the patch for the pod's scheduling status"
+                "failed to build the patch for the pod's scheduling status; the status is not updated"
             )
         });
         StatusPatch { client, request: request.ok().map(Box::new) }

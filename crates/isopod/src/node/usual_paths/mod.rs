@@ -66,7 +66,7 @@ impl UsualPaths {
     /// only logged.
     pub fn take(&self, config: &mut kubelet::Config, has_flannel: bool) {
         if let Err(error) = self.link_kubelet_dir(&config.root_dir) {
-            tracing::warn!(%error, "failed to link {KUBELET_DIR} to the kubelet's directory");
+            tracing::warn!(%error, directory = ?config.root_dir, "failed to link {KUBELET_DIR} to the kubelet's directory; CSI drivers that expect that path may fail");
         }
 
         let placed = if has_flannel && config.container_runtime_endpoint.is_none() {

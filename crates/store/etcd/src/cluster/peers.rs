@@ -361,7 +361,7 @@ impl Peers {
         let answer = match written.await? {
             Ok(()) => json!({}),
             Err(error) => {
-                tracing::warn!(%error, "failed to install the snapshot from the etcd leader");
+                tracing::warn!(%error, "failed to install the snapshot from the etcd leader; this member has not caught up yet");
                 json!({ "error": error.to_string() })
             }
         };

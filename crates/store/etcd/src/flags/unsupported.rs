@@ -172,7 +172,7 @@ pub fn check_environment(variables: impl Iterator<Item = (String, String)>) -> R
             bail!("{variable}: this flag has a new name, and only that is read from the environment");
         }
         if !names.admit(&name, &value, &variable)? && names.look_up(&name) == Known::Unknown {
-            tracing::warn!(variable, "unrecognized environment variable");
+            tracing::warn!(variable, "etcd ignores an unrecognized environment variable");
         }
     }
     Ok(())

@@ -167,7 +167,7 @@ impl Drop for Waiting {
             tokio::spawn(async move {
                 let delete = crate::DeleteRange { range: KeyRange::key(key), previous: false };
                 if let Err(error) = engine.delete_range(delete).await {
-                    tracing::warn!(%error, "failed to delete the key of a cancelled etcd lock request");
+                    tracing::warn!(%error, "failed to delete the key of a cancelled etcd lock request; it may block the lock until its lease expires");
                 }
             });
         }

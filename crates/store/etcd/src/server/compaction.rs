@@ -72,7 +72,9 @@ async fn compact(engine: &Engine, revision: Revision) {
     match engine.compact_to(revision, false).await {
         Ok(()) => tracing::info!(revision, "compacted"),
         Err(storage::Error::Compacted { .. }) => {}
-        Err(error) => tracing::warn!(revision, %error, "failed to compact etcd's history"),
+        Err(error) => {
+            tracing::warn!(revision, %error, "failed to compact etcd's history; old revisions use space until the next compaction")
+        }
     }
 }
 

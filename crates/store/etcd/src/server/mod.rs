@@ -272,7 +272,7 @@ impl Prepared {
         let outcome = tokio::select! {
             () = shutdown.cancelled() => Ok(()),
             () = member.engine.left() => {
-                tracing::error!("the member has been permanently removed from the cluster; exiting");
+                tracing::error!("this etcd member has been permanently removed from the cluster; exiting");
                 Ok(())
             }
             error = member.engine.failure() => Err(error),

@@ -46,7 +46,7 @@ impl RejectionLog {
             %peer,
             error = %why,
             suppressed = passed_over,
-            "rejected connection: the TLS handshake failed"
+            "rejected connection: the TLS handshake failed on an etcd port"
         );
     }
 }

@@ -94,7 +94,7 @@ impl EarlierSecrets {
     pub async fn run(&self, store: &dyn Store, shutdown: &CancellationToken) {
         shutdown.run_until_cancelled(self.keep_storing(store)).await;
         if let Err(error) = self.flush(store).await {
-            tracing::warn!(%error, "failed to save the previous values of Secrets for `isopod undo` at shutdown");
+            tracing::warn!(%error, "failed to save the previous values of Secrets for `isopod undo` at shutdown; the latest changes to Secrets cannot be undone");
         }
     }
 
