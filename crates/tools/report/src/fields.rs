@@ -68,6 +68,8 @@ fn reduce(value: &mut Value, parent: &str, secrets: &mut Secrets) {
         secrets.add(text);
     }
 
+    // A termination message is the container's own output, unless the container never started.
+    let has_output = parent == "terminated" && value["reason"] != "StartError";
     match value {
         Value::Array(items) => items.iter_mut().for_each(|item| reduce(item, parent, secrets)),
         Value::Object(fields) => fields.retain(|name, value| {
@@ -76,8 +78,7 @@ fn reduce(value: &mut Value, parent: &str, secrets: &mut Secrets) {
                 return true;
             }
 
-            // A termination message is the container's own output.
-            let is_allowed = ALLOWED_SET.contains(name) && (parent, name) != ("terminated", "message");
+            let is_allowed = ALLOWED_SET.contains(name) && !(has_output && name == "message");
             if is_allowed {
                 reduce(value, name, secrets);
             } else if PRIVATE.contains(&name) {
@@ -94,6 +95,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_error_of_a_container_that_never_started_is_kept() {
+        let mut state = json!({"terminated": {"reason": "StartError", "message": "mount failed"}});
+        keep_allowed(&mut state, &mut Secrets::default());
+        assert_eq!(state["terminated"]["message"], "mount failed");
+    }
 
     #[test]
     fn the_events_of_helm_charts_lose_their_messages() {

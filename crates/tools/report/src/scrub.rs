@@ -15,11 +15,14 @@ pub const REMOVED: &str = "[removed]";
 const VALUE_BYTES: RangeInclusive<usize> = 6..=1024;
 
 /// What each pattern matches is removed, except for the groups `before` and `after`.
-const PATTERNS: [&str; 12] = [
+const PATTERNS: [&str; 14] = [
     r"(?s)-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*-----|\z)",
     // Libraries and containerd quote whole requests, objects and commands.
     r"(?<before> libraries: [\w:]+ |level=(?:debug|trace) |with command |\b(?:Envs?|Args|Cmd|Command):).+",
     r#"\{\\*"\w+\\*":.+"#,
+    // The runtime quotes a command that it cannot start, and a variable that it cannot set.
+    r#"(?<before>\bexec: )\\*".*(?<after>: (?:executable file not found|no such file|permission denied|is a dir))"#,
+    r"(?<before>invalid environment variable).+",
     // The output of probes and hooks belongs to the application.
     r"(?<before>(?i:probe (?:failed|warning|errored)[\w ]*:|lifecycle hook) |\b(?:output|stdout|stderr)=).+",
     // The path of a request to an application, and the login and query of a URL.
@@ -196,6 +199,9 @@ mod tests {
             r#"level=info msg="Exec for \"1\" with command [login planted]""#,
             r#"invalid object {\"data\":{\"a\":\"planted\"}}"#,
             "Readiness probe failed: planted",
+            r#"exec: \"login planted\": executable file not found in $PATH"#,
+            r#"exec: "/login planted": stat /login planted: no such file or directory"#,
+            r#"invalid environment variable "A=planted""#,
             r#" INFO access: request method=GET path="/reset/planted" status=200"#,
             "postgres://me:a@b/planted@db/shop",
             "https://planted@git.example",
