@@ -8,8 +8,10 @@ use client::path::query_value;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
+use crate::config::Config;
+use crate::fields;
+use crate::part::{Content, Part};
 use crate::scrub::Secrets;
-use crate::{Config, Content, Part, fields};
 
 const PAGE_SIZE: usize = 250;
 const OBJECTS_MAX: usize = 5000;

@@ -10,8 +10,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
+use crate::config::Source;
+use crate::fields;
+use crate::part::{Content, Part};
 use crate::scrub::Secrets;
-use crate::{Content, Part, Source, fields};
 
 /// How much of the end of a file or of a program's output is kept.
 const BYTES_MAX: usize = 4 << 20;

@@ -5,62 +5,27 @@
 //! `host` and `cluster` read the sources. A source that fails is listed, and does not fail the report.
 
 mod cluster;
+mod config;
 mod fields;
 mod host;
+mod part;
 mod scrub;
 mod settings;
 
-use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::Path;
 
 use anyhow::{Context, Result};
+pub use config::{Config, Source};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures::future::join_all;
 pub use host::machine_sources;
-use serde_json::Value;
 pub use settings::Setting;
 
+use crate::part::{Content, Part};
 use crate::scrub::{Scrubber, Secrets};
-
-pub struct Config {
-    /// The files of the archive by name, apart from the settings and the API objects.
-    pub sources: Vec<(String, Source)>,
-    pub settings: Vec<Setting>,
-    /// Files whose tokens and passwords are removed from all text. They need not exist.
-    pub credential_files: Vec<PathBuf>,
-    pub kubeconfig: PathBuf,
-    /// The node whose own objects are collected if the kubeconfig may not list all.
-    pub node: Option<String>,
-    /// The time limit for each command, and for all API requests together.
-    pub timeout: Duration,
-}
-
-pub enum Source {
-    /// The end of a text file.
-    File(PathBuf),
-    /// The output of a program, which is given with its arguments.
-    Command(Vec<OsString>),
-    /// The allowed fields of a program's JSON output, whatever its exit code is.
-    JsonCommand(Vec<OsString>),
-    /// Something that the caller could not read, with the reason.
-    Unavailable(String),
-}
-
-/// What one source gave. A source that failed halfway has both a content and an error.
-struct Part {
-    name: String,
-    content: Option<Content>,
-    error: Option<anyhow::Error>,
-}
-
-enum Content {
-    Text(String),
-    Json(Value),
-}
 
 /// Creates a `.tar.gz` archive with mode 0600 at `path`, which must not exist. Returns what could not be collected.
 pub async fn write(config: &Config, path: &Path) -> Result<Vec<String>> {
@@ -132,6 +97,7 @@ fn pack(file: File, files: &[(String, String)]) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
+    use std::time::Duration;
 
     use super::*;
 
