@@ -58,7 +58,7 @@ pub async fn connect(
             purposes.push(Purpose::Client);
         } else {
             tracing::warn!(
-                "the kubelet's client certificate will not be renewed, because the kubeconfig does not refer to {}",
+                "the kubelet's client certificate will not be renewed, because client-certificate in the --kubeconfig file is not {}",
                 current.display()
             );
         }

@@ -303,7 +303,7 @@ async fn claim(claims: &Claims, recorded: &[Applied], stale: &[Applied]) -> bool
     let held: BTreeSet<String> =
         recorded.iter().filter(|object| !stale.contains(object)).flat_map(Applied::claims).collect();
     let outcome = claims.set(Subject::Objects, &held).await;
-    outcome.inspect_err(|error| tracing::warn!(%error, "failed to tell the other servers which objects come from this server's manifests directory; trying again")).is_ok()
+    outcome.inspect_err(|error| tracing::warn!(%error, "failed to save the list of objects in this server's manifests directory to the datastore; trying again")).is_ok()
 }
 
 /// Another server whose manifests have the object.

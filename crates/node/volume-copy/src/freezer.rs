@@ -52,7 +52,7 @@ impl Freezer {
             tracing::error!(
                 file = %self.control.display(),
                 %error,
-                "failed to unfreeze a pod's cgroup after copying its volume"
+                "failed to resume a pod after copying its volume; the pod, whose UID is in this cgroup file's path, stays paused until you write {} to the file", self.thaw
             );
         }
     }
