@@ -15,7 +15,8 @@ ROOT := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
 # Before version 4.4, make does not pass the variables of its command line to $(shell).
 TARGET := $(shell $(if $(CARGO_TARGET_DIR),CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)") scripts/target-directory)
 ISOPOD := $(TARGET)/release/isopod
-KUBECONFIG ?= /etc/isopod/kubeconfig.yaml
+# The example must not go to another cluster that the user's environment names. `make KUBECONFIG=FILE` overrides this.
+KUBECONFIG := $(or $(ISOPOD_WRITE_KUBECONFIG),/etc/isopod/kubeconfig.yaml)
 export KUBECONFIG
 
 .PHONY: up test check deny demo bench down purge deps node-deps build quick example lint package image release rust
