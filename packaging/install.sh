@@ -8,9 +8,16 @@ runtime=runc
 for need in containerd $runtime nft; do
   PATH=$PATH:/usr/sbin:/sbin command -v "$need" >/dev/null || echo "missing: $need; install it before isopod up" >&2
 done
-[ ! -d /run/systemd/system ] || ./check-before-restart bin/isopod
 mkdir -p "$prefix/bin" "$prefix/share" /etc/isopod
-install -m 755 bin/isopod "$prefix/bin/isopod"
+
+# This directory may be mounted noexec, so the new binary is checked beside its destination.
+staging=$(mktemp -d "$prefix/bin/.isopod.XXXXXX")
+trap 'rm -rf "$staging"' EXIT
+trap 'exit 1' HUP INT TERM
+install -m 755 bin/isopod "$staging/isopod"
+[ ! -d /run/systemd/system ] || sh ./check-before-restart "$staging/isopod"
+mv -f "$staging/isopod" "$prefix/bin/isopod"
+
 cp -R share/. "$prefix/share/"
 [ -e /etc/isopod/config.yaml ] || install -m 600 config.yaml /etc/isopod/config.yaml
 if [ -d /run/systemd/system ]; then
