@@ -434,8 +434,20 @@ async fn apply(admin: &Client, kinds: &mut Kinds, object: &Applied, value: &Valu
         }
         api => api?,
     };
-    let applied = api.patch(&object.name, &PatchParams::apply(MANAGER).force(), &Patch::Apply(value)).await?;
-    Ok(applied.metadata.uid)
+    let applied = api.patch(&object.name, &PatchParams::apply(MANAGER).force(), &Patch::Apply(value)).await;
+    Ok(applied.map_err(|error| for_the_log(&object.kind, error))?.metadata.uid)
+}
+
+/// The API server quotes the values that it rejects, and a Secret's values must stay out of the log.
+fn for_the_log(kind: &str, error: kube::Error) -> anyhow::Error {
+    match error {
+        kube::Error::Api(status) if kind == "Secret" && status.code != 404 => anyhow::anyhow!(
+            "the API server answered with status {}. Its message may quote the Secret; to see the message, \
+             pass the file to kubectl apply --server-side --dry-run=server",
+            status.code
+        ),
+        error => error.into(),
+    }
 }
 
 fn may_prune(kind: &str, annotation: Option<&str>) -> bool {
@@ -499,6 +511,21 @@ mod tests {
 
     const TWO: &str = "# both\n---\napiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n---\r\n---\napiVersion: v1\nkind: List\n\
                        items:\n- apiVersion: apps/v1\n  kind: Deployment\n  metadata: {name: b, namespace: other}\n";
+
+    #[test]
+    fn the_value_of_a_rejected_secret_stays_out_of_the_log() {
+        let logged = |kind, code: u16, message: &str| {
+            let status =
+                serde_json::from_value(serde_json::json!({"code": code, "message": message})).unwrap();
+            format!("{:#}", for_the_log(kind, kube::Error::Api(status)))
+        };
+
+        for code in [400, 403, 422, 500] {
+            assert!(!logged("Secret", code, "expected string, got 987654321").contains("987654321"));
+            assert!(logged("ConfigMap", code, "expected string, got 987654321").contains("987654321"));
+        }
+        assert!(logged("Secret", 404, "namespace shop not found").contains("shop"));
+    }
 
     #[test]
     fn a_file_has_any_number_of_objects() {
