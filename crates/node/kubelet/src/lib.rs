@@ -325,7 +325,7 @@ async fn remove_secrets_of_stopped_pods(cri: &cri::Cri, root: &std::path::Path) 
         anyhow::Ok(remove_secrets_from_disk(root, |uid| running.iter().any(|other| *other == uid))?)
     };
     if let Err(error) = removed.await {
-        tracing::warn!(%error, "failed to delete the secret volumes of stopped pods from the disk");
+        tracing::warn!(directory = %root.join("pods").display(), %error, "failed to delete the secret volumes of stopped pods from the disk");
     }
 }
 

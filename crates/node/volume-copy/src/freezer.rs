@@ -52,7 +52,7 @@ impl Freezer {
             tracing::error!(
                 file = %self.control.display(),
                 %error,
-                "failed to resume a pod after copying its volume; the pod, whose UID is in this cgroup file's path, stays paused until you write {} to the file", self.thaw
+                "failed to resume a pod after copying its volume; to resume it, write {} to this cgroup file", self.thaw
             );
         }
     }

@@ -205,7 +205,8 @@ where
             accepted = accepted => match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection from a kubelet plugin");
+                    let socket = listener.local_addr().ok().and_then(|address| Some(address.as_pathname()?.display().to_string()));
+                    tracing::warn!(socket, %error, "failed to accept a connection from a kubelet plugin");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 }

@@ -152,7 +152,7 @@ impl Cgroups {
                     ("TasksMax", pids.unwrap_or(u64::MAX)),
                 ];
                 if let Err(error) = slices::make(&name, &properties) {
-                    tracing::warn!(name, %error, "failed to create a systemd slice for pods");
+                    tracing::warn!(slice = name, %error, "failed to create a systemd slice for pods");
                 }
             }
             return;
@@ -380,7 +380,7 @@ impl Cgroups {
     fn remove(&self, path: String) {
         if self.systemd {
             if let Err(error) = slices::remove(&path) {
-                tracing::warn!(name = path, %error, "failed to remove a pod's systemd slice");
+                tracing::warn!(slice = path, %error, "failed to remove a pod's systemd slice");
             }
             if let Some(base) = self.controller("hugetlb").filter(|_| !self.v2) {
                 remove_tree(&base.join(slice_path(&path)));

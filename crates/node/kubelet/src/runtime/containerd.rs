@@ -290,7 +290,7 @@ impl Containerd {
         if answers(&self.endpoint()).await
             && let Err(error) = super::end_pods(&self.endpoint(), |_| true).await
         {
-            tracing::warn!(%error, "failed to list the pods to stop; their containers may keep running");
+            tracing::warn!(endpoint = %self.endpoint(), %error, "failed to list pods before stopping containerd; their containers may keep running");
         }
         if let Some(pid) = self.running_pid() {
             stop_process(pid, Duration::from_secs(10)).await;

@@ -37,11 +37,12 @@ pub async fn end_pods(endpoint: &str, chosen: impl Fn(&str) -> bool) -> cri::Res
         }
         let cri = cri.clone();
         tasks.spawn(async move {
+            let metadata = sandbox.metadata.unwrap_or_default();
             if let Err(error) = cri.stop_sandbox(&sandbox.id).await {
-                tracing::warn!(sandbox = %sandbox.id, %error, "failed to stop a pod's sandbox");
+                tracing::warn!(namespace = metadata.namespace, pod = metadata.name, sandbox = %sandbox.id, %error, "failed to stop a pod's sandbox");
             }
             if let Err(error) = cri.remove_sandbox(&sandbox.id).await {
-                tracing::warn!(sandbox = %sandbox.id, %error, "failed to remove a pod's sandbox");
+                tracing::warn!(namespace = metadata.namespace, pod = metadata.name, sandbox = %sandbox.id, %error, "failed to remove a pod's sandbox");
             }
         });
     }

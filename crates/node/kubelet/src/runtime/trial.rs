@@ -70,10 +70,11 @@ pub async fn ensure_image(cri: &Cri, image: &str) -> Result<(), Error> {
 
 /// Runs the sandbox image as an ordinary container too: a shim may start sandboxes without the OCI runtime.
 pub async fn run(cri: &Cri, pod: Pod<'_>) -> Result<(), Error> {
+    let handler = pod.handler;
     let outcome = run_pod(cri, pod).await;
     // What an earlier candidate cannot remove says nothing about this one.
     if let Err(error) = remove_sandboxes(cri, PURPOSE).await {
-        tracing::warn!(%error, "failed to remove the trial pod that tested the container runtime");
+        tracing::warn!(runtime_handler = handler, %error, "failed to remove the trial pod that tested the container runtime");
     }
     outcome
 }

@@ -180,21 +180,32 @@ pub async fn release(mounter: &Mounter, root: &Path) -> Result<(), Error> {
     if !mounts.exists() {
         return Ok(());
     }
+    let entries = std::fs::read_dir(&mounts).inspect_err(|error| {
+        tracing::warn!(directory = %mounts.display(), %error, "failed to list the mounts of local PersistentVolumes; unused ones stay mounted");
+    })?;
     let mut outcome = Ok(());
-    for entry in std::fs::read_dir(mounts)?.flatten() {
+    for entry in entries.flatten() {
+        let volume = entry.file_name().to_string_lossy().into_owned();
         let place = entry.path();
         // A pod is about to use it, and formatting may take long.
         let Some(_guard) = LOCKS.try_lock(&place.to_string_lossy()) else { continue };
-        if is_used(mounter, root, &entry.file_name().to_string_lossy())? {
+        let is_in_use =
+            is_used(mounter, root, &volume).inspect_err(|error| warn_unreleased(&volume, error))?;
+        if is_in_use {
             continue;
         }
-        if mounter.is_mount_point(&place)?
+        if mounter.is_mount_point(&place).inspect_err(|error| warn_unreleased(&volume, error))?
             && let Err(error) = disk::unmount(mounter, &place).await
         {
+            warn_unreleased(&volume, &error);
             outcome = Err(error.into());
             continue;
         }
         let _ = std::fs::remove_dir(&place);
     }
     outcome
+}
+
+fn warn_unreleased(volume: &str, error: &impl std::fmt::Display) {
+    tracing::warn!(volume, %error, "failed to unmount a local PersistentVolume; it stays mounted on this node");
 }

@@ -87,7 +87,7 @@ impl Setup<'_> {
             if is_adopted && !self.deps.mounter.is_mount_point(&path)? {
                 tracing::warn!(
                     volume = %path.display(),
-                    "a volume that belongs in memory (tmpfs) stays on the disk until its pod is restarted"
+                    "cannot move a volume to tmpfs while its pod runs; its files stay on disk until the pod is restarted"
                 );
             }
             fresh

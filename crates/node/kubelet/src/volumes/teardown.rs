@@ -30,7 +30,7 @@ pub async fn pod(deps: &Dependencies, uid: &str) -> Result<(), super::csi::Error
     let (unpublished, removed) = futures::join!(super::csi::volumes::tear_down(&deps.csi, uid), own);
     if let Err(error) = removed {
         // Removing the pod's directory tries again.
-        tracing::warn!(uid, %error, "failed to remove a pod's ephemeral volumes");
+        tracing::warn!(pod_uid = uid, %error, "failed to remove a pod's ephemeral volumes");
     }
     let uid = uid.to_owned();
     if unpublished.is_err() {
@@ -73,26 +73,17 @@ pub async fn flush(mounter: &Mounter, volumes: &HashMap<String, Mounted>) {
 /// not wait for: any iSCSI target of the node may hang.
 pub async fn unused_local_disks(deps: &Dependencies) -> bool {
     let released = local::release(&deps.mounter, &deps.paths.root).await;
-    if let Err(error) = &released {
-        tracing::warn!(%error, "failed to unmount a local PersistentVolume that no pod uses");
-    }
     released.is_ok() && iscsi::in_use(&deps.paths.root).is_empty()
 }
 
 /// Releases the iSCSI and local disks that no pod uses. Returns whether all were released.
 pub async fn unused_disks(deps: &Dependencies) -> bool {
     let (mounter, root) = (&deps.mounter, &deps.paths.root);
-    let results = [
-        iscsi::release(mounter, root).await.map_err(|e| e.to_string()),
-        local::release(mounter, root).await.map_err(|e| e.to_string()),
-    ];
-    for (kind, result) in ["iSCSI", "local"].into_iter().zip(&results) {
-        let Err(error) = result else { continue };
-        tracing::warn!(%error, "failed to release the disk of an unused {kind} volume; it may stay mounted on this node");
-    }
+    let iscsi_released = iscsi::release(mounter, root).await.is_ok();
+    let local_released = local::release(mounter, root).await.is_ok();
     // Another node gets an iSCSI disk once this one no longer reports it as in use.
     deps.node.changed.notify_one();
-    results.iter().all(Result::is_ok)
+    iscsi_released && local_released
 }
 
 /// Unmounts and removes everything of a pod, logs excepted.

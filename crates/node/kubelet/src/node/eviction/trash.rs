@@ -88,9 +88,10 @@ impl Reclaimer {
                 deps.events.warning(&deps.node.reference(), "TrashErased", text);
             })
         });
+        let directory = self.deps.trash.volumes_dir().to_owned();
         let task = self.deps.tasks.spawn(async move {
             if let Err(error) = pass.await {
-                tracing::warn!(%error, "failed to remove local-path volumes from the trash; their disk stays nearly full");
+                tracing::warn!(directory = %directory.display(), %error, "failed to remove local-path volumes from the trash; their disk stays nearly full");
             }
         });
         (task, found_low)

@@ -55,7 +55,7 @@ async fn unprepare_claims(dra: &Dra, selected: impl Fn(&String) -> bool) -> bool
         if selected(&uid)
             && let Err(error) = dra.unprepare(&uid).await
         {
-            tracing::warn!(uid, %error, "failed to unprepare an orphaned pod's devices");
+            tracing::warn!(pod_uid = uid, %error, "failed to unprepare an orphaned pod's devices");
             done = false;
         }
     }
@@ -70,7 +70,7 @@ fn subdirectories(dir: &Path) -> Vec<String> {
 
 fn succeeded(uid: &str, result: Result<(), CriError>) -> bool {
     let Some(error) = result.err().filter(|error| !error.is_not_found()) else { return true };
-    tracing::warn!(uid, %error, "failed to remove an orphaned pod from the runtime");
+    tracing::warn!(pod_uid = uid, %error, "failed to remove an orphaned pod from the runtime");
     false
 }
 
@@ -119,7 +119,7 @@ async fn clean_up(deps: &Arc<Dependencies>) -> bool {
         }
         let images = subdirectories(&volumes::pod_dir(root, uid).join("volumes/kubernetes.io~image"));
         if let Err(error) = teardown::pod(&deps.volumes, uid).await {
-            tracing::warn!(uid, %error, "failed to unmount an orphaned pod's volumes");
+            tracing::warn!(pod_uid = uid, %error, "failed to unmount an orphaned pod's volumes");
             done = false;
             continue;
         }

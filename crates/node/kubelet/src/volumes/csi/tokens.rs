@@ -58,7 +58,7 @@ impl Cache {
         let status = match (request.await, old) {
             (Ok(status), _) => status,
             (Err(error), Some(old)) => {
-                tracing::warn!(pod = key.0, %error, "failed to renew a token for a CSI driver; using the current token until it expires");
+                tracing::warn!(pod_uid = key.0, audience = key.1, %error, "failed to renew a service account token for a CSI driver; using the current token until it expires");
                 return Ok(old.status);
             }
             (Err(error), None) => return Err(error),

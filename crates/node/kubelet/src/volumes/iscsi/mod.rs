@@ -390,7 +390,8 @@ async fn detach_unused(host: &Host, root: &Path) -> Result<(), Error> {
     // One disk that fails or hangs must not keep the others on this node.
     let releases = recorded(root).into_iter().map(|(place, disk)| {
         let (host, root) = (host.clone(), root.to_owned());
-        async move {
+        let (iqn, lun) = (disk.iqn.clone(), disk.lun);
+        let released = async move {
             if is_used(&host, &root, &place)? {
                 return Ok(());
             }
@@ -402,6 +403,11 @@ async fn detach_unused(host: &Host, root: &Path) -> Result<(), Error> {
                 detach(&host, &root, &place, &disk).await
             });
             tokio::time::timeout(RELEASE_WAIT, task).await.map_err(|_| busy)?.map_err(io::Error::other)?
+        };
+        async move {
+            released.await.inspect_err(|error: &Error| {
+                tracing::warn!(%iqn, %lun, %error, "failed to detach an iSCSI disk; it stays attached to this node");
+            })
         }
     });
     futures::future::join_all(releases).await.into_iter().collect()

@@ -66,7 +66,7 @@ impl Renewal {
                 Ok(outcome) => return outcome,
                 Err(error) => {
                     let error = format!("{error:#}");
-                    tracing::warn!(pod = self.handle.name, %error, "failed to obtain a pod's certificate");
+                    tracing::warn!(namespace = self.handle.namespace, pod = self.handle.name, signer = self.requester.signer(), %error, "failed to obtain a pod's certificate; will retry");
                     self.explain_absence(error);
                 }
             }
