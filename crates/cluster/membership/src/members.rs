@@ -171,7 +171,7 @@ impl Servers {
         tracing::info!(server = record.name, "removed a server from the cluster");
         // At once, because a server that stops now must not take its being alone for damage.
         if let Err(error) = remember_peers(&self.config, &member.engine.members(), member.header.member_id) {
-            tracing::warn!("failed to save the list of servers in the data directory: {error:#}");
+            tracing::warn!(data_dir = %self.config.data_dir.display(), "failed to save the list of servers in the data directory: {error:#}");
         }
         self.list().await
     }

@@ -231,7 +231,7 @@ pub async fn follow_members(config: Config, engine: WeakEngine, own: u64) {
         if std::mem::replace(&mut seen, version) != version
             && let Err(error) = remember_peers(&config, &engine.members(), own)
         {
-            tracing::warn!("failed to save the list of servers in the data directory: {error:#}");
+            tracing::warn!(data_dir = %config.data_dir.display(), "failed to save the list of servers in the data directory: {error:#}");
         }
     }
 }

@@ -46,7 +46,7 @@ pub async fn lost(store: &dyn Store, data_dir: &Path) -> anyhow::Error {
             Ok(Some(_)) => return refusal(&path),
             Err(error) => tracing::warn!(
                 ?path,
-                "failed to read the saved ID of the external datastore, so a replaced datastore would go unnoticed: {error:#}"
+                "failed to read the datastore-id file, so Isopod cannot detect whether the external etcd was emptied or replaced: {error:#}"
             ),
         }
         tokio::time::sleep(CHECK_INTERVAL).await;

@@ -18,7 +18,7 @@ pub fn cleanup(config: &Config) -> anyhow::Result<()> {
     let mut first = Ok(());
     let mut keep = |outcome: anyhow::Result<()>| {
         if let Err(e) = outcome {
-            tracing::warn!(error = format!("{e:#}"), "failed to remove a part of the pod network");
+            tracing::warn!(error = format!("{e:#}"), "failed to clean up this node's pod network");
             if first.is_ok() {
                 first = Err(e);
             }

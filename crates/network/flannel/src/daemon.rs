@@ -248,7 +248,7 @@ impl Daemon {
             if let Err(error) = network.repair() {
                 tracing::warn!(
                     error = format!("{error:#}"),
-                    "the pod network is broken and will be recreated"
+                    "failed to repair this node's pod network after an interface or route changed; recreating it"
                 );
                 self.pod_network = None;
                 return;

@@ -30,7 +30,7 @@ pub fn restore(leases: &[IpNet]) -> anyhow::Result<()> {
     }
 
     for port in ports.iter().filter(|port| port.master.is_none()) {
-        tracing::warn!(port = port.name, "a pod was detached from its bridge; attaching it again");
+        tracing::warn!(interface = port.name, "a pod's interface was detached from {BRIDGE}; reattaching it");
         netlink
             .attach(port.index, bridge.index)
             .and_then(|()| netlink.set_hairpin(port.index, true))

@@ -182,7 +182,7 @@ async fn answer(
                 }
                 let now = addresses.borrow_and_update().clone();
                 if let Some(discovery) = &mut discovery {
-                    discovery.follow(&now);
+                    discovery.follow(&name, &now);
                 }
                 if now.difference(&known).next().is_some() {
                     left = REPEATED;
@@ -328,7 +328,7 @@ impl Discovery {
     }
 
     /// Listens for solicitations for these addresses.
-    fn follow(&mut self, own: &BTreeSet<IpAddr>) {
+    fn follow(&mut self, interface: &str, own: &BTreeSet<IpAddr>) {
         let v6 = own
             .iter()
             .filter_map(|ip| if let IpAddr::V6(v6) = ip { Some(solicited_node(*v6)) } else { None });
@@ -339,6 +339,7 @@ impl Discovery {
         for group in groups.difference(&self.groups) {
             if let Err(error) = self.socket.join_multicast_v6(group, self.index) {
                 tracing::warn!(
+                    interface,
                     %group,
                     %error,
                     "failed to join a multicast group; IPv6 neighbour discovery may fail for a load balancer"

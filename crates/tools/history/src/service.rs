@@ -102,7 +102,7 @@ impl History {
         let mut ticks = tokio::time::interval(PRUNE_EVERY);
         while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
             if let Err(error) = self.erase_encrypted(shutdown.clone()).await {
-                tracing::warn!(%error, "failed to erase the plaintext copies that `isopod history` has of newly encrypted resources; trying again later");
+                tracing::warn!(%error, "failed to erase plaintext copies of newly encrypted resources from the change history; trying again later");
             }
         }
     }

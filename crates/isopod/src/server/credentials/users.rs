@@ -152,7 +152,7 @@ async fn unbind(admin: &kube::Client, users: &[User]) {
         match deleted {
             Err(kube::Error::Api(status)) if status.code == 404 => {}
             Err(error) => {
-                tracing::warn!(name, %error, "failed to delete the role binding of a revoked kubeconfig")
+                tracing::warn!(namespace = user.namespace.as_deref(), binding = name, %error, "failed to delete the role binding of a revoked kubeconfig")
             }
             Ok(()) => {}
         }

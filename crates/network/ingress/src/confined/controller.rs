@@ -78,7 +78,7 @@ pub async fn serve_and(
                     tracing::warn!(
                         port,
                         %error,
-                        "failed to listen on the port; this node serves no Ingresses"
+                        "failed to listen on the ingress controller's port; this node serves no Ingresses"
                     );
                     let node = &config.node_name;
                     messages.push(format!(

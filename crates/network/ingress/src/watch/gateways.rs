@@ -189,6 +189,7 @@ fn all<T: DeserializeOwned>(informer: &RawInformer) -> Vec<T> {
         outcome
             .inspect_err(|error| {
                 tracing::warn!(
+                    resource = %informer.resource().plural,
                     key = object.key(),
                     %error,
                     "failed to decode a Gateway API object; ignoring it"

@@ -43,7 +43,7 @@ pub async fn clean(facts: &Facts) -> Result<()> {
             Ok(rules) => removals(&rules, &chains),
             // A kernel may lack a variant, which then has no rules.
             Err(error) => {
-                tracing::warn!(%error, "failed to list the rules of {variant}, so any rules that the old cluster has there are not removed");
+                tracing::warn!(%error, "{variant}-save failed, so the old cluster's {variant} rules, if any, are not removed");
                 continue;
             }
         };
