@@ -250,7 +250,7 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
 
     for (key, _) in &config.runtime_config {
         if !resource::builtin::is_runtime_config_key(key) {
-            tracing::warn!(key, "this key of --runtime-config has no effect, because it names no known API");
+            tracing::warn!(key, "ignoring a --runtime-config key that names no known API");
         }
     }
     let enabled = |group_version: &str| {

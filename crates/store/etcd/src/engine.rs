@@ -202,7 +202,7 @@ impl Engine {
         }
         let alarm = Alarm { member: self.shared.member.load(Ordering::Relaxed), kind: AlarmKind::NoSpace };
         tracing::warn!(
-            quota,
+            quota_bytes = quota,
             "etcd's storage quota is exceeded; writes are refused until space is freed and the NOSPACE \
              alarm is disarmed"
         );

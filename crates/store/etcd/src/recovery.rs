@@ -251,7 +251,7 @@ fn replay_logs(disk: &dyn Disk, files: &Files, recovered: &mut Recovered) -> Res
             Tail::Torn { .. } if is_last => {
                 tracing::warn!(
                     segment = text,
-                    at = end,
+                    offset = end,
                     bytes = len - end,
                     "discarded an incomplete write at the end of etcd's write-ahead log; the write was \
                      never acknowledged to a client"

@@ -396,7 +396,7 @@ impl RawInformer {
             resource = %self.resource(),
             key = object.key(),
             %error,
-            "failed to decode a watched API object; the component that watches it skips it"
+            "failed to decode a watched API object; skipping it"
         );
     }
 

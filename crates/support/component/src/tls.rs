@@ -52,6 +52,7 @@ impl Tls {
                 // Certificate and key mismatch between their two writes; the next connection retries.
                 Err(error) => {
                     tracing::warn!(
+                        certificate = self.settings.pair.as_ref().and_then(|(path, _)| path.to_str()),
                         error = format!("{error:#}"),
                         "failed to reload the serving certificate; the previous certificate stays in use"
                     );

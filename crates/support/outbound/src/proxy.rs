@@ -55,7 +55,7 @@ impl Proxy {
             static WARNING: Once = Once::new();
             WARNING.call_once(|| {
                 tracing::warn!(
-                    host,
+                    destination = host,
                     "ignoring the proxy in the environment and connecting directly: only http:// proxies \
                      are supported"
                 )

@@ -80,7 +80,7 @@ impl Client {
             "metadata": {}, "spec": {"token": token, "audiences": audiences}, "status": {"user": {}}});
         let answer = self.backoff.retry(|| self.service.post(&review, TIMEOUT)).await;
         let answer = answer.map_err(|failure| {
-            tracing::error!(%failure, "failed to call the token authentication webhook, so it cannot authenticate this request");
+            tracing::error!(%failure, "failed to call the token authentication webhook; the request's token cannot be verified");
             TokenError::Unavailable(failure.to_string())
         })?;
         read(&answer, &self.api_version, audiences, &self.implicit)

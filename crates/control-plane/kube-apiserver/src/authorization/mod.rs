@@ -196,6 +196,7 @@ impl Chain {
                     }
                     Err(error) => {
                         tracing::error!(
+                            path = %watch.path().display(),
                             error = format!("{error:#}"),
                             "failed to reload the authorization config file; keeping the previous \
                              configuration"

@@ -269,6 +269,7 @@ enum Position {
 fn in_wanted_version(entry: &Entry, object: Arc<Encoded>) -> Arc<Encoded> {
     output::in_version(entry, &object).unwrap_or_else(|error| {
         tracing::warn!(
+            resource = entry.resource.as_str(),
             object = object.key(),
             %error,
             "failed to convert the object to the API version that a built-in component watches; sending the \
@@ -364,9 +365,11 @@ impl Registry {
                     }
                     Err(error) => {
                         tracing::error!(
+                            label_selector = wanted.labels,
+                            field_selector = wanted.fields,
                             %error,
                             resource = wanted.resource,
-                            "a built-in component cannot watch the resource because its selector is invalid"
+                            "a built-in component watches with an invalid selector, so it receives no objects"
                         )
                     }
                 }

@@ -237,6 +237,7 @@ pub async fn release(client: &Client, shared: &Shared, pod: &Pod, allocations: &
                 && let Err(error) = delete(client, &made).await
             {
                 tracing::warn!(
+                    claim = made.metadata.name.as_deref(),
                     pod = pod.key(),
                     %error,
                     "failed to delete the ResourceClaim for the pod's extended resources"

@@ -51,7 +51,12 @@ impl Reporter {
                 Ok(()) => {}
                 Err(kube::Error::Api(status)) if status.code == 404 => {}
                 Err(error) => {
-                    tracing::warn!(preemptor = eviction.uid, victim = victim.key(), %error, "failed to evict the victim pod to make room for a pod of higher priority");
+                    tracing::warn!(
+                        victim = victim.key(),
+                        preemptor = eviction.preemptors.first().map(|pod| pod.key()),
+                        %error,
+                        "failed to evict the victim pod to make room for a pod of higher priority"
+                    );
                     return false;
                 }
             }

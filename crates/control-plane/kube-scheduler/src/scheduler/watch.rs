@@ -214,6 +214,7 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
         let informer = informer((group, plural));
         let shared = Arc::downgrade(shared);
         let storage = plural.starts_with("persistent") || plural == "resourceclaims";
+        let resource = plural.to_owned();
         informer.subscribe(move |delta| {
             let Some(shared) = shared.upgrade() else { return };
             let mut state = shared.state.lock();
@@ -221,7 +222,7 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
                 Ok(event) => event,
                 Err(error) => {
                     let object = delta.key();
-                    tracing::warn!(object, %error, "failed to decode an object that the scheduler watches; keeping its previous state");
+                    tracing::warn!(%resource, object, %error, "failed to decode an object that the scheduler watches; keeping its previous state");
                     None
                 }
             };

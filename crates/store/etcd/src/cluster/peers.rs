@@ -215,6 +215,7 @@ impl Peers {
             drop(engine);
             if !std::mem::replace(&mut logged, true) {
                 tracing::error!(
+                    this_member = format!("{me:x}"),
                     "another etcd member reports that this member was removed, but the majority disagrees. \
                      If the other member was reset, it is now a separate cluster: stop it"
                 );

@@ -166,6 +166,7 @@ impl Member {
             // The removal stands; a member that has removed itself can no longer write.
             if let Err(error) = self.engine.set_alarm(alarm, false).await {
                 tracing::warn!(
+                    alarm = ?alarm.kind,
                     member = format!("{id:x}"),
                     %error,
                     "failed to disarm an alarm of the removed etcd member"

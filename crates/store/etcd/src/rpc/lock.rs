@@ -165,9 +165,14 @@ impl Drop for Waiting {
             let engine = self.member.engine.clone();
             // Detached: the task is short, and the caller is gone.
             tokio::spawn(async move {
-                let delete = crate::DeleteRange { range: KeyRange::key(key), previous: false };
+                let delete = crate::DeleteRange { range: KeyRange::key(key.clone()), previous: false };
                 if let Err(error) = engine.delete_range(delete).await {
-                    tracing::warn!(%error, "failed to delete the key of a cancelled etcd lock request; it may block the lock until its lease expires");
+                    tracing::warn!(
+                        key = ?String::from_utf8_lossy(&key),
+                        %error,
+                        "failed to delete the key of a cancelled etcd lock request; it may block the lock until its \
+                         lease expires"
+                    );
                 }
             });
         }
