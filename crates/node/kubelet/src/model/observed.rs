@@ -100,8 +100,12 @@ impl Instance {
             ": already exists",
             "-stdout: No such file",
         ];
-        if self.exited() && self.started_at <= 0 && interrupted.iter().any(|text| self.message.contains(text))
-        {
+        let was_interrupted = interrupted.iter().any(|text| self.message.contains(text));
+        // containerd first creates a task and then starts it. A shim may finish the second step after containerd has
+        // stopped waiting for it.
+        let may_have_run = self.started_at > 0 || self.message.contains("failed to start containerd task");
+
+        if self.exited() && was_interrupted && !may_have_run {
             (self.state, self.exit_code, self.finished_at) = (ContainerState::Created, 0, 0);
             (self.reason, self.message) = (String::new(), String::new());
         }
@@ -167,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interrupted_start_is_not_counted_as_a_run() {
+    fn an_interrupted_start_counts_as_a_run_only_if_the_command_may_have_begun() {
         for (message, started_at, state) in [
             (
                 "failed to create containerd task: failed to create shim task: context canceled: unknown",
@@ -183,6 +187,7 @@ mod tests {
             ("failed to open /io/31/c0fd-stdout: No such file or directory", 0, ContainerState::Created),
             ("exec: \"nothing\": executable file not found in $PATH: unknown", 0, ContainerState::Exited),
             ("context canceled", 1, ContainerState::Exited),
+            ("failed to start containerd task \"c0fd\": context canceled", 0, ContainerState::Exited),
         ] {
             let mut instance = Instance {
                 state: ContainerState::Exited,
