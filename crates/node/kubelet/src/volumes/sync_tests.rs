@@ -796,7 +796,7 @@ async fn a_volume_that_an_earlier_release_left_on_the_disk_causes_one_warning() 
     for _ in 0..3 {
         state.sync(&node.deps, &handle, &handle.decode().unwrap(), &[]).await.unwrap();
     }
-    assert_eq!(std::fs::read_to_string(log).unwrap().matches("stays on the disk").count(), 1);
+    assert_eq!(std::fs::read_to_string(log).unwrap().matches("stay on disk").count(), 1);
 }
 
 #[tokio::test]
