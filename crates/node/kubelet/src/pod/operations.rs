@@ -713,7 +713,7 @@ impl PodContext {
         }
         self.deps.volumes.release(&self.handle.uid);
         self.deps.node.changed.notify_one();
-        self.deps.resources.cgroups.remove_pod(&self.pod);
+        self.deps.resources.cgroups.remove_pod(&self.pod).await;
         // An evicted pod stays in the API for days, and its layers and logs may be what fills the disk.
         if self.handle.is_evicted() {
             self.remove().await?;

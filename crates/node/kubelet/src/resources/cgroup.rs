@@ -22,7 +22,8 @@ const ROOT: &str = "/sys/fs/cgroup";
 const CPU_PERIOD: i64 = 100_000;
 const CPU_SHARES_MIN: i64 = 2;
 const CPU_SHARES_MAX: i64 = 262_144;
-const KILL_ROUNDS: usize = 5;
+/// How long the removal of a cgroup waits for killed processes. On a busy node, they need a while to get CPU time and exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(3);
 const KILL_PAUSE: Duration = Duration::from_millis(10);
 
 /// Why a resize has to wait: the kernel would kill processes to meet the limit.
@@ -366,29 +367,45 @@ impl Cgroups {
     }
 
     /// Removes a pod's cgroup, and kills the processes that have outlived its containers.
-    pub fn remove_pod(&self, pod: &Pod) {
-        self.timed("destroy", || self.remove(self.parent(pod)));
+    pub async fn remove_pod(&self, pod: &Pod) {
+        let path = self.parent(pod);
+        self.on_blocking_thread(move |groups| groups.timed("destroy", || groups.remove(path))).await;
     }
 
     /// Removes the group of a pod whose spec, and with it its QoS class, is unknown.
-    pub(crate) fn remove_orphan(&self, uid: &str) {
+    pub(crate) async fn remove_orphan(&self, uid: &str) {
         for qos in [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort] {
-            self.remove(self.pod_group(uid, qos));
+            let path = self.pod_group(uid, qos);
+            self.on_blocking_thread(move |groups| groups.remove(path)).await;
         }
     }
 
+    /// A removal may wait for processes, and the async threads also serve the other components.
+    async fn on_blocking_thread(&self, work: impl FnOnce(&Cgroups) + Send + 'static) {
+        let groups = self.clone();
+        let task = crate::host::files::blocking(move || {
+            work(&groups);
+            io::Result::Ok(())
+        });
+
+        // The only failures are a panic, which is reported already, and the end of the process.
+        let _ = task.await;
+    }
+
     fn remove(&self, path: String) {
+        let deadline = std::time::Instant::now() + KILL_TIMEOUT;
+
         if self.systemd {
             if let Err(error) = slices::remove(&path) {
                 tracing::warn!(slice = path, %error, "failed to remove a pod's systemd slice");
             }
             if let Some(base) = self.controller("hugetlb").filter(|_| !self.v2) {
-                remove_tree(&base.join(slice_path(&path)));
+                remove_tree(&base.join(slice_path(&path)), deadline);
             }
             return;
         }
         for base in &self.hierarchies {
-            remove_tree(&base.join(path.trim_start_matches('/')));
+            remove_tree(&base.join(path.trim_start_matches('/')), deadline);
         }
     }
 
@@ -512,25 +529,30 @@ fn pods_group(root: &str) -> String {
     }
 }
 
-fn remove_tree(dir: &Path) {
-    if let Ok(entries) = fs::read_dir(dir) {
-        for entry in entries.flatten() {
-            if entry.file_type().is_ok_and(|t| t.is_dir()) {
-                remove_tree(&entry.path());
-            }
+fn remove_tree(dir: &Path, deadline: std::time::Instant) {
+    let Ok(entries) = fs::read_dir(dir) else { return };
+    for entry in entries.flatten() {
+        if entry.file_type().is_ok_and(|t| t.is_dir()) {
+            remove_tree(&entry.path(), deadline);
         }
-        // A group cannot be removed until its processes have exited, and they may fork meanwhile.
-        for _ in 0..KILL_ROUNDS {
-            let left = processes(&fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default());
-            if left.is_empty() {
-                break;
-            }
-            for pid in left {
-                let _ = kill(pid, Signal::SIGKILL);
-            }
-            std::thread::sleep(KILL_PAUSE);
+    }
+
+    // A group cannot be removed until its processes have exited, and they may fork meanwhile.
+    loop {
+        let left = processes(&fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default());
+        for pid in &left {
+            let _ = kill(*pid, Signal::SIGKILL);
         }
-        let _ = fs::remove_dir(dir);
+
+        let Err(error) = fs::remove_dir(dir) else { return };
+        if left.is_empty() && error.kind() != io::ErrorKind::ResourceBusy {
+            return;
+        }
+        if std::time::Instant::now() >= deadline {
+            tracing::warn!(cgroup = %dir.display(), %error, "failed to remove a cgroup, because its processes have not exited");
+            return;
+        }
+        std::thread::sleep(KILL_PAUSE);
     }
 }
 
@@ -723,29 +745,44 @@ mod tests {
         }
     }
 
-    #[test]
-    fn an_orphans_cgroup_is_removed_in_every_qos_class() {
+    #[tokio::test]
+    async fn an_orphans_cgroup_is_removed_in_every_qos_class() {
         let root = tempfile::tempdir().unwrap();
         let dirs = ["pod1", "burstable/pod1", "besteffort/pod1", "besteffort/pod2"]
             .map(|path| root.path().join("kubepods").join(path));
         dirs.iter().for_each(|dir| fs::create_dir_all(dir.join("container")).unwrap());
         let groups = Cgroups { hierarchies: vec![root.path().to_owned()], ..Cgroups::detect(false, "", 1) };
-        groups.remove_orphan("1");
+        groups.remove_orphan("1").await;
         assert_eq!(dirs.map(|dir| dir.exists()), [false, false, false, true]);
     }
 
-    #[test]
-    fn processes_left_in_a_pods_cgroup_are_killed() {
+    #[tokio::test]
+    async fn processes_left_in_a_pods_cgroup_are_killed_and_awaited() {
         use std::os::unix::process::ExitStatusExt as _;
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("kubepods/besteffort/pod1/container");
         fs::create_dir_all(&dir).unwrap();
         // It runs until `wait` closes its input.
-        let mut left = std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
+        let mut left = std::process::Command::new("cat")
+            .stdin(std::process::Stdio::piped())
+            .stdout(std::process::Stdio::piped())
+            .spawn()
+            .unwrap();
         fs::write(dir.join("cgroup.procs"), format!("{}\n", left.id())).unwrap();
         let groups = Cgroups { hierarchies: vec![root.path().to_owned()], ..Cgroups::detect(false, "", 1) };
-        groups.remove_orphan("1");
+
+        let mut output = left.stdout.take().unwrap();
+        let list = dir.join("cgroup.procs");
+        let slow_exit = std::thread::spawn(move || {
+            io::copy(&mut output, &mut io::sink()).unwrap();
+            std::thread::sleep(KILL_PAUSE * 20);
+            fs::remove_file(list).unwrap();
+        });
+        groups.remove_orphan("1").await;
+
         assert_eq!(left.wait().unwrap().signal(), Some(libc::SIGKILL));
+        slow_exit.join().unwrap();
+        assert!(!dir.exists());
     }
 
     #[test]

@@ -101,8 +101,11 @@ async fn clean_up(deps: &Arc<Dependencies>) -> bool {
     // A pod gets its cgroup first, so it may have any of these without the others.
     let (with_claims, with_logs) = (deps.resources.dra.pods(), pod_logs::known_pods(root));
     let with_sandbox = sandboxes.iter().filter_map(|sandbox| sandbox.labels.get(POD_UID_LABEL));
-    for uid in with_sandbox.clone().chain(&with_claims).chain(&with_logs).filter(|uid| is_stopped(uid)) {
-        deps.resources.cgroups.remove_orphan(uid);
+    let candidates: Vec<&String> = with_sandbox.clone().chain(&with_claims).chain(&with_logs).collect();
+    for uid in candidates {
+        if is_stopped(uid) {
+            deps.resources.cgroups.remove_orphan(uid).await;
+        }
     }
     let with_logs = with_logs.iter().chain(with_sandbox).cloned();
     if let Err(error) =
