@@ -217,7 +217,8 @@ impl Peers {
                 tracing::error!(
                     this_member = format!("{me:x}"),
                     "another etcd member reports that this member was removed, but the majority disagrees. \
-                     If the other member was reset, it is now a separate cluster: stop it"
+                     If the other member was reset, two separate clusters are running. To keep the reset cluster, \
+                     stop this server and rejoin it. If the reset was a mistake, stop the server that was reset"
                 );
             }
             tokio::time::sleep(JUDGE_AGAIN).await;
