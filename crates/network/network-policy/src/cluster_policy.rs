@@ -282,10 +282,15 @@ impl RuleView {
         }
         rule.blocks = IpNet::aggregate(&rule.blocks);
         if unknown {
+            let effect = if action == Action::Allow {
+                "the rule allows no traffic to that peer"
+            } else {
+                "the rule denies all peers and ports until you remove that peer"
+            };
             tracing::warn!(
                 kind = kind.name(),
                 policy,
-                "a rule has an unsupported type of peer, such as domainNames; the rule allows no traffic to that peer"
+                "a rule has an unsupported type of peer, such as domainNames; {effect}"
             );
             // The API requires failing closed: an unknown peer must not allow anything.
             if action != Action::Allow {
