@@ -100,7 +100,7 @@ fn set_up(filter: logging::Filter) {
 }
 
 fn fail(error: &anyhow::Error) -> ExitCode {
-    eprintln!("isopod: {error:#}");
+    eprintln!("isopod: {}", logging::shorten_api_errors(&format!("{error:#}")));
     ExitCode::FAILURE
 }
 

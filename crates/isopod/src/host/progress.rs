@@ -122,7 +122,8 @@ impl<S: Subscriber> Layer<S> for Warnings {
         {
             let mut text = Text::default();
             event.record(&mut text);
-            start.progress.warning = Some(text.message + &text.fields);
+            let warning = text.message + &text.fields;
+            start.progress.warning = Some(logging::shorten_api_errors(&warning).into_owned());
             start.write();
         }
     }

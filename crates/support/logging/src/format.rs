@@ -2,13 +2,16 @@
 
 use std::fmt;
 
+use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 use tracing_subscriber::Registry;
-use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::field::VisitOutput;
+use tracing_subscriber::fmt::format::{DefaultFields, DefaultVisitor, Writer};
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
-use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, FormattedFields};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormattedFields};
 
 use crate::components::{self, LIBRARIES};
+use crate::shorten_api_errors;
 
 pub struct Line;
 
@@ -40,7 +43,38 @@ impl FormatEvent<Registry, DefaultFields> for Line {
             }
         }
 
-        context.format_fields(out.by_ref(), event)?;
+        let mut fields = Fields(DefaultVisitor::new(out.by_ref(), true));
+        event.record(&mut fields);
+        fields.0.finish()?;
         writeln!(out)
+    }
+}
+
+/// Writes the fields of an event, and shortens the API server's errors in them.
+struct Fields<'a>(DefaultVisitor<'a>);
+
+/// Other fields, such as those of the access log, must show exactly what a client sent.
+const ERROR_FIELDS: [&str; 2] = ["message", "error"];
+
+impl Visit for Fields<'_> {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        if ERROR_FIELDS.contains(&field.name()) {
+            self.0.record_str(field, &shorten_api_errors(value));
+        } else {
+            self.0.record_str(field, value);
+        }
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        if ERROR_FIELDS.contains(&field.name()) {
+            let text = format!("{value:?}");
+            self.0.record_debug(field, &format_args!("{}", shorten_api_errors(&text)));
+        } else {
+            self.0.record_debug(field, value);
+        }
+    }
+
+    fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
+        self.0.record_error(field, value);
     }
 }

@@ -3,6 +3,7 @@
 //! `components` gives Rust's modules the names that users know, and a [`Filter`] gives each component a level. The
 //! filter can change while the process runs, through [`set`] or the socket of [`control`].
 
+mod api_errors;
 mod components;
 pub mod control;
 mod filter;
@@ -11,6 +12,7 @@ mod format;
 use std::io::IsTerminal;
 use std::sync::{LazyLock, OnceLock};
 
+pub use api_errors::shorten_api_errors;
 pub use filter::{Filter, ParseError};
 use tokio::sync::watch;
 use tracing::level_filters::LevelFilter;
@@ -114,11 +116,17 @@ mod tests {
         assert_eq!(ask(&directory, &Request::Reset).await.unwrap(), "info");
         write(3);
 
+        let error = api_errors::tests::forbidden("exceeded quota");
+        tracing::warn!(target: "kubelet", %error, pod = "web", "failed to create a mirror pod");
+        tracing::warn!(target: "kubelet", error = error.to_string(), "failed: {error}");
+
         let text = std::fs::read_to_string(log.path()).unwrap();
         let lines: Vec<_> = text.lines().map(|line| line.split_once(' ').unwrap().1).collect();
         let expected = [
             "DEBUG deployment: reconcile{key=shop/web}: scaling round=2",
             " INFO isopod: changed the log filter filter=info",
+            r#" WARN kubelet: failed to create a mirror pod error=exceeded quota: Forbidden pod="web""#,
+            r#" WARN kubelet: failed: exceeded quota: Forbidden error="exceeded quota: Forbidden""#,
         ];
         assert_eq!(lines, expected);
 
