@@ -6,6 +6,7 @@ use anyhow::{Context, Result, bail};
 use jiff::Timestamp;
 use pki::certificate;
 
+use crate::agent::certificates::Identity;
 use crate::host::output::print_line;
 use crate::host::run_dir::Record;
 use crate::server::credentials::{Key, Request, control};
@@ -141,22 +142,29 @@ fn check(files: &[PathBuf]) -> Result<()> {
     if !invalid.is_empty() {
         bail!(
             "expired or not yet valid: {}. If this machine's clock ({now:.0}) is right, restart Isopod, or run: isopod \
-             certificates rotate",
+             certificates rotate. Neither renews a certificate that you added or adopted",
             invalid.join(", ")
         );
     }
     Ok(())
 }
 
+/// Whether a server or agent issues this certificate again when it is missing. Nothing could bring back the other files
+/// of the directory, such as an adopted cluster's client CA or a certificate that the user put there.
+fn is_reissued(name: &str) -> bool {
+    const OF_SERVERS: [&str; 5] =
+        ["admin", "apiserver", "apiserver-kubelet-client", "etcd-peer", "front-proxy-client"];
+
+    OF_SERVERS.contains(&name) || Identity::ALL.iter().any(|identity| identity.file() == name)
+}
+
 /// Deletes this machine's own certificates, so that they are issued again.
 async fn renew(data_dir: &Path) -> Result<()> {
-    let is_authority = |path: &PathBuf| {
-        name(path).starts_with("ca") || ["front-proxy-ca", "etcd-ca"].contains(&name(path).as_str())
-    };
-    for path in files(&data_dir.join("pki"))?.iter().filter(|path| !is_authority(path)) {
+    for path in files(&data_dir.join("pki"))?.iter().filter(|path| is_reissued(&name(path))) {
         std::fs::remove_file(path).with_context(|| format!("remove {}", path.display()))?;
         print_line!("{} will be replaced", name(path));
     }
+
     match control::ask(data_dir, &Request::Reload).await? {
         Some(_) => print_line!(
             "the server has reissued them. Copies of the old kubeconfig stay valid until: isopod certificates revoke --admin"
@@ -166,4 +174,28 @@ async fn renew(data_dir: &Path) -> Result<()> {
         ),
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_renewal_deletes_only_the_certificates_that_are_issued_again() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let directory = data_dir.path().join("pki");
+        let keys = pki::Pki::open(&directory).unwrap();
+        keys.admin().unwrap();
+        keys.kubelet_client().unwrap();
+        keys.front_proxy_client().unwrap();
+        keys.store_peer("a", [127, 0, 0, 1].into()).unwrap();
+        for file in ["apiserver.crt", "kubelet.crt", "node.crt", pki::files::CLIENT_CA, "oidc.crt"] {
+            std::fs::write(directory.join(file), "").unwrap();
+        }
+
+        renew(data_dir.path()).await.unwrap();
+
+        let left: Vec<_> = files(&directory).unwrap().iter().map(|path| name(path)).collect();
+        assert_eq!(left, ["adopted-client-ca", "ca", "etcd-ca", "front-proxy-ca", "oidc"]);
+    }
 }
