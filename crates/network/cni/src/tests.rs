@@ -367,6 +367,28 @@ fn a_deletion_without_the_data_directory_frees_the_address() {
 }
 
 #[test]
+fn a_pod_whose_records_a_power_cut_damaged_can_be_deleted() {
+    for (damage, has_lease) in [(&b""[..], true), (b"\0\0\0", true), (b"{\"na\xff", false), (b"7", false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let config = flannel_config(dir.path());
+        let [record, address] = ["flannel/a", "networks/cbr0/10.244.3.2"].map(|name| dir.path().join(name));
+        for path in [&record, &address] {
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, damage).unwrap();
+        }
+        if !has_lease {
+            std::fs::remove_file(dir.path().join("subnet.env")).unwrap();
+        }
+
+        call("DEL", "flannel", "a", "", &config).unwrap();
+
+        assert!(!record.exists(), "{damage:?}");
+        // Otherwise the search for leaked addresses frees it.
+        assert_eq!(leaks::Reservations::read(dir.path()).unwrap().is_empty(), has_lease, "{damage:?}");
+    }
+}
+
+#[test]
 fn a_vlan_separates_pods_or_is_refused() {
     if !privileged("a_vlan_separates_pods_or_is_refused") {
         return;

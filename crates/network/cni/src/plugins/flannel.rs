@@ -159,7 +159,6 @@ pub fn run(command: Command, request: &Request) -> Result<Option<Success>, Error
 /// Gives a DEL the ports and limits that its ADD had: the configuration may have lost the capabilities since.
 fn with_saved_capabilities(request: &Request) -> Request {
     let mut request = request.clone();
-    // The delegate's DEL reports a file that cannot be read.
     if let Ok(text) = fs::read_to_string(saved_path(&request))
         && let Ok(saved) = serde_json::from_str::<Value>(&text)
         && let Some(of_pod) = saved.get("runtimeConfig")
@@ -183,18 +182,23 @@ fn run_delegate(command: Command, request: &Request) -> Result<Option<Success>, 
         }
         Command::Del => {
             let path = saved_path(request);
-            let text = match fs::read_to_string(&path) {
+            let text = match fs::read(&path) {
                 Ok(text) => text,
                 // Deleted before, or never added.
                 Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
                 Err(e) => return Err(e).doing(|| format!("failed to read {}", path.display())),
             };
-            let mut config: Value = serde_json::from_str(&text)
-                .map_err(|e| Error::generic(format!("failed to parse netconf in {}: {e}", path.display())))?;
-            if let Some(previous) = request.config.get("prevResult") {
-                config["prevResult"] = previous.clone();
+
+            // The record is not synced. If it is damaged, the pod's links have gone with the boot or were never made,
+            // and at most its address is left to free.
+            let saved = serde_json::from_slice(&text).ok().map(Value::Object);
+            if let Some(mut config) = saved.or_else(|| fresh().ok()) {
+                if let Some(previous) = request.config.get("prevResult") {
+                    config["prevResult"] = previous.clone();
+                }
+                call(command, request, config)?;
             }
-            call(command, request, config)?;
+
             match fs::remove_file(&path) {
                 Err(e) if e.kind() != ErrorKind::NotFound => {
                     Err(e).doing(|| format!("failed to remove {}", path.display()))

@@ -200,8 +200,10 @@ impl Store {
             let Some(ip) = entry.file_name().to_str().and_then(|n| n.replace('_', ":").parse().ok()) else {
                 continue;
             };
-            match fs::read_to_string(entry.path()) {
-                Ok(owner) => out.push((ip, owner.trim().to_owned())),
+            match fs::read(entry.path()) {
+                Ok(owner) => {
+                    out.push((ip, String::from_utf8_lossy(&owner).trim_matches('\0').trim().to_owned()))
+                }
                 Err(e) if e.kind() == ErrorKind::NotFound => {}
                 Err(e) => return Err(e).doing(what),
             }
@@ -340,8 +342,9 @@ pub fn del(request: &Request) -> Result<(), Error> {
     let store = Store::open(&plan.dir)?;
     let owner = owner_of(request);
     for (ip, holder) in store.entries()? {
-        // Allocations in the older format have a container ID but no interface name.
-        if holder == owner || holder == request.container_id {
+        // Allocations in the older format have a container ID but no interface name. One without any owner was
+        // emptied by a power cut, and no other DEL would free it.
+        if holder == owner || holder == request.container_id || holder.is_empty() {
             store.release(ip)?;
         }
     }
