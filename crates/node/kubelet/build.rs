@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "device_plugin",
         "dra",
         "health",
+        "image_store",
         "plugin_registration",
         "pod_resources",
     ];

@@ -57,6 +57,8 @@ pub async fn import_one(socket: &Path, archive: &Path) -> Result<Vec<String>> {
     if !output.status.success() {
         bail!("import {}: {}", archive.display(), String::from_utf8_lossy(&output.stderr).trim());
     }
+    kubelet::runtime::ctr::sync_imports(socket).await.context("write the images to the disk")?;
+
     // The output differs between releases, so also compare the image lists before and after.
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     let mut images: Vec<String> = printed

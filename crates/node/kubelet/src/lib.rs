@@ -110,6 +110,10 @@ async fn run_with(
             config.systemd_cgroup = systemd;
         }
     }
+    let layers = match runs_containerd {
+        true => Some(Arc::new(runtime::layers::Layers::open(&config.containerd, &cri).await)),
+        false => None,
+    };
     // Image import is specific to containerd. Other runtimes must provide their own images.
     if let Some(ready) = config.on_runtime_ready.clone().filter(|_| version.runtime_name == "containerd") {
         match ready(endpoint.clone()).await {
@@ -140,7 +144,8 @@ async fn run_with(
     };
     let cgroups = cgroups.counted(metrics.cgroup_calls());
     let events = client.recorder("kubelet", config.node_name.clone());
-    let images = open_images(&config, &cri, &events).await?;
+    let mut images = open_images(&config, &cri, &events).await?;
+    images.layers = layers.clone();
     remove_secrets_of_stopped_pods(&cri, &config.root_dir).await;
 
     let tasks = Tasks::new(shutdown);
@@ -236,6 +241,9 @@ async fn run_with(
         own_health(&tasks, address, config.heartbeat.clone()).await;
     }
     spawn(Box::pin(plugins::run(paths, handlers, shutdown())));
+    if let Some(layers) = layers {
+        spawn(Box::pin(layers.keep_synced(shutdown())));
+    }
     csi::staging::release_all(&csi);
     spawn(Box::pin(csi::limits::run(csi)));
     spawn(Box::pin(devices::registration::run(device_plugins)));

@@ -41,6 +41,8 @@ pub trait Node: Sync {
     fn reserve(&self, bytes: u64, inodes: u64) -> Reserve;
     fn users(&self, directories: &[PathBuf]) -> Box<dyn Users + '_>;
     fn images(&self) -> io::Result<Images>;
+    /// Waits until the imported images have reached the disk.
+    fn sync_images(&self) -> io::Result<()>;
     /// containerd's client, set up for the runtime's images.
     fn ctr(&self) -> Command;
 
@@ -173,6 +175,7 @@ impl Session<'_> {
             return Err(error);
         }
         io::copy(&mut import, &mut io::sink())?;
+        self.node.sync_images()?;
         self.connection.send(&Message::End(Report::default()))
     }
 }

@@ -52,6 +52,9 @@ impl Node for TestNode {
     fn images(&self) -> io::Result<Images> {
         Ok(Images { imported: vec!["own:1".into()], others: vec!["pulled:1".into()], ..Images::default() })
     }
+    fn sync_images(&self) -> io::Result<()> {
+        Ok(())
+    }
     fn ctr(&self) -> Command {
         Command::new("echo")
     }

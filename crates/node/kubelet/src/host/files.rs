@@ -99,6 +99,12 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     atomic_file::write(path, content, 0o600)
 }
 
+/// Waits until all that was written to the file system of `path` has reached the disk.
+pub async fn sync_file_system(path: PathBuf) -> io::Result<()> {
+    blocking(move || fs::File::open(&path).and_then(|file| Ok(nix::unistd::syncfs(file)?)).map_err(at(&path)))
+        .await
+}
+
 /// Runs `work` on a blocking thread. A call into a dead network mount never returns, and the async threads also serve
 /// the other components of the process. `work` continues if the caller is cancelled.
 pub async fn blocking<T: Send + 'static, E: From<io::Error> + Send + 'static>(

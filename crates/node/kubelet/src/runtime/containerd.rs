@@ -4,6 +4,7 @@
 mod choice;
 mod config;
 mod handler;
+mod leftovers;
 mod netns;
 mod registries;
 pub mod runtimes;
@@ -62,6 +63,15 @@ impl Containerd {
 
     pub fn endpoint(&self) -> String {
         format!("unix://{}", self.socket().display())
+    }
+
+    /// What containerd's configuration calls its root.
+    pub(super) fn store_dir(&self) -> PathBuf {
+        self.root.join("root")
+    }
+
+    pub(super) fn has_shims(&self) -> bool {
+        !shims::of(&self.socket()).is_empty()
     }
 
     fn pid_file(&self) -> PathBuf {
@@ -160,6 +170,7 @@ impl Containerd {
             "containerd is not installed: install the packages containerd and runc, \
              or name a runtime with --container-runtime-endpoint",
         )?;
+        leftovers::remove(&self.store_dir()).context("removing containerd's unfinished files")?;
         let log = fs::OpenOptions::new().create(true).append(true).open(self.root.join("containerd.log"))?;
         let mut command = std::process::Command::new(program);
         command
@@ -244,7 +255,7 @@ impl Containerd {
 
     /// Starts containerd again, as it was configured, if it has died and left containers running.
     pub async fn revive(&self) -> Result<()> {
-        if self.running_pid().is_some() || shims::of(&self.socket()).is_empty() {
+        if self.running_pid().is_some() || !self.has_shims() {
             return Ok(());
         }
         self.start().await

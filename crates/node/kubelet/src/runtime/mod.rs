@@ -5,6 +5,7 @@ pub mod cri;
 pub mod ctr;
 pub mod drain;
 pub(crate) mod images;
+pub(crate) mod layers;
 pub(crate) mod lifecycle;
 pub(crate) mod log_links;
 pub(crate) mod logs;

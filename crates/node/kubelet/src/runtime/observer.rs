@@ -183,7 +183,7 @@ fn interruption_path(instance: &Instance) -> String {
 pub async fn mark_interrupted(instance: &Instance) {
     let (path, id) = (interruption_path(instance), instance.id.clone());
     if !instance.log_path.is_empty()
-        && let Err(error) = blocking(move || std::fs::write(path, id)).await
+        && let Err(error) = blocking(move || atomic_file::write(path.as_ref(), id, 0o644)).await
     {
         tracing::warn!(
             container = instance.id,

@@ -296,7 +296,7 @@ impl Containerd {
         let unused = unused.map(|name| format!("io.containerd.snapshotter.v1.{name}"));
         let mut config = json!({
             "version": if self.additions.needs_containerd_2() { 3 } else { 2 },
-            "root": self.root.join("root").to_string_lossy(),
+            "root": self.store_dir().to_string_lossy(),
             "state": self.state.join("state").to_string_lossy(),
             "disabled_plugins": unused.chain(UNUSED_PLUGINS.map(String::from)).collect::<Vec<_>>(),
             "oom_score": 0,

@@ -1,6 +1,8 @@
 //! The CRI v1 client, over a unix socket.
 
+mod cni_cache;
 pub mod events;
+pub(crate) mod image_store;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -64,6 +66,11 @@ pub enum CriError {
 impl CriError {
     pub fn is_not_found(&self) -> bool {
         matches!(self, CriError::NotFound(_))
+    }
+
+    /// For `or_else`, where it is no error that the object is gone.
+    pub(crate) fn unless_not_found(self) -> Result<()> {
+        if self.is_not_found() { Ok(()) } else { Err(self) }
     }
 }
 
@@ -275,8 +282,18 @@ impl Cri {
     }
 
     pub async fn stop_sandbox(&self, id: &str) -> Result<()> {
-        self.runtime::<_, Empty>("StopPodSandbox", PodSandboxIdRequest { pod_sandbox_id: id.into() }).await?;
-        Ok(())
+        let stop =
+            || self.runtime::<_, Empty>("StopPodSandbox", PodSandboxIdRequest { pod_sandbox_id: id.into() });
+        let Err(error) = stop().await else { return Ok(()) };
+
+        match cni_cache::remove_damaged(cni_cache::DIRECTORY.as_ref(), id) {
+            Ok(true) => return stop().await.map(drop),
+            Ok(false) => {}
+            Err(error) => {
+                tracing::warn!(sandbox = id, %error, "failed to check the cached results of the network plugins")
+            }
+        }
+        Err(error)
     }
 
     pub async fn remove_sandbox(&self, id: &str) -> Result<()> {

@@ -4,6 +4,7 @@ pub mod access;
 pub mod credentials;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backoff::Backoff;
@@ -14,6 +15,7 @@ use parking_lot::Mutex;
 use self::access::{Credential, ImageAccess, Pull};
 use super::cri::Cri;
 use super::cri::api::{AuthConfig, Image, PodSandboxConfig};
+use super::layers::Layers;
 use crate::host::clock;
 use crate::model::events::go_duration;
 
@@ -38,6 +40,8 @@ pub struct Images {
     events: client::EventRecorder,
     plugins: credentials::Plugins,
     pub access: ImageAccess,
+    /// `None` with a runtime that Isopod does not manage.
+    pub layers: Option<Arc<Layers>>,
     failed: Mutex<HashMap<String, Failed>>,
     /// Limits the number of parallel pulls.
     serial: tokio::sync::Semaphore,
@@ -58,13 +62,40 @@ impl Images {
             events,
             plugins,
             access,
+            layers: None,
             failed: Mutex::default(),
             serial: tokio::sync::Semaphore::new(pulls_max),
             used: Mutex::default(),
         }
     }
 
+    /// Returns the container's image, once it is on the node and unpacked.
     pub async fn ensure(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        reference: &ObjectReference,
+        candidates: credentials::Candidates,
+        sandbox: PodSandboxConfig,
+    ) -> Result<Image, ImageError> {
+        let image = self.find_or_pull(pod, container, reference, candidates, sandbox).await?;
+
+        if let Some(layers) = &self.layers
+            && let Err(error) = layers.prepare(&image.id).await
+        {
+            let name = container.image.as_deref().unwrap_or_default();
+            let message = format!("Failed to unpack image \"{name}\": {error:#}");
+            self.events.warning(reference, "Failed", message.clone());
+            return Err(ImageError {
+                reason: "CreateContainerError",
+                message,
+                retry_at: clock::now() + BACKOFF.first,
+            });
+        }
+        Ok(image)
+    }
+
+    async fn find_or_pull(
         &self,
         pod: &Pod,
         container: &Container,

@@ -149,6 +149,10 @@ impl volume_copy::Node for ThisNode {
         Ok(images)
     }
 
+    fn sync_images(&self) -> io::Result<()> {
+        self.runtime.block_on(crate::runtime::ctr::sync_imports(self.deps.cri.socket()))
+    }
+
     fn ctr(&self) -> std::process::Command {
         crate::runtime::ctr::command(self.deps.cri.socket())
     }

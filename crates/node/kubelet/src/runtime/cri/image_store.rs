@@ -1,0 +1,74 @@
+//! containerd's records of images, blobs and snapshots, which the CRI does not show.
+
+use super::api::{Empty, SnapshotRequest};
+use super::{Cri, CriError, Result, SNAPSHOTS};
+
+include!(concat!(env!("OUT_DIR"), "/image_store.rs"));
+
+const IMAGES: &str = "containerd.services.images.v1.Images";
+const CONTENT: &str = "containerd.services.content.v1.Content";
+
+impl Cri {
+    /// One record for each name of each image. An image's ID is one of its names.
+    pub(crate) async fn image_records(&self) -> Result<Vec<ImageRecord>> {
+        let records: ImageRecords = self.call(IMAGES, "List", Empty {}, Some(self.timeout)).await?;
+        Ok(records.images)
+    }
+
+    pub(crate) async fn remove_image_record(&self, name: &str) -> Result<()> {
+        let request = NameRequest { name: name.into() };
+        self.call::<_, Empty>(IMAGES, "Delete", request, Some(self.timeout)).await.map(drop)
+    }
+
+    /// The digests of the blobs that containerd believes it has.
+    pub(crate) async fn blob_records(&self) -> Result<Vec<String>> {
+        let pages: Vec<Blobs> = self.pages("/containerd.services.content.v1.Content/List", Empty {}).await?;
+        Ok(pages.into_iter().flat_map(|page| page.blobs).map(|blob| blob.digest).collect())
+    }
+
+    pub(crate) async fn remove_blob_record(&self, digest: &str) -> Result<()> {
+        let request = NameRequest { name: digest.into() };
+        self.call::<_, Empty>(CONTENT, "Delete", request, Some(self.timeout)).await.map(drop)
+    }
+
+    pub(crate) async fn snapshots(&self) -> Result<Vec<Snapshot>> {
+        let request = NameRequest { name: self.snapshotter() };
+        let pages: Vec<Snapshots> =
+            self.pages("/containerd.services.snapshots.v1.Snapshots/List", request).await?;
+        Ok(pages.into_iter().flat_map(|page| page.snapshots).collect())
+    }
+
+    pub(crate) async fn snapshot(&self, key: &str) -> Result<Option<Snapshot>> {
+        let request = SnapshotRequest { snapshotter: self.snapshotter(), key: key.into() };
+        match self.call::<_, StatSnapshotResponse>(SNAPSHOTS, "Stat", request, Some(self.timeout)).await {
+            Err(CriError::NotFound(_)) => Ok(None),
+            answer => Ok(answer?.snapshot),
+        }
+    }
+
+    pub(crate) async fn label_snapshot(&self, key: &str, label: &str) -> Result<()> {
+        let labels = [(label.to_owned(), "true".to_owned())].into();
+        let request = UpdateSnapshotRequest {
+            snapshotter: self.snapshotter(),
+            snapshot: Some(Snapshot { name: key.into(), labels, ..Snapshot::default() }),
+            update_mask: Some(FieldMask { paths: vec![format!("labels.{label}")] }),
+        };
+        self.call::<_, Empty>(SNAPSHOTS, "Update", request, Some(self.timeout)).await.map(drop)
+    }
+
+    async fn pages<Req, Page>(&self, path: &'static str, request: Req) -> Result<Vec<Page>>
+    where
+        Req: prost::Message + Send + Sync + 'static,
+        Page: prost::Message + Default + Send + Sync + 'static,
+    {
+        let reading = async {
+            let mut stream = self.stream(path, request, Some("k8s.io")).await?;
+            let mut pages = Vec::new();
+            while let Some(page) = stream.message().await? {
+                pages.push(page);
+            }
+            Ok(pages)
+        };
+        tokio::time::timeout(self.timeout, reading).await.map_err(|_| CriError::Timeout(path.into()))?
+    }
+}
