@@ -196,6 +196,7 @@ start_agent() { # FLAG...
   umask 077
   [ ! -e "$FLAGS_FILE" ] || cp -p "$FLAGS_FILE" "$work/earlier.yaml"
   agent_flags "$@" | merge_flags "$FLAGS_FILE" >"$FLAGS_FILE.new"
+  sync "$FLAGS_FILE.new"
   is_joining=true
   mv "$FLAGS_FILE.new" "$FLAGS_FILE"
 
@@ -206,6 +207,7 @@ start_agent() { # FLAG...
   fi
   is_joining=false
   systemctl enable --quiet isopod-agent.service
+  sync -f "$FLAGS_FILE"
   echo "The agent is running. On a server, kubectl get nodes lists this machine."
 }
 

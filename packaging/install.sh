@@ -16,6 +16,8 @@ trap 'rm -rf "$staging"' EXIT
 trap 'exit 1' HUP INT TERM
 install -m 755 bin/isopod "$staging/isopod"
 [ ! -d /run/systemd/system ] || sh ./check-before-restart "$staging/isopod"
+# Otherwise a power cut could leave an empty program.
+sync "$staging/isopod"
 mv -f "$staging/isopod" "$prefix/bin/isopod"
 
 cp -R share/. "$prefix/share/"
@@ -25,7 +27,9 @@ if [ -d /run/systemd/system ]; then
   for unit in isopod.service isopod-agent.service; do
     sed "s|/usr/bin/isopod|$prefix/bin/isopod|" "systemd/$unit" > "/etc/systemd/system/$unit"
   done
+  sync -f /etc/systemd/system
   systemctl daemon-reload
   systemctl try-restart isopod.service isopod-agent.service
 fi
+sync -f "$prefix/bin" /etc/isopod
 echo "installed; start a cluster with: isopod up"

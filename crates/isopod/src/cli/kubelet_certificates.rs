@@ -131,6 +131,7 @@ impl KubeletCertificates {
         let _ = std::fs::remove_file(&link);
         std::os::unix::fs::symlink(&name, &link)?;
         std::fs::rename(&link, self.current(purpose))?;
+        atomic_file::sync_parent(&link)?;
         Ok(certificate)
     }
 

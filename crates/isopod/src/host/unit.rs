@@ -74,6 +74,8 @@ fn program(command: &str) -> Option<PathBuf> {
 pub async fn start() -> Result<i32> {
     systemctl(&["daemon-reload"]).await?;
     systemctl(&["enable", "--quiet", SERVER]).await?;
+    // systemd does not sync the link that starts the unit at boot.
+    kubelet::files::sync_file_system("/etc/systemd/system".into()).await?;
     systemctl(&["start", "--no-block", SERVER]).await?;
     for _ in 0..100 {
         let pid = properties(SERVER, "MainPID")
