@@ -333,11 +333,12 @@ pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
     // The cluster may already have existed, with this command only adding nodes.
     start_agents(&plan, flags, &program, &token)?;
     wait_ready(&plan, flags, &progress).await?;
-    print_line!(
-        "\nThe cluster is up. Reach it with:\n  export KUBECONFIG={}",
-        flags.write_kubeconfig.display()
-    );
-    print_line!("  kubectl get nodes");
+
+    let runtime = |number| kubelet::Config::new("", plan.data_of(number), plan.run_of(number)).containerd;
+    let with_node = plan.numbers().skip(flags.disable_agent.into());
+    let nodes = Vec::from_iter(with_node.map(|number| (plan.name(number), runtime(number).endpoint())));
+    let not_running = super::node_check::pods::not_running(&status::client(flags).await?, &nodes).await;
+    super::node_check::pods::print_verdict(not_running, &flags.write_kubeconfig);
     Ok(())
 }
 

@@ -266,14 +266,15 @@ async fn finish(flags: &ServerFlags) -> Result<()> {
         bail!("the server is running, but {}", assumed.conflicts.join("; "));
     }
 
+    let mut not_running = None;
     if let Some(record) = Record::read(&flags.run_dir)?
         && let Some(node) = &record.node
     {
         for warning in node_check::runtime_report(&record, &flags.run_dir).unwrap_or_default().warnings {
             eprintln!("isopod: warning: {warning}");
         }
+        let client = status::client_of(&record.kubeconfig).await?;
         let tried = async {
-            let client = status::client_of(&record.kubeconfig).await?;
             let object = kube::Api::<Node>::all(client.clone()).get_opt(&node.name).await?;
             // Without flannel, it is not Ready until the user has installed a network plugin.
             let problems =
@@ -286,8 +287,15 @@ async fn finish(flags: &ServerFlags) -> Result<()> {
         if let Some(works) = tried.await.with_context(what)? {
             print_line!("            {works}");
         }
+        if nix::unistd::geteuid().is_root() {
+            let own = crate::node::images::socket(flags).display().to_string();
+            let endpoint = node.container_runtime_endpoint.clone().unwrap_or(own);
+            not_running = node_check::pods::not_running(&client, &[(node.name.clone(), endpoint)]).await;
+        }
     }
-    report_address(flags);
+
+    node_check::pods::print_verdict(not_running, &flags.write_kubeconfig);
+    print_next_steps(flags);
     warn_about_kubectl(flags).await;
     Ok(())
 }
@@ -298,12 +306,7 @@ async fn warn_about_kubectl(flags: &ServerFlags) {
     }
 }
 
-fn report_address(flags: &ServerFlags) {
-    print_line!(
-        "\nThe cluster is up. Reach it with:\n  export KUBECONFIG={}",
-        flags.write_kubeconfig.display()
-    );
-    print_line!("  kubectl get nodes");
+fn print_next_steps(flags: &ServerFlags) {
     if flags.cluster_init
         && let Ok(node) = flags.node_ip()
     {

@@ -3,6 +3,7 @@
 mod dns;
 pub mod peers;
 mod ping;
+pub mod pods;
 
 use std::net::SocketAddr;
 use std::path::Path;
