@@ -5,7 +5,7 @@ use std::process::{Child, Stdio};
 use serde_json::json;
 
 use crate::cluster::{Cluster, until};
-use crate::machine::{PREFIX, try_output};
+use crate::machine::try_output;
 use crate::recovery::Machines;
 
 const SERVERS: [&str; 3] = ["a", "b", "c"];
@@ -63,7 +63,7 @@ pub fn three_servers_share_and_renew_certificates(cluster: &Cluster) {
     let m = Machines::new(cluster, "acme");
     let _ca = start_ca(&m);
     for name in SERVERS {
-        let cgroup = format!("/{PREFIX}{}/acme-{name}", std::process::id());
+        let cgroup = format!("{}/acme-{name}", cluster.cgroup_root);
         let place =
             if name == "a" { "--cluster-init" } else { "--server $A --token-file ../a/data/server-token" };
         let acme = "--acme-email ann@example.test --acme-directory https://$D:14000/dir --acme-ca-file $PWD/../d/api.crt";

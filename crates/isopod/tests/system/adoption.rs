@@ -8,7 +8,7 @@ use nix::sched::{CloneFlags, unshare};
 use serde_json::json;
 
 use crate::cluster::{BUSYBOX, Cluster, until};
-use crate::machine::{PREFIX, output, try_output};
+use crate::machine::{output, try_output};
 
 const VOLUME: &str = "k3s/storage/pvc-1_default_data";
 const SYSTEMCTL: &str = "#!/bin/sh\n[ \"$1\" != is-active ] && echo \"$1\" >>/run/systemctl.log\n";
@@ -59,7 +59,7 @@ fn lay_out_k3s(host: &Host, cluster: &Cluster) {
     host.write("bin/systemctl", SYSTEMCTL);
     host.write("bin/k3s-killall.sh", "original");
     host.write("/etc/systemd/system/k3s.service", format!("ExecStart={at}/bin/k3s server -d {at}/k3s"));
-    let cgroup = format!("cgroup-root=/{PREFIX}{}/adopted", std::process::id());
+    let cgroup = format!("cgroup-root={}/adopted", cluster.cgroup_root);
     let flags = json!({"node-name": "old", "kubelet-arg": [cgroup, format!("root-dir={at}/kubelet")]});
     host.write("/etc/rancher/k3s/config.yaml", flags.to_string());
     host.write("k3s/agent/images/busybox.tar", fs::read(cluster.image("busybox.tar")).unwrap());

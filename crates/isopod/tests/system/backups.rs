@@ -102,6 +102,10 @@ impl Drop for Nodes<'_> {
     }
 }
 
+pub fn build_image() {
+    testkit::example_images::build_sqlite(&crate::sandbox::images()).expect("build the image of SQLite");
+}
+
 pub fn databases_outlive_all_their_machines(cluster: &Cluster) {
     assert!(prerequisites::program("restic"));
     let m = Nodes { cluster, machines: Machines::new(cluster, "backups") };
@@ -142,7 +146,6 @@ pub fn databases_outlive_all_their_machines(cluster: &Cluster) {
 
 /// PostgreSQL runs on the agent `b`, and SQLite on the server `a`.
 fn start_databases(m: &Nodes<'_>) {
-    testkit::example_images::build_sqlite(&m.cluster.image("")).expect("build the image of SQLite");
     m.run("a", "mkdir -p data/manifests; echo '{apiVersion: v1, kind: Namespace, metadata: {name: kept}}' >data/manifests/kept.yaml");
     m.follow("Turning backups on");
     m.run("a", "echo 'backup-keep-daily: 9' >>data/up.yaml");

@@ -7,6 +7,7 @@ use crate::cluster::{BUSYBOX, Cluster, until};
 use crate::several::{Several, with_nodes};
 
 const LIFETIME: Duration = Duration::from_secs(120);
+const PAUSE_BETWEEN_ROUNDS: Duration = Duration::from_secs(2);
 
 /// The certificates of a joined node, by name.
 fn certificates(several: &Several, node: &str) -> BTreeMap<String, String> {
@@ -56,6 +57,7 @@ pub fn nodes_renew_certificates_before_they_expire(cluster: &Cluster) {
             let ready = "get node node-2 -o jsonpath={.status.conditions[?(@.type==\"Ready\")].status}";
             assert_eq!(several.kubectl(ready), "True");
             rounds += 1;
+            std::thread::sleep(PAUSE_BETWEEN_ROUNDS);
         }
         println!("  {rounds} rounds while the certificates were renewed");
         for (name, certificate) in certificates(several, "node-2") {

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::machine::{Machine, Network, PREFIX, output, try_output};
+use crate::machine::{Machine, Network, output, try_output};
+use crate::sandbox::{self, Sandbox};
 
 /// The timeout of every wait; generous because test machines are busy.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
@@ -14,31 +15,28 @@ pub const BUSYBOX: &str = "isopod.local/examples/busybox:1";
 
 pub struct Cluster {
     pub machine: Machine,
-    // Machines must be dropped before their network.
     pub network: Network,
     pub directory: PathBuf,
     pub cgroup_root: String,
-    images: PathBuf,
 }
 
 impl Cluster {
-    /// Starts a cluster with the images of the example.
-    pub fn start() -> Cluster {
-        let programs = ["containerd", "runc", "nft", "ip", "kubectl", "curl"];
-        assert!(prerequisites::root() && programs.into_iter().all(prerequisites::program));
-        let images = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/example-images");
-        testkit::example_images::build(&images).expect("build the example's images");
-        sweep();
-        let directory = directory_of(std::process::id());
+    /// A machine on which nothing runs yet.
+    pub fn new(sandbox: &Sandbox) -> Cluster {
+        let directory = sandbox.directory.clone();
         std::fs::create_dir_all(directory.join("manifests")).expect("make the test's directory");
-        let cgroup_root = format!("/{PREFIX}{}", std::process::id());
+
         let network = Network::new();
-        let cluster = Cluster { machine: network.add(1), network, directory, cgroup_root, images };
-        println!("{}", cluster.up().trim());
-        for archive in ["busybox.tar", "nginx.tar", "redis.tar", "postgres.tar"] {
-            output(&mut cluster.isopod("images", &["import".as_ref(), cluster.image(archive).as_os_str()]));
+        Cluster { machine: network.add(1), network, directory, cgroup_root: format!("/{}", sandbox.name) }
+    }
+
+    /// Starts the server for the first time, and imports these archives of the example.
+    pub fn start(&self, archives: &[&str]) {
+        println!("{}", self.up().trim());
+
+        for archive in archives {
+            output(self.isopod("images", &[]).arg("import").arg(self.image(archive)));
         }
-        cluster
     }
 
     /// Starts the server and waits for the node.
@@ -74,7 +72,7 @@ impl Cluster {
 
     /// An image archive of the example.
     pub fn image(&self, archive: &str) -> PathBuf {
-        self.images.join(archive)
+        sandbox::images().join(archive)
     }
 
     pub fn data_dir(&self) -> PathBuf {
@@ -156,7 +154,7 @@ impl Cluster {
         self.kubectl_with("apply -f -", manifest)
     }
 
-    /// A namespace for one scenario; gone when it ends.
+    /// A new namespace, ready for pods.
     pub fn namespace(&self, name: &'static str) -> Namespace<'_> {
         self.kubectl(&format!("create namespace {name}"));
         until(&format!("the default service account of {name}"), || {
@@ -176,49 +174,6 @@ impl Cluster {
         let log = std::fs::read_to_string(self.data_dir().join("isopod.log")).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         println!("--- the server's log\n{}", lines[lines.len().saturating_sub(40)..].join("\n"));
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        if let Err(why) = try_output(self.isopod("down", &[]).args(["--purge", "--force", "--yes"])) {
-            println!("down: {why}");
-        }
-        let _ = std::fs::remove_dir_all(&self.directory);
-    }
-}
-
-/// For nodes that are stopped without `--purge`: their logs are outside the test's directory.
-pub fn remove_pod_logs(data_dir: &Path) {
-    let root = data_dir.join("kubelet");
-    let uids = kubelet::pod_logs::known_pods(&root);
-    if let Err(why) = kubelet::pod_logs::remove(&root, Path::new("/var/log/pods"), &uids) {
-        println!("the logs of pods: {why}");
-    }
-}
-
-fn directory_of(run: u32) -> PathBuf {
-    std::env::temp_dir().join(format!("{PREFIX}{run}"))
-}
-
-/// Tears down the clusters of test runs that were killed.
-fn sweep() {
-    for entry in std::fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let run = name.strip_prefix(PREFIX).and_then(|pid| pid.parse::<u32>().ok());
-        if let Some(run) = run.filter(|pid| !Path::new(&format!("/proc/{pid}")).exists())
-            && let network = Network::left_by(run)
-            && let Some(machine) = network.find(1)
-        {
-            // Dropping the cluster tears it down.
-            drop(Cluster {
-                machine,
-                network,
-                directory: directory_of(run),
-                cgroup_root: format!("/{PREFIX}{run}"),
-                images: PathBuf::new(),
-            });
-        }
     }
 }
 
@@ -256,21 +211,16 @@ impl Namespace<'_> {
     }
 }
 
-impl Drop for Namespace<'_> {
-    fn drop(&mut self) {
-        let line = ["delete", "namespace", self.name, "--wait=false"];
-        let _ = self.cluster.kubectl_command(&line).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    }
-}
-
 /// Polls until there is a value; panics on timeout.
 pub fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
+    let begun = Instant::now();
     loop {
         if let Some(seen) = poll() {
             return seen;
         }
-        assert!(Instant::now() < deadline, "gave up waiting for {what}");
-        std::thread::sleep(Duration::from_millis(100));
+        assert!(begun.elapsed() < TIMEOUT, "gave up waiting for {what}");
+
+        // Most polls start a program, which takes CPU time from the other tests.
+        std::thread::sleep((begun.elapsed() / 4).clamp(Duration::from_millis(100), Duration::from_secs(1)));
     }
 }

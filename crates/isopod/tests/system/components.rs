@@ -5,6 +5,10 @@ use crate::machine::output;
 
 pub fn components_take_their_flags_and_serve_metrics(cluster: &Cluster) {
     assert_eq!(cluster.kubectl("get node node-1 -o jsonpath={.status.capacity.pods}"), "107");
+
+    // Gives the scheduler and a controller something to count.
+    crate::kubectl::web(cluster, "counted");
+
     cluster.kubectl("create serviceaccount scraper");
     cluster.kubectl("create clusterrole scraper --verb=get --non-resource-url=/metrics");
     cluster

@@ -8,6 +8,8 @@ use crate::cluster::{BUSYBOX, Cluster};
 use crate::history::limited_user;
 use crate::machine::output;
 
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+
 struct Console {
     process: Child,
     link: String,
@@ -32,12 +34,12 @@ impl Drop for Console {
     }
 }
 
+pub fn install_tools() {
+    assert!(["node", "npm", "chromium"].into_iter().all(prerequisites::program));
+    output(&mut std::process::Command::new(Path::new(ROOT).join("scripts/console-tools")));
+}
+
 pub fn works_in_a_browser(cluster: &Cluster) {
-    if !["node", "npm", "chromium"].into_iter().all(prerequisites::program) {
-        return;
-    }
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    output(&mut std::process::Command::new(root.join("scripts/console-tools")));
     let (shop, vault) = (cluster.namespace("console-shop"), cluster.namespace("console-vault"));
     vault.kubectl(&format!("run vault-keeper --image {BUSYBOX} -- false"));
     shop.apply(&format!(
@@ -79,6 +81,7 @@ spec:
     let admin = Console::start(cluster, &cluster.kubeconfig());
     let limited = Console::start(cluster, &limited_user(&shop, "carol"));
     let mut node = cluster.machine.command("node");
-    node.arg(root.join("crates/tools/console/tests/browser.js")).args([&admin.link, &limited.link]);
+    node.arg(Path::new(ROOT).join("crates/tools/console/tests/browser.js"))
+        .args([&admin.link, &limited.link]);
     output(node.arg(cluster.kubeconfig()).env("HOME", &cluster.directory));
 }

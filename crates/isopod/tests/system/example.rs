@@ -6,11 +6,17 @@ use std::process::Command;
 use crate::cluster::{Cluster, until};
 use crate::machine::{output, try_output};
 
-pub fn is_reached_by_name_address_and_port(cluster: &Cluster) {
+/// Starts the server, and waits until the example runs.
+pub fn start(cluster: &Cluster) {
+    cluster.start(&testkit::example_images::STAND_INS.map(|stand_in| stand_in.file));
+
     apply(cluster);
     for deployment in ["web-mongo", "web-redis", "client"] {
         cluster.kubectl(&format!("rollout status --timeout=180s deployment/{deployment}"));
     }
+}
+
+pub fn is_reached_by_name_address_and_port(cluster: &Cluster) {
     for (service, port) in [("web-mongo", 30080), ("web-redis", 30081)] {
         let name = cluster.kubectl(&format!(
             "exec deployment/client -- wget -q -O- http://{service}.default.svc.cluster.local/"

@@ -36,7 +36,7 @@ pub fn the_hardened_example_meets_the_cis_benchmark(cluster: &Cluster) {
     ports_refuse_strangers(&server);
     admission_protects(&server);
     secrets_are_encrypted_and_audited(&server);
-    pods_are_confined(&server, &static_pods);
+    pods_are_confined(cluster, &server, &static_pods);
 }
 
 /// Sections 1.1 and 4.1.
@@ -126,7 +126,7 @@ fn secrets_are_encrypted_and_audited(server: &Server<'_>) {
 }
 
 /// A static pod, because others would have to pull their image.
-fn pods_are_confined(server: &Server<'_>, static_pods: &Path) {
+fn pods_are_confined(cluster: &Cluster, server: &Server<'_>, static_pods: &Path) {
     server.import_images();
     let pod = format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: confined, namespace: kube-system}}, spec: \
@@ -137,8 +137,7 @@ fn pods_are_confined(server: &Server<'_>, static_pods: &Path) {
     assert_eq!(until("the static pod", || server.try_kubectl(&exec).ok()).trim(), "Seccomp:\t2");
     let pod_cgroups = format!("*/{}/*pod*/pids.max", server.name);
     let mut find = std::process::Command::new("find");
-    let limits = output(find.args([
-        "/sys/fs/cgroup",
+    let limits = output(find.args(cluster.cgroups()).args([
         "-ignore_readdir_race",
         "-path",
         &pod_cgroups,

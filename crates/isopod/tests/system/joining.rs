@@ -7,7 +7,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::cluster::{BUSYBOX, Cluster, until};
-use crate::machine::{Machine, PREFIX, output, try_output};
+use crate::machine::{Machine, output, try_output};
 use crate::several::{Several, with_nodes};
 
 const NAME: &str = "node-3";
@@ -38,7 +38,7 @@ impl<'a> Joiner<'a> {
 
     pub fn isopod(&self, command: &str) -> Command {
         let mut isopod = self.machine.command(env!("CARGO_BIN_EXE_isopod"));
-        let cgroup_root = format!("/{PREFIX}{}/{}", std::process::id(), self.name);
+        let cgroup_root = format!("{}/{}", self.cluster.cgroup_root, self.name);
         isopod.arg(command).arg("--data-dir").arg(self.directory.join("data"));
         isopod.arg("--run-dir").arg(self.directory.join("run")).args(["--cgroup-root", &cgroup_root]);
         isopod
@@ -81,9 +81,6 @@ impl Drop for Joiner<'_> {
         if let Err(why) = try_output(self.isopod("down").args(["--force", "--node-name", self.name])) {
             println!("{}: {why}", self.name);
         }
-        crate::cluster::remove_pod_logs(&self.directory.join("data"));
-        let line = ["delete", "node", self.name, "--ignore-not-found"];
-        let _ = self.cluster.kubectl_command(&line).stdout(Stdio::null()).status();
     }
 }
 

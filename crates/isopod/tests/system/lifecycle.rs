@@ -61,6 +61,7 @@ pub fn killed_server_leaves_pods_and_traffic_alone(cluster: &Cluster) {
 }
 
 pub fn down_keeps_state_for_the_next_up(cluster: &Cluster) {
+    cluster.kubectl("create configmap kept --from-literal=a=b");
     cluster.down(false);
     nothing_is_left(cluster);
     // What remains of a pod that was deleted while the kubelet was down.
@@ -104,7 +105,7 @@ pub fn down_leaves_nothing_behind(cluster: &Cluster) {
     }
 }
 
-fn nothing_is_left(cluster: &Cluster) {
+pub fn nothing_is_left(cluster: &Cluster) {
     let directory = cluster.directory.to_string_lossy().into_owned();
     let processes: Vec<String> = std::fs::read_dir("/proc")
         .expect("processes")

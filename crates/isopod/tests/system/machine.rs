@@ -1,5 +1,5 @@
-//! A network namespace that serves as a machine: its own interfaces, routes and nftables, joined to this host by a pair of
-//! virtual interfaces. The host's end is the outside world.
+//! A network namespace that serves as a machine: its own interfaces, routes and nftables, joined to the sandbox by a pair of
+//! virtual interfaces. The sandbox's end is the outside world.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -8,8 +8,7 @@ use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Output, Stdio};
 
-/// The name prefix of everything a test run creates; the PID follows.
-pub const PREFIX: &str = "isopod-test-";
+const BRIDGE: &str = "switch";
 
 pub struct Machine {
     name: String,
@@ -18,22 +17,17 @@ pub struct Machine {
     pub address: Ipv4Addr,
 }
 
-/// The network between the machines of a test run; the host's end acts as the outside world.
-pub struct Network {
-    run: u32,
-    /// The first three octets of the machines' addresses.
-    range: [u8; 3],
+/// The network between the machines of a sandbox, whose own end acts as the outside world.
+pub struct Network;
+
+/// In a range that is set aside for documentation.
+fn address(number: u8) -> Ipv4Addr {
+    Ipv4Addr::new(198, 51, 100, number)
 }
 
-/// Ranges set aside for documentation.
-const RANGES: [[u8; 3]; 3] = [[192, 0, 2], [198, 51, 100], [203, 0, 113]];
-
-/// One in which this host has no address, except for other test runs: machines must not have the host's own.
-fn free_range() -> [u8; 3] {
-    let addresses = output(Command::new("ip").args(["-4", "-o", "address"]));
-    let own: Vec<&str> = addresses.lines().filter(|line| !line.contains(" isob")).collect();
-    let is_free = |[a, b, c]: &[u8; 3]| !own.iter().any(|line| line.contains(&format!(" {a}.{b}.{c}.")));
-    RANGES.into_iter().find(is_free).expect("a range in which this host has no address")
+/// The bridge's end of a machine's cable.
+fn link(number: u8) -> String {
+    format!("to-{number}")
 }
 
 /// The same for every interface that gets the address of this number. The neighbours remember an earlier machine's, and
@@ -44,66 +38,36 @@ fn hardware_address(number: u8) -> String {
 
 impl Network {
     pub fn new() -> Network {
-        let network = Network { run: std::process::id(), range: free_range() };
-        let bridge = network.bridge();
-        ip(&["link", "add", &bridge, "address", &hardware_address(1), "type", "bridge"]);
-        ip(&["address", "add", &format!("{}/29", network.address(1)), "dev", &bridge]);
-        ip(&["link", "set", &bridge, "up"]);
-        network
-    }
-
-    /// The network left behind by an earlier test run.
-    pub fn left_by(run: u32) -> Network {
-        Network { run, range: free_range() }
-    }
-
-    fn bridge(&self) -> String {
-        format!("isob{}", self.run)
-    }
-
-    /// Eight addresses for each test run.
-    fn address(&self, number: u8) -> Ipv4Addr {
-        let [a, b, c] = self.range;
-        Ipv4Addr::new(a, b, c, (self.run % 32) as u8 * 8 + number)
-    }
-
-    fn machine_name(&self, number: u8) -> String {
-        format!("{PREFIX}{}-{number}", self.run)
+        ip(&["link", "add", BRIDGE, "address", &hardware_address(1), "type", "bridge"]);
+        ip(&["address", "add", &format!("{}/29", address(1)), "dev", BRIDGE]);
+        ip(&["link", "set", BRIDGE, "up"]);
+        Network
     }
 
     /// Adds a machine; `number` is 1 to 5.
     pub fn add(&self, number: u8) -> Machine {
-        let (name, link) = (self.machine_name(number), format!("iso{}-{number}", self.run));
-        let address = self.address(number + 1);
+        let name = format!("machine-{number}");
+        let link = link(number);
+        let gateway = address(1);
+        let address = address(number + 1);
+
         // An earlier machine's interface disappears shortly after its namespace.
         let _ = Command::new("ip").args(["link", "delete", &link]).stderr(Stdio::null()).status();
         ip(&["netns", "add", &name]);
         ip(&["link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &name]);
-        ip(&["link", "set", &link, "master", &self.bridge(), "up"]);
+        ip(&["link", "set", &link, "master", BRIDGE, "up"]);
         ip(&["-n", &name, "link", "set", "lo", "up"]);
         ip(&["-n", &name, "address", "add", &format!("{address}/29"), "dev", "eth0"]);
         ip(&["-n", &name, "link", "set", "eth0", "address", &hardware_address(number + 1), "up"]);
-        ip(&["-n", &name, "route", "add", "default", "via", &self.address(1).to_string()]);
-        self.find(number).expect("open the namespace")
+        ip(&["-n", &name, "route", "add", "default", "via", &gateway.to_string()]);
+
+        let namespace = File::open(format!("/run/netns/{name}")).expect("open the namespace");
+        Machine { name, namespace, address }
     }
 
     /// Pulls a machine's cable, or puts it back.
     pub fn cut(&self, number: u8, cut: bool) {
-        let link = format!("iso{}-{number}", self.run);
-        ip(&["link", "set", &link, if cut { "down" } else { "up" }]);
-    }
-
-    /// A machine that was added before.
-    pub fn find(&self, number: u8) -> Option<Machine> {
-        let name = self.machine_name(number);
-        let namespace = File::open(format!("/run/netns/{name}")).ok()?;
-        Some(Machine { name, namespace, address: self.address(number + 1) })
-    }
-}
-
-impl Drop for Network {
-    fn drop(&mut self) {
-        let _ = Command::new("ip").args(["link", "delete", &self.bridge()]).stderr(Stdio::null()).status();
+        ip(&["link", "set", &link(number), if cut { "down" } else { "up" }]);
     }
 }
 

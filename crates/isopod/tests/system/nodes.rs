@@ -86,7 +86,7 @@ impl<'a> SecondNode<'a> {
     }
 
     fn cgroup_root(&self) -> String {
-        format!("/{}{}/{NAME}", crate::machine::PREFIX, std::process::id())
+        format!("{}/{NAME}", self.cluster.cgroup_root)
     }
 
     fn start(&mut self, component: &str, flags: &[(&str, &str)]) {
@@ -162,9 +162,6 @@ impl Drop for SecondNode<'_> {
         if let Err(why) = try_output(self.isopod("down").arg("--force")) {
             println!("{NAME}: {why}");
         }
-        crate::cluster::remove_pod_logs(&self.directory.join("data"));
-        let line = ["delete", "node", NAME, "--ignore-not-found"];
-        let _ = self.cluster.kubectl_command(&line).stdout(Stdio::null()).status();
     }
 }
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use crate::cluster::{Cluster, until};
-use crate::machine::{Machine, PREFIX, output, try_output};
+use crate::machine::{Machine, output, try_output};
 
 /// A containerd that Isopod does not manage.
 struct Runtime<'a> {
@@ -76,7 +76,7 @@ pub fn down_ends_the_pods_in_a_runtime_that_was_there_before(cluster: &Cluster) 
             .arg(directory.join("run"))
             .arg("--write-kubeconfig")
             .arg(directory.join("kubeconfig"));
-        isopod.args(["--cgroup-root", &format!("/{PREFIX}{}/runtime", std::process::id())]);
+        isopod.args(["--cgroup-root", &format!("{}/runtime", cluster.cgroup_root)]);
         isopod.arg("--container-runtime-endpoint").arg(format!("unix://{}", runtime.socket.display()));
         isopod
     };

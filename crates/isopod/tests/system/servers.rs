@@ -10,7 +10,7 @@ use nix::unistd::Pid;
 
 use crate::cluster::{BUSYBOX, Cluster, until};
 use crate::joining::Joiner;
-use crate::machine::{Machine, PREFIX, output, try_output};
+use crate::machine::{Machine, output, try_output};
 use crate::writing::{self, Written};
 
 const AGENT: &str = "agent-1";
@@ -42,7 +42,7 @@ impl<'a> Server<'a> {
 
     fn isopod(&self, command: &str) -> Command {
         let mut isopod = self.machine.command(env!("CARGO_BIN_EXE_isopod"));
-        let cgroup_root = format!("/{PREFIX}{}/{}", std::process::id(), self.name);
+        let cgroup_root = format!("{}/{}", self.cluster.cgroup_root, self.name);
         isopod.arg(command).arg("--data-dir").arg(self.directory.join("data"));
         isopod.arg("--run-dir").arg(self.directory.join("run")).args(["--cgroup-root", &cgroup_root]);
         isopod

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use crate::cluster::Cluster;
-use crate::machine::{Machine, PREFIX, output, try_output};
+use crate::machine::{Machine, output, try_output};
 
 /// One such cluster and the machine that holds it.
 pub struct Several {
@@ -24,7 +24,7 @@ pub fn with_nodes(
 ) {
     let directory = cluster.directory.join(name);
     std::fs::create_dir_all(&directory).expect("make its directory");
-    let cgroup_root = format!("/{PREFIX}{}/{name}", std::process::id());
+    let cgroup_root = format!("{}/{name}", cluster.cgroup_root);
     let several = Several { host: cluster.network.add(4), directory, cgroup_root };
     let interfaces = several.host.interfaces();
     let outcome = catch_unwind(AssertUnwindSafe(|| {

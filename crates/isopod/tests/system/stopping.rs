@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use crate::cluster::{BUSYBOX, Cluster, until};
-use crate::machine::{Machine, PREFIX, output, try_output};
+use crate::machine::{Machine, output, try_output};
 
 struct Node {
     machine: Machine,
@@ -51,7 +51,7 @@ impl Drop for Node {
 pub fn down_is_graceful_and_up_brings_the_same_node_back(cluster: &Cluster) {
     let node = Node { machine: cluster.network.add(4), directory: cluster.directory.join("stopping") };
     let at = node.directory.display();
-    let cgroup_root = format!("/{PREFIX}{}/stopping", std::process::id());
+    let cgroup_root = format!("{}/stopping", cluster.cgroup_root);
     node.run(&format!("up --node-name first --cgroup-root {cgroup_root} --write-kubeconfig {at}/kubeconfig"));
     node.run(&format!("images import {}", cluster.image("busybox.tar").display()));
     let container = |name: &str| {

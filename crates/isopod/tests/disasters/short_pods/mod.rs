@@ -46,16 +46,14 @@ fn draw_victims(random: &mut StdRng) -> Vec<Option<Victim>> {
     victims
 }
 
-pub fn run(sandbox: &Sandbox, program: &Path) -> bool {
+pub fn run(sandbox: &Sandbox, program: &Path, seed: u64) -> bool {
     let count = setting("ISOPOD_PODS", 30);
-    testkit::seeds::chosen("1").into_iter().all(|seed| {
-        let name = format!("short-pods-{seed}");
-        let mut cluster = Cluster::new(sandbox, &name, program, true, Duration::from_secs(1));
-        let outcome = cluster.attempt(&name, |cluster| scenario(cluster, seed, count));
+    let name = format!("short-pods-{seed}");
+    let mut cluster = Cluster::new(sandbox, &name, program, true, Duration::from_secs(1));
+    let outcome = cluster.attempt(&name, |cluster| scenario(cluster, seed, count));
 
-        let again = format!("ISOPOD_SEEDS={seed} ISOPOD_PODS={count}");
-        outcome.inspect_err(|report| println!("{report}\n--- to run it again: {again}")).is_ok()
-    })
+    let again = format!("ISOPOD_SEEDS={seed} ISOPOD_PODS={count}");
+    outcome.inspect_err(|report| println!("{report}\n--- to run it again: {again}")).is_ok()
 }
 
 fn scenario(cluster: &mut Cluster, seed: u64, count: usize) {
