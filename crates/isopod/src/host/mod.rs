@@ -16,6 +16,8 @@ pub mod progress;
 pub mod purge;
 pub mod release;
 pub mod requirements;
+#[cfg(test)]
+pub mod rerun;
 pub mod restart;
 pub mod run_dir;
 pub mod unit;

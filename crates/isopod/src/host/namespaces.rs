@@ -220,9 +220,7 @@ fn is_mount_point(path: &Path) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Set for a process that has mounts of its own.
-    const WITHIN: &str = "ISOPOD_TEST_WITHIN";
+    use crate::host::rerun;
 
     /// Linux 6.18 allocates namespace IDs per CPU, so a new namespace may appear older than the enclosing one.
     #[test]
@@ -230,15 +228,13 @@ mod tests {
         if !prerequisites::root() {
             return;
         }
-        if std::env::var_os(WITHIN).is_some() {
+        if rerun::is_child() {
             make_machines();
             return;
         }
         let anywhere = sched_getaffinity(Pid::from_raw(0)).unwrap();
         for processor in processors() {
-            let mut within = Command::new(std::env::current_exe().unwrap());
-            let name = "namespaces::tests::machines_are_made_whatever_processor_made_the_mounts_around";
-            within.args([name, "--exact"]).env(WITHIN, "");
+            let mut within = rerun::this_test();
             // SAFETY: each of these is a single system call.
             unsafe {
                 within.pre_exec(move || {
@@ -250,7 +246,7 @@ mod tests {
                 });
             }
             let output = within.output().unwrap();
-            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         }
     }
 

@@ -18,19 +18,18 @@ pub fn end_on_thread_panic() {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::host::rerun;
 
     #[tokio::test]
     async fn a_panic_ends_the_process_unless_it_is_a_tasks() {
-        const CHILD: &str = "ISOPOD_PANIC_CHILD";
-        if std::env::var_os(CHILD).is_some() {
+        if rerun::is_child() {
             end_on_thread_panic();
             assert!(tokio::spawn(async { panic!("a task") }).await.is_err());
             assert!(tokio::task::spawn_blocking(|| panic!("a blocking task")).await.is_err());
             let _ = std::thread::spawn(|| panic!("a thread")).join();
             return;
         }
-        let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-        let child = child.args(["a_panic_ends_the_process", "--nocapture"]).env(CHILD, "1").output().unwrap();
+        let child = rerun::this_test().output().unwrap();
         assert_eq!(child.status.code(), Some(PANIC_EXIT_CODE));
         assert!(String::from_utf8_lossy(&child.stderr).contains("a thread"));
     }
