@@ -10,6 +10,7 @@ pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-config
 pub(crate) const HELM_NAMESPACE: &str = "meta.helm.sh/release-namespace";
 pub(crate) const CLAIM: (&str, &str) = ("", "PersistentVolumeClaim");
 pub(crate) const DEFINITION: (&str, &str) = ("apiextensions.k8s.io", "CustomResourceDefinition");
+pub(crate) const HELM_CHART: (&str, &str) = ("helm.cattle.io", "HelmChart");
 pub(crate) const JOB: (&str, &str) = ("batch", "Job");
 pub(crate) const NAMESPACE: (&str, &str) = ("", "Namespace");
 pub(crate) const POD: (&str, &str) = ("", "Pod");
@@ -44,7 +45,7 @@ impl fmt::Display for Id {
 }
 
 /// The group and kind of an object or an owner reference.
-pub(crate) fn kind(object: &Value) -> (&str, &str) {
+pub fn kind(object: &Value) -> (&str, &str) {
     let group = object.text("apiVersion").split_once('/').map_or("", |(group, _)| group);
     (group, object.text("kind"))
 }
@@ -81,7 +82,7 @@ pub fn is_terminating(object: &Value) -> bool {
     !object["metadata"]["deletionTimestamp"].is_null()
 }
 
-pub(crate) fn is_custom(object: &Value) -> bool {
+pub fn is_custom(object: &Value) -> bool {
     let (group, kind) = kind(object);
     let version = object.text("apiVersion").rsplit('/').next().unwrap_or_default();
     apimachinery::resources::find_kind(group, version, kind).is_none()
@@ -91,8 +92,13 @@ pub(crate) fn has_manager(object: &Value, manager: &str) -> bool {
     object.list("metadata.managedFields").iter().any(|entry| entry["manager"] == manager)
 }
 
+/// Whether somebody has written the object's status through the subresource.
+pub(crate) fn has_reported_status(object: &Value) -> bool {
+    object.list("metadata.managedFields").iter().any(|entry| entry["subresource"] == "status")
+}
+
 /// Removes `fields` from the map at the JSON pointer `parent`.
-pub(crate) fn remove(object: &mut Value, parent: &str, fields: &[&str]) {
+pub fn remove(object: &mut Value, parent: &str, fields: &[&str]) {
     if let Some(Value::Object(members)) = object.pointer_mut(parent) {
         members.retain(|name, _| !fields.contains(&name.as_str()));
     }

@@ -223,17 +223,17 @@ pub fn dependents(root: &Value, mut candidates: Vec<Value>) -> Vec<Value> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use serde_json::json;
 
     use super::*;
     use crate::object::testing::{object, owned_by};
 
-    fn at(second: i64) -> Timestamp {
+    pub fn at(second: i64) -> Timestamp {
         Timestamp::from_second(second).unwrap()
     }
 
-    fn entry(second: i64, action: Action, before: &Value) -> Entry {
+    pub fn entry(second: i64, action: Action, before: &Value) -> Entry {
         let Id { group, kind, namespace, name } = Id::of(before);
         let uid = uid(before).to_owned();
         let before = (action != Action::Created).then(|| before.clone());

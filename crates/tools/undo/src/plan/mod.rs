@@ -1,5 +1,6 @@
 //! What an undo will do, decided from facts about the past and the present. Pure.
 
+pub mod companions;
 mod describe;
 mod later_writes;
 pub mod references;

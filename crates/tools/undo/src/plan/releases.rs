@@ -7,11 +7,18 @@ use super::Facts;
 use crate::object::{HELM_NAMESPACE, Id, NAMESPACE, SECRET, annotation, kind, namespace, uid};
 use crate::recreate;
 
+/// Whether this is Helm's record of a release.
+pub fn is_record(object: &Value) -> bool {
+    match kind(object) {
+        SECRET => object["type"] == "helm.sh/release.v1",
+        ("", "ConfigMap") => object["metadata"]["labels"]["owner"] == "helm",
+        _ => false,
+    }
+}
+
 /// Whether this is Helm's record of a release, as `helm uninstall` marks it.
 pub fn is_uninstalling(object: &Value) -> bool {
-    kind(object) == SECRET
-        && object["type"] == "helm.sh/release.v1"
-        && object["metadata"]["labels"]["status"] == "uninstalling"
+    is_record(object) && object["metadata"]["labels"]["status"] == "uninstalling"
 }
 
 /// The last state of `record` without that mark, among the writes of its name.

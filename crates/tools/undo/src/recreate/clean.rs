@@ -32,6 +32,20 @@ pub fn for_creation(stored: &Value) -> Value {
     object
 }
 
+/// The status with which a custom resource returns. Its generations count from 1 again, and its operator has seen none.
+pub fn returning_status(stored: &Value) -> Option<Value> {
+    let mut status = stored.get("status").filter(|status| status.is_object() && is_custom(stored))?.clone();
+    let reset = |part: &mut Value| {
+        if let Some(generation) = part.get_mut("observedGeneration").filter(|value| value.is_number()) {
+            *generation = 0.into();
+        }
+    };
+
+    reset(&mut status);
+    status.get_mut("conditions").and_then(Value::as_array_mut).into_iter().flatten().for_each(reset);
+    Some(status)
+}
+
 /// Lets the cluster choose a Service's addresses and node ports.
 pub fn release_allocations(service: &mut Value) {
     if service["spec"]["clusterIP"] != "None" {

@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::clean::{for_creation, release_allocations};
+use super::clean::{for_creation, release_allocations, returning_status};
 use super::managers::hand_back;
 use super::select::{Stage, is_finished_job, stage};
 use crate::cluster::{Cluster, Error};
 use crate::object::{
-    CLAIM, Id, POD, SERVICE, controller, copy, has_manager, is_terminating, kind, name, namespace, owners,
-    uid,
+    CLAIM, Id, POD, SERVICE, controller, copy, has_manager, has_reported_status, is_terminating, kind, name,
+    namespace, owners, uid,
 };
 
 /// The field manager of an object from its creation until it is complete. By it, a second run recognizes what an
@@ -30,7 +30,7 @@ pub struct Report {
     /// These existed, and were left as they are.
     pub existing: Vec<Id>,
     pub failed: Vec<(Id, Error)>,
-    /// Workloads that were not tried, because something failed that they may need.
+    /// Workloads and webhooks that were not tried, because something failed that they may need.
     pub held_back: Vec<Id>,
     /// Sentences about what came back differently.
     pub notes: Vec<String>,
@@ -54,6 +54,30 @@ fn is_blank_account(object: &Value) -> bool {
 /// no workload that might miss its data. It can be interrupted and repeated at any point.
 pub async fn create(cluster: &Cluster, objects: &[Value]) -> Report {
     let mut report = Report::default();
+    let (webhooks, others): (Vec<&Value>, Vec<&Value>) =
+        objects.iter().partition(|object| stage(object) == Stage::Webhook);
+    let webhook_ids: Vec<Id> = webhooks.iter().copied().map(Id::of).collect();
+
+    // A webhook may also refuse the updates that complete the other objects.
+    let created = create_all(cluster, others, &mut report).await;
+    let mut unfinished = complete_all(cluster, created, &webhook_ids, &mut report).await;
+
+    if report.failed.is_empty() {
+        unfinished.extend(create_all(cluster, webhooks, &mut report).await);
+        unfinished = complete_all(cluster, unfinished, &[], &mut report).await;
+    } else {
+        report.held_back.extend(webhook_ids);
+    }
+
+    // These stay unfinished, so that the run which creates their owners completes them.
+    report.created.extend(unfinished.iter().map(|(stored, _)| Id::of(stored)));
+    report
+}
+
+/// Stored objects, each with the live one that is yet to be completed.
+type Unfinished<'a> = Vec<(&'a Value, Value)>;
+
+async fn create_all<'a>(cluster: &Cluster, objects: Vec<&'a Value>, report: &mut Report) -> Unfinished<'a> {
     let mut unfinished = Vec::new();
     let mut lacks_prerequisite = false;
     let mut last_creation = Instant::now();
@@ -88,20 +112,35 @@ pub async fn create(cluster: &Cluster, objects: &[Value]) -> Report {
             }
         }
     }
+    unfinished
+}
 
-    let missing: Vec<Id> = report.failed.iter().map(|(id, _)| id).chain(&report.held_back).cloned().collect();
+/// Returns the objects that have to wait, because an owner has failed or is among the `later` ones.
+async fn complete_all<'a>(
+    cluster: &Cluster,
+    unfinished: Unfinished<'a>,
+    later: &[Id],
+    report: &mut Report,
+) -> Unfinished<'a> {
+    let missing: Vec<Id> =
+        report.failed.iter().map(|(id, _)| id).chain(&report.held_back).chain(later).cloned().collect();
+
+    let mut waiting = Vec::new();
     for (stored, live) in unfinished {
-        // It stays unfinished, so that the run which creates its owner completes it.
         let awaits_owner = owners(stored)
             .iter()
             .any(|owner| missing.iter().any(|id| owner["kind"] == id.kind && owner["name"] == id.name));
-        let outcome = if awaits_owner { Ok(()) } else { complete(cluster, stored, live).await };
-        match outcome {
+        if awaits_owner {
+            waiting.push((stored, live));
+            continue;
+        }
+
+        match complete(cluster, stored, live).await {
             Ok(()) => report.created.push(Id::of(stored)),
             Err(error) => report.failed.push((Id::of(stored), error)),
         }
     }
-    report
+    waiting
 }
 
 fn may_pass(error: &Error) -> bool {
@@ -114,19 +153,52 @@ async fn create_one(
     stored: &Value,
     notes: &mut Vec<String>,
 ) -> Result<Option<Value>, Error> {
-    if let Some(live) = cluster.get(stored).await? {
-        return resume(cluster, stored, live).await;
-    }
+    let live = match cluster.get(stored).await? {
+        Some(live) => resume(cluster, stored, live).await?,
+        None => Some(create_anew(cluster, stored, notes).await?),
+    };
 
+    let Some(live) = live else { return Ok(None) };
+    restore_status(cluster, stored, live, notes).await.map(Some)
+}
+
+/// Gives a custom resource its status back, unless its operator was quicker. That comes before any object gets its owners:
+/// an operator may rebuild a missing status only from objects that have none.
+async fn restore_status(
+    cluster: &Cluster,
+    stored: &Value,
+    live: Value,
+    notes: &mut Vec<String>,
+) -> Result<Value, Error> {
+    let Some(status) = returning_status(stored) else { return Ok(live) };
+    let edit = |live: &mut Value| {
+        if !has_reported_status(live) {
+            live["status"] = status.clone();
+        }
+        Ok(())
+    };
+
+    match cluster.update(live.clone(), "/status", MANAGER, edit).await {
+        // Without the subresource, the object was created with its status.
+        Err(Error::Refused { code: 404, .. }) => Ok(live),
+        Err(error @ Error::Refused { code: 400 | 403 | 422, .. }) => {
+            notes.push(format!("{} is back without its status: {error}", Id::of(stored)));
+            Ok(live)
+        }
+        outcome => outcome,
+    }
+}
+
+async fn create_anew(cluster: &Cluster, stored: &Value, notes: &mut Vec<String>) -> Result<Value, Error> {
     let mut object = for_creation(stored);
     match cluster.create(&object, MANAGER).await {
         Err(Error::Refused { code: 422, message }) if kind(stored) == SERVICE => {
             release_allocations(&mut object);
             let live = cluster.create(&object, MANAGER).await?;
             notes.push(format!("{} has a new address and new node ports: {message}", Id::of(stored)));
-            Ok(Some(live))
+            Ok(live)
         }
-        answer => answer.map(Some),
+        answer => answer,
     }
 }
 

@@ -3,7 +3,10 @@
 use serde_json::Value;
 
 use super::clean::release_allocations;
-use crate::object::{HELM_NAMESPACE, LAST_APPLIED, NAMESPACE, SECRET, SERVICE, VOLUME, annotation, kind};
+use crate::object::{
+    CLAIM, HELM_NAMESPACE, LAST_APPLIED, NAMESPACE, SECRET, SERVICE, VOLUME, annotation, has_reported_status,
+    is_custom, kind, remove,
+};
 
 /// Moves stored objects, and their Namespace if it is among them, from one namespace to another.
 ///
@@ -17,6 +20,7 @@ pub fn move_to_namespace(objects: &mut Vec<Value>, from: &str, to: &str) {
 
     for object in objects {
         rename(object, from, to);
+        detach_from_operator(object);
 
         let applied =
             annotation(object, LAST_APPLIED).and_then(|json| serde_json::from_str::<Value>(json).ok());
@@ -24,6 +28,19 @@ pub fn move_to_namespace(objects: &mut Vec<Value>, from: &str, to: &str) {
             rename(&mut applied, from, to);
             object["metadata"]["annotations"][LAST_APPLIED] = format!("{applied}\n").into();
         }
+    }
+}
+
+/// A custom resource's status may name what the original has outside the cluster. So its copy starts without one, and
+/// with claims that its operator can adopt.
+fn detach_from_operator(object: &mut Value) {
+    if is_custom(object) && has_reported_status(object) {
+        remove(object, "", &["status"]);
+    }
+    if kind(object) == CLAIM
+        && let Some(Value::Array(owners)) = object.pointer_mut("/metadata/ownerReferences")
+    {
+        owners.retain(|owner| !is_custom(owner));
     }
 }
 

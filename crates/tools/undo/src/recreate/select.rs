@@ -47,6 +47,8 @@ pub(crate) enum Stage {
     Custom,
     /// A quota refuses everything until its usage is counted, and may be lower than what existed.
     Quota,
+    /// A webhook refuses requests until its server runs, also those that would bring that server back.
+    Webhook,
 }
 
 pub(crate) fn stage(object: &Value) -> Stage {
@@ -60,6 +62,10 @@ pub(crate) fn stage(object: &Value) -> Stage {
         ("apps", "ReplicaSet" | "ControllerRevision") => Stage::Revision,
         POD | ("", "ReplicationController") | ("apps" | "batch", _) => Stage::Workload,
         ("", "ResourceQuota") => Stage::Quota,
+        (
+            "admissionregistration.k8s.io",
+            "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration",
+        ) => Stage::Webhook,
         _ if is_custom(object) => Stage::Custom,
         _ => Stage::Other,
     }

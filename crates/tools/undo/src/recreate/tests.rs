@@ -1,6 +1,6 @@
 use serde_json::{Value, json};
 
-use super::clean::for_creation;
+use super::clean::{for_creation, returning_status};
 use super::managers::hand_back;
 use super::*;
 use crate::object::testing::{object, owned_by};
@@ -86,4 +86,25 @@ fn a_copy_shares_no_ports_accounts_or_releases_with_its_original() {
     assert_eq!(objects[0]["metadata"]["namespace"], "copy");
     assert_eq!(objects[0]["spec"]["ports"], json!([{"port": 80}]));
     assert_eq!(objects[1]["subjects"], subjects("copy"));
+}
+
+#[test]
+fn a_webhook_comes_after_its_server() {
+    let webhook = object("admissionregistration.k8s.io/v1 ValidatingWebhookConfiguration a", json!({}));
+    let server = object("apps/v1 Deployment b", json!({}));
+
+    assert_eq!(select(vec![webhook.clone(), server.clone()]).objects, [server, webhook]);
+}
+
+#[test]
+fn a_custom_resource_returns_with_its_status_and_its_copy_without() {
+    let fields = json!({"metadata": {"managedFields": [{"subresource": "status"}]},
+        "status": {"primary": "db-2", "observedGeneration": 7}});
+    let database = object("example.org/v1 Database db", fields);
+    assert_eq!(returning_status(&database), Some(json!({"primary": "db-2", "observedGeneration": 0})));
+
+    let mut copy = vec![owned_by(object("v1 PersistentVolumeClaim db-2", json!({})), &database), database];
+    move_to_namespace(&mut copy, "shop", "copy");
+    assert_eq!(copy[0]["metadata"]["ownerReferences"], json!([]));
+    assert_eq!(returning_status(&copy[1]), None);
 }

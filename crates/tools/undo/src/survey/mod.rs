@@ -60,6 +60,7 @@ pub async fn survey(cluster: &Cluster, records: Records, target: &Target) -> Res
     };
 
     let mut deleted = survey.read_past(target).await?;
+    survey.add_companions(&mut deleted).await?;
     survey.rewind_releases(&mut deleted).await?;
     survey.add_needed_claims(&mut deleted).await?;
     survey.add_needed_configuration(&mut deleted).await?;

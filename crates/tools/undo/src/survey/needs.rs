@@ -2,18 +2,71 @@
 
 use std::collections::BTreeSet;
 
-use history::{Category, Query};
+use history::{Category, Entry, Query};
 use serde_json::Value;
 
-use super::{Survey, core, query};
+use super::{CLOCK_MARGIN, Survey, core, query};
 use crate::error::Error;
-use crate::object::{Id, NAMESPACE, VOLUME, created, has_manager, is_terminating, kind};
-use crate::plan::{references, still_terminating, volumes};
+use crate::object::{
+    HELM_CHART, Id, NAMESPACE, VOLUME, created, has_manager, is_custom, is_terminating, kind, namespace, uid,
+};
+use crate::plan::{companions, references, still_terminating, volumes};
 use crate::records::PAGE_SIZE;
 use crate::recreate;
 use crate::timeline::{self, COMMAND_DURATION};
 
 impl Survey<'_> {
+    /// Adds what the controllers of the returning custom resources deleted with them, and would make anew without its data.
+    pub(super) async fn add_companions(&mut self, deleted: &mut Vec<Value>) -> Result<(), Error> {
+        let resources: Vec<Value> = deleted.iter().filter(|object| is_custom(object)).cloned().collect();
+        let Some(first) = resources.first() else { return Ok(()) };
+        let is_local =
+            resources.iter().all(|other| kind(other) != HELM_CHART && namespace(other) == namespace(first));
+        let scope = if is_local { namespace(first) } else { "" };
+
+        let since = Some(self.moment - CLOCK_MARGIN);
+        let entries = self.records.read(Query { since, ..query(Category::Deletions, "", scope, "") }).await?;
+        let mut known: BTreeSet<Id> = deleted.iter().map(Id::of).collect();
+        let others: Vec<&Entry> =
+            entries.iter().filter(|entry| !known.contains(&timeline::id(entry))).collect();
+
+        let mut doubtful = Vec::new();
+        for resource in &resources {
+            let mut own = entries.iter().filter(|entry| entry.uid == uid(resource));
+            let Some(start) = own.next() else { continue };
+            let end = own.next_back().unwrap_or(start);
+            let later: Vec<Entry> =
+                others.iter().copied().filter(|entry| entry.revision > start.revision).cloned().collect();
+
+            let found = if kind(resource) == HELM_CHART {
+                self.release_of(resource, end, later)
+            } else {
+                let cleanup = companions::of_operator(resource, end, &later, self.moment);
+                doubtful.extend(cleanup.doubtful);
+                cleanup.related
+            };
+            deleted.extend(found.into_iter().filter(|object| known.insert(Id::of(object))));
+        }
+
+        for claim in recreate::select(doubtful).objects {
+            let id = Id::of(&claim);
+            if known.insert(id.clone()) && self.get(&claim).await?.is_none() {
+                self.facts.losses.push(format!("{id} unasked: an operator deleted it at that time, and may replace it with an empty one{}", remedy(&id)));
+            }
+        }
+        Ok(())
+    }
+
+    fn release_of(&mut self, chart: &Value, end: &Entry, deletions: Vec<Entry>) -> Vec<Value> {
+        let scope = companions::release_namespace(chart);
+        let (mut parts, outside): (Vec<Value>, Vec<Value>) = companions::of_chart(chart, end, deletions)
+            .into_iter()
+            .partition(|part| namespace(part) == scope || Id::of(part) == Id::new(NAMESPACE, "", scope));
+
+        parts.extend(self.facts.release_parts_outside(scope, outside));
+        parts
+    }
+
     /// Adds the deleted claims that the returning workloads mount. A StatefulSet would replace them by empty ones.
     pub(super) async fn add_needed_claims(&mut self, deleted: &mut Vec<Value>) -> Result<(), Error> {
         let is_only_revert = deleted.is_empty();

@@ -1,0 +1,133 @@
+//! What went with a custom resource that did not own it: a HelmChart's release, or what an operator deleted. Pure.
+
+use api::value::Read;
+use history::Entry;
+use jiff::{SignedDuration, Timestamp};
+use serde_json::Value;
+
+use super::releases;
+use crate::object::{CLAIM, HELM_NAMESPACE, SECRET, annotation, kind, name, namespace};
+use crate::timeline;
+
+/// How long after a resource is gone its operator may still be cleaning up.
+const CLEANUP_DURATION: SignedDuration = SignedDuration::from_mins(10);
+/// For how long the time alone suggests that a deletion is part of that.
+const SUSPICION_DURATION: SignedDuration = SignedDuration::from_mins(1);
+
+pub fn release_namespace(chart: &Value) -> &str {
+    match chart.text("spec.targetNamespace") {
+        "" => namespace(chart),
+        target => target,
+    }
+}
+
+/// The objects and records of a HelmChart's release, with what they owned. `deletions` are those since the chart's began,
+/// which ended with `end`.
+pub fn of_chart(chart: &Value, end: &Entry, deletions: Vec<Entry>) -> Vec<Value> {
+    let scope = release_namespace(chart);
+    let is_part = |object: &Value| {
+        if releases::is_record(object) {
+            return namespace(object) == scope && object["metadata"]["labels"]["name"] == name(chart);
+        }
+        annotation(object, HELM_NAMESPACE) == Some(scope)
+            && annotation(object, "meta.helm.sh/release-name") == Some(name(chart))
+    };
+
+    let candidates = timeline::deleted(&timeline::caused_by(end, deletions), None);
+    let (parts, others): (Vec<Value>, Vec<Value>) = candidates.into_iter().partition(is_part);
+    let owned = parts.iter().flat_map(|part| timeline::dependents(part, others.clone())).collect();
+    [parts, owned].concat()
+}
+
+#[derive(Default)]
+pub struct Cleanup {
+    /// The claims, Secrets and ConfigMaps that bear the resource's name.
+    pub related: Vec<Value>,
+    /// The other claims that a program deleted at that time.
+    pub doubtful: Vec<Value>,
+}
+
+/// As [`of_chart`], for any other resource. Only objects that existed at `moment` count.
+pub fn of_operator(resource: &Value, end: &Entry, deletions: &[Entry], moment: Timestamp) -> Cleanup {
+    let mut cleanup = Cleanup::default();
+    for object in timeline::deleted(deletions, Some(moment)) {
+        let Some(deletion) = timeline::deletion(deletions, object.text("metadata.uid")) else { continue };
+        let delay = deletion.time.duration_since(end.time);
+        let is_beside = namespace(&object) == namespace(resource);
+        if delay > CLEANUP_DURATION || !(is_beside || namespace(resource).is_empty()) {
+            continue;
+        }
+
+        let is_by_operator = deletion.user.starts_with("system:serviceaccount:") && !deletion.is_automatic();
+        match (kind(&object), bears_name(&object, name(resource))) {
+            (CLAIM, true) => cleanup.related.push(object),
+            (CLAIM, false) if is_by_operator && delay <= SUSPICION_DURATION => cleanup.doubtful.push(object),
+            // A person may have deleted a Secret to revoke access.
+            (SECRET | ("", "ConfigMap"), true) if is_by_operator && is_beside => cleanup.related.push(object),
+            _ => {}
+        }
+    }
+    cleanup
+}
+
+/// Whether `wanted` is the value of a label, or whole words of the object's name.
+fn bears_name(object: &Value, wanted: &str) -> bool {
+    let words = |text: &str| format!("-{}-", text.replace('.', "-"));
+    let labels = object["metadata"]["labels"].as_object();
+
+    words(name(object)).contains(&words(wanted))
+        || labels.is_some_and(|labels| labels.values().any(|value| value == wanted))
+}
+
+#[cfg(test)]
+mod tests {
+    use history::Action;
+    use serde_json::json;
+
+    use super::*;
+    use crate::object::testing::{object, owned_by};
+    use crate::timeline::tests::{at, entry};
+
+    #[test]
+    fn a_chart_returns_with_its_own_release() {
+        let chart = object("helm.cattle.io/v1 HelmChart notes", json!({}));
+        let part = |head: &str, release: &str| {
+            let annotations = json!({HELM_NAMESPACE: "shop", "meta.helm.sh/release-name": release});
+            object(head, json!({"metadata": {"annotations": annotations}}))
+        };
+        let set = part("apps/v1 StatefulSet set", "notes");
+        let deleted = [
+            owned_by(object("v1 PersistentVolumeClaim owned", json!({})), &set),
+            set,
+            part("v1 PersistentVolumeClaim other", "wiki"),
+            object(
+                "v1 Secret record",
+                json!({"type": "helm.sh/release.v1", "metadata": {"labels": {"name": "notes"}}}),
+            ),
+        ];
+
+        let deletions = deleted.map(|object| entry(2, Action::Deleted, &object));
+        let parts = of_chart(&chart, &entry(3, Action::Deleted, &chart), deletions.into());
+        assert_eq!(parts.iter().map(name).collect::<Vec<_>>(), ["record", "set", "owned"]);
+    }
+
+    #[test]
+    fn a_claim_that_an_operator_deleted_returns_or_is_named() {
+        let database = object("example.org/v1 Database orders", json!({}));
+        let operator = "system:serviceaccount:shop:operator";
+
+        for (head, user, second, expected) in [
+            ("v1 PersistentVolumeClaim data-orders-0", operator, 200, (1, 0)),
+            ("v1 PersistentVolumeClaim data-orders-0", operator, 9000, (0, 0)),
+            ("v1 PersistentVolumeClaim borders", operator, 2, (0, 1)),
+            ("v1 PersistentVolumeClaim borders", "alice", 2, (0, 0)),
+            ("v1 Secret admin.orders", operator, 2, (1, 0)),
+            ("v1 Secret admin.orders", "alice", 2, (0, 0)),
+        ] {
+            let deletion =
+                Entry { user: user.into(), ..entry(second, Action::Deleted, &object(head, json!({}))) };
+            let cleanup = of_operator(&database, &entry(1, Action::Deleted, &database), &[deletion], at(1));
+            assert_eq!((cleanup.related.len(), cleanup.doubtful.len()), expected, "{head} {user} {second}");
+        }
+    }
+}
