@@ -64,6 +64,8 @@ pub struct Config {
     pub root_dir: PathBuf,
     /// Directories of persistent volumes of class `local-path`.
     pub local_volumes_dir: PathBuf,
+    /// Where a restore records the host paths that must not be created empty.
+    pub awaited_paths_dir: PathBuf,
     /// How long a deleted `local-path` volume stays in the trash; zero erases it at once.
     pub trash_retention: Duration,
     /// The directory of container logs.
@@ -199,6 +201,7 @@ impl Config {
             external_ips: vec![],
             root_dir: data_dir.join("kubelet"),
             local_volumes_dir: data_dir.join("volumes"),
+            awaited_paths_dir: data_dir.join(volume_copy::awaited::RECORDS),
             trash_retention: Config::TRASH_RETENTION,
             pod_logs_dir: "/var/log/pods".into(),
             container_runtime_endpoint: None,

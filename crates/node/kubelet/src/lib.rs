@@ -195,7 +195,8 @@ async fn run_with(
     let volumes = give!(volumes::Dependencies {
         paths, mounter, client, events, metrics, node, pods, cri, runtime, images, csi, trash;
         objects: volumes::objects::Objects::new(client.clone()), usages: Default::default(),
-        sole_users: Default::default(), trust_bundles: Default::default(), pod_certificates: Default::default()
+        sole_users: Default::default(), trust_bundles: Default::default(), pod_certificates: Default::default(),
+        awaited_paths_dir: config.awaited_paths_dir.clone()
     });
     let workers = give!(pod::Dependencies {
         config, client, outage, events, metrics, node_informer, node, pods, cri, runtime, images, resources, volumes, tasks;

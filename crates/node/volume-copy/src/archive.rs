@@ -171,6 +171,15 @@ pub fn read_end(input: &mut impl Read) -> io::Result<()> {
     if is_end { Ok(()) } else { Err(damaged("a header")) }
 }
 
+/// Reads a volume's archive to its end, and fails if a part of it is missing or out of place.
+pub fn check_archive(input: &mut impl Read) -> io::Result<()> {
+    while let Some((_, layout)) = read_header(input)? {
+        io::copy(&mut input.by_ref().take(layout.stored_bytes()), &mut io::sink())?;
+        skip_padding(input, layout.stored_bytes())?;
+    }
+    read_end(input)
+}
+
 pub fn skip_padding(input: &mut impl Read, read: u64) -> io::Result<()> {
     input.read_exact(&mut [0; BLOCK][..padding(read)])
 }

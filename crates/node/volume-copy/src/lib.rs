@@ -8,6 +8,7 @@
 //! `tree::Tree`, which follows no symbolic link and crosses no mount point.
 
 mod archive;
+pub mod awaited;
 pub mod client;
 mod freezer;
 mod pack;
@@ -25,6 +26,7 @@ mod unpack;
 mod users;
 pub mod worker;
 
+pub use archive::check_archive;
 pub use protocol::{Images, PROTOCOL, Placed, Report, STALLED};
 pub use room::Reserve;
 pub use service::{Node, clean_up, serve};

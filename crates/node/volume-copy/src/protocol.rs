@@ -13,7 +13,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::staging::Proceed;
 use crate::tree::CHUNK_BYTES;
 
 /// The value of the `Upgrade` header that opens a connection.
@@ -27,6 +26,9 @@ const HEARTBEAT: Duration = Duration::from_secs(1);
 const IDLE_HEARTBEATS_MAX: u32 = 30 * 60;
 /// Servers recognize a stalled node by this text.
 pub const STALLED: &str = "the node made no progress for 30 minutes; check its disk";
+
+/// Called between small steps of the work, which ends if it fails.
+pub type Proceed<'a> = &'a (dyn Fn() -> io::Result<()> + Sync);
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -3,21 +3,18 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use crate::freezer::Frozen;
 use crate::pack::pack;
 use crate::priority;
-use crate::protocol::{Connection, Message, Report};
+use crate::protocol::{Connection, Message, Proceed, Report};
 use crate::room::{Room, WorkDir};
-use crate::staging::{Pass, Proceed, Staged, Survey, survey};
+use crate::staging::{Pass, Scope, Staged, Survey, survey};
 use crate::tree::Tree;
 use crate::users::{HookOutcome, RemoteUsers};
 
 const FREEZE_LIMIT: Duration = Duration::from_secs(10);
-/// A pre hook may lock a database, so the post hook does not wait for longer than this for an upload.
-const LIVE_HOOK_LIMIT: Duration = Duration::from_secs(60);
 
 impl Report {
     fn add(&mut self, hooks: HookOutcome) {
@@ -57,8 +54,14 @@ impl Volume {
         }
     }
 
-    fn stage<'a>(&'a self, position: usize, work_dir: &Path, room: &'a Room) -> io::Result<Staged<'a>> {
-        Staged::new(&self.tree, work_dir.join(position.to_string()), room, self.survey.bytes)
+    fn stage<'a>(
+        &'a self,
+        position: usize,
+        work_dir: &Path,
+        room: &'a Room,
+        scope: Scope,
+    ) -> io::Result<Staged<'a>> {
+        Staged::new(&self.tree, work_dir.join(position.to_string()), room, self.survey.bytes, scope)
     }
 }
 
@@ -81,7 +84,7 @@ impl Reading<'_> {
             return self.send_unused(&volumes);
         }
 
-        match work_dir.map(|work_dir| self.send_staged(&volumes, &work_dir)) {
+        match work_dir.map(|work_dir| self.send_as_room_allows(&volumes, &work_dir)) {
             // Only staging writes to the disk, so nothing has been sent yet.
             Ok(Err(error)) if is_unwritable(&error) => self.send_live(&volumes, &error.to_string()),
             Ok(sent) => sent,
@@ -122,16 +125,9 @@ impl Reading<'_> {
             connection.send(&volume.begin(false))?;
 
             report.add(connection.await_hooks(|| self.users.run_pre_hooks())?);
-            let packed = std::thread::scope(|scope| {
-                let (packing, ended) = mpsc::channel::<()>();
-                let thread = scope.spawn(move || {
-                    let _packing = packing;
-                    pack(&volume.tree, connection.archive_writer())
-                });
-                let _ = ended.recv_timeout(LIVE_HOOK_LIMIT);
-                report.add(connection.await_hooks(|| self.users.run_post_hooks())?);
-                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            });
+            let packed = pack(&volume.tree, connection.archive_writer());
+            // Only now, because a post hook may delete the dump that a pre hook has made.
+            report.add(connection.await_hooks(|| self.users.run_post_hooks())?);
 
             report.notes.extend(packed?);
             connection.send(&Message::End(report))?;
@@ -139,16 +135,31 @@ impl Reading<'_> {
         Ok(())
     }
 
-    fn send_staged(&mut self, volumes: &[Volume], work_dir: &WorkDir) -> io::Result<()> {
+    fn send_as_room_allows(&mut self, volumes: &[Volume], work_dir: &WorkDir) -> io::Result<()> {
+        let lack = match self.send_staged(volumes, work_dir, Scope::All) {
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => error,
+            sent => return sent,
+        };
+
+        // The other half is for what pods and hooks write meanwhile.
+        let bytes = work_dir.room()?.available()? / 2;
+        let trees: Vec<&Tree> = volumes.iter().map(|volume| &volume.tree).collect();
+        match Scope::fitting(&trees, bytes, self.proceed)? {
+            Scope::All => Err(lack),
+            scope => self.send_staged(volumes, work_dir, scope),
+        }
+    }
+
+    fn send_staged(&mut self, volumes: &[Volume], work_dir: &WorkDir, scope: Scope) -> io::Result<()> {
         let room = work_dir.room()?;
         let mut copies = Copies::new();
         for (position, volume) in volumes.iter().enumerate().filter(|(_, volume)| !volume.is_known) {
-            copies.insert(position, volume.stage(position, &work_dir.path, &room)?);
+            copies.insert(position, volume.stage(position, &work_dir.path, &room, scope)?);
         }
         update(&mut copies, Pass::Early, self.proceed)?;
 
         let pre_hooks = self.connection.await_hooks(|| self.users.run_pre_hooks())?;
-        let completed = self.complete_all(volumes, &mut copies, &work_dir.path, &room);
+        let completed = self.complete_all(volumes, &mut copies, &work_dir.path, &room, scope);
         let post_hooks = self.connection.await_hooks(|| self.users.run_post_hooks())?;
         let mut report = completed?;
         report.add(pre_hooks);
@@ -158,10 +169,10 @@ impl Reading<'_> {
             let copy = copies.remove(&position);
             self.connection.send(&volume.begin(copy.is_none()))?;
             let mut report = report.clone();
-            report.notes.extend(match &copy {
-                Some(copy) => copy.pack(self.connection.archive_writer())?,
-                None => volume.survey.omissions.clone(),
-            });
+            match &copy {
+                Some(copy) => copy.pack(self.connection.archive_writer(), &mut report)?,
+                None => report.notes.extend(volume.survey.omissions.iter().cloned()),
+            }
             self.connection.send(&Message::End(report))?;
         }
         Ok(())
@@ -174,6 +185,7 @@ impl Reading<'_> {
         copies: &mut Copies<'a>,
         work_dir: &Path,
         room: &'a Room,
+        scope: Scope,
     ) -> io::Result<Report> {
         loop {
             let report = self.complete(copies, work_dir)?;
@@ -181,7 +193,7 @@ impl Reading<'_> {
             let mut added = Copies::new();
             for (position, volume) in volumes.iter().enumerate() {
                 if !copies.contains_key(&position) && volume.has_changed(self.proceed)? {
-                    added.insert(position, volume.stage(position, work_dir, room)?);
+                    added.insert(position, volume.stage(position, work_dir, room, scope)?);
                 }
             }
             if added.is_empty() {

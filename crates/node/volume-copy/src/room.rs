@@ -37,6 +37,12 @@ impl Room {
         Ok(Room { directory, reserve: reserve(usage.f_blocks * usage.f_frsize, usage.f_files) })
     }
 
+    /// How many bytes fit now.
+    pub fn available(&self) -> io::Result<u64> {
+        let usage = rustix::fs::fstatvfs(&self.directory)?;
+        Ok((usage.f_bavail * usage.f_frsize).saturating_sub(self.reserve.bytes))
+    }
+
     /// Fails with [`io::ErrorKind::StorageFull`] unless a file of this size fits now.
     pub fn require(&self, bytes: u64) -> io::Result<()> {
         let usage = rustix::fs::fstatvfs(&self.directory)?;

@@ -2,8 +2,9 @@
 //!
 //! A pass reads only the files that changed since the one before, so the last can run while the volume's pods are frozen.
 //! The copy is flat: the content of each file, named after its inode, and a listing with everything else.
+//! Where room is short, old files get no copy. They are archived from the volume, and their stamps prove them unchanged.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
@@ -11,17 +12,17 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use rustix::io::Errno;
+
 use crate::archive::{Entry, Kind};
 use crate::pack::Packer;
+use crate::protocol::{Proceed, Report};
 use crate::room::Room;
 use crate::tree::{self, CHUNK_BYTES, FileId, Found, Tree};
 
 const LISTING: &str = "listing";
 /// A write sets a file's times when it begins, so a file that changed more recently is read again by the next pass.
 pub const WRITE_DURATION_MAX: Duration = Duration::from_secs(2);
-
-/// Called between small steps of the work, which ends if it fails.
-pub type Proceed<'a> = &'a (dyn Fn() -> io::Result<()> + Sync);
 
 /// Changes whenever a file does. No process can set the time of the last status change.
 #[derive(Clone, Copy, PartialEq, Hash)]
@@ -82,6 +83,39 @@ pub fn survey(tree: &Tree, proceed: Proceed<'_>) -> io::Result<Survey> {
     Ok(Survey { bytes, fingerprint: hasher.finish(), settles_in, is_conclusive, omissions })
 }
 
+/// Which files get a copy.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Scope {
+    All,
+    /// Since the Unix epoch.
+    ChangedAfter(Duration),
+}
+
+impl Scope {
+    /// The most recently changed files that fit into `bytes`. They are the likeliest to change again.
+    pub fn fitting(trees: &[&Tree], bytes: u64, proceed: Proceed<'_>) -> io::Result<Scope> {
+        let mut files = Vec::new();
+        for tree in trees {
+            tree.walk(|found| {
+                if found.entry.kind == Kind::File {
+                    files.push((Stamp::of(&found.metadata).changed, found.metadata.blocks() * 512));
+                }
+                proceed()
+            })?;
+        }
+        files.sort_unstable();
+
+        let mut total = 0;
+        for (changed, size) in files.into_iter().rev() {
+            total += size;
+            if total > bytes {
+                return Ok(Scope::ChangedAfter(changed));
+            }
+        }
+        Ok(Scope::All)
+    }
+}
+
 #[derive(Clone, Copy, PartialEq)]
 pub enum Pass {
     /// Saves a later pass work.
@@ -97,6 +131,9 @@ pub struct Staged<'a> {
     trusts_stamps: bool,
     /// A file whose stamp is still this one equals its copy.
     copied: HashMap<FileId, Stamp>,
+    scope: Scope,
+    /// The files outside the scope, with the stamps that they must keep until they are archived.
+    in_place: HashMap<FileId, Stamp>,
     /// The room to ask for if the first file cannot be cloned, so that a copy that cannot fit is not begun.
     expected_bytes: u64,
     omissions: Vec<String>,
@@ -104,7 +141,13 @@ pub struct Staged<'a> {
 }
 
 impl<'a> Staged<'a> {
-    pub fn new(tree: &'a Tree, directory: PathBuf, room: &'a Room, bytes: u64) -> io::Result<Staged<'a>> {
+    pub fn new(
+        tree: &'a Tree,
+        directory: PathBuf,
+        room: &'a Room,
+        bytes: u64,
+        scope: Scope,
+    ) -> io::Result<Staged<'a>> {
         fs::create_dir(&directory)?;
         Ok(Staged {
             tree,
@@ -112,7 +155,9 @@ impl<'a> Staged<'a> {
             room,
             trusts_stamps: tree.tracks_mapped_writes()?,
             copied: HashMap::new(),
-            expected_bytes: bytes,
+            scope,
+            in_place: HashMap::new(),
+            expected_bytes: if scope == Scope::All { bytes } else { 0 },
             omissions: Vec::new(),
             buffers: [vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]],
         })
@@ -135,16 +180,55 @@ impl<'a> Staged<'a> {
         listing.flush()
     }
 
-    /// Archives what the last pass saw. Returns sentences about what was left out.
-    pub fn pack(&self, out: impl Write) -> io::Result<Vec<String>> {
+    /// Archives what the last pass saw. Adds to the report what was left out, or is not as that pass saw it.
+    pub fn pack(&self, out: impl Write, report: &mut Report) -> io::Result<()> {
         let mut packer = Packer::new(out);
+        let mut vanished = HashSet::new();
         for line in BufReader::new(File::open(self.directory.join(LISTING))?).lines() {
             let (entry, id): (Entry, FileId) = serde_json::from_str(&line?)?;
-            let content = (entry.kind == Kind::File).then(|| File::open(self.content(id))).transpose()?;
-            packer.add(&entry, content)?;
+            match (&entry.kind, self.in_place.get(&id)) {
+                (Kind::File, None) => packer.add(&entry, Some(File::open(self.content(id))?))?,
+                (Kind::File, Some(stamp)) => {
+                    let archived = self.pack_in_place(&mut packer, &entry)?;
+                    if archived.is_none() {
+                        vanished.insert(id);
+                    }
+                    if archived != Some((id, *stamp)) {
+                        report.inconsistent.get_or_insert_with(|| {
+                            let path = entry.path.escape_ascii();
+                            format!(
+                                "{path} changed during the upload, and the node had no room to copy it first"
+                            )
+                        });
+                    }
+                }
+                // A link without its file would make the whole archive unusable.
+                (Kind::HardLink(_), _) if vanished.contains(&id) => {}
+                _ => packer.add(&entry, None)?,
+            }
         }
-        packer.finish()?;
-        Ok(self.omissions.clone())
+
+        report.notes.extend(self.omissions.iter().cloned());
+        packer.finish()
+    }
+
+    /// Archives the file that has the entry's path now, if there is one. Returns its state after it was read.
+    fn pack_in_place(
+        &self,
+        packer: &mut Packer<impl Write>,
+        entry: &Entry,
+    ) -> io::Result<Option<(FileId, Stamp)>> {
+        let handle = match self.tree.resolve(&entry.path) {
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
+            handle => handle?,
+        };
+        if !handle.metadata()?.is_file() {
+            return Ok(None);
+        }
+
+        packer.add(entry, Some(File::open(tree::path_of(&handle))?))?;
+        let metadata = handle.metadata()?;
+        Ok(Some(((metadata.dev(), metadata.ino()), Stamp::of(&metadata))))
     }
 
     fn content(&self, (device, inode): FileId) -> PathBuf {
@@ -153,15 +237,20 @@ impl<'a> Staged<'a> {
 
     fn update_file(&mut self, found: &Found, pass: Pass, proceed: Proceed<'_>) -> io::Result<()> {
         let stamp = Stamp::of(&found.metadata);
-        if self.copied.get(&found.id()) == Some(&stamp) {
+        if self.copied.get(&found.id()).or(self.in_place.get(&found.id())) == Some(&stamp) {
             return Ok(());
         }
         self.copied.remove(&found.id());
+        self.in_place.remove(&found.id());
 
         let source = found.open()?;
         let is_reusable = pass == Pass::Early && self.trusts_stamps && stamp.age() > WRITE_DURATION_MAX;
         if is_reusable {
             tree::write_back(&source)?;
+            if matches!(self.scope, Scope::ChangedAfter(time) if stamp.changed <= time) {
+                self.in_place.insert(found.id(), stamp);
+                return Ok(());
+            }
         }
 
         self.room.require(0)?;

@@ -16,7 +16,7 @@ use crate::client::{Download, Upload};
 use crate::freezer::Frozen;
 use crate::pack::{Packer, pack};
 use crate::room::Room;
-use crate::staging::{Pass, Staged};
+use crate::staging::{Pass, Scope, Staged};
 use crate::tree::Tree;
 use crate::users::{Control, RemoteUsers};
 use crate::{HookOutcome, Images, Node, Placed, Report, Reserve, Users};
@@ -299,7 +299,7 @@ fn the_last_pass_sees_every_kind_of_change() {
     let tree = Tree::open(&node.root().join("v")).unwrap();
     std::thread::sleep(crate::staging::WRITE_DURATION_MAX);
     let room = Room::of(node.root(), |_, _| Reserve::default()).unwrap();
-    let mut staged = Staged::new(&tree, node.root().join("staged"), &room, 0).unwrap();
+    let mut staged = Staged::new(&tree, node.root().join("staged"), &room, 0, Scope::All).unwrap();
     staged.update(Pass::Early, &|| Ok(())).unwrap();
 
     write_mapped(b'b');
@@ -312,9 +312,50 @@ fn the_last_pass_sees_every_kind_of_change() {
     node.shell("echo late >>v/grown");
 
     let mut archive = Vec::new();
-    staged.pack(&mut archive).unwrap();
+    staged.pack(&mut archive, &mut Report::default()).unwrap();
     node.write("copy", &archive[..]).unwrap();
     assert_eq!(node.describe("copy"), expected);
+}
+
+#[test]
+fn old_files_need_no_room_and_a_late_change_of_one_is_reported() {
+    let node = TestNode::with("seq 999999 >photo; ln photo same; echo 1 >table");
+    let tree = Tree::open(&node.root().join("v")).unwrap();
+    if !tree.tracks_mapped_writes().unwrap() {
+        return;
+    }
+    std::thread::sleep(crate::staging::WRITE_DURATION_MAX);
+    let room = Room::of(node.root(), |_, _| Reserve::default()).unwrap();
+    let scope = Scope::fitting(&[&tree], 0, &|| Ok(())).unwrap();
+    let mut staged = Staged::new(&tree, node.root().join("staged"), &room, u64::MAX, scope).unwrap();
+
+    staged.update(Pass::Early, &|| Ok(())).unwrap();
+    node.shell("echo 2 >>v/table");
+    staged.update(Pass::Last, &|| Ok(())).unwrap();
+    let expected = node.describe("v");
+    assert_eq!(node.shell("find staged -size +100k"), "");
+
+    for (copy, change) in
+        [("whole", "echo 3 >>v/table"), ("torn", "echo >>v/photo"), ("lacking", "rm v/photo")]
+    {
+        node.shell(change);
+        let mut archive = Vec::new();
+        let mut report = Report::default();
+        staged.pack(&mut archive, &mut report).unwrap();
+
+        node.write(copy, &archive[..]).unwrap();
+        assert_eq!(report.inconsistent.is_none(), copy == "whole", "{copy}");
+    }
+    assert_eq!(node.describe("whole"), expected);
+}
+
+#[test]
+fn an_archive_that_lacks_a_piece_fails_its_check() {
+    let [(mut archive, _)] = TestNode::with("seq 9999 >a; seq 9999 >b").read(["v"]);
+    crate::check_archive(&mut &archive[..]).unwrap();
+
+    archive.drain(8192..16384);
+    assert!(crate::check_archive(&mut &archive[..]).is_err());
 }
 
 #[test]

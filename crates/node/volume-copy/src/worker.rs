@@ -13,10 +13,9 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::{Connection, Message, Placed};
+use crate::protocol::{Connection, Message, Placed, Proceed};
 use crate::reading::Reading;
 use crate::room::WorkDir;
-use crate::staging::Proceed;
 use crate::tree::{CHUNK_BYTES, Tree};
 use crate::unpack::unpack;
 use crate::users::{Control, RemoteUsers};

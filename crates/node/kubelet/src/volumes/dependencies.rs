@@ -1,5 +1,6 @@
 //! What volumes need of the rest of the kubelet.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use client::{Client, EventRecorder};
@@ -39,6 +40,7 @@ pub struct Dependencies {
     pub usages: Usages,
     pub sole_users: SoleUsers,
     pub trash: Arc<Trash>,
+    pub awaited_paths_dir: PathBuf,
 }
 
 impl Dependencies {

@@ -32,6 +32,7 @@ impl VolumeType for HostPathVolumeSource {
     }
 
     async fn set_up(&self, setup: &mut Setup<'_>, _: &str) -> Outcome {
+        check_not_awaited(setup.deps.awaited_paths_dir.clone(), self.path.clone()).await?;
         let path = setup.deps.paths.host_path(Path::new(&self.path));
         set_up(path, self.type_.as_deref().unwrap_or_default()).await
     }
@@ -61,8 +62,17 @@ impl VolumeType for Persistent<'_, HostPathVolumeSource> {
             let path = local_path::locate(&setup.deps.trash, &self.source.path).await?;
             return Ok(Mounted { must_exist: true, ..set_up(path, "Directory").await? });
         }
+        check_not_awaited(setup.deps.awaited_paths_dir.clone(), self.source.path.clone()).await?;
         set_up(PathBuf::from(&self.source.path), self.source.type_.as_deref().unwrap_or_default()).await
     }
+}
+
+/// Fails while the path lacks the files that it had before a restore.
+async fn check_not_awaited(records: PathBuf, path: String) -> Result<(), Error> {
+    crate::host::files::blocking(move || {
+        volume_copy::awaited::check(&records, Path::new(&path)).map_err(Error::Io)
+    })
+    .await
 }
 
 async fn set_up(path: PathBuf, kind: &str) -> Outcome {

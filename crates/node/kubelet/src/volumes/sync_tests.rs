@@ -182,6 +182,7 @@ impl Node {
             pod_certificates: Default::default(),
             sole_users: Default::default(),
             trash: Arc::new(Trash::new(root.path().join("volumes"), Default::default())),
+            awaited_paths_dir: root.path().join("awaited"),
             paths,
             mounter,
             client,
