@@ -54,8 +54,10 @@ pub async fn run(flags: ServerFlags, given: Settings, command: Command) -> Resul
     let config = backups::config(&server.flags)?;
     let work = move || match command {
         Command::Create(options) => backup::create(&config, &server.connect()?, &server, &options),
-        Command::List { backup } => backup::list(&config, backup.as_deref()),
-        Command::Verify { backup } => backup::verify(&config, backup.as_deref()),
+        Command::List { backup } => backup::list(&config, server.connect().ok().as_ref(), backup.as_deref()),
+        Command::Verify { backup } => {
+            backup::verify(&config, server.connect().ok().as_ref(), backup.as_deref())
+        }
         Command::Restore(options) => backup::restore::run(&config, &server, &options),
     };
     tokio::task::spawn_blocking(work).await?

@@ -1,12 +1,13 @@
 //! The backups in a repository, as the tags of its restic snapshots describe them.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
+use std::collections::BTreeMap;
+use std::io::{self, Read};
 
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 
-use crate::index::{self, Index};
+use crate::index::{self, Index, SavedVolume};
+use crate::lineage::Lineage;
 use crate::output::Progress;
 use crate::restic::{Restic, Snapshot};
 use crate::volumes::{Volume, short_hash};
@@ -14,6 +15,8 @@ use crate::volumes::{Volume, short_hash};
 pub const LATEST: &str = "latest";
 /// A smaller volume is read in less time than the additional calls of restic take.
 const REUSE_BYTES_MIN: u64 = 64 << 20;
+/// The tag with a volume's fingerprint. Snapshots that have it as `fingerprint` may stem from a damaged archive.
+const FINGERPRINT: &str = "content";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
@@ -28,32 +31,37 @@ pub enum State {
 #[derive(Clone, Debug)]
 pub struct Backup {
     pub name: String,
-    /// The UID of the cluster's namespace `kube-system`. A restored cluster keeps it, and a new one does not.
-    pub cluster: String,
+    pub lineage: Lineage,
     pub began: Timestamp,
     pub snapshots: Vec<Snapshot>,
 }
 
 impl Backup {
-    pub fn begin(cluster: String, began: Timestamp) -> Backup {
-        let unique = short_hash(&[&cluster, &began.to_string()]);
+    pub fn begin(lineage: Lineage, began: Timestamp) -> Backup {
+        let unique = short_hash(&[&lineage.cluster, &began.to_string()]);
         let name = format!("{}-{}", began.strftime("%Y%m%d-%H%M%S"), &unique[..4]);
-        Backup { name, cluster, began, snapshots: Vec::new() }
+        Backup { name, lineage, began, snapshots: Vec::new() }
     }
 
     pub fn tags(&self) -> Vec<String> {
-        vec![
-            format!("backup={}", self.name),
-            format!("cluster={}", self.cluster),
-            format!("began={}", self.began),
-        ]
+        [vec![format!("backup={}", self.name), format!("began={}", self.began)], self.lineage.tags()].concat()
+    }
+
+    /// Whether it holds an earlier state of that cluster: as its own backup, or as an ancestor's up to the restored one.
+    pub fn is_past_of(&self, other: &Lineage) -> bool {
+        let cluster = &self.lineage.cluster;
+        *cluster == other.cluster
+            || other
+                .ancestors
+                .iter()
+                .any(|(ancestor, restored)| ancestor == cluster && self.began <= *restored)
     }
 
     pub fn volume_tags(&self, volume: &Volume, bytes: u64, fingerprint: Option<u64>) -> Vec<String> {
         [
             self.tags(),
             vec![format!("claim={volume}"), format!("volume={}", volume.name()), format!("bytes={bytes}")],
-            Vec::from_iter(fingerprint.map(|fingerprint| format!("fingerprint={fingerprint}"))),
+            Vec::from_iter(fingerprint.map(|fingerprint| format!("{FINGERPRINT}={fingerprint}"))),
         ]
         .concat()
     }
@@ -122,7 +130,21 @@ impl Backup {
         let copied =
             volume_copy::client::copy(Progress::new(restic.read(self.snapshot(file)?)?, file, bytes), out);
         let copied = copied.with_context(|| format!("cannot get {file} from backup {}", self.name))?;
-        ensure!(copied == bytes, "backup {} is damaged: {file} has {copied} bytes, not {bytes}", self.name);
+        self.check_length(file, copied, bytes)
+    }
+
+    /// Reads a volume's archive as a restore would, and writes nothing.
+    pub fn check_volume(&self, restic: &Restic, saved: &SavedVolume) -> Result<()> {
+        let SavedVolume { file, bytes, .. } = saved;
+        let mut archive = Progress::new(restic.read(self.snapshot(file)?)?, file, *bytes).take(u64::MAX);
+
+        volume_copy::check_archive(&mut archive)
+            .with_context(|| format!("cannot get {file} from backup {}", self.name))?;
+        self.check_length(file, u64::MAX - archive.limit(), *bytes)
+    }
+
+    pub fn check_length(&self, file: &str, found: u64, saved: u64) -> Result<()> {
+        ensure!(found == saved, "backup {} is damaged: {file} has {found} bytes, not {saved}", self.name);
         Ok(())
     }
 }
@@ -149,7 +171,7 @@ impl Catalog {
         }
         let backups = grouped.into_iter().map(|((began, name, cluster), snapshots)| Backup {
             name,
-            cluster,
+            lineage: Lineage::from_tags(cluster, snapshots.iter().find_map(|part| part.tag("ancestors"))),
             began,
             snapshots,
         });
@@ -163,30 +185,31 @@ impl Catalog {
     /// The fingerprint and snapshot of a file in the cluster's newest backup, if it is worth saving again. After an
     /// unfinished or partial backup there is none, because its snapshots may be truncated.
     pub fn reusable(&self, cluster: &str, file: &str) -> Option<(u64, &Snapshot)> {
-        let newest = self.0.iter().rfind(|backup| backup.cluster == cluster)?;
+        let newest = self.0.iter().rfind(|backup| backup.lineage.cluster == cluster)?;
         let snapshot =
             newest.find(file).filter(|_| matches!(newest.state(), State::Complete | State::NotConsistent))?;
         let bytes: u64 = snapshot.tag("bytes")?.parse().ok()?;
-        (bytes >= REUSE_BYTES_MIN).then_some((snapshot.tag("fingerprint")?.parse().ok()?, snapshot))
+        (bytes >= REUSE_BYTES_MIN && !snapshot.is_rewritten())
+            .then_some((snapshot.tag(FINGERPRINT)?.parse().ok()?, snapshot))
     }
 
-    /// The backup of this name. [`LATEST`] is the newest of `own_cluster`, or else of the repository's only cluster.
-    pub fn select(&self, name: &str, own_cluster: Option<&str>) -> Result<&Backup> {
+    /// The backup of this name. [`LATEST`] is the newest in the past of the `own` cluster, or else the one that
+    /// all others have led to.
+    pub fn select(&self, name: &str, own: Option<&Lineage>) -> Result<&Backup> {
         if name != LATEST {
             let named = self.finished().find(|backup| backup.name == name);
             return named.with_context(|| format!("there is no backup {name}. See isopod backup list"));
         }
-        if let Some(own) = self.finished().rfind(|backup| Some(&*backup.cluster) == own_cluster) {
+        if let Some(own) = self.finished().rfind(|backup| own.is_some_and(|own| backup.is_past_of(own))) {
             return Ok(own);
         }
 
-        let clusters: BTreeSet<&str> = self.finished().map(|backup| &*backup.cluster).collect();
+        let newest = self.finished().next_back().context("the repository has no backup")?;
         ensure!(
-            clusters.len() <= 1,
-            "the repository has backups of {} clusters. Name one of the backups in isopod backup list",
-            clusters.len()
+            self.finished().all(|backup| backup.is_past_of(&newest.lineage)),
+            "the repository has backups of several clusters. Name one of the backups in isopod backup list"
         );
-        self.finished().next_back().context("the repository has no backup")
+        Ok(newest)
     }
 }
 
@@ -204,6 +227,7 @@ pub mod tests {
             let tags = format!("{tags} isopod backup={number} cluster={cluster} began={}", day(number));
             Snapshot {
                 id: String::new(),
+                original: None,
                 paths: vec![path.into()],
                 tags: tags.split(' ').map(Into::into).collect(),
             }
@@ -218,11 +242,14 @@ pub mod tests {
     #[test]
     fn latest_is_never_an_interrupted_backup_or_a_guess_between_clusters() {
         let mut snapshots = [stored("a", 1, "", Some("")), stored("a", 2, "", None)].concat();
-        assert_eq!(Catalog::of(snapshots.clone()).select(LATEST, Some("new")).unwrap().name, "1");
+        assert_eq!(
+            Catalog::of(snapshots.clone()).select(LATEST, Some(&Lineage::original("new"))).unwrap().name,
+            "1"
+        );
 
         snapshots.extend(stored("b", 3, "", Some("")));
         let catalog = Catalog::of(snapshots);
-        assert_eq!(catalog.select(LATEST, Some("a")).unwrap().name, "1");
+        assert_eq!(catalog.select(LATEST, Some(&Lineage::original("a"))).unwrap().name, "1");
         assert!(catalog.select(LATEST, None).is_err() && catalog.select("2", None).is_err());
     }
 
@@ -234,8 +261,40 @@ pub mod tests {
             ("a", None, None),
             ("a", Some("failures=1"), None),
         ] {
-            let catalog = Catalog::of(stored(cluster, 1, "bytes=1000000000 fingerprint=7", index));
+            let catalog = Catalog::of(stored(cluster, 1, "bytes=1000000000 content=7", index));
             assert_eq!(catalog.reusable("a", "v.tar").map(|(fingerprint, _)| fingerprint), expected);
         }
+    }
+
+    #[test]
+    fn an_archive_that_a_repair_may_have_cut_is_not_saved_again() {
+        let mut repaired = stored("a", 1, "bytes=1000000000 content=7", Some(""));
+        repaired[1].original = Some("damaged".into());
+        let unchecked = stored("a", 1, "bytes=1000000000 fingerprint=7", Some(""));
+
+        for snapshots in [repaired, unchecked] {
+            assert!(Catalog::of(snapshots).reusable("a", "v.tar").is_none());
+        }
+    }
+
+    #[test]
+    fn a_restored_cluster_and_its_original_each_have_their_own_latest() {
+        let original = Lineage::original("a");
+        let restored = original.child(day(1), day(3));
+        let latest = |days: &[i64], own: Option<&Lineage>| {
+            let snapshots = days.iter().flat_map(|day| {
+                let tags = if *day < 3 { original.tags() } else { restored.tags() }.join(" ");
+                stored("", *day, &tags, Some(&tags))
+            });
+            Catalog::of(snapshots.collect())
+                .select(LATEST, own)
+                .map_or("none".into(), |backup| backup.name.clone())
+        };
+
+        assert_eq!(latest(&[1, 2, 3], Some(&original)), "2");
+        assert_eq!(latest(&[1, 2, 3], Some(&restored)), "3");
+        assert_eq!(latest(&[1, 2], Some(&restored)), "1");
+        assert_eq!(latest(&[1, 3], None), "3");
+        assert_eq!(latest(&[1, 2, 3], None), "none");
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 use serde_json::Value;
 use volume_copy::Images;
@@ -14,6 +14,7 @@ use crate::api::{Api, CLAIMS, NODES, PODS, VOLUMES, is_ready, name};
 use crate::catalog::{Backup, Catalog};
 use crate::config::Config;
 use crate::index::{self, Index, SavedImages, SavedVolume};
+use crate::lineage::Lineage;
 use crate::lock::Lock;
 use crate::output::{self, Progress, say};
 use crate::restic::{Restic, WriteFailed};
@@ -39,7 +40,7 @@ pub trait Server {
     fn settings(&self) -> Result<Settings>;
 }
 
-/// Makes a backup, deletes expired ones, and records the outcome in the cluster. A partial backup is an error.
+/// Makes a backup, deletes expired ones, and records the outcome in the cluster. Only a complete backup is a success.
 pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateOptions) -> Result<()> {
     let restic = Restic::new(config)?;
     let schedule = config.flags.schedule()?;
@@ -52,7 +53,7 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
         return Ok(());
     }
 
-    let backup = Backup::begin(api.cluster_id()?, now);
+    let backup = Backup::begin(Lineage::load(api)?, now);
     let mut run = Run {
         config,
         api,
@@ -248,6 +249,7 @@ impl Run<'_> {
         let pods = self.api.list(PODS)?;
         let coverage = volumes::coverage(&self.api.list(VOLUMES)?, &self.api.list(CLAIMS)?, &pods);
         self.index.not_covered.extend(coverage.not_covered);
+        self.index.host_paths = coverage.host_paths;
 
         let mut stalled = StalledNodes::default();
 
@@ -278,8 +280,10 @@ impl Run<'_> {
     }
 
     fn save_group(&mut self, group: &[Volume], earlier: &Catalog) -> Result<()> {
-        let reusable: Vec<_> =
-            group.iter().map(|volume| earlier.reusable(&self.backup.cluster, &volume.file())).collect();
+        let reusable: Vec<_> = group
+            .iter()
+            .map(|volume| earlier.reusable(&self.backup.lineage.cluster, &volume.file()))
+            .collect();
         let known: Vec<u64> = reusable.iter().flatten().map(|(fingerprint, _)| *fingerprint).collect();
         let paths = group.iter().map(|volume| volume.path().into()).collect();
         let mut download = Download::volumes(self.api.connect(group[0].node())?, paths, known)?;
@@ -339,17 +343,13 @@ impl Run<'_> {
         let name = &self.backup.name;
         self.index.not_covered.iter().for_each(|line| say!("not covered: {line}"));
         let pruned = lock.check().and_then(|()| self.delete_expired());
-        ensure!(
-            self.index.failures.is_empty(),
-            "backup {name} is partial: {}",
-            self.index.failures.join("; ")
-        );
+        if let Some(flaw) = self.index.flaw() {
+            bail!("backup {name} is {flaw}");
+        }
 
-        let state =
-            if self.index.inconsistent().count() == 0 { "complete" } else { "saved, but not consistent" };
         let bytes = self.index.files().map(|(_, bytes)| bytes).sum();
         say!(
-            "backup {name} is {state}: {}, {} in all",
+            "backup {name} is complete: {}, {} in all",
             output::volumes(self.index.volumes.len()),
             output::size(bytes)
         );
@@ -359,7 +359,7 @@ impl Run<'_> {
     /// Removes what a failed write has left, and applies the retention, which may have been lowered for that reason.
     fn make_room(&self) -> Result<()> {
         self.restic.remove_stale_locks()?;
-        self.restic.run(&["prune", "--max-repack-size", "0"])?;
+        self.restic.prune(&["--max-repack-size", "0"])?;
         self.delete_expired()
     }
 
@@ -371,7 +371,7 @@ impl Run<'_> {
             monthly: flags.backup_keep_monthly,
         };
         let catalog = Catalog::read(&self.restic)?;
-        let expired = retention::expired(&catalog, &self.backup.cluster, policy, Timestamp::now());
+        let expired = retention::expired(&catalog, &self.backup.lineage.cluster, policy, Timestamp::now());
         if expired.is_empty() {
             return Ok(());
         }
@@ -385,7 +385,7 @@ impl Run<'_> {
         self.restic.forget(&indexes)?;
         self.restic.forget(&others)?;
         expired.iter().for_each(|backup| say!("deleted the expired backup {}", backup.name));
-        self.restic.run(&["prune"]).map(drop)
+        self.restic.prune(&[])
     }
 }
 

@@ -34,6 +34,9 @@ pub struct Index {
     pub failures: Vec<String>,
     /// Sentences about what backups do not cover.
     pub not_covered: Vec<String>,
+    /// The paths of the `hostPath` PersistentVolumes among those.
+    #[serde(default)]
+    pub host_paths: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -60,6 +63,18 @@ impl Index {
         let elsewhere = self.images.iter().filter(|saved| saved.file != IMAGES_FILE);
         let images = images.into_iter().chain(elsewhere.map(|saved| (saved.file.as_str(), saved.bytes)));
         std::iter::once((CLUSTER_FILE, self.cluster_bytes)).chain(images).chain(volumes)
+    }
+
+    /// Why the backup is no success, as the rest of a sentence after "is".
+    pub fn flaw(&self) -> Option<String> {
+        if !self.failures.is_empty() {
+            return Some(format!("partial: {}", self.failures.join("; ")));
+        }
+
+        let describe =
+            |saved: &SavedVolume| Some(format!("{}: {}", saved.volume, saved.report.inconsistent.as_ref()?));
+        let torn: Vec<String> = self.volumes.iter().filter_map(describe).collect();
+        (!torn.is_empty()).then(|| format!("not consistent: {}", torn.join("; ")))
     }
 
     pub fn inconsistent(&self) -> impl Iterator<Item = &SavedVolume> {

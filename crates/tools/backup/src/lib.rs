@@ -13,6 +13,7 @@ mod create;
 mod images;
 mod index;
 mod inspect;
+mod lineage;
 mod lock;
 mod move_volume;
 mod output;

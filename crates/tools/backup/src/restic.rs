@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
+use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::Value;
 use volume_copy::process::Process;
@@ -14,6 +15,7 @@ use crate::config::Config;
 
 /// The tag and the host name of all our snapshots.
 const OWNER: &str = "isopod";
+const CACHE: &str = "cache";
 const BUFFER_BYTES: usize = 256 << 10;
 
 #[derive(Clone, Debug, Deserialize)]
@@ -21,12 +23,34 @@ pub struct Snapshot {
     pub id: String,
     pub paths: Vec<String>,
     pub tags: Vec<String>,
+    /// The snapshot that restic has made this one from.
+    pub original: Option<String>,
+}
+
+/// A snapshot's file, as `restic ls` describes it.
+#[derive(Deserialize)]
+pub struct Listed {
+    #[serde(default)]
+    pub size: u64,
+    mtime: Timestamp,
+}
+
+/// A lock in the repository.
+#[derive(Deserialize)]
+struct RepositoryLock {
+    hostname: String,
+    time: Timestamp,
 }
 
 impl Snapshot {
     /// The value of the tag `key=value`.
     pub fn tag(&self, key: &str) -> Option<&str> {
         self.tags.iter().find_map(|tag| tag.strip_prefix(key)?.strip_prefix('='))
+    }
+
+    /// `restic repair` rewrites a snapshot without the lost parts of its file, and it then passes all of restic's checks.
+    pub fn is_rewritten(&self) -> bool {
+        self.original.is_some()
     }
 
     pub fn file(&self) -> &str {
@@ -161,14 +185,15 @@ impl Restic {
         Ok(None)
     }
 
-    fn make_placeholder(&self, snapshot: &Snapshot, directory: &Path) -> Result<u64> {
-        #[derive(Deserialize)]
-        struct Listed {
-            size: u64,
-            mtime: jiff::Timestamp,
-        }
+    pub fn list_file(&self, snapshot: &Snapshot) -> Result<Listed> {
         let listing = self.run(&["ls", "--no-lock", "--json", &snapshot.id])?;
-        let listed: Listed = serde_json::from_str(listing.lines().last().unwrap_or_default())?;
+        serde_json::from_str(listing.lines().last().unwrap_or_default()).with_context(|| {
+            format!("the restic snapshot {:.8} has lost its {}", snapshot.id, snapshot.file())
+        })
+    }
+
+    fn make_placeholder(&self, snapshot: &Snapshot, directory: &Path) -> Result<u64> {
+        let listed = self.list_file(snapshot)?;
 
         std::fs::create_dir_all(directory)?;
         let placeholder = std::fs::File::create(directory.join(snapshot.file()))?;
@@ -197,9 +222,35 @@ impl Restic {
     pub fn remove_stale_locks(&self) -> Result<()> {
         let locks = std::fs::read_dir(Path::new(&self.location).join("locks"));
         if !locks.is_ok_and(|mut locks| locks.next().is_none()) {
+            self.remove_own_locks_before(boot_time()?)?;
             self.run(&["unlock"])?;
         }
         Ok(())
+    }
+
+    /// Restic takes a lock for live if any process has its process ID, and a reboot gives those out anew.
+    fn remove_own_locks_before(&self, boot: Timestamp) -> Result<()> {
+        let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").context("read the host name")?;
+        let is_stale = |id: &str| {
+            let lock = self.run(&["cat", "--no-lock", "lock", id]).unwrap_or_default();
+            serde_json::from_str::<RepositoryLock>(&lock)
+                .is_ok_and(|lock| lock.hostname == hostname.trim() && lock.time < boot)
+        };
+        let list = || self.run(&["list", "--no-lock", "locks"]);
+
+        // Restic cannot remove a single lock, so there must be no other, and no new one.
+        let locks = list()?;
+        if !locks.is_empty() && locks.lines().all(is_stale) && list()? == locks {
+            self.run(&["unlock", "--remove-all"])?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the data that no snapshot needs.
+    pub fn prune(&self, options: &[&str]) -> Result<()> {
+        // A power cut may have left damaged files in the cache.
+        let _ = std::fs::remove_dir_all(self.state_dir.join(CACHE));
+        self.run(&[&["prune"], options].concat()).map(drop)
     }
 
     pub fn run(&self, arguments: &[&str]) -> Result<String> {
@@ -235,12 +286,18 @@ impl Restic {
         }
         // Elsewhere, a cache would hide damage of the repository.
         if arguments[0] == "prune" {
-            command.arg("--cache-dir").arg(self.state_dir.join("cache"));
+            command.arg("--cache-dir").arg(self.state_dir.join(CACHE));
         } else {
             command.arg("--no-cache");
         }
         command
     }
+}
+
+fn boot_time() -> Result<Timestamp> {
+    let uptime = std::fs::read_to_string("/proc/uptime").context("read /proc/uptime")?;
+    let seconds = uptime.split('.').next().unwrap_or_default().parse().context("read /proc/uptime")?;
+    Ok(Timestamp::now() - SignedDuration::from_secs(seconds))
 }
 
 fn spawn(command: Command, input: Stdio) -> Result<Process> {
@@ -386,5 +443,26 @@ mod tests {
         std::fs::write(&restic.password_file, "wrong").unwrap();
         assert!(format!("{:#}", restic.snapshots().unwrap_err()).contains("wrong password"));
         assert!(restic.save("whole", &[], write).unwrap_err().is::<WriteFailed>());
+    }
+
+    #[test]
+    fn a_lock_from_before_the_boot_is_removed_although_its_process_id_is_in_use() {
+        if !prerequisites::program("restic") {
+            return;
+        }
+        let directory = tempfile::tempdir().unwrap();
+        let restic = restic(directory.path().join("repository").to_str().unwrap(), directory.path());
+        std::fs::write(&restic.password_file, "right").unwrap();
+        restic.init().unwrap();
+
+        let is_locked = || restic.run(&["list", "--no-lock", "locks"]).map(|locks| !locks.is_empty());
+        let _holder = restic.start_backup("file", &[], Stdio::piped()).unwrap();
+        crate::api::wait_until("restic has its lock", std::time::Duration::from_secs(300), is_locked)
+            .unwrap();
+
+        restic.remove_own_locks_before(boot_time().unwrap()).unwrap();
+        assert!(is_locked().unwrap());
+        restic.remove_own_locks_before(Timestamp::MAX).unwrap();
+        assert!(!is_locked().unwrap());
     }
 }

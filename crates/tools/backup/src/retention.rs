@@ -29,7 +29,7 @@ pub fn expired<'a>(catalog: &'a Catalog, cluster: &str, policy: Policy, now: Tim
     if policy.span().is_zero() {
         return Vec::new();
     }
-    let own: Vec<&Backup> = catalog.0.iter().filter(|backup| backup.cluster == cluster).collect();
+    let own: Vec<&Backup> = catalog.0.iter().filter(|backup| backup.lineage.cluster == cluster).collect();
     let mut kept = BTreeSet::new();
 
     // A backup gives way only to one that is at least as good.

@@ -11,7 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::api::{Api, CLAIMS, SYSTEM_CONFIG_MAPS, VOLUMES};
+use crate::api::{Api, CLAIMS, PODS, SYSTEM_CONFIG_MAPS, VOLUMES};
 use crate::catalog::Backup;
 use crate::index::Index;
 use crate::{output, rebind, volumes};
@@ -82,7 +82,7 @@ impl Status {
 
     pub(crate) fn record_backup(&mut self, backup: &Backup, index: &Index, repository: String) {
         self.last_backup = Some(backup.began);
-        if index.failures.is_empty() {
+        if index.flaw().is_none() {
             self.last_success = self.last_backup;
         }
         self.repositories.insert(repository);
@@ -139,6 +139,9 @@ impl Status {
         if let Some(why) = self.any_failure() {
             return Some(format!("latest backup failed: {why}"));
         }
+        if !self.inconsistent.is_empty() {
+            return Some(format!("latest backup is not consistent: {}", self.inconsistent.join(", ")));
+        }
         self.is_overdue(now).then(|| format!("scheduled backup is overdue; {}", self.summary()))
     }
 
@@ -182,8 +185,8 @@ impl Status {
             ),
             (
                 "failed",
-                "Whether the latest backup failed or is partial.",
-                self.any_failure().is_some().into(),
+                "Whether the latest backup failed, is partial or is not consistent.",
+                (self.any_failure().is_some() || !self.inconsistent.is_empty()).into(),
             ),
             (
                 "overdue",
@@ -208,9 +211,9 @@ impl Status {
 /// The lines of `isopod status`; none for a cluster that has neither backups nor volumes.
 pub fn describe(api: &Api) -> Result<Vec<String>> {
     let status = Status::load(api)?;
-    let coverage = volumes::coverage(&api.list(VOLUMES)?, &api.list(CLAIMS)?, &[]);
+    let coverage = volumes::coverage(&api.list(VOLUMES)?, &api.list(CLAIMS)?, &api.list(PODS)?);
     let unsaved = coverage.covered.iter().filter(|volume| !status.volumes.contains(volume.name()));
-    let uncovered = coverage.not_covered.iter().filter_map(|line| Some(line.split_once(':')?.0.to_owned()));
+    let uncovered = coverage.not_covered.iter().filter_map(|line| Some(line.rsplit_once(':')?.0.to_owned()));
     let without: Vec<String> = unsaved.map(ToString::to_string).chain(uncovered).collect();
 
     let mut lines =
@@ -259,6 +262,8 @@ fn describe_left_behind(api: &Api, volume: &volumes::Volume) -> Option<String> {
 mod tests {
     use super::*;
     use crate::catalog::tests::day;
+    use crate::index::SavedVolume;
+    use crate::lineage::Lineage;
 
     fn stored() -> Status {
         Status::of(
@@ -284,7 +289,11 @@ mod tests {
     #[test]
     fn a_backup_to_another_place_does_not_make_the_usual_repository_new() {
         let mut status = stored();
-        status.record_backup(&Backup::begin("a".into(), day(2)), &Index::default(), "/usb".into());
+        status.record_backup(
+            &Backup::begin(Lineage::original("a"), day(2)),
+            &Index::default(),
+            "/usb".into(),
+        );
         assert!(status.has_used("/r/") && !status.has_used("/new"));
     }
 
@@ -307,5 +316,20 @@ mod tests {
         status.record_attempt(day(2), Some("the disk is full".into()));
         status.record_elsewhere(Some("/usb".into()), None);
         assert!(status.problem(day(2)).unwrap().contains("the disk is full") && status.has_used("/usb"));
+    }
+
+    #[test]
+    fn a_torn_copy_is_a_problem_and_no_success() {
+        let report = volume_copy::Report { inconsistent: Some("no room".into()), ..Default::default() };
+        let volume = volumes::Volume(json!({"metadata": {"name": "pvc-1"}}));
+        let saved = SavedVolume { volume, file: String::new(), bytes: 1, report };
+        let index = Index { volumes: vec![saved], ..Index::default() };
+        let mut status = stored();
+
+        status.record_backup(&Backup::begin(Lineage::original("a"), day(2)), &index, "/r".into());
+        assert_eq!(index.flaw().unwrap(), "not consistent: pvc-1: no room");
+        assert_eq!(status.last_success, Some(day(1)));
+        assert!(status.problem(day(2)).unwrap().contains("pvc-1"));
+        assert!(status.metrics(day(2)).contains("\nisopod_backup_failed 1\n"));
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::path::Path;
 
 use api::value::Read as _;
 use apimachinery::quantity::Quantity;
@@ -19,6 +20,26 @@ const VELERO_EXCLUDE: &str = "velero.io/exclude-from-backup";
 /// On a PersistentVolume: `NODE:PATH` of the directory that a restore has replaced, because its node seemed lost.
 pub const LEFT_BEHIND: &str = "isopod.io/left-behind";
 const FILE_NAME_BYTES_MAX: usize = 255;
+/// Where a pod or a workload has the spec of a pod.
+pub const POD_SPECS: [&str; 3] = ["/spec", "/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
+/// Pods mount these to work with the machine, not to keep their files.
+const SYSTEM_PATHS: [&str; 13] = [
+    "/dev",
+    "/etc/cni",
+    "/etc/localtime",
+    "/etc/timezone",
+    "/lib/modules",
+    "/opt/cni",
+    "/proc",
+    "/run",
+    "/sys",
+    "/var/lib/cni",
+    "/var/lib/kubelet",
+    "/var/log",
+    "/var/run",
+];
+/// Where desktops mount removable disks.
+const MEDIA: &str = "/run/media";
 
 /// A PersistentVolume of the `local-path` provisioner. It is displayed as its claim.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -88,7 +109,7 @@ impl Volume {
     }
 
     /// The same volume in a directory of another node.
-    pub fn placed(&self, node: &Value, path: &std::path::Path) -> Volume {
+    pub fn placed(&self, node: &Value, path: &Path) -> Volume {
         let host = node["metadata"]["labels"][HOSTNAME].as_str().unwrap_or(name(node));
         let mut object = self.0.clone();
         object["metadata"]["annotations"][NODE] = name(node).into();
@@ -115,8 +136,7 @@ impl fmt::Display for Volume {
 
 /// The spec of a pod, or of the pods that a workload makes.
 pub fn pod_spec(object: &Value) -> Option<&Value> {
-    let places = ["/spec", "/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
-    places.into_iter().filter_map(|place| object.pointer(place)).find(|spec| spec["containers"].is_array())
+    POD_SPECS.into_iter().filter_map(|place| object.pointer(place)).find(|spec| spec["containers"].is_array())
 }
 
 pub fn is_pod(object: &Value) -> bool {
@@ -147,6 +167,8 @@ pub struct Coverage {
     pub covered: Vec<Volume>,
     /// A sentence for each of the others.
     pub not_covered: BTreeSet<String>,
+    /// The paths of the bound `hostPath` PersistentVolumes among the others.
+    pub host_paths: Vec<String>,
 }
 
 pub fn coverage(volumes: &[Value], claims: &[Value], pods: &[Value]) -> Coverage {
@@ -156,7 +178,12 @@ pub fn coverage(volumes: &[Value], claims: &[Value], pods: &[Value]) -> Coverage
         let claim = claims.get(object.text("spec.claimRef.uid"));
         let why = match (Volume::of(object), claim) {
             _ if is_being_reclaimed(object) => continue,
-            (None, _) => "it is not a local-path volume",
+            (None, _) => {
+                coverage
+                    .host_paths
+                    .extend(claim.and(object["spec"]["hostPath"]["path"].as_str()).map(str::to_owned));
+                "it is not a local-path volume"
+            }
             (_, Some(claim)) if has_opted_out(claim) => "its claim opts out",
             (_, Some(claim)) if controller(claim).is_some_and(|owner| owner["kind"] == "Pod") => {
                 "it ends with its pod"
@@ -170,12 +197,19 @@ pub fn coverage(volumes: &[Value], claims: &[Value], pods: &[Value]) -> Coverage
     }
 
     for pod in pods {
-        let lines = writable_without_claim(&pod["spec"]).into_iter();
+        let lines = writable_without_claim(&pod["spec"])
+            .into_iter()
+            .filter(|place| !place.strip_prefix("hostPath ").is_some_and(is_system_path));
         coverage
             .not_covered
             .extend(lines.map(|place| format!("{place} of a pod in {}: it has no claim", namespace(pod))));
     }
     coverage
+}
+
+pub fn is_system_path(path: &str) -> bool {
+    let path = Path::new(path);
+    SYSTEM_PATHS.iter().any(|system| path.starts_with(system)) && !path.starts_with(MEDIA)
 }
 
 /// The lasting storage that a pod's spec names directly and mounts for writing, such as `hostPath /srv`.

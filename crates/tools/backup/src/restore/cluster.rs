@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use api::value::Read as _;
@@ -9,7 +10,7 @@ use serde_json::Value;
 
 use super::options::Options;
 use super::source::{Restore, Source};
-use super::{hooks, images, lost_volumes};
+use super::{hooks, host_paths, images, lost_volumes};
 use crate::api::{Api, NODES, PODS, name, uid};
 use crate::cluster_archive::{self, FILES, SETTINGS, SNAPSHOT, USER_DIRECTORIES};
 use crate::config::{Config, make_private_directory};
@@ -22,6 +23,9 @@ use crate::status::Status;
 
 /// In the data directory, from where the node imports it.
 pub const RESTORED_IMAGES: &str = "images/from-backup.tar";
+/// How long a node has to answer. An agent that lost its server pauses for up to 15 s between its attempts to connect.
+const NODE_PATIENCE: Duration = Duration::from_secs(40);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The server on this machine.
 pub trait Machine {
@@ -93,6 +97,7 @@ pub fn restore_server(
             move_missing(&unpacked.join(directory), &config.data_dir.join(directory))?;
         }
         move_missing(&unpacked.join(FILES), &state_dir.join(FILES))?;
+        host_paths::await_missing(&config.data_dir, &source.host_paths()?)?;
         machine.adopt(settings::portable(saved, &state_dir.join(FILES)))?;
 
         let authority = || fs::read(config.data_dir.join("pki/ca.crt")).ok();
@@ -199,10 +204,11 @@ pub fn start_and_finish(
     let config = &Config { node_name, ..config.clone() };
     let api = &machine.connect()?;
     ensure!(
-        api.cluster_id()? == source.backup.cluster,
+        api.cluster_id()? == source.backup.lineage.root(),
         "another cluster runs here by now; delete {}",
         config.restore_marker().display()
     );
+    source.backup.lineage.child(source.backup.began, jiff::Timestamp::now()).save(api)?;
     Lock::remove_restored(api)?;
     let lock = &Lock::take(api, config)?;
     rebind::complete(api, lock)?;
@@ -234,6 +240,8 @@ pub fn start_and_finish(
     options.tolerate(api.recreate(stranded.collect())).inspect_err(|_| hooks::warn_of_skipped(&due))?;
     hooks::run_post(api, &due, &restored, &before)?;
 
+    source.index.not_covered.iter().for_each(|line| say!("not in the backup: {line}"));
+    host_paths::warn(&source.host_paths()?);
     plan.unresolved.iter().for_each(|line| say!("warning: {line}"));
     if plan.is_incomplete {
         options.tolerate::<()>(Err(anyhow::anyhow!("some volumes were not restored")))?;
@@ -248,6 +256,8 @@ pub fn start_and_finish(
     status.save(api)?;
 
     fs::remove_file(config.restore_marker())?;
+    // A marker that a power cut brought back would block all backups.
+    File::open(config.state_dir()?)?.sync_all()?;
     say!("restored the cluster from backup {}", source.backup.name);
     Ok(())
 }
@@ -262,13 +272,20 @@ fn remove_lost_nodes(config: &Config, api: &Api, options: &Options) -> Result<Ve
     marker.kept_nodes.extend(options.keep_node.iter().cloned());
     marker.save(config)?;
 
+    let mut others = api.list(NODES)?;
+    others.retain(|node| name(node) != config.node_name);
+    let doubtful = others
+        .iter()
+        .filter(|node| !marker.keeps_all_nodes && !marker.kept_nodes.iter().any(|kept| kept == name(node)));
+    // This machine would answer for the one whose address it has taken.
+    let (mut lost, asked): (Vec<&Value>, Vec<&Value>) =
+        doubtful.partition(|node| node.list("status.addresses").iter().any(is_own));
+    lost.extend(silent_nodes(asked, NODE_PATIENCE, |node| api.kubelet_answers(node))?);
+
     let mut survivors = Vec::new();
-    for node in api.list(NODES)?.iter().filter(|node| name(node) != config.node_name) {
+    for node in &others {
         let name = name(node).to_owned();
-        // This machine would answer for the one whose address it has taken.
-        let can_answer = !node.list("status.addresses").iter().any(is_own);
-        let is_kept = marker.keeps_all_nodes || marker.kept_nodes.contains(&name);
-        if is_kept || can_answer && api.kubelet_answers(node)? {
+        if !lost.contains(&node) {
             say!(
                 "node {name} keeps its volumes. Once it is Ready, or you have deleted it as lost, run the restore \
                  again without --force and --keep-node for those that are missing"
@@ -280,6 +297,32 @@ fn remove_lost_nodes(config: &Config, api: &Api, options: &Options) -> Result<Ve
         }
     }
     Ok(survivors)
+}
+
+/// The nodes that answer no probe, the last of which begins after `patience`.
+fn silent_nodes(
+    mut nodes: Vec<&Value>,
+    patience: Duration,
+    mut answers: impl FnMut(&Value) -> Result<bool>,
+) -> Result<Vec<&Value>> {
+    let began = Instant::now();
+    for node in &nodes {
+        say!("waiting up to {} s for node {} to answer", patience.as_secs(), name(node));
+    }
+
+    loop {
+        let is_last_round = began.elapsed() >= patience;
+        for node in std::mem::take(&mut nodes) {
+            if !answers(node)? {
+                nodes.push(node);
+            }
+        }
+
+        if nodes.is_empty() || is_last_round {
+            return Ok(nodes);
+        }
+        std::thread::sleep(PROBE_INTERVAL);
+    }
 }
 
 #[cfg(test)]
@@ -313,5 +356,16 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let refusal = check_space(&directory.path().join("data/volumes"), u64::MAX).unwrap_err();
         assert!(refusal.to_string().starts_with("not enough space"));
+    }
+
+    #[test]
+    fn a_node_that_misses_a_probe_is_not_lost() {
+        let node = Value::Null;
+        let mut answers = [false, true].into_iter();
+
+        assert!(
+            silent_nodes(vec![&node], NODE_PATIENCE, |_| Ok(answers.next().unwrap())).unwrap().is_empty()
+        );
+        assert_eq!(silent_nodes(vec![&node], Duration::ZERO, |_| Ok(false)).unwrap(), [&node]);
     }
 }

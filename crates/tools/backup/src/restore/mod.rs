@@ -6,7 +6,9 @@
 
 mod cluster;
 mod hooks;
+mod host_paths;
 mod images;
+mod isolation;
 mod lost_volumes;
 mod namespace;
 mod options;
@@ -19,6 +21,7 @@ pub use options::Options;
 use crate::api::VOLUMES;
 use crate::catalog::{Catalog, LATEST};
 use crate::config::Config;
+use crate::lineage::Lineage;
 use crate::lock::Lock;
 use crate::rebind;
 use crate::restic::Restic;
@@ -55,10 +58,10 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
         "--keep-node is for a whole cluster. In a running one, every node keeps its volumes"
     );
     let api = machine.connect()?;
-    let own_cluster = api.cluster_id()?;
+    let own_cluster = Lineage::load(&api)?;
     let backup = catalog.select(&options.backup, Some(&own_cluster))?;
     ensure!(
-        options.namespace.is_some() || backup.cluster == own_cluster,
+        options.namespace.is_some() || backup.lineage.root() == own_cluster.root(),
         "backup {} is of another cluster than the one that runs here. Restore a part of it with --namespace, or replace \
          this cluster: isopod down, then repeat the command with --force",
         backup.name

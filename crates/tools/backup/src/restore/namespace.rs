@@ -5,7 +5,7 @@ use api::value::Read as _;
 use serde_json::{Value, json};
 
 use super::source::{RESTORED_FROM, Restore, Transfer, VolumeCopy};
-use super::{hooks, images, lost_volumes};
+use super::{hooks, host_paths, images, isolation, lost_volumes};
 use crate::api::{Api, NODES, VOLUMES, claim_path, controller, is_ready, is_terminating, name, namespace};
 use crate::output::say;
 use crate::rebind;
@@ -37,6 +37,12 @@ pub fn restore(restore: &Restore<'_>, from: &str) -> Result<()> {
         objects.retain(can_be_copied);
         pods.retain(|pod| writable_without_claim(&pod["spec"]).is_empty());
     }
+    if from != into && !options.no_isolation {
+        check_can_be_isolated(api, into)?;
+        isolation::isolate(&mut objects, into).iter().for_each(|note| say!("note: {note}"));
+        pods.retain(|pod| isolation::reason_to_omit(pod).is_none());
+    }
+
     let trash = trashed_directories(api)?;
     let mut new_volumes: Vec<Transfer<'_>> = Vec::new();
     for object in &mut objects {
@@ -52,6 +58,10 @@ pub fn restore(restore: &Restore<'_>, from: &str) -> Result<()> {
 
     new_volumes.sort_by_key(|(_, copy, _)| std::cmp::Reverse(copy.saved.bytes));
     restore.verify(new_volumes.iter().chain(&lost.lost))?;
+
+    let paths = host_paths::used_by(&objects);
+    host_paths::await_missing(&restore.config.data_dir, &paths)?;
+    host_paths::warn(&paths);
 
     let mut restored: Vec<Volume> = Vec::new();
     for (volume, copy, node) in &new_volumes {
@@ -84,6 +94,18 @@ pub fn restore(restore: &Restore<'_>, from: &str) -> Result<()> {
         lost.unresolved.join("\n  ")
     );
     say!("restored the namespace {into}: created {created} objects, and changed none that existed");
+    Ok(())
+}
+
+/// The isolation covers a whole namespace, and must not cut off an application that runs there already.
+fn check_can_be_isolated(api: &Api, into: &str) -> Result<()> {
+    let policy =
+        format!("/apis/networking.k8s.io/v1/namespaces/{into}/networkpolicies/{}", isolation::POLICY);
+    ensure!(
+        api.get(&policy)?.is_some() || api.list(&format!("/api/v1/namespaces/{into}/pods"))?.is_empty(),
+        "the namespace {into} has pods, which would be isolated with the copy. Choose a new namespace, or add \
+         --no-isolation"
+    );
     Ok(())
 }
 

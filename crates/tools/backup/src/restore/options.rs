@@ -10,6 +10,9 @@ pub struct Options {
     /// Restore that namespace under this name, with volumes of its own
     #[arg(long, requires = "namespace", value_name = "NAMESPACE", value_parser = namespace)]
     pub into: Option<String>,
+    /// Let that copy connect to other namespaces and hosts, and keep its Ingresses, host ports and schedules
+    #[arg(long, requires = "into")]
+    pub no_isolation: bool,
     /// The node that gets the volumes [default: each volume's own node, or this server's if that is gone]
     #[arg(long, value_name = "NODE")]
     pub to: Option<String>,

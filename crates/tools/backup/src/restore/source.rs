@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use volume_copy::client::Upload;
 
+use super::host_paths;
 use super::options::Options;
 use crate::api::{Api, is_ready, name};
 use crate::catalog::{Backup, Catalog};
@@ -53,7 +54,7 @@ impl<'a> Source<'a> {
         for earlier in catalog
             .finished()
             .rev()
-            .filter(|other| other.cluster == backup.cluster && other.began < backup.began)
+            .filter(|other| other.is_past_of(&backup.lineage) && other.began < backup.began)
         {
             if !earlier.volumes().keys().any(|name| missing.contains(name)) {
                 continue;
@@ -115,6 +116,13 @@ impl<'a> Source<'a> {
         Ok(self.workloads.get_or_init(|| workloads).as_slice())
     }
 
+    /// The host paths in which the cluster's applications kept files.
+    pub fn host_paths(&self) -> Result<BTreeSet<&str>> {
+        let mut paths = host_paths::used_by(self.workloads()?);
+        paths.extend(self.index.host_paths.iter().map(String::as_str));
+        Ok(paths)
+    }
+
     pub fn pods(&self) -> Result<Vec<Value>> {
         Ok(self.workloads()?.iter().filter(|object| is_pod(object)).cloned().collect())
     }
@@ -122,12 +130,7 @@ impl<'a> Source<'a> {
     /// Reads a copy once, unless the restore would go on without it anyway.
     pub fn verify(&self, copy: &VolumeCopy<'_>, options: &Options) -> Result<()> {
         if !options.partial && !copy.is_verified.replace(true) {
-            options.tolerate(copy.backup.copy(
-                self.restic,
-                &copy.saved.file,
-                copy.saved.bytes,
-                &mut std::io::sink(),
-            ))?;
+            options.tolerate(copy.backup.check_volume(self.restic, &copy.saved))?;
         }
         Ok(())
     }
@@ -146,8 +149,9 @@ fn newest_images<'a>(
     let deleted =
         index.missing.iter().map(Volume::node).filter(|node| !index.nodes.iter().any(|known| known == node));
     for node in deleted.chain(index.missing_images.iter().map(String::as_str)).collect::<BTreeSet<_>>() {
-        let mut candidates =
-            catalog.finished().filter(|other| other.cluster == backup.cluster && other.began < backup.began);
+        let mut candidates = catalog
+            .finished()
+            .filter(|other| other.is_past_of(&backup.lineage) && other.began < backup.began);
         let has_images =
             |other: &&Backup| other.snapshots.iter().any(|snapshot| snapshot.tag("images") == Some(node));
         if let Some(earlier) = candidates.rfind(has_images) {
