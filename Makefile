@@ -2,6 +2,7 @@
 # make test     install what is missing, run the whole test suite
 # make check    formatting, lints and the tests without containers
 # make check-changed  lints and tests of the crates that differ from main (or BASE=COMMIT), and one test with containers
+# make disasters  run random disasters and power cuts with new seeds for an hour (or MINUTES=N)
 # make deny     check the licences and sources of the dependencies
 # make package  build Debian packages and tarballs for amd64 and arm64 (ARCH=amd64: only that)
 # make image    build a container image that runs a cluster
@@ -20,7 +21,7 @@ ISOPOD := $(TARGET)/release/isopod
 KUBECONFIG := $(or $(ISOPOD_WRITE_KUBECONFIG),/etc/isopod/kubeconfig.yaml)
 export KUBECONFIG
 
-.PHONY: up test check check-changed deny demo bench down purge deps node-deps build quick example lint package image release rust
+.PHONY: up test check check-changed disasters deny demo bench down purge deps node-deps build quick example lint package image release rust
 
 # Updates the release build if one exists; otherwise uses the quick profile, to avoid waiting for the optimizer.
 up: node-deps $(shell [ -d "$(TARGET)/release/deps" ] && echo build || echo quick)
@@ -59,6 +60,9 @@ check: deps
 
 check-changed: deps
 	scripts/check-changed $(BASE)
+
+disasters: deps
+	scripts/disasters $(MINUTES)
 
 deny: rust
 	scripts/deny

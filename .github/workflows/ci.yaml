@@ -23,6 +23,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup component add clippy rustfmt
+      # Installs Helm and Compose for the disaster tests.
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run
       - if: ${{ !cancelled() }}
         uses: actions/upload-artifact@v4

@@ -43,7 +43,8 @@ impl Api {
         let cached = server.client.take();
         let request = http::Request::builder().method(method).uri(path);
         let body = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
-        let request = request.header("content-type", "application/json").body(body).expect("a request");
+        let kind = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
+        let request = request.header("content-type", kind).body(body).expect("a request");
         let exchange = async {
             let client = match cached {
                 Some(client) => client,

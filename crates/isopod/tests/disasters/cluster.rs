@@ -167,6 +167,11 @@ impl Cluster {
     pub fn assert_whole(&self) {
         assert_eq!(self.members.len(), 3);
         until("three healthy servers", || self.health());
+        self.assert_writes();
+    }
+
+    /// Asserts that the cluster takes writes, and that each member has all that are owed.
+    pub fn assert_writes(&self) {
         self.writer.await_write();
         let owed = self.writer.owed();
         for at in &self.members {
@@ -200,6 +205,13 @@ impl Cluster {
             std::fs::write(kept.join(format!("{}.log", machine.name)), &log).expect("keep a log");
             let runtime_log = kept.join(format!("{}-containerd.log", machine.name));
             let _ = std::fs::copy(machine.data("containerd/containerd.log"), runtime_log);
+        }
+        for resource in ["pods", "events"] {
+            let path = format!("/api/v1/{resource}");
+            if let Some(list) = self.members.iter().find_map(|at| self.api.get(*at, &path).ok()) {
+                std::fs::write(kept.join(format!("{resource}.json")), format!("{list:#}"))
+                    .expect("keep a list");
+            }
         }
         std::fs::write(kept.join("report"), &report).expect("keep the report");
         Err(format!("{report}--- the whole logs are in {}", kept.display()))

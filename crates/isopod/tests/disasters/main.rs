@@ -9,6 +9,8 @@ mod home_server;
 mod late_token;
 mod machine;
 mod operator;
+mod owner;
+mod power_cuts;
 mod released;
 #[path = "../sandbox/mod.rs"]
 mod sandbox;
@@ -33,6 +35,8 @@ fn main() -> ExitCode {
         test("released_data_directories_and_their_snapshots_open", released::run),
         test("an_agent_that_starts_without_a_server_uses_its_new_token_later", late_token::run),
         test("a_single_server_follows_its_network_and_runs_without_one", home_server::run),
+        test("a_machine_without_power_keeps_only_what_was_synced", power_cuts::check_machine),
+        Test::new("the_default_seeds_reach_every_kind_of_step", |_| steps::check_default_seeds()),
         upgrade_test(),
     ];
     tests.extend(seeded(
@@ -40,7 +44,8 @@ fn main() -> ExitCode {
         "1",
         short_pods::run,
     ));
-    tests.extend(seeded("random_disasters_lose_nothing", "4-7", sequences::run));
+    tests.extend(seeded("random_disasters_lose_nothing", &steps::default_seeds(), sequences::run));
+    tests.extend(seeded("applications_return_after_power_cuts", "1", power_cuts::run));
 
     runner::main(tests)
 }
@@ -72,4 +77,10 @@ fn upgrade_test() -> Test {
 fn program(variable: &str) -> Option<PathBuf> {
     let path = std::env::var_os(variable).filter(|path| !path.is_empty())?;
     Some(std::fs::canonicalize(path).unwrap_or_else(|error| panic!("{variable}: {error}")))
+}
+
+/// The number in a variable.
+fn setting(variable: &str, default: usize) -> usize {
+    std::env::var(variable)
+        .map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{variable} is not a number")))
 }

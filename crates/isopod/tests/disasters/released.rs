@@ -32,6 +32,11 @@ fn open(cluster: &mut Cluster, name: &str, servers: &[usize], format: &str) {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/{name}.tar.gz"));
     let archive = flate2::read::GzDecoder::new(std::fs::File::open(archive).expect("open the archive"));
     tar::Archive::new(archive).unpack(&cluster.directory).expect("unpack the archive");
+    for at in servers {
+        cluster.machines[*at]
+            .sh(&format!("cp -aT '{}/data' /var/lib/isopod", cluster.machines[*at].home.display()));
+    }
+
     let first = servers[0];
     let [version, ca, snapshots] =
         ["etcd/VERSION", "pki/ca.key", "snapshots"].map(|f| cluster.machines[first].data(f));

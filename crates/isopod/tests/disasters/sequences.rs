@@ -1,28 +1,40 @@
-//! Runs the sequence of a seed on a new cluster.
+//! Three servers and a worker, which runs the owner's applications, go through the steps of a seed.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use crate::cluster::Cluster;
-use crate::operator::{Operator, Situation};
+use crate::cluster::{Cluster, WORKER};
+use crate::operator::Operator;
+use crate::owner::Owner;
 use crate::sandbox::Sandbox;
 use crate::steps;
 
-const PAUSE_BETWEEN_WRITES: Duration = Duration::from_millis(200);
+const PAUSE_BETWEEN_WRITES: Duration = Duration::from_millis(400);
 
 /// Whether the sequence passed.
 pub fn run(sandbox: &Sandbox, program: &Path, seed: u64) -> bool {
+    let name = format!("seed-{seed}");
+    let mut cluster = Cluster::new(sandbox, &name, program, false, PAUSE_BETWEEN_WRITES);
+    let outcome = cluster.attempt(&name, |cluster| sequence(cluster, seed));
+
+    outcome.inspect_err(|report| println!("{report}\n--- to run it again: ISOPOD_SEEDS={seed}")).is_ok()
+}
+
+fn sequence(cluster: &mut Cluster, seed: u64) {
     let steps = steps::of(seed);
     println!("seed {seed}: {steps:?}");
 
-    let mut cluster = Cluster::new(sandbox, &seed.to_string(), program, false, PAUSE_BETWEEN_WRITES);
-    let mut situation = Situation::default();
-    let outcome = cluster.attempt(&format!("seed {seed}"), |cluster| {
-        let mut operator = Operator::new(cluster, &mut situation);
-        operator.install();
-        steps.iter().for_each(|step| operator.take(*step));
-        operator.conclude();
-    });
+    let owner = Owner::new(cluster, WORKER);
+    let mut operator = Operator::new(cluster, &owner);
+    operator.install();
 
-    outcome.inspect_err(|report| println!("{report}\n--- to run it again: ISOPOD_SEEDS={seed}")).is_ok()
+    for step in steps {
+        let began = Instant::now();
+        operator.take(step);
+        println!("seed {seed}: {step:?} passed in {:.0?}", began.elapsed());
+    }
+
+    let last_fault = jiff::Timestamp::now();
+    operator.conclude();
+    owner.await_cron_job(last_fault);
 }

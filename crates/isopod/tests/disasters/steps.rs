@@ -1,10 +1,28 @@
 //! The sequence that a seed stands for.
 
+use std::ops::RangeInclusive;
+
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+/// So many consecutive seeds, from a multiple of this number on, share all kinds of steps among them.
+const SEEDS_PER_ROUND: u64 = 4;
+const DEFAULT_SEEDS: RangeInclusive<u64> = 4..=7;
+
+/// Declares the kinds together with their list, so that no kind can be missing from the sequences.
+macro_rules! kinds {
+    ($($(#[$comment:meta])* $kind:ident,)*) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Kind {
+            $($(#[$comment])* $kind,)*
+        }
+
+        const KINDS: &[Kind] = &[$(Kind::$kind,)*];
+    };
+}
+
+kinds! {
     Join,
     Remove,
     Replace,
@@ -25,6 +43,9 @@ pub enum Kind {
     /// Of all servers at once.
     DownAndUp,
     Kill,
+    PowerCutOfServer,
+    PowerCutOfWorker,
+    PowerCutOfAll,
     Partition,
     FillDisk,
     DamageStore,
@@ -44,38 +65,15 @@ pub enum Kind {
     MoveServer,
 }
 
-/// In an order that spares the default seeds the slow move of a server.
-const ADDRESS_KINDS: [Kind; 5] =
-    [Kind::MoveWorker, Kind::SwapWorkers, Kind::LateLease, Kind::MoveServer, Kind::MoveWorker];
+impl Kind {
+    fn is_about_volumes(self) -> bool {
+        matches!(self, Kind::Backup | Kind::RestoreBackup | Kind::Undo | Kind::MoveVolume)
+    }
 
-const VOLUME_KINDS: [Kind; 4] = [Kind::Backup, Kind::MoveVolume, Kind::Undo, Kind::RestoreBackup];
-
-const KINDS: [Kind; 21] = {
-    use Kind::*;
-    [
-        Join,
-        Remove,
-        Replace,
-        Rejoin,
-        Snapshot,
-        Restore,
-        RestoreAnew,
-        Reset,
-        RotateToken,
-        RotateServiceAccountKey,
-        RotateAdmin,
-        RotateCa,
-        RotateOtherCas,
-        RotateSecretsKey,
-        Down,
-        DownAndUp,
-        Kill,
-        Partition,
-        FillDisk,
-        DamageStore,
-        DamageKey,
-    ]
-};
+    fn is_about_addresses(self) -> bool {
+        matches!(self, Kind::MoveWorker | Kind::LateLease | Kind::SwapWorkers | Kind::MoveServer)
+    }
+}
 
 #[derive(Clone, Copy)]
 pub struct Step {
@@ -92,25 +90,34 @@ impl std::fmt::Debug for Step {
     }
 }
 
-/// Two to four steps of [`KINDS`], and among them an interrupted one of [`VOLUME_KINDS`] and one of [`ADDRESS_KINDS`].
-/// Consecutive seeds take each kind in turn, so that any 21 of them try all.
+/// The kinds are shuffled for each round, and dealt to its seeds like cards.
 pub fn of(seed: u64) -> Vec<Step> {
+    let mut deck = KINDS.to_vec();
+    deck.shuffle(&mut StdRng::seed_from_u64(seed / SEEDS_PER_ROUND));
+    // These are slow, so each seed gets an equal share.
+    deck.sort_by_key(|kind| (kind.is_about_volumes(), kind.is_about_addresses()));
+    let place = (seed % SEEDS_PER_ROUND) as usize;
+    let mut hand: Vec<Kind> = deck.into_iter().skip(place).step_by(SEEDS_PER_ROUND as usize).collect();
+
     let mut random = StdRng::seed_from_u64(seed);
-    let count: usize = random.random_range(2..=4);
-    let step = |position: usize| {
-        let number: u64 = if position == 0 { seed } else { random.random() };
-        let kind = KINDS[(number % KINDS.len() as u64) as usize];
-        Step { kind, is_interrupted: random.random_ratio(1, 3), seed: random.random() }
+    hand.shuffle(&mut random);
+    let step = |kind: Kind| Step {
+        kind,
+        is_interrupted: kind.is_about_volumes() || !kind.is_about_addresses() && random.random_ratio(1, 3),
+        seed: random.random(),
     };
-    let mut steps: Vec<Step> = (0..count).map(step).collect();
+    hand.into_iter().map(step).collect()
+}
 
-    let kind = VOLUME_KINDS[(seed % VOLUME_KINDS.len() as u64) as usize];
-    steps.insert(random.random_range(0..=count), Step { kind, is_interrupted: true, seed: random.random() });
+/// In the form of `ISOPOD_SEEDS`.
+pub fn default_seeds() -> String {
+    format!("{}-{}", DEFAULT_SEEDS.start(), DEFAULT_SEEDS.end())
+}
 
-    let kind = ADDRESS_KINDS[(seed % ADDRESS_KINDS.len() as u64) as usize];
-    steps.insert(
-        random.random_range(0..=count + 1),
-        Step { kind, is_interrupted: false, seed: random.random() },
-    );
-    steps
+/// Whether they reach every kind.
+pub fn check_default_seeds() -> bool {
+    let reached: Vec<Kind> = DEFAULT_SEEDS.flat_map(of).map(|step| step.kind).collect();
+    let missed: Vec<&Kind> = KINDS.iter().filter(|kind| !reached.contains(kind)).collect();
+    println!("of {} kinds, the default seeds miss {missed:?}", KINDS.len());
+    missed.is_empty()
 }

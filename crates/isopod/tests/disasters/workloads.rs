@@ -49,7 +49,7 @@ impl Workload {
             "terminationGracePeriodSeconds": 1,
             "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}],
             "containers": [{"name": "main", "image": "isopod.local/examples/busybox:1",
-                "command": ["sh", "-c", "cat /proc/sys/kernel/random/uuid >>/data/starts; exec sleep 100000"],
+                "command": ["sh", "-c", "cat /proc/sys/kernel/random/uuid >>/data/starts; sync /data/starts /data; exec sleep 100000"],
                 "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}});
         create(cluster, CLAIMS, &claim);
         create(cluster, PODS, &pod);

@@ -69,7 +69,7 @@ fn hide_the_hosts_directories() {
     }
 }
 
-pub fn mount_memory(at: &Path, options: &str) {
+fn mount_memory(at: &Path, options: &str) {
     fs::create_dir_all(at).expect("make a mount point");
     mount(Some("tmpfs"), at, Some("tmpfs"), MsFlags::empty(), Some(options)).expect("mount a tmpfs");
 }

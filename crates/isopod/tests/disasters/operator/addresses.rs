@@ -64,6 +64,7 @@ impl Operator<'_> {
     fn lease(&mut self, at: usize, address: &str) {
         self.cluster.note(format!("{} gets the address {address}", self.machine(at).name));
         self.cluster.machines[at].lease(address);
+        self.owner.follow(self.cluster);
         self.cluster.machines.iter().for_each(|machine| machine.sh("ip neighbour flush dev eth0"));
     }
 
@@ -72,13 +73,13 @@ impl Operator<'_> {
         let (at, files) = self.reach_database();
         let start_time = "kubectl -n shop exec db-0 -- awk {print$22} /proc/1/stat";
         let started = until("the database", || self.machine(at).start(start_time).finish());
-        self.kubectl(at, "create service nodeport db --tcp 8080 --node-port 30080");
+        self.kubectl(at, "create service nodeport db --tcp 8080 --node-port 30090");
 
         let entry = change(self, at);
         self.await_address(at, WORKER);
 
         let (checksum, path) = files.lines().next().unwrap().split_once("  /data").unwrap();
-        let url = format!("http://{}:30080{path}", self.machine(entry).address);
+        let url = format!("http://{}:30090{path}", self.machine(entry).address);
         until("the database's file", || match ask(&format!("{url} | md5sum")) {
             answer if answer.starts_with(checksum) => Ok(()),
             answer => Err(answer),

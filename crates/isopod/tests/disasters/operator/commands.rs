@@ -29,11 +29,11 @@ impl Operator<'_> {
         self.again_if_unavailable(at, line, outcome)
     }
 
-    /// Kills the command, or its whole machine, after a random part of its `usual` duration, and runs it again.
+    /// Kills the command, or cuts its machine's power, after a random part of its `usual` duration, and runs it again.
     fn interrupt(&mut self, at: usize, line: &str, usual: Duration) -> Result<String, String> {
         let after = usual.mul_f64(self.random.random::<f64>());
         let cuts_power = self.random.random_bool(0.6) && at != WORKER;
-        let (mut command, began) = (self.cluster.start(at, line), Instant::now());
+        let (command, began) = (self.cluster.start(at, line), Instant::now());
         while began.elapsed() < after && !command.has_ended() {
             std::thread::sleep(Duration::from_millis(2));
         }
@@ -42,7 +42,7 @@ impl Operator<'_> {
         }
         self.cluster.note(format!("  {} after {after:.0?}", if cuts_power { "power cut" } else { "killed" }));
         if cuts_power {
-            self.machine(at).crash();
+            self.machine(at).cut_power();
         }
         command.kill();
         let asks_server = ["token", "certificates", "secrets-encrypt", "snapshot save", "server remove"];

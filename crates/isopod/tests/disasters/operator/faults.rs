@@ -6,6 +6,7 @@ use rand::Rng;
 
 use super::{Fault, Operator};
 use crate::cluster::WORKER;
+use crate::machine::{self, Machine};
 use crate::waiting::until_true;
 
 const KEYS: [&str; 5] = ["ca.key", "ca.crt", "sa.key", "etcd-ca.key", "front-proxy-ca.key"];
@@ -49,6 +50,32 @@ impl Operator<'_> {
         self.record(at, Fault::Stopped);
     }
 
+    pub(super) fn cut_power_of_server(&mut self) {
+        let at = self.victim(false);
+        self.cut_power(&[at]);
+    }
+
+    pub(super) fn cut_power_of_worker(&mut self) {
+        self.reach_database();
+        self.cut_power(&[WORKER]);
+        self.mend_worker();
+    }
+
+    /// The worker comes back before the servers.
+    pub(super) fn cut_power_of_all(&mut self) {
+        self.mend();
+        self.mend_worker();
+        self.cut_power(&[&self.cluster.members[..], &[WORKER]].concat());
+        self.mend_worker();
+        self.mend();
+    }
+
+    fn cut_power(&mut self, victims: &[usize]) {
+        let machines: Vec<&Machine> = victims.iter().map(|at| self.machine(*at)).collect();
+        machine::cut_power(&machines);
+        victims.iter().for_each(|at| self.record(*at, Fault::Stopped));
+    }
+
     pub(super) fn partition(&mut self) {
         let at = self.victim(true);
         if at == WORKER || self.random.random_bool(0.5) {
@@ -62,7 +89,7 @@ impl Operator<'_> {
 
     pub(super) fn fill_disk(&mut self) {
         let at = self.victim(false);
-        self.machine(at).fill_disk();
+        self.machine(at).disk.fill();
         self.record(at, Fault::FullDisk);
         until_true("the end of readiness", || self.cluster.api.get(at, "/readyz").is_err());
     }
@@ -93,6 +120,7 @@ impl Operator<'_> {
             }
         };
         outcome.expect("damage the file");
+        self.machine(at).disk.sync();
         self.cluster.note(format!("{} {what}", file.display()));
         self.known.damaged.insert(at);
         self.record(at, Fault::Stopped);
@@ -108,6 +136,7 @@ impl Operator<'_> {
             false => std::fs::write(&file, &bytes[..bytes.len() / 2]),
         };
         outcome.expect("damage the key");
+        self.machine(at).disk.sync();
         self.record(at, Fault::LostKey(key));
     }
 
@@ -116,7 +145,7 @@ impl Operator<'_> {
         let fault = self.known.faults.remove(&at)?;
         match fault {
             Fault::CutOff => self.machine(at).reconnect(),
-            Fault::FullDisk => self.machine(at).free_disk(),
+            Fault::FullDisk => self.machine(at).disk.free(),
             Fault::Stopped | Fault::LostKey(_) => return Some(fault),
         }
         self.cluster.note(format!("{}: no longer {fault:?}", self.machine(at).name));

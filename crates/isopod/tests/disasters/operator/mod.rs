@@ -11,11 +11,13 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use jiff::Timestamp;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use crate::cluster::{Cluster, WORKER};
 use crate::machine::Machine;
+use crate::owner::Owner;
 use crate::steps::{Kind, Step};
 use crate::workloads::Workload;
 
@@ -38,9 +40,9 @@ struct Saved {
     directory: String,
 }
 
-/// What is known about a cluster, from one sequence to the next.
+/// What is known about a cluster, from one step to the next.
 #[derive(Default)]
-pub struct Situation {
+struct Situation {
     /// By machine.
     faults: BTreeMap<usize, Fault>,
     /// Servers that may ask for a rejoin: their stores were damaged, which they notice only when they read that part.
@@ -60,19 +62,28 @@ pub struct Situation {
 
 pub struct Operator<'a> {
     cluster: &'a mut Cluster,
-    known: &'a mut Situation,
+    owner: &'a Owner,
+    known: Situation,
     random: StdRng,
     interrupts: bool,
 }
 
 impl<'a> Operator<'a> {
-    pub fn new(cluster: &'a mut Cluster, known: &'a mut Situation) -> Operator<'a> {
-        Operator { cluster, known, random: StdRng::seed_from_u64(0), interrupts: false }
+    pub fn new(cluster: &'a mut Cluster, owner: &'a Owner) -> Operator<'a> {
+        Operator {
+            cluster,
+            owner,
+            known: Situation::default(),
+            random: StdRng::seed_from_u64(0),
+            interrupts: false,
+        }
     }
 
-    /// Starts the cluster, with a pod, a database and a snapshot.
+    /// Starts the cluster, with the owner's applications, a pod, a database and a snapshot.
     pub fn install(&mut self) {
         self.cluster.install();
+        self.owner.apply_manifests(self.cluster);
+        self.owner.finish_installation(self.cluster);
         self.install_database();
         self.conclude();
         self.save_snapshot();
@@ -99,6 +110,9 @@ impl<'a> Operator<'a> {
             Kind::Down => self.down(),
             Kind::DownAndUp => self.down_and_up(),
             Kind::Kill => self.kill(),
+            Kind::PowerCutOfServer => self.cut_power_of_server(),
+            Kind::PowerCutOfWorker => self.cut_power_of_worker(),
+            Kind::PowerCutOfAll => self.cut_power_of_all(),
             Kind::Partition => self.partition(),
             Kind::FillDisk => self.fill_disk(),
             Kind::DamageStore => self.damage_store(),
@@ -112,8 +126,15 @@ impl<'a> Operator<'a> {
             Kind::SwapWorkers => self.swap_workers(),
             Kind::MoveServer => self.move_server(),
         }
+
         if self.has_quorum() {
             self.cluster.writer.await_write();
+        }
+        // A fault that is still there excuses only what depends on the machines that have it.
+        match (self.known.faults.contains_key(&WORKER), self.has_quorum()) {
+            (false, true) => self.owner.judge(self.cluster, self.sound()[0], Timestamp::now()),
+            (false, false) => self.owner.judge_answers(),
+            (true, _) => {}
         }
     }
 
@@ -122,6 +143,8 @@ impl<'a> Operator<'a> {
         self.cluster.note("the rest is mended");
         self.mend_to_three();
         self.mend_worker();
+        let mended = Timestamp::now();
+
         self.cluster.assert_whole();
         let name = format!("pod-{}", self.known.workloads.len());
         let workload = Workload::start(self.cluster, WORKER, &name);
@@ -132,7 +155,8 @@ impl<'a> Operator<'a> {
         self.known.workloads.iter().for_each(Workload::assert_files);
         self.known.claims.iter().for_each(|workload| workload.assert_claim(self.cluster));
         self.cluster.machines.iter().for_each(Machine::assert_volume);
-        self.reach_database();
+        let (at, _) = self.reach_database();
+        self.owner.judge(self.cluster, at, mended);
     }
 
     fn machine(&self, at: usize) -> &Machine {

@@ -91,6 +91,7 @@ impl Operator<'_> {
         let [from, to] = [*other, at].map(|at| self.machine(at).data("pki").join(key));
         self.cluster.note(format!("cp {} {}", from.display(), to.display()));
         std::fs::copy(from, to).expect("copy the key");
+        self.machine(at).disk.sync();
     }
 
     /// A machine for a server that is no member.
@@ -224,7 +225,8 @@ impl Operator<'_> {
         let at = self.any_sound();
         let printed = self.run(at, "snapshot save");
         let path = printed.split_whitespace().find(|word| word.ends_with(".tar.gz")).expect("a file's name");
-        std::fs::copy(path, self.cluster.directory.join("snapshot.tar.gz")).expect("copy the snapshot");
+        std::fs::copy(self.machine(at).file(path), self.cluster.directory.join("snapshot.tar.gz"))
+            .expect("copy the snapshot");
         self.known.snapshot =
             Saved { writes, claims, ca: self.known.ca, directory: self.known.database.directory.clone() };
     }

@@ -155,7 +155,7 @@ impl Operator<'_> {
         self.cluster.note("the namespace shop is deleted");
         self.kubectl(at, "delete namespace shop --ignore-not-found");
         until_true("the deletion of the volume", || self.database_volumes(at).is_empty());
-        // A power cut may take the last moments of the history with it.
+        // A kill may take the last moments of the history with it.
         self.cluster.writer.await_write();
     }
 
@@ -165,6 +165,7 @@ impl Operator<'_> {
 
         let file = self.random.random_range(0..4u8);
         self.kubectl(at, &format!("exec db-0 -- dd if=/dev/urandom of=/data/{file} bs=1M count=4"));
+        self.kubectl(at, &format!("exec db-0 -- sync /data/{file} /data"));
         let files = until("the checksums", || self.checksums(at));
 
         let bound = until("a bound volume", || {

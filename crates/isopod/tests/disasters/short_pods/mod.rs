@@ -14,6 +14,7 @@ use rand::{Rng, SeedableRng};
 use crate::api;
 use crate::cluster::Cluster;
 use crate::sandbox::Sandbox;
+use crate::setting;
 use crate::waiting::until;
 use crate::workloads::{self, PODS};
 use node::Node;
@@ -27,11 +28,6 @@ enum Victim {
     Shim,
     Containerd,
     Isopod,
-}
-
-fn setting(name: &str, default: usize) -> usize {
-    std::env::var(name)
-        .map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is not a number")))
 }
 
 /// What is killed after the creation of each of 30 pods.

@@ -1,7 +1,7 @@
 //! Finds a node's processes, and what its pods leave behind. `/proc` shows only this test's PID namespace.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
@@ -53,13 +53,10 @@ impl Node<'_> {
         let mut found = [self.other_processes(), self.mounts()].concat();
         found.retain(|entry| !self.earlier.contains(entry));
 
-        let top = Path::new("/sys/fs/cgroup");
-        let root = self.machine.cgroup_root.as_ref().expect("a node").trim_start_matches('/');
-        let hierarchies = subdirectories(top).into_iter().chain([top.to_owned()]);
-        let mut pending: Vec<PathBuf> = hierarchies.map(|path| path.join(root).join("kubepods")).collect();
-        assert!(pending.iter().any(|path| path.exists()), "no hierarchy has {root}/kubepods");
-        while let Some(path) = pending.pop() {
-            pending.extend(subdirectories(&path));
+        let root = self.machine.cgroup_root.as_ref().expect("a node");
+        let cgroups = machine::cgroups_below(&format!("{root}/kubepods"));
+        assert!(!cgroups.is_empty(), "no hierarchy has {root}/kubepods");
+        for path in cgroups {
             if !["kubepods", "besteffort", "burstable"].iter().any(|name| path.ends_with(name)) {
                 found.push(format!("cgroup {}", path.display()));
             }
@@ -94,9 +91,4 @@ fn executable(pid: Pid) -> PathBuf {
 
 fn proc_file(pid: Pid, name: &str) -> String {
     fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default()
-}
-
-fn subdirectories(path: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
 }
