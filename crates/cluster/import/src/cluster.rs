@@ -37,6 +37,8 @@ pub struct Cluster {
     pub(crate) refused: BTreeMap<String, Vec<String>>,
     /// Resources that have objects, and that Kubernetes has removed.
     pub(crate) removed: BTreeSet<String>,
+    /// The unknown fields below `status`, by resource.
+    pub(crate) dropped: BTreeSet<(String, String)>,
     encryption: Option<Rules>,
 }
 
@@ -87,7 +89,8 @@ impl Cluster {
     async fn add_object(&mut self, id: &Id, info: Option<&ResourceInfo>, stored: KeyValue) -> Result<()> {
         let plain = self.decrypt(&stored).await?;
         let converted = old_versions::convert(&plain).context("it cannot be converted")?;
-        let json = decode::to_json(converted.as_ref().unwrap_or(&plain), info)?;
+        let (json, dropped) = decode::to_json(converted.as_ref().unwrap_or(&plain), info)?;
+        self.dropped.extend(dropped.into_iter().map(|field| (id.resource.clone(), field)));
 
         self.objects.insert(id.clone(), Object { stored, json });
         if converted.is_some() {

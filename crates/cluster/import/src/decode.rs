@@ -65,13 +65,14 @@ fn id(resource: &str, rest_of_key: &str) -> Id {
     Id::new(resource, namespace, name)
 }
 
-/// The JSON that the API server will serve for a decrypted value. Fails if that would lack anything.
-pub fn to_json(plain: &Bytes, info: Option<&ResourceInfo>) -> Result<Bytes> {
+/// The JSON that the API server will serve for a decrypted value, and the fields of the status that it lacks.
+/// Fails if it would lack anything else.
+pub fn to_json(plain: &Bytes, info: Option<&ResourceInfo>) -> Result<(Bytes, Vec<String>)> {
     ensure!(!plain.starts_with(b"k8s:enc:"), "it is encrypted, and no encryption configuration covers it");
     let Some(info) = info else {
         let object: Value = serde_json::from_slice(plain).context("it is not stored as JSON")?;
         ensure!(object["metadata"].is_object(), "it has no metadata");
-        return Ok(plain.clone());
+        return Ok((plain.clone(), Vec::new()));
     };
 
     let decoder = BuiltInDecoder::new(info, info.group);
@@ -83,12 +84,14 @@ pub fn to_json(plain: &Bytes, info: Option<&ResourceInfo>) -> Result<Bytes> {
     };
     let object = serde_json::from_slice(&json).context("it cannot be decoded")?;
 
-    let unknown = Vec::from_iter(unknown_fields::find(plain, &object, &decoder)?);
+    let (dropped, unknown): (Vec<String>, Vec<String>) = unknown_fields::find(plain, &object, &decoder)?
+        .into_iter()
+        .partition(|path| unknown_fields::is_in_status(path));
     ensure!(
         unknown.is_empty(),
         "it has fields that Kubernetes {} does not know, which would be lost: {}",
         apimachinery::openapi::VERSION,
         unknown.join(", ")
     );
-    Ok(json)
+    Ok((json, dropped))
 }

@@ -24,6 +24,7 @@ const K3S_FINALIZERS: [&str; 3] = [
     "wrangler.cattle.io/managed-etcd-controller",
     "svccontroller.k3s.cattle.io/daemonset",
 ];
+const HELM_CHART: &str = "helmcharts.helm.cattle.io/chart";
 const BALANCED_NAME: &str = "svccontroller.k3s.cattle.io/svcname";
 const BALANCED_NAMESPACE: &str = "svccontroller.k3s.cattle.io/svcnamespace";
 
@@ -63,6 +64,7 @@ impl Cluster {
         let mut editor = Editor { cluster: self, changes: Vec::new() };
         editor.forget_control_plane();
         editor.remove_finalizers()?;
+        editor.delete_helm_jobs();
 
         if edits.dns {
             editor.replace_dns()?;
@@ -163,6 +165,17 @@ impl Editor<'_> {
             }
         }
         Ok(())
+    }
+
+    /// An unfinished Job of k3s would go on with its old values, and uninstall a release that it finds failed.
+    fn delete_helm_jobs(&mut self) {
+        let is_unfinished = |job: &Value| {
+            job.at("metadata.labels")[HELM_CHART].is_string() && !job.has("status.completionTime")
+        };
+        for (id, job) in self.select("jobs", is_unfinished) {
+            self.delete(&id);
+            self.forget("pods", |pod| is_owned(pod, std::slice::from_ref(&job)));
+        }
     }
 
     /// Leaves a Deployment or DaemonSet without pods, so that it can run again in another Kubernetes.

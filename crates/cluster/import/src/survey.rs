@@ -125,6 +125,11 @@ impl Cluster {
                 "objects of the resource {resource} are not imported: Kubernetes has removed that resource"
             ));
         }
+        for (resource, field) in &self.dropped {
+            warnings.push(format!(
+                "{field} of {resource} is dropped: Kubernetes {VERSION} does not know that field"
+            ));
+        }
 
         for name in OWN_ACCOUNTS {
             if self.get("serviceaccounts", "kube-system", name).is_some() {

@@ -43,7 +43,16 @@ pub fn find(stored: &[u8], object: &Value, decoder: &BuiltInDecoder) -> Result<B
         named.remove(&format!("{parent}{name}"));
         numbers.with_values.remove(&numbered(parent, number));
     }
-    Ok(if named.is_empty() { numbers.with_values } else { named })
+
+    // Names say more than numbers, but a name in the status must not hide a number elsewhere.
+    let mut found = numbers.with_values;
+    found.retain(|number| !named.iter().any(|name| is_in_status(name) == is_in_status(number)));
+    found.extend(named);
+    Ok(found)
+}
+
+pub fn is_in_status(path: &str) -> bool {
+    path.starts_with("status.")
 }
 
 fn numbered(parent: &str, number: u32) -> String {

@@ -80,3 +80,23 @@ async fn a_moved_volume_names_its_node_and_is_never_created_empty() {
     assert_eq!(volume["metadata"]["annotations"][crate::volumes::SELECTED_NODE], "one");
     assert!(cluster.edit(&moving("unknown")).is_err());
 }
+
+#[tokio::test]
+async fn unfinished_helm_jobs_of_k3s_never_run_again() {
+    let kine = Kine::new();
+    let of_chart = json!({"labels": {"helmcharts.helm.cattle.io/chart": "web"}});
+    kine.add("jobs", "a/retrying", json!({"metadata": of_chart}));
+    kine.add(
+        "jobs",
+        "a/done",
+        json!({"metadata": of_chart, "status": {"completionTime": "2025-01-01T00:00:00Z"}}),
+    );
+    kine.add("jobs", "a/mine", json!({}));
+    for job in ["retrying", "mine"] {
+        kine.add("pods", &format!("a/{job}-1"), json!({"metadata": {"ownerReferences": [{"uid": job}]}}));
+    }
+
+    let mut cluster = kine.read().await;
+    assert_eq!(lines(cluster.edit(&Edits::default()).unwrap()), ["jobs a/retrying: deleted"]);
+    assert_eq!(lines(cluster.entries("pods").map(|(id, _)| id)), ["pods a/mine-1"]);
+}

@@ -125,7 +125,7 @@ async fn objects_that_nobody_has_written_for_years_are_carried_over() {
         assert_eq!(cluster.survey().refusals, [""; 0]);
 
         let crate::decode::Key::Object(id, info) = crate::decode::classify(&key) else { panic!("{key}") };
-        let served = crate::decode::to_json(&cluster.objects[&id].stored.value, info).unwrap();
+        let (served, _) = crate::decode::to_json(&cluster.objects[&id].stored.value, info).unwrap();
         assert_eq!(serde_json::from_slice::<Value>(&served).unwrap().pointer(pointer), Some(&want), "{kind}");
     }
 }
@@ -147,4 +147,25 @@ async fn credentials_that_may_gain_access_are_named() {
         matches!(&warnings[..], [account, token] if account.contains("system:ingress") && token.contains("lasting")),
         "{warnings:?}"
     );
+}
+
+#[tokio::test]
+async fn an_unknown_field_of_a_status_is_dropped_and_hides_none_of_a_spec() {
+    let managed = json!({"metadata": {"managedFields": [{"apiVersion": "v1", "fieldsV1": {"f:status": {"f:novel": {}}}}]}});
+    // Field 99 of each.
+    let in_status = [0x1a, 3, 0x98, 0x06, 1];
+    let in_spec = [0x12, 3, 0x98, 0x06, 1];
+    let survey = async |more: &[u8]| {
+        let kine = Kine::new();
+        let (key, value) = pod_with(managed.clone(), more);
+        kine.put(&key, &value);
+        kine.read().await.survey()
+    };
+
+    let accepted = survey(&in_status).await;
+    assert_eq!(accepted.refusals, [""; 0]);
+    assert!(accepted.warnings.concat().starts_with("status.novel of pods is dropped"));
+
+    let refused = survey(&[in_spec, in_status].concat()).await;
+    assert!(refused.refusals.concat().ends_with("lost: spec.(protobuf field 99)"));
 }

@@ -112,8 +112,18 @@ pub fn translate(flags: &Flags, is_server: bool, host: &dyn Host, settings: &mut
     }
 
     // With upstream's higher thresholds, a disk that was fine would have its pods evicted.
-    if !sets_eviction(settings) {
+    if !configures_kubelet(settings, "eviction-hard", "evictionHard") {
         settings.add_argument(KUBELET, "eviction-hard", "imagefs.available<5%,nodefs.available<5%");
+    }
+    // k3s allows these for the pods of ServiceLB, and VPN pods rely on that.
+    if settings.has("servicelb")
+        && !configures_kubelet(settings, "allowed-unsafe-sysctls", "allowedUnsafeSysctls")
+    {
+        settings.add_argument(
+            KUBELET,
+            "allowed-unsafe-sysctls",
+            "net.ipv4.ip_forward,net.ipv6.conf.all.forwarding",
+        );
     }
     if is_server {
         add_server_defaults(settings);
@@ -157,13 +167,13 @@ fn translate_flag(flags: &Flags, name: &str, host: &dyn Host, settings: &mut Set
     }
 }
 
-fn sets_eviction(settings: &Settings) -> bool {
+/// Whether the user has set the kubelet's `flag`, or its `key` in a configuration file.
+fn configures_kubelet(settings: &Settings, flag: &str, key: &str) -> bool {
     // A file that cannot be read is reported by the check of the flags.
     let paths = ["config", "config-dir"].into_iter().filter_map(|flag| settings.argument(KUBELET, flag));
     let mut files = paths.flat_map(|path| crate::files::below(Path::new(path)).unwrap_or_default());
-    settings.argument(KUBELET, "eviction-hard").is_some()
-        || files
-            .any(|file| crate::files::read_yaml(&file).is_ok_and(|value| value.get("evictionHard").is_some()))
+    settings.argument(KUBELET, flag).is_some()
+        || files.any(|file| crate::files::read_yaml(&file).is_ok_and(|value| value.get(key).is_some()))
 }
 
 /// The defaults of k3s that differ from Isopod's.

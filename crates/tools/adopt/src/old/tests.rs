@@ -46,8 +46,17 @@ fn the_flags_of_k3s_are_translated() {
         ("--pause-image a --pause-image b", "pod-infra-container-image", "b"),
         ("--node-name Upper", "node-name", "upper"),
         ("--kubelet-arg --cgroup-root=/pods", "cgroup-root", "/pods"),
-        ("", KUBELET, "eviction-hard=imagefs.available<5%,nodefs.available<5%"),
-        ("--kubelet-arg eviction-hard=a<1,b<2", KUBELET, "eviction-hard=a<1,b<2"),
+        ("--disable servicelb", KUBELET, "eviction-hard=imagefs.available<5%,nodefs.available<5%"),
+        (
+            "--kubelet-arg eviction-hard=a<1,b<2",
+            KUBELET,
+            "eviction-hard=a<1,b<2 allowed-unsafe-sysctls=net.ipv4.ip_forward,net.ipv6.conf.all.forwarding",
+        ),
+        (
+            "--kubelet-arg eviction-hard=a<1 --kubelet-arg allowed-unsafe-sysctls=net.*",
+            KUBELET,
+            "eviction-hard=a<1 allowed-unsafe-sysctls=net.*",
+        ),
         (
             "--cluster-domain lan",
             API_SERVER,
