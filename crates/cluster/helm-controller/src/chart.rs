@@ -13,6 +13,8 @@ use crate::guard::UNREVIEWED;
 /// That of k3s, so that either controller can finish what the other began.
 const FINALIZER: &str = "wrangler.cattle.io/on-helm-chart-remove";
 pub const UNMANAGED: &str = "helmcharts.helm.cattle.io/unmanaged";
+/// The names of the claims that an upgrade may delete, separated by commas.
+pub const DELETABLE_CLAIMS: &str = "isopod.io/allow-claim-deletion";
 const MANAGED_BY: &str = "helmcharts.cattle.io/managed-by";
 /// An annotation, because k3s' definition of the kind would drop further fields of the status.
 const STATE: &str = "isopod.io/helm-state";
@@ -28,6 +30,8 @@ pub struct State {
     pub namespace: String,
     /// Helm was started, and its end was not seen.
     pub running: bool,
+    /// The release is as another program left it, and may differ from `inputs`.
+    pub adopted: bool,
 }
 
 pub struct Chart(pub DynamicObject);
@@ -74,8 +78,14 @@ impl Chart {
         self.0.annotations().contains_key(UNREVIEWED)
     }
 
+    /// For a chart without a [`State`]. Earlier definitions of k3s keep no status, so the finalizer counts too.
     pub fn was_run_by_k3s(&self) -> bool {
-        self.0.data["status"]["jobName"].is_string()
+        self.0.data["status"]["jobName"].is_string() || self.has_finalizer()
+    }
+
+    pub fn deletable_claims(&self) -> Vec<&str> {
+        let names = self.0.annotations().get(DELETABLE_CLAIMS);
+        names.into_iter().flat_map(|names| names.split(',')).map(str::trim).collect()
     }
 
     pub fn has_finalizer(&self) -> bool {
@@ -124,7 +134,13 @@ mod tests {
     fn the_stored_state_stays_readable() {
         let stored = r#"{"inputs":"a","record":"b","namespace":"shop","running":true}"#;
         let object = json!({"metadata": {"annotations": {"isopod.io/helm-state": stored}}});
-        let want = State { inputs: "a".into(), record: "b".into(), namespace: "shop".into(), running: true };
+        let want = State {
+            inputs: "a".into(),
+            record: "b".into(),
+            namespace: "shop".into(),
+            running: true,
+            adopted: false,
+        };
         assert_eq!(Chart(serde_json::from_value(object).unwrap()).state(), Some(want));
     }
 }

@@ -178,18 +178,6 @@ impl Helm {
         Ok(options)
     }
 
-    /// The user's values as Helm would record them, found by a dry run of an empty chart. Null if there are none.
-    pub async fn merged_values(&self, inputs: &Inputs) -> Result<Value> {
-        let empty = self.workspace.make_directory("empty")?;
-        self.workspace.write("empty/Chart.yaml", "apiVersion: v2\nname: empty\nversion: 0.0.1\n")?;
-
-        let mut options = self.values_options(inputs)?;
-        options.extend(["--dry-run=client", "--output=json"].map(String::from));
-        let release: Value =
-            serde_json::from_slice(&self.run("install", &options, &["isopod-dry-run", &empty]).await?)?;
-        Ok(release["config"].clone())
-    }
-
     async fn deploy_options(&self, inputs: &Inputs, defaults_to_server_side: bool) -> Result<Vec<String>> {
         let mut options = self.values_options(inputs)?;
         options.push(self.timeout_option());
@@ -239,11 +227,29 @@ impl Helm {
         self.run("install", &options, &[&self.release, archive]).await.map(drop)
     }
 
-    pub async fn upgrade(&self, inputs: &Inputs, archive: &str, was_server_side: bool) -> Result<()> {
+    async fn upgrade_options(&self, inputs: &Inputs, was_server_side: bool) -> Result<Vec<String>> {
         let mut options = self.deploy_options(inputs, was_server_side).await?;
         // Without any values Helm would reuse those of its record, which others may have written.
         options.push("--reset-values".into());
+        Ok(options)
+    }
+
+    pub async fn upgrade(&self, inputs: &Inputs, archive: &str, was_server_side: bool) -> Result<()> {
+        let options = self.upgrade_options(inputs, was_server_side).await?;
         self.run("upgrade", &options, &[&self.release, archive]).await.map(drop)
+    }
+
+    /// The record that [`Helm::upgrade`] would write.
+    pub async fn preview_upgrade(
+        &self,
+        inputs: &Inputs,
+        archive: &str,
+        was_server_side: bool,
+    ) -> Result<Value> {
+        let mut options = self.upgrade_options(inputs, was_server_side).await?;
+        options.extend(["--dry-run=server", "--output=json"].map(String::from));
+        let output = self.run("upgrade", &options, &[&self.release, archive]).await?;
+        serde_json::from_slice(&output).context("read the result of Helm's dry run")
     }
 
     pub async fn uninstall(&self, runs_hooks: bool) -> Result<()> {

@@ -69,7 +69,7 @@ impl Inputs {
             server_side: overrides.server_side.or(spec.shared.server_side),
             force_conflicts: overrides.force_conflicts.or(spec.shared.force_conflicts).unwrap_or_default(),
             unused: unused_fields(&spec, &overrides, &source),
-            revision: format!("{digest} {:?} {generations:?}", chart.0.uid()),
+            revision: format!("{digest} {:?} {generations:?} {:?}", chart.0.uid(), chart.deletable_claims()),
             digest,
             spec,
             source,

@@ -1,12 +1,13 @@
-//! Finds k3s' own controller, which a cluster may run as a Deployment. Two controllers would fight over each release.
+//! k3s' own controller, which a cluster may run as a Deployment, and its Jobs. Two controllers would fight over each release.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use client::Client;
 use k8s_openapi::api::apps::v1::Deployment;
+use k8s_openapi::api::batch::v1::Job;
 use kube::ResourceExt;
-use kube::api::ListParams;
+use kube::api::{DeleteParams, ListParams};
 
 /// How often to look whether it has been removed.
 pub const RECHECK: Duration = Duration::from_secs(60);
@@ -32,6 +33,22 @@ pub async fn wait_until_absent(admin: &Client) -> Result<()> {
     );
     while find(admin).await?.is_some() {
         tokio::time::sleep(RECHECK).await;
+    }
+    Ok(())
+}
+
+/// Deletes the Jobs that k3s left unfinished for a chart. They retry with old values, and uninstall a failed release.
+pub async fn delete_jobs(admin: &Client, namespace: &str, chart: &str) -> Result<()> {
+    let jobs = admin.namespaced::<Job>(namespace);
+    for name in [format!("helm-install-{chart}"), format!("helm-delete-{chart}")] {
+        let Some(job) = jobs.get_opt(&name).await? else { continue };
+        let is_complete = job.status.as_ref().is_some_and(|status| status.completion_time.is_some());
+        if !is_complete && job.labels().contains_key("helmcharts.helm.cattle.io/chart") {
+            jobs.delete(&name, &DeleteParams::background())
+                .await
+                .with_context(|| format!("delete the Job {name}"))?;
+            tracing::info!(namespace, name, "deleted an unfinished Helm Job of k3s");
+        }
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use crate::spec::FailurePolicy;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Plan {
     Keep,
-    /// Another program deployed the release. It is upgraded only if its chart or values differ.
+    /// Another program deployed the release. It stays as it is until the inputs change.
     Adopt,
     Install,
     Upgrade,
@@ -35,13 +35,15 @@ pub fn plan(
     policy: FailurePolicy,
 ) -> Plan {
     let Some(release) = release else { return Plan::Install };
-    let was_interrupted = release.is_stale || state.is_some_and(|state| state.running);
+    let was_running = state.is_some_and(|state| state.running);
+    let was_interrupted = release.is_stale || was_running;
 
     match (release.status, state) {
         ("deployed", None) => Plan::Adopt,
         ("deployed", Some(state)) if state.inputs == digest => Plan::Keep,
         ("uninstalled", _) => Plan::Install,
-        ("failed", _) if policy == FailurePolicy::Abort => Plan::Abort,
+        // The recovery from an interruption marks the release as failed, and can be interrupted itself.
+        ("failed", _) if policy == FailurePolicy::Abort && !was_running => Plan::Abort,
         (status, _) if is_unfinished(status) && !was_interrupted => Plan::Wait,
         _ if release.was_deployed || policy == FailurePolicy::Retry => Plan::Upgrade,
         _ => Plan::Install,
@@ -49,12 +51,8 @@ pub fn plan(
 }
 
 /// Whether a deployed version meets `spec.version`, as far as that shows without the repository.
-/// k3s resolves a range when the spec changes, and does not follow later versions.
-pub fn meets_version(wanted: &str, deployed: &str, was_run_by_k3s: bool) -> bool {
-    let wanted = wanted.trim_start_matches('v');
-    let numbers: Vec<&str> = wanted.split(['-', '+']).next().unwrap_or_default().split('.').collect();
-    let is_range = numbers.len() != 3 || numbers.iter().any(|number| number.parse::<u64>().is_err());
-    wanted.is_empty() || wanted == deployed.trim_start_matches('v') || (is_range && was_run_by_k3s)
+pub fn meets_version(wanted: &str, deployed: &str) -> bool {
+    wanted.is_empty() || wanted.trim_start_matches('v') == deployed.trim_start_matches('v')
 }
 
 /// Compares the numbers of two versions.
@@ -87,6 +85,8 @@ mod tests {
             ("failed", false, false, Some(&other), Reinstall, Plan::Install),
             ("failed", false, false, Some(&other), Retry, Plan::Upgrade),
             ("failed", true, false, None, Abort, Plan::Abort),
+            ("failed", true, false, Some(&running), Abort, Plan::Upgrade),
+            ("failed", false, false, Some(&running), Abort, Plan::Install),
             ("uninstalled", true, false, None, Abort, Plan::Install),
             ("pending-upgrade", true, false, Some(&same), Reinstall, Plan::Wait),
             ("pending-upgrade", true, true, None, Reinstall, Plan::Upgrade),
@@ -107,16 +107,9 @@ mod tests {
     }
 
     #[test]
-    fn an_adopted_release_does_not_move_to_the_newest_version() {
-        for (wanted, was_run_by_k3s, want) in [
-            ("", false, true),
-            ("v1.2.3", false, true),
-            ("1.2.4", true, false),
-            ("1.2.3-rc.1", true, false),
-            ("1.x", true, true),
-            ("^2.0.0", false, false),
-        ] {
-            assert_eq!(meets_version(wanted, "1.2.3", was_run_by_k3s), want, "{wanted}");
+    fn a_range_of_versions_needs_the_repository() {
+        for (wanted, want) in [("", true), ("v1.2.3", true), ("1.2.3-rc.1", false), ("1.x", false)] {
+            assert_eq!(meets_version(wanted, "1.2.3"), want, "{wanted}");
         }
     }
 }

@@ -10,6 +10,7 @@ use client::{Client, EventRecorder};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::ListParams;
 use parking_lot::Mutex;
+use serde_json::Value;
 
 use crate::chart::{Chart, State, UNMANAGED};
 use crate::config::Config;
@@ -20,7 +21,7 @@ use crate::plan::{self, Observed, Plan};
 use crate::release::Release;
 use crate::spec::{self, DEFAULT_TIMEOUT, FailurePolicy, Spec};
 use crate::status::{self, Phase};
-use crate::{guard, other_controller, records};
+use crate::{claims, guard, other_controller, records};
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(360));
 const DEFAULT_RETRIES: u32 = 1000;
@@ -82,6 +83,8 @@ impl Reconciler {
             records::unreserve(&self.admin, namespace, name).await?;
             return Ok(None);
         };
+
+        other_controller::delete_jobs(&self.admin, namespace, name).await?;
 
         // Deleting a namespace or a definition is no request to uninstall releases elsewhere.
         // Both are read after the chart, whose deletion they may have caused.
@@ -156,6 +159,12 @@ impl Reconciler {
                 self.report_deployed(chart, &inputs, release).await?;
                 return Ok(None);
             }
+            (Plan::Adopt, Some(release))
+                if chart.was_run_by_k3s() || names_chart(&inputs, &release.content()?) =>
+            {
+                self.adopt(chart, &inputs, release).await?;
+                return Ok(None);
+            }
             (Plan::Abort, Some(release)) => bail!(
                 "the release has failed and failurePolicy is abort. Run helm rollback, or set failurePolicy to retry. {}",
                 release.content()?.text("info.description")
@@ -217,29 +226,16 @@ impl Reconciler {
         records::reserve(&self.admin, chart, chart.target_namespace()).await?;
 
         let recorded = release.map(Release::content).transpose()?.unwrap_or_default();
-        let [name, version] = ["name", "version"].map(|key| recorded.at("chart.metadata").text(key));
-
-        let may_stay = plan == Plan::Adopt && {
-            let values = helm.merged_values(inputs).await?;
-            // In k3s, a release keeps its last values when all are removed from the spec.
-            values == recorded["config"] || (values.is_null() && chart.was_run_by_k3s())
-        };
-        let names_deployed_chart = inputs.source.chart_name() == Some(name)
-            && plan::meets_version(&inputs.spec.version, version, chart.was_run_by_k3s());
-        if may_stay && names_deployed_chart {
-            return self.record(chart, inputs, Ok(()), None).await;
-        }
-
+        let was_server_side = recorded["apply_method"] == "ssa";
         let archive = self.fetch(&helm, chart, inputs).await?;
-        if release.is_some_and(|release| release.was_deployed) && chart.state().is_none() {
-            let metadata = helm.metadata(&archive).await?;
-            let wanted = metadata.text("version");
-            ensure!(
-                metadata["name"] == name && !plan::is_older(wanted, version),
-                "the existing release runs {name} {version}, and is not taken over with another chart or an older version. Name that one in the spec first"
-            );
-            if may_stay && wanted == version {
-                return self.record(chart, inputs, Ok(()), None).await;
+
+        let is_of_others = chart.state().is_none_or(|state| state.adopted);
+        if let Some(release) = release.filter(|release| release.was_deployed && is_of_others) {
+            check_same_chart(&helm.metadata(&archive).await?, &recorded)?;
+            match plan {
+                Plan::Adopt => return self.adopt(chart, inputs, release).await,
+                Plan::Upgrade => check_has_values(chart, inputs, &recorded)?,
+                _ => {}
             }
         }
 
@@ -249,18 +245,36 @@ impl Reconciler {
         }
         if plan != Plan::Install {
             records::check(&self.admin, &helm, chart, chart.target_namespace()).await?;
+            claims::check(&self.admin, chart, helm.preview_upgrade(inputs, &archive, was_server_side))
+                .await?;
         }
 
         self.begin(chart, attempt).await?;
         let outcome = match plan {
             Plan::Install => helm.install(inputs, &archive).await,
-            _ => helm.upgrade(inputs, &archive, recorded["apply_method"] == "ssa").await,
+            _ => helm.upgrade(inputs, &archive, was_server_side).await,
         };
         if let Some(release) = release.filter(|release| plan == Plan::Install && release.status() == "failed")
         {
             release.delete_if_replaced(&self.admin, chart).await?;
         }
         self.record(chart, inputs, outcome, release.map(|release| release.revision)).await
+    }
+
+    /// Records an existing release as current, without running Helm on it.
+    async fn adopt(&self, chart: &mut Chart, inputs: &Inputs, release: &Release) -> Result<()> {
+        records::reserve(&self.admin, chart, chart.target_namespace()).await?;
+
+        let state = State {
+            inputs: inputs.digest.clone(),
+            record: release.digest(),
+            namespace: chart.target_namespace().into(),
+            running: false,
+            adopted: true,
+        };
+        chart.set_state(&self.admin, &state).await?;
+        chart.set_finalizer(&self.admin, true).await?;
+        self.report_deployed(chart, inputs, release).await
     }
 
     /// Records that Helm is about to change the release, so that an interruption is recognized.
@@ -302,9 +316,11 @@ impl Reconciler {
     ) -> Result<()> {
         let release = Release::read(&self.admin, chart, chart.target_namespace()).await?;
         let written = release.as_ref().filter(|release| Some(release.revision) != previous);
+        let earlier = chart.state().unwrap_or_default();
         let state = State {
             inputs: if outcome.is_ok() { inputs.digest.clone() } else { String::new() },
-            record: written.map_or_else(|| chart.state().unwrap_or_default().record, Release::digest),
+            record: written.map_or(earlier.record, Release::digest),
+            adopted: earlier.adopted && written.is_none(),
             namespace: chart.target_namespace().into(),
             // Helm may have been killed.
             running: written.is_some_and(|release| plan::is_unfinished(release.status())),
@@ -322,6 +338,9 @@ impl Reconciler {
             release.revision,
             chart.target_namespace()
         );
+        if chart.state().is_some_and(|state| state.adopted) {
+            message += ". It was taken over as it is: the spec takes effect when its chart, version or values change";
+        }
         if !inputs.unused.is_empty() {
             message += &format!(". These fields have no effect: {}", inputs.unused.join(", "));
         }
@@ -383,4 +402,32 @@ impl Reconciler {
         );
         Ok(())
     }
+}
+
+/// Whether the spec names the recorded chart and version, as far as that shows without a download.
+fn names_chart(inputs: &Inputs, recorded: &Value) -> bool {
+    inputs.source.chart_name() == Some(recorded.text("chart.metadata.name"))
+        && plan::meets_version(&inputs.spec.version, recorded.text("chart.metadata.version"))
+}
+
+fn check_same_chart(wanted: &Value, recorded: &Value) -> Result<()> {
+    let [name, version] = ["name", "version"].map(|key| recorded.at("chart.metadata").text(key));
+    ensure!(
+        wanted["name"] == name && !plan::is_older(wanted.text("version"), version),
+        "the existing release runs {name} {version}, and is not taken over with another chart or an older version. Name that one in the spec first"
+    );
+    Ok(())
+}
+
+/// In k3s, a spec without values keeps those of the release. Here it would reset them.
+fn check_has_values(chart: &Chart, inputs: &Inputs, recorded: &Value) -> Result<()> {
+    let has_values = !inputs.values.is_empty() || !inputs.spec.set_options()?.is_empty();
+    ensure!(
+        has_values || recorded.entries("config").next().is_none(),
+        "the release is unchanged, because it has values and the spec has none. Set valuesContent to \"{{}}\" to drop them, \
+         or to the output of: helm -n {} get values {} -o yaml",
+        chart.target_namespace(),
+        chart.name()
+    );
+    Ok(())
 }

@@ -29,9 +29,28 @@ pub struct Release {
 
 impl Release {
     pub async fn read(client: &Client, chart: &Chart, namespace: &str) -> Result<Option<Release>> {
+        Release::read_last(client, chart, namespace, "").await
+    }
+
+    /// The revision whose objects an upgrade replaces: the deployed one, or else the last.
+    pub async fn read_current(client: &Client, chart: &Chart) -> Result<Option<Release>> {
+        let namespace = chart.target_namespace();
+        match Release::read_last(client, chart, namespace, ",status=deployed").await? {
+            None => Release::read(client, chart, namespace).await,
+            deployed => Ok(deployed),
+        }
+    }
+
+    async fn read_last(
+        client: &Client,
+        chart: &Chart,
+        namespace: &str,
+        more_labels: &str,
+    ) -> Result<Option<Release>> {
         let kind = chart.record_kind();
         let api = kind.within(client, namespace);
-        let selector = ListParams::default().labels(&format!("owner=helm,name={}", chart.name()));
+        let selector =
+            ListParams::default().labels(&format!("owner=helm,name={}{more_labels}", chart.name()));
         let records = api.list_metadata(&selector).await.context("list Helm's records of the release")?.items;
 
         let mut statuses = records.iter().filter_map(|record| record.labels().get("status"));

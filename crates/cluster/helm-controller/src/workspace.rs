@@ -70,14 +70,6 @@ impl Workspace {
         self.directory.path().join("home")
     }
 
-    /// Returns the new directory's path.
-    pub fn make_directory(&self, name: &str) -> Result<String> {
-        let path = self.directory.path().join(name);
-        fs::create_dir(&path)?;
-        fs::set_permissions(&path, Permissions::from_mode(0o755))?;
-        Ok(path.display().to_string())
-    }
-
     /// Writes a file for processes to read, and returns its path.
     pub fn write(&self, name: &str, content: impl AsRef<[u8]>) -> Result<String> {
         let path = self.directory.path().join(name);
