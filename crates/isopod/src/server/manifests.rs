@@ -16,10 +16,14 @@ use kubelet::inotify::Watcher;
 use membership::claims::{Claims, Subject};
 use nix::sys::inotify::AddWatchFlags;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+use super::manifest_editions::{Decision, Edition, OtherEditions};
+
 const MANAGER: &str = "isopod-manifests";
+/// k3s applies its manifests as this field manager, followed by the node's name.
+const K3S_MANAGER: &str = "deploy@";
 /// On an object, `"true"` lets pruning delete it and `"false"` forbids that.
 const PRUNE_ANNOTATION: &str = "isopod.io/prune";
 /// Kinds whose deletion destroys data, and which are pruned only with the annotation.
@@ -50,6 +54,8 @@ struct Applied {
     name: String,
     /// None: not applied yet.
     uid: Option<String>,
+    /// None: not applied yet, or by a release that kept no editions.
+    edition: Option<Edition>,
 }
 
 impl Applied {
@@ -62,6 +68,7 @@ impl Applied {
             namespace: metadata.text("namespace").to_owned(),
             name: metadata.text("name").to_owned(),
             uid: None,
+            edition: None,
         };
         if applied.api_version.is_empty() || applied.kind.is_empty() || applied.name.is_empty() {
             bail!("an object needs apiVersion, kind and metadata.name");
@@ -85,10 +92,15 @@ impl Applied {
         self.api_version.split('/').next() == Some(helm_controller::GROUP)
     }
 
+    fn key(&self) -> String {
+        let (name, namespace, kind, group) = self.identity();
+        format!("{group}/{kind}/{namespace}/{name}")
+    }
+
     /// How other servers recognize it: by its UID, too, because they may write it in another way.
     fn claims(&self) -> impl Iterator<Item = String> {
-        let (name, namespace, kind, group) = self.identity();
-        std::iter::once(format!("{group}/{kind}/{namespace}/{name}")).chain(self.uid.clone())
+        let edition = self.edition.as_ref().map(|edition| edition.claim(&self.key(), self.kind == "Secret"));
+        std::iter::once(self.key()).chain(self.uid.clone()).chain(edition)
     }
 }
 
@@ -102,6 +114,13 @@ struct Wanted {
     skipped: Vec<Applied>,
     /// Something cannot be read, and any object may have moved there.
     is_partial: bool,
+}
+
+impl Wanted {
+    /// Several files may define the same object.
+    fn edition_of(&self, object: &Applied) -> Edition {
+        Edition::oldest(self.objects.iter().filter(|(other, _)| other.is(object)).map(|(_, value)| value))
+    }
 }
 
 /// Syncs the cluster with the files until `shutdown`.
@@ -340,28 +359,16 @@ async fn apply_all(
             .filter(|new| !recorded.iter().any(|old| old.is(new)))
             .cloned(),
     );
+    for entry in now.iter_mut().filter(|entry| entry.uid.is_some() && entry.edition.is_none()) {
+        entry.edition = Some(wanted.edition_of(entry));
+    }
+
     // Record objects before creating them, so that none is ever untracked.
     write_record(record, &now)?;
     let mut complete = claim(claims, &now, &[]).await;
     let mut kinds = HashMap::new();
-    for (object, value) in &wanted.objects {
-        match apply(admin, &mut kinds, object, value).await {
-            Ok(uid) => {
-                for entry in now.iter_mut().filter(|entry| entry.is(object)) {
-                    *entry = Applied { uid: uid.clone(), ..object.clone() };
-                }
-            }
-            Err(error) => {
-                complete = false;
-                tracing::warn!(
-                    "failed to apply {} {} from the manifest {}: {error:#}",
-                    object.kind,
-                    object.name,
-                    object.file.display()
-                );
-            }
-        }
-    }
+    complete &= apply_wanted(admin, claims, &mut kinds, &wanted, &mut now).await;
+
     // Files may have come back while the others were applied. An object's replacement may be what failed.
     let stale = match read(directory) {
         Ok(latest) if complete => stale(&stale(&now, &wanted), &latest),
@@ -390,6 +397,52 @@ async fn apply_all(
     }
     write_record(record, &now)?;
     Ok(complete)
+}
+
+/// Applies the objects and notes that in `record`. Returns false if something failed.
+async fn apply_wanted(
+    admin: &Client,
+    claims: &Claims,
+    kinds: &mut Kinds,
+    wanted: &Wanted,
+    record: &mut [Applied],
+) -> bool {
+    let others = match OtherEditions::read(claims).await {
+        Ok(others) => others,
+        Err(error) => {
+            tracing::warn!(%error, "failed to read which manifests the other servers have applied; trying again");
+            return false;
+        }
+    };
+
+    let mut complete = true;
+    for (object, value) in &wanted.objects {
+        let Applied { kind, name, .. } = object;
+        let file = object.file.display();
+        let applied = record.iter().find(|entry| entry.is(object)).and_then(|entry| entry.edition.as_ref());
+        let edition = match others.decide(&object.key(), applied, wanted.edition_of(object)) {
+            Decision::Apply(edition) => edition,
+            Decision::YieldTo(server) => {
+                tracing::info!(
+                    "not applying {kind} {name} from {file}: the copy on server {server} changed later"
+                );
+                continue;
+            }
+        };
+
+        match apply(admin, kinds, object, value).await {
+            Ok(uid) => {
+                for entry in record.iter_mut().filter(|entry| entry.is(object)) {
+                    *entry = Applied { uid: uid.clone(), edition: Some(edition.clone()), ..object.clone() };
+                }
+            }
+            Err(error) => {
+                complete = false;
+                tracing::warn!("failed to apply {kind} {name} from the manifest {file}: {error:#}");
+            }
+        }
+    }
+    complete
 }
 
 fn read_record(path: &Path) -> Result<Vec<Applied>> {
@@ -435,7 +488,22 @@ async fn apply(admin: &Client, kinds: &mut Kinds, object: &Applied, value: &Valu
         api => api?,
     };
     let applied = api.patch(&object.name, &PatchParams::apply(MANAGER).force(), &Patch::Apply(value)).await;
-    Ok(applied.map_err(|error| for_the_log(&object.kind, error))?.metadata.uid)
+    let applied = applied.map_err(|error| for_the_log(&object.kind, error))?;
+
+    if let Some(patch) = without_k3s_manager(&applied) {
+        let patched = api.patch(&object.name, &PatchParams::default(), &Patch::Merge(patch)).await;
+        patched.map_err(|error| for_the_log(&object.kind, error)).context("take its fields over from k3s")?;
+    }
+    Ok(applied.metadata.uid)
+}
+
+/// A patch for an object that k3s applied. While k3s owns a field too, removing it from the file has no effect.
+fn without_k3s_manager(object: &DynamicObject) -> Option<Value> {
+    let entries = object.metadata.managed_fields.iter().flatten();
+    let (of_k3s, others): (Vec<_>, Vec<_>) =
+        entries.partition(|entry| entry.manager.as_ref().is_some_and(|name| name.starts_with(K3S_MANAGER)));
+    let version = &object.metadata.resource_version;
+    (!of_k3s.is_empty()).then(|| json!({"metadata": {"resourceVersion": version, "managedFields": others}}))
 }
 
 /// The API server quotes the values that it rejects, and a Secret's values must stay out of the log.
@@ -503,7 +571,10 @@ fn is_missing_kind(error: &kube::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api::core::v1::ConfigMap;
+
     use super::*;
+    use crate::server::testing::TwoServers;
 
     fn in_file(file: &str, text: &str) -> Vec<(Applied, Value)> {
         objects(Path::new(file), text.as_bytes()).unwrap()
@@ -515,8 +586,7 @@ mod tests {
     #[test]
     fn the_value_of_a_rejected_secret_stays_out_of_the_log() {
         let logged = |kind, code: u16, message: &str| {
-            let status =
-                serde_json::from_value(serde_json::json!({"code": code, "message": message})).unwrap();
+            let status = serde_json::from_value(json!({"code": code, "message": message})).unwrap();
             format!("{:#}", for_the_log(kind, kube::Error::Api(status)))
         };
 
@@ -622,7 +692,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_object_is_pruned_only_when_no_server_has_it() {
-        let servers = crate::server::testing::TwoServers::start().await;
+        let servers = TwoServers::start().await;
         // Gives a server's file this content. Returns whether that was carried out, and whether the object exists.
         let sync = async |server: usize, text: &str| {
             let [directory, record] = ["manifests", RECORD].map(|name| servers.data_dir(server).join(name));
@@ -630,7 +700,7 @@ mod tests {
             std::fs::write(directory.join("a.yaml"), text).unwrap();
             let (admin, claims) = (&servers.admin, &servers.claims[server]);
             let complete = apply_all(admin, claims, &directory, &record, read(&directory).unwrap()).await;
-            let maps = admin.namespaced::<k8s_openapi::api::core::v1::ConfigMap>("default");
+            let maps = admin.namespaced::<ConfigMap>("default");
             (complete.unwrap(), maps.get_opt("a").await.unwrap().is_some())
         };
         let (with, without) = ("apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n", "# gone\n");
@@ -639,5 +709,57 @@ mod tests {
         assert_eq!(sync(1, with).await, (true, true));
         assert_eq!(sync(0, without).await, (true, true));
         assert_eq!(sync(1, without).await, (true, false));
+    }
+
+    /// Has a server apply a ConfigMap with this `data`, and returns the values that the cluster then has.
+    async fn sync_data(servers: &TwoServers, server: usize, data: &str) -> String {
+        let [directory, record] = ["manifests", RECORD].map(|name| servers.data_dir(server).join(name));
+        let text = format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: a}}\ndata: {{{data}}}\n");
+        std::fs::create_dir_all(&directory).unwrap();
+        std::fs::write(directory.join("a.yaml"), text).unwrap();
+
+        let wanted = read(&directory).unwrap();
+        assert!(
+            apply_all(&servers.admin, &servers.claims[server], &directory, &record, wanted).await.unwrap()
+        );
+        let map = servers.admin.namespaced::<ConfigMap>("default").get("a").await.unwrap();
+        map.data.unwrap().into_values().collect()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_unchanged_copy_does_not_undo_an_edit_on_another_server() {
+        let servers = TwoServers::start().await;
+        for (server, data, want) in [
+            (0, "v: old", "old"),
+            (1, "v: old", "old"),
+            (0, "v: new", "new"),
+            (1, "v: old", "new"),
+            (1, "v: newer", "newer"),
+            (0, "v: new", "newer"),
+            (0, "v: old", "old"),
+            (1, "v: old", "old"),
+        ] {
+            assert_eq!(sync_data(&servers, server, data).await, want, "{server} {data}");
+        }
+
+        let maps = servers.admin.namespaced::<ConfigMap>("default");
+        maps.delete("a", &DeleteParams::default()).await.unwrap();
+        assert_eq!(sync_data(&servers, 0, "v: old").await, "old", "an equal copy is still applied");
+
+        let without_editions = r#"[{"apiVersion": "v1", "kind": "ConfigMap", "name": "a", "uid": "1"}]"#;
+        std::fs::write(servers.data_dir(0).join(RECORD), without_editions).unwrap();
+        assert_eq!(sync_data(&servers, 0, "v: ancient").await, "old");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_line_that_k3s_applied_can_be_removed() {
+        let servers = TwoServers::start().await;
+        let map =
+            serde_json::from_value(json!({"metadata": {"name": "a"}, "data": {"a": "A", "b": "B"}})).unwrap();
+        let as_k3s = kube::api::PostParams { field_manager: Some("deploy@one".into()), dry_run: false };
+        servers.admin.namespaced::<ConfigMap>("default").create(&as_k3s, &map).await.unwrap();
+
+        assert_eq!(sync_data(&servers, 0, "a: A, b: B").await, "AB");
+        assert_eq!(sync_data(&servers, 0, "a: A").await, "A");
     }
 }

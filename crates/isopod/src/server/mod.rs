@@ -20,6 +20,7 @@ mod identities;
 mod local;
 mod local_storage;
 mod maintenance;
+mod manifest_editions;
 mod manifests;
 mod membership_config;
 mod node_objects;
