@@ -37,6 +37,12 @@ impl compose::Machine for Target {
         Ok(Target::connect(self).await?)
     }
 
+    fn has_node(&self, node: &str) -> bool {
+        let is_among_several =
+            |cluster: PathBuf| cluster.join("nodes").join(node).try_exists().unwrap_or(true);
+        self.runtime(node).is_some() || self.local_run_dir().is_some_and(is_among_several)
+    }
+
     fn runtime(&self, node: &str) -> Option<Containerd> {
         let cluster = self.local_run_dir()?;
         let is_of_node = |run_dir: &PathBuf| {
@@ -87,6 +93,17 @@ impl Containerd {
         let output = images::ctr(&self.socket)?.args(arguments).output().await.context("run ctr")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
         Ok(output.stdout)
+    }
+
+    /// The CRI learns of a new name a moment later. Returns whether it did.
+    async fn wait_for_name(&self, image: &str, id: &str) -> Result<bool> {
+        for _ in 0..50 {
+            if self.id(image).await?.is_some_and(|known| known.ends_with(id)) {
+                return Ok(true);
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+        Ok(false)
     }
 
     async fn id(&self, image: &str) -> Result<Option<String>> {
@@ -141,14 +158,29 @@ impl compose::Runtime for Containerd {
             self.ctr(&["images", "tag", "--force", name, &wanted]).await?;
         }
 
-        // The CRI learns of an import a moment later.
-        let id = found.id()?;
-        for _ in 0..50 {
-            if self.id(image).await?.is_some_and(|known| known.ends_with(&id)) {
-                break;
-            }
-            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        }
+        self.wait_for_name(image, &found.id()?).await?;
         Ok(true)
+    }
+
+    async fn registry_digest(&self, image: &str) -> Result<Option<String>> {
+        let name = full_name(image)?;
+        let repository = name.rsplit_once(':').map_or(name.as_str(), |(repository, _tag)| repository);
+        let names = self.cri.image_status(&name).await?.context("the image is gone")?.repo_digests;
+        let digests = names.iter().filter_map(|name| name.strip_prefix(repository)?.strip_prefix('@'));
+        Ok(digests.min().map(str::to_owned))
+    }
+
+    async fn tags(&self) -> Result<Vec<String>> {
+        Ok(self.cri.list_images().await?.into_iter().flat_map(|image| image.repo_tags).collect())
+    }
+
+    async fn tag(&self, id: &str, name: &str) -> Result<()> {
+        self.ctr(&["images", "tag", "--force", id, name]).await?;
+        ensure!(self.wait_for_name(name, id).await?, "the runtime does not list the new name {name}");
+        Ok(())
+    }
+
+    async fn untag(&self, name: &str) -> Result<()> {
+        self.ctr(&["images", "rm", name]).await.map(drop)
     }
 }

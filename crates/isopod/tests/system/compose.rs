@@ -62,6 +62,13 @@ pub fn a_project_answers_over_https_and_keeps_its_files(cluster: &Cluster) {
         "the volume has the image's page"
     );
     assert!(isopod("compose exec web env").unwrap().contains("TEXT=$(HOME) $$\nend"));
+    assert!(cluster.kubectl("get -n compose statefulset web -o wide").contains("isopod.local/compose/"));
+
+    let unrelated = json!({"name": "compose", "services": {"wiki": {}}});
+    std::fs::write(directory.join("project.json"), unrelated.to_string()).unwrap();
+    assert!(!isopod("compose down --volumes").unwrap().contains("removing"));
+    await_runs(1);
+    std::fs::write(directory.join("project.json"), project().to_string()).unwrap();
 
     isopod("compose down").unwrap();
     isopod("compose up").unwrap();

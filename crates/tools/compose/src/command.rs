@@ -3,18 +3,18 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use api::value::Read;
 use serde_json::Value;
 
 use crate::cluster::namespace::{Namespace, WORKLOADS};
 use crate::cluster::survey::survey;
-use crate::cluster::{down, exec, logs, preflight, ps, up, volumes};
+use crate::cluster::{bind_sources, down, exec, logs, preflight, ps, up, volumes};
 use crate::convert::convert;
-use crate::images;
 use crate::machine::{Machine, Runtime};
 use crate::model::{Facts, Finding, Plan, Site, creates_source};
 use crate::source::Source;
+use crate::{images, pins};
 
 /// Assumed by `convert` without a cluster.
 const DEFAULT_POD_RANGES: [&str; 2] = ["10.244.0.0/16", "fd00:10:244::/56"];
@@ -58,6 +58,9 @@ enum Command {
         /// Also delete the volumes, except external ones
         #[arg(long, short)]
         volumes: bool,
+        /// Also remove the services that the file does not name
+        #[arg(long)]
+        remove_orphans: bool,
     },
     /// Print the project's Kubernetes objects, with its secrets
     Convert(Conversion),
@@ -112,10 +115,21 @@ impl Arguments {
                 common.files.extend(files);
                 logs.run(&open(machine, common).await?, &print).await?;
             }
-            Command::Down { source, volumes } => {
-                let namespace = Namespace::new(machine.connect().await?, &common.and(source).name()?);
+            Command::Down { source, volumes, remove_orphans } => {
+                let source = common.and(source);
+                let (name, file) = match &source.project_name {
+                    Some(name) if source.files.is_empty() => (name.clone(), None),
+                    _ => {
+                        let file =
+                            source.whole_project().context("name the project with -p, and without -f")?;
+                        (file.text("name").to_owned(), Some(file))
+                    }
+                };
+
+                let scope = down::Scope { file, with_orphans: remove_orphans, with_volumes: volumes };
+                let namespace = Namespace::new(machine.connect().await?, &name);
                 match namespace.settings().await? {
-                    Some(_) => down::run(&namespace, volumes, &print).await?,
+                    Some(_) => down::run(&namespace, &scope, &print).await?,
                     None => eprintln!("note: there is no project {}", namespace.name),
                 }
             }
@@ -148,8 +162,8 @@ fn refuse<'a>(findings: impl Iterator<Item = &'a Finding>) -> Result<()> {
     Ok(())
 }
 
-/// Converts with what the node knows of the images, and reports the findings.
-async fn plan(project: &Value, facts: &mut Facts, runtime: Option<&impl Runtime>) -> Result<Plan> {
+/// Updates the facts with what the node knows of the images.
+async fn inspect_images(project: &Value, facts: &mut Facts, runtime: Option<&impl Runtime>) -> Result<()> {
     let mut known = std::mem::take(&mut facts.settings.images);
     if let Some(runtime) = runtime {
         known.extend(images::inspect(runtime, project).await?);
@@ -162,15 +176,20 @@ async fn plan(project: &Value, facts: &mut Facts, runtime: Option<&impl Runtime>
         }
     }
 
-    let plan = convert(project, facts);
-    refuse(plan.findings.iter())?;
-    plan.findings.iter().for_each(|finding| eprintln!("note: {}", describe(finding)));
     if !unknown.is_empty() {
         eprintln!(
             "note: VOLUME and HEALTHCHECK in the images of {} are ignored until `isopod compose up` has run as root on the node",
             unknown.join(", ")
         );
     }
+    Ok(())
+}
+
+/// Converts, and reports the findings.
+fn plan(project: &Value, facts: &Facts) -> Result<Plan> {
+    let plan = convert(project, facts);
+    refuse(plan.findings.iter())?;
+    plan.findings.iter().for_each(|finding| eprintln!("note: {}", describe(finding)));
     Ok(plan)
 }
 
@@ -196,7 +215,9 @@ impl Conversion {
     async fn print(&self, machine: &impl Machine, source: &Source) -> Result<()> {
         let project = source.project()?;
         let (mut facts, is_local) = match machine.connect().await {
-            Ok(kube) => survey(&Namespace::new(kube, project.text("name")), self.node.clone()).await?,
+            Ok(kube) => {
+                survey(machine, &Namespace::new(kube, project.text("name")), self.node.clone()).await?
+            }
             Err(_) => {
                 eprintln!("note: no cluster is reachable, so the default pod CIDRs are assumed");
                 let mut facts =
@@ -209,7 +230,11 @@ impl Conversion {
 
         let runtime =
             facts.settings.node.as_deref().filter(|_| is_local).and_then(|node| machine.runtime(node));
-        let plan = plan(&project, &mut facts, runtime.as_ref()).await?;
+        inspect_images(&project, &mut facts, runtime.as_ref()).await?;
+        // The objects may be meant for another cluster.
+        facts.settings.pins.clear();
+
+        let plan = plan(&project, &facts)?;
         for object in [&plan.namespace].into_iter().chain(plan.objects()) {
             let yaml = apimachinery::codec::yaml::write(object);
             machine.print(&format!("---\n{}", yaml.strip_suffix('\n').unwrap_or(&yaml)));
@@ -227,7 +252,7 @@ impl UpFlags {
         );
         let namespace = Namespace::new(machine.connect().await?, project.text("name"));
         let all_services = source.all_services(&project)?;
-        let (mut facts, is_local) = survey(&namespace, self.conversion.node.clone()).await?;
+        let (mut facts, is_local) = survey(machine, &namespace, self.conversion.node.clone()).await?;
         ensure!(facts.settings.node.is_some(), "the cluster has no node");
         ensure!(is_local || !self.copy_volumes, "--copy-volumes must run on the project's node");
         self.conversion.add_facts(source, &project, &mut facts)?;
@@ -253,8 +278,17 @@ impl UpFlags {
             ),
         }
 
-        let plan = plan(&project, &mut facts, runtime.as_ref()).await?;
+        inspect_images(&project, &mut facts, runtime.as_ref()).await?;
+        if let Some(runtime) = &runtime {
+            pins::update(runtime, &mut facts.settings, &namespace.list(&WORKLOADS).await?).await?;
+        }
+
+        let plan = plan(&project, &facts)?;
         preflight::check(&namespace, &plan, &facts).await?;
+        if !is_local {
+            bind_sources::check(&namespace, &project, &facts).await?;
+        }
+
         let up = up::Up {
             namespace: &namespace,
             plan: &plan,

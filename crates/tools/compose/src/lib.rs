@@ -10,9 +10,11 @@ mod command;
 mod convert;
 mod engine;
 mod images;
+mod listeners;
 mod machine;
 mod model;
 mod names;
+mod pins;
 mod source;
 
 pub use command::Arguments;

@@ -9,6 +9,9 @@ pub trait Machine {
 
     fn connect(&self) -> impl Future<Output = Result<kube::Client>>;
 
+    /// Whether the node's run directory is on this machine, even if this user cannot read it.
+    fn has_node(&self, node: &str) -> bool;
+
     /// The container runtime of a node on this machine, if this user can reach it.
     fn runtime(&self, node: &str) -> Option<Self::Runtime>;
 
@@ -30,4 +33,16 @@ pub trait Runtime {
 
     /// Copies an image from Docker or Podman, and returns whether either has it.
     fn load(&self, image: &str) -> impl Future<Output = Result<bool>>;
+
+    /// The digest by which the image's registry knows it; `None` unless it was pulled from there.
+    fn registry_digest(&self, image: &str) -> impl Future<Output = Result<Option<String>>>;
+
+    /// The full names of all tagged images.
+    fn tags(&self) -> impl Future<Output = Result<Vec<String>>>;
+
+    /// Gives the image with this ID a further full name.
+    fn tag(&self, id: &str, name: &str) -> impl Future<Output = Result<()>>;
+
+    /// Removes one full name of an image.
+    fn untag(&self, name: &str) -> impl Future<Output = Result<()>>;
 }

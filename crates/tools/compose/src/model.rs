@@ -18,6 +18,8 @@ pub struct Settings {
     pub node: Option<String>,
     pub sites: Vec<Site>,
     pub images: BTreeMap<String, Image>,
+    /// For each of the `images`, a name that always means that very image.
+    pub pins: BTreeMap<String, String>,
 }
 
 /// One `--host`.

@@ -35,6 +35,17 @@ pub fn object_name(text: &str) -> String {
     }
 }
 
+/// The claim of the volume that has this name in Docker.
+pub fn claim_name(project: &Value, docker_name: &str) -> String {
+    object_name(docker_name.strip_prefix(&format!("{}_", project.text("name"))).unwrap_or(docker_name))
+}
+
+/// The service of an anonymous volume, whose claim is named after that service and a [`digest`].
+pub fn owner_of_anonymous(claim: &str) -> Option<&str> {
+    let (service, end) = claim.rsplit_once('-')?;
+    (end.len() == digest("").len() && end.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(service)
+}
+
 pub fn name_of(object: &Value) -> &str {
     object.text("metadata.name")
 }

@@ -95,6 +95,11 @@ impl Source {
         parse(&self.config(&["--format", "json"], None)?)
     }
 
+    /// With the services of all profiles, unless an unused profile lacks something, such as its `env_file`.
+    pub fn whole_project(&self) -> Result<Value> {
+        Source { profiles: vec!["*".into()], ..self.clone() }.project().or_else(|_| self.project())
+    }
+
     pub fn name(&self) -> Result<String> {
         match &self.project_name {
             Some(name) => Ok(name.clone()),

@@ -138,6 +138,13 @@ impl Namespace {
         self.items(kind, &resource(kind).path(None)).await
     }
 
+    pub async fn events(&self, object: &Value) -> Result<Vec<Value>> {
+        let selector =
+            client::path::query_value(&format!("involvedObject.uid={}", object.text("metadata.uid")));
+        self.items("Event", &format!("{}?fieldSelector={selector}", resource("Event").path(Some(&self.name))))
+            .await
+    }
+
     /// The pods of these services, or of all, oldest first.
     pub async fn pods(&self, services: &[String]) -> Result<Vec<Value>> {
         let mut pods = self.list(&["Pod"]).await?;

@@ -1,7 +1,7 @@
 //! Finds what would stop `up` halfway, or take something from another application.
 
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
 use anyhow::{Result, ensure};
 use api::value::Read;
@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::namespace::Namespace;
 use super::state::has_ended;
+use crate::listeners::{self, Holder};
 use crate::model::{Facts, Plan};
 use crate::names::{SERVICE_LABEL, id, label, name_of, object_name};
 
@@ -132,8 +133,7 @@ async fn port_conflicts(
         for port in &ports {
             let holder =
                 taken.iter().find(|(other, _)| overlap(port, other)).map(|(_, holder)| holder.as_str());
-            // The built-in Ingress listens even while it has no site.
-            let is_bound = shares_network && !is_web(port) && is_bound(port);
+            let is_bound = shares_network && is_bound(port, is_web(port));
             if let Some(holder) =
                 holder.or(is_bound.then_some("a program on this machine. Does Docker still run the project?"))
             {
@@ -148,15 +148,25 @@ async fn port_conflicts(
     Ok(problems)
 }
 
-fn is_bound(port: &Value) -> bool {
-    let ip: IpAddr = port.text("hostIP").parse().unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-    let address = (ip, port.int("hostPort") as u16);
-    let error = match port.text("protocol") {
-        "TCP" => TcpListener::bind(address).err(),
-        "UDP" => UdpSocket::bind(address).err(),
-        _ => None,
-    };
-    error.is_some_and(|error| error.kind() == ErrorKind::AddrInUse)
+/// The built-in Ingress listens on the web's ports even while it has no site, and then does not count.
+fn is_bound(port: &Value, is_web: bool) -> bool {
+    let ip: Option<IpAddr> = port.text("hostIP").parse().ok();
+    let number = port.int("hostPort") as u16;
+    match port.text("protocol") {
+        "TCP" => match listeners::holder(ip, number) {
+            Some(Holder::Isopod) if is_web => false,
+            Some(Holder::Unknown) if is_web => {
+                eprintln!(
+                    "note: port {number}: its listener is assumed to be the idle Ingress. Run up as root to check that"
+                );
+                false
+            }
+            holder => holder.is_some(),
+        },
+        "UDP" => UdpSocket::bind((ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), number))
+            .is_err_and(|error| error.kind() == ErrorKind::AddrInUse),
+        _ => false,
+    }
 }
 
 #[cfg(test)]

@@ -1,11 +1,14 @@
 //! Chooses a project's node, and reads what the conversion needs of the cluster.
 
+use std::net::UdpSocket;
+
 use anyhow::{Context, Result};
 use api::value::Read;
 use serde_json::Value;
 
 use super::namespace::Namespace;
 use super::state::has_condition;
+use crate::machine::Machine;
 use crate::model::{Facts, texts};
 use crate::names::name_of;
 
@@ -15,12 +18,26 @@ fn addresses(node: &Value) -> impl Iterator<Item = String> {
 }
 
 /// Also returns whether the node is on this machine.
-pub async fn survey(namespace: &Namespace, chosen: Option<String>) -> Result<(Facts, bool)> {
+pub async fn survey(
+    machine: &impl Machine,
+    namespace: &Namespace,
+    chosen: Option<String>,
+) -> Result<(Facts, bool)> {
     let mut settings = namespace.settings().await?.unwrap_or_default();
     let nodes = namespace.list_everywhere("Node").await?;
     let boot =
         std::fs::read_to_string("/proc/sys/kernel/random/boot_id").context("read this machine's boot ID")?;
-    let is_local = |node: &Value| node.text("status.nodeInfo.bootID") == boot.trim();
+    // A container has the boot ID of its host, but files of its own.
+    let is_local = |node: &Value| {
+        let has_address = || addresses(node).any(|address| UdpSocket::bind((address, 0)).is_ok());
+        node.text("status.nodeInfo.bootID") == boot.trim()
+            && (has_address() || machine.has_node(name_of(node)))
+    };
+
+    if chosen.is_some() && chosen != settings.node {
+        // Another node lacks the tags that were made on this one.
+        settings.pins.retain(|_, pinned| pinned.contains('@'));
+    }
 
     let node = match chosen.or(settings.node) {
         Some(name) => {

@@ -12,6 +12,7 @@ use super::state::{self, State, has_condition, revision};
 use super::{https, ps, volumes};
 use crate::model::{Plan, Site, Unit};
 use crate::names::{SERVICE_LABEL, annotation, id, label, name_of, object_name};
+use crate::pins;
 
 /// On a Job that still ran when `up` returned. It may be a server, so the next `up` restarts it if it has ended.
 const LEFT_RUNNING: &str = "compose.isopod.io/left-running";
@@ -206,7 +207,13 @@ impl Up<'_> {
         for secret in &unit.secrets {
             namespace.apply(secret).await?;
         }
-        let applied = namespace.apply(&unit.workload).await?;
+
+        let mut workload = unit.workload.clone();
+        if let Some(job) = live.as_ref().filter(|live| live["kind"] == "Job" && obsolete.is_none()) {
+            // It has the same image, perhaps by another name, which cannot be changed.
+            pins::set_image(&mut workload["spec"]["template"], pins::image_in(job.at("spec.template")));
+        }
+        let applied = namespace.apply(&workload).await?;
 
         // A StatefulSet does not replace a pod that is not ready, and a crashed container may wait minutes to restart.
         pods.retain(|pod| {

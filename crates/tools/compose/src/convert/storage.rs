@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::draft::{Draft, HELPER, add_step, push};
 use crate::model::{Claim, creates_source, is_engine_socket, scalar, texts};
-use crate::names::{EXTERNAL, PROJECT_LABEL, digest, image_of, object_name};
+use crate::names::{EXTERNAL, PROJECT_LABEL, claim_name, digest, image_of, object_name};
 
 /// Compose's volumes have no size, and `local-path` enforces this one on disks with project quotas.
 const CLAIM_SIZE: &str = "1Ti";
@@ -156,11 +156,10 @@ fn add_claim(draft: &mut Draft<'_>, target: &str, mount: &Value, definition: &Va
     let docker_name = definition["name"].as_str().map(str::to_owned);
     let name = match &docker_name {
         Some(name) => {
-            let within_project = name.strip_prefix(&format!("{}_", draft.project.text("name")));
-            if within_project.is_none() {
+            if !name.starts_with(&format!("{}_", draft.project.text("name"))) {
                 draft.note("volumes", format!("other projects that name {name} get a volume of their own. Share files by a bind mount"));
             }
-            object_name(within_project.unwrap_or(name))
+            claim_name(draft.project, name)
         }
         None => format!("{}-{}", object_name(mount.text("owner")), digest(target)),
     };

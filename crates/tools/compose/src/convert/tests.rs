@@ -180,3 +180,20 @@ fn a_new_image_or_secret_changes_the_pod() {
     assert_ne!(workload("1", "a"), workload("2", "a"));
     assert_ne!(workload("1", "a"), workload("1", "b"));
 }
+
+#[test]
+fn a_service_runs_its_pinned_image_and_a_new_pin_repeats_no_script() {
+    let services =
+        json!({"a": {"restart": "no", "volumes": [{"type": "volume", "source": "media", "target": "/m"}]}});
+    let mut facts = Facts::default();
+    facts.settings.pins.insert("app".into(), "app@sha256:1".into());
+    let pinned = plan_with(services.clone(), &facts);
+
+    let containers = pod(&pinned).list("initContainers").iter().chain(pod(&pinned).list("containers"));
+    let images: Vec<&str> = containers.map(|container| container.text("image")).collect();
+    assert_eq!(images, [compose_init::IMAGE, "app@sha256:1", "app@sha256:1"]);
+
+    let revision =
+        |plan: &Plan| plan.units[0].workload.at("spec.template.metadata.annotations")[REVISION].clone();
+    assert_eq!(revision(&pinned), revision(&plan(services)));
+}

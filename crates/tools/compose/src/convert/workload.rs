@@ -8,6 +8,7 @@ use super::draft::Draft;
 use super::process::health_timeout;
 use crate::model::{Unit, texts};
 use crate::names::{DEPENDS_ON, REVISION, SERVICE_LABEL, digest, object_name};
+use crate::pins;
 
 /// The commands of base images. What they run is up to their arguments.
 const INTERPRETERS: [&str; 6] = ["sh", "bash", "node", "bun", "python", "python3"];
@@ -48,8 +49,14 @@ pub fn finish(mut draft: Draft<'_>) {
     };
 
     let mut template = template(&mut draft);
-    // A Job cannot be changed, so all of its spec counts.
-    let inputs = json!([template, draft.secrets, draft.image.map(|image| &image.id), retries.map(|_| &spec)]);
+    let unpinned = template.clone();
+    if let Some(pinned) = draft.facts.settings.pins.get(pins::image_in(&unpinned)) {
+        pins::set_image(&mut template, pinned);
+    }
+
+    // A Job cannot be changed, so all of its spec counts. But another name for its image must not make it run again.
+    let counted = if retries.is_some() { &unpinned } else { &template };
+    let inputs = json!([counted, draft.secrets, draft.image.map(|image| &image.id), retries.map(|_| &spec)]);
     template["metadata"]["annotations"][REVISION] = json!(digest(&inputs.to_string()));
     spec["template"] = template;
 
