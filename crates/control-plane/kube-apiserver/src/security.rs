@@ -189,6 +189,7 @@ pub async fn build_with_keys(
     };
     let authenticators = Arc::new(authentication::Chain {
         trust,
+        objects: objects.clone(),
         rejections: Default::default(),
         legacy_tokens: Some(legacy_token::LegacyTokens::new(
             objects.clone(),

@@ -11,6 +11,7 @@ mod failover;
 mod member;
 pub mod published;
 mod rejoin;
+mod replaced;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -246,6 +247,7 @@ async fn serve(
         async move { member.follow(&node, &reader, &data_dir, &first, &end, shutdown).await }
     });
     tokio::spawn(end.clone().run_until_cancelled_owned(warn_of_skew(member.node.kube())));
+    tokio::spawn(end.clone().run_until_cancelled_owned(replaced::watch(member.node.kube(), end.clone())));
     if let Some(token) = token {
         tokio::spawn(end.clone().run_until_cancelled_owned(use_later(
             member.clone(),
@@ -341,6 +343,19 @@ async fn try_join(
     let node = node.map_err(Failure::Unavailable)?;
     let client = node.kube();
     let mut answer = tokio::time::timeout(SERVER_ANSWERS_WITHIN, settings(&client)).await;
+
+    if let Ok(Err(error)) = &answer
+        && let Some(why) = replaced::explain(error)
+    {
+        // A token that has stayed in the flags would take the name back whenever the other machine is off.
+        if !token.is_some_and(|token| rejoin::is_new(token, certificates)) {
+            return Err(Failure::Refused(why));
+        }
+        bootstrap(&servers, token, certificates).await?;
+        node.reload(&servers).await.map_err(Failure::Unavailable)?;
+        answer = tokio::time::timeout(SERVER_ANSWERS_WITHIN, settings(&client)).await;
+    }
+
     if let Some(token) = token {
         if !matches!(answer, Ok(Ok(_)))
             && rejoin::if_distrusted(&servers, token, certificates).await.map_err(Failure::Unavailable)?

@@ -23,6 +23,7 @@ mod maintenance;
 mod manifest_editions;
 mod manifests;
 mod membership_config;
+mod node_holders;
 mod node_objects;
 pub mod node_token;
 mod notifications;

@@ -9,6 +9,7 @@ use client::Client;
 use component::Supervisor;
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::api::{ListParams, Patch, PatchParams};
+use kube_apiserver::authentication::node_holder::Holder;
 use pki::Pki;
 use serde_json::json;
 use tokio::sync::{Notify, watch};
@@ -70,6 +71,9 @@ pub(super) async fn keep_role(admin: Client, name: String, shutdown: Cancellatio
     let (api, params) = (admin.all::<NodeObject>(), PatchParams::default());
     loop {
         if !unlabelled.values().is_empty() {
+            // An agent may have had the name before. A server's kubelet has no client certificate, and thus no key.
+            super::node_holders::record(&admin, &name, &Holder::since(jiff::Timestamp::now())).await;
+
             // kubeadm's value is empty and k3s' is `true`. The administrator's choice holds for further servers.
             let servers =
                 api.list(&ListParams::default().labels(ROLE)).await.context("list the servers' nodes")?;

@@ -151,6 +151,8 @@ pub fn a_machine_joins_with_a_token(cluster: &Cluster) {
     until("the node", || try_output(&mut cluster.kubectl_command(&["get", "node", NAME])).ok());
     cluster.kubectl(&format!("wait --timeout=120s --for=condition=Ready node/{NAME}"));
 
+    a_replaced_machine_returns_only_with_a_new_token(&mut joiner, &created);
+
     // A kubelet that not even its tunnel reaches is reported.
     let why = || {
         let mut why = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
@@ -160,6 +162,34 @@ pub fn a_machine_joins_with_a_token(cluster: &Cluster) {
     joiner.close_kubelet_port("lo");
     let answer = why().expect_err("the node counts as healthy");
     assert!(answer.contains("is unreachable"), "{answer}");
+}
+
+fn a_replaced_machine_returns_only_with_a_new_token(joiner: &mut Joiner<'_>, old_token: &str) {
+    let cluster = joiner.cluster;
+    let remove = |joiner: &mut Joiner<'_>| {
+        joiner.stop();
+        cluster.kubectl(&format!("delete node {NAME}"));
+    };
+    let join = |joiner: &mut Joiner<'_>| {
+        joiner.start(&["--token", &token(cluster, &["create", "--ttl", "10m"])]);
+        until("the node", || try_output(&mut cluster.kubectl_command(&["get", "node", NAME])).ok());
+    };
+
+    // With other keys, it is another machine.
+    let keys = joiner.directory.join("data/pki");
+    let old_keys = joiner.directory.join("old-keys");
+    remove(joiner);
+    std::fs::rename(&keys, &old_keys).expect("move the keys aside");
+    join(joiner);
+
+    remove(joiner);
+    std::fs::remove_dir_all(&keys).expect("delete the new keys");
+    std::fs::rename(&old_keys, &keys).expect("put the old keys back");
+    joiner.start(&["--token", old_token]);
+    until("the refusal", || joiner.log().contains("another machine joined as node").then_some(()));
+
+    joiner.stop();
+    join(joiner);
 }
 
 pub fn machines_that_may_not_join_log_why(cluster: &Cluster) {

@@ -36,6 +36,7 @@ mod service_account;
 mod tolerations;
 pub mod versions;
 pub mod webhooks;
+mod wireguard_keys;
 
 pub use configuration_file::PluginSettings;
 use std::future::ready;

@@ -3,7 +3,7 @@
 use apimachinery::status::Status;
 use serde_json::Value;
 
-use super::{Context, is_mirror_pod, items, pod_references, refuse};
+use super::{Context, is_mirror_pod, items, pod_references, refuse, wireguard_keys};
 use crate::authorization::node::node_name;
 use crate::interfaces::{AdmissionRequest, Operation, RequestInfo};
 
@@ -65,7 +65,7 @@ fn decide(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Resu
         ("", "pods", other) => {
             deny(format!("unexpected pod subresource {other:?}, only 'status' and 'eviction' are allowed"))
         }
-        ("", "nodes", _) => own_node(node, request),
+        ("", "nodes", _) => own_node(node, request).and_then(|()| own_wireguard_key(context, node, request)),
         ("", "persistentvolumeclaims", "status") if operation == Operation::Update => {
             claim_status(node, request)
         }
@@ -203,6 +203,18 @@ fn may_label(key: &str) -> bool {
     !is_kubernetes_domain(domain)
         || KUBELET_LABELS.contains(&key)
         || KUBELET_DOMAINS.iter().any(|d| within(d))
+}
+
+fn own_wireguard_key(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> {
+    let nodes =
+        || context.objects.list("", "nodes", None).iter().filter_map(|node| node.to_value().ok()).collect();
+
+    match wireguard_keys::owner(request.object, request.old_object, nodes) {
+        Some(other) => {
+            Err(refuse(request, format!("node {node:?} cannot announce the WireGuard key of node {other:?}")))
+        }
+        None => Ok(()),
+    }
 }
 
 fn own_node(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> {

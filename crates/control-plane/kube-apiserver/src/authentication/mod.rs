@@ -5,6 +5,7 @@ pub mod configuration;
 pub mod impersonation;
 pub mod jwt;
 pub mod legacy_token;
+pub mod node_holder;
 pub mod rejections;
 pub mod request_header;
 pub mod service_account;
@@ -28,7 +29,7 @@ use futures::FutureExt;
 use http::header::{AUTHORIZATION, SEC_WEBSOCKET_PROTOCOL};
 
 use crate::http::{request_info, websocket};
-use crate::interfaces::{Authenticator, Credentials, Notes, Recognized};
+use crate::interfaces::{Authenticator, Credentials, Notes, Objects, Recognized};
 use token_cache::{Outcome, TokenCache};
 use token_error::{TokenError, Unauthenticated};
 
@@ -37,6 +38,7 @@ const WEBSOCKET_TOKEN_PREFIX: &[u8] = b"base64url.bearer.authorization.k8s.io.";
 /// Tries each authenticator in turn; the first that recognizes the credentials decides.
 pub struct Chain {
     pub trust: Arc<ArcSwap<trust::Trust>>,
+    pub objects: Arc<dyn Objects>,
     pub rejections: rejections::Rejections,
     pub legacy_tokens: Option<legacy_token::LegacyTokens>,
     pub service_accounts: Option<Arc<service_account::ServiceAccounts>>,
@@ -49,6 +51,14 @@ pub struct Chain {
 }
 
 impl Chain {
+    fn unless_replaced(&self, user: UserInfo, chain: &[Vec<u8>]) -> Result<UserInfo, Status> {
+        let Some(refusal) = node_holder::refusal(&*self.objects, &user, chain) else {
+            return Ok(authenticated(user));
+        };
+        self.rejections.log("client certificate", &refusal.message);
+        Err(refusal)
+    }
+
     /// Returns a bearer token's user and the subset of `audiences` it is valid for, or why it was rejected.
     pub async fn authenticate_token(
         &self,
@@ -173,7 +183,7 @@ impl Authenticator for Chain {
                     Ok(user) if trust.is_revoked(&user) => {
                         format!("this certificate of {} is revoked", user.name)
                     }
-                    Ok(user) => return Ok(authenticated(user)),
+                    Ok(user) => return self.unless_replaced(user, credentials.peer_certificates),
                     Err(why) => why.to_string(),
                 };
                 self.rejections.log("client certificate", &why);
@@ -214,7 +224,7 @@ impl Authenticator for Chain {
                     .as_ref()
                     .is_some_and(|tokens| tokens.user_at(&token, &began).is_some())
         });
-        Recognized { certificate: trust.accepts_at(certificates, &began), token }
+        Recognized { certificate: trust.accepts_at(certificates, &began, &*self.objects), token }
     }
 
     fn has_own_token(&self, headers: &http::HeaderMap, user: &str) -> bool {

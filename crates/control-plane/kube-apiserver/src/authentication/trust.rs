@@ -5,9 +5,11 @@ use std::collections::{BTreeSet, HashMap};
 use apimachinery::clock::Clock;
 use apimachinery::user::{SYSTEM_MASTERS, UserInfo};
 
+use super::node_holder;
 use super::request_header::RequestHeader;
 use super::token_file::TokenFile;
 use super::x509::ClientCertificates;
+use crate::interfaces::Objects;
 
 pub use x509::CREDENTIAL_GROUP;
 
@@ -61,11 +63,12 @@ impl Trust {
             || self.request_header.as_ref().is_some_and(|proxies| proxies.is_proxy(chain))
     }
 
-    /// Like [`Trust::accepts`], with the chain's period of validity judged by `clock`.
-    pub fn accepts_at(&self, chain: &[Vec<u8>], clock: &Clock) -> bool {
+    /// Like [`Trust::accepts`], with the chain's period of validity judged by `clock`, and without replaced nodes.
+    pub fn accepts_at(&self, chain: &[Vec<u8>], clock: &Clock, objects: &dyn Objects) -> bool {
         let user = self.x509.as_ref().and_then(|x509| x509.user_at(chain, clock).ok());
-        user.is_some_and(|user| !self.is_revoked(&user))
-            || self.request_header.as_ref().is_some_and(|proxies| proxies.is_proxy_at(chain, clock))
+        user.is_some_and(|user| {
+            !self.is_revoked(&user) && node_holder::refusal(objects, &user, chain).is_none()
+        }) || self.request_header.as_ref().is_some_and(|proxies| proxies.is_proxy_at(chain, clock))
     }
 }
 

@@ -9,6 +9,7 @@ use apimachinery::user::UserInfo;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use jiff::Timestamp;
 use kube_apiserver::Body;
+use kube_apiserver::authentication::node_holder::{self, Holder};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::json;
 use tokio_util::task::AbortOnDropHandle;
@@ -39,6 +40,7 @@ impl Fixture {
         let data = tempfile::tempdir().unwrap();
         let cluster = cluster_on(engine(&data), |config| {
             config.security.client_ca = Some(ca.pem().into_bytes());
+            config.security.enable_admission_plugins.push("NodeRestriction".to_owned());
             config.kubelet.ca = Some(kubelet.authority.clone().into_bytes());
             config.clock = Clock::from_fn(move || match is_late.load(Ordering::SeqCst) {
                 true => "2101-01-01T00:00:00Z".parse().unwrap(),
@@ -148,4 +150,43 @@ async fn only_the_certificate_of_a_node_opens_a_tunnel() {
     assert_eq!(open(fixture.client("root", "system:masters"), &as_node).await, 403);
     assert_eq!(open(fixture.client("system:node:a", "system:masters"), &[]).await, 403);
     assert_eq!(open(client(&fixture.cluster.handle, Some(NODE)), &[]).await, 403);
+}
+
+#[tokio::test]
+async fn a_replaced_machine_loses_its_tunnel_and_is_told_why() {
+    let fixture = Fixture::start().await;
+    fixture.add_node("a", "127.0.0.2").await;
+    let _agent = fixture.start_agent("a");
+    fixture.expect_log("a", "the log").await;
+
+    let holder = Holder::since(Timestamp::now()).with_key(b"of the new machine");
+    let record = json!({"metadata": {"name": node_holder::record_name("a")}, "data": holder.to_data()});
+    fixture.cluster.add("/api/v1/namespaces/kube-system/configmaps", record).await;
+    fixture.expect_log("a", "has no tunnel").await;
+
+    let answer = fixture.client("system:node:a", "system:nodes").apiserver_version().await;
+    assert!(matches!(answer, Err(kube::Error::Api(status)) if status.reason == node_holder::REPLACED));
+    fixture.client("system:node:b", "system:nodes").apiserver_version().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_node_cannot_announce_the_wireguard_key_of_a_running_node() {
+    let fixture = Fixture::start().await;
+    let announcing =
+        |key: &str| json!({"flannel.alpha.coreos.com/backend-data": json!({"PublicKey": key}).to_string()});
+    for (name, ready) in [("a", "True"), ("running", "True"), ("silent", "Unknown")] {
+        let node = json!({"metadata": {"name": name, "annotations": announcing(name)},
+            "status": {"conditions": [{"type": "Ready", "status": ready}]}});
+        fixture.cluster.add("/api/v1/nodes", node).await;
+    }
+
+    let client = fixture.client("system:node:a", "system:nodes");
+    for path in ["/api/v1/nodes/a", "/api/v1/nodes/a/status"] {
+        for (key, code) in [("running", 403), (" running", 403), ("new", 200), ("silent", 200)] {
+            let patch = json!({"metadata": {"annotations": announcing(key)}}).to_string().into_bytes();
+            let request = http::Request::patch(path).header("content-type", "application/merge-patch+json");
+            let response = client.send(request.body(patch.into()).unwrap()).await.unwrap();
+            assert_eq!(response.status(), code, "{path} {key}");
+        }
+    }
 }

@@ -15,12 +15,14 @@ use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateS
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::PostParams;
+use kube_apiserver::authentication::node_holder::Holder;
 use membership::claims::{Claims, Subject};
 use membership::members;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 use x509::Request;
 
+use super::node_holders;
 use rules::{Decision, Wanted};
 pub use rules::{Reserved, server_names};
 
@@ -51,6 +53,8 @@ pub async fn run(
         let claims = claims.clone();
         async move {
             let Some(csr) = csr else { return Ok(None) };
+            node_holders::keep_renewal(&client, &csr).await?;
+
             let decision = decide(&client, &csr, reserved, &claims).await?;
             if let Decision::Wait(why) = &decision {
                 tracing::debug!(csr = key, "not approved automatically: {why}");
@@ -71,7 +75,10 @@ async fn carry_out(
     decision: Decision,
 ) -> kube::Result<()> {
     let (type_, reason, message) = match decision {
-        Decision::Approve(message) => ("Approved", "AutoApproved", message.to_owned()),
+        Decision::Approve(message) => {
+            record_join(client, &csr).await;
+            ("Approved", "AutoApproved", message.to_owned())
+        }
         Decision::Deny(message) => {
             let user = csr.spec.username.as_deref().unwrap_or_default();
             tracing::warn!(
@@ -99,6 +106,17 @@ async fn carry_out(
         // Deleted, or already handled by another server.
         Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => Ok(()),
         answer => answer.map(drop),
+    }
+}
+
+/// Comes before the approval, so that two machines never hold a name at once. The record has the time of the request,
+/// so that the late approval of an abandoned request does not refuse the certificate of a later one.
+async fn record_join(client: &Client, csr: &CertificateSigningRequest) {
+    if let Ok(request) = Request::parse(&csr.spec.request.0)
+        && let Some(Wanted::Join(node)) = rules::wanted(&csr.spec, &request)
+        && let Some(requested) = &csr.metadata.creation_timestamp
+    {
+        node_holders::record(client, node, &Holder::since(requested.0).with_key(&request.public_key)).await;
     }
 }
 

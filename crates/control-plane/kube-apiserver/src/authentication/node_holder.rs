@@ -1,0 +1,94 @@
+//! Refuses the certificates of a machine whose node name another machine has taken since.
+//!
+//! A record names the key with which the present machine joined, and the time. Certificates issued after that time count
+//! as its renewals, because the earlier machine can no longer ask for any. A list of all valid keys would instead lock
+//! out each node that has renewed since the snapshot from which a cluster is restored.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use apimachinery::status::Status;
+use apimachinery::user::UserInfo;
+use jiff::{SignedDuration, Timestamp};
+use serde::Deserialize;
+use sha2::{Digest as _, Sha256};
+use x509::Certificate;
+
+use crate::authorization::node::node_name;
+use crate::interfaces::Objects;
+
+/// The namespace of the ConfigMaps that hold the records.
+pub const NAMESPACE: &str = "kube-system";
+/// The reason in the answer to a machine that was replaced.
+pub const REPLACED: &str = "NodeReplaced";
+
+/// How long before the time of issue the certificates of Kubernetes' signers begin.
+const BACKDATE: SignedDuration = SignedDuration::from_mins(5);
+const NAME_MAX: usize = 253;
+
+/// The machine that holds a node's name.
+pub struct Holder {
+    joined: Timestamp,
+    /// Fingerprints of the keys that are valid whatever date their certificates have.
+    keys: BTreeSet<String>,
+}
+
+impl Holder {
+    pub fn since(joined: Timestamp) -> Holder {
+        Holder { joined, keys: BTreeSet::new() }
+    }
+
+    /// Adds a SubjectPublicKeyInfo.
+    pub fn with_key(mut self, public_key: &[u8]) -> Holder {
+        self.keys.insert(fingerprint(public_key));
+        self
+    }
+
+    /// Reads the data of a ConfigMap; `None` if that is no record.
+    pub fn from_data(data: &BTreeMap<String, String>) -> Option<Holder> {
+        let joined = data.get("joined")?.parse().ok()?;
+        let keys = data.get("keys")?.split_whitespace().map(str::to_owned).collect();
+        Some(Holder { joined, keys })
+    }
+
+    pub fn to_data(&self) -> BTreeMap<String, String> {
+        let keys: Vec<&str> = self.keys.iter().map(String::as_str).collect();
+        [("joined".to_owned(), format!("{:.0}", self.joined)), ("keys".to_owned(), keys.join(" "))].into()
+    }
+
+    pub fn owns(&self, certificate: &Certificate) -> bool {
+        self.joined.duration_since(certificate.not_before) <= BACKDATE
+            || self.keys.contains(&fingerprint(&certificate.public_key))
+    }
+}
+
+/// The name of the ConfigMap with a node's record.
+pub fn record_name(node: &str) -> String {
+    let name = format!("isopod-node-{node}");
+    if name.len() <= NAME_MAX { name } else { record_name(&fingerprint(node.as_bytes())) }
+}
+
+fn fingerprint(bytes: &[u8]) -> String {
+    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The answer to `user`, if its verified `chain` is that of a replaced machine.
+pub(super) fn refusal(objects: &dyn Objects, user: &UserInfo, chain: &[Vec<u8>]) -> Option<Status> {
+    #[derive(Deserialize)]
+    struct ConfigMap {
+        data: BTreeMap<String, String>,
+    }
+
+    let node = node_name(user)?;
+    let record = objects.get("", "configmaps", NAMESPACE, &record_name(node))?;
+    let record: ConfigMap = serde_json::from_slice(&record.body).ok()?;
+    let holder = Holder::from_data(&record.data)?;
+    if Certificate::parse(chain.first()?).is_ok_and(|certificate| holder.owns(&certificate)) {
+        return None;
+    }
+
+    let joined = holder.joined;
+    let message = format!(
+        "another machine joined as node {node} at {joined}, and replaced the holder of this certificate"
+    );
+    Some(Status { reason: REPLACED.into(), message, ..Status::unauthorized() })
+}

@@ -1,0 +1,96 @@
+//! Records which machine holds a node's name. [`node_holder`] describes how the API server uses the records.
+
+use client::Client;
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
+use kube_apiserver::authentication::node_holder::{self, Holder};
+use serde_json::json;
+use x509::Certificate;
+
+use crate::agent::certificates::NODE_SIGNER;
+
+/// Gives a name to `holder`. A failure does not stop the join: the admission webhook that fails the write may be waiting
+/// for this very node.
+pub async fn record(admin: &Client, node: &str, holder: &Holder) {
+    let name = node_holder::record_name(node);
+    let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": holder.to_data()});
+
+    let records = admin.namespaced::<ConfigMap>(node_holder::NAMESPACE);
+    if let Err(error) =
+        records.patch(&name, &PatchParams::apply("isopod").force(), &Patch::Apply(object)).await
+    {
+        tracing::warn!(node, %error, "failed to record a node's key, so earlier machines of that name keep their access");
+    }
+}
+
+/// Adds the key of a renewed certificate that a signer with a slow clock has dated before the node's join.
+pub async fn keep_renewal(admin: &Client, csr: &CertificateSigningRequest) -> kube::Result<()> {
+    let Some((node, certificate)) = renewal(csr) else { return Ok(()) };
+    let name = node_holder::record_name(node);
+    let records = admin.namespaced::<ConfigMap>(node_holder::NAMESPACE);
+    let Some(mut record) = records.get_opt(&name).await? else { return Ok(()) };
+    let Some(holder) = record.data.as_ref().and_then(Holder::from_data) else { return Ok(()) };
+
+    // The earlier machine's requests stay in the store for an hour.
+    let revision = |metadata: &ObjectMeta| metadata.resource_version.as_ref()?.parse::<u64>().ok();
+    if holder.owns(&certificate) || revision(&csr.metadata) < revision(&record.metadata) {
+        return Ok(());
+    }
+
+    record.data = Some(holder.with_key(&certificate.public_key).to_data());
+    records.replace(&name, &PostParams::default(), &record).await.map(drop)
+}
+
+/// The node that has requested a client certificate for itself, and that certificate once it is issued.
+fn renewal(csr: &CertificateSigningRequest) -> Option<(&str, Certificate)> {
+    let user = csr.spec.username.as_ref().filter(|_| csr.spec.signer_name == NODE_SIGNER)?;
+    let issued = csr.status.as_ref()?.certificate.as_ref()?;
+    let blocks = x509::pem::blocks(std::str::from_utf8(&issued.0).ok()?);
+    Some((user.strip_prefix("system:node:")?, Certificate::parse(&blocks.first()?.der).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::ByteString;
+
+    use super::*;
+    use crate::server::testing::TwoServers;
+
+    /// A request of node `n`, with a certificate that begins in `year`.
+    fn issued(year: i32, revision: u64) -> CertificateSigningRequest {
+        let mut params = rcgen::CertificateParams::default();
+        params.not_before = rcgen::date_time_ymd(year, 1, 1);
+        let pem = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
+
+        let csr = json!({"metadata": {"resourceVersion": revision.to_string()},
+            "spec": {"request": "", "signerName": NODE_SIGNER, "username": "system:node:n"},
+            "status": {"certificate": ByteString(pem.into_bytes())}});
+        serde_json::from_value(csr).unwrap()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_name_belongs_to_the_key_that_joined_last_and_to_its_renewals() {
+        let servers = TwoServers::start().await;
+        let admin = &servers.admin;
+        let is_valid = async |csr: &CertificateSigningRequest| {
+            let records = admin.namespaced::<ConfigMap>(node_holder::NAMESPACE);
+            let record = records.get(&node_holder::record_name("n")).await.unwrap();
+            Holder::from_data(&record.data.unwrap()).unwrap().owns(&renewal(csr).unwrap().1)
+        };
+
+        let [old, new] = [(); 2].map(|()| issued(2020, 1));
+        for csr in [&old, &new] {
+            let holder = Holder::since("2026-01-01T00:00:00Z".parse().unwrap());
+            record(admin, "n", &holder.with_key(&renewal(csr).unwrap().1.public_key)).await;
+        }
+        keep_renewal(admin, &old).await.unwrap();
+        assert!(!is_valid(&old).await);
+        assert!(is_valid(&issued(2027, 1)).await, "a restored store knows nothing of later renewals");
+
+        let misdated = issued(2020, u64::MAX);
+        keep_renewal(admin, &misdated).await.unwrap();
+        assert!(is_valid(&misdated).await);
+        assert!(is_valid(&new).await, "a node may lose power before it has saved its renewal");
+    }
+}
