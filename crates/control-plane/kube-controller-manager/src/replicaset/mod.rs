@@ -22,6 +22,7 @@ use crate::support::logging::some_names;
 use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slow_start};
 use crate::support::pod_view::PodView;
+use crate::support::rejections::Rejections;
 use crate::support::status::update_status_with_retry;
 use crate::support::{decoding, pacing, selectors};
 use kind::Replicated;
@@ -40,6 +41,7 @@ struct Controller<K> {
     pods: Informer<Pod>,
     queue: WorkQueue<String>,
     expectations: Expectations,
+    rejections: Rejections,
     statuses: OwnWrites,
     recorder: EventRecorder,
 }
@@ -55,6 +57,7 @@ async fn run<K: Replicated>(ctx: Context, workers_flag: &'static str) -> anyhow:
         pods,
         queue: ctx.queue("replicaset"),
         expectations: Expectations::default(),
+        rejections: Rejections::default(),
         statuses: OwnWrites::default(),
         ctx: ctx.clone(),
     });
@@ -92,6 +95,7 @@ impl<K: Replicated> Controller<K> {
         }
         if let Some(key) = &set {
             self.expectations.observe(key, delta);
+            self.rejections.observe(key, delta);
         }
         match set {
             Some(key) => self.queue.add(key),
@@ -114,6 +118,7 @@ impl<K: Replicated> Controller<K> {
             self.sets.get_key(key).and_then(|set| decoding::without_managed_fields(&self.sets, &set))
         else {
             self.expectations.forget(key);
+            self.rejections.forget(key);
             self.statuses.forget(key);
             return Ok(None);
         };
@@ -129,7 +134,9 @@ impl<K: Replicated> Controller<K> {
         let pods = plan::Pods::of(&set, &self.pods, &owned);
         let active = &pods.active;
 
-        let failure = match settled && !owner.deleting {
+        let lacks_pods = active.len() < usize::try_from(set.replicas()).unwrap_or_default();
+        let pause = self.rejections.remaining(key, set.meta().generation).filter(|_| lacks_pods);
+        let failure = match settled && !owner.deleting && pause.is_none() {
             true => self.manage(key, &set, &owner, active).await.err(),
             false => None,
         };
@@ -159,7 +166,7 @@ impl<K: Replicated> Controller<K> {
         }
         // Ready pods become available after `minReadySeconds` without any event.
         let waits = active.iter().filter_map(|p| p.available_in(min_ready_seconds, now));
-        let soon = waits.filter(|d| !d.is_zero()).map(|d| d + Duration::from_millis(10));
+        let soon = waits.filter(|d| !d.is_zero()).chain(pause).map(|d| d + Duration::from_millis(10));
         Ok(soon.chain((!self.expectations.satisfied(key, self.pods.revision())).then_some(RECHECK)).min())
     }
 

@@ -35,3 +35,17 @@ async fn no_pod_is_replaced_until_the_cache_has_reached_the_last_one_created() {
     status.accept().await;
     api.next(STATUS).await;
 }
+
+#[tokio::test]
+async fn a_rejected_pod_is_replaced_after_a_pause() {
+    let owner =
+        json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "s", "uid": "s", "controller": true});
+    let rejected = json!({"metadata": {"namespace": "n", "name": "p", "labels": {"a": "b"}, "ownerReferences": [owner]},
+        "status": {"phase": "Failed", "message": "Pod was rejected: no room"}});
+    let api = FakeApi::with(vec![("replicasets", set()), ("pods", rejected)]).await;
+
+    let began = std::time::Instant::now();
+    tokio::spawn(super::run_replica_sets(api.ctx.clone()));
+    api.accept_until(CREATE).await;
+    assert!(began.elapsed().as_secs() >= 1);
+}

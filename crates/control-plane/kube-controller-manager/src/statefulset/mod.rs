@@ -22,6 +22,7 @@ use crate::support::logging::some_names;
 use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pacing;
 use crate::support::pods;
+use crate::support::rejections::{Rejections, is_rejected};
 use crate::support::revisions;
 use crate::support::selectors;
 use crate::support::status::update_status_with_retry;
@@ -39,6 +40,7 @@ struct Controller {
     claims: Informer<PersistentVolumeClaim>,
     queue: WorkQueue<String>,
     expectations: Expectations,
+    rejections: Rejections,
     statuses: OwnWrites,
     /// The last change of the owners of any of a set's claims.
     claim_writes: OwnWrites,
@@ -53,6 +55,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         claims: ctx.client.informer(),
         queue: ctx.queue("statefulset"),
         expectations: Expectations::default(),
+        rejections: Rejections::default(),
         statuses: OwnWrites::default(),
         claim_writes: OwnWrites::default(),
         recorder: ctx.client.recorder("statefulset-controller", ""),
@@ -81,15 +84,18 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
 
 impl Controller {
     fn pod_changed(&self, delta: &Delta) {
-        // By name rather than by owner: a set also adopts such a pod, or waits for it to make room.
         let pod = delta.object();
+        if let Some(owner) = pod.attributes.controller().filter(|owner| *owner.kind == *"StatefulSet") {
+            let key = format!("{}/{}", pod.namespace(), owner.name);
+            self.rejections.observe(&key, delta);
+            self.queue.add(key);
+        }
+
+        // By name rather than by owner: a set also adopts such a pod, or waits for it to make room.
         if let Some(set) =
             pod.name().rsplit_once('-').and_then(|(set, _)| self.sets.get(pod.namespace(), set))
         {
             self.queue.add(set.key());
-        }
-        if let Some(owner) = pod.attributes.controller().filter(|owner| *owner.kind == *"StatefulSet") {
-            self.queue.add(format!("{}/{}", pod.namespace(), owner.name));
         }
     }
 
@@ -106,6 +112,7 @@ impl Controller {
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(set) = self.sets.get_key_typed(key) else {
             self.expectations.forget(key);
+            self.rejections.forget(key);
             self.statuses.forget(key);
             self.claim_writes.forget(key);
             return Ok(None);
@@ -173,6 +180,8 @@ impl Controller {
                 failure = Some(error);
             }
         }
+
+        let pause = self.rejections.remaining(key, set.metadata.generation);
         let mut undone = Vec::new();
         let mut failed_creations = 0;
         for step in plan.steps {
@@ -203,6 +212,8 @@ impl Controller {
                 {
                     continue;
                 }
+                // Meanwhile the pod shows why it was rejected.
+                Step::Delete(pod) if pause.is_some() && is_rejected(pod) => continue,
                 Step::Delete(pod) => self.delete(&set, &owner, pod).await,
                 Step::Label(pod) => self.label(&owner, pod).await,
                 Step::Claims(pod) => self.make_claims(&set, pod).await,
@@ -234,7 +245,7 @@ impl Controller {
         revisions::clean_up(&self.ctx, &owner, &history, limit, in_use).await?;
         let min_ready = spec.min_ready_seconds.unwrap_or(0);
         let waits = all.iter().filter_map(|p| pods::available_in(p, min_ready, now));
-        Ok(waits.filter(|d| !d.is_zero()).min().map(|d| d + Duration::from_millis(10)))
+        Ok(waits.filter(|d| !d.is_zero()).chain(pause).min().map(|d| d + Duration::from_millis(10)))
     }
 
     /// Returns whether the pod was created.

@@ -214,3 +214,17 @@ async fn a_pod_has_the_name_of_its_set_as_generate_name() {
     assert_eq!(created.body["metadata"]["name"], "db-0");
     assert_eq!(created.body["metadata"]["generateName"], "db-");
 }
+
+#[tokio::test]
+async fn a_rejected_pod_is_replaced_after_a_pause() {
+    let mut set = set();
+    set["spec"]["replicas"] = json!(1);
+    let mut rejected = pod("db-0", true);
+    rejected.1["status"] = json!({"phase": "Failed", "message": "Pod was rejected: no room"});
+    let api = FakeApi::with(vec![("statefulsets", set), rejected]).await;
+
+    let began = std::time::Instant::now();
+    tokio::spawn(super::run(api.ctx.clone()));
+    api.accept_until("DELETE /api/v1/namespaces/default/pods/db-0").await;
+    assert!(began.elapsed().as_secs() >= 1);
+}

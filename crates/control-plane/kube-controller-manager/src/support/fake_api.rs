@@ -118,6 +118,17 @@ impl FakeApi {
         }
     }
 
+    /// Accepts all requests that come before the one with this method and path.
+    pub(crate) async fn accept_until(&self, line: &str) {
+        loop {
+            let request = self.request().await;
+            if request.line == line {
+                return;
+            }
+            request.accept().await;
+        }
+    }
+
     pub(crate) async fn request(&self) -> Request {
         let accepted = tokio::time::timeout(PATIENCE, self.listener.accept()).await;
         let mut stream = BufReader::new(accepted.expect("the controller sent no request").unwrap().0);

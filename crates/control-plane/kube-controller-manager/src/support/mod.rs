@@ -16,6 +16,7 @@ pub(crate) mod pacing;
 pub(crate) mod pod_control;
 pub(crate) mod pod_view;
 pub(crate) mod pods;
+pub(crate) mod rejections;
 pub(crate) mod revisions;
 pub(crate) mod selectors;
 pub(crate) mod services;
