@@ -48,6 +48,11 @@ fn mappings(request: &Request) -> Result<Vec<PortMapping>, Error> {
     Ok(mappings)
 }
 
+/// Whether a mapping leads to the pod's address of a family. `0.0.0.0` and `::` each stand for one family alone.
+fn applies(mapping: &PortMapping, is_ipv4: bool) -> bool {
+    mapping.host_ip.parse::<IpAddr>().ok().is_none_or(|host| host.is_ipv4() == is_ipv4)
+}
+
 /// The transaction that publishes `mappings` of the pod at `pod`. `masquerade` is `snat` of the configuration: whether
 /// replies to this host's own loopback and to the pod itself find their way back.
 fn script(mappings: &[PortMapping], pod: IpAddr, owner: &str, masquerade: bool) -> String {
@@ -86,11 +91,10 @@ fn script(mappings: &[PortMapping], pod: IpAddr, owner: &str, masquerade: bool) 
             add rule ip {TABLE} input ip daddr {loopback} iifname != \"lo\" ct status & dnat == 0 ct state new drop"
         );
     }
-    for m in mappings {
+    for m in mappings.iter().filter(|m| applies(m, pod.is_ipv4())) {
         let (protocol, port, to) = (&m.protocol, m.host_port, m.container_port);
         let host: Option<IpAddr> = m.host_ip.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified());
         let _ = match host {
-            Some(ip) if ip.is_ipv4() != pod.is_ipv4() => continue,
             Some(ip) => writeln!(
                 out,
                 "add element {family} {TABLE} address-ports {{ {ip} . {protocol} . {port} comment \"{owner}\" : {pod} . {to} }}"
@@ -195,7 +199,7 @@ pub fn check(request: &Request) -> Result<(), Error> {
     let family = if v4 { "ip" } else { "ip6" };
     let table = nft::table(family, TABLE).doing(|| "failed to list host ports".into())?;
     let found = table.iter().flat_map(elements).filter(|e| e.comment == owner && e.set != "hairpin").count();
-    if found < mappings.len() {
+    if found < mappings.iter().filter(|m| applies(m, v4)).count() {
         return Err(Error::generic(format!("host ports of {} are not published", request.container_id)));
     }
     Ok(())
@@ -340,5 +344,16 @@ mod tests {
             stale_elements(&table, "ip", "t", &|o| o != "a"),
             "delete element ip t ports { tcp . 80 }\ndelete element ip t hairpin { 10.0.0.1 . 10.0.0.0/24 }\n"
         );
+    }
+
+    #[test]
+    fn an_unspecified_host_address_opens_only_its_own_family() {
+        for (host, want) in [("", [true, true]), ("0.0.0.0", [true, false]), ("::", [false, true])] {
+            let mappings =
+                mappings(&request(json!([{"hostPort": 8080, "containerPort": 80, "hostIP": host}]))).unwrap();
+            let is_open =
+                |pod: &str| script(&mappings, pod.parse().unwrap(), "o", true).contains("tcp . 8080");
+            assert_eq!(["10.244.0.5", "fd00::5"].map(is_open), want, "{host}");
+        }
     }
 }
