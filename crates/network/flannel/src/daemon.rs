@@ -22,6 +22,8 @@ use crate::{files, forwarding, pod_bridge};
 
 /// Debounce delay: adding or removing a link causes a burst of events.
 const DEBOUNCE: Duration = Duration::from_millis(200);
+/// How long a node waits for its Node before it uses its last lease, which the cluster may have changed since.
+const SERVER_ANSWERS_WITHIN: Duration = Duration::from_secs(10);
 
 /// Runs until `shutdown`. Devices, routes and rules stay in place so that pods keep their network; see
 /// [`crate::cleanup`].
@@ -38,10 +40,19 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
         }
         enqueue.add(delta.object().name().to_owned());
     });
-    tokio::select! {
-        () = shutdown.cancelled() => return Ok(()),
-        () = nodes.synced() => {}
+
+    let synced = async {
+        if tokio::time::timeout(SERVER_ANSWERS_WITHIN, nodes.synced()).await.is_err()
+            && let Err(error) = start_without_server(&config).await
+        {
+            tracing::warn!("failed to set up the pod network without a server: {error:#}");
+        }
+        nodes.synced().await;
+    };
+    if shutdown.run_until_cancelled(synced).await.is_none() {
+        return Ok(());
     }
+
     crate::launchers::install(&config)?;
     let mut links = Links::open();
     // Every new pod causes events here, which must not make the daemon check its routes to all nodes.
@@ -98,6 +109,26 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
         }
         queue.done(&name);
     }
+}
+
+/// Lets static pods start after a boot. There are no routes to the pods of other nodes yet.
+async fn start_without_server(config: &Config) -> anyhow::Result<()> {
+    let Some((leases, mtu)) = files::last_leases(config).filter(|_| !config.subnet_env.exists()) else {
+        return Ok(());
+    };
+
+    let mut netlink = Netlink::open().context("opening netlink")?;
+    for lease in &leases {
+        forwarding::enable(Family::of(lease.addr()), &mut netlink)?;
+    }
+    let mut rules = Rules::new(config.cluster_cidrs.clone(), config.ip_masq);
+    rules.apply(&leases).await.context("applying the masquerading rules")?;
+
+    crate::launchers::install(config)?;
+    files::write_subnet_env(config, &leases, mtu)?;
+    crate::conflist::write(config)?;
+    tracing::info!(?leases, "no server answers, so static pods use this node's last pod subnet");
+    Ok(())
 }
 
 /// The pod network of this node.

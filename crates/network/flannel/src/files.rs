@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use cni::{NETWORK, first_address};
@@ -34,7 +34,32 @@ pub fn write_subnet_env(config: &Config, leases: &[IpNet], mtu: u32) -> anyhow::
         content += &format!("{name}_NETWORK={network}\n{name}_SUBNET={gateway}/{}\n", lease.prefix_len());
     }
     content += &format!("FLANNEL_MTU={mtu}\nFLANNEL_IPMASQ={}\n", config.ip_masq);
-    write_if_changed(&config.subnet_env, &content)
+    write_if_changed(&config.subnet_env, &content)?;
+
+    // A full disk must not keep the network from starting.
+    if let Err(error) = write_if_changed(&lasting_copy(config), &content) {
+        tracing::warn!("failed to save the pod subnet for a boot without a server: {error:#}");
+    }
+    Ok(())
+}
+
+/// The copy of `subnet.env` that outlives a boot.
+fn lasting_copy(config: &Config) -> PathBuf {
+    config.cni_state_dir.join("last-subnet.env")
+}
+
+/// The leases and the MTU that the node had last, unless they are damaged or of another network.
+pub fn last_leases(config: &Config) -> Option<(Vec<IpNet>, u32)> {
+    let content = fs::read_to_string(lasting_copy(config)).ok()?;
+    let value = |name: &str| content.lines().find_map(|line| line.strip_prefix(name));
+    let mtu = value("FLANNEL_MTU=")?.parse().ok()?;
+
+    let leases: Vec<IpNet> = ["FLANNEL_SUBNET=", "FLANNEL_IPV6_SUBNET="]
+        .into_iter()
+        .filter_map(|name| Some(value(name)?.parse::<IpNet>().ok()?.trunc()))
+        .filter(|lease| config.cluster_cidrs.iter().any(|cluster| cluster.contains(lease)))
+        .collect();
+    (!leases.is_empty()).then_some((leases, mtu))
 }
 
 pub fn remove_all(config: &Config) -> anyhow::Result<()> {
@@ -45,7 +70,9 @@ pub fn remove_all(config: &Config) -> anyhow::Result<()> {
         _ => Ok(()),
     };
     conflist::remove(config)?;
-    gone(fs::remove_file(&config.subnet_env), &config.subnet_env)?;
+    for file in [&config.subnet_env, &lasting_copy(config)] {
+        gone(fs::remove_file(file), file)?;
+    }
     for dir in [config.cni_state_dir.join("networks").join(NETWORK), config.cni_state_dir.join("flannel")] {
         gone(fs::remove_dir_all(&dir), &dir)?;
     }
@@ -94,5 +121,19 @@ mod tests {
         assert!(!config.subnet_env.exists() && !at("net.d/10-flannel.conflist").exists());
         let left: Vec<_> = fs::read_dir(at("bin")).unwrap().map(|e| e.unwrap().file_name()).collect();
         assert_eq!(left, ["bridge"]);
+    }
+
+    #[test]
+    fn the_last_lease_outlives_a_boot_but_not_a_change_of_the_network() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = crate::testing::config_in(dir.path());
+        let leases = vec!["10.244.3.0/24".parse().unwrap()];
+        write_subnet_env(&config, &leases, 1450).unwrap();
+
+        fs::remove_file(&config.subnet_env).unwrap();
+        assert_eq!(last_leases(&config), Some((leases, 1450)));
+
+        config.cluster_cidrs = vec!["10.42.0.0/16".parse().unwrap()];
+        assert_eq!(last_leases(&config), None);
     }
 }
