@@ -68,7 +68,37 @@ pub async fn import_one(socket: &Path, archive: &Path) -> Result<Vec<String>> {
     images.extend(names(socket).await?.into_iter().filter(|name| !before.contains(name)));
     images.sort();
     images.dedup();
+
+    // Of an image that it has had before, containerd 2 prints no usable name, only that it was saved.
+    if images.is_empty() && !printed.contains("saved") {
+        bail!(
+            "{} has no image with a name, so no pod could use it. Save it with one, as in docker save NAME:TAG or \
+             buildah push IMAGE oci-archive:FILE:NAME:TAG",
+            archive.display()
+        );
+    }
+
+    for name in images.iter_mut().filter(|name| !name.contains('@')) {
+        *name = complete_name(socket, name).await?;
+    }
     Ok(images)
+}
+
+/// Renames `app:1` to `docker.io/library/app:1`, which is what a pod's `app:1` means. Returns the full name.
+async fn complete_name(socket: &Path, name: &str) -> Result<String> {
+    let full = kubelet::full_image_name(name)
+        .with_context(|| format!("no pod can use the image {name:?}, because that is not a valid name"))?;
+    if full == name {
+        return Ok(full);
+    }
+
+    let output =
+        ctr(socket)?.args(["images", "tag", "--force", name, &full]).output().await.context("run ctr")?;
+    if !output.status.success() {
+        bail!("rename {name} to {full}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    }
+    remove_name(socket, name).await?;
+    Ok(full)
 }
 
 /// The images that the runtime holds.
