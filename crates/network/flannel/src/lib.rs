@@ -28,3 +28,4 @@ pub use cleanup::{cleanup, is_set_up};
 pub use cni::{self, BRIDGE};
 pub use config::{Backend, Config, Flags, Tuning, WireguardSettings};
 pub use daemon::run;
+pub use host_firewall::{accept_link, forget_link};

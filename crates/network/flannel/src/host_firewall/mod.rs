@@ -29,20 +29,46 @@ pub fn is_ours(table: &str) -> bool {
 
 /// Puts the accept rules just before the firewall's defaults, and removes them from everywhere else.
 pub fn apply(cluster: &[IpNet]) -> io::Result<()> {
-    sync_tables(cluster, defaults::places)
+    sync_tables(Traffic::Pods(cluster), defaults::places)
 }
 
 /// Removes the accept rules from all chains.
 pub fn remove(cluster: &[IpNet]) -> io::Result<()> {
-    sync_tables(cluster, |_| BTreeSet::new())
+    sync_tables(Traffic::Pods(cluster), |_| BTreeSet::new())
+}
+
+/// Lets the host's firewall forward packets from and to the nodes behind an interface.
+pub fn accept_link(link: &str) -> io::Result<()> {
+    sync_tables(Traffic::Link(link), defaults::places)
+}
+
+/// Removes the rules of [`accept_link`].
+pub fn forget_link(link: &str) -> io::Result<()> {
+    sync_tables(Traffic::Link(link), |_| BTreeSet::new())
+}
+
+/// What has to pass the firewall. Each has a comment of its own, and leaves the others' rules alone.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Traffic<'a> {
+    Pods(&'a [IpNet]),
+    Link(&'a str),
+}
+
+impl Traffic<'_> {
+    fn comment(self) -> String {
+        match self {
+            Traffic::Pods(_) => COMMENT.to_owned(),
+            Traffic::Link(link) => format!("isopod: nodes behind {link}"),
+        }
+    }
 }
 
 /// Continues after a failure and returns the first: a firewall may own its tables exclusively.
-fn sync_tables(cluster: &[IpNet], places: fn(&[Chain]) -> BTreeSet<Place>) -> io::Result<()> {
+fn sync_tables(traffic: Traffic<'_>, places: fn(&[Chain]) -> BTreeSet<Place>) -> io::Result<()> {
     let listed = nft::json(&["list", "chains"])?;
     let tables: BTreeSet<Table<'_>> = listing::items(&listed, "chain")
         .filter(|chain| Hook::of(chain).is_some())
-        .map(|chain| Table { family: text(&chain["family"]), name: text(&chain["table"]), cluster })
+        .map(|chain| Table { family: text(&chain["family"]), name: text(&chain["table"]), traffic })
         .filter(|table| ["ip", "ip6", "inet"].contains(&table.family.as_str()) && !is_ours(&table.name))
         .collect();
 
@@ -56,12 +82,12 @@ fn sync_tables(cluster: &[IpNet], places: fn(&[Chain]) -> BTreeSet<Place>) -> io
     outcome
 }
 
-/// Another program's table, and the pod networks that have to pass it.
+/// Another program's table, and the traffic that has to pass it.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Table<'a> {
     family: String,
     name: String,
-    cluster: &'a [IpNet],
+    traffic: Traffic<'a>,
 }
 
 /// One of Isopod's rules in a chain.
@@ -108,7 +134,7 @@ impl Table<'_> {
         let mut statements = rule.conditions;
         statements.push(json!({"accept": null}));
         let mut new = json!({"family": self.family, "table": self.name, "chain": chain.name,
-            "expr": statements, "comment": COMMENT});
+            "expr": statements, "comment": self.traffic.comment()});
 
         let Some(next) = chain.rules.get(rule.index) else { return json!({"add": {"rule": new}}) };
         new["handle"] = next.handle.into();
@@ -130,13 +156,15 @@ impl Table<'_> {
 
     fn is_own(&self, rule: &Rule, chain: &str, position: usize) -> bool {
         match &rule.comment {
-            Comment::Text(comment) => comment == COMMENT,
+            Comment::Text(comment) => *comment == self.traffic.comment(),
             // iptables-save and iptables-restore, which distributions run at boot, turn our comment into a match.
             Comment::OfIptables if rule.action == Action::Accept => {
                 let native = || rule.conditions.iter().filter(|condition| condition.get("xt").is_none());
                 let mut ours = Hook::ALL.into_iter().flat_map(|hook| self.conditions(hook));
                 ours.any(|ours| native().eq(&ours))
-                    && self.as_iptables_lists(chain, position).is_none_or(|line| line.contains(COMMENT))
+                    && self
+                        .as_iptables_lists(chain, position)
+                        .is_none_or(|line| line.contains(&self.traffic.comment()))
             }
             _ => false,
         }
@@ -152,8 +180,17 @@ impl Table<'_> {
 
     /// The conditions of each accept rule for a hook: traffic from pods, to pods, and from pods to their node.
     fn conditions(&self, hook: Hook) -> Vec<Vec<Value>> {
+        let interface = |key: &str, name: &str| json!({"match": {"op": "==", "left": {"meta": {"key": key}}, "right": name}});
+        let cluster = match (self.traffic, hook) {
+            (Traffic::Pods(cluster), _) => cluster,
+            (Traffic::Link(link), Hook::Forward) => {
+                return vec![vec![interface("iifname", link)], vec![interface("oifname", link)]];
+            }
+            (Traffic::Link(_), _) => return Vec::new(),
+        };
+
         let mut rules = Vec::new();
-        for net in self.cluster {
+        for net in cluster {
             let protocol = if net.addr().is_ipv4() { "ip" } else { "ip6" };
             if self.family != "inet" && self.family != protocol {
                 continue;
@@ -163,10 +200,8 @@ impl Table<'_> {
                 json!({"match": {"op": "==", "left": {"payload": {"protocol": protocol, "field": field}},
                     "right": {"prefix": {"addr": net.network().to_string(), "len": net.prefix_len()}}}})
             };
-            let from_bridge =
-                json!({"match": {"op": "==", "left": {"meta": {"key": "iifname"}}, "right": BRIDGE}});
             match hook {
-                Hook::Input => rules.push(vec![from_bridge, address("saddr")]),
+                Hook::Input => rules.push(vec![interface("iifname", BRIDGE), address("saddr")]),
                 Hook::Forward => rules.extend([vec![address("saddr")], vec![address("daddr")]]),
                 Hook::Output => rules.push(vec![address("daddr")]),
             }

@@ -139,7 +139,8 @@ fn accept_rules_above_a_drop_are_moved_or_removed() {
 #[test]
 fn knows_its_rules_after_iptables_rewrote_them() {
     let cluster = cluster();
-    let table = Table { family: "ip".into(), name: "not-in-the-kernel".into(), cluster: &cluster };
+    let table =
+        Table { family: "ip".into(), name: "not-in-the-kernel".into(), traffic: Traffic::Pods(&cluster) };
     let from_pods = &table.conditions(Hook::Forward)[0][0];
 
     for (extra, count) in [
@@ -151,4 +152,26 @@ fn knows_its_rules_after_iptables_rewrote_them() {
         let listed = json!({"nftables": [{"chain": {"name": "FORWARD"}}, {"rule": rule}]});
         assert_eq!(table.take_own_rules(&mut listing::chains(&listed)[0]).len(), count, "{extra}");
     }
+}
+
+#[test]
+fn the_rules_for_a_link_come_and_go_beside_those_for_pods() {
+    if !privileged("the_rules_for_a_link_come_and_go_beside_those_for_pods") {
+        return;
+    }
+    Namespace::new().run(|| {
+        nft::apply(
+            "table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }",
+        )
+        .unwrap();
+        let count = |text: &str| nft::text("ip", "filter").unwrap().unwrap().matches(text).count();
+        for _ in 0..2 {
+            accept_link("iso1").unwrap();
+            apply(&["10.244.0.0/16".parse().unwrap()]).unwrap();
+        }
+        assert_eq!(count("\"iso1\" accept"), 2);
+
+        forget_link("iso1").unwrap();
+        assert_eq!((count("iso1"), count(COMMENT)), (0, 2));
+    });
 }
