@@ -33,9 +33,23 @@ const CONFIGURED: &[&str] = &[
     "logs",
     "log-level",
     "report",
+    "token",
+    "certificates",
+    "secrets-encrypt",
 ];
 /// Commands that may target another user's cluster. They ignore a configuration they have no permission to read.
-const CLIENT_COMMANDS: &[&str] = &["status", "kubeconfig", "kubectl", "ctr", "crictl", "logs", "log-level"];
+const CLIENT_COMMANDS: &[&str] = &[
+    "status",
+    "kubeconfig",
+    "kubectl",
+    "ctr",
+    "crictl",
+    "logs",
+    "log-level",
+    "token",
+    "certificates",
+    "secrets-encrypt",
+];
 
 /// Flags that destroy something or skip a question. No variable or file may set them.
 const DELIBERATE: &[&str] = &["purge", "force", "yes", "reset"];
@@ -436,6 +450,15 @@ mod tests {
             assert!(line.iter().any(|w| w == word), "{line:?}");
         }
         assert!(!line.iter().any(|w| w == "--run-dir=/run/isopod-blue"), "{line:?}");
+    }
+
+    #[test]
+    fn commands_for_credentials_follow_the_name_of_a_cluster() {
+        for [command, verb] in [["token", "rotate"], ["certificates", "check"], ["secrets-encrypt", "status"]]
+        {
+            let line = complete_line("", &["isopod", command, verb, "--name=blue"]).unwrap();
+            assert!(line.iter().any(|word| word == "--data-dir=/var/lib/isopod-blue"), "{line:?}");
+        }
     }
 
     #[test]

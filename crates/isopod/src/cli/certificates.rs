@@ -8,29 +8,7 @@ use pki::certificate;
 
 use crate::agent::certificates::Identity;
 use crate::host::output::print_line;
-use crate::host::run_dir::Record;
 use crate::server::credentials::{Key, Request, control};
-use crate::settings::{DATA_DIR, RUN_DIR};
-
-#[derive(Debug, clap::Args)]
-pub struct Flags {
-    /// The data directory of the server or agent
-    #[arg(long, global = true, default_value = DATA_DIR, env = "ISOPOD_DATA_DIR")]
-    data_dir: PathBuf,
-    /// The run directory, which names the data directory of a running server
-    #[arg(long, global = true, hide = true, default_value = RUN_DIR, env = "ISOPOD_RUN_DIR")]
-    run_dir: PathBuf,
-    /// Ignored; accepted so that all commands take the same directory flags
-    #[allow(dead_code, reason = "accepted, not needed")]
-    #[arg(long, global = true, hide = true)]
-    write_kubeconfig: Option<PathBuf>,
-}
-
-impl Flags {
-    pub fn data_dir(&self) -> PathBuf {
-        data_dir(&self.run_dir, &self.data_dir)
-    }
-}
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -80,25 +58,18 @@ impl Keys {
     }
 }
 
-pub async fn run(flags: &Flags, command: &Command) -> Result<()> {
-    let data_dir = flags.data_dir();
+pub async fn run(data_dir: &Path, command: &Command) -> Result<()> {
     let request = match command {
         Command::Check => return check(&files(&data_dir.join("pki"))?),
-        Command::Rotate(keys) if keys.chosen().is_empty() => return renew(&data_dir).await,
+        Command::Rotate(keys) if keys.chosen().is_empty() => return renew(data_dir).await,
         Command::Rotate(keys) => Request::Rotate { keys: keys.chosen() },
         Command::Revoke { keys, .. } if keys.chosen().is_empty() => {
             bail!("name what to revoke: --admin, --ca, --service-account-key, --front-proxy-ca or --store-ca")
         }
         Command::Revoke { keys, force } => Request::Revoke { keys: keys.chosen(), force: *force },
     };
-    print_line!("{}", control::send(&data_dir, &request).await?);
+    print_line!("{}", control::send(data_dir, &request).await?);
     Ok(())
-}
-
-/// The data directory that the user named, or else that of the running server.
-pub fn data_dir(run_dir: &Path, named: &Path) -> PathBuf {
-    let recorded = Record::read(run_dir).ok().flatten().filter(|_| named == Path::new(DATA_DIR));
-    recorded.map_or_else(|| named.to_owned(), |record| record.data_dir)
 }
 
 /// The certificates of a directory, in order.

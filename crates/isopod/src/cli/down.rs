@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use kubelet::runtime::drain::{Progress, drain};
 
 use crate::cli::local_cluster;
@@ -36,6 +36,8 @@ pub struct Options {
 pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, options: Options) -> Result<()> {
     let Options { purge, force, yes } = options;
     if let Some(plan) = local_cluster::Plan::find(flags) {
+        check_data_dir(flags, given, &plan.data_dir)?;
+        check_node_name(given, std::slice::from_ref(&plan.prefix))?;
         if purge {
             confirm_purge(&plan.data_dirs(), yes)?;
         }
@@ -43,19 +45,14 @@ pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, opt
     }
     let record = match Record::read(&flags.run_dir)? {
         Some(record) => {
-            let other = given.contains_key("data-dir") && record.data_dir != flags.data_dir;
-            if other {
-                bail!(
-                    "the cluster of the run directory {} keeps its data in {}, not in {}. Omit --data-dir, or pass the run directory \
-                     of the cluster you mean with --run-dir",
-                    flags.run_dir.display(),
-                    record.data_dir.display(),
-                    flags.data_dir.display()
-                );
-            }
+            check_data_dir(flags, given, &record.data_dir)?;
+            check_node_name(given, &own_names(record.node.as_ref(), &record.data_dir))?;
             Some(record)
         }
-        None => unrecorded(flags)?,
+        None => {
+            check_node_name(given, &own_names(None, &flags.data_dir))?;
+            unrecorded(flags)?
+        }
     };
     let data_dir = record.as_ref().map_or(&flags.data_dir, |record| &record.data_dir).clone();
     if purge {
@@ -91,6 +88,41 @@ pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, opt
         delete(&data_dir, &flags.run_dir, kubeconfig)?;
     }
     print_line!("the cluster is down");
+    Ok(())
+}
+
+fn check_data_dir(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, recorded: &Path) -> Result<()> {
+    let is_same =
+        flags.data_dir == recorded || flags.data_dir.canonicalize().is_ok_and(|real| real == recorded);
+    ensure!(
+        is_same || !given.contains_key("data-dir"),
+        "the cluster of the run directory {} keeps its data in {}, not in {}. Omit --data-dir, or pass the run directory \
+         of the cluster you mean with --run-dir",
+        flags.run_dir.display(),
+        recorded.display(),
+        flags.data_dir.display()
+    );
+    Ok(())
+}
+
+/// The names that this machine has in its cluster. After a reboot, and without a node, only its certificates tell.
+fn own_names(node: Option<&NodeRecord>, data_dir: &Path) -> Vec<String> {
+    if let Some(node) = node {
+        return vec![node.name.clone()];
+    }
+    let read = |file| std::fs::read_to_string(data_dir.join(file)).ok();
+    let certificate = ["pki/kubelet.crt", "pki/apiserver.crt"].into_iter().find_map(read);
+    certificate.map(|text| pki::certificate::dns_names(&text)).unwrap_or_default()
+}
+
+/// `down` takes the flags of `up`, among which `--node-name` looks like a way to choose a node.
+fn check_node_name(given: &BTreeMap<String, Vec<String>>, own: &[String]) -> Result<()> {
+    let Some(name) = given.get("node-name").and_then(|values| values.last()) else { return Ok(()) };
+    ensure!(
+        own.is_empty() || own.iter().any(|own| own.eq_ignore_ascii_case(name)),
+        "this machine was not started with --node-name {name}, so nothing was stopped or deleted. isopod down cannot \
+         choose a node: it acts on the machine that it runs on"
+    );
     Ok(())
 }
 
@@ -266,4 +298,25 @@ fn delete(data_dir: &Path, run_dir: &Path, kubeconfig: &Path) -> Result<()> {
         print_line!("{}", purge::describe_deleted(data_dir));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_purge_that_names_another_node_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let flags = crate::settings::flags_of(&format!(
+            "--data-dir {0}/data --run-dir {0}/run --write-kubeconfig {0}/kubeconfig",
+            directory.path().display()
+        ));
+        crate::node::kubelet_certificate(&pki::Pki::open(&flags.pki_dir()).unwrap(), "one", &[]).unwrap();
+        let naming = |name: &str| BTreeMap::from([("node-name".to_owned(), vec![name.to_owned()])]);
+
+        let error =
+            run(&flags, &naming("two"), Options { purge: true, force: true, yes: true }).await.unwrap_err();
+        assert!(error.to_string().contains("--node-name two"), "{error}");
+        check_node_name(&naming("one"), &own_names(None, &flags.data_dir)).unwrap();
+    }
 }

@@ -1,5 +1,6 @@
 //! `isopod kubeconfig`: prints and issues kubeconfigs, and merges this cluster's entries into the user's.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -41,7 +42,7 @@ pub struct Flags {
 
 const TTL: Duration = Duration::from_secs(90 * 24 * 3600);
 
-pub async fn run(place: &Place, flags: Flags) -> Result<()> {
+pub async fn run(place: &Place, given: &BTreeMap<String, Vec<String>>, flags: Flags) -> Result<()> {
     let Flags { merge, user, role, namespace, ttl, list, revoke } = flags;
     let request = match (merge, user.zip(role), list, revoke) {
         (false, None, false, None) => return crate::cli::tools::print_kubeconfig(place),
@@ -53,7 +54,7 @@ pub async fn run(place: &Place, flags: Flags) -> Result<()> {
         (false, None, false, Some(name)) => Request::RevokeUser { name },
         _ => bail!("choose one of --merge, --user, --list and --revoke"),
     };
-    let data_dir = crate::cli::certificates::data_dir(&place.run_dir, &place.data_dir);
+    let data_dir = crate::cli::selection::checked_data_dir(place, given)?;
     print_line!("{}", control::send(&data_dir, &request).await?);
     Ok(())
 }

@@ -55,7 +55,7 @@ fn ipv4() -> Vec<Family> {
 pub struct Plan {
     nodes: u8,
     /// The prefix of node names.
-    prefix: String,
+    pub prefix: String,
     /// Distinguishes this cluster's resources from those of other clusters on the host.
     id: String,
     /// The first three octets of the machines' addresses.
@@ -66,7 +66,7 @@ pub struct Plan {
     /// Load balancer address ranges within the machines' network. Older clusters without a pool use the node addresses.
     #[serde(default)]
     load_balancer_pool: Vec<String>,
-    data_dir: PathBuf,
+    pub data_dir: PathBuf,
     run_dir: PathBuf,
     cgroup_root: String,
 }
@@ -81,6 +81,12 @@ impl Plan {
         [run_dir, data_dir]
             .into_iter()
             .find_map(|d| serde_json::from_slice(&std::fs::read(d.join(FILE)).ok()?).ok())
+    }
+
+    /// As [`Plan::find_in`], but a data directory other than the default decides alone.
+    pub fn of_data(run_dir: &Path, data_dir: &Path) -> Option<Plan> {
+        let first = if data_dir == Path::new(settings::DATA_DIR) { run_dir } else { data_dir };
+        Plan::find_in(first, data_dir)
     }
 
     fn new(flags: &ServerFlags, nodes: u8) -> Result<Plan> {
@@ -303,6 +309,11 @@ pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
         }
     }
     make_machines(&plan, flags)?;
+    if let Err(error) = flannel::accept_link(&plan.host_link()) {
+        eprintln!(
+            "isopod: failed to add accept rules to the host's firewall, which may cut the nodes off: {error}"
+        );
+    }
     publish(&plan, &ports).context("publish the ports")?;
     print_line!("starting {} nodes (logs {}/nodes/*/isopod.log)", plan.nodes, plan.data_dir.display());
 
@@ -595,6 +606,9 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: crate::cli::down::Opt
         return Err(error);
     }
     let _ = run(ip(&["link", "delete", &plan.host_link()]));
+    if let Err(error) = flannel::forget_link(&plan.host_link()) {
+        eprintln!("isopod: failed to remove the nodes' accept rules from the host's firewall: {error}");
+    }
     publish(plan, &[])?;
     nft(&delete_table(plan, "ip"))?;
     if plan.has_ipv6() {

@@ -32,6 +32,7 @@ mod rehearsal;
 mod rejoin;
 mod report;
 mod secrets_encrypt;
+mod selection;
 mod servers;
 mod shared_registries;
 mod snapshot;
@@ -108,7 +109,7 @@ pub enum Command {
     /// Check, rotate or revoke certificates and keys
     Certificates {
         #[command(flatten)]
-        flags: certificates::Flags,
+        place: Place,
         #[command(subcommand)]
         command: certificates::Command,
     },
@@ -117,7 +118,7 @@ pub enum Command {
     /// Encrypt secrets in the store, and rotate their key
     SecretsEncrypt {
         #[command(flatten)]
-        flags: certificates::Flags,
+        place: Place,
         #[command(subcommand)]
         command: crate::server::secrets_encryption::Command,
     },
@@ -313,7 +314,17 @@ pub fn definition() -> clap::Command {
         definition = definition.mut_subcommand(name, |command| command.next_line_help(true));
     }
     // These flags are accepted before and after the subcommand.
-    for name in ["images", "snapshot", "backup", "volume", "server", "config"] {
+    for name in [
+        "images",
+        "snapshot",
+        "backup",
+        "volume",
+        "server",
+        "config",
+        "token",
+        "certificates",
+        "secrets-encrypt",
+    ] {
         definition = definition.mut_subcommand(name, |command| command.mut_args(|flag| flag.global(true)));
     }
     definition = component_line::extend_command(definition);
@@ -397,7 +408,13 @@ pub fn manual(directory: &std::path::Path) -> anyhow::Result<()> {
     Ok(clap_mangen::generate_to(definition(), directory)?)
 }
 
+/// Runs the command, which has also failed if its output was lost.
 pub async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
+    Box::pin(run(invocation)).await?;
+    crate::host::output::check_written()
+}
+
+async fn run(invocation: Invocation) -> anyhow::Result<()> {
     let Invocation { cli, flag_values, given, arguments } = invocation;
     match cli.command {
         Command::Up(flags) => up::run(&flags, &given, &arguments).await,
@@ -405,7 +422,7 @@ pub async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
         Command::Status(flags) => status::run(&flags).await,
         Command::Why(flags) => why::run(flags).await,
         Command::Images { flags, command } => images::run(&flags, command).await,
-        Command::Snapshot { flags, command } => snapshot::run(&flags, &command).await,
+        Command::Snapshot { flags, command } => snapshot::run(*flags, &command).await,
         Command::Backup { flags, command } => backup::run(*flags, given, command).await,
         Command::Volume { flags, command } => backup::run_volume(*flags, command).await,
         Command::Config { flags, command: ConfigCommand::Check } => {
@@ -416,7 +433,7 @@ pub async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
         Command::Logs { place, follow, tail } => tools::logs(&place, follow, tail),
         Command::LogLevel(flags) => log_level::run(flags).await,
         Command::Report(flags) => report::run(flags).await,
-        Command::Kubeconfig { place, flags } => kubeconfig::run(&place, flags).await,
+        Command::Kubeconfig { place, flags } => kubeconfig::run(&place, &given, flags).await,
         Command::Kubectl(tool) => tools::kubectl(&tool),
         Command::Ctr(tool) => tools::ctr(&tool),
         Command::Crictl(tool) => tools::crictl(&tool),
@@ -439,10 +456,14 @@ pub async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
         Command::Trash(flags) => trash::run(flags).await,
         Command::Component(component) => components::run(component, flag_values).await,
         Command::Agent(flags) => crate::agent::run(&flags).await,
-        Command::SecretsEncrypt { flags, command } => secrets_encrypt::run(&flags.data_dir(), command).await,
-        Command::Certificates { flags, command } => certificates::run(&flags, &command).await,
+        Command::SecretsEncrypt { place, command } => {
+            secrets_encrypt::run(&selection::checked_data_dir(&place, &given)?, command).await
+        }
+        Command::Certificates { place, command } => {
+            certificates::run(&selection::checked_data_dir(&place, &given)?, &command).await
+        }
         Command::PrivateCa(target) => private_ca::run(&target).await,
-        Command::Token { flags, command } => token::run(&flags, command).await,
+        Command::Token { flags, command } => token::run(&flags, &given, command).await,
         Command::Server { flags, command: Some(command) } => {
             servers::run(&flags, &command, &given, &arguments).await
         }

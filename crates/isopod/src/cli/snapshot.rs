@@ -8,6 +8,7 @@ use snapshots::{
     Bucket, Config, PATH, RestoreOptions, SCHEDULED, Saved, Scratch, Series, Snapshot, list, verify,
 };
 
+use crate::cli::local_cluster::Plan;
 use crate::cli::{rehearsal, status};
 use crate::host::output::print_line;
 use crate::host::run_dir;
@@ -61,7 +62,19 @@ impl Command {
     }
 }
 
-pub async fn run(flags: &ServerFlags, command: &Command) -> Result<()> {
+pub async fn run(mut flags: ServerFlags, command: &Command) -> Result<()> {
+    if let Some(plan) = Plan::of_data(&flags.run_dir, &flags.data_dir) {
+        ensure!(
+            !matches!(command, Command::Restore { rehearse: true, .. }),
+            "a cluster uses {}. Give the rehearsal a --run-dir, --data-dir and --write-kubeconfig of its own",
+            plan.data_dir.display()
+        );
+        flags.data_dir = plan.data_of(1);
+        flags.run_dir = plan.run_of(1);
+        flags.node_name = Some(plan.name(1));
+    }
+
+    let flags = &flags;
     let config = &snapshots_config(flags)?;
     let directory = config.directory();
     flags.snapshots.s3.source()?;
@@ -134,8 +147,17 @@ async fn restore(flags: &ServerFlags, config: &Config, file: &Path, options: Res
 }
 
 /// The server uploads only to its own bucket, so that no caller of the API can have the cluster's keys sent elsewhere.
-/// For another bucket, this process reads the file.
+/// For another bucket or directory, this process reads the file.
 async fn save(flags: &ServerFlags, config: &Config, name: &str) -> Result<()> {
+    if let Some(cluster) = &flags.name
+        && matches!(flags.write_kubeconfig.try_exists(), Ok(false))
+    {
+        bail!(
+            "there is no cluster named {cluster}. Unlike in k3s, --name chooses a cluster; to name the snapshot, run: \
+             isopod snapshot save {cluster}"
+        );
+    }
+
     let client = status::client(flags).await?;
     let body = serde_json::to_vec(&json!({"name": name}))?;
     let request =
@@ -160,6 +182,16 @@ async fn save(flags: &ServerFlags, config: &Config, name: &str) -> Result<()> {
     if let Some(copy) = &saved.uploaded {
         print_line!("{}", copy.display());
     }
+
+    if flags.snapshots.etcd_snapshot_dir.is_some() {
+        let directory = config.directory();
+        let copy = copy_into(&directory, path)
+            .with_context(|| format!("the snapshot was saved, but not copied to {}", directory.display()))?;
+        if let Some(copy) = copy {
+            print_line!("{}", copy.display());
+        }
+    }
+
     let only_here = "the snapshot was saved, but not uploaded";
     let bucket = Bucket::configured(config).await.context(only_here)?;
     if let Some(bucket) = bucket.filter(|bucket| Some(bucket.url()) != saved.bucket) {
@@ -170,6 +202,20 @@ async fn save(flags: &ServerFlags, config: &Config, name: &str) -> Result<()> {
         Some(why) => bail!("{only_here}: {why}. The server keeps trying"),
         None => Ok(()),
     }
+}
+
+/// Returns the path of the copy; `None` if the snapshot is in that directory already.
+fn copy_into(directory: &Path, snapshot: &Path) -> Result<Option<PathBuf>> {
+    let target = directory.join(snapshot.file_name().unwrap_or_default());
+    if target == snapshot || target.canonicalize().ok() == Some(snapshot.canonicalize()?) {
+        return Ok(None);
+    }
+
+    std::fs::create_dir_all(directory)?;
+    let mut copy = atomic_file::Replacement::begin(&target, 0o600)?;
+    std::io::copy(&mut std::fs::File::open(snapshot)?, &mut copy)?;
+    copy.commit()?;
+    Ok(Some(target))
 }
 
 fn show(snapshots: Vec<Snapshot>, place: &Path) {
@@ -235,4 +281,20 @@ async fn delete(config: &Config, directory: &Path, files: &[PathBuf]) -> Result<
         print_line!("deleted {}", path.display());
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_is_copied_into_a_directory_other_than_the_servers() {
+        let directory = tempfile::tempdir().unwrap();
+        let snapshot = directory.path().join("saved");
+        std::fs::write(&snapshot, "state").unwrap();
+        assert_eq!(copy_into(directory.path(), &snapshot).unwrap(), None);
+
+        copy_into(&directory.path().join("usb"), &snapshot).unwrap();
+        assert_eq!(std::fs::read(directory.path().join("usb/saved")).unwrap(), b"state");
+    }
 }

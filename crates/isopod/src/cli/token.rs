@@ -1,6 +1,7 @@
 //! `isopod token`: creates, lists, deletes and rotates the tokens with which machines join.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -11,28 +12,28 @@ use kube::api::DeleteParams;
 use membership::join_token::{pinned, split};
 
 use crate::agent::published::{AUTHORITIES_ANNOTATION, SERVER_ANNOTATION, SETTINGS};
+use crate::cli::selection;
 use crate::host::output::{self, print_line};
 use crate::server::credentials::{Request, control};
 use crate::server::node_token::{NAME_PREFIX, NAMESPACE, all, create, field, random};
-use crate::settings::{DATA_DIR, RUN_DIR};
+use crate::settings::Place;
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
-    /// The administrator's kubeconfig, as `isopod server` writes it
-    #[arg(
-        long,
-        alias = "write-kubeconfig",
-        global = true,
-        default_value = "/etc/isopod/kubeconfig.yaml",
-        env = "KUBECONFIG"
-    )]
-    kubeconfig: PathBuf,
-    /// The server's data directory, for rotate
-    #[arg(long, global = true, default_value = DATA_DIR, env = "ISOPOD_DATA_DIR")]
-    data_dir: PathBuf,
-    /// The run directory, which names the data directory of a running server
-    #[arg(long, global = true, hide = true, default_value = RUN_DIR, env = "ISOPOD_RUN_DIR")]
-    run_dir: PathBuf,
+    /// An administrator's kubeconfig [default: $KUBECONFIG, unless --name or --write-kubeconfig is set]
+    #[arg(long)]
+    kubeconfig: Option<PathBuf>,
+    #[command(flatten)]
+    place: Place,
+}
+
+impl Flags {
+    /// The kubeconfig that the user has chosen instead of that of `place`.
+    fn chosen_kubeconfig(&self, given: &BTreeMap<String, Vec<String>>) -> Option<PathBuf> {
+        let has_place = given.contains_key("name") || given.contains_key("write-kubeconfig");
+        let inherited = std::env::var_os("KUBECONFIG").filter(|path| !path.is_empty() && !has_place);
+        self.kubeconfig.clone().or(inherited.map(PathBuf::from))
+    }
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -98,8 +99,7 @@ pub fn lifetime(text: &str) -> Result<Duration, String> {
     }
 }
 
-async fn connect(flags: &Flags) -> Result<kube::Client> {
-    let path = &flags.kubeconfig;
+async fn connect(path: &Path) -> Result<kube::Client> {
     let kubeconfig = client::kubeconfig::read(path).with_context(|| {
         format!("read {}; run this on a server, or pass its kubeconfig with --kubeconfig", path.display())
     })?;
@@ -107,7 +107,10 @@ async fn connect(flags: &Flags) -> Result<kube::Client> {
     Ok(client::connect(config)?)
 }
 
-pub async fn run(flags: &Flags, command: Command) -> Result<()> {
+pub async fn run(flags: &Flags, given: &BTreeMap<String, Vec<String>>, command: Command) -> Result<()> {
+    let chosen = flags.chosen_kubeconfig(given);
+    let kubeconfig = chosen.as_ref().unwrap_or(&flags.place.write_kubeconfig);
+
     match command {
         Command::Create { token, ttl, description, print_join_command } => {
             let (id, secret) = match token.as_deref().map(|t| (t, split(t))) {
@@ -119,7 +122,7 @@ pub async fn run(flags: &Flags, command: Command) -> Result<()> {
                     )
                 }
             };
-            let client = connect(flags).await?;
+            let client = connect(kubeconfig).await?;
             let (server, ca) = reach(&client).await?;
             create(&client, &id, &secret, ttl, &description).await?;
             let token = pinned(&ca, &id, &secret);
@@ -129,16 +132,21 @@ pub async fn run(flags: &Flags, command: Command) -> Result<()> {
             }
             Ok(())
         }
-        Command::List => list(&connect(flags).await?).await,
+        Command::List => list(&connect(kubeconfig).await?).await,
         Command::Delete { tokens } => {
-            let client = connect(flags).await?;
+            let client = connect(kubeconfig).await?;
             for token in tokens {
                 delete(&client, &token).await?;
             }
             Ok(())
         }
         Command::Rotate { new_token, token } => {
-            let data_dir = crate::cli::certificates::data_dir(&flags.run_dir, &flags.data_dir);
+            let data_dir = selection::checked_data_dir(&flags.place, given)?;
+            // A directory overrides the variable KUBECONFIG, but not the flag.
+            if flags.kubeconfig.is_some() || (chosen.is_some() && !selection::names_cluster(given)) {
+                selection::check_kubeconfig(kubeconfig, &data_dir)?;
+            }
+
             if let Some(token) = token {
                 membership::token::check(&data_dir, &token)?;
             }

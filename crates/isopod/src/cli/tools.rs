@@ -6,6 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
+use crate::cli::local_cluster::Plan;
 use crate::cli::{Tool, kubectl_version};
 use crate::host::process::find_program;
 use crate::host::run_dir::Record;
@@ -98,7 +99,8 @@ pub fn logs(place: &Place, follow: bool, tail: Option<u64>) -> Result<()> {
         return run(command);
     }
     let recorded = Some(record.data_dir).filter(|directory| !directory.as_os_str().is_empty());
-    let file = recorded.unwrap_or_else(|| place.data_dir.clone()).join("isopod.log");
+    let of_first_node = Plan::of_data(&place.run_dir, &place.data_dir).map(|plan| plan.data_of(1));
+    let file = of_first_node.or(recorded).unwrap_or_else(|| place.data_dir.clone()).join("isopod.log");
     std::fs::File::open(&file).with_context(|| format!("read {}", file.display()))?;
     let mut command = program("tail", "coreutils")?;
     command.arg(tail.map_or("--lines=+1".into(), |lines| format!("--lines={lines}")));

@@ -1,11 +1,26 @@
 //! Output that tolerates a closed stdout: `isopod status | head -1` must neither fail nor leave work half done.
 
-use std::io::Write;
+use std::io::{self, ErrorKind, Write};
+use std::sync::OnceLock;
+
+/// The first failure to write, other than to a pipe whose reader has left.
+static FAILURE: OnceLock<io::Error> = OnceLock::new();
 
 pub fn write(text: std::fmt::Arguments<'_>) {
-    let mut out = std::io::stdout().lock();
-    // There is no reader left to report a failure to.
-    let _ = out.write_fmt(text).and_then(|()| out.flush());
+    let mut out = io::stdout().lock();
+    if let Err(error) = out.write_fmt(text).and_then(|()| out.flush())
+        && error.kind() != ErrorKind::BrokenPipe
+    {
+        FAILURE.get_or_init(|| error);
+    }
+}
+
+/// Fails if some output was lost, for example on a full disk.
+pub fn check_written() -> anyhow::Result<()> {
+    match FAILURE.get() {
+        Some(error) => anyhow::bail!("the command has run, but its output could not be written: {error}"),
+        None => Ok(()),
+    }
 }
 
 /// Prints a line.

@@ -61,8 +61,22 @@ pub fn reach_the_runtime_and_the_cluster(cluster: &Cluster) {
     let status = isopod(&["status", &run_dir]);
     assert!(status.contains(&format!("at https://{}:6443", cluster.machine.address)), "{status}");
 
-    // An image that arrives in the directory of archives.
+    // Output that is lost fails the command.
+    let full_disk = std::fs::File::create("/dev/full").expect("open /dev/full");
+    let mut kubeconfig = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+    let lost = kubeconfig.args(["kubeconfig", &run_dir]).stdout(full_disk).output().expect("run isopod");
+    assert!(!lost.status.success());
+
+    // A short name in an archive becomes the one that a pod means by it.
     let name = "isopod.local/examples/busybox:1";
+    let short = cluster.directory.join("short.tar").display().to_string();
+    isopod(&["ctr", &run_dir, "images", "tag", name, "short:1"]);
+    isopod(&["ctr", &run_dir, "images", "export", &short, "short:1"]);
+    isopod(&["ctr", &run_dir, "images", "remove", "short:1"]);
+    assert!(isopod(&["images", "import", &run_dir, &short]).contains("imported docker.io/library/short:1"));
+    isopod(&["ctr", &run_dir, "images", "remove", "docker.io/library/short:1"]);
+
+    // An image that arrives in the directory of archives.
     output(
         cluster
             .machine
