@@ -9,6 +9,7 @@ mod server;
 mod settings;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use host::{allocator, heap, limits, panics, progress, restart};
 use tracing::level_filters::LevelFilter;
@@ -20,6 +21,8 @@ static ALLOCATOR: allocator::Heap = allocator::Heap;
 /// Worker threads: as many as there are cores, but few enough to stay small on a large machine.
 const WORKERS_MIN: usize = 2;
 const WORKERS_MAX: usize = 8;
+/// How long the exit waits for blocking work. A thread that has called into a dead mount never returns.
+const THREADS_END_WITHIN: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
     let origin = restart::Origin::capture();
@@ -63,12 +66,14 @@ fn main() -> ExitCode {
     let outcome = match runtime {
         Ok(runtime) => {
             runtime.spawn(host::watchdog::run());
-            runtime.block_on(async {
+            let outcome = runtime.block_on(async {
                 if let Some(relay) = relay {
                     relay.start()?;
                 }
                 Box::pin(cli::dispatch(invocation)).await
-            })
+            });
+            runtime.shutdown_timeout(THREADS_END_WITHIN);
+            outcome
         }
         Err(error) => Err(anyhow::Error::new(error).context("start the async runtime")),
     };

@@ -30,8 +30,19 @@ pub fn unmount_below(directories: &[PathBuf]) -> Result<Vec<PathBuf>> {
         }
     }
     let is_shared = |path: &Path| shared.iter().any(|outer| path.starts_with(outer));
-    let stays = |path: &PathBuf| is_shared(path) || umount2(path, MntFlags::MNT_DETACH).is_err();
+    let stays = |path: &PathBuf| is_shared(path) || !detach(path);
     Ok(mounts.into_iter().rev().filter(stays).collect())
+}
+
+/// Returns whether the mount is gone. The last unmount of a file system takes effect at once, and then waits for the storage.
+fn detach(path: &Path) -> bool {
+    match kubelet::bounded::call_once(path, |path| Ok(umount2(path, MntFlags::MNT_DETACH)?)) {
+        Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {
+            tracing::warn!(%error, "stopped waiting for an unmount; cached writes may not have reached the storage");
+            mounts().is_ok_and(|mounts| mounts.iter().all(|mount| mount != path))
+        }
+        outcome => outcome.is_ok(),
+    }
 }
 
 /// All mount points.

@@ -149,6 +149,11 @@ const WITH_BUSYBOX: &[Scenario] = &[
     ("pods_are_limited_by_cgroups", pods::are_limited_by_cgroups),
     ("resizes_wait_for_room_and_free_it", resizing::resizes_wait_for_room_and_free_it),
     ("unschedulable_pods_say_why", pods::unschedulable_pods_say_why),
+    ("volumes_an_images_volume_hides_no_claim", volumes::an_images_volume_hides_no_claim),
+    (
+        "volumes_a_dead_mount_is_named_and_blocks_no_restart",
+        volumes::a_dead_mount_is_named_and_blocks_no_restart,
+    ),
     ("claims_get_volumes_on_their_pods_node", workloads::claims_get_volumes_on_their_pods_node),
     ("autoscalers_follow_the_load", workloads::autoscalers_follow_the_load),
     ("plugins_give_devices_to_containers", devices::plugins_give_devices_to_containers),

@@ -11,6 +11,7 @@ mod archive;
 pub mod awaited;
 pub mod client;
 mod freezer;
+mod local;
 mod pack;
 mod priority;
 pub mod process;
@@ -27,6 +28,7 @@ mod users;
 pub mod worker;
 
 pub use archive::check_archive;
+pub use local::copy_directory;
 pub use protocol::{Images, PROTOCOL, Placed, Report, STALLED};
 pub use room::Reserve;
 pub use service::{Node, clean_up, serve};

@@ -52,7 +52,7 @@ fn split(path: &[u8]) -> io::Result<(&[u8], &[u8])> {
 }
 
 /// Fails if the name exists. Returns a regular file, open for writing.
-fn create(tree: &Tree, entry: &Entry) -> io::Result<Option<File>> {
+pub fn create(tree: &Tree, entry: &Entry) -> io::Result<Option<File>> {
     let (parent, name) = split(&entry.path)?;
     let parent = tree.resolve(parent)?;
     match &entry.kind {
@@ -81,7 +81,7 @@ fn fill(file: &File, layout: &Layout, input: &mut impl Read, buffer: &mut [u8]) 
     archive::skip_padding(input, layout.stored_bytes())
 }
 
-fn set_metadata(tree: &Tree, entry: &Entry) -> io::Result<()> {
+pub fn set_metadata(tree: &Tree, entry: &Entry) -> io::Result<()> {
     let set = || {
         let handle = tree.resolve(&entry.path)?;
         // For a symbolic link, this path ends at the link and does not lead on to its target.

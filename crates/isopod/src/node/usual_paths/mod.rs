@@ -1,6 +1,6 @@
 //! Gives the machine's own node the paths that add-ons expect, where no other program has them.
 //!
-//! `/var/lib/kubelet` becomes a link to the kubelet's directory. The CNI directories are linked the other way, from the
+//! `/var/lib/kubelet` becomes a link to the kubelet's [`host_view`]. The CNI directories are linked the other way, from the
 //! data directory: other programs install files there too, which a purge must not reach.
 
 #[cfg(test)]
@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use flannel::{conflist, launchers};
 use kubelet::files::{entries, is_same_file};
+use kubelet::host_view;
 use nix::sys::statvfs::{FsFlags, statvfs};
 use serde::{Deserialize, Serialize};
 
@@ -132,13 +133,21 @@ impl UsualPaths {
             return self.unlink_kubelet_dir();
         }
         kubelet::files::make_private(root)?;
-        if is_same_file(root, &self.kubelet_dir) {
-            return Ok(());
+        let view = host_view::path(root);
+        if is_same_file(&view, &self.kubelet_dir) {
+            return Ok(host_view::create(root)?);
         }
 
-        // The kubelet's directory may have moved.
+        // The kubelet's directory may have moved, and earlier releases linked to the directory itself.
         self.unlink_kubelet_dir()?;
         self.remove_abandoned_link()?;
+        if is_same_file(root, &self.kubelet_dir) {
+            tracing::warn!(
+                "{KUBELET_DIR} leads straight to {}, so deleting its content would empty mounted volumes. Remove that link or mount, and Isopod creates a safe one",
+                root.display()
+            );
+            return Ok(());
+        }
         if self.kubelet_dir.symlink_metadata().is_ok() {
             tracing::info!(
                 "{KUBELET_DIR} is taken: storage drivers that mount on the host need {}",
@@ -147,10 +156,11 @@ impl UsualPaths {
             return Ok(());
         }
 
+        host_view::create(root)?;
         // A relative link also works in a container that has the host's files below /host.
-        let root = root.canonicalize()?;
+        let view = view.canonicalize()?;
         let parent = self.kubelet_dir.parent().unwrap_or(Path::new("/")).canonicalize()?;
-        let target = root.strip_prefix(parent).unwrap_or(&root);
+        let target = view.strip_prefix(parent).unwrap_or(&view);
         self.record(|created| created.kubelet_link = Some(target.to_owned()))?;
         kubelet::files::remove_tree(&self.link_mark())?;
         symlink(target, self.link_mark())?;
@@ -276,7 +286,11 @@ impl UsualPaths {
         let context = || format!("read {}", path.display());
         match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Created::default()),
-            text => serde_json::from_slice(&text.with_context(context)?).with_context(context),
+            text => Ok(serde_json::from_slice(&text.with_context(context)?).unwrap_or_else(|error| {
+                tracing::warn!(path = %path.display(), %error, "ignoring a damaged record of the paths that Isopod created");
+                let kubelet_link = fs::read_link(self.link_mark()).ok().filter(|_| self.is_default);
+                Created { kubelet_link, ..Created::default() }
+            })),
         }
     }
 

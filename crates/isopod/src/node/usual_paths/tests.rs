@@ -59,7 +59,7 @@ fn an_existing_node_gets_free_paths_and_a_purge_leaves_nothing() {
     let machine = Machine::new();
     machine.start_flannel();
     assert!(machine.take() && machine.take());
-    assert_eq!(fs::read_link(machine.at("lib/kubelet")).unwrap(), Path::new("isopod/kubelet"));
+    assert_eq!(fs::read_link(machine.at("lib/kubelet")).unwrap(), Path::new("isopod/kubelet/host-view"));
     for path in ["opt/cni/bin/flannel", "etc/cni/net.d/10-flannel.conflist", "lib/isopod/cni/bin/flannel"] {
         assert!(machine.at(path).is_file(), "{path}");
     }
@@ -121,7 +121,7 @@ fn only_a_recorded_link_follows_a_moved_data_directory() {
     machine
         .write("lib/isopod/cni/host-paths.json", r#"{"kubeletLink":"/old/kubelet","directories":["/old"]}"#);
     machine.take();
-    assert!(is_link_to(&machine.at("lib/kubelet"), Path::new("isopod/kubelet")));
+    assert!(is_link_to(&machine.at("lib/kubelet"), Path::new("isopod/kubelet/host-view")));
     assert!(machine.paths.created().unwrap().directories.contains(Path::new("/old")));
 }
 
@@ -139,15 +139,15 @@ fn another_cluster_does_not_keep_the_paths_from_the_default_one() {
     let machine = Machine::new();
     let leads_to = |target: &str| is_link_to(&machine.at("lib/kubelet"), Path::new(target));
     let trial = machine.start_other_cluster("lib/trial");
-    assert!(leads_to("trial/kubelet"));
+    assert!(leads_to("trial/kubelet/host-view"));
     assert!(!machine.at("opt").exists() && !machine.at("etc").exists());
 
     assert!(machine.take());
-    assert!(leads_to("isopod/kubelet"));
+    assert!(leads_to("isopod/kubelet/host-view"));
 
     trial.purge().unwrap();
     machine.start_other_cluster("lib/trial");
-    assert!(leads_to("isopod/kubelet"));
+    assert!(leads_to("isopod/kubelet/host-view"));
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn the_link_of_a_deleted_cluster_is_replaced() {
     fs::remove_dir_all(machine.at("lib/first")).unwrap();
 
     machine.start_other_cluster("lib/second");
-    assert!(is_link_to(&machine.at("lib/kubelet"), Path::new("second/kubelet")));
+    assert!(is_link_to(&machine.at("lib/kubelet"), Path::new("second/kubelet/host-view")));
 }
 
 #[test]
@@ -173,5 +173,22 @@ fn a_start_restores_the_paths_that_another_programs_uninstaller_deleted() {
     machine.start_flannel();
     for path in ["lib/kubelet", "opt/cni/bin/flannel", "etc/cni/net.d/10-flannel.conflist"] {
         assert!(machine.at(path).exists(), "{path}");
+    }
+}
+
+#[test]
+fn an_upgrade_takes_the_claims_of_running_pods_out_of_the_links_reach() {
+    for record in [r#"{"kubeletLink":"isopod/kubelet"}"#, ""] {
+        let machine = Machine::new();
+        let file = "lib/isopod/kubelet/pods/u/volumes/kubernetes.io~local-volume/pv/table";
+        machine.write(file, "rows");
+        machine.write("lib/isopod/cni/host-paths.json", record);
+        for link in ["lib/kubelet", "lib/.isopod-kubelet"] {
+            symlink("isopod/kubelet", machine.at(link)).unwrap();
+        }
+
+        machine.take();
+        fs::remove_dir_all(machine.at("lib/kubelet/pods/u")).unwrap();
+        assert!(machine.at(file).exists());
     }
 }

@@ -1,10 +1,11 @@
 //! Atomic writes of state files, private directories, deletion of trees, and access to paths whose file system may not respond.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
@@ -30,7 +31,6 @@ pub fn make_private(path: &Path) -> io::Result<()> {
 
 /// Whether both paths exist and lead to one file.
 pub fn is_same_file(a: &Path, b: &Path) -> bool {
-    use std::os::unix::fs::MetadataExt as _;
     let identity = |path: &Path| path.metadata().ok().map(|meta| (meta.dev(), meta.ino()));
     identity(a).is_some_and(|a| Some(a) == identity(b))
 }
@@ -95,8 +95,15 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
 /// Replaces a file atomically and durably. Only root may read it.
 pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(directory)?;
+    create_directories(directory)?;
     atomic_file::write(path, content, 0o600)
+}
+
+/// Creates a directory and those above it, so that they survive a power cut.
+pub(crate) fn create_directories(path: &Path) -> io::Result<()> {
+    let missing: Vec<&Path> = path.ancestors().take_while(|above| !above.exists()).collect();
+    fs::create_dir_all(path)?;
+    missing.into_iter().try_for_each(atomic_file::sync_parent)
 }
 
 /// Waits until all that was written to the file system of `path` has reached the disk.
@@ -129,6 +136,27 @@ pub fn entries(path: &Path) -> io::Result<Vec<PathBuf>> {
         }
         Err(error) => Err(error),
     }
+}
+
+/// Bytes on disk and inodes at and beneath a path, which symbolic links do not lead out of. A file with several names counts once;
+/// other file systems that are mounted there do not count.
+pub fn disk_usage(path: &Path) -> (u64, u64) {
+    let (mut sum, mut linked, mut left) = ((0, 0), HashSet::new(), vec![path.to_owned()]);
+    let mut device = None;
+    while let Some(path) = left.pop() {
+        let Ok(meta) = std::fs::symlink_metadata(&path) else { continue };
+        // Only directories: on overlayfs, files have the device of their layer.
+        if meta.is_dir() && *device.get_or_insert(meta.dev()) != meta.dev() {
+            continue;
+        }
+        if meta.is_dir() {
+            left.extend(std::fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path()));
+        } else if meta.nlink() > 1 && !linked.insert((meta.dev(), meta.ino())) {
+            continue;
+        }
+        sum = (sum.0 + meta.blocks() * 512, sum.1 + 1);
+    }
+    sum
 }
 
 /// Whether the parent directory lists `path`. Unlike `stat`, this neither hangs on a dead mount nor misses a stale one.

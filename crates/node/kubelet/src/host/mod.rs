@@ -1,5 +1,7 @@
 //! The machine and the process: files, mounts, sockets, D-Bus and tasks. Knows nothing of pods.
 
+pub mod beneath;
+pub mod bounded;
 pub mod clock;
 pub mod dbus;
 pub mod files;

@@ -5,6 +5,7 @@ use std::os::unix::fs::DirBuilderExt;
 use anyhow::{Context, Result};
 
 use crate::config::Config;
+use crate::host::bounded;
 use crate::host::files::make_private;
 
 /// Below the root directory; pods may get these as hostPath volumes.
@@ -13,10 +14,18 @@ const OWN: [&str; 5] = ["pods", "plugins", "plugins_registry", "pod-resources", 
 /// Creates the directories, and closes those that earlier releases left open.
 pub fn prepare(config: &Config) -> Result<()> {
     let root = &config.root_dir;
-    let volumes = Some(config.local_volumes_dir.clone()).filter(|volumes| volumes.exists());
-    for path in std::iter::once(root.clone()).chain(OWN.map(|name| root.join(name))).chain(volumes) {
+    for path in std::iter::once(root.clone()).chain(OWN.map(|name| root.join(name))) {
         make_private(&path).with_context(|| format!("creating {}", path.display()))?;
     }
+
+    let volumes = &config.local_volumes_dir;
+    match bounded::call_once(volumes, |path| if path.exists() { make_private(path) } else { Ok(()) }) {
+        Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {
+            tracing::warn!(%error, "starting without the local-path volumes");
+        }
+        outcome => outcome.with_context(|| format!("creating {}", volumes.display()))?,
+    }
+
     // An existing one may be the user's, and hold other logs too.
     let logs = &config.pod_logs_dir;
     let parent = logs.parent().map_or(Ok(()), std::fs::create_dir_all);

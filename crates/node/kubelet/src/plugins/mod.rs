@@ -1,6 +1,7 @@
 //! The plugin watcher: identifies sockets in `plugins_registry` and passes each to the handler of its plugin type.
 
 pub mod grpc;
+pub mod host_view;
 mod paths;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -196,6 +197,8 @@ async fn register(paths: &PluginPaths, handlers: &Handlers, socket: &Path) -> Re
 /// The endpoint is optional: a plugin that names none serves at its registration socket.
 async fn get_info(paths: &PluginPaths, registrar: &Plugin, socket: &Path) -> Result<PluginInfo, Error> {
     let mut info: PluginInfo = registrar.call("/pluginregistration.Registration/GetInfo", Empty {}).await?;
+    // A plugin that runs on the host has created its endpoint there.
+    host_view::update(&paths.root, host_view::Scope::Node);
     if info.endpoint.is_empty() {
         info.endpoint = paths.as_seen(None, socket);
     }

@@ -3,6 +3,7 @@
 pub mod cdi;
 pub mod container;
 pub mod container_edits;
+mod covered_volumes;
 mod dependencies;
 mod log;
 pub mod network;

@@ -14,9 +14,10 @@ use tokio::time::Instant;
 use super::container_edits::ContainerEdits;
 use super::starts::Starts;
 use super::{Dependencies, cdi, container, network, plan, sandbox, user_namespace};
-use crate::host::clock;
 use crate::host::files::{at, blocking};
+use crate::host::{bounded, clock};
 use crate::model::events::{container_reference, pod_reference};
+use crate::model::mounted::Measure;
 use crate::model::observed::{Instance, Observed};
 use crate::model::pods::PodHandle;
 use crate::model::spec::{self, Kind};
@@ -66,6 +67,8 @@ pub enum Error {
     #[error(transparent)]
     Volumes(#[from] crate::volumes::csi::Error),
     #[error(transparent)]
+    AnonymousVolumes(#[from] crate::runtime::anonymous_volumes::Error),
+    #[error(transparent)]
     Io(#[from] std::io::Error),
 }
 
@@ -99,6 +102,10 @@ impl PodContext {
     }
 
     pub async fn sync_volumes(&self, observed: &Observed) -> Result<(), SandboxError> {
+        if self.handle.volumes().is_empty() {
+            Box::pin(self.report_covers(observed)).await;
+        }
+
         let ips = self.pod_ips(observed);
         let result = self.volumes.lock().await.sync(&self.deps.volumes, &self.handle, &self.pod, &ips).await;
         result.map_err(|failures| {
@@ -341,6 +348,11 @@ impl PodContext {
                 }
                 _ => String::new(),
             };
+            // The runtime would hang on it, without saying why.
+            if volume.measure != Measure::Files {
+                let mounted: PathBuf = volume.path.join(&part).components().collect();
+                bounded::check_answers(&mounted).await?;
+            }
             if !part.is_empty() {
                 volumes::host_path::create_if_missing(volume).await?;
                 let place = volumes::pod_dir(&config.root_dir, uid)
@@ -507,6 +519,13 @@ impl PodContext {
         let Some(id) = self.create(kind, container, restarts, observed, &reference).await? else {
             return Ok(());
         };
+        if let Err(failure) = Box::pin(self.uncover_volumes(&id, name)).await {
+            deps.events.warning(&reference, "Failed", format!("Error: {failure}"));
+            return Err(StartError {
+                retry_at: clock::now() + RETRY,
+                ..error("CreateContainerError", failure.to_string())
+            });
+        }
         // The container may be restarting for a resize, and its limits cannot exceed the pod cgroup's. If the pod
         // shrinks, its cgroup is updated afterwards.
         let may_differ = restarts > 0 || self.handle.resized().is_some();
@@ -686,6 +705,8 @@ impl PodContext {
     /// Unmounts and removes the volumes and the control group.
     pub async fn clean(&self) -> Result<(), Error> {
         self.deps.resources.release(&self.handle.uid);
+        // A pod that had ended before the kubelet started is not terminated.
+        Box::pin(self.save_covered_data()).await?;
         let _volumes = self.volumes.lock().await;
         let started_at = Instant::now();
         let result = volumes::teardown::pod(&self.deps.volumes, &self.handle.uid).await;

@@ -47,6 +47,7 @@ impl PodContext {
             self.warn("FailedKillPod", error.to_string());
             return Err(error);
         }
+        Box::pin(self.save_covered_data()).await?;
         self.deps.resources.dra.unprepare(&self.handle.uid).await.map_err(|e| {
             tracing::warn!(pod = self.handle.name, error = %e, "failed to unprepare the pod's DRA devices");
             e.into()

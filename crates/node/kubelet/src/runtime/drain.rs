@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
 use serde::de::DeserializeOwned;
 
 use super::cri::{self, Cri, api};
-use super::{lifecycle, observer, stopping};
+use super::{anonymous_volumes, lifecycle, observer, stopping};
 use crate::host::mount_table::MountTable;
 use crate::model::observed::Instance;
 
@@ -96,6 +96,21 @@ pub async fn drain_containers(
     Ok(())
 }
 
+/// Stops one container gracefully, in such a way that its pod's worker starts it again.
+pub(crate) async fn stop_for_restart(cri: &Cri, container: api::Container) -> cri::Result<()> {
+    let status = cri.container_status(&container.id).await?;
+    let instance = Instance { id: status.id, log_path: status.log_path, ..Instance::default() };
+    observer::mark_interrupted(&instance).await;
+
+    let sandbox = api::PodSandbox { id: container.pod_sandbox_id.clone(), ..Default::default() };
+    let pod = Running { sandbox, containers: vec![container] };
+    let grace = Duration::from_secs(pod.grace().unsigned_abs());
+    if !matches!(tokio::time::timeout(grace, pod.pre_stop(cri, &pod.containers[0])).await, Ok(Ok(()))) {
+        tracing::info!(container = instance.id, "preStop hook failed");
+    }
+    cri.stop_container(&instance.id, pod.grace()).await
+}
+
 impl Running {
     /// The containers of earlier releases only say whether their pod is critical.
     fn priority(&self) -> Option<i32> {
@@ -135,6 +150,12 @@ impl Running {
         let sidecars: Vec<_> =
             self.containers.iter().map(|c| annotation(c, cri::SIDECAR_ANNOTATION)).collect();
         stopping::in_order(&sidecars, self.grace(), hook, signal).await;
+        // Now, while the pods that serve its volumes still run.
+        if let Some(metadata) = &self.sandbox.metadata
+            && let Err(error) = anonymous_volumes::save_pod(cri, &metadata.uid).await
+        {
+            failed(error.to_string());
+        }
         self.flush().await.unwrap_or_else(|error| failed(format!("failed to flush its volumes: {error}")));
         report(Progress::Stopped { pod });
     }

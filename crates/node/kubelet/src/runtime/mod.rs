@@ -1,5 +1,6 @@
 //! The container runtime: its process, its CRI client, and the containers, images and logs that it has.
 
+pub(crate) mod anonymous_volumes;
 pub mod containerd;
 pub mod cri;
 pub mod ctr;
@@ -41,6 +42,10 @@ pub async fn end_pods(endpoint: &str, chosen: impl Fn(&str) -> bool) -> cri::Res
             let metadata = sandbox.metadata.unwrap_or_default();
             if let Err(error) = cri.stop_sandbox(&sandbox.id).await {
                 tracing::warn!(namespace = metadata.namespace, pod = metadata.name, sandbox = %sandbox.id, %error, "failed to stop a pod's sandbox");
+            }
+            if let Err(error) = anonymous_volumes::save_pod(&cri, &metadata.uid).await {
+                tracing::warn!(namespace = metadata.namespace, pod = metadata.name, %error, "failed to save a pod's files; keeping its containers");
+                return;
             }
             if let Err(error) = cri.remove_sandbox(&sandbox.id).await {
                 tracing::warn!(namespace = metadata.namespace, pod = metadata.name, sandbox = %sandbox.id, %error, "failed to remove a pod's sandbox");

@@ -1,5 +1,7 @@
 //! Atomic updates of a directory: the files are in a subdirectory that `..data` points to, and the visible names are
 //! symlinks through `..data`. Replacing that link updates all files at once.
+//!
+//! Nothing is synced: the files are compared with their source before a pod starts again after a power cut.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -229,5 +231,15 @@ mod tests {
         let payload = Payload::from([("d/a/".into(), File { data: "1".into(), mode: 0o644, owner: None })]);
         assert!(write(tmp.path(), &payload, None).unwrap() && !write(tmp.path(), &payload, None).unwrap());
         assert_eq!(fs::read_to_string(tmp.path().join("d/a")).unwrap(), "1");
+    }
+
+    #[test]
+    fn a_file_that_a_power_cut_emptied_is_written_again() {
+        let tmp = tempfile::tempdir().unwrap();
+        let payload = Payload::from([("a".into(), File { data: "1".into(), mode: 0o644, owner: None })]);
+        write(tmp.path(), &payload, None).unwrap();
+        fs::write(tmp.path().join("a"), "").unwrap();
+        write(tmp.path(), &payload, None).unwrap();
+        assert_eq!(fs::read_to_string(tmp.path().join("a")).unwrap(), "1");
     }
 }

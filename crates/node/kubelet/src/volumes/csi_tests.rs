@@ -436,3 +436,17 @@ async fn only_a_pod_that_never_got_its_volume_ends_without_the_driver() {
         assert_eq!(teardown::pod(&node.deps, "u").await.is_ok(), ends, "{refused}");
     }
 }
+
+#[tokio::test]
+async fn a_mounted_volume_with_a_damaged_record_is_torn_down_and_unstaged() {
+    for damaged in ["", "\0\0", "{}"] {
+        let node = Node::new();
+        let driver = DiskDriver::start(&node);
+        node.sync(&mut PodVolumes::default(), &mounted_disk(&node)).await.unwrap();
+        std::fs::write(volume_dir(&node.deps.paths.root, "u", "csi", "pv/vol_data.json"), damaged).unwrap();
+
+        teardown::pod(&node.deps, "u").await.unwrap();
+        assert!(node.file_systems().is_empty());
+        until(|| driver.count("UnstageVolume") == 1).await;
+    }
+}

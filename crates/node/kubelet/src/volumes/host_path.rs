@@ -10,8 +10,10 @@ use k8s_openapi::api::core::v1::HostPathVolumeSource;
 use super::claims::mount_options;
 use super::local_path;
 use super::setup::{Outcome, Persistent, Setup, VolumeType};
+use crate::host::bounded;
 use crate::model::events::pod_reference;
 use crate::model::mounted::{Measure, Mounted};
+use crate::plugins::host_view::{self, Scope};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -33,6 +35,8 @@ impl VolumeType for HostPathVolumeSource {
 
     async fn set_up(&self, setup: &mut Setup<'_>, _: &str) -> Outcome {
         check_not_awaited(setup.deps.awaited_paths_dir.clone(), self.path.clone()).await?;
+        // A program on the host may have created the path through /var/lib/kubelet.
+        host_view::update(&setup.deps.paths.root, Scope::Node);
         let path = setup.deps.paths.host_path(Path::new(&self.path));
         set_up(path, self.type_.as_deref().unwrap_or_default()).await
     }
@@ -69,10 +73,7 @@ impl VolumeType for Persistent<'_, HostPathVolumeSource> {
 
 /// Fails while the path lacks the files that it had before a restore.
 async fn check_not_awaited(records: PathBuf, path: String) -> Result<(), Error> {
-    crate::host::files::blocking(move || {
-        volume_copy::awaited::check(&records, Path::new(&path)).map_err(Error::Io)
-    })
-    .await
+    Ok(bounded::call(Path::new(&path), move |path| volume_copy::awaited::check(&records, path)).await?)
 }
 
 async fn set_up(path: PathBuf, kind: &str) -> Outcome {
@@ -86,7 +87,7 @@ async fn set_up(path: PathBuf, kind: &str) -> Outcome {
 
 /// Fails if a provisioned directory has vanished since its setup: the runtime would give the container an empty one.
 pub async fn check_provisioned(volume: &Mounted) -> Result<(), local_path::Error> {
-    if volume.must_exist && !tokio::fs::try_exists(&volume.path).await? {
+    if volume.must_exist && !bounded::call(&volume.path, Path::try_exists).await? {
         return Err(local_path::Error::Missing(volume.path.clone()));
     }
     Ok(())
@@ -94,7 +95,7 @@ pub async fn check_provisioned(volume: &Mounted) -> Result<(), local_path::Error
 
 /// Makes a missing host path a directory, for a `subPath` mount: the runtime gets only the subpath.
 pub async fn create_if_missing(volume: &Mounted) -> Result<(), Error> {
-    if volume.plugin == super::HOST_PATH && !tokio::fs::try_exists(&volume.path).await? {
+    if volume.plugin == super::HOST_PATH && !bounded::call(&volume.path, Path::try_exists).await? {
         check(&volume.path, "DirectoryOrCreate").await?;
     }
     Ok(())
@@ -102,8 +103,8 @@ pub async fn create_if_missing(volume: &Mounted) -> Result<(), Error> {
 
 /// Checks that `path` has the type `kind`, creating it for the `OrCreate` types.
 pub async fn check(path: &Path, kind: &str) -> Result<(), Error> {
-    let (path, kind) = (path.to_owned(), kind.to_owned());
-    crate::host::files::blocking(move || check_blocking(&path, &kind)).await
+    let kind = kind.to_owned();
+    bounded::call(path, move |path| check_blocking(path, &kind)).await
 }
 
 fn check_blocking(path: &Path, kind: &str) -> Result<(), Error> {

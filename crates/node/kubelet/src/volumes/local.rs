@@ -79,7 +79,7 @@ fn mounts(root: &Path) -> PathBuf {
 }
 
 async fn metadata(path: &Path) -> io::Result<std::fs::Metadata> {
-    tokio::fs::metadata(path).await.map_err(crate::host::files::at(path))
+    crate::host::bounded::call(path, |path| path.metadata().map_err(crate::host::files::at(path))).await
 }
 
 /// Whether a pod has the volume.

@@ -36,7 +36,7 @@ pub mod usage;
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
@@ -49,6 +49,7 @@ pub use self::types::plugin;
 use crate::model::mounted::{Measure, Mounted};
 use crate::model::pods::PodHandle;
 use crate::model::spec;
+use crate::plugins::host_view::{self, Scope};
 
 /// The volumes of one pod.
 #[derive(Default)]
@@ -62,6 +63,8 @@ pub struct PodVolumes {
     resync_at: Option<Timestamp>,
 }
 
+/// How long the setup of a volume may take without an event.
+const SLOW_SETUP: Duration = Duration::from_secs(30);
 const TMPFS: &str = "tmpfs";
 const HOST_PATH: &str = "kubernetes.io/host-path";
 
@@ -143,7 +146,12 @@ impl PodVolumes {
             let plugin = plugin(volume, claim.as_deref());
             self.groups.extend(claim.as_ref().and_then(|bound| bound.group()));
             let started_at = Instant::now();
-            let outcome = set_up(&mut setup, volume, claim.as_deref()).await;
+            let outcome = tokio::select! {
+                biased;
+                outcome = set_up(&mut setup, volume, claim.as_deref()) => outcome,
+                // A pull has events of its own.
+                never = report_waiting(deps, pod, &volume.name, &plugin), if volume.image.is_none() => match never {},
+            };
             let step = outcome.as_ref().err().map_or(Step::SetUp, SetupError::step);
             if !mounted && step == Step::SetUp {
                 deps.metrics.volume_operation(&plugin, "volume_mount", started_at.elapsed(), outcome.is_ok());
@@ -162,8 +170,26 @@ impl PodVolumes {
         if failures.iter().any(|failure| failure.mounted) {
             self.resync_at = Some(Timestamp::now() + RESYNC_INTERVAL);
         }
+        host_view::update(&deps.paths.root, Scope::Pod(&handle.uid));
         handle.set_volumes(&self.mounted);
         if failures.is_empty() { Ok(()) } else { Err(failures) }
+    }
+}
+
+/// Names a volume whose setup takes long, until it is dropped. Formatting a disk or applying `fsGroup` must not be cut short.
+async fn report_waiting(
+    deps: &Dependencies,
+    pod: &Pod,
+    volume: &str,
+    plugin: &str,
+) -> std::convert::Infallible {
+    tokio::time::sleep(SLOW_SETUP).await;
+    loop {
+        let text = format!(
+            "MountVolume.SetUp has not finished for volume {volume:?} : still waiting for its storage ({plugin})"
+        );
+        deps.events.warning(&crate::model::events::pod_reference(pod), "FailedMount", text);
+        tokio::time::sleep(SLOW_SETUP * 4).await;
     }
 }
 

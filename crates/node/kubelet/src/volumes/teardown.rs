@@ -11,6 +11,7 @@ use super::mounter::Mounter;
 use super::{Dependencies, block, in_memory, iscsi, local, nfs, pod_dir, volume_dir};
 use crate::host::files::{blocking, entries, is_same_file, remove_tree};
 use crate::model::mounted::{Measure, Mounted};
+use crate::plugins::host_view::{self, Scope};
 
 const SUBPATHS: &str = "volume-subpaths";
 
@@ -98,7 +99,9 @@ pub fn remove_pod_dir(mounter: &Mounter, root: &Path, uid: &str) -> io::Result<(
     remove_mount_points(root, uid)?;
     block::unlink(root, uid)?;
     // A cancelled mount may still complete; this stops at it.
-    remove_tree(&dir)
+    remove_tree(&dir)?;
+    host_view::update(root, Scope::Pod(uid));
+    Ok(())
 }
 
 /// If the kubelet's directory is a bind mount, its other paths have copies of the mounts. Those with submounts are

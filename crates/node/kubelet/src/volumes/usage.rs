@@ -1,8 +1,7 @@
 //! Volume usage statistics.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::io::{Seek, SeekFrom};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,6 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::csi::{Csi, volumes as csi};
+pub use crate::host::files::disk_usage as files;
 use crate::host::machine::free_disk;
 use crate::model::mounted::{Measure, Mounted};
 
@@ -44,27 +44,6 @@ impl Usage {
         let (used, inodes_used) = files(path);
         Some(Usage { used, inodes_used, ..Usage::of_file_system(path)? })
     }
-}
-
-/// Bytes on disk and inodes at and beneath a path, which symbolic links do not lead out of. A file with several names counts once;
-/// other file systems that are mounted there do not count.
-pub fn files(path: &Path) -> (u64, u64) {
-    let (mut sum, mut linked, mut left) = ((0, 0), HashSet::new(), vec![path.to_owned()]);
-    let mut device = None;
-    while let Some(path) = left.pop() {
-        let Ok(meta) = std::fs::symlink_metadata(&path) else { continue };
-        // Only directories: on overlayfs, files have the device of their layer.
-        if meta.is_dir() && *device.get_or_insert(meta.dev()) != meta.dev() {
-            continue;
-        }
-        if meta.is_dir() {
-            left.extend(std::fs::read_dir(&path).into_iter().flatten().flatten().map(|entry| entry.path()));
-        } else if meta.nlink() > 1 && !linked.insert((meta.dev(), meta.ino())) {
-            continue;
-        }
-        sum = (sum.0 + meta.blocks() * 512, sum.1 + 1);
-    }
-    sum
 }
 
 struct Known {

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::pod::Dependencies;
 use crate::resources::dra::Dra;
 use crate::runtime::cri::{CriError, POD_UID_LABEL};
-use crate::runtime::pod_logs;
+use crate::runtime::{anonymous_volumes, pod_logs};
 use crate::volumes::{self, teardown};
 
 /// Time to take up the listed pods, which would otherwise be taken for orphans.
@@ -83,16 +83,34 @@ async fn clean_up(deps: &Arc<Dependencies>) -> bool {
     let (mut done, mut running, uids) = (true, Vec::new(), subdirectories(&root.join("pods")));
     for container in &containers {
         let Some(uid) = container.labels.get(POD_UID_LABEL).filter(is_orphan) else { continue };
-        if succeeded(uid, cri.stop_container(&container.id, GRACE_SECONDS).await) {
-            done &= succeeded(uid, cri.remove_container(&container.id).await);
-        } else {
+        if !succeeded(uid, cri.stop_container(&container.id, GRACE_SECONDS).await) {
             // It may still use its volumes and devices.
             running.push(uid);
             done = false;
         }
     }
+    let mut checked = std::collections::HashSet::new();
+    let mut unsaved = Vec::new();
+    for container in &containers {
+        let Some(uid) = container.labels.get(POD_UID_LABEL).filter(is_orphan) else { continue };
+        if checked.insert(uid)
+            && deps.runtime.name == "containerd"
+            && let Err(error) = Box::pin(anonymous_volumes::save_pod(cri, uid)).await
+        {
+            tracing::warn!(pod_uid = uid, %error, "failed to save an orphaned pod's files; keeping its containers");
+            unsaved.push(uid);
+            running.push(uid);
+            done = false;
+        }
+        if !running.contains(&uid) {
+            done &= succeeded(uid, cri.remove_container(&container.id).await);
+        }
+    }
     for sandbox in &sandboxes {
         let Some(uid) = sandbox.labels.get(POD_UID_LABEL).filter(is_orphan) else { continue };
+        if unsaved.contains(&uid) {
+            continue;
+        }
         tracing::info!(sandbox = sandbox.id, uid, "cleaning up an orphaned pod");
         done &= succeeded(uid, cri.stop_sandbox(&sandbox.id).await);
         done &= succeeded(uid, cri.remove_sandbox(&sandbox.id).await);

@@ -3,6 +3,7 @@
 mod cni_cache;
 pub mod events;
 pub(crate) mod image_store;
+mod native;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -117,6 +118,8 @@ pub struct Cri {
     socket: PathBuf,
     calls: Option<RuntimeCalls>,
     timeout: Duration,
+    /// The containerd lease that holds what the calls create.
+    lease: Option<String>,
 }
 
 impl Cri {
@@ -134,7 +137,7 @@ impl Cri {
     }
 
     pub(crate) fn over(channel: Channel, socket: PathBuf) -> Cri {
-        Cri { channel, socket, calls: None, timeout: DEFAULT_TIMEOUT }
+        Cri { channel, socket, calls: None, timeout: DEFAULT_TIMEOUT, lease: None }
     }
 
     pub(crate) fn with_timeout(self, timeout: Duration) -> Cri {
@@ -172,6 +175,9 @@ impl Cri {
             if service.starts_with("containerd.") {
                 let namespace = tonic::metadata::MetadataValue::from_static("k8s.io");
                 request.metadata_mut().insert("containerd-namespace", namespace);
+            }
+            if let Some(lease) = self.lease.as_ref().and_then(|lease| lease.parse().ok()) {
+                request.metadata_mut().insert("containerd-lease", lease);
             }
             Ok(grpc.unary(request, path, codec).await?.into_inner())
         };

@@ -25,7 +25,12 @@ const RELAY_BUFFER_BYTES: usize = 256 << 10;
 
 /// Thaws the pods, and deletes the copies, that a killed kubelet has left.
 pub fn clean_up(deps: &Dependencies) {
-    for directory in volume_copy::clean_up(&deps.config.local_volumes_dir) {
+    let left = crate::host::bounded::call_once(&deps.config.local_volumes_dir, |root| {
+        Ok(volume_copy::clean_up(root))
+    });
+    let left =
+        left.inspect_err(|error| tracing::warn!(%error, "failed to look for unfinished copies of volumes"));
+    for directory in left.unwrap_or_default() {
         std::thread::spawn(move || {
             if let Err(error) = remove_tree(&directory) {
                 tracing::warn!(

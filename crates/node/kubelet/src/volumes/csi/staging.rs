@@ -16,6 +16,7 @@ use super::volumes::{DATA, records_to_unpublish, write_record};
 use super::{Csi, Error, Plugin};
 use crate::host::files::{entries, is_listed};
 use crate::plugins::grpc::RpcError;
+use crate::plugins::host_view::{self, Scope};
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(122));
 const STAGED: &str = "plugins/kubernetes.io/csi";
@@ -121,7 +122,7 @@ pub(super) fn may_be_staged(directory: &Path) -> bool {
 /// Makes a volume's directory and its record, without which nobody would know later whose it is.
 pub fn record(directory: &Path, volume: &Volume) -> std::io::Result<()> {
     if !is_listed(directory) {
-        std::fs::create_dir_all(directory)?;
+        crate::host::files::create_directories(directory)?;
     }
     let record = [("driverName", &volume.driver), ("volumeHandle", &volume.handle)];
     write_record(
@@ -139,6 +140,7 @@ pub(super) async fn stage(
     directory: PathBuf,
     is_published: bool,
 ) -> Result<(), Error> {
+    host_view::update(&csi.paths.root, Scope::Node);
     if let Err(status) = plugin.try_call::<_, Empty>("/csi.v1.Node/NodeStageVolume", request).await {
         if is_final(&status) && !is_published {
             csi.staging.forget(&directory);
@@ -202,6 +204,7 @@ async fn unstage(csi: &Csi, volume: &Volume, directory: &Path, attempt: u64) -> 
         return Err(Error::MountedElsewhere(point));
     }
     let driver = csi.driver(&volume.driver)?;
+    host_view::update(root, Scope::Node);
     let request = NodeUnstageVolumeRequest {
         volume_id: volume.handle.clone(),
         staging_target_path: csi.path_for(&driver, directory),
@@ -276,7 +279,7 @@ mod tests {
         std::fs::remove_file(pod.join(DATA)).unwrap();
         assert_eq!(mounted_and_not(), (None, Some(false)), "missing");
         std::fs::create_dir(pod.join(DATA)).unwrap();
-        assert_eq!(mounted_and_not(), (None, None), "read error");
+        assert_eq!(mounted_and_not(), (None, Some(false)), "read error");
     }
 
     #[tokio::test]

@@ -2,7 +2,7 @@
 //! teardown is recorded beside each volume, in the same place as upstream.
 
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -20,7 +20,9 @@ use super::staging::{self, Volume};
 use super::{Capabilities, Csi, Error, limits};
 use crate::host::files::{entries, is_listed};
 use crate::model::api_error::ApiError;
+use crate::model::mounted::Measure;
 use crate::model::spec;
+use crate::plugins::host_view::{self, Scope};
 use crate::volumes::ownership::Ownership;
 use crate::volumes::usage::Usage;
 
@@ -397,6 +399,7 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
         driver.plugin.call::<_, Empty>("/csi.v1.Node/NodeGetCapabilities", Empty {}).await?;
         write_record(&own, &record)?;
     }
+    host_view::update(root, Scope::Pod(spec::uid(pod)));
     let publish =
         async move { Ok(driver.plugin.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request).await?) };
     if let Err(error) = lock.complete(&csi.tasks, publish).await {
@@ -417,19 +420,12 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     Ok(target)
 }
 
-/// `None` if the record is missing or corrupt, which no retry would change.
+/// `None` if the record is missing, corrupt or unreadable, which no retry would change.
 fn read_record(directory: &Path) -> io::Result<Option<Strings>> {
     match std::fs::read_to_string(directory.join(DATA)) {
         Ok(text) => Ok(serde_json::from_str(&text).ok()),
-        Err(e)
-            if matches!(
-                e.kind(),
-                ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidData
-            ) =>
-        {
-            Ok(None)
-        }
-        Err(e) => Err(e),
+        Err(e) if matches!(e.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM)) => Err(e),
+        Err(_) => Ok(None),
     }
 }
 
@@ -481,9 +477,40 @@ pub fn recorded(root: &Path) -> Vec<(PathBuf, Strings)> {
 pub async fn tear_down(csi: &Arc<Csi>, uid: &str) -> Result<(), Error> {
     super::refresh::stop(csi, uid).await;
     csi.tokens.forget(uid);
+    host_view::update(&csi.paths.root, Scope::Pod(uid));
+    replace_lost_records(csi, uid).await?;
     let records = records_to_unpublish(&csi.paths.root, uid, |path| csi.mounter.is_mount_point(path))?;
     let calls = records.into_iter().map(|(directory, record)| unpublish(csi, directory, record));
     futures::future::join_all(calls).await.into_iter().collect()
+}
+
+/// Rewrites a pod's damaged records from memory. A volume that this kubelet has not set up has no known driver, and is
+/// unmounted without it.
+async fn replace_lost_records(csi: &Arc<Csi>, uid: &str) -> Result<(), Error> {
+    let known = csi.pods.get(uid).map(|pod| pod.volumes()).unwrap_or_default();
+    for own in entries(&directory(&csi.paths.root, uid, "")).map_err(|e| Error::Listing("CSI volumes", e))? {
+        if !own.is_dir() || read_record(&own)?.is_some_and(|record| !Volume::of(&record).driver.is_empty()) {
+            continue;
+        }
+        crate::host::files::remove_tree(&own.join(DATA))?;
+
+        for point in [own.join(TARGET), own.join(BLOCK_TARGET)] {
+            if !csi.mounter.is_mount_point(&point)? {
+                continue;
+            }
+            let measure = known.values().find(|volume| volume.path == point).map(|volume| &volume.measure);
+            if let Some(Measure::Driver { driver, handle }) = measure {
+                let record =
+                    [("driverName".to_owned(), driver.clone()), ("volumeHandle".to_owned(), handle.clone())];
+                write_record(&own, &record.into())?;
+            } else {
+                tracing::warn!(path = %point.display(), "the record of a CSI volume is damaged; unmounting it without its driver");
+                crate::volumes::disk::unmount(&csi.mounter, &point).await.map_err(io::Error::other)?;
+                staging::release_all(csi);
+            }
+        }
+    }
+    Ok(())
 }
 
 fn is_refusal(error: &Error) -> bool {
@@ -606,7 +633,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreadable_record_stops_teardown() {
+    fn a_mounted_volume_without_a_readable_record_is_not_overlooked() {
         let root = tempfile::tempdir().unwrap();
         let count = |is_mounted: fn(&Path) -> std::io::Result<bool>| {
             records_to_unpublish(root.path(), "u", is_mounted).ok().map(|all| all.len())
@@ -621,6 +648,6 @@ mod tests {
         std::fs::remove_file(dir.join(DATA)).unwrap();
         assert_eq!(mounted_and_not(), (None, Some(0)), "missing");
         std::fs::create_dir(dir.join(DATA)).unwrap();
-        assert_eq!(mounted_and_not(), (None, None), "read error");
+        assert_eq!(mounted_and_not(), (None, Some(0)), "read error");
     }
 }

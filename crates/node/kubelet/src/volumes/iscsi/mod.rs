@@ -348,7 +348,8 @@ async fn publish(
     // Inline volumes of different pods may have the same name, and so the same interface name.
     if recorded(root)
         .iter()
-        .any(|(_, other)| other.interface == wanted.interface && other.initiator != wanted.initiator)
+        .filter_map(|(place, _)| read_record(place))
+        .any(|other| other.interface == wanted.interface && other.initiator != wanted.initiator)
     {
         return Err(Error::InterfaceInUse(wanted.interface.clone()));
     }
@@ -454,9 +455,32 @@ fn recorded(root: &Path) -> Vec<(PathBuf, Disk)> {
         [directory(root), directory(root).join(GLOBAL_DEVICES)].into_iter().flat_map(list).flat_map(list);
     let disks = files.filter_map(|file| {
         let place = file.to_str()?.strip_suffix(".json")?;
-        Some((PathBuf::from(place), serde_json::from_slice(&std::fs::read(&file).ok()?).ok()?))
+        let place = PathBuf::from(place);
+        let disk = read_record(&place).or_else(|| named_by(&place))?;
+        Some((place, disk))
     });
     disks.collect()
+}
+
+fn read_record(place: &Path) -> Option<Disk> {
+    serde_json::from_slice(&std::fs::read(record(place)).ok()?).ok()
+}
+
+/// What a [`global_path`] says about a disk whose record is damaged: enough to unmount it and leave its first portal.
+fn named_by(place: &Path) -> Option<Disk> {
+    let (target, lun) = place.file_name()?.to_str()?.rsplit_once("-lun-")?;
+    // A host name may have dashes, but none follows the first colon of a portal.
+    let (host, rest) = target.split_once(':')?;
+    let (port, iqn) = rest.split_once('-')?;
+    let interface = place.parent()?;
+    Some(Disk {
+        portals: vec![format!("{host}:{port}")],
+        iqn: iqn.replace('~', "/"),
+        lun: lun.parse().ok()?,
+        interface: interface.file_name()?.to_str()?.strip_prefix("iface-")?.to_owned(),
+        initiator: None,
+        block: interface.parent()?.ends_with(GLOBAL_DEVICES),
+    })
 }
 
 /// Whether the file system at the global path `place` is also mounted outside the plugin's directory. That directory

@@ -327,3 +327,18 @@ async fn a_disk_that_is_slow_holds_up_no_other() {
     }
     assert_eq!(in_use(root), [slow.unique_name()]);
 }
+
+#[tokio::test]
+async fn a_disk_whose_record_is_empty_is_still_released() {
+    for (portal, block) in [("my-nas.example:3260", false), ("[2001:db8::1]:3261", true)] {
+        let root = tempfile::tempdir().unwrap();
+        let disk = Disk { portals: vec![portal.into()], block, ..disk() };
+        let place = global_path(root.path(), &disk);
+        crate::host::files::replace(&record(&place), b"").unwrap();
+        assert_eq!(recorded(root.path()), [(place, disk)]);
+
+        detach_unused(&fake_host(root.path()), root.path()).await.unwrap();
+        assert_eq!(count(root.path(), "--logout"), 1);
+        assert_eq!(recorded(root.path()), []);
+    }
+}

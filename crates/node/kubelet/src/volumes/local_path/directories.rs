@@ -47,6 +47,7 @@ pub fn exists(path: &Path) -> io::Result<bool> {
 /// where the file system keeps project quotas.
 pub fn create(root: &Path, name: &str, size: Option<u64>) -> io::Result<PathBuf> {
     let path = directory(root, name)?;
+    crate::host::files::create_directories(root)?;
     // Otherwise every user of the machine could, too.
     crate::host::files::make_private(root)?;
     match fs::create_dir(&path) {
@@ -64,6 +65,10 @@ pub fn create(root: &Path, name: &str, size: Option<u64>) -> io::Result<PathBuf>
     {
         tracing::warn!(volume = name, %error, "the volume's size is not limited: setting its project quota failed");
     }
+
+    // The PersistentVolume is stored next, and no pod starts if its directory is missing.
+    fs::File::open(&path)?.sync_all()?;
+    atomic_file::sync_parent(&path)?;
     Ok(path)
 }
 
@@ -77,7 +82,10 @@ pub fn delete(root: &Path, name: &str) -> io::Result<()> {
     if let Some(Err(error)) = project.map(|project| project_quota::release(root, project)) {
         tracing::warn!(volume = name, %error, "failed to remove the volume's project quota");
     }
-    crate::host::files::remove_tree(&path)
+    crate::host::files::remove_tree(&path)?;
+
+    // Nothing would delete a directory that a power cut brings back.
+    if root.exists() { atomic_file::sync_parent(&path) } else { Ok(()) }
 }
 
 /// Fails if somebody else's files are mounted at or below `path`.

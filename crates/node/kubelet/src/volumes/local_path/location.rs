@@ -9,7 +9,8 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use super::directories::directory;
 use super::error::Error;
 use super::trash::Trash;
-use crate::host::files::{at, blocking, is_same_file};
+use crate::host::bounded;
+use crate::host::files::{at, is_same_file};
 use crate::volumes::claims::annotation;
 
 /// Whether the `local-path` provisioner made the volume.
@@ -21,8 +22,7 @@ pub fn is_provisioned(volume: &PersistentVolume) -> bool {
 /// PersistentVolume did, so without it the data is missing.
 pub async fn locate(trash: &Arc<Trash>, recorded: &str) -> Result<PathBuf, Error> {
     let trash = trash.clone();
-    let recorded = PathBuf::from(recorded);
-    blocking(move || locate_blocking(&trash, recorded)).await
+    bounded::call(Path::new(recorded), move |recorded| locate_blocking(&trash, recorded.to_owned())).await
 }
 
 fn locate_blocking(trash: &Trash, recorded: PathBuf) -> Result<PathBuf, Error> {

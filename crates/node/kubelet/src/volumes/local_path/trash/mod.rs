@@ -133,7 +133,7 @@ impl Trash {
         directories::refuse_mounts(&path)?;
 
         let trash = self.volumes_dir.join(DIRECTORY);
-        files::make_private(&trash).map_err(at(&trash))?;
+        files::create_directories(&trash).and_then(|()| files::make_private(&trash)).map_err(at(&trash))?;
         self.slots(&mut state)?;
         // The time keeps apart the numbers of nodes that share the directory; their order does not depend on it.
         let time = u64::try_from(Timestamp::now().as_millisecond()).unwrap_or(0);

@@ -1,0 +1,55 @@
+//! Calls of containerd's own API, for what the CRI does not offer. Other runtimes answer `Unimplemented`.
+
+use jiff::Timestamp;
+
+use super::api::*;
+use super::{Cri, CriError, Result};
+
+const CONTAINERS: &str = "containerd.services.containers.v1.Containers";
+const CONTENT: &str = "containerd.services.content.v1.Content";
+const LEASES: &str = "containerd.services.leases.v1.Leases";
+
+impl Cri {
+    /// A container's OCI spec, as JSON.
+    pub(crate) async fn oci_spec(&self, id: &str) -> Result<Any> {
+        let response: GetContainerResponse =
+            self.call(CONTAINERS, "Get", IdRequest { id: id.into() }, Some(self.timeout)).await?;
+        let spec = response.container.and_then(|container| container.spec);
+        spec.ok_or_else(|| CriError::NotFound(format!("container {id} has no spec")))
+    }
+
+    /// Takes effect if the container has not started yet.
+    pub(crate) async fn replace_oci_spec(&self, id: &str, spec: Any) -> Result<()> {
+        let request = UpdateContainerRequest {
+            container: Some(StoredContainer { id: id.into(), spec: Some(spec) }),
+            update_mask: Some(FieldMask { paths: vec!["spec".into()] }),
+        };
+        self.call::<_, Empty>(CONTAINERS, "Update", request, Some(self.timeout)).await.map(drop)
+    }
+
+    /// Creates a lease, and returns a connection whose calls add what they create to it.
+    pub(crate) async fn create_lease(&self, id: &str, expires: Timestamp) -> Result<Cri> {
+        let labels = [("containerd.io/gc.expire".to_owned(), expires.to_string())].into();
+        let request = CreateLeaseRequest { id: id.into(), labels };
+        self.call::<_, Empty>(LEASES, "Create", request, Some(self.timeout)).await?;
+        Ok(Cri { lease: Some(id.into()), ..self.clone() })
+    }
+
+    pub(crate) async fn delete_lease(&self, id: &str) -> Result<()> {
+        self.call::<_, Empty>(LEASES, "Delete", IdRequest { id: id.into() }, Some(self.timeout))
+            .await
+            .map(drop)
+    }
+
+    pub(crate) async fn leased_resources(&self, id: &str) -> Result<Vec<LeasedResource>> {
+        let response: LeasedResources =
+            self.call(LEASES, "ListResources", IdRequest { id: id.into() }, Some(self.timeout)).await?;
+        Ok(response.resources)
+    }
+
+    /// The unfinished downloads of all pulls.
+    pub(crate) async fn ingests(&self) -> Result<Vec<Ingest>> {
+        let response: Ingests = self.call(CONTENT, "ListStatuses", Empty {}, Some(self.timeout)).await?;
+        Ok(response.statuses)
+    }
+}
