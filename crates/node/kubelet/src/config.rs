@@ -286,7 +286,7 @@ impl Config {
             image_minimum_gc_age: Duration::from_secs(120),
             image_maximum_gc_age: None,
             runtime_request_timeout: crate::runtime::cri::DEFAULT_TIMEOUT,
-            serialize_image_pulls: true,
+            serialize_image_pulls: false,
             image_access: Default::default(),
             image_credential_provider: None,
             shutdown_grace_period: Duration::from_secs(60),

@@ -145,7 +145,7 @@ async fn run_with(
     };
     let cgroups = cgroups.counted(metrics.cgroup_calls());
     let events = client.recorder("kubelet", config.node_name.clone());
-    let mut images = open_images(&config, &cri, &events).await?;
+    let mut images = open_images(&config, &cri, &events).await?.for_runtime(&runtime.name, &runtime.version);
     images.layers = layers.clone();
     remove_secrets_of_stopped_pods(&cri, &config.root_dir).await;
 

@@ -3,6 +3,7 @@
 pub mod beneath;
 pub mod bounded;
 pub mod clock;
+pub mod connections;
 pub mod dbus;
 pub mod files;
 pub mod heartbeat;

@@ -169,8 +169,10 @@ pub(super) fn removable(
             Age::Requested(age) => (*requested_at, age),
             Age::Unused(age) => (*used_at, age),
         };
-        let is_kept =
-            in_use || i.pinned || !deps.images.access.was_pulled(&i.id) || i.repo_tags.contains(sandbox);
+        let access = &deps.images.access;
+        let is_imported =
+            !access.was_pulled(&i.id) || i.repo_tags.iter().any(|tag| access.is_imported_as(tag, &i));
+        let is_kept = in_use || i.pinned || is_imported || i.repo_tags.contains(sandbox);
         if !is_kept
             && now.duration_since(since) > SignedDuration::try_from(age).unwrap_or(SignedDuration::MAX)
         {

@@ -226,3 +226,14 @@ fn subvolumes_of_one_file_system_are_one_disk() {
         assert_eq!(same_disk_in(table, Path::new("/"), Path::new("/proc/self")), want, "{mounts}");
     }
 }
+
+#[tokio::test]
+async fn an_imported_image_is_kept_although_it_was_also_pulled() {
+    let (root, api) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let deps = node(root.path(), &api);
+    deps.images.access.end_pull("example.org/app:1", Some(("id", None)));
+
+    let repo_tags = vec!["example.org/app:1".into(), "docker.io/library/app:1".into()];
+    let image = Image { id: "id".into(), repo_tags, ..Image::default() };
+    assert!(removable(&deps, vec![image], &[], Age::Requested(Duration::from_secs(1))).is_empty());
+}

@@ -2,7 +2,7 @@
 //! same secret and to pods that can pull it themselves. Pulls and their credentials are recorded below `image_manager`,
 //! as upstream does.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -158,10 +158,16 @@ struct Pulled {
     image_ref: String,
     /// By the image's name without tag and digest.
     credential_mapping: BTreeMap<String, Access>,
+    /// All full names by which the image was pulled. `None` if some are unknown, as in the records of earlier releases.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pulled_names: Option<BTreeSet<String>>,
 }
 
 impl Pulled {
-    fn describe(&mut self, reference: &str) {
+    fn describe(&mut self, reference: &str, name: &str) {
+        if let Some(names) = &mut self.pulled_names {
+            names.insert(name.to_owned());
+        }
         (self.kind, self.api_version) = ("ImagePulledRecord".into(), API_VERSION.into());
         self.image_ref = reference.to_owned();
         self.last_updated_time = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
@@ -207,12 +213,17 @@ pub(super) fn repository(image: &str) -> &str {
 }
 
 fn read_all<T: DeserializeOwned>(directory: &Path) -> Result<Vec<T>> {
-    fs::create_dir_all(directory).with_context(|| format!("creating {}", directory.display()))?;
+    crate::host::files::create_directories(directory)
+        .with_context(|| format!("creating {}", directory.display()))?;
     let mut all = Vec::new();
     for entry in
         fs::read_dir(directory).with_context(|| format!("reading {}", directory.display()))?.flatten()
     {
         let path = entry.path();
+        // An interrupted write has left it.
+        if entry.file_name().to_str().and_then(atomic_file::target_name).is_some() {
+            continue;
+        }
         let read = fs::read(&path).map_err(anyhow::Error::from);
         match read.and_then(|text| Ok(serde_json::from_slice(&text)?)) {
             Ok(record) => all.push(record),
@@ -253,7 +264,7 @@ impl ImageAccess {
             if let Some(image) = present.iter().find(is_it) {
                 let record = records.pulled.entry(image.id.clone()).or_default();
                 record.credential_mapping.entry(repository(&name).to_owned()).or_default();
-                record.describe(&image.id);
+                record.describe(&image.id, &name);
                 if !self.write("pulled", &image.id, record) {
                     records.interrupted.insert(name);
                     continue;
@@ -280,9 +291,11 @@ impl ImageAccess {
     }
 
     fn remove(&self, kind: &str, name: &str) {
-        match fs::remove_file(self.path(kind, name)) {
+        // A record that a power cut brings back would lock an image that was imported since.
+        let path = self.path(kind, name);
+        match fs::remove_file(&path).and_then(|()| atomic_file::sync_parent(&path)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!(image = name, %error, path = %self.path(kind, name).display(), "failed to remove an image pull record");
+                tracing::warn!(image = name, %error, path = %path.display(), "failed to remove an image pull record");
             }
             _ => {}
         }
@@ -318,7 +331,29 @@ impl ImageAccess {
         true
     }
 
-    /// Whether the image with this id came from a registry, as opposed to an archive.
+    /// Whether `name` is a tag of `image` that no pull has created. The same image may have been pulled by other names.
+    pub fn is_imported_as(&self, name: &str, image: &Image) -> bool {
+        let records = self.records.lock();
+        let is_tag = image.repo_tags.iter().any(|tag| tag == name);
+        if !is_tag || records.pulling.contains_key(name) || records.interrupted.contains(name) {
+            return false;
+        }
+
+        let record = records.pulled.get(&image.id);
+        if let Some(names) = record.and_then(|record| record.pulled_names.as_ref()) {
+            return !names.contains(name);
+        }
+        // The record may be damaged, but a pull also leaves a digest in its repository.
+        let has_digest = image.repo_digests.iter().any(|digest| repository(digest) == repository(name));
+        !has_digest && record.is_none_or(|record| !record.credential_mapping.contains_key(repository(name)))
+    }
+
+    /// Whether the policy lets all pods use `image` by this name, because it was imported.
+    pub fn is_open_import(&self, name: &str, image: &Image) -> bool {
+        !self.policy.verifies(repository(name), false) && self.is_imported_as(name, image)
+    }
+
+    /// Whether the image with this id came from a registry, by any of its names.
     pub fn was_pulled(&self, reference: &str) -> bool {
         self.records.lock().pulled.contains_key(reference)
     }
@@ -338,7 +373,10 @@ impl ImageAccess {
     pub fn end_pull(&self, image: &str, pulled: Option<(&str, Option<&Credential>)>) {
         let mut records = self.records.lock();
         if let Some((reference, credential)) = pulled {
-            let record = records.pulled.entry(reference.to_owned()).or_default();
+            let record = records.pulled.entry(reference.to_owned()).or_insert_with(|| {
+                let is_first = !self.path("pulled", reference).exists();
+                Pulled { pulled_names: is_first.then(BTreeSet::new), ..Pulled::default() }
+            });
             let access = record.credential_mapping.entry(repository(image).to_owned()).or_default();
             match credential.and_then(|c| c.secret.as_ref()) {
                 None => *access = Access { node_pods_accessible: true, ..Access::default() },
@@ -347,7 +385,7 @@ impl ImageAccess {
                 }
                 Some(_) => {}
             }
-            record.describe(reference);
+            record.describe(reference, image);
             if self.write("pulled", reference, record) {
                 records.interrupted.remove(image);
             } else {
@@ -597,6 +635,34 @@ mod tests {
             }
             assert!(!open().may_use(IMAGE, "id", &secret("2", "old")));
             assert!(open().may_use(IMAGE, "id", &secret("2", "new")));
+        }
+    }
+
+    #[test]
+    fn a_pull_locks_no_name_under_which_the_image_was_imported() {
+        let names = [IMAGE, "docker.io/library/app:1", "registry.test/app:imported"];
+        let image = Image {
+            id: "id".into(),
+            repo_tags: names.map(String::from).into(),
+            repo_digests: vec!["registry.test/app@sha256:1".into()],
+            ..Image::default()
+        };
+        let of_earlier_release = r#"{"imageRef": "id", "credentialMapping": {"registry.test/app": {}}}"#;
+        for record in [None, Some(of_earlier_release), Some("")] {
+            let directory = tempfile::tempdir().unwrap();
+            let open = |policy| ImageAccess::open(directory.path(), policy).unwrap();
+            if let Some(record) = record {
+                fs::write(open(Policy::default()).path("pulled", "id"), record).unwrap();
+            }
+            open(Policy::default()).end_pull(IMAGE, Some(("id", Some(&secret("1", "p")[0]))));
+
+            let access = open(Policy::default());
+            assert_eq!(
+                names.map(|name| access.is_open_import(name, &image)),
+                [false, true, record.is_none()]
+            );
+            assert!(!access.is_open_import("docker.io/library/sha256:id", &image), "named by its ID");
+            assert!(!open(Policy::AlwaysVerify).is_open_import(names[1], &image));
         }
     }
 }

@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod credentials;
+mod stalls;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,9 +18,12 @@ use super::cri::Cri;
 use super::cri::api::{AuthConfig, Image, PodSandboxConfig};
 use super::layers::Layers;
 use crate::host::clock;
+use crate::host::locks::Locks;
 use crate::model::events::go_duration;
 
 const BACKOFF: Backoff = Backoff::exact(Duration::from_secs(10), Duration::from_secs(300));
+/// How long a pull waits for others without an event.
+const QUIET_WAIT: Duration = Duration::from_secs(5);
 
 /// Why there is no image, as a container's waiting reason.
 #[derive(Clone, Debug, PartialEq)]
@@ -44,7 +48,11 @@ pub struct Images {
     pub layers: Option<Arc<Layers>>,
     failed: Mutex<HashMap<String, Failed>>,
     /// Limits the number of parallel pulls.
-    serial: tokio::sync::Semaphore,
+    slots: tokio::sync::Semaphore,
+    /// By image, so that the replicas of one slow image take a single slot.
+    turns: Locks,
+    /// For a runtime that would wait for ever for a download.
+    watchdog: Option<stalls::Watchdog>,
     /// When a pod last asked for an image, which protects it from garbage collection for a while.
     pub used: Mutex<HashMap<String, Timestamp>>,
 }
@@ -64,9 +72,16 @@ impl Images {
             access,
             layers: None,
             failed: Mutex::default(),
-            serial: tokio::sync::Semaphore::new(pulls_max),
+            slots: tokio::sync::Semaphore::new(pulls_max),
+            turns: Locks::new(),
+            watchdog: None,
             used: Mutex::default(),
         }
+    }
+
+    /// Gives up stalled pulls, unless the runtime with this name and version does so itself.
+    pub fn for_runtime(self, name: &str, version: &str) -> Images {
+        Images { watchdog: stalls::Watchdog::for_runtime(name, version), ..self }
     }
 
     /// Returns the container's image, once it is on the node and unpacked.
@@ -131,9 +146,13 @@ impl Images {
             }
         };
         if policy != "Always" {
+            let may_use = |i: &Image| {
+                had(i)
+                    || self.access.is_open_import(&name, i)
+                    || self.access.may_use(&name, &i.id, &credentials)
+            };
             // A pod that may not use an image must not learn whether it is present.
-            if let Some(image) = present.filter(|i| had(i) || self.access.may_use(&name, &i.id, &credentials))
-            {
+            if let Some(image) = present.filter(may_use) {
                 let message = format!(
                     "Container image \"{wanted}\" already present on machine and can be accessed by the pod"
                 );
@@ -165,17 +184,16 @@ impl Images {
             image = wanted,
             policy,
             credentials = credentials.len(),
-            queued_behind_other_pulls = self.serial.available_permits() == 0,
+            queued_behind_other_pulls = self.slots.available_permits() == 0,
             "pulling the image"
         );
         let requested = Instant::now();
         let (mut pull, result) = {
-            let _guard = self.serial.acquire().await;
+            let _turn = self.wait_for_turn(&name, wanted, reference).await;
             let started_at = Instant::now();
             let pull = Pull::begin(&self.access, &name);
-            let attempt = |login| self.cri.pull_image(&name, login, Some(sandbox.clone()));
             let result = match pull.may_go_ahead {
-                true => first_accepted(&credentials, attempt).await.map_err(|e| e.to_string()),
+                true => Box::pin(self.download(&name, &credentials, &sandbox)).await,
                 false => Err("the pull cannot be recorded in the kubelet's directory".to_owned()),
             };
             (pull, result.map(|(pulled, credential)| (pulled, credential, started_at.elapsed())))
@@ -233,6 +251,46 @@ impl Images {
                 Err(error("ErrImagePull", full, now + SignedDuration::from_secs(2)))
             }
         }
+    }
+
+    /// Returns the guards of a pull of `name`, which the pod calls `wanted`. A long wait shows in the pod's events.
+    async fn wait_for_turn(
+        &self,
+        name: &str,
+        wanted: &str,
+        reference: &ObjectReference,
+    ) -> (tokio::sync::OwnedMutexGuard<()>, Option<tokio::sync::SemaphorePermit<'_>>) {
+        let mut turn =
+            std::pin::pin!(async { (self.turns.lock(name).await, self.slots.acquire().await.ok()) });
+        if let Ok(guards) = tokio::time::timeout(QUIET_WAIT, &mut turn).await {
+            return guards;
+        }
+
+        let why = match self.slots.available_permits() {
+            0 => "the node has reached its limit of parallel pulls",
+            _ => "it is being pulled for another container",
+        };
+        self.events.normal(reference, "Pulling", format!("Waiting to pull image \"{wanted}\": {why}"));
+        let guards = turn.await;
+        self.events.normal(reference, "Pulling", format!("Pulling image \"{wanted}\""));
+        guards
+    }
+
+    /// Returns the runtime's reference of the image, and the credential that the registry accepted.
+    async fn download<'a>(
+        &self,
+        name: &str,
+        credentials: &'a [Credential],
+        sandbox: &PodSandboxConfig,
+    ) -> Result<(String, Option<&'a Credential>), String> {
+        let pull = |cri: Cri| async move {
+            first_accepted(credentials, |login| cri.pull_image(name, login, Some(sandbox.clone()))).await
+        };
+        let pulled = match &self.watchdog {
+            Some(watchdog) => watchdog.watch(&self.cri, name, pull).await,
+            None => pull(self.cri.clone()).await,
+        };
+        pulled.map_err(|error| error.to_string())
     }
 
     /// Clears a pod's pull failures.

@@ -17,6 +17,7 @@ const IMAGE: &str = "registry.test/app:1";
 struct World {
     is_present: bool,
     inspection_hangs: bool,
+    pull_hangs: bool,
 }
 
 type Shared = Arc<Mutex<World>>;
@@ -47,6 +48,9 @@ async fn runtime(
     request: http::Request<tonic::body::Body>,
 ) -> Result<http::Response<tonic::body::Body>, tonic::transport::Error> {
     let message = if request.uri().path().ends_with("PullImage") {
+        if world.lock().pull_hangs {
+            std::future::pending::<()>().await;
+        }
         let body = request.into_body().collect().await.unwrap().to_bytes();
         if PullImageRequest::decode(&body[5..]).unwrap().auth.is_none() {
             return Ok(tonic::Status::unknown("401").into_http());
@@ -162,4 +166,34 @@ async fn the_anonymous_attempt_does_not_hide_why_a_pull_failed() {
         |login: Option<AuthConfig>| std::future::ready(Err::<(), _>(login.map_or("401", |_| "not found")));
     assert_eq!(first_accepted(&credentials, pull).await.err(), Some("not found"));
     assert_eq!(first_accepted(&[], pull).await.err(), Some("401"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_replicas_of_a_slow_image_hold_up_no_other_image() {
+    assert!(!crate::Config::new("n", "/d", "/r").serialize_image_pulls);
+    let root = tempfile::tempdir().unwrap();
+    let (images, _) = node(root.path());
+    images.slots.add_permits(1);
+    let reference = ObjectReference::default();
+
+    let _first = images.wait_for_turn("slow", "slow", &reference).await;
+    tokio::select! {
+        biased;
+        _ = images.wait_for_turn("slow", "slow", &reference) => panic!("a replica took the last slot"),
+        has_image = gets_image(&images, "Always") => assert!(has_image),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_pull_fails_and_the_next_one_succeeds() {
+    let root = tempfile::tempdir().unwrap();
+    let (images, world) = node(root.path());
+    let images = images.for_runtime("containerd", "1.6.20~ds1");
+
+    world.lock().pull_hangs = true;
+    let error = images.download(IMAGE, &[], &Default::default()).await.unwrap_err();
+    assert!(error.contains("the download stalled"), "{error}");
+
+    world.lock().pull_hangs = false;
+    assert!(gets_image(&images, "Always").await);
 }
