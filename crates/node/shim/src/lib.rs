@@ -13,6 +13,7 @@ mod deadline;
 mod error;
 mod events;
 mod executor;
+mod exits;
 mod flags;
 mod log;
 mod messages;

@@ -15,6 +15,7 @@ use crate::deadline::Deadline;
 use crate::error::{Code, Context, Result};
 use crate::events::{self, Events};
 use crate::executor::{self, Lock};
+use crate::exits::Exits;
 use crate::flags::Flags;
 use crate::messages::{Request, Response, Status};
 use crate::task::Service;
@@ -39,7 +40,8 @@ pub fn run(flags: &Flags) -> Result<()> {
     (Signal::SIGUSR1 | Signal::SIGUSR2).thread_block().context("failed to block signals")?;
 
     let events = Events::start(&flags.id, &flags.namespace, socket::path_of(&address).into());
-    let service = Rc::new(Service::new(&flags.namespace, events.clone()));
+    let exits = Exits::beside(socket::path_of(&flags.address));
+    let service = Rc::new(Service::new(&flags.namespace, events.clone(), exits));
     executor::block_on(async {
         executor::unless(service.finished(), accept_all(&flags.id, &listener, &service)).await;
         let removed = fs::remove_file(path).context("failed to remove the shim's socket");

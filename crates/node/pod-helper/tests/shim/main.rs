@@ -363,3 +363,27 @@ fn a_request_for_stack_traces_does_not_end_the_pod() {
         remove pod"#;
     check(script, &["alive"]);
 }
+
+#[test]
+fn an_exit_is_recorded_for_a_kubelet_that_asks_for_it() {
+    let script = r#"
+        status run unasked 'exit 6' --rm
+        mkdir /run/containerd/exits
+        status run job 'exit 7' --rm
+        sed -E 's/[0-9]{19}/TIME/' /run/containerd/exits/*"#;
+    check(script, &["6", "7", r#"{"id":"job","code":7,"at":TIME,"oom_killed":false}"#]);
+}
+
+#[test]
+fn a_paused_container_dies_although_its_runtime_does_not_thaw_it() {
+    let script = r#"
+        printf '#!/bin/sh\ncase "$*" in *" kill "*) kill -9 $(cat init.pid); exit 0; esac; exec %s "$@"' \
+            "$RUNTIME" >bin/plain
+        chmod +x bin/plain
+        RUNTIME=plain run pod 'sleep 999' -d --null-io
+        ctr task pause pod
+        ctr task kill --signal KILL pod
+        eventually has_state pod STOPPED
+        collect_exit_code pod"#;
+    check(script, &["137"]);
+}

@@ -1,4 +1,4 @@
-//! Copies a process's standard streams from and to containerd. A slow reader slows the process; nothing is dropped.
+//! Copies a process's standard streams from and to containerd. A slow reader slows the process, and loses nothing.
 
 mod logger;
 mod sink;
@@ -12,7 +12,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::error::{Code, Context, Result};
 use crate::messages::TaskIo;
@@ -28,6 +28,10 @@ const TERMINAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a deletion waits for output, which a background process or a stuck reader can hold up forever.
 /// containerd allows ten seconds for its last `Wait` and the deletion together.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the output of a process that has exited waits for the children that share it.
+const CHILDREN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most that a process without privileges can make a pipe hold.
+const PIPE_CAPACITY: usize = 1 << 20;
 
 /// The process's ends of its streams, for the runtime.
 #[derive(Default)]
@@ -136,12 +140,41 @@ impl Streams {
         for (pipe, sink) in outputs.into_iter().zip(sinks).filter_map(|(pipe, sink)| pipe.zip(sink)) {
             let streams = self.begin_output();
             self.spawn(async move {
-                let result = copy(&pipe, &sink.file).await;
-                drop(pipe);
+                let result = streams.copy_output(pipe, &sink.file).await;
                 streams.end_output(result, Some(sink)).await;
             });
         }
         Ok(())
+    }
+
+    /// containerd reports the result of a probe or hook only at the end of its output, so a background child must not
+    /// keep that open. A process with input is neither, and its output ends only with its last writer.
+    async fn copy_output(&self, pipe: OwnedFd, sink: &OwnedFd) -> io::Result<()> {
+        // Time that is spent waiting for a slow reader does not count.
+        let mut patience = CHILDREN_TIMEOUT;
+        while !patience.is_zero() {
+            let mut waiting_since = None;
+            let overdue = async {
+                executor::until(|| self.hung_up.get() && self.paths.stdin.is_empty()).await;
+                waiting_since = Some(Instant::now());
+                executor::sleep(patience).await;
+            };
+            let Some(chunk) = executor::unless(overdue, executor::read(&pipe, CHUNK_LENGTH)).await else {
+                break;
+            };
+            patience = patience.saturating_sub(waiting_since.map_or(Duration::ZERO, |since| since.elapsed()));
+
+            let chunk = chunk?;
+            if chunk.is_empty() {
+                return Ok(());
+            }
+            executor::write_all(sink, &chunk).await?;
+        }
+
+        let rest = executor::try_read(&pipe, PIPE_CAPACITY).unwrap_or_default();
+        // Closing the pipe would kill the child at its next write.
+        executor::spawn(async move { discard(&pipe).await });
+        executor::write_all(sink, &rest).await
     }
 
     fn connect_terminal(
@@ -166,7 +199,7 @@ impl Streams {
                 drop(master);
 
                 // containerd drops the output that it has not read yet if it fails to write input.
-                while executor::read(&input, CHUNK_LENGTH).await.is_ok_and(|chunk| !chunk.is_empty()) {}
+                discard(&input).await;
             });
         }
 
@@ -218,7 +251,7 @@ impl Streams {
         self.input_writer.set(None);
     }
 
-    /// Closes the terminal, if any, after its remaining output.
+    /// Ends the terminal or the pipes after their remaining output.
     pub fn hang_up(&self) {
         self.hung_up.set(true);
     }
@@ -277,6 +310,10 @@ async fn copy(from: &OwnedFd, to: &OwnedFd) -> io::Result<()> {
     }
 }
 
+async fn discard(from: &OwnedFd) {
+    while executor::read(from, CHUNK_LENGTH).await.is_ok_and(|chunk| !chunk.is_empty()) {}
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::net::UnixStream;
@@ -301,6 +338,23 @@ mod tests {
             assert!(executor::read(&process, 1).await.unwrap().is_empty(), "the terminal is closed");
 
             executor::write_all(&containerd, &vec![0; 1 << 20]).await
+        }));
+        assert!(matches!(written, Some(Ok(()))), "{written:?}");
+    }
+
+    #[test]
+    fn output_ends_after_the_exit_and_a_background_child_can_still_write() {
+        let [pipe, child] = connection();
+        let [sink, containerd] = connection();
+        let streams = Streams::new("probe", TaskIo::default());
+
+        let written = executor::block_on(executor::timeout(Duration::from_secs(60), async {
+            executor::write_all(&child, b"healthy").await.unwrap();
+            streams.hang_up();
+            streams.copy_output(pipe, &sink).await.unwrap();
+            assert_eq!(executor::read(&containerd, 99).await.unwrap(), b"healthy");
+
+            executor::write_all(&child, &vec![0; 1 << 20]).await
         }));
         assert!(matches!(written, Some(Ok(()))), "{written:?}");
     }

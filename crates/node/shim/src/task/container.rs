@@ -11,11 +11,12 @@ use super::execs::Execs;
 use super::process::{Process, Status};
 use crate::bundle::{self, Spec};
 use crate::cgroup::{Cgroup, OomWatch};
-use crate::children::{self, Child};
+use crate::children::{self, Child, Exit};
 use crate::deadline::Deadline;
 use crate::error::{Code, Context, Result};
 use crate::events::{Events, Topic};
 use crate::executor::{self, Guard, Lock};
+use crate::exits::Exits;
 use crate::messages::{
     Any, CheckpointRequest, ContainerRef, CreateRequest, DeleteResponse, ExecRequest, Mount, TaskCreate,
     TaskDelete, TaskIo, TaskStart,
@@ -32,6 +33,8 @@ pub struct Container {
     pub init: Rc<Process>,
     pub execs: Execs,
     events: Rc<Events>,
+    exits: Exits,
+    oom_killed: Cell<bool>,
     /// Set for a sandbox whose process the shim started itself. The OCI runtime does not know it.
     is_own_pause: Cell<bool>,
     checkpoint: Option<Checkpoint>,
@@ -49,6 +52,7 @@ impl Container {
     pub async fn create(
         namespace: &str,
         events: Rc<Events>,
+        exits: Exits,
         request: CreateRequest,
         deadline: &Deadline,
     ) -> Result<Rc<Self>> {
@@ -64,6 +68,8 @@ impl Container {
             execs: Execs::new(runtime.clone(), events.clone()),
             runtime,
             events,
+            exits,
+            oom_killed: Cell::new(false),
             is_own_pause: Cell::new(false),
             checkpoint: (!checkpoint.is_empty())
                 .then(|| Checkpoint { image: checkpoint.clone(), parent: request.parent_checkpoint }),
@@ -161,11 +167,19 @@ impl Container {
             let exit = child.wait().await;
 
             container.init.settled().await;
+            container.record_exit(exit);
             Box::pin(container.end_other_processes()).await;
             // Some releases of containerd, such as 1.6.20, stop reading when they learn of the exit.
             container.init.streams.flush(READ_TIMEOUT).await;
             container.init.announce_exit(container.id(), exit, &container.events);
         });
+    }
+
+    /// An abandoned container is left out: the kubelet stops it, so its exit code is no result of its work.
+    fn record_exit(&self, exit: Exit) {
+        if !self.is_sandbox && self.init.status() != Status::Created && !self.is_abandoned() {
+            log::tolerate(self.id(), self.exits.record(self.id(), exit, self.oom_killed.get()));
+        }
     }
 
     fn watch_cgroup(&self, pid: i32) -> Result<OomWatch> {
@@ -181,6 +195,7 @@ impl Container {
             let is_last_check = child.has_exited();
 
             if watch.killed().context("failed to check for OOM kills")? {
+                self.oom_killed.set(true);
                 self.init.settled().await;
                 self.publish(Topic::Oom);
                 // The answer to `Wait` takes another connection, and must not overtake the reason for the exit.
@@ -204,13 +219,17 @@ impl Container {
                 _ => {}
             }
         }
-        // Frozen processes cannot die. Some runtimes have thawed them already, and refuse.
+        self.thaw_killed().await;
+        self.execs.end_all().await;
+    }
+
+    /// Frozen processes cannot die. Some runtimes have thawed them already, and refuse.
+    async fn thaw_killed(&self) {
         if self.init.status() == Status::Paused
             && let Err(error) = self.runtime.run("resume", &Deadline::for_cleanup()).await
         {
             log::debug(self.id(), error);
         }
-        self.execs.end_all().await;
     }
 
     pub async fn start(self: &Rc<Self>, deadline: &Deadline) -> Result<u32> {
@@ -270,7 +289,12 @@ impl Container {
         if self.is_own_pause.get() || (first_is_enough && !may_be_frozen && self.runtime.is_native()) {
             return if all && child.has_exited() { Ok(()) } else { child.signal(signal) };
         }
-        self.runtime.kill(signal, all, deadline).await
+
+        self.runtime.kill(signal, all, deadline).await?;
+        if signal == libc::SIGKILL {
+            self.thaw_killed().await;
+        }
+        Ok(())
     }
 
     pub async fn freeze(&self, deadline: &Deadline) -> Result<()> {
@@ -358,7 +382,18 @@ impl Container {
     async fn destroy(&self) -> Result<()> {
         let was_pause =
             pause::clean_up(&self.runtime.bundle).context("failed to remove the pause process")?;
-        if was_pause || self.is_own_pause.get() { Ok(()) } else { self.runtime.delete().await }
+        if was_pause || self.is_own_pause.get() {
+            return Ok(());
+        }
+
+        let deleted = self.runtime.delete().await;
+        // containerd shows a container as running until it is deleted, which an uninstalled runtime would never do.
+        // No process is left in this case, and the cgroup goes with the pod's.
+        if self.init.is_reaped() && self.has_own_pid_namespace && self.runtime.is_native() {
+            log::tolerate(self.id(), deleted);
+            return Ok(());
+        }
+        deleted
     }
 
     async fn unmount(&self) -> Result<()> {

@@ -13,6 +13,7 @@ use prost::Message;
 use crate::deadline::Deadline;
 use crate::error::{Code, Result};
 use crate::events::Events;
+use crate::exits::Exits;
 use crate::messages::{
     Any, CheckpointRequest, ConnectResponse, ContainerRef, CreateRequest, DeleteResponse, ExecRequest,
     KillRequest, PidResponse, PidsResponse, ProcessDetails, ProcessInfo, ProcessRef, Request, ResizeRequest,
@@ -32,6 +33,7 @@ const LATE_READ_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Service {
     namespace: String,
     events: Rc<Events>,
+    exits: Exits,
     containers: RefCell<Vec<Rc<Container>>>,
     /// Deleted containers answer until containerd removes their bundles. It stores an exit code only after that, and
     /// asks again if it dies meanwhile. They do not keep the server running.
@@ -42,10 +44,11 @@ pub struct Service {
 }
 
 impl Service {
-    pub fn new(namespace: &str, events: Rc<Events>) -> Self {
+    pub fn new(namespace: &str, events: Rc<Events>, exits: Exits) -> Self {
         Self {
             namespace: namespace.into(),
             events,
+            exits,
             containers: RefCell::default(),
             deleted: RefCell::default(),
             creating: RefCell::default(),
@@ -66,7 +69,8 @@ impl Service {
     }
 
     fn is_empty(&self) -> bool {
-        self.containers.borrow().is_empty() && self.creating.borrow().is_empty()
+        self.containers.borrow().iter().all(|container| container.is_abandoned())
+            && self.creating.borrow().is_empty()
     }
 
     fn find(&self, id: &str) -> Option<Rc<Container>> {
@@ -161,7 +165,9 @@ impl Service {
         }
 
         self.creating.borrow_mut().push(id.clone());
-        let created = Container::create(&self.namespace, self.events.clone(), request, deadline).await;
+        let created =
+            Container::create(&self.namespace, self.events.clone(), self.exits.clone(), request, deadline)
+                .await;
         self.creating.borrow_mut().retain(|other| *other != id);
 
         let container = created?;
