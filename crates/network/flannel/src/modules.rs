@@ -49,8 +49,15 @@ fn load(module: &str, present: impl Fn() -> bool) -> Result<(), String> {
     if present() {
         return Ok(());
     }
-    Err(match output {
+
+    let cause = match output {
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         Err(error) => format!("modprobe: {error}"),
+    };
+    let in_container = Path::new("/run/systemd/container").exists();
+    Err(if in_container {
+        format!("{cause}. This machine is a container, so load it on the host")
+    } else {
+        cause
     })
 }

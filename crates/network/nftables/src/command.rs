@@ -106,8 +106,15 @@ fn not_executed(error: io::Error) -> io::Error {
 }
 
 fn failed(stderr: &[u8]) -> io::Error {
-    // One wrong line can repeat for pages.
     let text = String::from_utf8_lossy(stderr);
+    if text.contains("Message too long") {
+        return io::Error::other(
+            "nft: the rules do not fit into a netlink message. In an unprivileged container, raise the sysctls \
+             net.core.wmem_default and net.core.wmem_max on its host",
+        );
+    }
+
+    // One wrong line can repeat for pages.
     let text: String = text.trim().chars().take(2000).collect();
     io::Error::other(format!("nft: {text}"))
 }
