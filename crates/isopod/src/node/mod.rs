@@ -24,7 +24,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use client::Client;
 use component::Supervisor;
-use kubelet::runtime::containerd::Shim;
+use kubelet::runtime::containerd::{PodHelper, Shim};
 use pki::{Pki, Subject};
 use tokio::sync::watch;
 
@@ -151,6 +151,10 @@ pub fn start(
         Ok(program) => Shim::Isopod(program.clone()),
         Err(error) => Shim::Unavailable(error.to_string()),
     };
+    config.containerd.pod_helper = pod_helper
+        .as_ref()
+        .ok()
+        .map(|path| PodHelper { path: path.clone(), content: embedded_helper::PROGRAM });
     flags.node.runtime.apply(&mut config)?;
     UsualPaths::new(&flags.data_dir, &flags.run_dir).take(&mut config, flags.has(Part::Flannel));
     let endpoint = config.container_runtime_endpoint.clone().unwrap_or_else(|| config.containerd.endpoint());

@@ -10,7 +10,7 @@ pub const REGISTRIES: &str = "/etc/isopod/registries.yaml";
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct RuntimeFlags {
-    /// Runtime of pods without a RuntimeClass: runc, crun, nvidia, gvisor, kata, or one of a drop-in file [default: crun if it works, else runc]
+    /// Runtime of pods without a RuntimeClass: runc, crun, nvidia, gvisor, kata, or one of a drop-in file [default: runc]
     #[arg(long, value_name = "NAME")]
     default_runtime: Option<String>,
     /// Shim of new pods on runc and crun; containerd's is also used if Isopod's fails a trial [default: isopod]

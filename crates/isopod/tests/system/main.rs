@@ -167,6 +167,15 @@ const WITH_BUSYBOX: &[Scenario] = &[
         "pods_outlive_a_fallback_to_containerds_shim_and_the_return",
         shim_choice::pods_outlive_a_fallback_to_containerds_shim_and_the_return,
     ),
+    (
+        "a_pod_leaves_a_runtime_that_is_gone_when_its_container_exits",
+        shim_choice::a_pod_leaves_a_runtime_that_is_gone_when_its_container_exits,
+    ),
+    ("a_container_never_runs_beside_its_successor", shim_choice::a_container_never_runs_beside_its_successor),
+    (
+        "probes_and_hooks_do_not_wait_for_their_children",
+        shim_choice::probes_and_hooks_do_not_wait_for_their_children,
+    ),
 ];
 
 /// The node has the images of BusyBox and nginx.

@@ -1,6 +1,6 @@
-//! The node's choice of its shim and OCI runtime.
+//! The node's choice of its shim and OCI runtime, and what it does where they or containerd fail.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -26,15 +26,102 @@ pub fn pods_outlive_a_fallback_to_containerds_shim_and_the_return(cluster: &Clus
     atomic_file::write(&programs.join("runc"), CHOOSY_RUNC, 0o755).unwrap();
     let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
     kill_server(cluster);
-    output(cluster.isopod("up", &[]).env("PATH", path));
+    output(cluster.isopod("up", &["--default-runtime=crun".as_ref()]).env("PATH", path));
     assert_status(cluster, &["on runc, with containerd's shim", "failed on Isopod's", "failed on crun"]);
     start_pod(&namespace, "on-containerds");
     restart_and_delete(&namespace, "on-isopods");
 
     kill_server(cluster);
-    cluster.up();
+    up_on_runc(cluster);
     assert_status(cluster, &["with Isopod's shim"]);
     restart_and_delete(&namespace, "on-containerds");
+}
+
+pub fn a_pod_leaves_a_runtime_that_is_gone_when_its_container_exits(cluster: &Cluster) {
+    let namespace = cluster.namespace("lost-runtime");
+    let programs = cluster.directory.join("passing-runtimes");
+    std::fs::create_dir(&programs).unwrap();
+    atomic_file::write(&programs.join("crun"), "#!/bin/sh\nexec runc \"$@\"\n", 0o755).unwrap();
+    let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
+
+    kill_server(cluster);
+    output(cluster.isopod("up", &["--default-runtime=crun".as_ref()]).env("PATH", path));
+    assert_status(cluster, &["run on crun"]);
+    start_pod(&namespace, "app");
+
+    kill_server(cluster);
+    up_on_runc(cluster);
+    std::fs::remove_file(programs.join("crun")).unwrap();
+    assert_eq!(container_field(&namespace, "app", "restartCount"), "0");
+
+    kill(first_process(&bundle(cluster, &namespace, "app")), Signal::SIGKILL).unwrap();
+    await_restart(&namespace, "app");
+    assert_eq!(namespace.exec("app", "hostname").trim(), "app");
+}
+
+pub fn a_container_never_runs_beside_its_successor(cluster: &Cluster) {
+    let namespace = cluster.namespace("forgotten");
+    start_pod(&namespace, "kept");
+    start_pod(&namespace, "lost");
+    let lost = bundle(cluster, &namespace, "lost");
+    let process = first_process(&lost);
+
+    // A starting containerd forgets a container whose shim has no file. Only the usual file can be restored.
+    std::fs::write(lost.join("shim-binary-path"), "/missing").unwrap();
+    std::fs::remove_file(cluster.data_dir().join("containerd/bin/containerd-shim-isopod-v2")).unwrap();
+    kill(read_pid(&cluster.run_dir().join("containerd/containerd.pid")), Signal::SIGKILL).unwrap();
+
+    await_restart(&namespace, "lost");
+    assert!(kill(process, None).is_err(), "the first container still runs");
+    restart_and_delete(&namespace, "kept");
+}
+
+pub fn probes_and_hooks_do_not_wait_for_their_children(cluster: &Cluster) {
+    let namespace = cluster.namespace("probe-children");
+    let probe = "[ -e /hung ] || { touch /hung; sleep 777; exit 1; }; sleep 888 &";
+    let pod = serde_json::json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "app"}, "spec": {
+        "terminationGracePeriodSeconds": 1,
+        "containers": [{"name": "app", "image": BUSYBOX, "command": ["sleep", "1000"],
+            "lifecycle": {"postStart": {"exec": {"command": ["sh", "-c", "sleep 999 &"]}}},
+            "readinessProbe": {"exec": {"command": ["sh", "-c", probe]}, "timeoutSeconds": 3}}]}});
+    namespace.apply(&pod.to_string());
+    namespace.wait("condition=Ready", "pod/app");
+
+    let commands = namespace.exec("app", "cat /proc/[0-9]*/cmdline; true");
+    assert_eq!(["777", "888", "999"].map(|seconds| commands.contains(seconds)), [false, true, true]);
+}
+
+/// `up` remembers the runtime that it was given before.
+fn up_on_runc(cluster: &Cluster) {
+    output(
+        &mut cluster
+            .isopod("up", &["--default-runtime=runc".as_ref(), "--kubelet-arg=max-pods=107".as_ref()]),
+    );
+}
+
+fn container_field(namespace: &Namespace<'_>, pod: &str, path: &str) -> String {
+    namespace.field(&format!("pod/{pod}"), &format!("{{.status.containerStatuses[0].{path}}}"))
+}
+
+fn await_restart(namespace: &Namespace<'_>, pod: &str) {
+    let field = |path| container_field(namespace, pod, path);
+    until("the container's restart", || {
+        (field("restartCount") != "0" && field("ready") == "true").then_some(())
+    });
+}
+
+fn bundle(cluster: &Cluster, namespace: &Namespace<'_>, pod: &str) -> PathBuf {
+    let id = container_field(namespace, pod, "containerID");
+    let bundles = cluster.run_dir().join("containerd/state/io.containerd.runtime.v2.task/k8s.io");
+    bundles.join(id.trim_start_matches("containerd://"))
+}
+
+fn first_process(bundle: &Path) -> Pid {
+    read_pid(&bundle.join("init.pid"))
+}
+
+fn read_pid(file: &Path) -> Pid {
+    Pid::from_raw(std::fs::read_to_string(file).unwrap().trim().parse().unwrap())
 }
 
 fn assert_status(cluster: &Cluster, phrases: &[&str]) {
@@ -57,7 +144,7 @@ fn start_pod(namespace: &Namespace<'_>, name: &str) {
 /// The pod must still have its first container.
 fn restart_and_delete(namespace: &Namespace<'_>, name: &str) {
     let pod = format!("pod/{name}");
-    let field = |path: &str| namespace.field(&pod, &format!("{{.status.containerStatuses[0].{path}}}"));
+    let field = |path: &str| container_field(namespace, name, path);
     assert_eq!(field("restartCount"), "0");
 
     // The container may end before this command's own exit is reported.

@@ -215,6 +215,7 @@ impl Config {
                 systemd_cgroup: false,
                 selinux: false,
                 shim: Default::default(),
+                pod_helper: None,
                 additions: Default::default(),
             },
             cluster_dns: vec![],

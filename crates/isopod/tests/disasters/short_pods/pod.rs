@@ -7,8 +7,9 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use serde_json::{Value, json};
 
+const START_FAILED: i64 = 128;
 /// The codes for a container that failed to start, was killed, or has an unknown fate.
-const INTERRUPTED: [i64; 3] = [128, 137, 255];
+const INTERRUPTED: [i64; 3] = [START_FAILED, 137, 255];
 const LINES: usize = 200;
 
 pub struct Pod {
@@ -63,7 +64,12 @@ impl Pod {
             assert!(log == expected || is_disturbed, "{name} has the log {log}");
             if log == expected { "exact".into() } else { "exact code, incomplete log".into() }
         } else {
-            let is_explained = is_disturbed && reported.is_none_or(|code| INTERRUPTED.contains(&code));
+            // While the shim lives, a restart can only interrupt the container's start.
+            let is_explained = if self.has_lost_shim {
+                reported.is_none_or(|code| INTERRUPTED.contains(&code))
+            } else {
+                self.has_seen_restart && reported == Some(START_FAILED)
+            };
             assert!(is_explained, "{name} should exit with {}: {status}", self.exit_code);
             if !self.has_lost_shim {
                 println!("{name} suffered from a restart: {}", status["containerStatuses"][0]["state"]);

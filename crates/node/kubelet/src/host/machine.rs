@@ -57,7 +57,20 @@ pub fn disk_of(path: &Path) -> Option<String> {
     Some(fs::read_to_string(own.join(file)).ok()?.trim().to_owned())
 }
 
+/// Whether root here is not the kernel's root, as in an unprivileged LXC container.
+pub fn in_user_namespace() -> bool {
+    // The kernel gives its first user namespace this inode.
+    const INITIAL: u64 = 0xEFFF_FFFD;
+    nix::sys::stat::stat("/proc/self/ns/user").is_ok_and(|namespace| namespace.st_ino != INITIAL)
+}
+
+/// Whether containers can get AppArmor profiles.
 pub fn apparmor_enabled() -> bool {
+    // The host's AppArmor is visible there, but its profiles are the host's to manage.
+    if in_user_namespace() {
+        return false;
+    }
+
     let on = std::fs::read_to_string("/sys/module/apparmor/parameters/enabled");
     on.is_ok_and(|text| text.starts_with('Y')) && Path::new("/sys/kernel/security/apparmor").exists()
 }

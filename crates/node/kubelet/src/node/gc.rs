@@ -23,9 +23,13 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
     let mut last_image_gc = Instant::now();
     while deps.tasks.pause(deps.config.container_log_monitor_interval).await {
         rotate_logs(&deps).await;
+        deps.config.containerd.restore_pod_helper();
         if last_image_gc.elapsed() >= IMAGE_PERIOD {
             last_image_gc = Instant::now();
             crate::runtime::log_links::sweep(&deps.config.pod_logs_dir);
+            if deps.config.container_runtime_endpoint.is_none() {
+                crate::runtime::exits::sweep(&deps.cri).await;
+            }
             let used = free_disk(&deps.runtime.image_dir)
                 .map_or(0, |(free, total, ..)| 100 - free * 100 / total.max(1));
             if is_too_full(used, deps.config.image_gc_high_percent, deps.config.image_maximum_gc_age) {

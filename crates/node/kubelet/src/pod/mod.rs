@@ -5,8 +5,10 @@ pub mod container;
 pub mod container_edits;
 mod covered_volumes;
 mod dependencies;
+mod forgotten;
 mod log;
 pub mod network;
+mod oci_runtime;
 pub mod operations;
 pub mod plan;
 #[cfg(test)]

@@ -117,7 +117,7 @@ impl PodContext {
         })
     }
 
-    async fn runtime_handler(&self) -> anyhow::Result<String> {
+    pub(super) async fn runtime_handler(&self) -> anyhow::Result<String> {
         let Some(class) = spec::spec(&self.pod).runtime_class_name.as_deref().filter(|c| !c.is_empty())
         else {
             return Ok(String::new());
@@ -162,6 +162,7 @@ impl PodContext {
     /// Sets up volumes, directories and the cgroup, then creates the sandbox.
     pub async fn create_sandbox(&self, attempt: u32, observed: &Observed) -> Result<(), SandboxError> {
         self.check_network().await?;
+        self.stop_forgotten(observed).await.map_err(|e| SandboxError::Other(e.to_string()))?;
         if attempt > 0 {
             // The old network must be torn down before the new one is set up.
             self.reset().await.map_err(|e| SandboxError::Other(e.to_string()))?;
@@ -516,6 +517,7 @@ impl PodContext {
         };
         let (container, pod_ips) = (&spec_container, self.pod_ips(observed));
         let reference = container_reference(&self.pod, kind, name);
+        self.stop_forgotten(observed).await.map_err(|e| error("RunContainerError", e.to_string()))?;
         let Some(id) = self.create(kind, container, restarts, observed, &reference).await? else {
             return Ok(());
         };
@@ -542,6 +544,7 @@ impl PodContext {
             tracing::warn!( %error, "failed to set the limits of the pod's cgroup");
         }
         deps.events.normal(&reference, "Started", "Container started");
+        self.warn_of_denied_signals(container, &id, &reference);
         deps.resources.alignment.started();
         let logs = &deps.config.pod_logs_dir;
         let log = sandbox::log_dir(&deps.config, &self.pod).join(container::log_name(name, restarts));

@@ -9,6 +9,7 @@ use super::operations::{Error, PodContext, ignore_missing};
 use crate::model::events::container_reference;
 use crate::model::observed::{Instance, Observed};
 use crate::model::spec::{self, Kind};
+use crate::resources::container_groups;
 use crate::runtime::observer::mark_interrupted;
 use crate::runtime::{lifecycle, stopping};
 
@@ -26,10 +27,10 @@ impl PodContext {
     /// Stops everything that runs in unusable sandboxes.
     pub async fn reset(&self) -> Result<(), Error> {
         self.starts.ended().await;
-        let observed = self.observe().await?;
+        let mut observed = self.observe().await?;
+        self.mark_unusable_sandboxes(&mut observed).await;
         // A call that had timed out may have made a good one.
-        if observed.current().is_some_and(|sandbox| spec::host_network(&self.pod) || !sandbox.ips.is_empty())
-        {
+        if observed.current().is_some() {
             return Ok(());
         }
         for instance in observed.instances.iter().filter(|instance| instance.may_run()) {
@@ -42,7 +43,9 @@ impl PodContext {
     pub async fn terminate(&self, observed: &Observed, grace: i64) -> Result<(), Error> {
         self.stop_all(observed, grace).await?;
         // Its devices and volumes are taken away next, and its replacement may start.
-        if let Some(instance) = self.observe().await?.running().next() {
+        let remaining = self.observe().await?;
+        self.stop_forgotten(&remaining).await?;
+        if let Some(instance) = remaining.running().next() {
             let error = Error::StillRuns(instance.name.clone());
             self.warn("FailedKillPod", error.to_string());
             return Err(error);
@@ -54,9 +57,16 @@ impl PodContext {
         })
     }
 
+    pub(super) fn thaw(&self) {
+        if let Some(group) = self.deps.resources.cgroups.pod_dir("freezer", &self.pod) {
+            container_groups::thaw(&group);
+        }
+    }
+
     async fn stop_all(&self, observed: &Observed, grace: i64) -> Result<(), Error> {
         let running: Vec<&Instance> =
             observed.instances.iter().filter(|i| i.may_run()).map(|i| &**i).collect();
+        self.thaw();
         self.stop(&running, None, grace).await;
         for sandbox in &observed.sandboxes {
             if let Err(error) = self.deps.cri.stop_sandbox(&sandbox.id).await.or_else(ignore_missing) {

@@ -234,10 +234,7 @@ impl Worker {
         let deps = self.context.deps.clone();
         let mut observed =
             self.observer.observe(&deps.cri, &deps.node.host_ips(), &self.context.handle.uid).await?;
-        for sandbox in &mut observed.sandboxes {
-            // Its network was torn down, or never set up.
-            sandbox.ready &= spec::host_network(&self.context.pod) || !sandbox.ips.is_empty();
-        }
+        self.context.mark_unusable_sandboxes(&mut observed).await;
         log::runtime_changed(self.observed.as_deref(), &observed);
         let observed = Arc::new(observed);
         self.handle().set_observed(observed.clone());

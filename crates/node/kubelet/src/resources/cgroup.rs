@@ -558,7 +558,7 @@ fn remove_tree(dir: &Path, deadline: std::time::Instant) {
 
 /// The processes in a `cgroup.procs` file. Those of another PID namespace are listed as 0, which to `kill` means the
 /// caller's own process group.
-fn processes(list: &str) -> Vec<Pid> {
+pub(super) fn processes(list: &str) -> Vec<Pid> {
     list.lines()
         .filter_map(|line| line.parse::<i32>().ok())
         .filter(|pid| *pid > 0)

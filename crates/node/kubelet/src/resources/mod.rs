@@ -3,6 +3,7 @@
 pub mod alignment;
 pub mod cgroup;
 pub(crate) mod cgroup_stats;
+pub(crate) mod container_groups;
 pub mod devices;
 pub mod dra;
 mod managers;

@@ -1,11 +1,14 @@
 //! The managed containerd process: configured, started in its own session so that it and its shims outlive a crash of
 //! Isopod, found again through its socket and pid file, and stopped on request.
 
+mod bundles;
 mod choice;
 mod config;
+pub(crate) mod crun;
 mod handler;
 mod leftovers;
 mod netns;
+mod pod_helper;
 mod registries;
 pub mod runtimes;
 mod shims;
@@ -24,6 +27,7 @@ use nix::unistd::Pid;
 pub use self::choice::{Report, Shim};
 pub use self::config::Additions;
 pub(crate) use self::handler::OWN_SHIM;
+pub use self::pod_helper::PodHelper;
 use super::cri::Cri;
 use super::snapshotter;
 
@@ -53,6 +57,7 @@ pub struct Containerd {
     /// Gives pods' processes and files SELinux labels.
     pub selinux: bool,
     pub shim: Shim,
+    pub pod_helper: Option<PodHelper>,
     pub additions: Additions,
 }
 
@@ -150,9 +155,7 @@ impl Containerd {
             }
             stop_process(pid, Duration::from_secs(5)).await;
         }
-        find_program("runc")
-            .or_else(|| find_program("crun"))
-            .context("neither crun nor runc is installed")?;
+        find_program("runc").or_else(|| find_program("crun")).context("runc is not installed")?;
         for dir in [&self.root, &self.state, &self.cni_bin_dir, &self.cni_conf_dir, &self.registry_dir] {
             fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
         }
@@ -189,6 +192,7 @@ impl Containerd {
             });
         }
         self.record_cni_conf_dir().context("recording containerd's CNI directory")?;
+        self.restore_pod_helper();
         let mut child = command.spawn().context("starting containerd")?;
         let pid = child.id();
         fs::write(self.pid_file(), format!("{pid}\n"))?;
@@ -266,7 +270,8 @@ impl Containerd {
     fn make_private(&self) -> Result<()> {
         let of_plugin = |name: &str| self.state.join("state").join(name);
         let plugins = ["io.containerd.grpc.v1.cri", "io.containerd.sandbox.controller.v1.shim"];
-        for dir in plugins.map(of_plugin).iter().chain([&self.root]) {
+        for dir in plugins.map(of_plugin).iter().chain([&self.root, &super::exits::directory(&self.socket())])
+        {
             crate::host::files::make_private(dir).with_context(|| format!("creating {}", dir.display()))?;
         }
         Ok(())
@@ -333,9 +338,14 @@ pub async fn answers(endpoint: &str) -> bool {
     Cri::new(endpoint).version().await.is_ok()
 }
 
-/// Without this capability a process cannot lower an `oom_score_adj`, and containerd must not try.
+/// Without this capability a process cannot lower an `oom_score_adj`, and containerd must not try. In a user namespace
+/// the capability is shown, but does not count.
 fn has_sys_resource() -> bool {
     const CAP_SYS_RESOURCE: u64 = 24;
+    if crate::host::machine::in_user_namespace() {
+        return false;
+    }
+
     fs::read_to_string("/proc/self/status")
         .ok()
         .and_then(|s| {

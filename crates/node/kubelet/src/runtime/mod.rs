@@ -5,6 +5,7 @@ pub mod containerd;
 pub mod cri;
 pub mod ctr;
 pub mod drain;
+pub(crate) mod exits;
 pub(crate) mod images;
 pub(crate) mod layers;
 pub(crate) mod lifecycle;

@@ -60,6 +60,7 @@ impl Observer {
             let mut instance = instance(container, status);
             instance.forget_interrupted_start();
             if instance.exited() {
+                super::exits::correct(cri.socket(), &mut instance).await;
                 read_message(&mut instance).await;
                 instance.interrupted = was_interrupted(&instance).await;
                 let instance = Arc::new(instance);

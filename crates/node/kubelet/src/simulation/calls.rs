@@ -171,7 +171,10 @@ async fn serve(world: Shared, request: http::Request<Body>) -> http::Response<Bo
         world.enter();
         if method == "Subscribe" && world.now >= world.runtime.down_until {
             let (sender, events) = mpsc::unbounded();
-            world.runtime.events = Some(sender);
+            // Commands have no processes here, so a subscription to their exits ends at once.
+            if !String::from_utf8_lossy(&request).contains("event.container_id") {
+                world.runtime.events = Some(sender);
+            }
             return response(events);
         }
         let pod = String::new();

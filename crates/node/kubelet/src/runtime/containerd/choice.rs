@@ -1,4 +1,5 @@
-//! Chooses the shim and the OCI runtime of ordinary pods: the lightest pair on which a trial pod runs.
+//! Chooses the shim and the OCI runtime of ordinary pods: the wanted pair if a trial pod runs on it, and otherwise
+//! containerd's shim or runc.
 //!
 //! containerd starts with the best candidate, so it restarts only after a trial has failed. The outcome is recorded in the
 //! run directory, and holds until the machine boots or a program or setting changes.
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::handler::ShimSetting;
-use super::{Containerd, find_program};
+use super::{Containerd, crun, find_program};
 use crate::runtime::cri::Cri;
 use crate::runtime::snapshotter::OVERLAYFS;
 use crate::runtime::trial;
@@ -41,7 +42,7 @@ pub(super) struct Choice {
 pub struct Report {
     /// The default runtime and its shim, as a sentence.
     pub summary: String,
-    /// Why Isopod's shim or crun is not used.
+    /// Why Isopod's shim or crun is not used, and what fails on crun.
     pub warnings: Vec<String>,
     choice: Choice,
     /// Of the programs and settings that were tried. `None` if the next start should try again.
@@ -60,13 +61,25 @@ impl Containerd {
         self.state.join("choice.json")
     }
 
-    /// What the node's last start chose. `None` if there is no readable record, which only costs another trial.
+    /// What the node's last start chose, with the warnings that apply now.
     pub fn report(&self) -> Option<Report> {
+        self.recorded_report().map(|report| self.with_current_warnings(report))
+    }
+
+    fn with_current_warnings(&self, mut report: Report) -> Report {
+        if crun::denies_signals() {
+            report.warnings.extend(self.signal_warning());
+        }
+        report
+    }
+
+    /// `None` if there is no readable record, which only costs another trial.
+    fn recorded_report(&self) -> Option<Report> {
         serde_json::from_slice(&fs::read(self.report_file()).ok()?).ok()
     }
 
     fn valid_report(&self) -> Option<Report> {
-        self.report().filter(|report| report.fingerprint == Some(self.fingerprint()))
+        self.recorded_report().filter(|report| report.fingerprint == Some(self.fingerprint()))
     }
 
     /// Takes the choice that [`Self::choose`] will most likely make. Call it before containerd starts.
@@ -74,6 +87,8 @@ impl Containerd {
         if let Some(program) = find_program("containerd").filter(|_| matches!(self.shim, Shim::Isopod(_))) {
             self.additions.shim_setting = ShimSetting::for_program(&program);
         }
+        self.additions.crun_fault = self.additions.crun().and_then(crun::version_fault);
+
         let recorded = self.valid_report().map(|report| report.choice);
         self.additions.choice = recorded.or(self.candidates().first().copied()).unwrap_or_default();
     }
@@ -84,6 +99,8 @@ impl Containerd {
             Some(report) => report,
             None => self.choose_by_trial(cri, cgroup_parent).await?,
         };
+
+        let report = self.with_current_warnings(report);
         for warning in &report.warnings {
             tracing::warn!("while selecting the containerd shim and OCI runtime: {warning}");
         }
@@ -96,6 +113,13 @@ impl Containerd {
         self.switch_to(choice).await?;
         if let Shim::Unavailable(cause) = &self.shim {
             warnings.push(format!("containerd's shim is used, as Isopod's cannot be installed: {cause}"));
+        }
+        if let Some(fault) = &self.additions.crun_fault {
+            if self.additions.prefers_crun() {
+                warnings.push(format!("runc is used, as {fault}"));
+            } else if self.started_program("").is_some_and(|program| crun::is_crun(&program)) {
+                warnings.push(fault.clone());
+            }
         }
 
         let fingerprint = is_conclusive.then(|| self.fingerprint());
@@ -144,10 +168,10 @@ impl Containerd {
 
     /// The best comes first, and the default last.
     pub(super) fn candidates(&self) -> Vec<Choice> {
-        let all = [(true, true), (true, false), (false, true), (false, false)];
+        let all = [(true, true), (false, true), (true, false), (false, false)];
         let is_possible = |choice: &Choice| {
             (!choice.own_shim || self.may_use_own_shim())
-                && (!choice.crun || self.additions.may_prefer_crun())
+                && (!choice.crun || self.additions.prefers_crun() && self.additions.crun_fault.is_none())
         };
         all.into_iter().map(|(own_shim, crun)| Choice { own_shim, crun }).filter(is_possible).collect()
     }
@@ -165,7 +189,10 @@ impl Containerd {
         let versions = Vec::from_iter(programs.iter().map(|path| file_version(path)));
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
 
-        let facts = format!("{:?}", (config, &self.shim, self.candidates(), versions, boot));
+        let facts = format!(
+            "{:?}",
+            (config, self.additions.prefers_crun(), &self.shim, self.candidates(), versions, boot)
+        );
         Sha256::digest(facts).iter().map(|byte| format!("{byte:02x}")).collect()
     }
 }
@@ -218,8 +245,8 @@ mod tests {
     fn only_the_part_that_made_a_trial_fail_is_blamed() {
         let cases: [(&[Choice], Option<Choice>, &[&str]); 5] = [
             (&[], Some(BOTH), &[]),
-            (&[BOTH], Some(SHIM), &["on crun: 0"]),
-            (&[BOTH, SHIM], Some(CRUN), &["on Isopod's: 0"]),
+            (&[BOTH, CRUN], Some(SHIM), &["on crun: 0"]),
+            (&[BOTH], Some(CRUN), &["on Isopod's: 0"]),
             (&[BOTH, SHIM, CRUN], Some(NEITHER), &["on Isopod's: 1", "on crun: 2"]),
             (&[BOTH, SHIM, CRUN, NEITHER], None, &["no trial pod ran: 3"]),
         ];

@@ -42,6 +42,8 @@ pub struct Additions {
     default_handler: Option<String>,
     runtimes: Installed,
     lacks_runc: bool,
+    /// Set if the installed crun is too old.
+    pub(super) crun_fault: Option<String>,
     pub(super) choice: Choice,
     pub(super) shim_setting: ShimSetting,
     /// Where the drop-in files are read again before each start of containerd.
@@ -81,7 +83,7 @@ impl Additions {
         self.runtimes = runtimes::detect(find);
     }
 
-    fn crun(&self) -> Option<&Path> {
+    pub(super) fn crun(&self) -> Option<&Path> {
         self.runtimes.iter().find(|(runtime, _)| runtime.handler == "crun").map(|(_, path)| path.as_path())
     }
 
@@ -90,18 +92,19 @@ impl Additions {
         self.crun().filter(|_| self.lacks_runc)
     }
 
-    /// Whether crun and runc are both there and interchangeable. With a drop-in file for either handler, another default
-    /// would change the settings of ordinary pods.
-    pub(super) fn may_prefer_crun(&self) -> bool {
+    /// Whether the user has asked for crun, and runc can take over if it fails. With a drop-in file for either handler,
+    /// another default would change the settings of ordinary pods.
+    pub(super) fn prefers_crun(&self) -> bool {
         let given = runtimes_in(&self.drop_ins);
-        let is_chosen = self.default_handler.is_some() || given.get("default_runtime_name").is_some();
-        let is_adjusted = ["runc", "crun"].iter().any(|handler| given["runtimes"].get(handler).is_some());
-        self.crun().is_some() && !self.lacks_runc && !is_chosen && !is_adjusted
+        let is_chosen = self.default_handler.as_deref() == Some("crun");
+        let is_adjusted = given.get("default_runtime_name").is_some()
+            || ["runc", "crun"].iter().any(|handler| given["runtimes"].get(handler).is_some());
+        is_chosen && self.crun().is_some() && !self.lacks_runc && !is_adjusted
     }
 
     fn default_handler(&self) -> &str {
-        let preferred = if self.choice.crun && self.may_prefer_crun() { "crun" } else { "runc" };
-        self.default_handler.as_deref().unwrap_or(preferred)
+        let has_fallen_back = self.prefers_crun() && !self.choice.crun;
+        self.default_handler.as_deref().filter(|_| !has_fallen_back).unwrap_or("runc")
     }
 
     fn read_drop_ins(&mut self) -> Result<()> {
@@ -254,8 +257,19 @@ impl Containerd {
 
     /// The known runtimes that containerd was last started with.
     pub(crate) fn started_runtimes(&self) -> Option<Vec<&'static Runtime>> {
-        let config: Value = toml::from_str(&fs::read_to_string(self.config_file()).ok()?).ok()?;
-        Some(known_runtimes_in(&config))
+        Some(known_runtimes_in(&self.started_config()?))
+    }
+
+    /// The OCI runtime that a new sandbox with this handler gets. The empty name stands for the default handler.
+    pub(crate) fn started_program(&self, name: &str) -> Option<String> {
+        let config = self.started_config()?;
+        let table = runtimes_in(&config);
+        let name = if name.is_empty() { table["default_runtime_name"].as_str()? } else { name };
+        handler::oci_program(&table["runtimes"][name]).map(str::to_owned)
+    }
+
+    fn started_config(&self) -> Option<Value> {
+        toml::from_str(&fs::read_to_string(self.config_file()).ok()?).ok()
     }
 
     /// These settings with the runtimes that are installed now, unless the default runtime is no longer among them.
@@ -362,7 +376,7 @@ impl Containerd {
             "max_container_log_line_size": 16384,
             "enable_cdi": true,
             "cdi_spec_dirs": ["/etc/cdi", "/var/run/cdi"],
-            "disable_apparmor": !Path::new("/sys/kernel/security/apparmor").exists(),
+            "disable_apparmor": !crate::host::machine::apparmor_enabled(),
             "enable_selinux": self.selinux,
             "cni": {
                 "bin_dir": self.cni_bin_dir.to_string_lossy(),
@@ -390,6 +404,20 @@ mod tests {
             Additions { default_handler: Some(default.into()), runtimes, ..Additions::default() };
         drop_ins.iter().try_for_each(|text| additions.add_drop_in(text))?;
         Ok(Containerd { additions, ..crate::Config::new("n", "/d", "/r").containerd })
+    }
+
+    #[test]
+    fn in_a_user_namespace_containerd_leaves_oom_scores_and_apparmor_alone() {
+        const INSIDE: &str = "ISOPOD_TEST_IN_USER_NAMESPACE";
+        if std::env::var_os(INSIDE).is_some() {
+            let settings = containerd("runc", &[]).unwrap().runtime_settings();
+            assert!(settings["restrict_oom_score_adj"] == true && settings["disable_apparmor"] == true);
+        } else if prerequisites::root() {
+            let mut again = std::process::Command::new("unshare");
+            again.arg("--map-root-user").arg(std::env::current_exe().unwrap());
+            let output = again.arg("in_a_user_namespace_containerd").env(INSIDE, "1").output().unwrap();
+            assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+        }
     }
 
     /// CVE-2026-53488.
@@ -436,9 +464,12 @@ mod tests {
     }
 
     #[test]
-    fn crun_and_isopods_shim_are_preferred_unless_the_user_has_chosen() {
+    fn runc_and_isopods_shim_are_preferred_unless_the_user_has_chosen() {
         for (programs, default, setting, want) in [
-            ("runc crun", None, "", "crun, with Isopod's shim"),
+            ("runc crun", None, "", "runc, with Isopod's shim"),
+            ("runc crun", Some("crun"), "", "crun, with Isopod's shim"),
+            ("runc crun", Some("crun"), "runtimes.crun.base_runtime_spec = '/s'", "crun, with Isopod's shim"),
+            ("runc crun", None, "default_runtime_name = 'crun'", "crun, with Isopod's shim"),
             ("runc", None, "", "runc, with Isopod's shim"),
             ("crun", None, "", "crun, with Isopod's shim"),
             ("runc crun", Some("runc"), "", "runc, with Isopod's shim"),
@@ -477,9 +508,10 @@ mod tests {
     }
 
     #[test]
-    fn runc_takes_over_when_a_preferred_crun_is_uninstalled() {
-        let only_runc = |name: &str| (name == "runc").then(|| PathBuf::from(name));
-        let current = preferred("runc crun", None, "").with_current_runtimes(only_runc);
+    fn runc_takes_over_from_a_crun_that_is_too_old() {
+        let mut current = preferred("runc crun", Some("crun"), "");
+        current.additions.crun_fault = Some("too old".into());
+        current.additions.choice = current.candidates()[0];
         assert_eq!(current.describe_default(), "new pods run on runc, with Isopod's shim");
     }
 

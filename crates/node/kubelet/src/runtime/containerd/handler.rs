@@ -47,11 +47,16 @@ pub(super) fn has_own_shim(handler: &Value) -> bool {
     is_own_shim(&handler["runtime_path"]) || is_own_shim(&handler["runtime_type"])
 }
 
-/// The name of the handler's OCI runtime. `None` if it has a shim of another kind.
-pub(super) fn oci_runtime(handler: &Value) -> Option<&str> {
+/// The handler's OCI runtime, as a name or path. `None` if it has a shim of another kind.
+pub(super) fn oci_program(handler: &Value) -> Option<&str> {
     let program = handler["options"]["BinaryName"].as_str().filter(|name| !name.is_empty());
     let runs_one = handler["runtime_type"] == RUNC_SHIM || has_own_shim(handler);
-    program.unwrap_or("runc").rsplit('/').next().filter(|_| runs_one)
+    runs_one.then_some(program.unwrap_or("runc"))
+}
+
+/// The file name of the handler's [`oci_program`].
+pub(super) fn oci_runtime(handler: &Value) -> Option<&str> {
+    oci_program(handler)?.rsplit('/').next()
 }
 
 /// Gives a handler of runc or crun this shim, unless it names another.

@@ -28,7 +28,7 @@ pub enum Event {
     Relist,
 }
 
-const CONTAINERD: &str = "/containerd.services.events.v1.Events/Subscribe";
+pub(super) const CONTAINERD: &str = "/containerd.services.events.v1.Events/Subscribe";
 const GET_EVENTS: &str = "/runtime.v1.RuntimeService/GetContainerEvents";
 /// The relist period if the runtime provides no events.
 const LISTING_PERIOD: Duration = Duration::from_secs(1);

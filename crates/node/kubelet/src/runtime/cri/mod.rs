@@ -2,6 +2,7 @@
 
 mod cni_cache;
 pub mod events;
+mod exec_children;
 pub(crate) mod image_store;
 mod native;
 
@@ -429,13 +430,15 @@ impl Cri {
         // The runtime enforces the timeout, from the command's start. Its own slowness must not fail a probe.
         let seconds = timeout.map_or(0, |t| t.as_secs().max(1) as i64);
         let limit = timeout.map(|t| t + self.timeout);
-        self.call(
-            "runtime.v1.RuntimeService",
-            "ExecSync",
-            ExecSyncRequest { container_id: id.into(), cmd, timeout: seconds },
-            limit,
-        )
-        .await
+        let request = ExecSyncRequest { container_id: id.into(), cmd, timeout: seconds };
+        let call = self.call("runtime.v1.RuntimeService", "ExecSync", request, limit);
+        let Some(timeout) = timeout else { return call.await };
+
+        tokio::select! {
+            biased;
+            never = exec_children::kill_at_timeout(self, id, timeout) => match never {},
+            answer = call => answer,
+        }
     }
 
     pub async fn exec(&self, request: ExecRequest) -> Result<String> {
