@@ -31,6 +31,16 @@ impl Cri {
         self.call::<_, Empty>(CONTENT, "Delete", request, Some(self.timeout)).await.map(drop)
     }
 
+    /// Keeps a snapshot from containerd's garbage collector for as long as the blob exists.
+    pub(crate) async fn tie_snapshot_to_blob(&self, key: &str, digest: &str) -> Result<()> {
+        let label = format!("containerd.io/gc.ref.snapshot.{}/{key}", self.snapshotter());
+        let request = UpdateBlobRequest {
+            update_mask: Some(FieldMask { paths: vec![format!("labels.{label}")] }),
+            blob: Some(Blob { digest: digest.into(), labels: [(label, key.into())].into() }),
+        };
+        self.call::<_, Empty>(CONTENT, "Update", request, Some(self.timeout)).await.map(drop)
+    }
+
     pub(crate) async fn snapshots(&self) -> Result<Vec<Snapshot>> {
         let request = NameRequest { name: self.snapshotter() };
         let pages: Vec<Snapshots> =

@@ -20,8 +20,9 @@ pub struct Blobs {
 #[derive(Default)]
 pub struct Contents {
     pub has_lost_blob: bool,
-    /// The top layers that cannot be unpacked again, because containerd never downloaded a blob, or has discarded it.
-    pub irreplaceable: Vec<String>,
+    /// For each platform, the highest layer that cannot be unpacked again, and the digest of its manifest. containerd
+    /// does not download a layer that it has unpacked for another image.
+    pub irreplaceable: Vec<(String, String)>,
 }
 
 impl Blobs {
@@ -59,8 +60,10 @@ impl Blobs {
             let mut parts = digests(&manifest["layers"]).chain([config, &digest]);
             contents.has_lost_blob |= parts.any(|part| self.lost.contains(part));
 
-            if !digests(&manifest["layers"]).all(|layer| self.present.contains(layer)) {
-                contents.irreplaceable.extend(chain_id(&self.read(config)?));
+            let layers = Vec::from_iter(digests(&manifest["layers"]));
+            if let Some(highest) = layers.iter().rposition(|layer| !self.present.contains(*layer)) {
+                let layer = chain_id(&self.read(config)?, highest);
+                contents.irreplaceable.extend(layer.map(|layer| (layer, digest.clone())));
             }
         }
         Ok(contents)
@@ -81,9 +84,9 @@ fn digests(descriptors: &Value) -> impl Iterator<Item = &str> {
     descriptors.as_array().into_iter().flatten().filter_map(|descriptor| descriptor["digest"].as_str())
 }
 
-/// The name of an image's top layer, as the OCI image specification defines it.
-fn chain_id(config: &Value) -> Option<String> {
-    let layers = config["rootfs"]["diff_ids"].as_array()?.iter().filter_map(Value::as_str);
+/// The name of an image's layer at `index`, as the OCI image specification defines it.
+fn chain_id(config: &Value, index: usize) -> Option<String> {
+    let layers = config["rootfs"]["diff_ids"].as_array()?.iter().take(index + 1).filter_map(Value::as_str);
     layers
         .map(str::to_owned)
         .reduce(|below, layer| format!("sha256:{:x}", Sha256::digest(format!("{below} {layer}"))))

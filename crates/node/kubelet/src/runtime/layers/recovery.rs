@@ -77,7 +77,11 @@ async fn check_images(containerd: &Containerd, cri: &Cri) -> Result<BTreeSet<Str
                 "removed an image whose files did not reach the disk; it must be pulled or imported again"
             );
         } else {
-            irreplaceable.extend(contents.irreplaceable);
+            for (layer, manifest) in contents.irreplaceable {
+                // Until now, only the layers above it have kept it.
+                cri.tie_snapshot_to_blob(&layer, &manifest).await?;
+                irreplaceable.insert(layer);
+            }
         }
     }
 
