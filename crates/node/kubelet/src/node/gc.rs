@@ -75,7 +75,10 @@ pub async fn free_dead_containers(deps: &ReclaimDependencies) -> u64 {
     for usage in crate::runtime::stats::usage_with_exited(&deps.cri).await.unwrap_or_default() {
         let Some(handle) = deps.pods.get(&usage.uid) else { continue };
         let observed = handle.observed();
-        let is_replaced = observed.newest(&usage.container).is_some_and(|newest| newest.id != usage.id);
+        // Until its successor starts, a container may have the only copy of data that belongs in a volume.
+        let is_replaced = observed
+            .newest(&usage.container)
+            .is_some_and(|newest| newest.id != usage.id && newest.was_started());
         let Some(instance) = observed.by_id(&usage.id).filter(|instance| instance.exited()) else { continue };
         let is_large = usage.layer > WORTHWHILE.0 || usage.inodes > WORTHWHILE.1;
         if is_large && (is_replaced || has_finished(&handle)) && remove_exited(deps, &handle, instance).await

@@ -46,7 +46,7 @@ impl PodContext {
     /// So it is restarted, unless that would end its pod.
     async fn take_data_of(&self, other: Container) -> Result<(), Error> {
         let cri = &self.deps.cri;
-        if other.state() == ContainerState::Running {
+        if matches!(other.state(), ContainerState::Running | ContainerState::Unknown) {
             let pod = self.deps.pods.get(label(&other, POD_UID_LABEL)).and_then(|handle| handle.decode());
             if pod.is_some_and(|pod| spec::spec(&pod).restart_policy.as_deref() == Some("Never")) {
                 return Err(Error::InUse(label(&other, POD_NAME_LABEL).to_owned()));

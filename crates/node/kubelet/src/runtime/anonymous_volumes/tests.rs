@@ -88,6 +88,17 @@ async fn saving_keeps_modes_and_links_and_survives_an_interruption() {
 }
 
 #[tokio::test]
+async fn empty_directories_do_not_keep_the_data_from_its_place() {
+    let top = tempfile::tempdir().unwrap();
+    let cover = cover_in(top.path());
+    fs::create_dir_all(cover.volume.join("data/base/prepared")).unwrap();
+    assert!(cover.vacancy().is_some());
+
+    assert_eq!(save_cover(&cover, Occasion::Start).await.unwrap(), None);
+    assert_eq!(read(&cover, "data/base/table"), "rows");
+}
+
+#[tokio::test]
 async fn saving_replaces_none_of_the_volumes_files() {
     let top = tempfile::tempdir().unwrap();
     let cover = cover_in(top.path());

@@ -12,11 +12,13 @@ use std::path::{Path, PathBuf};
 
 use super::cover::Cover;
 use crate::host::beneath;
-use crate::host::files::{create_directories, entries, names, path_of, remove_tree};
+use crate::host::files::{create_directories, disk_usage, entries, names, path_of, remove_tree};
 use crate::host::mount_table::is_mount_point;
 
 pub(super) const PARTIAL: &str = ".isopod-partial-";
 pub(super) const COMPLETE: &str = ".isopod-complete-";
+/// An init container may have prepared empty directories for the data, up to this deep.
+const SKELETON_DEPTH_MAX: usize = 8;
 
 impl Cover {
     pub fn has_files(&self) -> io::Result<bool> {
@@ -45,10 +47,10 @@ impl Cover {
         if path_of(&opened).is_dir() { Ok(opened) } else { Err(ErrorKind::NotADirectory.into()) }
     }
 
-    /// The identity of the hidden directory, if it exists and is empty.
+    /// The identity of the hidden directory, if it exists and has no files.
     pub fn vacancy(&self) -> Option<String> {
         let directory = beneath::open_existing(&self.volume, &self.part).ok()?;
-        is_vacant(&directory).ok()?.then(|| identity(&directory).ok())?
+        has_no_files(&directory, SKELETON_DEPTH_MAX).ok()?.then(|| identity(&directory).ok())?
     }
 
     /// Gives an empty directory the image's files and owner, which the image's program expects there.
@@ -72,7 +74,8 @@ impl Cover {
         if self.resume(directory)? {
             return Ok(None);
         }
-        if is_vacant(directory)? {
+        if has_no_files(directory, SKELETON_DEPTH_MAX)? {
+            remove_empty_directories(directory, SKELETON_DEPTH_MAX)?;
             self.hand_over(directory)?;
             return self.fill(directory).map(|()| None);
         }
@@ -118,6 +121,15 @@ impl Cover {
         let top = path_of(directory);
         let [partial, complete] = [PARTIAL, COMPLETE].map(|prefix| format!("{prefix}{}", self.tag()));
 
+        // The copy is tried again and again, and the cluster's store may be on the same disk.
+        let (needed, _) = disk_usage(&self.source);
+        let disk = nix::sys::statvfs::statvfs(&top)?;
+        let free = disk.blocks_available().saturating_mul(disk.fragment_size());
+        if disk.blocks() > 0 && needed > free {
+            let text = format!("they need {needed} bytes, and the volume has {free} bytes free");
+            return Err(io::Error::new(ErrorKind::StorageFull, text));
+        }
+
         let copy = beneath::open(&top, partial.as_ref())?;
         if let Err(error) = volume_copy::copy_directory(&self.source, &path_of(&copy), &self.nested) {
             // It may have filled the disk.
@@ -155,6 +167,29 @@ pub fn identity(directory: &OwnedFd) -> io::Result<String> {
 
 fn is_vacant(directory: &OwnedFd) -> io::Result<bool> {
     Ok(names(directory)?.iter().all(|name| name.to_string_lossy().starts_with(PARTIAL)))
+}
+
+fn has_no_files(directory: &OwnedFd, depth: usize) -> io::Result<bool> {
+    let top = path_of(directory);
+    for name in names(directory)?.iter().filter(|name| !name.to_string_lossy().starts_with(PARTIAL)) {
+        let may_descend = depth > 0 && top.join(name).symlink_metadata()?.is_dir();
+        if !may_descend || !has_no_files(&beneath::open_existing(&top, name.as_ref())?, depth - 1)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Fails at a file that has appeared meanwhile.
+fn remove_empty_directories(directory: &OwnedFd, depth: usize) -> io::Result<()> {
+    let top = path_of(directory);
+    for name in names(directory)? {
+        if depth > 0 {
+            remove_empty_directories(&beneath::open_existing(&top, name.as_ref())?, depth - 1)?;
+        }
+        fs::remove_dir(top.join(name))?;
+    }
+    Ok(())
 }
 
 fn move_up(top: &Path, subdirectory: &str) -> io::Result<()> {
