@@ -175,7 +175,7 @@ impl compose::Runtime for Containerd {
     }
 
     async fn tag(&self, id: &str, name: &str) -> Result<()> {
-        self.ctr(&["images", "tag", "--force", id, name]).await?;
+        self.ctr(&["images", "tag", "--force", id, &full_name(name)?]).await?;
         ensure!(self.wait_for_name(name, id).await?, "the runtime does not list the new name {name}");
         Ok(())
     }

@@ -271,7 +271,10 @@ impl UpFlags {
         findings.extend(self.check_machine(&project, &facts, is_local, runtime.is_some()));
         refuse(findings.iter())?;
         match &runtime {
-            Some(runtime) => images::provide(runtime, source, &project, &self.refresh).await?,
+            Some(runtime) => {
+                pins::restore_names(runtime, &facts.settings).await?;
+                images::provide(runtime, source, &project, &self.refresh).await?;
+            }
             None => ensure!(
                 !self.refresh.build && !self.refresh.pull,
                 "--build and --pull need root on the project's node"

@@ -10,6 +10,19 @@ use crate::machine::Runtime;
 use crate::model::Settings;
 use crate::names::object_name;
 
+/// After a restore or a move, a node has an image only under its pin. Without its first name, `up` would fetch or build
+/// another version for the same data.
+pub async fn restore_names(runtime: &impl Runtime, settings: &Settings) -> Result<()> {
+    for (reference, pinned) in &settings.pins {
+        if runtime.inspect(reference).await?.is_none()
+            && let Some((id, _)) = runtime.inspect(pinned).await?
+        {
+            runtime.tag(&id, reference).await.with_context(|| format!("name the image {reference}"))?;
+        }
+    }
+    Ok(())
+}
+
 /// Pins the images in `settings`. `workloads` are those that the project has now.
 pub async fn update(runtime: &impl Runtime, settings: &mut Settings, workloads: &[Value]) -> Result<()> {
     let earlier = std::mem::take(&mut settings.pins);

@@ -34,11 +34,6 @@ pub async fn survey(
             && (has_address() || machine.has_node(name_of(node)))
     };
 
-    if chosen.is_some() && chosen != settings.node {
-        // Another node lacks the tags that were made on this one.
-        settings.pins.retain(|_, pinned| pinned.contains('@'));
-    }
-
     let node = match chosen.or(settings.node) {
         Some(name) => {
             let node = nodes.iter().find(|node| name_of(node) == name);
