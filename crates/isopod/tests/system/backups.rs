@@ -11,7 +11,7 @@ use crate::snapshots::Service;
 const S3: &str = "--backup-repository s3://backups/cluster --backup-password-file password --backup-env-file ../s3.env \
                   --backup-ca-file s3/tls.crt";
 const S3_VARIABLES: &str = "AWS_ACCESS_KEY_ID=test:user\nAWS_SECRET_ACCESS_KEY=the-secret-key\nAWS_ENDPOINT_URL=https://127.0.0.1:9443\n";
-const DESTROY: &str = "isopod down --purge --force --yes && rm -rf data";
+const DESTROY: &str = "env -u ISOPOD_NODE_NAME isopod down --purge --force --yes && rm -rf data";
 
 /// The machines of the runbooks, with nodes.
 struct Nodes<'a> {

@@ -13,6 +13,8 @@ use crate::restic::{Restic, Snapshot};
 use crate::volumes::{Volume, short_hash};
 
 pub const LATEST: &str = "latest";
+/// A rollback leaves backups that nothing descends from. Once they are this much older, they no longer compete for [`LATEST`].
+const ABANDONED_AFTER: jiff::SignedDuration = jiff::SignedDuration::from_hours(7 * 24);
 /// A smaller volume is read in less time than the additional calls of restic take.
 const REUSE_BYTES_MIN: u64 = 64 << 20;
 /// The tag with a volume's fingerprint. Snapshots that have it as `fingerprint` may stem from a damaged archive.
@@ -205,8 +207,12 @@ impl Catalog {
         }
 
         let newest = self.finished().next_back().context("the repository has no backup")?;
+        let is_abandoned = |backup: &Backup| {
+            backup.lineage.root() == newest.lineage.root()
+                && newest.began.duration_since(backup.began) > ABANDONED_AFTER
+        };
         ensure!(
-            self.finished().all(|backup| backup.is_past_of(&newest.lineage)),
+            self.finished().all(|backup| backup.is_past_of(&newest.lineage) || is_abandoned(backup)),
             "the repository has backups of several clusters. Name one of the backups in isopod backup list"
         );
         Ok(newest)
@@ -296,5 +302,6 @@ pub mod tests {
         assert_eq!(latest(&[1, 2], Some(&restored)), "1");
         assert_eq!(latest(&[1, 3], None), "3");
         assert_eq!(latest(&[1, 2, 3], None), "none");
+        assert_eq!(latest(&[1, 2, 3, 10], None), "10");
     }
 }

@@ -208,7 +208,6 @@ pub fn start_and_finish(
         "another cluster runs here by now; delete {}",
         config.restore_marker().display()
     );
-    source.backup.lineage.child(source.backup.began, jiff::Timestamp::now()).save(api)?;
     Lock::remove_restored(api)?;
     let lock = &Lock::take(api, config)?;
     rebind::complete(api, lock)?;
@@ -246,6 +245,9 @@ pub fn start_and_finish(
     if plan.is_incomplete {
         options.tolerate::<()>(Err(anyhow::anyhow!("some volumes were not restored")))?;
     }
+
+    // Only now, because a webhook for namespaces may need its pod and its volume back first.
+    source.backup.lineage.child(source.backup.began, jiff::Timestamp::now()).save(api)?;
 
     // The snapshot is older than the record of its own backup.
     let mut status = Status::load(api)?;

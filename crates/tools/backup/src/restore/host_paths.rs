@@ -51,6 +51,7 @@ pub fn warn(paths: &BTreeSet<&str>) {
             );
         } else {
             say!("warning: on this machine, {}", awaited::explain(path));
+            say!("warning: pods on other nodes do not wait for {}", path.display());
         }
     }
 }

@@ -30,7 +30,7 @@ pub fn isolate(objects: &mut Vec<Value>, namespace: &str) -> Vec<String> {
         "metadata": {"namespace": namespace, "name": POLICY},
         "spec": {"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"to": [{"podSelector": {}}]}, dns]}}));
     notes.push(format!(
-        "networkpolicy/{POLICY} isolates the copy. For a copy without limits, use --no-isolation"
+        "networkpolicy/{POLICY} isolates the copy, unless network policies are disabled. For a copy without limits, use --no-isolation"
     ));
     notes
 }
