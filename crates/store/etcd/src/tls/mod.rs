@@ -211,9 +211,8 @@ pub(crate) fn self_signed(data_dir: &Path, whose: &str, urls: &[String]) -> Resu
         let mut names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
         names.extend(urls.iter().filter_map(|url| host_of(url)));
         let pair = rcgen::generate_simple_self_signed(names)?;
-        std::fs::write(&key, pair.signing_key.serialize_pem())?;
-        std::fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
-        std::fs::write(&certificate, pair.cert.pem())?;
+        atomic_file::write(&key, pair.signing_key.serialize_pem(), 0o600)?;
+        atomic_file::write(&certificate, pair.cert.pem(), 0o644)?;
     }
     Ok((certificate, key))
 }
