@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// Generous, because test machines are busy, and longer than `isopod up` waits.
-const TIMEOUT: Duration = Duration::from_secs(150);
+const TIMEOUT: Duration = Duration::from_secs(300);
 const PAUSE_MAX: Duration = Duration::from_millis(400);
 
 /// Polls until there is a value. Panics with the last reason why there was none.
