@@ -49,7 +49,8 @@ impl Pod {
     /// Asserts that the final status is truthful, and names the kind of result. An error means "ask again".
     pub fn check(&self, status: &Value, log: impl Fn() -> Result<Value, String>) -> Result<String, String> {
         let name = &self.name;
-        let reported = status["containerStatuses"][0]["state"]["terminated"]["exitCode"].as_i64();
+        let terminated = &status["containerStatuses"][0]["state"]["terminated"];
+        let reported = terminated["exitCode"].as_i64();
         let runs = std::fs::read(self.finished.join(name)).unwrap_or_default().len();
         assert!(runs <= 1, "{name} ran {runs} times: {status}");
         if status["phase"] == "Succeeded" || reported == Some(0) {
@@ -64,12 +65,12 @@ impl Pod {
             assert!(log == expected || is_disturbed, "{name} has the log {log}");
             if log == expected { "exact".into() } else { "exact code, incomplete log".into() }
         } else {
-            // While the shim lives, a restart can only interrupt the container's start.
-            let is_explained = if self.has_lost_shim {
-                reported.is_none_or(|code| INTERRUPTED.contains(&code))
-            } else {
-                self.has_seen_restart && reported == Some(START_FAILED)
-            };
+            // While the shim lives, a restart can only interrupt the container's start. containerd then
+            // reports a failed start, or an unknown fate without a start time.
+            let has_start_time = terminated["startedAt"].as_str().is_some_and(|at| !at.starts_with("1970"));
+            let has_failed_to_start = reported == Some(START_FAILED) || runs == 0 && !has_start_time;
+            let is_explained = reported.is_none_or(|code| INTERRUPTED.contains(&code))
+                && (self.has_lost_shim || self.has_seen_restart && has_failed_to_start);
             assert!(is_explained, "{name} should exit with {}: {status}", self.exit_code);
             if !self.has_lost_shim {
                 println!("{name} suffered from a restart: {}", status["containerStatuses"][0]["state"]);
