@@ -22,12 +22,16 @@ impl PodContext {
         }
         let cri = &self.deps.cri;
         let covers = anonymous_volumes::covers(cri, id).await?;
-        if covers.is_empty() {
+        // An earlier run may have had another image, with a VOLUME that this one lacks.
+        let has_run_before =
+            self.handle.observed().instances.iter().any(|run| run.name == name && run.id != id);
+        if covers.is_empty() && !has_run_before {
             return Ok(());
         }
 
         let mut neighbours = cri.list_containers(None).await?;
         neighbours.retain(|other| label(other, POD_NAMESPACE_LABEL) == self.handle.namespace);
+        neighbours.retain(|other| !covers.is_empty() || label(other, POD_UID_LABEL) == self.handle.uid);
         for (other, theirs) in anonymous_volumes::with_data(cri, neighbours).await? {
             let is_earlier_run = label(&other, POD_UID_LABEL) == self.handle.uid
                 && label(&other, CONTAINER_NAME_LABEL) == name;

@@ -468,9 +468,9 @@ impl PodContext {
                     .cri
                     .remove_container(&left.id)
                     .await
-                    .or_else(ignore_missing)
+                    .or_else(CriError::unless_not_found)
                     .map_err(runtime_error)?,
-                Err(error) => ignore_missing(error).map_err(runtime_error)?,
+                Err(error) => error.unless_not_found().map_err(runtime_error)?,
             }
         }
         let users =
@@ -679,23 +679,23 @@ impl PodContext {
         if let Err(error) = blocking(move || pod_logs::remove_of_instance(&log)).await {
             tracing::warn!(log = instance.log_path, %error, "failed to remove an old container log");
         }
-        Ok(self.deps.cri.remove_container(&instance.id).await.or_else(ignore_missing)?)
+        Ok(self.deps.cri.remove_container(&instance.id).await.or_else(CriError::unless_not_found)?)
     }
 
     pub async fn remove_sandbox(&self, id: &str) -> Result<(), Error> {
         // Each stop runs the network plugins. Only a removal that has failed is preceded by a second one.
         let is_stopped = self.stopped_sandboxes.lock().remove(id);
         if !is_stopped {
-            self.deps.cri.stop_sandbox(id).await.or_else(ignore_missing)?;
+            self.deps.cri.stop_sandbox(id).await.or_else(CriError::unless_not_found)?;
         }
-        Ok(self.deps.cri.remove_sandbox(id).await.or_else(ignore_missing)?)
+        Ok(self.deps.cri.remove_sandbox(id).await.or_else(CriError::unless_not_found)?)
     }
 
     /// Removes a pod's remaining runtime objects and files.
     pub async fn remove(&self) -> Result<(), Error> {
         let observed = self.observe().await?;
         for instance in &observed.instances {
-            self.deps.cri.remove_container(&instance.id).await.or_else(ignore_missing)?;
+            self.deps.cri.remove_container(&instance.id).await.or_else(CriError::unless_not_found)?;
         }
         for sandbox in &observed.sandboxes {
             self.remove_sandbox(&sandbox.id).await?;
@@ -749,10 +749,6 @@ impl PodContext {
         }
         Ok(())
     }
-}
-
-pub(super) fn ignore_missing(error: CriError) -> Result<(), CriError> {
-    if error.is_not_found() { Ok(()) } else { Err(error) }
 }
 
 /// Writes a file that containers mount, in place and whatever the umask.

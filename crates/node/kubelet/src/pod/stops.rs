@@ -5,11 +5,12 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::ObjectReference;
 use tokio::time::{Instant, sleep};
 
-use super::operations::{Error, PodContext, ignore_missing};
+use super::operations::{Error, PodContext};
 use crate::model::events::container_reference;
 use crate::model::observed::{Instance, Observed};
 use crate::model::spec::{self, Kind};
 use crate::resources::container_groups;
+use crate::runtime::cri::CriError;
 use crate::runtime::observer::mark_interrupted;
 use crate::runtime::{lifecycle, stopping};
 
@@ -69,7 +70,9 @@ impl PodContext {
         self.thaw();
         self.stop(&running, None, grace).await;
         for sandbox in &observed.sandboxes {
-            if let Err(error) = self.deps.cri.stop_sandbox(&sandbox.id).await.or_else(ignore_missing) {
+            if let Err(error) =
+                self.deps.cri.stop_sandbox(&sandbox.id).await.or_else(CriError::unless_not_found)
+            {
                 let error = Error::Kill(error);
                 self.warn("FailedKillPod", error.to_string());
                 return Err(error);
@@ -119,7 +122,7 @@ impl PodContext {
     pub async fn signal(&self, id: &str, grace: i64) {
         let (began, mut left) = (Instant::now(), grace);
         let stop = |left: i64| self.deps.cri.stop_container(id, left.max(stopping::LAST_SECONDS));
-        while let Err(error) = stop(left).await.or_else(ignore_missing) {
+        while let Err(error) = stop(left).await.or_else(CriError::unless_not_found) {
             tracing::warn!(pod = self.handle.name, container = id, %error, "failed to stop a container");
             sleep(PAUSE).await;
             left = grace - began.elapsed().as_secs() as i64;

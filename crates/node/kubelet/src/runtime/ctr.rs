@@ -26,10 +26,27 @@ pub async fn sync_imports(socket: &Path) -> std::io::Result<()> {
         match sync_file_system(id.mountpoint.into()).await {
             // The runtime has a mount namespace of its own, or this user may only use its socket.
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
-                tokio::task::spawn_blocking(nix::unistd::sync).await?;
+                sync_all_file_systems().await?;
             }
             synced => synced?,
         }
     }
     Ok(())
+}
+
+/// A dead network mount blocks this call for ever, so it runs on a thread that can be left behind.
+async fn sync_all_file_systems() -> std::io::Result<()> {
+    let (done, synced) = tokio::sync::oneshot::channel();
+    std::thread::Builder::new().spawn(move || {
+        nix::unistd::sync();
+        done.send(())
+    })?;
+
+    match tokio::time::timeout(std::time::Duration::from_secs(600), synced).await {
+        Ok(outcome) => outcome.map_err(std::io::Error::other),
+        Err(_) => Err(std::io::Error::new(
+            ErrorKind::TimedOut,
+            "syncing the disks took more than ten minutes; a network mount may hang",
+        )),
+    }
 }

@@ -13,6 +13,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tokio::sync::Notify;
@@ -22,6 +23,9 @@ use super::containerd::Containerd;
 use super::cri::{Cri, CriError};
 use crate::host::files::sync_file_system;
 use crate::host::locks::Locks;
+
+/// Long enough for an image of several gigabytes on an SD card. The next attempt keeps the finished layers.
+const UNPACK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 pub struct Layers {
     cri: Cri,
@@ -81,7 +85,10 @@ impl Layers {
         tracing::info!(image = image_id, "unpacking an image again");
         let mut ctr = tokio::process::Command::from(super::ctr::command(self.cri.socket()));
         ctr.args(["snapshots", "unpack", &manifest.digest]).kill_on_drop(true);
-        let output = ctr.output().await.context("running ctr")?;
+        let output = tokio::time::timeout(UNPACK_TIMEOUT, ctr.output())
+            .await
+            .with_context(|| format!("unpacking took more than {} minutes", UNPACK_TIMEOUT.as_secs() / 60))?
+            .context("running ctr")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
         Ok(())
     }
