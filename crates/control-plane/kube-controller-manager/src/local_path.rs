@@ -2,6 +2,7 @@
 //! `rancher.io/local-path`, as k3s names it. The node's kubelet creates and deletes the directories, through the API
 //! server's proxy; this controller writes the PersistentVolumes.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,10 @@ const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const VOLUME_NODE: &str = "local.path.provisioner/selected-node";
 const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
+/// The class's parameter that names the directory of its volumes.
+const NODE_PATH: &str = "nodePath";
+/// Repeats that parameter on a volume, so that a move or a restore does not depend on the class.
+const VOLUME_NODE_PATH: &str = "isopod.io/node-path";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -114,18 +119,12 @@ fn needed_provisioning<'a>(
     {
         return Provisioning::Nothing;
     }
-    let modes = spec.access_modes.unwrap_or_default();
     let Some(node) = annotation(claim, SELECTED_NODE) else {
         return Provisioning::Refused(
             "configuration error, no node was specified: the class must have volumeBindingMode WaitForFirstConsumer"
                 .into(),
         );
     };
-    if !modes.iter().all(|m| m == "ReadWriteOnce" || m == "ReadWriteOncePod") {
-        return Provisioning::Refused(
-            "NodePath only supports ReadWriteOnce and ReadWriteOncePod (1.22+) access modes".into(),
-        );
-    }
     if spec.volume_mode.as_deref() == Some("Block") {
         return Provisioning::Refused("block volumes are not supported".into());
     }
@@ -165,6 +164,15 @@ fn directory_name(claim: &PersistentVolumeClaim) -> String {
     whole
 }
 
+fn node_path(class: &StorageClass) -> Option<&str> {
+    class.parameters.as_ref()?.get(NODE_PATH).map(String::as_str).filter(|path| !path.is_empty())
+}
+
+/// The class's directory, if the volume at `path` is in it. Kubelets of earlier releases use their default directory.
+fn honoured_node_path<'a>(class: &'a StorageClass, path: &str) -> Option<&'a str> {
+    node_path(class).filter(|root| Path::new(path).parent() == Some(Path::new(root)))
+}
+
 /// The volume for a claim, in the directory `path` of a node with the host name `host`.
 fn volume(
     claim: &PersistentVolumeClaim,
@@ -202,6 +210,9 @@ fn volume(
         },
     });
     value["spec"][source] = place;
+    if let Some(root) = honoured_node_path(class, path) {
+        value["metadata"]["annotations"][VOLUME_NODE_PATH] = root.into();
+    }
     apimachinery::object::typed(&value)
 }
 
@@ -265,9 +276,12 @@ impl Provisioner {
         };
         let text = format!("External provisioner is provisioning volume for claim {key:?}");
         self.recorder.normal(&reference(&claim), "Provisioning", text);
-        self.report_parameters(&claim, &class);
-        let size = format!("?size={}", bytes(&claim));
-        let path = match self.directory("PUT", node, &directory_name(&claim), &size).await {
+
+        let mut query = format!("?size={}", bytes(&claim));
+        if let Some(root) = node_path(&class) {
+            query += &format!("&{NODE_PATH}={}", client::path::query_value(root));
+        }
+        let path = match self.directory("PUT", node, &directory_name(&claim), &query).await {
             Ok(path) => path,
             Err(error) => {
                 let why = format!("make its directory on node {node:?}: {}", message(&error));
@@ -275,6 +289,8 @@ impl Provisioner {
                 return Err(error.into());
             }
         };
+        self.report_parameters(&claim, &class, &path);
+
         let host = known.metadata.labels.as_ref().and_then(|l| l.get(HOSTNAME)).map_or(node, String::as_str);
         let volume = volume(&claim, &class, node, host, &path)?;
         match self.ctx.client.all::<PersistentVolume>().create(&PostParams::default(), &volume).await {
@@ -289,10 +305,11 @@ impl Provisioner {
         Ok(None)
     }
 
-    /// No parameter is supported: the kubelet decides where directories are, so `nodePath` and `pathPattern` cannot
-    /// apply.
-    fn report_parameters(&self, claim: &PersistentVolumeClaim, class: &StorageClass) {
-        let names: Vec<&str> = class.parameters.iter().flatten().map(|(name, _)| name.as_str()).collect();
+    /// Warns of the parameters that had no effect on the volume at `path`. `pathPattern` never has one, because the
+    /// trash and backups know a volume by its directory's name.
+    fn report_parameters(&self, claim: &PersistentVolumeClaim, class: &StorageClass, path: &str) {
+        let mut names: Vec<&str> = class.parameters.iter().flatten().map(|(name, _)| name.as_str()).collect();
+        names.retain(|name| *name != NODE_PATH || honoured_node_path(class, path).is_none());
         if !names.is_empty() {
             let (class, names) = (claim_class(claim), names.join(", "));
             let text = format!("ignoring unsupported parameters of StorageClass {class:?}: {names}");
@@ -427,7 +444,7 @@ mod tests {
             ("the binder has not selected a node yet", json!({}), json!({SELECTED_NODE: "a"}), "Nothing"),
             ("bound already", json!({"volumeName": "v"}), chosen.clone(), "Nothing"),
             ("no node", json!({}), json!({CLAIM_PROVISIONER: PROVISIONER}), "Refused"),
-            ("shared by nodes", json!({"accessModes": ["ReadWriteMany"]}), chosen.clone(), "Refused"),
+            ("shared by pods", json!({"accessModes": ["ReadWriteMany"]}), chosen.clone(), "Volume"),
             ("a block device", json!({"volumeMode": "Block"}), chosen, "Refused"),
         ];
         for (what, spec, annotations, want) in cases {
@@ -449,6 +466,17 @@ mod tests {
         assert_eq!(volume["spec"]["local"]["path"], "/v/d");
         assert_eq!(volume["spec"]["capacity"]["storage"], "1Gi");
         assert_eq!(made(json!({"volumeType": "hostPath"}))["spec"]["hostPath"]["type"], "Directory");
+    }
+
+    #[test]
+    fn a_volume_records_the_directory_of_its_class_only_if_it_lies_there() {
+        let parameters = [(NODE_PATH.to_owned(), "/large/".to_owned())];
+        let class = StorageClass { parameters: Some(parameters.into()), ..class() };
+
+        for (path, want) in [("/large/d", Some("/large/")), ("/default/d", None)] {
+            let volume = volume(&claim(json!({}), json!({})), &class, "a", "a", path).unwrap();
+            assert_eq!(annotation(&volume, VOLUME_NODE_PATH), want);
+        }
     }
 
     #[test]

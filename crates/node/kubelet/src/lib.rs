@@ -60,7 +60,7 @@ use crate::resources::cgroup::Cgroups;
 use crate::runtime::RuntimeInfo;
 use crate::runtime::images::{Images, access::ImageAccess, credentials};
 use crate::volumes::csi::{self, Csi};
-use crate::volumes::local_path::trash::Trash;
+use crate::volumes::local_path::Roots;
 
 /// Runs a kubelet until `shutdown`. Pods keep running, and the next kubelet adopts them.
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> Result<()> {
@@ -174,7 +174,8 @@ async fn run_with(
         Arc::new(resources::Managers::new(&config.root_dir, cgroups.clone(), alignment, pods.clone())?);
     let (devices, dra) = (resources.devices.clone(), resources.dra.clone());
     let mounter = handles.mounter;
-    let trash = Arc::new(Trash::new(config.local_volumes_dir.clone(), config.trash_retention));
+    let volume_roots =
+        Arc::new(Roots::open(config.local_volumes_dir.clone(), config.trash_retention, &config.root_dir));
     let csi = Arc::new(Csi::new(
         paths.clone(),
         mounter.clone(),
@@ -194,7 +195,7 @@ async fn run_with(
         }};
     }
     let volumes = give!(volumes::Dependencies {
-        paths, mounter, client, events, metrics, node, pods, cri, runtime, images, csi, trash;
+        paths, mounter, client, events, metrics, node, pods, cri, runtime, images, csi, volume_roots;
         objects: volumes::objects::Objects::new(client.clone()), usages: Default::default(),
         sole_users: Default::default(), trust_bundles: Default::default(), pod_certificates: Default::default(),
         awaited_paths_dir: config.awaited_paths_dir.clone()
@@ -219,7 +220,7 @@ async fn run_with(
         tasks
     });
     let reclaim = give!(node::ReclaimDependencies {
-        config, events, metrics, node, machine, pods, cri, runtime, images, cgroups, trash, tasks;
+        config, events, metrics, node, machine, pods, cri, runtime, images, cgroups, volume_roots, tasks;
         started_at: host::clock::now(), images_in_use: Default::default()
     });
     let api = give!(server::Dependencies {

@@ -19,7 +19,7 @@ use crate::runtime::RuntimeInfo;
 use crate::runtime::cri::Cri;
 use crate::runtime::images::Images;
 use crate::volumes::csi::Csi;
-use crate::volumes::local_path::trash::Trash;
+use crate::volumes::local_path::Roots;
 
 /// For the Node object and its lease.
 pub struct StatusDependencies {
@@ -49,7 +49,7 @@ pub struct ReclaimDependencies {
     pub runtime: Arc<RuntimeInfo>,
     pub images: Arc<Images>,
     pub cgroups: Cgroups,
-    pub trash: Arc<Trash>,
+    pub volume_roots: Arc<Roots>,
     /// Stands for the last use of images that were not used since.
     pub started_at: jiff::Timestamp,
     /// When each image was last seen in use, by its ID.

@@ -9,12 +9,12 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{Answer, Body, Dependencies, as_json, refuse};
+use crate::host::bounded;
 use crate::host::files::blocking;
 use crate::host::locks::Locks;
 use crate::host::machine::free_disk;
 use crate::model::mounted::Mounted;
-use crate::volumes::local_path::trash::Trash;
-use crate::volumes::local_path::{self, Error};
+use crate::volumes::local_path::{self, Error, Roots};
 
 /// By directory: a restore must not report a volume as in place while its deletion is being checked.
 static LOCKS: Locks = Locks::new();
@@ -23,15 +23,27 @@ static LOCKS: Locks = Locks::new();
 const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn list(deps: &Dependencies, with_usage: bool) -> Answer {
-    let listing = on_disk(deps, |trash| {
+    for trash in deps.volumes.volume_roots.all() {
+        bounded::check_answers(trash.volumes_dir()).await.map_err(|error| refusal(error.into()))?;
+    }
+
+    let mut listing = on_disk(deps, listing).await?;
+    if with_usage && let Some(volumes) = listing["volumes"].as_array_mut() {
+        let _ = tokio::time::timeout(USAGE_TIMEOUT, add_usage(deps, volumes)).await;
+    }
+    Ok(as_json(&listing))
+}
+
+fn listing(roots: &Roots) -> io::Result<Value> {
+    let (mut volumes, mut deleted) = (Vec::new(), Vec::new());
+    let now = Timestamp::now();
+
+    for trash in roots.distinct() {
         let root = trash.volumes_dir();
         // The volumes first, so that one which is deleted meanwhile is not missing from both lists.
-        let names = local_path::list(root)?;
-        let volumes: Vec<Value> =
-            names.iter().map(|name| json!({"name": name, "path": root.join(name)})).collect();
+        let names = roots.volumes_in(root)?;
+        volumes.extend(names.iter().map(|name| json!({"name": name, "path": root.join(name)})));
 
-        let now = Timestamp::now();
-        let mut deleted = Vec::new();
         for entry in trash.entries()? {
             let expires = now.checked_add(entry.remaining).unwrap_or(Timestamp::MAX);
             deleted.push(json!({
@@ -42,17 +54,11 @@ pub async fn list(deps: &Dependencies, with_usage: bool) -> Answer {
                 "bytes": trash.bytes(&entry),
             }));
         }
-
-        let disk =
-            free_disk(root).map(|(free, total, ..)| json!({"availableBytes": free, "capacityBytes": total}));
-        Ok(json!({"volumes": volumes, "trash": deleted, "disk": disk}))
-    });
-
-    let mut listing = listing.await?;
-    if with_usage && let Some(volumes) = listing["volumes"].as_array_mut() {
-        let _ = tokio::time::timeout(USAGE_TIMEOUT, add_usage(deps, volumes)).await;
     }
-    Ok(as_json(&listing))
+
+    let disk = free_disk(roots.default_dir())
+        .map(|(free, total, ..)| json!({"availableBytes": free, "capacityBytes": total}));
+    Ok(json!({"volumes": volumes, "trash": deleted, "disk": disk}))
 }
 
 async fn add_usage(deps: &Dependencies, volumes: &mut [Value]) {
@@ -66,22 +72,28 @@ async fn add_usage(deps: &Dependencies, volumes: &mut [Value]) {
     }
 }
 
-pub async fn create(deps: &Dependencies, name: String, size: Option<u64>) -> Answer {
+/// `node_path` is the directory that the volume's StorageClass names.
+pub async fn create(deps: &Dependencies, name: String, size: Option<u64>, node_path: Option<&str>) -> Answer {
     let _guard = LOCKS.lock(&name).await;
-    let path = on_disk(deps, move |trash| local_path::create(trash.volumes_dir(), &name, size)).await?;
-    Ok(with_path(&path))
+    let root = node_path.map_or(deps.volumes.volume_roots.default_dir(), Path::new).to_owned();
+    bounded::check_answers(&root).await.map_err(|error| refusal(error.into()))?;
+
+    let path = on_disk(deps, move |roots| {
+        roots.admit(&root, &name)?;
+        local_path::create(&root, &name, size)
+    });
+    Ok(with_path(&path.await?))
 }
 
 /// Moves the directory of the PersistentVolume `volume` to the trash. Provisioners of earlier releases do not name the
 /// volume; the directory's name begins with it.
 pub async fn delete(deps: &Dependencies, name: String, volume: Option<&str>) -> Answer {
-    let path = local_path::directory(deps.volumes.trash.volumes_dir(), &name)
-        .map_err(|error| refusal(error.into()))?;
-    let answer = with_path(&path);
     let _guard = LOCKS.lock(&name).await;
-    if !on_disk(deps, move |_| local_path::exists(&path)).await? {
-        return Ok(answer);
-    }
+    let sought = name.clone();
+    let Some(trash) = on_disk(deps, move |roots| roots.holding(&sought)).await? else {
+        return Ok(with_path(&deps.volumes.volume_roots.default_dir().join(name)));
+    };
+    let answer = with_path(&trash.volumes_dir().join(&name));
 
     let volume = volume.or(name.split('_').next()).unwrap_or_default();
     if let Err(error) = local_path::check_deletion(&deps.volumes, &name, volume).await {
@@ -89,7 +101,7 @@ pub async fn delete(deps: &Dependencies, name: String, volume: Option<&str>) -> 
         return Err(refusal(error));
     }
 
-    on_disk(deps, move |trash| trash.put(&name)).await?;
+    on_disk(deps, move |_| trash.put(&name)).await?;
     Ok(answer)
 }
 
@@ -97,16 +109,18 @@ pub async fn restore(deps: &Dependencies, name: String) -> Answer {
     let _guard = LOCKS.lock(&name).await;
     let missing =
         refuse(StatusCode::NOT_FOUND, format!("the volume {name} is neither on this node nor in its trash"));
-    let path = on_disk(deps, move |trash| trash.restore(&name)).await?;
+    let path = on_disk(deps, move |roots| roots.restore(&name)).await?;
     Ok(with_path(&path.ok_or(missing)?))
 }
 
 /// Erases what the trash has of this name, and answers how many volumes that were.
 pub async fn erase(deps: &Dependencies, name: String) -> Answer {
-    let erased = on_disk(deps, move |trash| {
+    let erased = on_disk(deps, move |roots| {
         let mut erased = 0;
-        for entry in trash.entries()?.iter().filter(|entry| entry.name == name) {
-            erased += usize::from(trash.erase(entry)?);
+        for trash in roots.all() {
+            for entry in trash.entries()?.iter().filter(|entry| entry.name == name) {
+                erased += usize::from(trash.erase(entry)?);
+            }
         }
         Ok(erased)
     });
@@ -116,10 +130,10 @@ pub async fn erase(deps: &Dependencies, name: String) -> Answer {
 
 async fn on_disk<T: Send + 'static>(
     deps: &Dependencies,
-    work: impl FnOnce(&Trash) -> io::Result<T> + Send + 'static,
+    work: impl FnOnce(&Roots) -> io::Result<T> + Send + 'static,
 ) -> Result<T, Box<Response<Body>>> {
-    let trash = deps.volumes.trash.clone();
-    blocking(move || work(&trash)).await.map_err(|error| refusal(error.into()))
+    let roots = deps.volumes.volume_roots.clone();
+    blocking(move || work(&roots)).await.map_err(|error| refusal(error.into()))
 }
 
 fn with_path(path: &Path) -> Response<Body> {

@@ -250,7 +250,8 @@ async fn handle(deps: &Arc<Dependencies>, route: Route, request: Request<Incomin
         Route::Checkpoint(pod, container) => checkpoint::serve(deps, &pod, &container, &query).await,
         Route::ListVolumes => local_volumes::list(deps, flag(&query, &["usage"])).await,
         Route::CreateVolume(name) => {
-            local_volumes::create(deps, name, get(&query, "size").and_then(|size| size.parse().ok())).await
+            let size = get(&query, "size").and_then(|size| size.parse().ok());
+            local_volumes::create(deps, name, size, get(&query, "nodePath")).await
         }
         Route::DeleteVolume(name) => local_volumes::delete(deps, name, get(&query, "volume")).await,
         Route::RestoreVolume(name) => local_volumes::restore(deps, name).await,

@@ -7,7 +7,7 @@ use client::{Client, EventRecorder};
 
 use super::claims::SoleUsers;
 use super::csi::Csi;
-use super::local_path::trash::Trash;
+use super::local_path::Roots;
 use super::mounter::Mounter;
 use super::objects::Objects;
 use super::pod_certificates::PodCertificates;
@@ -39,7 +39,7 @@ pub struct Dependencies {
     pub pod_certificates: PodCertificates,
     pub usages: Usages,
     pub sole_users: SoleUsers,
-    pub trash: Arc<Trash>,
+    pub volume_roots: Arc<Roots>,
     pub awaited_paths_dir: PathBuf,
 }
 

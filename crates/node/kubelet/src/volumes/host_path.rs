@@ -63,7 +63,7 @@ impl VolumeType for Persistent<'_, HostPathVolumeSource> {
 
         if is_local_path {
             // Whatever the type says: earlier releases provisioned `DirectoryOrCreate`.
-            let path = local_path::locate(&setup.deps.trash, &self.source.path).await?;
+            let path = local_path::locate(&setup.deps.volume_roots, &self.source.path).await?;
             return Ok(Mounted { must_exist: true, ..set_up(path, "Directory").await? });
         }
         check_not_awaited(setup.deps.awaited_paths_dir.clone(), self.source.path.clone()).await?;

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::csi::Csi;
 use super::failure::{Failure, event_messages};
-use super::local_path::trash::Trash;
+use super::local_path::Roots;
 use super::mounter::{Mounter, Mounts};
 use super::objects::Objects;
 use super::{Dependencies, PodVolumes, pod_dir, teardown};
@@ -181,7 +181,7 @@ impl Node {
             trust_bundles: Default::default(),
             pod_certificates: Default::default(),
             sole_users: Default::default(),
-            trash: Arc::new(Trash::new(root.path().join("volumes"), Default::default())),
+            volume_roots: Arc::new(Roots::open(root.path().join("volumes"), Default::default(), root.path())),
             awaited_paths_dir: root.path().join("awaited"),
             paths,
             mounter,

@@ -26,7 +26,7 @@ fn node(root: &Path, api: &std::net::TcpListener) -> Arc<ReclaimDependencies> {
         node: Arc::default(),
         machine: Default::default(),
         pods: Arc::default(),
-        trash: Arc::default(),
+        volume_roots: Arc::default(),
         runtime: Arc::default(),
         started_at: jiff::Timestamp::UNIX_EPOCH,
         images_in_use: Default::default(),

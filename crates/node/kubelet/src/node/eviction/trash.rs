@@ -1,7 +1,8 @@
 //! Erases the volumes in the trash when their time is up, or earlier when their disk runs low.
 
+use std::collections::HashMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -22,18 +23,31 @@ const ERASURE_TIMEOUT: Duration = Duration::from_secs(3);
 /// XFS and btrfs free the blocks of a deleted file in the background.
 const SETTLE_TIME: Duration = Duration::from_millis(250);
 
-/// Erases expired volumes until the kubelet stops.
+/// Erases expired volumes until the kubelet stops. Each directory has a task, so that a dead disk holds up no other.
 pub async fn run(deps: Arc<ReclaimDependencies>) {
+    let mut started = 0;
     loop {
-        let trash = deps.trash.clone();
-        let delay = match blocking(move || trash.expire(Instant::now())).await {
+        for trash in deps.volume_roots.all().into_iter().skip(started) {
+            deps.tasks.spawn(expire(deps.clone(), trash));
+            started += 1;
+        }
+        if deps.tasks.shutdown.run_until_cancelled(deps.volume_roots.added.notified()).await.is_none() {
+            return;
+        }
+    }
+}
+
+async fn expire(deps: Arc<ReclaimDependencies>, trash: Arc<Trash>) {
+    loop {
+        let expiring = trash.clone();
+        let delay = match blocking(move || expiring.expire(Instant::now())).await {
             Ok(next) => next.unwrap_or(IDLE_INTERVAL),
             Err(error) => {
-                tracing::warn!(%error, path = %deps.config.local_volumes_dir.display(), "failed to remove expired local-path volumes from the trash; will retry");
+                tracing::warn!(%error, path = %trash.volumes_dir().display(), "failed to remove expired local-path volumes from the trash; will retry");
                 RETRY_INTERVAL
             }
         };
-        let wait = tokio::time::timeout(delay, deps.trash.filled.notified());
+        let wait = tokio::time::timeout(delay, trash.filled.notified());
         if deps.tasks.shutdown.run_until_cancelled(wait).await.is_none() {
             return;
         }
@@ -44,30 +58,36 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
 pub struct Reclaimer {
     deps: Arc<ReclaimDependencies>,
     thresholds: Arc<[Threshold]>,
-    /// The pass that is under way, and whether it has found the disk low.
-    pass: Option<(JoinHandle<()>, Arc<AtomicBool>)>,
+    /// By directory: the pass that is under way, and whether it has found the disk low.
+    passes: HashMap<PathBuf, (JoinHandle<()>, Arc<AtomicBool>)>,
 }
 
 impl Reclaimer {
     pub fn new(deps: Arc<ReclaimDependencies>, thresholds: &[Threshold]) -> Reclaimer {
-        Reclaimer { deps, thresholds: thresholds.into(), pass: None }
+        Reclaimer { deps, thresholds: thresholds.into(), passes: HashMap::new() }
     }
 
     /// Erases the oldest trash while its disk is below an eviction threshold. Returns true if that is still going on, in
     /// which case no pod may be evicted for disk space. `is_reclaiming` says that the minimum reclaim applies already.
     pub async fn make_room(&mut self, is_reclaiming: bool) -> bool {
-        let (mut task, found_low) = self.pass.take().unwrap_or_else(|| self.start_pass(is_reclaiming));
-        if tokio::time::timeout(ERASURE_TIMEOUT, &mut task).await.is_ok() {
-            return false;
-        }
+        let deadline = tokio::time::Instant::now() + ERASURE_TIMEOUT;
+        let mut is_erasing = false;
 
-        // A disk that does not even answer must not prevent evictions.
-        let is_erasing = found_low.load(Ordering::Relaxed);
-        self.pass = Some((task, found_low));
+        for trash in self.deps.volume_roots.all() {
+            let directory = trash.volumes_dir().to_owned();
+            let unfinished = self.passes.remove(&directory).filter(|(task, _)| !task.is_finished());
+            let (mut task, found_low) = unfinished.unwrap_or_else(|| self.start_pass(trash, is_reclaiming));
+            if tokio::time::timeout_at(deadline, &mut task).await.is_err() {
+                // A disk that does not even answer must not prevent evictions.
+                is_erasing |= found_low.load(Ordering::Relaxed);
+                self.passes.insert(directory, (task, found_low));
+            }
+        }
         is_erasing
     }
 
-    fn start_pass(&self, is_reclaiming: bool) -> (JoinHandle<()>, Arc<AtomicBool>) {
+    fn start_pass(&self, trash: Arc<Trash>, is_reclaiming: bool) -> (JoinHandle<()>, Arc<AtomicBool>) {
+        let directory = trash.volumes_dir().to_owned();
         let deps = self.deps.clone();
         let thresholds = self.thresholds.clone();
         let found_low = Arc::new(AtomicBool::new(false));
@@ -75,20 +95,19 @@ impl Reclaimer {
 
         let pass = blocking(move || {
             let is_low = || {
-                let seen = observe(deps.trash.volumes_dir(), &deps.runtime.image_dir);
+                let seen = observe(trash.volumes_dir(), &deps.runtime.image_dir);
                 let with_reclaim = is_reclaiming || was_low.load(Ordering::Relaxed);
                 let is_low = thresholds.iter().any(|threshold| threshold.is_passed(&seen, with_reclaim));
                 was_low.fetch_or(is_low, Ordering::Relaxed);
                 is_low && !deps.tasks.shutdown.is_cancelled()
             };
-            erase_while(&deps.trash, is_low, |name| {
+            erase_while(&trash, is_low, |name| {
                 let text = format!(
                     "Erased the deleted volume {name} from the trash early, because its disk is nearly full"
                 );
                 deps.events.warning(&deps.node.reference(), "TrashErased", text);
             })
         });
-        let directory = self.deps.trash.volumes_dir().to_owned();
         let task = self.deps.tasks.spawn(async move {
             if let Err(error) = pass.await {
                 tracing::warn!(directory = %directory.display(), %error, "failed to remove local-path volumes from the trash; their disk stays nearly full");

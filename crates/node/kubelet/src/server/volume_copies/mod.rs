@@ -25,9 +25,13 @@ const RELAY_BUFFER_BYTES: usize = 256 << 10;
 
 /// Thaws the pods, and deletes the copies, that a killed kubelet has left.
 pub fn clean_up(deps: &Dependencies) {
-    let left = crate::host::bounded::call_once(&deps.config.local_volumes_dir, |root| {
-        Ok(volume_copy::clean_up(root))
-    });
+    for trash in deps.volumes.volume_roots.all() {
+        clean_up_in(trash.volumes_dir());
+    }
+}
+
+fn clean_up_in(root: &Path) {
+    let left = crate::host::bounded::call_once(root, |root| Ok(volume_copy::clean_up(root)));
     let left =
         left.inspect_err(|error| tracing::warn!(%error, "failed to look for unfinished copies of volumes"));
     for directory in left.unwrap_or_default() {
@@ -93,14 +97,23 @@ impl volume_copy::Node for ThisNode {
         if !name.starts_with("pvc-") {
             return Ok(usual);
         }
-        match self.runtime.block_on(local_path::locate(&self.deps.volumes.trash, &path.to_string_lossy())) {
+        match self
+            .runtime
+            .block_on(local_path::locate(&self.deps.volumes.volume_roots, &path.to_string_lossy()))
+        {
             Err(local_path::Error::Missing(_) | local_path::Error::InTrash(_)) => Ok(usual),
             located => located.map_err(io::Error::other),
         }
     }
 
     fn place(&self, name: &str) -> io::Result<PathBuf> {
-        local_path::directory(self.root(), name)
+        // The volume of a class with its own directory is named by its whole path.
+        let Some((root, name)) = name.rsplit_once('/') else {
+            return local_path::directory(self.deps.volumes.volume_roots.default_dir(), name);
+        };
+        let path = local_path::directory(Path::new(root), name)?;
+        self.deps.volumes.volume_roots.admit(Path::new(root), name)?;
+        Ok(path)
     }
 
     fn limit(&self, directory: &Path, capacity: u64) {

@@ -10,6 +10,8 @@ use crate::host::mount_table::mount_points_below;
 use crate::volumes::project_quota;
 
 const NAME_BYTES_MAX: usize = 255;
+/// How the name of a provisioned volume begins. The UID of its claim follows.
+pub const PROVISIONED_PREFIX: &str = "pvc-";
 
 /// The directory of a volume. A name is one plain component, so that nothing else can be meant.
 pub fn directory(root: &Path, name: &str) -> io::Result<PathBuf> {

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 
-use super::directories::directory;
+use super::directories::{PROVISIONED_PREFIX, directory};
 use super::error::Error;
-use super::trash::Trash;
+use super::roots::Roots;
 use crate::host::bounded;
 use crate::host::files::{at, is_same_file};
 use crate::volumes::claims::annotation;
@@ -20,15 +20,16 @@ pub fn is_provisioned(volume: &PersistentVolume) -> bool {
 
 /// The directory of the volume that was made at `recorded`. It never creates one: the directory existed before its
 /// PersistentVolume did, so without it the data is missing.
-pub async fn locate(trash: &Arc<Trash>, recorded: &str) -> Result<PathBuf, Error> {
-    let trash = trash.clone();
-    bounded::call(Path::new(recorded), move |recorded| locate_blocking(&trash, recorded.to_owned())).await
+pub async fn locate(roots: &Arc<Roots>, recorded: &str) -> Result<PathBuf, Error> {
+    let roots = roots.clone();
+    bounded::call(Path::new(recorded), move |recorded| locate_blocking(&roots, recorded.to_owned())).await
 }
 
-fn locate_blocking(trash: &Trash, recorded: PathBuf) -> Result<PathBuf, Error> {
+fn locate_blocking(roots: &Roots, recorded: PathBuf) -> Result<PathBuf, Error> {
     let name = recorded.file_name().unwrap_or_default().to_string_lossy().into_owned();
     // Another program's provisioner may have chosen a name that is not unique.
-    let current = directory(trash.volumes_dir(), &name).ok().filter(|_| name.starts_with("pvc-"));
+    let is_unique = name.starts_with(PROVISIONED_PREFIX);
+    let current = directory(roots.default_dir(), &name).ok().filter(|_| is_unique);
     let current = current.unwrap_or_else(|| recorded.clone());
 
     let exists = |path: &Path| path.try_exists().map_err(at(path));
@@ -37,11 +38,20 @@ fn locate_blocking(trash: &Trash, recorded: PathBuf) -> Result<PathBuf, Error> {
             Err(Error::Duplicate { original: recorded, copy: current })
         }
         (_, true) => Ok(current),
-        (true, false) => Ok(recorded),
-        (false, false) if trash.entries()?.iter().any(|entry| entry.name == name) => {
-            Err(Error::InTrash(name))
+        (true, false) => {
+            if is_unique && let Some(Err(error)) = recorded.parent().map(|root| roots.remember(root)) {
+                tracing::warn!(volume = name, %error, "failed to record the directory that holds a volume");
+            }
+            Ok(recorded)
         }
-        (false, false) => Err(Error::Missing(recorded)),
+        (false, false) => {
+            for trash in roots.all() {
+                if trash.entries()?.iter().any(|entry| entry.name == name) {
+                    return Err(Error::InTrash(name));
+                }
+            }
+            Err(Error::Missing(recorded))
+        }
     }
 }
 
@@ -56,12 +66,13 @@ mod tests {
     fn a_volume_is_followed_to_another_disk_and_neither_created_nor_guessed() {
         let dir = tempfile::tempdir().unwrap();
         let [old, new] = ["old/pvc-1", "new/pvc-1"].map(|path| dir.path().join(path));
-        let trash = Trash::new(dir.path().join("new"), Duration::from_secs(60));
-        let locate = || locate_blocking(&trash, old.clone());
+        let roots = Roots::open(dir.path().join("new"), Duration::from_secs(60), dir.path());
+        let locate = || locate_blocking(&roots, old.clone());
         assert!(matches!(locate(), Err(Error::Missing(_))));
 
         fs::create_dir_all(&old).unwrap();
         assert_eq!(locate().unwrap(), old);
+        assert!(roots.holding("pvc-1").unwrap().is_some());
 
         fs::create_dir_all(&new).unwrap();
         assert!(matches!(locate(), Err(Error::Duplicate { .. })));
@@ -72,7 +83,7 @@ mod tests {
         std::os::unix::fs::symlink(&new, &old).unwrap();
         assert_eq!(locate().unwrap(), new);
 
-        trash.put("pvc-1").unwrap();
+        roots.holding("pvc-1").unwrap().unwrap().put("pvc-1").unwrap();
         assert!(matches!(locate(), Err(Error::InTrash(_))));
     }
 }
