@@ -1,0 +1,62 @@
+//! Tables, sizes and counts as people read them.
+
+use std::fmt::Display;
+
+const COLUMN_GAP: u16 = 3;
+
+/// Escapes control characters, so that users' text can neither steer the terminal nor pass for another line.
+pub fn printable(text: &str) -> String {
+    let is_unsafe =
+        |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.chars().map(|c| if is_unsafe(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
+}
+
+/// A size in decimal units, such as `1.5 MB`.
+pub fn size(bytes: u64) -> String {
+    match bytes {
+        0..1_000_000 => format!("{} KB", bytes.div_ceil(1000)),
+        1_000_000..1_000_000_000 => format!("{:.1} MB", bytes as f64 / 1e6),
+        _ => format!("{:.1} GB", bytes as f64 / 1e9),
+    }
+}
+
+/// A number with a noun that has a regular plural, such as `2 volumes`.
+pub fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Aligns the columns as kubectl does. Each row takes exactly one line, and the last has no line break.
+pub fn table(rows: impl IntoIterator<Item = impl IntoIterator<Item = impl Display>>) -> String {
+    let mut table = comfy_table::Table::new();
+    table.load_style(comfy_table::presets::NOTHING);
+    for row in rows {
+        let cells = row.into_iter().map(|cell| printable(&cell.to_string()));
+        table.add_row(cells.collect::<Vec<_>>());
+    }
+
+    for column in table.column_iter_mut() {
+        column.set_padding((0, COLUMN_GAP));
+    }
+    table.trim_fmt()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn columns_are_aligned_by_their_width_on_the_screen() {
+        let rows = [["NAME", "AGE"], ["größer", ""], ["日本", "2d"]];
+        assert_eq!(table(rows), "NAME     AGE\ngrößer\n日本     2d");
+    }
+
+    #[test]
+    fn a_cell_cannot_add_a_row_or_command_the_terminal() {
+        assert_eq!(table([["a\nb\x1b[2J", "c"]]), r"a\nb\u{1b}[2J   c");
+    }
+
+    #[test]
+    fn only_nothing_has_the_size_zero() {
+        assert_eq!([0, 1, 1_500_000, 2_000_000_000].map(size), ["0 KB", "1 KB", "1.5 MB", "2.0 GB"]);
+    }
+}
