@@ -51,6 +51,8 @@ pub struct Route {
     pub has_empty_segment: bool,
     /// What follows the subresource, with its leading slash and still percent-encoded.
     pub tail: String,
+    /// Whether the path, which then names no resource, belongs to a long-running handler of the embedding program.
+    pub is_streaming: bool,
 }
 
 /// The credentials presented with a request.

@@ -81,6 +81,7 @@ pub use crate::flags::{
     AuditWebhookFlags, AuthenticationFlags, AuthorizationFlags, ConnectionFlags, EncryptionFlags, Flags,
 };
 pub use crate::http::Body;
+pub use crate::http::streaming::{StreamingHandler, StreamingRequest};
 pub use crate::registry::access::{SourceEvent, Wanted};
 pub use crate::registry::committed::Committed;
 pub use crate::registry::component_status::Component;
@@ -185,6 +186,11 @@ impl Handle {
     /// As [`Handle::extend`], for a handler that needs the query or the user.
     pub fn add_reader(&self, path: &'static str, reader: server::Reader) {
         self.server.readers.write().insert(path, Arc::new(reader));
+    }
+
+    /// As [`Handle::extend`], for long-running requests to `root` and all paths below it, with streamed bodies.
+    pub fn add_streaming(&self, root: &'static str, handler: StreamingHandler) {
+        self.server.streaming_handlers.write().insert(root, Arc::new(handler));
     }
 
     /// Tells `observer` of each write that this server stores. It must not wait, and must not put on a disk in the

@@ -20,6 +20,7 @@ use crate::discovery::documents::Documents;
 use crate::encryption::Encrypted;
 use crate::flow_control::FlowControl;
 use crate::http::browsers::Browsers;
+use crate::http::streaming::{self, StreamingHandler};
 use crate::interfaces::{Decision, RequestInfo};
 use crate::metrics::Metrics;
 use crate::proxy::Kubelets;
@@ -101,6 +102,8 @@ pub struct Server {
     /// Handlers that the embedding program added, by path.
     pub extensions: RwLock<BTreeMap<&'static str, Arc<Extension>>>,
     pub readers: RwLock<BTreeMap<&'static str, Arc<Reader>>>,
+    /// Long-running handlers, each for a path and all below it.
+    pub streaming_handlers: RwLock<BTreeMap<&'static str, Arc<StreamingHandler>>>,
     /// What the embedding program adds to `/metrics`.
     pub metric_sources: RwLock<Vec<MetricSource>>,
     /// Paths to which only the user of a static token may post, and that user.
@@ -140,10 +143,23 @@ impl Server {
             http2_streams_max: config.http2_streams_max,
             extensions: RwLock::default(),
             readers: RwLock::default(),
+            streaming_handlers: RwLock::default(),
             metric_sources: RwLock::default(),
             reserved: RwLock::default(),
         })
     }
+
+    pub(crate) fn streaming_handler(&self, info: &RequestInfo) -> Option<Arc<StreamingHandler>> {
+        if info.is_resource {
+            return None;
+        }
+
+        // In reverse order, the longest matching root comes first.
+        let handlers = self.streaming_handlers.read();
+        let found = handlers.iter().rev().find(|(root, _)| streaming::is_within(&info.path, root));
+        found.map(|(_, handler)| handler.clone())
+    }
+
     pub fn control_plane(&self) -> ControlPlane<'_> {
         ControlPlane { components: &self.components, kubelets: &self.kubelets, store: &*self.registry.store }
     }

@@ -18,7 +18,7 @@ use super::body::Body;
 use super::negotiation::{self, Accept};
 use super::request_info::{self, Query};
 use super::revocation::SessionCredentials;
-use super::{compression, respond, websocket};
+use super::{compression, respond, streaming, websocket};
 use crate::discovery;
 use crate::flow_control::Permit;
 use crate::http::call::Call;
@@ -58,7 +58,8 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
     let started = Instant::now();
     let (mut parts, body) = request.into_parts();
     let query = Query::parse(parts.uri.query());
-    let info = request_info::parse(&parts.method, parts.uri.path(), &query);
+    let mut info = request_info::parse(&parts.method, parts.uri.path(), &query);
+    info.route.is_streaming = server.streaming_handler(&info).is_some();
     let upgrade = parts.extensions.remove::<hyper::upgrade::OnUpgrade>();
     let origin = server.browsers.origin(&parts.headers);
     if origin.is_some() && parts.method == Method::OPTIONS {
@@ -72,8 +73,7 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
     // Keeps it out of HTTP/2's header table, where it would evict the headers that do repeat.
     audit_id.set_sensitive(true);
     // Streamed responses must reach the client immediately, but a compressor buffers bytes.
-    let live = info.verb == "watch"
-        || matches!(info.subresource.as_str(), "log" | "proxy" | "exec" | "attach" | "portforward");
+    let live = is_long(&info);
     let compress = negotiation::gzip(&parts.headers) && parts.method == Method::GET && !live;
     let mut call = Call {
         method: parts.method,
@@ -471,6 +471,9 @@ async fn dispatch(
         let (content_type, body) = reader(asked).await?;
         return Ok(respond::bytes_response(http::StatusCode::OK, content_type, body));
     }
+    if let Some(handler) = server.streaming_handler(&call.info) {
+        return Box::pin(streaming::answer(&handler, call, server.registry.ending.clone())).await;
+    }
     if call.info.is_resource {
         Box::pin(handler::serve(server, call)).await
     } else {
@@ -486,6 +489,7 @@ fn is_health(path: &str) -> bool {
 /// Long-running requests: they hold no slot and have no deadline.
 fn is_long(info: &RequestInfo) -> bool {
     info.verb == "watch"
+        || info.route.is_streaming
         || matches!(info.subresource.as_str(), "log" | "exec" | "attach" | "portforward" | "proxy")
 }
 

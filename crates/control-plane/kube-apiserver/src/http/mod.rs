@@ -10,6 +10,7 @@ pub mod negotiation;
 pub mod request_info;
 pub mod respond;
 pub mod revocation;
+pub mod streaming;
 pub(crate) mod websocket;
 
 pub use body::Body;

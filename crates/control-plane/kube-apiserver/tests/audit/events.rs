@@ -117,3 +117,25 @@ async fn the_use_of_a_token_leads_back_to_the_request_that_issued_it() {
         json!([issued])
     );
 }
+
+#[tokio::test]
+async fn a_streaming_handler_is_authorized_has_no_deadline_and_is_recorded_until_its_end() {
+    let audited = audited().await;
+    let handle = &audited.cluster.handle;
+    let echo = |asked: kube_apiserver::StreamingRequest| async move {
+        assert_eq!((asked.path.as_str(), asked.user.name.as_str()), ("/echo/a b", "admin"));
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        Ok(http::Response::new(Body::wrap(asked.request.into_body())))
+    };
+    handle.add_streaming("/echo", Box::new(move |asked| echo(asked).boxed()));
+    let upload = |path: &str| http::Request::put(path).body(Body::full(vec![0; 4 << 20])).unwrap();
+    let admin = UserInfo::new("admin", &["system:masters"]);
+
+    assert_eq!(handle.call(upload("/echo/a"), UserInfo::new("alice", &[])).await.status(), 403);
+    assert!(handle.call(upload("/echoes"), admin.clone()).await.status().is_client_error());
+
+    let response = handle.call(upload("/echo/a%20b?timeout=1ms"), admin).await;
+    assert_eq!(audited.last()["stage"], "ResponseStarted");
+    assert_eq!(response.into_body().collect(usize::MAX).await.unwrap().len(), 4 << 20);
+    assert_eq!(audited.last()["stage"], "ResponseComplete");
+}
