@@ -155,11 +155,11 @@ pub async fn node(
     Ok((target, is_kubelet.then(|| name.to_owned())))
 }
 
-/// Whether a path is one of the kubelet's routes for `local-path` volumes, however the kubelet decodes it.
+/// Whether a path is one of the kubelet's routes for `local-path` volumes or images, however the kubelet decodes it.
 fn is_volume_path(path: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     match path.split('/').collect::<Vec<_>>()[..] {
-        ["", "localVolumes" | "volumeCopies"] => true,
+        ["", "localVolumes" | "volumeCopies" | "loadedImages"] => true,
         ["", "localVolumes", name] | ["", "localVolumes", name, "restore" | "trash"] => {
             !name.starts_with('.') && name.chars().all(is_plain)
         }
