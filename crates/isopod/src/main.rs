@@ -56,7 +56,7 @@ fn main() -> ExitCode {
         Err(error) => return fail(&error),
     };
     origin.keep();
-    set_up(invocation.cli.log_level.clone());
+    set_up(invocation.cli.log.log_level.clone());
     let cores = std::thread::available_parallelism().map_or(WORKERS_MIN, usize::from);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(cores.clamp(WORKERS_MIN, WORKERS_MAX))
@@ -105,6 +105,10 @@ fn set_up(filter: logging::Filter) {
 }
 
 fn fail(error: &anyhow::Error) -> ExitCode {
+    // An error of clap with a context is about a file or a component's flags, and not about the call.
+    if let Some(usage) = error.chain().next().and_then(|error| error.downcast_ref::<clap::Error>()) {
+        usage.exit();
+    }
     eprintln!("isopod: {}", logging::shorten_api_errors(&format!("{error:#}")));
     ExitCode::FAILURE
 }

@@ -1,17 +1,16 @@
 //! `isopod adopt`: takes over this machine's k3s or kubeadm cluster.
 
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
-use clap::FromArgMatches;
+use anyhow::{Context, Result};
 
-use crate::cli::{arguments, token};
+use crate::cli::token;
 use crate::host::output::print_line;
 use crate::host::{node_cleanup, requirements, run_dir, unit};
 use crate::server::preflight;
-use crate::settings::{ServerFlags, configuration, k3s};
+use crate::settings::catalogue::Catalogue;
+use crate::settings::{ServerFlags, Settings, catalogue, configuration, k3s};
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
@@ -39,16 +38,9 @@ pub struct Flags {
     /// How long the workloads may take to become ready again
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = token::lifetime)]
     timeout: Duration,
-    /// Isopod's directory for persistent state [default: as for isopod up]
-    #[arg(long)]
-    data_dir: Option<String>,
-    /// Isopod's directory for sockets and PID files [default: as for isopod up]
-    #[arg(long)]
-    run_dir: Option<String>,
 }
 
-pub async fn run(flags: Flags, mut definition: clap::Command) -> Result<()> {
-    definition.build();
+pub async fn run(flags: Flags, settings: &Settings) -> Result<()> {
     let mut overrides = adopt::Flags::new();
     for word in &flags.set {
         let (name, value) =
@@ -57,12 +49,8 @@ pub async fn run(flags: Flags, mut definition: clap::Command) -> Result<()> {
         values.extend((!value.is_empty()).then(|| value.to_owned()));
     }
 
-    let mut place = overrides.clone();
-    for (name, value) in [("data-dir", flags.data_dir), ("run-dir", flags.run_dir)] {
-        place.extend(value.map(|value| (name.to_owned(), vec![value])));
-        overrides.remove(name);
-    }
-    let server = server_flags(&definition, &place)?;
+    let server = server_flags(settings, &overrides)?;
+    overrides.retain(|name, _| !["data-dir", "run-dir"].contains(&name.as_str()));
     anyhow::ensure!(server.config.is_none(), "isopod adopt writes to /etc/isopod. Unset ISOPOD_CONFIG_FILE");
 
     let url = flags.server.as_deref().map(membership::discovery::server_url).transpose()?;
@@ -79,24 +67,33 @@ pub async fn run(flags: Flags, mut definition: clap::Command) -> Result<()> {
         timeout: flags.timeout,
     };
 
-    let host = Host { definition, server };
+    let host = Host { settings: settings.clone(), server };
     if flags.revert { adopt::revert(&config, &host).await } else { adopt::adopt(&config, &host).await }
 }
 
 /// What `isopod up` would make of these flags and of Isopod's configuration.
-fn server_flags(definition: &clap::Command, flags: &adopt::Flags) -> Result<ServerFlags> {
-    let mut line = vec![OsString::from("isopod"), "up".into()];
+fn server_flags(settings: &Settings, flags: &adopt::Flags) -> Result<ServerFlags> {
+    let catalogue = Catalogue::new();
+    let mut input = settings.input.clone();
+    // This variable holds the token of `adopt` itself.
+    input.variables.remove("token");
     for (name, values) in flags {
-        line.extend(values.iter().map(|value| format!("--{name}={value}").into()));
+        let known = catalogue
+            .normalize(name, values)
+            .filter(|_| !catalogue::NOT_FOR_SERVERS.contains(&name.as_str()));
+        let (name, values) = known.with_context(|| format!("isopod server has no flag --{name}"))?;
+        input.command_line.entry(name).or_insert(values);
     }
 
-    let matches = definition.clone().try_get_matches_from(arguments::complete(definition, line)?);
-    let matches = matches.map_err(|error| anyhow!("{}", arguments::explain(error).root_cause()))?;
-    Ok(ServerFlags::from_arg_matches(matches.subcommand_matches("up").context("no subcommand")?)?)
+    let flags = Settings::load(input, settings.reader).complete();
+    flags.map(|(flags, _)| flags).map_err(|error| {
+        let text = error.to_string();
+        anyhow::anyhow!("{}", text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default())
+    })
 }
 
 struct Host {
-    definition: clap::Command,
+    settings: Settings,
     server: ServerFlags,
 }
 
@@ -121,17 +118,15 @@ impl adopt::Host for Host {
     }
 
     fn check_flag_name(&self, name: &str) -> Result<()> {
-        let mut known =
-            self.definition.find_subcommand("up").into_iter().flat_map(clap::Command::get_arguments);
         anyhow::ensure!(
-            known.any(|flag| flag.get_long() == Some(name)),
+            catalogue::flags_of::<ServerFlags>().iter().any(|flag| flag.get_long() == Some(name)),
             k3s::counterpart(name).unwrap_or_else(|| format!("Isopod has no counterpart of --{name}"))
         );
         Ok(())
     }
 
     fn check_start(&self, flags: &adopt::Flags) -> Vec<String> {
-        let flags = match server_flags(&self.definition, flags) {
+        let flags = match server_flags(&self.settings, flags) {
             Ok(flags) => flags,
             Err(error) => return vec![format!("{error:#}")],
         };

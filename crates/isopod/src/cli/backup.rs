@@ -1,6 +1,5 @@
 //! `isopod backup` and `isopod volume`: gives the crate `backup` what it needs of this machine's server.
 
-use std::ffi::OsString;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process;
@@ -11,13 +10,13 @@ use backup::restore::Machine;
 use backup::settings::Settings;
 use tokio::runtime::Handle;
 
-use crate::cli::local_cluster::Plan;
-use crate::cli::{arguments, rehearsal};
+use crate::cli::installation::Installation;
+use crate::cli::rehearsal;
 use crate::host::output::print_line;
 use crate::host::run_dir::{self, Record};
 use crate::host::unit;
 use crate::server::{backups, snapshots_config};
-use crate::settings::{ServerFlags, configuration, runtime_flags, secret_flags};
+use crate::settings::{CONFIG, ServerFlags, configuration, runtime_flags, secret_flags};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -44,11 +43,12 @@ pub enum VolumeCommand {
     Move(backup::MoveOptions),
 }
 
-pub async fn run(flags: ServerFlags, given: Settings, command: Command) -> Result<()> {
+pub async fn run(installation: &Installation, command: Command) -> Result<()> {
     let only_reads = matches!(command, Command::List { .. } | Command::Verify { .. });
-    let server = ThisServer::find(flags, given)?;
+    let server = ThisServer::find(installation)?;
     if !only_reads {
         server.check_live()?;
+        installation.announce();
     }
 
     let config = backups::config(&server.flags)?;
@@ -63,9 +63,13 @@ pub async fn run(flags: ServerFlags, given: Settings, command: Command) -> Resul
     tokio::task::spawn_blocking(work).await?
 }
 
-pub async fn run_volume(flags: ServerFlags, VolumeCommand::Move(options): VolumeCommand) -> Result<()> {
-    let server = ThisServer::find(flags, Settings::new())?;
+pub async fn run_volume(
+    installation: &Installation,
+    VolumeCommand::Move(options): VolumeCommand,
+) -> Result<()> {
+    let server = ThisServer::find(installation)?;
     server.check_live()?;
+    installation.announce();
     let config = backups::config(&server.flags)?;
     tokio::task::spawn_blocking(move || backup::move_volumes(&config, &server.connect()?, &options)).await?
 }
@@ -93,28 +97,10 @@ struct ThisServer {
 }
 
 impl ThisServer {
-    fn find(mut flags: ServerFlags, given: Settings) -> Result<ThisServer> {
-        let plan = Plan::find(&flags);
-        if let Some(plan) = &plan {
-            flags.data_dir = plan.data_of(1);
-            flags.run_dir = plan.run_of(1);
-        }
-        if run_dir::server(&flags.run_dir).is_some()
-            && let Some(record) = Record::read(&flags.run_dir)?
-        {
-            ensure!(
-                plan.is_some()
-                    || !given.contains_key("data-dir")
-                    || kubelet::files::is_same_file(&flags.data_dir, &record.data_dir),
-                "the server of {} uses {}. Name the --run-dir that belongs to --data-dir",
-                record.data_dir.display(),
-                flags.run_dir.display()
-            );
-            flags.data_dir = record.data_dir;
-            flags.write_kubeconfig = record.kubeconfig;
-            flags.node_name = record.node.map(|node| node.name).or(flags.node_name);
-        }
-        Ok(ThisServer { is_simulated: plan.is_some() || flags.nodes.is_some(), flags, given })
+    fn find(installation: &Installation) -> Result<ThisServer> {
+        let flags = installation.server_flags()?;
+        let is_simulated = installation.local()?.plan.is_some() || flags.nodes.is_some();
+        Ok(ThisServer { is_simulated, flags, given: installation.settings().given() })
     }
 
     /// Refuses an agent, and a rehearsal, whose backups would pass for those of the live cluster.
@@ -132,8 +118,7 @@ impl ThisServer {
     /// The flags that `up` has saved, and those of the configuration files.
     fn configured(&self) -> Result<Settings> {
         let saved = configuration::read(&self.flags.data_dir.join(data_dir::UP_FLAGS), false)?;
-        let files =
-            configuration::read(self.flags.config.as_deref().unwrap_or(Path::new(arguments::CONFIG)), false)?;
+        let files = configuration::read(self.flags.config.as_deref().unwrap_or(Path::new(CONFIG)), false)?;
         let remembered =
             saved.iter().find(|setting| setting.flag == "config").and_then(|setting| setting.values.first());
         let remembered = remembered.map(|file| configuration::read(Path::new(file), false)).transpose()?;
@@ -213,16 +198,11 @@ impl Machine for ThisServer {
     }
 
     fn start(&self) -> Result<Option<String>> {
-        let pairs =
-            self.given.iter().flat_map(|(flag, values)| values.iter().map(move |value| (flag, value)));
-        let mut arguments: Vec<OsString> =
-            pairs.map(|(flag, value)| format!("--{flag}={value}").into()).collect();
-        let secrets = secret_flags::take(&mut arguments);
-
         // In a new process, which reads the flags that the backup has brought.
         let mut up = process::Command::new(std::env::current_exe().context("find the isopod executable")?);
         print_line!("starting the server");
-        let status = up.arg("up").args(arguments).envs(secrets).stdout(process::Stdio::null()).status();
+        secret_flags::pass(up.arg("up"), &self.given);
+        let status = up.stdout(process::Stdio::null()).status();
         ensure!(status.context("run isopod up")?.success(), "isopod up failed");
         Ok(Record::read(&self.flags.run_dir)?.and_then(|record| record.node).map(|node| node.name))
     }

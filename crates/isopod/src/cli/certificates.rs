@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use pki::certificate;
 
 use crate::agent::certificates::Identity;
+use crate::cli::installation::Installation;
 use crate::host::output::print_line;
 use crate::server::credentials::{Key, Request, control};
 
@@ -58,7 +59,12 @@ impl Keys {
     }
 }
 
-pub async fn run(data_dir: &Path, command: &Command) -> Result<()> {
+pub async fn run(installation: &Installation, command: &Command) -> Result<()> {
+    let data_dir = installation.data_dir()?;
+    if !matches!(command, Command::Check) {
+        installation.announce();
+    }
+
     let request = match command {
         Command::Check => return check(&files(&data_dir.join("pki"))?),
         Command::Rotate(keys) if keys.chosen().is_empty() => return renew(data_dir).await,
@@ -74,8 +80,9 @@ pub async fn run(data_dir: &Path, command: &Command) -> Result<()> {
 
 /// The certificates of a directory, in order.
 fn files(directory: &Path) -> Result<Vec<PathBuf>> {
-    let entries = std::fs::read_dir(directory)
-        .with_context(|| format!("read {}; set the data directory with --data-dir", directory.display()))?;
+    let entries = std::fs::read_dir(directory).with_context(|| {
+        format!("read {}; use sudo, or choose the cluster with --name or --data-dir", directory.display())
+    })?;
     let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     files.retain(|path| path.extension().is_some_and(|extension| extension == "crt"));
     files.sort();

@@ -7,57 +7,51 @@ use anyhow::{Context, Result, anyhow, ensure};
 use kubelet::cri::Cri;
 use serde_json::Value;
 
-use crate::cli::connect::Target;
 use crate::cli::images::builders;
-use crate::cli::tools;
+use crate::cli::installation::{Installation, Outage};
 use crate::host::output::print_line;
-use crate::host::run_dir::Record;
 use crate::node::{compose_init, images};
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
     #[command(flatten)]
     arguments: compose::Arguments,
-    #[command(flatten)]
-    target: Target,
 }
 
-pub async fn run(flags: Flags) -> ! {
-    let code = Box::pin(flags.arguments.run(&flags.target)).await.unwrap_or_else(|error| {
+pub async fn run(installation: Result<Installation, Outage>, flags: Flags) -> ! {
+    let code = Box::pin(flags.arguments.run(&Cluster(installation))).await.unwrap_or_else(|error| {
         eprintln!("isopod: {error:#}");
         1
     });
     std::process::exit(code)
 }
 
-impl compose::Machine for Target {
+/// A project can be converted without a cluster, so a failure to find one counts only when it is needed.
+struct Cluster(Result<Installation, Outage>);
+
+impl compose::Machine for Cluster {
     type Runtime = Containerd;
 
     async fn connect(&self) -> Result<kube::Client> {
-        Ok(Target::connect(self).await?)
+        let installation = self.0.as_ref().map_err(Outage::clone)?;
+        let client = installation.client().await?;
+        installation.announce();
+        Ok(client)
     }
 
     fn has_node(&self, node: &str) -> bool {
-        let is_among_several =
-            |cluster: PathBuf| cluster.join("nodes").join(node).try_exists().unwrap_or(true);
-        self.runtime(node).is_some() || self.local_run_dir().is_some_and(is_among_several)
+        self.0.as_ref().is_ok_and(|installation| installation.machine_of(node).is_some())
     }
 
     fn runtime(&self, node: &str) -> Option<Containerd> {
-        let cluster = self.local_run_dir()?;
-        let is_of_node = |run_dir: &PathBuf| {
-            Record::read(run_dir)
-                .ok()
-                .flatten()
-                .and_then(|record| record.node)
-                .is_some_and(|own| own.name == node)
-        };
-        let run_dir = [cluster.join("nodes").join(node), cluster].into_iter().find(is_of_node)?;
-
-        let endpoint = tools::endpoint(&run_dir).ok()?;
-        let socket = PathBuf::from(endpoint.strip_prefix("unix://").unwrap_or(&endpoint));
+        let machine = self.0.as_ref().ok()?.machine_of(node)?;
+        let socket = machine.runtime_socket();
         UnixStream::connect(&socket).ok()?;
-        Some(Containerd { cri: Cri::new(&socket.to_string_lossy()), socket, run_dir })
+        Some(Containerd {
+            cri: Cri::new(&socket.to_string_lossy()),
+            socket,
+            run_dir: machine.run_dir.clone(),
+        })
     }
 
     fn print(&self, line: &str) {

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use console::Console;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cli::connect::Target;
+use crate::cli::installation::Installation;
 use crate::host::output::print_line;
 
 #[derive(Debug, clap::Args)]
@@ -20,12 +20,11 @@ pub struct Flags {
     /// Only print the link
     #[arg(long)]
     no_browser: bool,
-    #[command(flatten)]
-    target: Target,
 }
 
-pub async fn run(flags: &Flags) -> Result<()> {
-    let cluster = flags.target.connect().await?;
+pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
+    let cluster = installation.client().await?;
+    installation.announce();
     let console = Console::bind(cluster, flags.port).await;
     let console = console.with_context(|| format!("cannot listen on 127.0.0.1:{}", flags.port))?;
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);

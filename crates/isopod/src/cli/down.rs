@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use kubelet::runtime::drain::{Progress, drain};
 
-use crate::cli::local_cluster;
+use crate::cli::installation::Installation;
+use crate::cli::{local_cluster, rehearsal};
 use crate::host::output::print_line;
 use crate::host::run_dir::{self, NodeRecord, Record};
 use crate::host::{forwarding, node_cleanup, node_lock, process, purge, unit};
@@ -32,20 +33,26 @@ pub struct Options {
     pub yes: bool,
 }
 
-/// `given` names the flags that the user set.
-pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, options: Options) -> Result<()> {
+pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     let Options { purge, force, yes } = options;
-    if let Some(plan) = local_cluster::Plan::find(flags) {
-        check_data_dir(flags, given, &plan.data_dir)?;
+    let local = installation.local()?;
+    let given = &installation.settings().given();
+    let mut flags = installation.server_flags()?;
+    if rehearsal::is_marked(&flags.data_dir) {
+        rehearsal::prepare_stop(&mut flags)?;
+    }
+    let flags = &flags;
+    installation.announce();
+
+    if let Some(plan) = &local.plan {
         check_node_name(given, std::slice::from_ref(&plan.prefix))?;
         if purge {
             confirm_purge(&plan.data_dirs(), yes)?;
         }
-        return local_cluster::down(&plan, &flags.write_kubeconfig, options).await;
+        return local_cluster::down(plan, &flags.write_kubeconfig, options).await;
     }
-    let record = match Record::read(&flags.run_dir)? {
+    let record = match local.first().record.clone() {
         Some(record) => {
-            check_data_dir(flags, given, &record.data_dir)?;
             check_node_name(given, &own_names(record.node.as_ref(), &record.data_dir))?;
             Some(record)
         }
@@ -88,20 +95,6 @@ pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, opt
         delete(&data_dir, &flags.run_dir, kubeconfig)?;
     }
     print_line!("the cluster is down");
-    Ok(())
-}
-
-fn check_data_dir(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, recorded: &Path) -> Result<()> {
-    let is_same =
-        flags.data_dir == recorded || flags.data_dir.canonicalize().is_ok_and(|real| real == recorded);
-    ensure!(
-        is_same || !given.contains_key("data-dir"),
-        "the cluster of the run directory {} keeps its data in {}, not in {}. Omit --data-dir, or pass the run directory \
-         of the cluster you mean with --run-dir",
-        flags.run_dir.display(),
-        recorded.display(),
-        flags.data_dir.display()
-    );
     Ok(())
 }
 
@@ -273,7 +266,7 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: boo
 fn remove_stand_in(data_dir: &Path) -> Result<()> {
     if machine::has_stand_in_interface()
         && nix::unistd::geteuid().is_root()
-        && !crate::cli::rehearsal::is_marked(data_dir)
+        && !rehearsal::is_marked(data_dir)
         && let Some(_lock) = node_lock::take()?
     {
         machine::cleanup()?;
@@ -307,15 +300,15 @@ mod tests {
     #[tokio::test]
     async fn a_purge_that_names_another_node_is_refused() {
         let directory = tempfile::tempdir().unwrap();
-        let flags = crate::settings::flags_of(&format!(
-            "--data-dir {0}/data --run-dir {0}/run --write-kubeconfig {0}/kubeconfig",
+        let installation = Installation::of(&format!(
+            "data-dir={0}/data run-dir={0}/run write-kubeconfig={0}/kubeconfig node-name=two",
             directory.path().display()
         ));
+        let flags = installation.server_flags().unwrap();
         crate::node::kubelet_certificate(&pki::Pki::open(&flags.pki_dir()).unwrap(), "one", &[]).unwrap();
         let naming = |name: &str| BTreeMap::from([("node-name".to_owned(), vec![name.to_owned()])]);
 
-        let error =
-            run(&flags, &naming("two"), Options { purge: true, force: true, yes: true }).await.unwrap_err();
+        let error = run(&installation, Options { purge: true, force: true, yes: true }).await.unwrap_err();
         assert!(error.to_string().contains("--node-name two"), "{error}");
         check_node_name(&naming("one"), &own_names(None, &flags.data_dir)).unwrap();
     }

@@ -6,14 +6,15 @@ use anyhow::Result;
 use client::{Client, Informers, RemoteSource};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::connect::Target;
+use crate::cli::installation::Installation;
 use crate::host::output::print_line;
 
-pub async fn enable(target: &Target) -> Result<()> {
-    let connection = target.connect().await?;
+pub async fn enable(installation: &Installation) -> Result<()> {
+    let connection = installation.client().await?;
     let source = Arc::new(RemoteSource::new(connection.clone()));
     let client = Client::new(connection, source, Informers::new(CancellationToken::new()), "isopod");
 
+    installation.announce();
     helm_controller::enable(&client).await?;
     print_line!(
         "Administrators can now apply HelmChart and HelmChartConfig objects. Every server needs helm."

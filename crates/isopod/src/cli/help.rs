@@ -27,7 +27,7 @@ pub fn hide_server_flags(mut definition: Command) -> Command {
         let is_servers = server.get_arguments().any(|other| other.get_id() == flag.get_id());
         if is_servers && !bears_on(command, &flag) { flag.hide(true) } else { flag }
     };
-    for name in ["down", "status", "images", "snapshot", "backup", "volume", "config"] {
+    for name in super::arguments::WITH_SERVER_FLAGS {
         definition = definition.mut_subcommand(name, |command| command.mut_args(|flag| hide(name, flag)));
     }
     // A subcommand inherits its parent's flags, which are visible here, unless it has them itself.

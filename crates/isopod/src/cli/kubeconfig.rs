@@ -1,6 +1,5 @@
 //! `isopod kubeconfig`: prints and issues kubeconfigs, and merges this cluster's entries into the user's.
 
-use std::collections::BTreeMap;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -10,9 +9,9 @@ use anyhow::{Context, Result, bail};
 use nix::unistd::{Gid, Uid, User, chown, fchown};
 use serde_json::{Value, json};
 
+use crate::cli::installation::{Installation, Local};
 use crate::host::output::print_line;
 use crate::server::credentials::{Request, control, users};
-use crate::settings::Place;
 
 #[derive(Debug, clap::Args)]
 #[group(skip)]
@@ -42,11 +41,13 @@ pub struct Flags {
 
 const TTL: Duration = Duration::from_secs(90 * 24 * 3600);
 
-pub async fn run(place: &Place, given: &BTreeMap<String, Vec<String>>, flags: Flags) -> Result<()> {
+pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
     let Flags { merge, user, role, namespace, ttl, list, revoke } = flags;
     let request = match (merge, user.zip(role), list, revoke) {
-        (false, None, false, None) => return crate::cli::tools::print_kubeconfig(place),
-        (true, None, false, None) => return merge_into_users(place),
+        (false, None, false, None) => {
+            return crate::cli::tools::print_kubeconfig(installation.readable_local()?);
+        }
+        (true, None, false, None) => return merge_into_users(installation.readable_local()?),
         (false, Some((name, role)), false, None) => {
             Request::AddUser(users::Wanted { name, role, namespace, ttl: ttl.unwrap_or(TTL) })
         }
@@ -54,14 +55,17 @@ pub async fn run(place: &Place, given: &BTreeMap<String, Vec<String>>, flags: Fl
         (false, None, false, Some(name)) => Request::RevokeUser { name },
         _ => bail!("choose one of --merge, --user, --list and --revoke"),
     };
-    let data_dir = crate::cli::selection::checked_data_dir(place, given)?;
-    print_line!("{}", control::send(&data_dir, &request).await?);
+    let data_dir = installation.data_dir()?;
+    if !list {
+        installation.announce();
+    }
+    print_line!("{}", control::send(data_dir, &request).await?);
     Ok(())
 }
 
 /// Merges the cluster into `~/.kube/config` of the invoking user, also under sudo.
-fn merge_into_users(place: &Place) -> Result<()> {
-    let source = crate::cli::tools::kubeconfig(place);
+fn merge_into_users(local: &Local) -> Result<()> {
+    let source = local.own_kubeconfig();
     let text =
         std::fs::read(&source).with_context(|| format!("read {}; is the cluster up?", source.display()))?;
     let user = calling_user()?;
@@ -71,7 +75,7 @@ fn merge_into_users(place: &Place) -> Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Value::Null,
         Err(error) => return Err(error).with_context(|| format!("read {}", target.display())),
     };
-    let name = merged_context(place);
+    let name = local.merged_context();
     let merged = merged(existing, &parse(&text)?, &name)
         .with_context(|| format!("merge into {}", target.display()))?;
     replace(&target, &serde_saphyr::to_string(&merged)?, &user)?;
@@ -80,11 +84,6 @@ fn merge_into_users(place: &Place) -> Result<()> {
         target.display()
     );
     Ok(())
-}
-
-/// The name that `--merge` gives to the cluster's context.
-pub fn merged_context(place: &Place) -> String {
-    place.name.as_ref().map_or_else(|| "isopod".to_owned(), |name| format!("isopod-{name}"))
 }
 
 fn calling_user() -> Result<User> {

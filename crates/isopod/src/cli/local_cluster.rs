@@ -23,7 +23,7 @@ use crate::host::namespaces::{Machine, NamespaceDir, Overlay};
 use crate::host::output::print_line;
 use crate::host::{process, purge, run_dir};
 use crate::server::node_token;
-use crate::settings::{Part, ServerFlags};
+use crate::settings::{Flags, Part, ServerFlags, secret_flags};
 use crate::{node, settings};
 
 const FILE: &str = "nodes.json";
@@ -72,21 +72,16 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The plan of the cluster that the flags select, if it has several machines.
-    pub fn find(flags: &ServerFlags) -> Option<Plan> {
-        Plan::find_in(&flags.run_dir, &flags.data_dir)
-    }
-
-    pub fn find_in(run_dir: &Path, data_dir: &Path) -> Option<Plan> {
-        [run_dir, data_dir]
-            .into_iter()
-            .find_map(|d| serde_json::from_slice(&std::fs::read(d.join(FILE)).ok()?).ok())
-    }
-
-    /// As [`Plan::find_in`], but a data directory other than the default decides alone.
-    pub fn of_data(run_dir: &Path, data_dir: &Path) -> Option<Plan> {
-        let first = if data_dir == Path::new(settings::DATA_DIR) { run_dir } else { data_dir };
-        Plan::find_in(first, data_dir)
+    /// The plan in a cluster's run or data directory, if it has several machines.
+    pub fn read(directory: &Path) -> Result<Option<Plan>> {
+        let path = directory.join(FILE);
+        if directory.is_file() {
+            return Ok(None);
+        }
+        let Some(text) = pki::files::read(&path)? else { return Ok(None) };
+        let plan: Plan = serde_json::from_str(&text).with_context(|| format!("read {}", path.display()))?;
+        anyhow::ensure!(plan.nodes > 0, "{} names no node", path.display());
+        Ok(Some(plan))
     }
 
     fn new(flags: &ServerFlags, nodes: u8) -> Result<Plan> {
@@ -130,7 +125,10 @@ impl Plan {
     fn save(&self) -> Result<()> {
         for directory in [&self.data_dir, &self.run_dir] {
             std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
-            pki::write_private(&directory.join(FILE), &serde_json::to_string_pretty(self)?)?;
+            // It holds no secret, and ordinary users' commands find the nodes by it.
+            let mut file = atomic_file::Replacement::begin(&directory.join(FILE), 0o644)?;
+            serde_json::to_writer_pretty(&mut file, self)?;
+            file.commit()?;
         }
         Ok(())
     }
@@ -169,7 +167,7 @@ impl Plan {
     }
 
     /// The API server's address.
-    fn server_address(&self) -> IpAddr {
+    pub fn server_address(&self) -> IpAddr {
         self.addresses(1).first().copied().unwrap_or(IpAddr::V4(self.address(1)))
     }
 
@@ -189,11 +187,6 @@ impl Plan {
     /// The data directories of the machines.
     pub fn data_dirs(&self) -> Vec<PathBuf> {
         self.numbers().map(|number| self.data_of(number)).collect()
-    }
-
-    /// The sockets of the machines' runtimes.
-    pub fn runtimes(&self) -> Vec<PathBuf> {
-        self.numbers().map(|n| self.run_of(n).join("containerd/containerd.sock")).collect()
     }
 
     /// The process that serves the API.
@@ -255,24 +248,13 @@ fn run(mut command: Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The arguments after `up`, without the per-machine flags.
-fn common_flags(arguments: &[OsString]) -> Vec<OsString> {
-    let mut common = Vec::new();
-    let mut words = arguments.iter();
-    while let Some(word) = words.next() {
-        let flag = word.to_str().and_then(|w| w.strip_prefix("--")).unwrap_or_default();
-        let (name, value) = flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)));
-        if !OWN_FLAGS.contains(&name) {
-            common.push(word.clone());
-        } else if value.is_none() {
-            words.next();
-        }
-    }
-    common
+/// The flags of `up` without the per-machine ones.
+fn common_flags(given: &Flags) -> Flags {
+    given.clone().into_iter().filter(|(flag, _)| !OWN_FLAGS.contains(&flag.as_str())).collect()
 }
 
-/// Starts the cluster and waits until all nodes are Ready. `arguments` are the arguments after `up`.
-pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
+/// Starts the cluster and waits until all nodes are Ready. `plan` is that of an earlier start.
+pub async fn up(flags: &ServerFlags, plan: Option<Plan>, given: &Flags) -> Result<()> {
     if flags.disable_agent || flags.container_runtime_endpoint.is_some() {
         bail!(
             "--nodes gives each node its own runtime: omit --disable-agent and --container-runtime-endpoint"
@@ -289,7 +271,7 @@ pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
     }
     let started = Instant::now();
     let progress = |what: &str| print_line!("  {:>6.2} s  {what}", started.elapsed().as_secs_f64());
-    let plan = match (Plan::find(flags), flags.nodes) {
+    let plan = match (plan, flags.nodes) {
         (Some(plan), Some(nodes)) if nodes < plan.nodes => bail!(
             "the cluster has {} nodes. To make it smaller, remove it first: isopod down --purge",
             plan.nodes
@@ -319,7 +301,7 @@ pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
 
     let program = std::env::current_exe().context("find the isopod executable")?;
     let mut server = machine(&plan, 1)?.command(&program)?;
-    server.arg("up").args(common_flags(arguments)).args(plan.place(1));
+    secret_flags::pass(server.arg("up").args(plan.place(1)), &common_flags(given));
     let address = plan.server_address().to_string();
     server.args(["--node-ip", &settings::join(&plan.addresses(1)), "--advertise-address", &address]);
     if flags.load_balancer_pool.is_empty() && !plan.load_balancer_pool.is_empty() {
@@ -348,7 +330,9 @@ pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
     let runtime = |number| kubelet::Config::new("", plan.data_of(number), plan.run_of(number)).containerd;
     let with_node = plan.numbers().skip(flags.disable_agent.into());
     let nodes = Vec::from_iter(with_node.map(|number| (plan.name(number), runtime(number).endpoint())));
-    let not_running = super::node_check::pods::not_running(&status::client(flags).await?, &nodes).await;
+    let not_running =
+        super::node_check::pods::not_running(&super::up::client_of(&flags.write_kubeconfig).await?, &nodes)
+            .await;
     super::node_check::pods::print_verdict(not_running, &flags.write_kubeconfig);
     Ok(())
 }
@@ -369,8 +353,6 @@ fn start_agents(plan: &Plan, flags: &ServerFlags, program: &Path, token: &Path) 
         let log = options.open(&path).with_context(|| format!("open {}", path.display()))?;
         let mut agent = machine(plan, number)?.command(program)?;
         agent.arg("agent").args(plan.place(number)).args(["--server", &server, "--token-file"]).arg(token);
-        // That is the server token, and would conflict with the file.
-        agent.env_remove(settings::secret_flags::TOKEN_VARIABLE);
         agent.args(["--node-ip", &settings::join(&plan.addresses(number))]);
         agent.args(flags.node.words());
         if let Some(image) = &flags.pod_infra_container_image {
@@ -388,7 +370,7 @@ fn start_agents(plan: &Plan, flags: &ServerFlags, program: &Path, token: &Path) 
 }
 
 async fn wait_ready(plan: &Plan, flags: &ServerFlags, progress: &impl Fn(&str)) -> Result<()> {
-    let nodes: kube::Api<Node> = kube::Api::all(status::client(flags).await?);
+    let nodes: kube::Api<Node> = kube::Api::all(super::up::client_of(&flags.write_kubeconfig).await?);
     let started = Instant::now();
     let mut waiting: Vec<u8> = plan.numbers().skip(1).collect();
     let word = if flags.has(Part::Flannel) { "Ready" } else { "there" };
@@ -646,16 +628,8 @@ mod tests {
 
     #[test]
     fn machines_get_flags_of_their_own() {
-        for (line, want) in [
-            ("--nodes 3 --tls-san a", "--tls-san a"),
-            ("--nodes=3 --data-dir=/d --write-kubeconfig /k", "--write-kubeconfig /k"),
-            ("--flannel-backend host-gw --run-dir /r --node-name x", "--flannel-backend host-gw"),
-            ("", ""),
-        ] {
-            let words: Vec<OsString> = line.split_whitespace().map(OsString::from).collect();
-            let common = common_flags(&words);
-            let common: Vec<&str> = common.iter().filter_map(|w| w.to_str()).collect();
-            assert_eq!(common.join(" "), want, "{line}");
-        }
+        let given =
+            settings::pairs("nodes=3 tls-san=a data-dir=/d run-dir=/r node-name=x write-kubeconfig=/k");
+        assert_eq!(common_flags(&given), settings::pairs("tls-san=a write-kubeconfig=/k"));
     }
 }

@@ -6,10 +6,9 @@ use std::path::Path;
 use anyhow::{Result, anyhow, ensure};
 use logging::control::Request;
 
-use crate::cli::local_cluster::Plan;
+use crate::cli::installation::Installation;
 use crate::host::output::print_line;
 use crate::host::run_dir;
-use crate::settings::Place;
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
@@ -18,18 +17,21 @@ pub struct Flags {
     /// Return to the filter that the server or agent started with
     #[arg(long, conflicts_with = "filter")]
     reset: bool,
-    #[command(flatten)]
-    place: Place,
 }
 
-pub async fn run(Flags { filter, reset, place }: Flags) -> Result<()> {
+pub async fn run(installation: &Installation, Flags { filter, reset }: Flags) -> Result<()> {
     let request = match filter {
         Some(filter) => Request::Set(filter),
         None if reset => Request::Reset,
         None => Request::Get,
     };
-    let Some(plan) = Plan::find_in(&place.run_dir, &place.data_dir) else {
-        let filter = ask(&place.run_dir, &request).await?;
+    let local = installation.local()?;
+    if !matches!(request, Request::Get) {
+        installation.announce();
+    }
+
+    let Some(plan) = &local.plan else {
+        let filter = ask(&local.run_dir, &request).await?;
         print_line!("{filter}");
         return Ok(());
     };

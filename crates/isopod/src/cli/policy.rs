@@ -1,11 +1,9 @@
 //! `isopod policy`: explains how network policies affect a pod.
 
-use std::path::PathBuf;
-
 use anyhow::Result;
 use clap::Subcommand;
 
-use crate::cli::api_connection::connect;
+use crate::cli::installation::Installation;
 
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {
@@ -17,15 +15,12 @@ pub enum PolicyCommand {
         /// The pod's namespace
         #[arg(long, short, default_value = "default")]
         namespace: String,
-        /// Path to a kubeconfig
-        #[arg(long)]
-        kubeconfig: Option<PathBuf>,
     },
 }
 
-pub async fn run(command: PolicyCommand) -> Result<()> {
-    let PolicyCommand::Explain { pod, namespace, kubeconfig } = command;
-    let client = connect(kubeconfig.as_deref(), "isopod").await?;
-    print!("{}", network_policy::explain(client.kube(), &namespace, &pod).await?);
+pub async fn run(installation: &Installation, command: PolicyCommand) -> Result<()> {
+    let PolicyCommand::Explain { pod, namespace } = command;
+    let client = installation.client().await?;
+    print!("{}", network_policy::explain(client, &namespace, &pod).await?);
     Ok(())
 }

@@ -2,11 +2,11 @@
 
 use anyhow::Result;
 
-use crate::cli::connect::Target;
+use crate::cli::installation::Installation;
 use crate::host::output::print_line;
 
-pub async fn run(target: &Target) -> Result<()> {
-    let certificate = ingress::private_ca::certificate(target.connect().await?).await?;
+pub async fn run(installation: &Installation) -> Result<()> {
+    let certificate = ingress::private_ca::certificate(installation.client().await?).await?;
     print_line!("{}", certificate.trim_end());
     Ok(())
 }

@@ -7,12 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use report::{Config, Setting, Source};
 
-use crate::cli::local_cluster::Plan;
-use crate::cli::{arguments, tools};
+use crate::cli::installation::{Installation, Local};
 use crate::host::output::print_line;
 use crate::host::run_dir::{self, Record};
 use crate::host::unit;
-use crate::settings::{Place, configuration, runtime_flags};
+use crate::settings::{CONFIG, configuration, runtime_flags};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -20,15 +19,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Flags {
     /// The archive to create [default: isopod-report-DATE-TIME.tar.gz]
     file: Option<PathBuf>,
-    #[command(flatten)]
-    place: Place,
 }
 
-pub async fn run(Flags { file, place }: Flags) -> Result<()> {
+pub async fn run(installation: &Installation, Flags { file }: Flags) -> Result<()> {
     let file = file.unwrap_or_else(|| {
         jiff::Timestamp::now().strftime("isopod-report-%Y%m%d-%H%M%S.tar.gz").to_string().into()
     });
-    let missing = report::write(&config(&place)?, &file).await?;
+    let missing = report::write(&config(installation)?, &file).await?;
 
     for line in missing {
         print_line!("not collected: {line}");
@@ -40,44 +37,37 @@ pub async fn run(Flags { file, place }: Flags) -> Result<()> {
     Ok(())
 }
 
-fn config(place: &Place) -> Result<Config> {
-    // `isopod status` reports a damaged record.
-    let record = Record::read(&place.run_dir).ok().flatten();
-    let data_dir = record.as_ref().map_or(&place.data_dir, |record| &record.data_dir);
+fn config(installation: &Installation) -> Result<Config> {
+    // A broken file may be the reason for the report, which lists it.
+    let local = installation.readable_local()?;
+    let config_file = installation.settings().value("config").map(PathBuf::from);
     let mut config = Config {
         sources: report::machine_sources(),
         settings: Vec::new(),
         credential_files: vec![runtime_flags::REGISTRIES.into()],
-        kubeconfig: tools::kubeconfig(place),
-        node: record.as_ref().and_then(|record| Some(record.node.as_ref()?.name.clone())),
+        kubeconfig: local.own_kubeconfig(),
+        node: local.first().name.clone(),
         timeout: TIMEOUT,
     };
-    add_own_commands(&mut config, place)?;
+    add_own_commands(&mut config, local, config_file.as_ref())?;
 
-    match Plan::find_in(&place.run_dir, data_dir) {
-        Some(plan) => {
-            for number in plan.numbers() {
-                add_logs(&mut config, &format!("logs/{}", plan.name(number)), &plan.data_of(number), None);
-                add_process(&mut config, &plan.run_of(number));
-            }
-        }
-        None => {
-            add_logs(&mut config, "logs", data_dir, record.as_ref());
-            add_process(&mut config, &place.run_dir);
-        }
+    for machine in &local.machines {
+        let name = machine.name.as_ref().filter(|_| local.plan.is_some());
+        let folder = name.map_or_else(|| "logs".to_owned(), |name| format!("logs/{name}"));
+        add_logs(&mut config, &folder, &machine.data_dir, machine.record.as_ref());
+        add_process(&mut config, &machine.run_dir);
     }
 
-    add_settings_file(&mut config, &data_dir.join(data_dir::UP_FLAGS));
+    add_settings_file(&mut config, &local.data_dir.join(data_dir::UP_FLAGS));
     let started_with =
         config.settings.iter().find(|setting| ["config", "config-file"].contains(&setting.flag.as_str()));
-    let started_with =
-        PathBuf::from(started_with.map_or(arguments::CONFIG, |setting| setting.value.as_str()));
-    add_settings_file(&mut config, place.config.as_ref().unwrap_or(&started_with));
+    let started_with = PathBuf::from(started_with.map_or(CONFIG, |setting| setting.value.as_str()));
+    add_settings_file(&mut config, config_file.as_ref().unwrap_or(&started_with));
     Ok(config)
 }
 
 /// Runs other commands of this binary as processes, which the time limit can end.
-fn add_own_commands(config: &mut Config, place: &Place) -> Result<()> {
+fn add_own_commands(config: &mut Config, local: &Local, config_file: Option<&PathBuf>) -> Result<()> {
     let binary = std::env::current_exe().context("find the isopod binary")?;
     let line = |words: &str, paths: &[(&str, &PathBuf)]| {
         let mut line = vec![OsString::from(&binary)];
@@ -87,11 +77,11 @@ fn add_own_commands(config: &mut Config, place: &Place) -> Result<()> {
     };
 
     let mut paths = vec![
-        ("--run-dir", &place.run_dir),
-        ("--data-dir", &place.data_dir),
-        ("--write-kubeconfig", &place.write_kubeconfig),
+        ("--run-dir", &local.run_dir),
+        ("--data-dir", &local.data_dir),
+        ("--write-kubeconfig", &local.kubeconfig),
     ];
-    paths.extend(place.config.as_ref().map(|path| ("--config", path)));
+    paths.extend(config_file.map(|path| ("--config", path)));
     // Without probes, `why` reads no logs of containers.
     let why = line("why --no-probe --output json", &[("--kubeconfig", &config.kubeconfig)]);
 

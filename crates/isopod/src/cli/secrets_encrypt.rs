@@ -5,13 +5,19 @@ use std::time::Duration;
 
 use anyhow::Result;
 
+use crate::cli::installation::Installation;
 use crate::host::output::print_line;
 use crate::server::credentials::{Request, control};
 use crate::server::secrets_encryption::Command;
 
 const STATUS_WITHIN: Duration = Duration::from_secs(10);
 
-pub async fn run(data_dir: &Path, command: Command) -> Result<()> {
+pub async fn run(installation: &Installation, command: Command) -> Result<()> {
+    let data_dir = installation.data_dir()?;
+    if !matches!(command, Command::Status) {
+        installation.announce();
+    }
+
     print_line!("{}", control::send(data_dir, &Request::Secrets(command)).await?);
     Ok(())
 }

@@ -1,17 +1,13 @@
 //! `isopod server remove` and `rejoin`, and the list of servers in `isopod status`.
 
-use std::collections::BTreeMap;
-use std::ffi::OsString;
-
 use anyhow::{Context, Result, bail};
 use client::Api;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::DeleteParams;
 use membership::members::{PATH, Removal, Server};
 
-use crate::cli::status;
+use crate::cli::installation::Installation;
 use crate::host::output::print_line;
-use crate::settings::ServerFlags;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum ServerCommand {
@@ -25,21 +21,16 @@ pub enum ServerCommand {
     Rejoin,
 }
 
-/// `given` names the flags that the user set, and `arguments` are those after `server`.
-pub async fn run(
-    flags: &ServerFlags,
-    command: &ServerCommand,
-    given: &BTreeMap<String, Vec<String>>,
-    arguments: &[OsString],
-) -> Result<()> {
+pub async fn run(installation: &Installation, command: &ServerCommand) -> Result<()> {
+    installation.announce();
     match command {
-        ServerCommand::Remove { member } => remove(flags, member).await,
-        ServerCommand::Rejoin => super::rejoin::run(flags, given, arguments).await,
+        ServerCommand::Remove { member } => remove(installation, member).await,
+        ServerCommand::Rejoin => super::rejoin::run(installation).await,
     }
 }
 
-async fn remove(flags: &ServerFlags, server: &str) -> Result<()> {
-    let client = status::client(flags).await?;
+async fn remove(installation: &Installation, server: &str) -> Result<()> {
+    let client = installation.client().await?;
     let body = serde_json::to_vec(&Removal { name: server.to_owned() })?;
     let request =
         http::Request::delete(PATH).header(http::header::CONTENT_TYPE, "application/json").body(body)?;

@@ -8,8 +8,8 @@ use snapshots::{
     Bucket, Config, PATH, RestoreOptions, SCHEDULED, Saved, Scratch, Series, Snapshot, list, verify,
 };
 
-use crate::cli::local_cluster::Plan;
-use crate::cli::{rehearsal, status};
+use crate::cli::installation::{Installation, Outage};
+use crate::cli::rehearsal;
 use crate::host::output::print_line;
 use crate::host::run_dir;
 use crate::server::snapshots_config;
@@ -57,21 +57,38 @@ pub enum Command {
 
 impl Command {
     /// Whether the command adds or deletes snapshots.
-    pub fn changes_snapshots(&self) -> bool {
+    fn changes_snapshots(&self) -> bool {
         matches!(self, Command::Save { .. } | Command::Delete { .. } | Command::Prune { .. })
     }
 }
 
-pub async fn run(mut flags: ServerFlags, command: &Command) -> Result<()> {
-    if let Some(plan) = Plan::of_data(&flags.run_dir, &flags.data_dir) {
+/// Adds advice for those who know `--name` from k3s to the error about an unknown cluster.
+pub fn explain_name(error: anyhow::Error, name: Option<&str>) -> anyhow::Error {
+    match (error.downcast_ref::<Outage>(), name) {
+        (Some(outage), Some(name)) if outage.cause == "no-cluster" => anyhow::anyhow!(
+            "{outage}\n  Unlike in k3s, --name chooses a cluster; to name a snapshot, run: isopod snapshot save {name}"
+        ),
+        _ => error,
+    }
+}
+
+pub async fn run(installation: &Installation, command: &Command) -> Result<()> {
+    let mut flags = match command {
+        Command::Save { .. } => installation.readable_server_flags()?,
+        _ => installation.server_flags()?,
+    };
+    if let Some(plan) = &installation.readable_local()?.plan {
         ensure!(
             !matches!(command, Command::Restore { rehearse: true, .. }),
             "a cluster uses {}. Give the rehearsal a --run-dir, --data-dir and --write-kubeconfig of its own",
             plan.data_dir.display()
         );
-        flags.data_dir = plan.data_of(1);
-        flags.run_dir = plan.run_of(1);
-        flags.node_name = Some(plan.name(1));
+    }
+    if command.changes_snapshots() && rehearsal::is_marked(&flags.data_dir) {
+        rehearsal::restrict(&mut flags);
+    }
+    if !matches!(command, Command::List | Command::Verify { .. }) {
+        installation.announce();
     }
 
     let flags = &flags;
@@ -80,7 +97,7 @@ pub async fn run(mut flags: ServerFlags, command: &Command) -> Result<()> {
     flags.snapshots.s3.source()?;
 
     match command {
-        Command::Save { prefix } => save(flags, config, prefix).await?,
+        Command::Save { prefix } => save(installation, flags, config, prefix).await?,
         Command::List => {
             show(list(&directory)?, &directory);
             if let Some(bucket) = Bucket::configured(config).await? {
@@ -148,17 +165,8 @@ async fn restore(flags: &ServerFlags, config: &Config, file: &Path, options: Res
 
 /// The server uploads only to its own bucket, so that no caller of the API can have the cluster's keys sent elsewhere.
 /// For another bucket or directory, this process reads the file.
-async fn save(flags: &ServerFlags, config: &Config, name: &str) -> Result<()> {
-    if let Some(cluster) = &flags.name
-        && matches!(flags.write_kubeconfig.try_exists(), Ok(false))
-    {
-        bail!(
-            "there is no cluster named {cluster}. Unlike in k3s, --name chooses a cluster; to name the snapshot, run: \
-             isopod snapshot save {cluster}"
-        );
-    }
-
-    let client = status::client(flags).await?;
+async fn save(installation: &Installation, flags: &ServerFlags, config: &Config, name: &str) -> Result<()> {
+    let client = installation.client().await?;
     let body = serde_json::to_vec(&json!({"name": name}))?;
     let request =
         http::Request::post(PATH).header(http::header::CONTENT_TYPE, "application/json").body(body)?;

@@ -6,22 +6,13 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::ListParams;
 use membership::members::Server;
 
+use crate::cli::installation::Installation;
 use crate::cli::node_check::{self, Finding};
 use crate::cli::rehearsal;
 use crate::host::output::print_line;
-use crate::host::run_dir::{self, Progress, Record};
-use crate::settings::ServerFlags;
+use crate::host::run_dir::{Progress, Record};
 
 const SERVICE_WITHIN: std::time::Duration = std::time::Duration::from_secs(2);
-
-/// A client with the administrator's kubeconfig.
-pub async fn client(flags: &ServerFlags) -> Result<kube::Client> {
-    client_of(&flags.write_kubeconfig).await
-}
-
-pub async fn client_of(kubeconfig: &std::path::Path) -> Result<kube::Client> {
-    Ok(client::connect(config(kubeconfig).await?)?)
-}
 
 async fn config(path: &std::path::Path) -> Result<kube::Config> {
     let kubeconfig = client::kubeconfig::read(path).map_err(|error| {
@@ -35,11 +26,11 @@ pub fn is_ready(node: &Node) -> bool {
     conditions.iter().any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
-pub async fn run(flags: &ServerFlags) -> Result<()> {
-    let record = Record::read(&flags.run_dir)?;
-    let plan = crate::cli::local_cluster::Plan::find(flags);
-    let of_several = plan.as_ref().map(|plan| plan.server());
-    match of_several.unwrap_or_else(|| run_dir::server(&flags.run_dir)) {
+pub async fn run(installation: &Installation) -> Result<()> {
+    let local = installation.local()?;
+    let flags = &installation.readable_server_flags()?;
+    let record = &local.first().record;
+    match local.first().process() {
         Some(pid) => {
             print_line!("server      running (process {pid}, {} MB of anonymous memory)", anonymous_mb(pid));
             if let Some(progress) = Progress::read(&flags.run_dir).filter(|p| p.pid == pid && !p.ready) {
@@ -58,8 +49,9 @@ pub async fn run(flags: &ServerFlags) -> Result<()> {
     if is_rehearsal {
         print_line!("rehearsal   {}", rehearsal::DESCRIPTION);
     }
-    let kubeconfig = record.as_ref().map_or(&flags.write_kubeconfig, |record| &record.kubeconfig);
-    let config = config(kubeconfig).await?;
+    let kubeconfig = installation.kubeconfig_path();
+    let config =
+        if local.is_worker() { config(&kubeconfig).await? } else { installation.kube_config().await? };
     let server = config.cluster_url.to_string().trim_end_matches('/').to_owned();
     let client = client::connect(config.clone())?;
     let version = client.apiserver_version().await.context("ask the API server for its version")?;
@@ -95,7 +87,7 @@ pub async fn run(flags: &ServerFlags) -> Result<()> {
             |record: &&Record| record.node.as_ref().map(|own| &own.name) == node.metadata.name.as_ref();
         // The nodes of --nodes are in namespaces of their own.
         if let Some(record) =
-            record.as_ref().filter(is_own).filter(|_| of_several.is_none() && is_ready(node))
+            record.as_ref().filter(is_own).filter(|_| local.plan.is_none() && is_ready(node))
         {
             let tried = node_check::try_pod(flags, record, &client, SERVICE_WITHIN).await;
             if let Some(finding) = tried.unwrap_or_else(|error| Some(Finding::Problem(format!("{error:#}"))))
@@ -126,7 +118,7 @@ pub async fn run(flags: &ServerFlags) -> Result<()> {
         pods.items.iter().filter(is_running).count()
     );
 
-    let node_dir = plan.map_or_else(|| flags.run_dir.clone(), |plan| plan.run_of(1));
+    let node_dir = flags.run_dir.clone();
     if let Some(report) = record.as_ref().and_then(|record| node_check::runtime_report(record, &node_dir)) {
         print_line!("runtime     {}", report.summary);
         for warning in &report.warnings {

@@ -1,7 +1,5 @@
 //! `isopod token`: creates, lists, deletes and rotates the tokens with which machines join.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -12,29 +10,10 @@ use kube::api::DeleteParams;
 use membership::join_token::{pinned, split};
 
 use crate::agent::published::{AUTHORITIES_ANNOTATION, SERVER_ANNOTATION, SETTINGS};
-use crate::cli::selection;
+use crate::cli::installation::Installation;
 use crate::host::output::{self, print_line};
 use crate::server::credentials::{Request, control};
 use crate::server::node_token::{NAME_PREFIX, NAMESPACE, all, create, field, random};
-use crate::settings::Place;
-
-#[derive(Debug, clap::Args)]
-pub struct Flags {
-    /// An administrator's kubeconfig [default: $KUBECONFIG, unless --name or --write-kubeconfig is set]
-    #[arg(long)]
-    kubeconfig: Option<PathBuf>,
-    #[command(flatten)]
-    place: Place,
-}
-
-impl Flags {
-    /// The kubeconfig that the user has chosen instead of that of `place`.
-    fn chosen_kubeconfig(&self, given: &BTreeMap<String, Vec<String>>) -> Option<PathBuf> {
-        let has_place = given.contains_key("name") || given.contains_key("write-kubeconfig");
-        let inherited = std::env::var_os("KUBECONFIG").filter(|path| !path.is_empty() && !has_place);
-        self.kubeconfig.clone().or(inherited.map(PathBuf::from))
-    }
-}
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -99,17 +78,10 @@ pub fn lifetime(text: &str) -> Result<Duration, String> {
     }
 }
 
-async fn connect(path: &Path) -> Result<kube::Client> {
-    let kubeconfig = client::kubeconfig::read(path).with_context(|| {
-        format!("read {}; run this on a server, or pass its kubeconfig with --kubeconfig", path.display())
-    })?;
-    let config = client::kubeconfig::config(kubeconfig).await?;
-    Ok(client::connect(config)?)
-}
-
-pub async fn run(flags: &Flags, given: &BTreeMap<String, Vec<String>>, command: Command) -> Result<()> {
-    let chosen = flags.chosen_kubeconfig(given);
-    let kubeconfig = chosen.as_ref().unwrap_or(&flags.place.write_kubeconfig);
+pub async fn run(installation: &Installation, command: Command) -> Result<()> {
+    if !matches!(command, Command::List) {
+        installation.announce();
+    }
 
     match command {
         Command::Create { token, ttl, description, print_join_command } => {
@@ -122,7 +94,7 @@ pub async fn run(flags: &Flags, given: &BTreeMap<String, Vec<String>>, command: 
                     )
                 }
             };
-            let client = connect(kubeconfig).await?;
+            let client = installation.client().await?;
             let (server, ca) = reach(&client).await?;
             create(&client, &id, &secret, ttl, &description).await?;
             let token = pinned(&ca, &id, &secret);
@@ -132,25 +104,20 @@ pub async fn run(flags: &Flags, given: &BTreeMap<String, Vec<String>>, command: 
             }
             Ok(())
         }
-        Command::List => list(&connect(kubeconfig).await?).await,
+        Command::List => list(&installation.client().await?).await,
         Command::Delete { tokens } => {
-            let client = connect(kubeconfig).await?;
+            let client = installation.client().await?;
             for token in tokens {
                 delete(&client, &token).await?;
             }
             Ok(())
         }
         Command::Rotate { new_token, token } => {
-            let data_dir = selection::checked_data_dir(&flags.place, given)?;
-            // A directory overrides the variable KUBECONFIG, but not the flag.
-            if flags.kubeconfig.is_some() || (chosen.is_some() && !selection::names_cluster(given)) {
-                selection::check_kubeconfig(kubeconfig, &data_dir)?;
-            }
-
+            let data_dir = installation.data_dir()?;
             if let Some(token) = token {
-                membership::token::check(&data_dir, &token)?;
+                membership::token::check(data_dir, &token)?;
             }
-            print_line!("{}", control::send(&data_dir, &Request::RotateToken { new: new_token }).await?);
+            print_line!("{}", control::send(data_dir, &Request::RotateToken { new: new_token }).await?);
             Ok(())
         }
     }

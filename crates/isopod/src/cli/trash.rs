@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::cli::connect::Target;
+use crate::cli::installation::Installation;
 use crate::host::output::{megabytes, print_line, table};
 
 /// A node counts the files of a deleted volume when it first lists it.
@@ -29,8 +29,6 @@ pub struct Flags {
     /// Only the trash of this node [default: all nodes]
     #[arg(long, global = true)]
     node: Option<String>,
-    #[command(flatten)]
-    target: Target,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -104,8 +102,12 @@ struct Contents {
     without_trash: Vec<String>,
 }
 
-pub async fn run(flags: Flags) -> Result<()> {
-    let client = flags.target.connect().await?;
+pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
+    let client = installation.client().await?;
+    if !matches!(flags.command, Command::List) {
+        installation.announce();
+    }
+
     let Contents { volumes, failures, without_trash } =
         read(&client, flags.node.as_deref(), LIST_TIMEOUT).await?;
     for node in without_trash {

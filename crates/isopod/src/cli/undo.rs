@@ -4,15 +4,13 @@ use std::io;
 
 use anyhow::Result;
 
-use crate::cli::connect::Target;
+use crate::cli::installation::Installation;
 use crate::host::output;
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
     #[command(flatten)]
     arguments: undo::Arguments,
-    #[command(flatten)]
-    target: Target,
 }
 
 struct StandardStreams;
@@ -32,7 +30,8 @@ impl undo::Terminal for StandardStreams {
     }
 }
 
-pub async fn run(flags: &Flags) -> Result<()> {
-    let kube = flags.target.connect().await?;
+pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
+    let kube = installation.client().await?;
+    installation.announce();
     Ok(flags.arguments.run(kube, &StandardStreams).await?)
 }

@@ -1,7 +1,6 @@
 //! `isopod up`: starts a server in the background and returns when its node can run a pod that reaches a Service.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ffi::OsString;
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
@@ -12,32 +11,29 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use k8s_openapi::api::core::v1::Node;
 
+use crate::cli::installation::Installation;
 use crate::cli::{kubectl_version, local_cluster, node_check, status};
 use crate::host::output::print_line;
 use crate::host::run_dir::{self, Progress, Record};
 use crate::host::{process, unit};
-use crate::settings::{Part, ServerFlags};
+use crate::settings::{Part, ServerFlags, Settings, secret_flags};
 
 const READY_WITHIN: Duration = Duration::from_secs(120);
 const SERVICE_WITHIN: Duration = Duration::from_secs(30);
 /// When startup takes longer than this, the latest warning may explain why.
 const QUIET: Duration = Duration::from_secs(3);
 
-/// Starts `isopod server` with `arguments`, those after `up`: as the installed unit if there is one, otherwise as a
-/// background process. `given` holds the same flags by name.
-pub async fn run(
-    flags: &ServerFlags,
-    given: &BTreeMap<String, Vec<String>>,
-    arguments: &[OsString],
-) -> Result<()> {
-    let plan = local_cluster::Plan::find(flags);
+/// Starts `isopod server`: as the installed unit if there is one, otherwise as a background process.
+pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
+    let given = &settings.given();
+    let plan = Installation::to_start(settings)?.plan;
     let server = plan.as_ref().map_or_else(|| run_dir::server(&flags.run_dir), |plan| plan.server());
     if server.is_some() {
         warn_about_new_flags(flags, given).await;
     }
 
     if flags.nodes.is_some() || plan.is_some() {
-        local_cluster::up(flags, arguments).await?;
+        local_cluster::up(flags, plan, given).await?;
         warn_about_kubectl(flags).await;
         return unit::keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &lasting(given));
     }
@@ -99,7 +95,8 @@ pub async fn run(
     let log_begins = log.metadata()?.len();
     // It starts in this directory, which is what relative paths among its flags refer to.
     let mut command = Command::new(std::env::current_exe().context("find the isopod executable")?);
-    command.arg("server").args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    secret_flags::pass(command.arg("server"), given);
+    command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
     unsafe {
         command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(std::io::Error::from));
@@ -244,9 +241,14 @@ async fn answers(flags: &ServerFlags, pid: i32) -> Result<()> {
     finish(flags).await
 }
 
+/// A client with the kubeconfig that a server has just written.
+pub async fn client_of(kubeconfig: &Path) -> Result<kube::Client> {
+    Ok(client::connect(client::kubeconfig::config(client::kubeconfig::read(kubeconfig)?).await?)?)
+}
+
 /// Describes what is not ready yet, if anything.
 async fn ready(flags: &ServerFlags) -> Result<Option<String>> {
-    let client = status::client(flags).await?;
+    let client = client_of(&flags.write_kubeconfig).await?;
     client.apiserver_version().await?;
     if flags.disable_agent || !flags.has(Part::Flannel) {
         return Ok(None);
@@ -273,7 +275,7 @@ async fn finish(flags: &ServerFlags) -> Result<()> {
         for warning in node_check::runtime_report(&record, &flags.run_dir).unwrap_or_default().warnings {
             eprintln!("isopod: warning: {warning}");
         }
-        let client = status::client_of(&record.kubeconfig).await?;
+        let client = client_of(&record.kubeconfig).await?;
         let tried = async {
             let object = kube::Api::<Node>::all(client.clone()).get_opt(&node.name).await?;
             // Without flannel, it is not Ready until the user has installed a network plugin.

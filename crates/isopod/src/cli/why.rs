@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use why::{Object, Options, Question, Verdict};
 
-use crate::cli::connect::{self, Outage, Target};
+use crate::cli::installation::{Installation, Outage, check_store};
 use crate::host::output::{self, print_line};
 
 /// Also that of a wrong command line.
@@ -29,8 +29,6 @@ pub struct Flags {
     /// The format of the answer
     #[arg(long, short, value_enum, default_value = "text")]
     output: Format,
-    #[command(flatten)]
-    target: Target,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -85,9 +83,9 @@ impl Flags {
     }
 }
 
-async fn answer(flags: &Flags) -> Result<Verdict> {
-    let client = flags.target.connect().await?;
-    connect::check_store(&client).await?;
+async fn answer(installation: Result<Installation>, flags: &Flags) -> Result<Verdict> {
+    let client = installation?.client().await?;
+    check_store(&client).await?;
 
     let options = Options { probe: !flags.no_probe };
     match flags.question(client.default_namespace())? {
@@ -102,8 +100,8 @@ async fn answer(flags: &Flags) -> Result<Verdict> {
     }
 }
 
-pub async fn run(flags: Flags) -> ! {
-    std::process::exit(match answer(&flags).await {
+pub async fn run(installation: Result<Installation>, flags: Flags) -> ! {
+    std::process::exit(match answer(installation, &flags).await {
         Ok(Verdict::Ok | Verdict::Skipped | Verdict::Stopped) => 0,
         Ok(Verdict::Broken) => 1,
         Ok(Verdict::Unknown) => 3,

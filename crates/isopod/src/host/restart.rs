@@ -45,11 +45,6 @@ impl Origin {
     }
 }
 
-/// The environment that this process was started with.
-pub fn original_variables() -> &'static [(OsString, OsString)] {
-    ORIGIN.get().map(|origin| origin.variables.as_slice()).unwrap_or_default()
-}
-
 fn children() -> Vec<Pid> {
     let parent = format!("\nPPid:\t{}\n", std::process::id());
     let is_child = |pid: &i32| {

@@ -46,16 +46,13 @@ use tokio_util::sync::CancellationToken;
 use crate::host::output::print_line;
 use crate::host::run_dir::{self, Lock, Record};
 use crate::host::{forwarding, node_lock, process, progress, restart};
-use crate::settings::{FlagValues, ServerFlags};
+use crate::settings::{FlagValues, ServerFlags, Settings};
 pub use membership_config::membership_config;
 use serve::serve;
 pub use snapshots_config::snapshots_config;
 
-/// Parses the command line again: a join adds the cluster's settings to it.
-pub type Reparse = fn() -> Result<(Box<ServerFlags>, FlagValues)>;
-
 /// Runs until SIGTERM or SIGINT.
-pub async fn run(flags: &ServerFlags, flag_values: FlagValues, reparse: Reparse) -> Result<()> {
+pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settings) -> Result<()> {
     let started = Instant::now();
     if flags.nodes.is_some() {
         bail!("--nodes is only supported by isopod up");
@@ -101,7 +98,7 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, reparse: Reparse)
     progress::begin(&flags.run_dir);
 
     let outcome = if joins {
-        Box::pin(join(flags, &config, reparse, started, &shutdown)).await
+        Box::pin(join(&config, settings, started, &shutdown)).await
     } else {
         Box::pin(serve_on_machine(flags, flag_values, Vec::new(), started, &shutdown)).await
     };
@@ -112,9 +109,8 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, reparse: Reparse)
 
 /// Joins a cluster, then serves with the settings that it has.
 async fn join(
-    flags: &ServerFlags,
     config: &membership::Config,
-    reparse: Reparse,
+    settings: &Settings,
     started: Instant,
     shutdown: &CancellationToken,
 ) -> Result<()> {
@@ -128,14 +124,7 @@ async fn join(
         joined = membership::join::run(config) => joined?,
     };
 
-    // The variables that set its secrets are gone by now.
-    let backups = flags.backups.clone();
-    let s3 = flags.snapshots.s3.clone();
-    let token = (flags.token.clone(), flags.token_file.clone());
-    let (mut flags, flag_values) = reparse()?;
-    flags.backups = backups;
-    flags.snapshots.s3 = s3;
-    (flags.token, flags.token_file) = token;
+    let (flags, flag_values) = settings.reload().complete::<ServerFlags>()?;
     preflight::check(&flags)?;
     data_dir::claim(&flags.data_dir, &flags.fixed()?)?;
     serve_on_machine(&flags, flag_values, initial, started, shutdown).await

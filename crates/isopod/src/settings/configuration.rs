@@ -27,8 +27,9 @@ pub fn alternative(flag: &str) -> Option<&'static str> {
 pub fn read(file: &Path, must_exist: bool) -> Result<Vec<Setting>> {
     let mut settings = Vec::new();
     let directory = PathBuf::from(format!("{}.d", file.display()));
+    let exists = file.try_exists().with_context(|| format!("read {}", file.display()))?;
     let mut more = further(&directory)?;
-    if file.exists() || (must_exist && more.is_empty()) {
+    if exists || (must_exist && more.is_empty()) {
         more.insert(0, file.to_owned());
     }
     for path in more {

@@ -1,9 +1,11 @@
 //! The flags of `isopod server` and `isopod up`, and the settings derived from them.
 
+pub mod catalogue;
 pub mod component_flags;
 pub mod configuration;
 pub mod go_flags;
 pub mod k3s;
+mod layers;
 pub mod publish;
 pub mod runtime_flags;
 pub mod secret_flags;
@@ -20,11 +22,14 @@ pub use membership::{ENCRYPTION_FLAG, PEER_PORT, url};
 use snapshots::SnapshotFlags;
 
 use component_flags::{ControlPlaneFlags, NodeFlags};
+pub use layers::{Flags, Input, Origin, Reader, Settings, Unread};
 
 const ACME: &str = "Automatic HTTPS";
 const AUDIT: &str = "Audit";
+pub const CLUSTER: &str = "Choosing the cluster";
 const SERVERS: &str = "High availability";
 
+pub const CONFIG: &str = "/etc/isopod/config.yaml";
 pub const DATA_DIR: &str = "/var/lib/isopod";
 pub const RUN_DIR: &str = "/run/isopod";
 pub const KUBECONFIG: &str = "/etc/isopod/kubeconfig.yaml";
@@ -32,25 +37,66 @@ pub const KUBECONFIG: &str = "/etc/isopod/kubeconfig.yaml";
 /// The values of a command's flags by their names, given or by default; `/flagz` reports them.
 pub type FlagValues = BTreeMap<String, String>;
 
-/// Which cluster of this machine is meant.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Place {
-    /// Name of the cluster
-    #[arg(long)]
-    pub name: Option<String>,
-    /// Directory for persistent state
-    #[arg(long, default_value = DATA_DIR)]
+#[derive(Debug, clap::Args)]
+pub struct LogFlags {
+    /// Log level (error, warn, info or debug), also by component: info,scheduler=debug
+    #[arg(long, global = true, default_value = "info", env = "ISOPOD_LOG")]
+    pub log_level: logging::Filter,
+}
+
+/// The flags that say which cluster a command means. Their IDs have a prefix, so that no command's own clash with them.
+#[derive(clap::Args)]
+#[command(next_help_heading = CLUSTER)]
+pub struct Selectors {
+    /// The cluster that `isopod up --name` started on this machine
+    #[arg(long = "name", value_name = "NAME")]
+    selected_name: Option<String>,
+    /// The cluster of this kubeconfig
+    #[arg(long = "kubeconfig", value_name = "FILE")]
+    selected_kubeconfig: Option<PathBuf>,
+    /// The context of the kubeconfig [default: its current one]
+    #[arg(long = "context", value_name = "CONTEXT")]
+    selected_context: Option<String>,
+    /// Directory for persistent state [default: /var/lib/isopod]
+    #[arg(long = "data-dir", value_name = "DIRECTORY")]
+    selected_data_dir: Option<PathBuf>,
+    /// Directory for sockets and PID files [default: /run/isopod]
+    #[arg(long = "run-dir", value_name = "DIRECTORY")]
+    selected_run_dir: Option<PathBuf>,
+    /// Where the server writes the administrator's kubeconfig [default: /etc/isopod/kubeconfig.yaml]
+    #[arg(long = "write-kubeconfig", value_name = "FILE")]
+    selected_write_kubeconfig: Option<PathBuf>,
+    /// The server's configuration file [default: /etc/isopod/config.yaml]
+    #[arg(long = "config", value_name = "FILE")]
+    selected_config: Option<PathBuf>,
+}
+
+/// Where a cluster keeps its files on this machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterPaths {
     pub data_dir: PathBuf,
-    /// Directory for sockets and PID files
-    #[arg(long, default_value = RUN_DIR)]
     pub run_dir: PathBuf,
-    /// The administrator's kubeconfig
-    #[arg(long, default_value = KUBECONFIG)]
-    pub write_kubeconfig: PathBuf,
-    /// Configuration file
-    #[arg(long)]
-    #[allow(dead_code, reason = "read before the flags are, by crate::cli::arguments")]
-    pub config: Option<PathBuf>,
+    pub kubeconfig: PathBuf,
+}
+
+impl ClusterPaths {
+    pub fn system(name: Option<&str>) -> ClusterPaths {
+        ClusterPaths::below(["/var/lib", "/run", "/etc"].map(PathBuf::from), name)
+    }
+
+    /// For a control plane that an ordinary user runs.
+    pub fn personal(home: &Path, name: Option<&str>) -> ClusterPaths {
+        ClusterPaths::below([".local/share", ".local/state", ".config"].map(|path| home.join(path)), name)
+    }
+
+    fn below([data, run, config]: [PathBuf; 3], name: Option<&str>) -> ClusterPaths {
+        let directory = name.map_or_else(|| "isopod".to_owned(), |name| format!("isopod-{name}"));
+        ClusterPaths {
+            data_dir: data.join(&directory),
+            run_dir: run.join(&directory),
+            kubeconfig: config.join(format!("isopod/{}.yaml", name.unwrap_or("kubeconfig"))),
+        }
+    }
 }
 
 /// What `--disable` leaves out.
@@ -92,11 +138,9 @@ fn address_or_none(text: &str) -> Result<AddressOrNone, std::net::AddrParseError
 pub struct ServerFlags {
     /// YAML configuration file with flag names as keys; files in FILE.d are applied after it [default: /etc/isopod/config.yaml]
     #[arg(short, long, value_name = "FILE")]
-    #[allow(dead_code, reason = "read before the flags are, by crate::cli::arguments")]
     pub config: Option<PathBuf>,
     /// Cluster name, for running several clusters on one machine; changes the default directories and kubeconfig path
     #[arg(long)]
-    #[allow(dead_code, reason = "turned into other flags by crate::cli::arguments")]
     pub name: Option<String>,
     /// Directory for persistent state
     #[arg(long, default_value = DATA_DIR, env = "ISOPOD_DATA_DIR")]
@@ -414,6 +458,13 @@ pub fn nth_address(range: &IpNet, n: u32) -> Result<IpAddr> {
         bail!("{range} is too small for a service range");
     }
     Ok(address)
+}
+
+/// Parses flags that are written as `node-name=a disable=ingress`.
+#[cfg(test)]
+pub fn pairs(text: &str) -> Flags {
+    let pairs = text.split_whitespace().map(|word| word.split_once('=').unwrap());
+    pairs.map(|(flag, value)| (flag.to_owned(), vec![value.to_owned()])).collect()
 }
 
 /// Parses the flags of a server.

@@ -10,10 +10,10 @@ use anyhow::{Context, Result, bail, ensure};
 use archive::Archive;
 use kubelet::cri::Cri;
 
+use crate::cli::installation::Installation;
 use crate::host::output::print_line;
-use crate::node::images::{import_one, names, remove_name, socket};
+use crate::node::images::{import_one, names, remove_name};
 use crate::node::pause;
-use crate::settings::ServerFlags;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -37,10 +37,10 @@ pub enum Command {
     },
 }
 
-pub async fn run(flags: &ServerFlags, command: Command) -> Result<()> {
+pub async fn run(installation: &Installation, command: Command) -> Result<()> {
     match command {
         Command::Import { archives } => {
-            let sockets = containerd_sockets(flags).await?;
+            let sockets = containerd_sockets(installation).await?;
             for path in archives {
                 let archive = Archive::open(&path).with_context(|| format!("read {}", path.display()))?;
                 import(&sockets, &archive).await?;
@@ -48,33 +48,30 @@ pub async fn run(flags: &ServerFlags, command: Command) -> Result<()> {
             Ok(())
         }
         Command::Load { images } => {
-            let sockets = containerd_sockets(flags).await?;
+            let sockets = containerd_sockets(installation).await?;
             let found = images.iter().map(|name| builders::find(name)).collect::<Result<Vec<_>>>()?;
             for image in found {
                 import(&sockets, &image.save()?).await?;
             }
             Ok(())
         }
-        Command::List => list(flags).await,
-        Command::Rm { images } => remove(flags, &images).await,
+        Command::List => list(installation).await,
+        Command::Rm { images } => remove(installation, &images).await,
     }
 }
 
 /// The runtimes of all nodes that the flags address.
-fn sockets(flags: &ServerFlags) -> Result<Vec<PathBuf>> {
-    if let Some(plan) = crate::cli::local_cluster::Plan::find(flags) {
-        return Ok(plan.runtimes());
-    }
-    if flags.container_runtime_endpoint.is_some() {
-        return Ok(vec![socket(flags)]);
-    }
-    let endpoint = crate::cli::tools::endpoint(&flags.run_dir)?;
-    Ok(vec![endpoint.strip_prefix("unix://").unwrap_or(&endpoint).into()])
+fn sockets(installation: &Installation) -> Result<Vec<PathBuf>> {
+    let local = installation.local()?;
+    Ok(match installation.settings().value("container-runtime-endpoint") {
+        Some(endpoint) => vec![endpoint.trim_start_matches("unix://").into()],
+        None => local.machines.iter().map(|machine| machine.runtime_socket()).collect(),
+    })
 }
 
 /// As [`sockets`], for what only containerd's own API can do.
-async fn containerd_sockets(flags: &ServerFlags) -> Result<Vec<PathBuf>> {
-    let sockets = sockets(flags)?;
+async fn containerd_sockets(installation: &Installation) -> Result<Vec<PathBuf>> {
+    let sockets = sockets(installation)?;
     for socket in &sockets {
         if let Some(runtime) = other_runtime(socket).await {
             bail!(
@@ -106,13 +103,14 @@ async fn import(sockets: &[PathBuf], archive: &Archive) -> Result<()> {
 }
 
 /// Removes names from all runtimes, and an image with its last name. Nothing is removed if one of them cannot be.
-async fn remove(flags: &ServerFlags, names: &[String]) -> Result<()> {
-    let sockets = sockets(flags)?;
+async fn remove(installation: &Installation, names: &[String]) -> Result<()> {
+    let sockets = sockets(installation)?;
     let full_name = |name: &str| {
         kubelet::full_image_name(name).with_context(|| format!("{name:?} is not an image's name"))
     };
     let names = names.iter().map(|name| full_name(name)).collect::<Result<Vec<_>>>()?;
-    let sandbox = full_name(flags.pod_infra_container_image.as_deref().unwrap_or(pause::IMAGE))?;
+    let sandbox =
+        full_name(installation.settings().value("pod-infra-container-image").unwrap_or(pause::IMAGE))?;
     let runtimes: Vec<Cri> = sockets.iter().map(|socket| Cri::new(&socket.to_string_lossy())).collect();
     for name in &names {
         ensure!(*name != sandbox, "{name} is not removed: no pod can start without it");
@@ -146,8 +144,8 @@ async fn other_runtime(socket: &Path) -> Option<String> {
 }
 
 /// Lists the runtime's images.
-async fn list(flags: &ServerFlags) -> Result<()> {
-    let Some(first) = sockets(flags)?.into_iter().next() else { return Ok(()) };
+async fn list(installation: &Installation) -> Result<()> {
+    let Some(first) = sockets(installation)?.into_iter().next() else { return Ok(()) };
     let mut names = match other_runtime(&first).await {
         None => names(&first).await?,
         Some(_) => {

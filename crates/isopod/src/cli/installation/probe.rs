@@ -38,7 +38,7 @@ pub async fn check_store(client: &kube::Client) -> Result<(), Outage> {
     })
 }
 
-pub fn is_loopback(config: &kube::Config) -> bool {
+fn is_loopback(config: &kube::Config) -> bool {
     let host = config.cluster_url.host().unwrap_or_default().trim_matches(['[', ']']);
     host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }

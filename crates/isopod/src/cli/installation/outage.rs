@@ -6,7 +6,7 @@ use why::{Object, Step, Verdict};
 
 const LINE_CHARS_MAX: usize = 400;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Outage {
     /// A stable name for scripts.
     pub cause: &'static str,

@@ -1,0 +1,141 @@
+//! Why a cluster of this machine does not answer, as far as its files tell.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
+use std::path::Path;
+
+use super::{Local, Machine, Outage};
+use crate::host::run_dir::Progress;
+use crate::settings::{DATA_DIR, RUN_DIR};
+
+const LOG_LINES: usize = 4;
+const LOG_BYTES_MAX: u64 = 16 * 1024;
+
+impl Local {
+    /// Why the administrator's kubeconfig cannot be opened.
+    pub(super) fn without_kubeconfig(&self) -> Outage {
+        if self.is_worker() {
+            let text = "This machine is a worker, and has no kubeconfig for users.";
+            return Outage::new("no-kubeconfig", text, "Run the command on a server, or pass --kubeconfig.");
+        }
+
+        let path = &self.kubeconfig;
+        if self.has_data() && File::open(path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
+        {
+            let fix =
+                format!("Use sudo, or unset KUBECONFIG and run: {}", self.command("kubeconfig --merge"));
+            return Outage::new("no-kubeconfig", format!("You may not read {}.", path.display()), fix);
+        }
+        if let Some(unread) = &self.unread {
+            return Outage::new(
+                "no-kubeconfig",
+                "The cluster's records cannot be read.",
+                "Pass --kubeconfig.",
+            )
+            .with([unread]);
+        }
+        self.outage().unwrap_or_else(|| {
+            let text = format!("The server runs, but its kubeconfig {} is missing.", path.display());
+            Outage::new(
+                "no-kubeconfig",
+                text,
+                "Pass --kubeconfig, or restart the server, which writes the file.",
+            )
+        })
+    }
+
+    /// `None` if its server runs and has finished starting, or if its records cannot be read.
+    pub(super) fn outage(&self) -> Option<Outage> {
+        if self.unread.is_some() {
+            return None;
+        }
+
+        let Machine { data_dir, run_dir, record, .. } = self.first();
+        let progress = Progress::read(run_dir);
+        let log_file = data_dir.join("isopod.log");
+        let (log, log_lines) = match record.as_ref().and_then(|record| record.unit.as_ref()) {
+            Some(unit) => (format!("journalctl --unit {unit}"), Vec::new()),
+            None => (log_file.display().to_string(), last_lines(&log_file).unwrap_or_default()),
+        };
+
+        if let Some(pid) = self.first().process() {
+            return Some(starting(progress.filter(|progress| progress.pid == pid && !progress.ready)?, &log));
+        }
+
+        // A server that exits removes its progress, and `isopod down` or a reboot removes the record.
+        let up = self.command("up");
+        let restart = format!("Look for the reason in its log ({log}), then start it: {up}");
+        Some(if progress.is_some() {
+            let text = "The cluster is down: its server crashed or was killed.";
+            Outage::new("server-crashed", text, restart).with(log_lines)
+        } else if record.is_some() {
+            Outage::new("server-exited", "The cluster is down: its server has exited.", restart)
+                .with(log_lines)
+        } else if self.has_data() {
+            let text = "The cluster is stopped: its server is not running.";
+            Outage::new("cluster-stopped", text, format!("Start it: {up}"))
+                .with([format!("Its data is in {}.", self.data_dir.display())])
+        } else {
+            self.never_started()
+        })
+    }
+
+    pub(super) fn never_started(&self) -> Outage {
+        let others = self.named_clusters();
+        let which = match &self.name {
+            Some(name) => format!("cluster named {name}"),
+            None if others.is_empty() => "cluster".to_owned(),
+            None => "cluster without a name".to_owned(),
+        };
+        let up = self.command("up");
+        let fix =
+            format!("Choose a cluster with --name, --context or --kubeconfig, or start a new one: {up}");
+        Outage::new("no-cluster", format!("This machine has no {which}."), fix)
+            .with([format!("There is no data in {}.", self.data_dir.display())])
+            .with(others.iter().map(|name| format!("There is the cluster of --name {name}.")))
+    }
+
+    /// A command line for this cluster. It names the directories, because sudo drops the variables that may have set them.
+    fn command(&self, words: &str) -> String {
+        let mut line = format!("sudo isopod {words}");
+        let mut suffix = String::new();
+        if let Some(name) = &self.name {
+            line += &format!(" --name {name}");
+            suffix = format!("-{name}");
+        }
+
+        for (flag, path, usual) in
+            [("data-dir", &self.data_dir, DATA_DIR), ("run-dir", &self.run_dir, RUN_DIR)]
+        {
+            if path != Path::new(&format!("{usual}{suffix}")) {
+                line += &format!(" --{flag} {}", path.display());
+            }
+        }
+        line
+    }
+}
+
+fn starting(progress: Progress, log: &str) -> Outage {
+    if let Some(refusal) = progress.refusal {
+        let fix = format!("Remove this cause. The server's log has more ({log}).");
+        return Outage::new("server-refuses-to-start", "The server refuses to start.", fix)
+            .with(refusal.lines());
+    }
+
+    let fix = format!("Wait. If it takes minutes, read the server's log ({log}).");
+    Outage::new("server-starting", "The server is still starting.", fix)
+        .with(progress.steps.last().map(|step| format!("Its latest step: {}", step.what)))
+        .with(progress.warning)
+}
+
+fn last_lines(path: &Path) -> io::Result<Vec<String>> {
+    let mut file = File::open(path)?;
+    let start = file.metadata()?.len().saturating_sub(LOG_BYTES_MAX);
+    file.seek(SeekFrom::Start(start))?;
+    let mut bytes = Vec::new();
+    file.take(LOG_BYTES_MAX).read_to_end(&mut bytes)?;
+
+    let mut lines: Vec<String> =
+        String::from_utf8_lossy(&bytes).lines().map(|line| format!("| {line}")).collect();
+    Ok(lines.split_off(lines.len().saturating_sub(LOG_LINES)))
+}

@@ -1,0 +1,220 @@
+use std::path::Path;
+use std::{fs, io};
+
+use rustls::CertificateError;
+use serde_json::json;
+
+use super::*;
+use crate::host::run_dir::Record;
+use crate::settings::{Input, Reader, pairs};
+
+fn local(root: &Path, name: Option<&str>) -> Local {
+    let name = name.map(|name| format!("name={name}")).unwrap_or_default();
+    Installation::of(&format!(
+        "data-dir={0}/data run-dir={0}/run write-kubeconfig={0}/admin {name}",
+        root.display()
+    ))
+    .local
+}
+
+const HERE: &str = "https://127.0.0.1:6443";
+const THERE: &str = "https://192.0.2.77:6443";
+const REMOTE: &str = "isopod at https://192.0.2.77:6443";
+const DEFAULT: &str = "~/.local/share/isopod on this machine";
+const BLUE: &str = "blue on this machine";
+const REFUSED: &str = "contradicting-selectors";
+
+/// A home directory with a default cluster, one named blue, and the kubeconfigs `default`, `blue` and `remote`.
+struct Home(tempfile::TempDir);
+
+impl Home {
+    fn new() -> Home {
+        let home = Home(tempfile::tempdir().unwrap());
+        for name in [None, Some("blue")] {
+            let paths = crate::settings::ClusterPaths::personal(home.0.path(), name);
+            home.write_kubeconfig(&paths.kubeconfig, &paths.data_dir, HERE);
+            home.write_kubeconfig(name.unwrap_or("default"), &paths.data_dir, HERE);
+            fs::create_dir_all(&paths.run_dir).unwrap();
+            let record =
+                Record { data_dir: paths.data_dir, kubeconfig: paths.kubeconfig, ..Record::default() };
+            record.write(&paths.run_dir).unwrap();
+        }
+        home.write_kubeconfig("remote", "elsewhere", THERE);
+        home
+    }
+
+    /// Each has the context's name and the comment of the default cluster's, as copies from other machines do.
+    fn write_kubeconfig(&self, file: impl AsRef<Path>, data_dir: impl AsRef<Path>, server: &str) {
+        let root = self.0.path();
+        let keys = pki::Pki::open(&root.join(data_dir).join("pki")).unwrap();
+        let text = pki::kubeconfig(server, keys.ca_certificate(), "admin", &keys.admin().unwrap());
+        let file = root.join(file);
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(file, text + &crate::host::witness::comment(&root.join(".local/share/isopod"))).unwrap();
+    }
+
+    fn resolve(&self, scope: Scope, flags: &str, variables: &str) -> Result<Installation, Outage> {
+        let root = self.0.path();
+        let expand = |text: &str| pairs(&text.replace('~', root.to_str().unwrap()));
+        let mut variables = expand(variables);
+        let listed = variables.remove("KUBECONFIG").into_iter().flatten();
+        let listed = listed.flat_map(|list| Vec::from_iter(std::env::split_paths(&list))).collect();
+
+        let input =
+            Input { command_line: expand(flags), variables, home: Some(root.into()), ..Input::default() };
+        let user = UserFiles { listed, system: root.join("system"), home: Some(root.join("home")) };
+        resolve::resolve(Settings::load(input, Reader::Command), Need { scope, may_be_new: false }, &user)
+    }
+
+    /// The name of the chosen cluster, or the cause of the refusal.
+    fn chosen(&self, scope: Scope, flags: &str, variables: &str) -> String {
+        match self.resolve(scope, flags, variables) {
+            Ok(installation) => installation.name().replace(self.0.path().to_str().unwrap(), "~"),
+            Err(outage) => outage.cause.into(),
+        }
+    }
+}
+
+#[test]
+fn flags_select_the_same_cluster_for_every_command() {
+    let home = Home::new();
+    for scope in [Scope::Machine, Scope::Server, Scope::Admin, Scope::Api] {
+        for (flags, variables, want) in [
+            ("", "", DEFAULT),
+            ("", "name=blue", BLUE),
+            ("name=blue", "KUBECONFIG=~/remote", BLUE),
+            ("name=no-such", "KUBECONFIG=~/remote", "no-cluster"),
+            ("kubeconfig=~/blue", "", BLUE),
+            ("write-kubeconfig=~/blue", "", BLUE),
+            ("kubeconfig=~/default", "name=blue", DEFAULT),
+            ("kubeconfig=~/remote", "", REMOTE),
+            ("kubeconfig=~/absent", "", "invalid-kubeconfig"),
+            ("context=isopod", "KUBECONFIG=~/absent:~/remote", REMOTE),
+            ("context=typo", "", "no-context"),
+            ("name=blue kubeconfig=~/blue", "", BLUE),
+            ("name=blue kubeconfig=~/default", "", REFUSED),
+            ("data-dir=~/.local/share/isopod run-dir=~/.local/state/isopod-blue", "", REFUSED),
+        ] {
+            assert_eq!(home.chosen(scope, flags, variables), want, "{scope:?}: {variables} {flags}");
+        }
+    }
+}
+
+#[test]
+fn the_variable_kubeconfig_counts_unless_the_command_is_about_this_machine() {
+    let home = Home::new();
+    for scope in [Scope::Server, Scope::Admin, Scope::Api] {
+        assert_eq!(home.chosen(scope, "", "KUBECONFIG=~/blue"), BLUE);
+        assert_eq!(home.chosen(scope, "", "KUBECONFIG=~/remote"), REMOTE);
+        assert_eq!(home.chosen(scope, "", "KUBECONFIG=~/remote name=blue"), REFUSED);
+    }
+    assert_eq!(home.chosen(Scope::Machine, "", "KUBECONFIG=~/remote"), DEFAULT);
+}
+
+#[test]
+fn only_clients_of_the_api_prefer_the_usual_kubeconfigs_to_the_configured_one() {
+    let home = Home::new();
+    for (from, to, want) in [("remote", "home", REMOTE), ("blue", "system", BLUE)] {
+        fs::copy(home.0.path().join(from), home.0.path().join(to)).unwrap();
+        assert_eq!(home.chosen(Scope::Api, "", ""), want);
+        assert_eq!(home.chosen(Scope::Admin, "", ""), DEFAULT);
+    }
+}
+
+#[test]
+fn a_named_cluster_without_its_kubeconfig_is_reached_by_its_merged_context() {
+    let home = Home::new();
+    let root = home.0.path();
+    let merged = fs::read_to_string(root.join("blue")).unwrap().replace("isopod", "isopod-blue");
+    fs::write(root.join("home"), merged).unwrap();
+    fs::remove_file(root.join(".config/isopod/blue.yaml")).unwrap();
+
+    let blue = home.resolve(Scope::Api, "name=blue", "KUBECONFIG=~/remote").unwrap();
+    assert_eq!(blue.kubeconfig_path(), root.join("home"));
+}
+
+#[test]
+fn a_copied_kubeconfig_gives_no_access_to_the_local_clusters_files() {
+    let home = Home::new();
+    let own = ".local/share/isopod";
+    // Another machine's file as it is, a rehearsal, and a cluster from the same snapshot.
+    for (keys, server) in [("elsewhere", HERE), (own, "https://127.0.0.1:16443"), (own, THERE)] {
+        home.write_kubeconfig("copy", keys, server);
+        let copy = home.resolve(Scope::Server, "kubeconfig=~/copy", "").unwrap();
+        assert!(
+            !copy.is_local() && copy.data_dir().is_err() && copy.server_flags().is_err(),
+            "{keys} {server}"
+        );
+    }
+}
+
+#[test]
+fn a_file_that_cannot_be_read_is_named() {
+    for file in ["state/isopod/isopod.json", "state/isopod/nodes.json", "share/isopod/up.yaml"] {
+        let home = Home::new();
+        fs::write(home.0.path().join(".local").join(file), "[").unwrap();
+        let error = home.resolve(Scope::Server, "", "").unwrap().data_dir().unwrap_err();
+        assert!(error.to_string().contains(file), "{error}");
+    }
+}
+
+#[test]
+fn the_files_of_a_cluster_tell_how_its_server_ended() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    let outage = || local(root, Some("blue")).outage().unwrap();
+    assert_eq!(outage().cause, "no-cluster");
+
+    fs::create_dir_all(root.join("data-green/pki")).unwrap();
+    assert!(local(root, None).outage().unwrap().to_string().contains("--name green"));
+
+    fs::create_dir_all(root.join("data/pki")).unwrap();
+    assert_eq!(outage().cause, "cluster-stopped");
+    assert!(outage().to_string().contains("sudo isopod up --name blue --data-dir "));
+
+    fs::create_dir(root.join("run")).unwrap();
+    fs::write(root.join("run/isopod.json"), json!({"dataDir": root.join("data")}).to_string()).unwrap();
+    fs::write(root.join("data/isopod.log"), "routine\n".repeat(9000) + "no space\x1bleft\n").unwrap();
+    assert_eq!(outage().cause, "server-exited");
+    assert!(outage().to_string().contains("| no space left"));
+
+    fs::write(root.join("run/progress.json"), "{}").unwrap();
+    assert_eq!(outage().cause, "server-crashed");
+}
+
+#[tokio::test]
+async fn a_closed_port_is_recognized_through_the_real_client() {
+    let unlistened = tokio::net::TcpSocket::new_v4().unwrap();
+    unlistened.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let config = kube::Config::new(format!("http://{}", unlistened.local_addr().unwrap()).parse().unwrap());
+
+    let error = probe::get(&client::connect(config.clone()).unwrap(), "/api").await.unwrap_err();
+    assert_eq!(probe::explain(&error, &config).cause, "connection-refused");
+}
+
+#[test]
+fn failed_requests_are_told_apart() {
+    let mut config = kube::Config::new("https://server.test".parse().unwrap());
+    let network = |error: outbound::Error| kube::Error::Service(error.into());
+    let tls =
+        |problem| network(outbound::Error::Tls(io::Error::other(rustls::Error::InvalidCertificate(problem))));
+    let status = |code: u16| kube::Error::Api(serde_json::from_value(json!({"code": code})).unwrap());
+    for (error, cause) in [
+        (network(outbound::Error::HandshakeTimeout), "server-silent"),
+        (network(outbound::Error::NoAddress), "unreachable"),
+        (tls(CertificateError::UnknownIssuer), "foreign-kubeconfig"),
+        (tls(CertificateError::NotValidForName), "wrong-server-name"),
+        (status(401), "credentials-rejected"),
+        (status(404), "not-an-api-server"),
+        (status(502), "server-failing"),
+    ] {
+        assert_eq!(probe::explain(&error, &config).cause, cause);
+    }
+
+    let mut expired = rcgen::CertificateParams::default();
+    expired.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, expired.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem()).unwrap();
+    config.auth_info.client_certificate = Some(file.path().display().to_string());
+    assert!(probe::explain(&status(401), &config).to_string().contains("expired on 2020-01-01"));
+}

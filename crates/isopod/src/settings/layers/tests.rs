@@ -1,0 +1,161 @@
+use super::*;
+use crate::host::unit::keep_flags;
+use crate::settings::{Part, ServerFlags, pairs};
+
+/// A machine whose configuration file is in its data directory.
+struct Machine(tempfile::TempDir);
+
+impl Machine {
+    fn new(config: &str) -> Machine {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("config.yaml"), config).unwrap();
+        Machine(directory)
+    }
+
+    fn remember(&self, flags: &str) {
+        keep_flags(&self.0.path().join(data_dir::UP_FLAGS), &pairs(flags)).unwrap();
+    }
+
+    fn input(&self, line: &str) -> Input {
+        let line = format!("config={0}/config.yaml data-dir={0} {line}", self.0.path().display());
+        Input { command_line: pairs(&line), ..Input::default() }
+    }
+
+    fn settings(&self, line: &str) -> Settings {
+        Settings::load(self.input(line), Reader::Server)
+    }
+
+    fn flags(&self, line: &str) -> ServerFlags {
+        self.settings(line).typed().unwrap().0
+    }
+}
+
+#[test]
+fn each_source_overrides_those_after_it() {
+    let machine = Machine::new(
+        "node-name: file\ncluster-domain: file\ntls-san: [a, b]\ndisable-agent: true\nno-such: 1",
+    );
+    machine.remember("tls-san=old disable=ingress");
+    let variables = pairs("node-name=variable cluster-domain=variable");
+    let settings = Settings::load(Input { variables, ..machine.input("node-name=line") }, Reader::Server);
+
+    let (flags, _) = settings.typed::<ServerFlags>().unwrap();
+    assert_eq!(flags.node_name.as_deref(), Some("line"));
+    assert_eq!(flags.cluster_domain, "variable");
+    assert_eq!(flags.tls_san, ["a", "b"]);
+    assert!(flags.disable_agent && !flags.has(Part::Ingress));
+    assert!(settings.warnings[0].contains("unknown flag no-such"));
+}
+
+#[test]
+fn a_flag_may_get_what_it_requires_from_a_file() {
+    let line = "acme-directory=https://ca.test";
+    assert!(Machine::new("acme-email: a@b.test").flags(line).acme_directory.is_some());
+    assert!(Machine::new("").settings(line).typed::<ServerFlags>().is_err());
+}
+
+#[test]
+fn a_wrong_value_is_reported_with_its_file() {
+    let error = Machine::new("https-listen-port: many").settings("").typed::<ServerFlags>().unwrap_err();
+    assert!(error.to_string().contains("config.yaml: invalid value 'many'"), "{error}");
+    assert!(Machine::new("- a list").settings("").check_complete().is_err());
+}
+
+#[test]
+fn a_named_cluster_gets_its_own_directories() {
+    let command_line = pairs("config=/dev/null name=no-such run-dir=/r");
+    let paths = Settings::load(Input { command_line, ..Input::default() }, Reader::Command).paths();
+    assert_eq!(
+        [paths.data_dir, paths.run_dir, paths.kubeconfig],
+        ["/var/lib/isopod-no-such", "/r", "/etc/isopod/no-such.yaml"].map(PathBuf::from)
+    );
+}
+
+#[test]
+fn an_ordinary_users_control_plane_is_in_the_home_directory_where_later_commands_find_it() {
+    let home = tempfile::tempdir().unwrap();
+    let paths = |line: &str, reader| {
+        let command_line = pairs(&format!("config=/dev/null {line}"));
+        Settings::load(Input { command_line, home: Some(home.path().into()), ..Input::default() }, reader)
+            .paths()
+    };
+    assert_eq!(paths("", Reader::Command), ClusterPaths::system(None));
+
+    let own = paths("disable-agent=true", Reader::Server);
+    assert_eq!(own, ClusterPaths::personal(home.path(), None));
+    pki::Pki::open(&own.data_dir.join("pki")).unwrap();
+    assert_eq!(paths("", Reader::Command), own);
+}
+
+#[test]
+fn immutable_flags_default_to_their_first_start_values() {
+    let machine = Machine::new("");
+    data_dir::claim(machine.0.path(), &[("service-cidr".into(), "10.50.0.0/16".into())].into()).unwrap();
+    assert_eq!(machine.settings("").values("service-cidr"), ["10.50.0.0/16"]);
+    assert_eq!(machine.settings("service-cidr=10.60.0.0/16").values("service-cidr"), ["10.60.0.0/16"]);
+}
+
+#[test]
+fn a_new_cluster_with_nothing_but_ipv6_gets_such_ranges() {
+    for (flag, want) in [
+        ("node-ip=2001:db8::1", true),
+        ("cluster-cidr=fd01::/56", true),
+        ("node-ip=192.0.2.1,2001:db8::1", false),
+    ] {
+        assert_eq!(Machine::new("").flags(flag).service_cidr[0].addr().is_ipv6(), want, "{flag}");
+    }
+}
+
+#[test]
+fn a_token_file_replaces_a_configured_token_now_and_at_later_starts() {
+    assert_eq!(Machine::new("token: old").flags("token-file=/new").token, None);
+
+    let machine = Machine::new("");
+    machine.remember("token=old");
+    machine.remember("token-file=/new");
+    let later = machine.flags("");
+    assert_eq!((later.token, later.token_file), (None, Some("/new".into())));
+}
+
+#[test]
+fn a_clusters_encryption_configuration_replaces_a_saved_secrets_encryption() {
+    for config in ["", "secrets-encryption: true"] {
+        let machine = Machine::new(config);
+        machine.remember("secrets-encryption=true");
+        assert!(machine.flags("").secrets_encryption);
+
+        data_dir::claim(machine.0.path(), &[(ENCRYPTION_FLAG.into(), "/e".into())].into()).unwrap();
+        assert!(!machine.flags("").secrets_encryption);
+        assert_eq!(machine.settings("").value(ENCRYPTION_FLAG), Some("/e"));
+    }
+}
+
+#[test]
+fn a_server_that_has_joined_keeps_the_secrets_from_its_variables() {
+    let machine = Machine::new("");
+    let lookup = |name: &std::ffi::OsStr| (name == "ISOPOD_NOTIFY_URL").then(|| "https://a.test".into());
+    let variables = Catalogue::new().flags_of_variables(lookup).unwrap();
+    let settings = Settings::load(Input { variables, ..machine.input("") }, Reader::Server);
+    assert_eq!(settings.reload().value("notify-url"), Some("https://a.test"));
+}
+
+#[test]
+fn flag_values_are_found_by_name_and_have_no_secret() {
+    let secrets =
+        ["token", "etcd-s3-access-key", "etcd-s3-secret-key", "etcd-s3-session-token", "etcd-s3-proxy"];
+    let machine = Machine::new(&secrets.map(|flag| format!("{flag}: hidden\n")).concat());
+    let settings = machine.settings("tls-san=a,b disable-agent=true node-name=n");
+    let (_, values) = settings.typed::<ServerFlags>().unwrap();
+
+    assert!(!values.values().any(|value| value == "hidden"));
+    for (name, value) in [
+        ("tls-san", "[a,b]"),
+        ("disable-agent", "true"),
+        ("node-name", "n"),
+        ("node-ip", "[]"),
+        ("https-listen-port", "6443"),
+        ("log-level", "info"),
+    ] {
+        assert_eq!(values[name], value, "{name}");
+    }
+}
