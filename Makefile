@@ -85,7 +85,7 @@ bench: deps
 	scripts/bench
 
 down:
-	$(ROOT) "$(ISOPOD)" down
+	$(ROOT) "$(ISOPOD)" down --yes
 
 purge:
 	$(ROOT) "$(ISOPOD)" down --purge

@@ -5,7 +5,7 @@ cd "$(dirname "$0")"
 purge=
 if [ "${1:-}" = --purge ]; then purge=--purge; shift; fi
 prefix=${1:-/usr/local}
-"$prefix/bin/isopod" down $purge
+"$prefix/bin/isopod" down "${purge:---yes}"
 rm -f "$prefix/bin/isopod" /etc/systemd/system/isopod.service /etc/systemd/system/isopod-agent.service /etc/modules-load.d/isopod.conf
 (cd share && find . ! -type d) | while read -r file; do rm -f "$prefix/share/$file"; done
 rm -rf "$prefix/share/doc/isopod"

@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::cli::token;
-use crate::host::output::print_line;
 use crate::host::{node_cleanup, requirements, run_dir, unit};
 use crate::server::preflight;
 use crate::settings::catalogue::Catalogue;
@@ -14,15 +12,11 @@ use crate::settings::{ServerFlags, Settings, catalogue, configuration, k3s};
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
-    /// Print what was found, what will change and what cannot be taken over; with --revert, what would be lost
-    #[arg(long)]
-    dry_run: bool,
     /// Go back to the old cluster, with the volumes' present files and without later changes of objects
     #[arg(long, conflicts_with_all = ["server", "set", "ignore"])]
     revert: bool,
-    /// Do not ask
-    #[arg(short, long)]
-    yes: bool,
+    #[command(flatten)]
+    consent: terminal::Consent,
     /// On a further machine: the first server, as its isopod adopt prints it
     #[arg(long, value_name = "URL", requires = "token")]
     server: Option<String>,
@@ -36,7 +30,7 @@ pub struct Flags {
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     ignore: Vec<String>,
     /// How long the workloads may take to become ready again
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = token::lifetime)]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = terminal::duration::parse)]
     timeout: Duration,
 }
 
@@ -59,8 +53,7 @@ pub async fn run(flags: Flags, settings: &Settings) -> Result<()> {
         data_dir: server.data_dir.clone(),
         run_dir: server.run_dir.clone(),
         kubeconfig: server.write_kubeconfig.clone(),
-        dry_run: flags.dry_run,
-        yes: flags.yes,
+        consent: flags.consent,
         join: url.zip(flags.token).map(|(server, token)| adopt::Join { server, token }),
         overrides,
         ignored: flags.ignore,
@@ -99,17 +92,6 @@ struct Host {
 
 #[async_trait::async_trait(?Send)]
 impl adopt::Host for Host {
-    fn print(&self, text: &str) {
-        print_line!("{text}");
-    }
-
-    fn confirm(&self, question: &str) -> Result<bool> {
-        eprint!("{question} [y/N] ");
-        let mut answer = String::new();
-        std::io::stdin().read_line(&mut answer).context("read the answer")?;
-        Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
-    }
-
     fn read_flags(&self, file: &Path) -> Result<adopt::Flags> {
         Ok(configuration::read(file, false)?
             .into_iter()

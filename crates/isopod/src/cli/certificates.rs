@@ -2,21 +2,27 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 use pki::certificate;
+use terminal::{Consent, Output, Steps, print_line};
 
 use crate::agent::certificates::Identity;
 use crate::cli::installation::Installation;
-use crate::host::output::print_line;
+use crate::cli::key_change::KeyChange;
 use crate::server::credentials::{Key, Request, control};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// List certificates and their expiry dates; fails if one is not valid now
-    Check,
+    Check(Output),
     /// Renew this machine's certificates, or replace the named keys on all servers
-    Rotate(Keys),
+    Rotate {
+        #[command(flatten)]
+        keys: Keys,
+        #[command(flatten)]
+        consent: Consent,
+    },
     /// Make all servers refuse the named credentials; the CA and the service account key must be rotated first
     Revoke {
         #[command(flatten)]
@@ -24,6 +30,8 @@ pub enum Command {
         /// Revoke earlier CAs although nodes may depend on them
         #[arg(long, requires = "ca")]
         force: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -61,21 +69,21 @@ impl Keys {
 
 pub async fn run(installation: &Installation, command: &Command) -> Result<()> {
     let data_dir = installation.data_dir()?;
-    if !matches!(command, Command::Check) {
-        installation.announce();
-    }
-
-    let request = match command {
-        Command::Check => return check(&files(&data_dir.join("pki"))?),
-        Command::Rotate(keys) if keys.chosen().is_empty() => return renew(data_dir).await,
-        Command::Rotate(keys) => Request::Rotate { keys: keys.chosen() },
+    match command {
+        Command::Check(output) => check(&files(&data_dir.join("pki"))?, *output),
+        Command::Rotate { keys, consent } if keys.chosen().is_empty() => {
+            renew(&installation.name_for_plan(), data_dir, *consent).await
+        }
+        Command::Rotate { keys, consent } => {
+            KeyChange::Rotate(keys.chosen()).carry_out(installation, *consent).await
+        }
         Command::Revoke { keys, .. } if keys.chosen().is_empty() => {
             bail!("name what to revoke: --admin, --ca, --service-account-key, --front-proxy-ca or --store-ca")
         }
-        Command::Revoke { keys, force } => Request::Revoke { keys: keys.chosen(), force: *force },
-    };
-    print_line!("{}", control::send(data_dir, &request).await?);
-    Ok(())
+        Command::Revoke { keys, force, consent } => {
+            KeyChange::Revoke { keys: keys.chosen(), force: *force }.carry_out(installation, *consent).await
+        }
+    }
 }
 
 /// The certificates of a directory, in order.
@@ -96,10 +104,11 @@ fn name(path: &Path) -> String {
     path.file_stem().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-fn check(files: &[PathBuf]) -> Result<()> {
+fn check(files: &[PathBuf], output: Output) -> Result<()> {
     let now = Timestamp::now();
     let mut invalid = Vec::new();
-    print_line!("{:<28} {:<22} LEFT", "CERTIFICATE", "EXPIRES");
+    let mut items = Vec::new();
+    let mut rows = vec![["CERTIFICATE", "EXPIRES", "LEFT"].map(str::to_owned)];
     for path in files {
         let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
         let validity = certificate::validity(&text);
@@ -114,9 +123,12 @@ fn check(files: &[PathBuf]) -> Result<()> {
         if fault.is_some() && !name(path).starts_with("ca-") {
             invalid.push(name(path));
         }
-        let left = fault.unwrap_or_else(|| format!("{days} days"));
-        print_line!("{:<28} {:<22} {left}", name(path), end.to_string());
+
+        items.push(serde_json::json!({"name": name(path), "begins": begin, "expires": end, "valid": fault.is_none()}));
+        rows.push([name(path), end.to_string(), fault.unwrap_or_else(|| format!("{days} days"))]);
     }
+
+    output.print_list(&items, || terminal::table(rows))?;
     if !invalid.is_empty() {
         bail!(
             "expired or not yet valid: {}. If this machine's clock ({now:.0}) is right, restart Isopod, or run: isopod \
@@ -137,13 +149,31 @@ fn is_reissued(name: &str) -> bool {
 }
 
 /// Deletes this machine's own certificates, so that they are issued again.
-async fn renew(data_dir: &Path) -> Result<()> {
-    for path in files(&data_dir.join("pki"))?.iter().filter(|path| is_reissued(&name(path))) {
-        std::fs::remove_file(path).with_context(|| format!("remove {}", path.display()))?;
-        print_line!("{} will be replaced", name(path));
-    }
+async fn renew(cluster: &str, data_dir: &Path, consent: Consent) -> Result<()> {
+    let mut paths = files(&data_dir.join("pki"))?;
+    paths.retain(|path| is_reissued(&name(path)));
+    let mut steps: Vec<String> =
+        paths.iter().map(|path| format!("Delete the certificate {}.", name(path))).collect();
+    steps.push("Have this machine's missing certificates issued again.".into());
 
-    match control::ask(data_dir, &Request::Reload).await? {
+    let act = async || {
+        for path in &paths {
+            std::fs::remove_file(path).with_context(|| format!("remove {}", path.display()))?;
+            print_line!("{} will be replaced", name(path));
+        }
+        control::ask(data_dir, &Request::Reload).await
+    };
+    // Which of the others a server still needs depends on its flags.
+    let check = async |answer: &Option<String>| {
+        for path in paths.iter().filter(|path| ["admin", "apiserver"].contains(&name(path).as_str())) {
+            ensure!(answer.is_none() || path.exists(), "the server has not issued {} again", path.display());
+        }
+        Ok(())
+    };
+
+    let plan = Steps::new("Renew them?", steps);
+    let Some(answer) = consent.carry_out(cluster, &plan, act, check).await? else { return Ok(()) };
+    match answer {
         Some(_) => print_line!(
             "the server has reissued them. Copies of the old kubeconfig stay valid until: isopod certificates revoke --admin"
         ),
@@ -171,7 +201,7 @@ mod tests {
             std::fs::write(directory.join(file), "").unwrap();
         }
 
-        renew(data_dir.path()).await.unwrap();
+        renew("test", data_dir.path(), Consent::YES).await.unwrap();
 
         let left: Vec<_> = files(&directory).unwrap().iter().map(|path| name(path)).collect();
         assert_eq!(left, ["adopted-client-ca", "ca", "etcd-ca", "front-proxy-ca", "oidc"]);

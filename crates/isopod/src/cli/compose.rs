@@ -9,7 +9,6 @@ use serde_json::Value;
 
 use crate::cli::images::builders;
 use crate::cli::installation::{Installation, Outage};
-use crate::host::output::print_line;
 use crate::node::{compose_init, images};
 
 #[derive(Debug, clap::Args)]
@@ -33,10 +32,7 @@ impl compose::Machine for Cluster {
     type Runtime = Containerd;
 
     async fn connect(&self) -> Result<kube::Client> {
-        let installation = self.0.as_ref().map_err(Outage::clone)?;
-        let client = installation.client().await?;
-        installation.announce();
-        Ok(client)
+        Ok(self.0.as_ref().map_err(Outage::clone)?.client().await?)
     }
 
     fn has_node(&self, node: &str) -> bool {
@@ -54,8 +50,8 @@ impl compose::Machine for Cluster {
         })
     }
 
-    fn print(&self, line: &str) {
-        print_line!("{line}");
+    fn cluster_name(&self) -> String {
+        self.0.as_ref().map(Installation::name_for_plan).unwrap_or_default()
     }
 }
 

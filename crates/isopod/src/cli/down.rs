@@ -1,16 +1,16 @@
 //! `isopod down`: tears down what a server created on this machine, according to the record in its run directory.
 
 use std::collections::BTreeMap;
-use std::io::IsTerminal;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use kubelet::runtime::drain::{Progress, drain};
+use terminal::{Consent, print_line};
 
+use crate::cli::down_plan::Teardown;
 use crate::cli::installation::Installation;
 use crate::cli::{local_cluster, rehearsal};
-use crate::host::output::print_line;
 use crate::host::run_dir::{self, NodeRecord, Record};
 use crate::host::{forwarding, node_cleanup, node_lock, process, purge, unit};
 use crate::node::usual_paths::UsualPaths;
@@ -28,13 +28,11 @@ pub struct Options {
     /// Kill pods at once, without preStop hooks and grace periods
     #[arg(long)]
     pub force: bool,
-    /// Do not ask before --purge deletes
-    #[arg(short, long)]
-    pub yes: bool,
+    #[command(flatten)]
+    pub consent: Consent,
 }
 
 pub async fn run(installation: &Installation, options: Options) -> Result<()> {
-    let Options { purge, force, yes } = options;
     let local = installation.local()?;
     let given = &installation.settings().given();
     let mut flags = installation.server_flags()?;
@@ -42,37 +40,48 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
         rehearsal::prepare_stop(&mut flags)?;
     }
     let flags = &flags;
-    installation.announce();
 
-    if let Some(plan) = &local.plan {
-        check_node_name(given, std::slice::from_ref(&plan.prefix))?;
-        if purge {
-            confirm_purge(&plan.data_dirs(), yes)?;
+    let record = match (&local.plan, &local.first().record) {
+        (Some(plan), _) => {
+            check_node_name(given, std::slice::from_ref(&plan.prefix))?;
+            None
         }
-        return local_cluster::down(plan, &flags.write_kubeconfig, options).await;
-    }
-    let record = match local.first().record.clone() {
-        Some(record) => {
+        (None, Some(record)) => {
             check_node_name(given, &own_names(record.node.as_ref(), &record.data_dir))?;
-            Some(record)
+            Some(record.clone())
         }
-        None => {
+        (None, None) => {
             check_node_name(given, &own_names(None, &flags.data_dir))?;
             unrecorded(flags)?
         }
     };
-    let data_dir = record.as_ref().map_or(&flags.data_dir, |record| &record.data_dir).clone();
-    if purge {
-        // Check before stopping anything: a wrong directory fails the whole command.
-        purge::check_own(&data_dir)?;
-        confirm_purge(std::slice::from_ref(&data_dir), yes)?;
+
+    let teardown = Teardown::survey(local, options.purge, options.force)?;
+    // What a stopped cluster has left behind is cleaned up without a question.
+    let consent = Consent { yes: options.consent.yes || teardown.is_harmless(), ..options.consent };
+    let act = async || match &local.plan {
+        Some(plan) => local_cluster::down(plan, &flags.write_kubeconfig, options).await,
+        None => end_machine(flags, record.as_ref(), options).await,
+    };
+    let check = async |_: &()| teardown.check_outcome(local);
+
+    if consent.carry_out(&installation.name_for_plan(), &teardown, act, check).await?.is_some() {
+        teardown.volumes.iter().for_each(|volume| print_line!("deleted the volume {}", volume.display()));
+        print_line!("the cluster is down");
     }
+    Ok(())
+}
+
+async fn end_machine(flags: &ServerFlags, record: Option<&Record>, options: Options) -> Result<()> {
+    let Options { purge, force, .. } = options;
+    let data_dir = record.map_or(&flags.data_dir, |record| &record.data_dir).clone();
+
     unit::stop(&flags.run_dir, run_dir::server(&flags.run_dir)).await?;
     if let Some(pid) = run_dir::server(&flags.run_dir) {
         print_line!("stopping the server (process {pid})");
         process::end(pid, SERVER_ENDS_WITHIN, || run_dir::server(&flags.run_dir) == Some(pid)).await?;
     }
-    match &record {
+    match record {
         Some(record) => {
             record.remove_api_vip();
             if let Some(node) = &record.node {
@@ -91,10 +100,9 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
         release_host_paths(&UsualPaths::new(&data_dir, &flags.run_dir), purge);
     }
     if purge {
-        let kubeconfig = record.as_ref().map_or(&flags.write_kubeconfig, |record| &record.kubeconfig);
+        let kubeconfig = record.map_or(&flags.write_kubeconfig, |record| &record.kubeconfig);
         delete(&data_dir, &flags.run_dir, kubeconfig)?;
     }
-    print_line!("the cluster is down");
     Ok(())
 }
 
@@ -156,41 +164,6 @@ fn unrecorded(flags: &ServerFlags) -> Result<Option<Record>> {
         api_vip: None,
         node: (!flags.disable_agent).then_some(node),
     }))
-}
-
-/// Lists the volumes that a purge deletes and, on a terminal, asks.
-fn confirm_purge(data_dirs: &[PathBuf], yes: bool) -> Result<()> {
-    let mut volumes = Vec::new();
-    for directory in data_dirs.iter().map(|data_dir| data_dir.join("volumes")) {
-        volumes.extend(
-            kubelet::files::entries(&directory).with_context(|| format!("read {}", directory.display()))?,
-        );
-    }
-    // The trash counts only while it holds something.
-    volumes.retain(|path| {
-        !path.ends_with(".trash") || !kubelet::files::entries(path).is_ok_and(|slots| slots.is_empty())
-    });
-    volumes.retain(|path| !path.ends_with(".copies"));
-    volumes.sort();
-    if !volumes.is_empty() {
-        print_line!("--purge deletes these volumes:");
-    }
-    for volume in &volumes {
-        print_line!("  {}", volume.display());
-    }
-    if yes || !std::io::stdin().is_terminal() || !data_dirs.iter().any(|directory| directory.exists()) {
-        return Ok(());
-    }
-    for directory in data_dirs {
-        eprintln!("Data directory: {}", directory.display());
-    }
-    eprint!("Delete the cluster's state and {} volumes? This cannot be undone. [y/N] ", volumes.len());
-    let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer).context("read the answer")?;
-    if !matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
-        bail!("nothing was stopped or deleted");
-    }
-    Ok(())
 }
 
 fn show(progress: Progress) {
@@ -308,7 +281,9 @@ mod tests {
         crate::node::kubelet_certificate(&pki::Pki::open(&flags.pki_dir()).unwrap(), "one", &[]).unwrap();
         let naming = |name: &str| BTreeMap::from([("node-name".to_owned(), vec![name.to_owned()])]);
 
-        let error = run(&installation, Options { purge: true, force: true, yes: true }).await.unwrap_err();
+        let error = run(&installation, Options { purge: true, force: true, consent: Consent::YES })
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains("--node-name two"), "{error}");
         check_node_name(&naming("one"), &own_names(None, &flags.data_dir)).unwrap();
     }

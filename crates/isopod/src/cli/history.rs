@@ -3,7 +3,6 @@
 use anyhow::Result;
 
 use crate::cli::installation::Installation;
-use crate::host::output;
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
@@ -13,7 +12,7 @@ pub struct Flags {
 
 pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
     let printed = flags.arguments.run(installation.client().await?).await?;
-    output::write(format_args!("{}", printed.text));
+    terminal::write(format_args!("{}", printed.text));
     for note in printed.notes {
         eprintln!("isopod: {note}");
     }

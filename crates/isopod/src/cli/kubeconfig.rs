@@ -29,7 +29,7 @@ pub struct Flags {
     #[arg(short, long, requires = "user")]
     namespace: Option<String>,
     /// Lifetime of the colleague's kubeconfig, such as 8h or 30d [default: 90d]
-    #[arg(long, requires = "user", value_parser = crate::cli::token::lifetime)]
+    #[arg(long, requires = "user", value_parser = terminal::duration::parse)]
     ttl: Option<Duration>,
     /// List the kubeconfigs of colleagues
     #[arg(long)]

@@ -574,7 +574,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: crate::cli::down::Opt
     for number in plan.numbers().rev() {
         let Ok(machine) = machine(plan, number) else { continue };
         let mut command = machine.command(&program)?;
-        command.arg("down").args(plan.place(number)).args(options.force.then_some("--force"));
+        command.args(["down", "--yes"]).args(plan.place(number)).args(options.force.then_some("--force"));
         ending.push((number, tokio::task::spawn_blocking(move || run(command))));
     }
     let mut failure = None;
@@ -618,7 +618,6 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: crate::cli::down::Opt
         }
         print_line!("{}", purge::describe_deleted(&plan.data_dir));
     }
-    print_line!("the cluster is down");
     Ok(())
 }
 

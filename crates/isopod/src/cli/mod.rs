@@ -11,6 +11,7 @@ mod components;
 mod compose;
 mod console;
 mod down;
+mod down_plan;
 mod envtest;
 #[cfg(test)]
 mod flag_reference;
@@ -19,6 +20,7 @@ mod help;
 mod history;
 mod images;
 mod installation;
+mod key_change;
 mod kubeconfig;
 mod kubectl_version;
 mod kubelet_certificates;
@@ -110,7 +112,7 @@ pub enum Command {
     /// Encrypt secrets in the store, and rotate their key
     SecretsEncrypt {
         #[command(subcommand)]
-        command: crate::server::secrets_encryption::Command,
+        command: secrets_encrypt::Command,
     },
     /// Import, list or remove the container images of this machine's nodes
     Images {

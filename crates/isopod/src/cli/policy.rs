@@ -21,6 +21,6 @@ pub enum PolicyCommand {
 pub async fn run(installation: &Installation, command: PolicyCommand) -> Result<()> {
     let PolicyCommand::Explain { pod, namespace } = command;
     let client = installation.client().await?;
-    print!("{}", network_policy::explain(client, &namespace, &pod).await?);
+    terminal::print_line!("{}", network_policy::explain(client, &namespace, &pod).await?.trim_end());
     Ok(())
 }

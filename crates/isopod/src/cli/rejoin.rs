@@ -6,21 +6,32 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use data_dir::{Marker, Stage};
 use membership::{join, life};
+use terminal::{Consent, Steps, print_line};
 
 use crate::cli::installation::Installation;
-use crate::host::output::print_line;
 use crate::host::{process, unit};
 use crate::server::membership_config;
 use crate::settings::secret_flags;
 
 const SERVER_ENDS_WITHIN: Duration = Duration::from_secs(40);
 
-pub async fn run(installation: &Installation) -> Result<()> {
+/// `source` is the server that admits this one, unless a join has begun already.
+fn plan(source: Option<&str>, is_running: bool) -> Steps {
+    let steps = [
+        is_running.then(|| "Stop this server. Its pods keep running.".to_owned()),
+        source.map(|server| format!("Move its store aside, and fill a new one from {server}.")),
+        Some("Start it as a member of that cluster.".to_owned()),
+    ];
+    Steps::new("Rejoin?", steps.into_iter().flatten().collect())
+}
+
+pub async fn run(installation: &Installation, consent: Consent) -> Result<()> {
     let machine = installation.local()?.first();
     let flags = &installation.server_flags()?;
     let given = installation.settings().given();
 
-    if Marker::read(&flags.data_dir).is_ok() {
+    // This finishes the moves of an interrupted command, which was approved then.
+    if !consent.dry_run && Marker::read(&flags.data_dir).is_ok() {
         life::resume(&flags.data_dir)?;
     }
     let marker = life::marker_to_rejoin(&flags.data_dir)?;
@@ -31,11 +42,12 @@ pub async fn run(installation: &Installation) -> Result<()> {
     );
     // After a restore, the servers that this one knows may still be those of the old cluster.
     let known = if given.contains_key("server") { &[][..] } else { &marker.peers };
-    match join::find_willing(&membership_config(flags)?, known).await {
-        Ok(server) => life::rejoin(&flags.data_dir, server)?,
+    let source = match join::find_willing(&membership_config(flags)?, known).await {
+        Ok(server) => Some(server),
         // The quorum may depend on the new store of a rejoin that was interrupted.
         Err(error) if marker.stage == Some(Stage::Joining) => {
-            print_line!("continuing the join that has begun, because a new one is refused: {error:#}");
+            terminal::note!("continuing the join that has begun, because a new one is refused: {error:#}");
+            None
         }
         Err(error) if marker.stage == Some(Stage::Member) && machine.process().is_none() => {
             bail!(
@@ -43,6 +55,15 @@ pub async fn run(installation: &Installation) -> Result<()> {
             )
         }
         Err(error) => return Err(error.context("nothing was changed")),
+    };
+
+    let plan = plan(source.as_deref(), machine.process().is_some());
+    if !consent.approve(&installation.name_for_plan(), &plan)? {
+        return Ok(());
+    }
+
+    if let Some(server) = source {
+        life::rejoin(&flags.data_dir, server)?;
     }
     if let Some(pid) = machine.process() {
         print_line!("stopping the server (process {pid}); its pods keep running");
@@ -54,6 +75,8 @@ pub async fn run(installation: &Installation) -> Result<()> {
         print_line!("this server joins again at its next start: systemctl restart {unit}");
         return Ok(());
     }
+
+    // `up` checks the outcome: it returns once the server is ready.
     let program = std::env::current_exe().context("find the isopod executable")?;
     let mut up = std::process::Command::new(program);
     secret_flags::pass(up.arg("up"), &given);

@@ -1,50 +1,83 @@
 //! `isopod server remove` and `rejoin`, and the list of servers in `isopod status`.
 
-use anyhow::{Context, Result, bail};
-use client::Api;
+use anyhow::{Context, Result, ensure};
+use client::{Api, JsonApi};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::DeleteParams;
 use membership::members::{PATH, Removal, Server};
+use terminal::{Consent, Steps, print_line};
 
 use crate::cli::installation::Installation;
-use crate::host::output::print_line;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum ServerCommand {
     /// Remove a server, such as a failed one, from a multi-server cluster
+    #[command(name = "delete", visible_alias = "remove", alias = "rm")]
     Remove {
         /// Name of the server, as listed by isopod status
         #[arg(value_name = "SERVER")]
         member: String,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Join the cluster again with a new store, and start. Pods, volumes and images stay; the old store is moved aside
-    Rejoin,
+    Rejoin(Consent),
 }
 
 pub async fn run(installation: &Installation, command: &ServerCommand) -> Result<()> {
-    installation.announce();
     match command {
-        ServerCommand::Remove { member } => remove(installation, member).await,
-        ServerCommand::Rejoin => super::rejoin::run(installation).await,
+        ServerCommand::Remove { member, consent } => remove(installation, member, *consent).await,
+        ServerCommand::Rejoin(consent) => super::rejoin::run(installation, *consent).await,
     }
 }
 
-async fn remove(installation: &Installation, server: &str) -> Result<()> {
-    let client = installation.client().await?;
-    let body = serde_json::to_vec(&Removal { name: server.to_owned() })?;
-    let request =
-        http::Request::delete(PATH).header(http::header::CONTENT_TYPE, "application/json").body(body)?;
-    let left: Vec<Server> = match client.request(request).await {
-        Err(kube::Error::Api(status)) => bail!("{server} was not removed: {}", status.message),
-        left => left.with_context(|| format!("remove the server {server}"))?,
+fn is_called(server: &Server, name: &str) -> bool {
+    server.name == name || server.url == name
+}
+
+/// A server that has never started is known by its URL, and has no node.
+fn has_node(name: &str) -> bool {
+    !name.contains("://")
+}
+
+/// `servers` is empty with an external datastore, where only the removal itself finds a wrong name.
+fn plan_removal(servers: &[Server], name: &str) -> Result<Steps> {
+    let server = servers.iter().find(|server| is_called(server, name));
+    ensure!(
+        server.is_some() || servers.is_empty(),
+        "the server {name} was not found; isopod status lists the servers"
+    );
+    ensure!(servers.len() != 1, "{name} is the only server, and cannot be removed");
+
+    let state = if server.is_some_and(|server| server.answers) { ", which is running," } else { "" };
+    let mut steps = vec![format!("Remove the server {name}{state} from the cluster.")];
+    steps.extend(has_node(name).then(|| format!("Delete the Node {name}, and with it its pods.")));
+    Ok(Steps::new(format!("Remove {name}?"), steps))
+}
+
+async fn remove(installation: &Installation, name: &str, consent: Consent) -> Result<()> {
+    let api = JsonApi::new(installation.client().await?);
+    let plan = plan_removal(&api.get_as::<Vec<Server>>(PATH).await.context("list the servers")?, name)?;
+
+    let act = async || {
+        let body = serde_json::to_value(Removal { name: name.to_owned() })?;
+        let left = api.request(http::Method::DELETE, PATH, Some(&body)).await;
+        let left: Vec<Server> = left.with_context(|| format!("remove the server {name}"))?;
+        if has_node(name) {
+            let advice = || format!("{name} was removed, but its Node is left: kubectl delete node {name}");
+            delete_node(api.kube().clone(), name).await.with_context(advice)?;
+        }
+        Ok(left)
     };
-    // A server that has never started is known by its URL, and has no node.
-    if !server.contains("://") {
-        let left = || format!("{server} was removed, but its Node is left: kubectl delete node {server}");
-        delete_node(client, server).await.with_context(left)?;
+    let check = async |left: &Vec<Server>| {
+        ensure!(!left.iter().any(|server| is_called(server, name)), "{name} is still among the servers");
+        Ok(())
+    };
+
+    if let Some(left) = consent.carry_out(&installation.name_for_plan(), &plan, act, check).await? {
+        let names: Vec<&str> = left.iter().map(|server| server.name.as_str()).collect();
+        print_line!("removed {name}; servers now: {}", names.join(", "));
     }
-    let names: Vec<&str> = left.iter().map(|server| server.name.as_str()).collect();
-    print_line!("removed {server}; servers now: {}", names.join(", "));
     Ok(())
 }
 
@@ -62,11 +95,7 @@ async fn delete_node(client: kube::Client, name: &str) -> Result<(), kube::Error
 
 /// Lists the servers; empty with an external datastore.
 pub async fn list(client: &kube::Client) -> Vec<Server> {
-    let request = http::Request::get(PATH).body(Vec::new());
-    match request {
-        Ok(request) => client.request(request).await.unwrap_or_default(),
-        Err(_) => Vec::new(),
-    }
+    JsonApi::new(client.clone()).get_as(PATH).await.unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -76,6 +105,15 @@ mod tests {
     use kube::client::Body;
 
     use super::*;
+
+    #[test]
+    fn the_plan_refuses_an_unknown_and_the_last_server_and_points_out_a_running_one() {
+        let servers = ["a", "b"].map(|name| Server { name: name.into(), answers: true, ..Server::default() });
+
+        assert!(plan_removal(&servers, "c").is_err());
+        assert!(plan_removal(&servers[..1], "a").is_err());
+        assert!(terminal::Plan::lines(&plan_removal(&servers, "a").unwrap())[0].contains("which is running"));
+    }
 
     #[tokio::test]
     async fn a_removed_servers_node_is_deleted_although_the_store_was_between_leaders() {

@@ -1,18 +1,19 @@
 //! `isopod token`: creates, lists, deletes and rotates the tokens with which machines join.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use client::Api;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::DeleteParams;
 use membership::join_token::{pinned, split};
+use terminal::{Consent, Output, Steps, print_line};
 
 use crate::agent::published::{AUTHORITIES_ANNOTATION, SERVER_ANNOTATION, SETTINGS};
 use crate::cli::installation::Installation;
-use crate::host::output::{self, print_line};
-use crate::server::credentials::{Request, control};
+use crate::cli::key_change::KeyChange;
 use crate::server::node_token::{NAME_PREFIX, NAMESPACE, all, create, field, random};
 
 #[derive(Debug, clap::Subcommand)]
@@ -22,7 +23,7 @@ pub enum Command {
         /// The token, as <id>.<secret> [default: a random one]
         token: Option<String>,
         /// Lifetime of the token, such as 30m, 24h or 7d; 0 means no expiry
-        #[arg(long, default_value = "24h", value_parser = lifetime)]
+        #[arg(long, default_value = "24h", value_parser = terminal::duration::parse)]
         ttl: Duration,
         /// Description of the token's purpose
         #[arg(long, default_value = "")]
@@ -32,12 +33,16 @@ pub enum Command {
         print_join_command: bool,
     },
     /// List tokens, without their secrets
-    List,
+    #[command(alias = "ls")]
+    List(Output),
     /// Delete tokens, so that they can no longer be used to join
+    #[command(aliases = ["rm", "remove"])]
     Delete {
         /// Token IDs or full tokens
         #[arg(required = true)]
         tokens: Vec<String>,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Replace the server token and the servers' own node tokens, on all servers
     Rotate {
@@ -47,42 +52,12 @@ pub enum Command {
         /// The present server token; if given, it must be right
         #[arg(short, long)]
         token: Option<String>,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
-/// Parses a Go-style duration; days are also accepted.
-pub fn lifetime(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?}: expected a duration such as 30m, 24h, 1h30m or 7d");
-    if text == "0" {
-        return Ok(Duration::ZERO);
-    }
-    let (mut seconds, mut rest) = (0u64, text);
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?;
-        let number: u64 = rest[..digits].parse().map_err(|_| wrong())?;
-        let unit = match rest[digits..].chars().next() {
-            Some('s') => 1,
-            Some('m') => 60,
-            Some('h') => 3600,
-            Some('d') => 24 * 3600,
-            _ => return Err(wrong()),
-        };
-        seconds = number.checked_mul(unit).and_then(|n| n.checked_add(seconds)).ok_or_else(wrong)?;
-        rest = &rest[digits + 1..];
-    }
-    // An expiry that far ahead cannot be represented.
-    if text.is_empty() || seconds > 1000 * 365 * 24 * 3600 {
-        Err(wrong())
-    } else {
-        Ok(Duration::from_secs(seconds))
-    }
-}
-
 pub async fn run(installation: &Installation, command: Command) -> Result<()> {
-    if !matches!(command, Command::List) {
-        installation.announce();
-    }
-
     match command {
         Command::Create { token, ttl, description, print_join_command } => {
             let (id, secret) = match token.as_deref().map(|t| (t, split(t))) {
@@ -95,6 +70,7 @@ pub async fn run(installation: &Installation, command: Command) -> Result<()> {
                 }
             };
             let client = installation.client().await?;
+            installation.announce();
             let (server, ca) = reach(&client).await?;
             create(&client, &id, &secret, ttl, &description).await?;
             let token = pinned(&ca, &id, &secret);
@@ -104,21 +80,14 @@ pub async fn run(installation: &Installation, command: Command) -> Result<()> {
             }
             Ok(())
         }
-        Command::List => list(&installation.client().await?).await,
-        Command::Delete { tokens } => {
-            let client = installation.client().await?;
-            for token in tokens {
-                delete(&client, &token).await?;
-            }
-            Ok(())
-        }
-        Command::Rotate { new_token, token } => {
+        Command::List(output) => list(&installation.client().await?, output).await,
+        Command::Delete { tokens, consent } => delete(installation, &tokens, consent).await,
+        Command::Rotate { new_token, token, consent } => {
             let data_dir = installation.data_dir()?;
             if let Some(token) = token {
                 membership::token::check(data_dir, &token)?;
             }
-            print_line!("{}", control::send(data_dir, &Request::RotateToken { new: new_token }).await?);
-            Ok(())
+            KeyChange::ServerToken { new: new_token }.carry_out(installation, consent).await
         }
     }
 }
@@ -142,12 +111,25 @@ async fn reach(client: &kube::Client) -> Result<(String, String)> {
     Ok((cluster.server.context("cluster-info has no server")?, ca))
 }
 
-async fn list(client: &kube::Client) -> Result<()> {
-    let now = Timestamp::now();
+async fn list(client: &kube::Client, output: Output) -> Result<()> {
+    let secrets = all(client).await?;
+    let item = |secret: &Secret| {
+        serde_json::json!({
+            "id": field(secret, "token-id"),
+            "expires": Some(field(secret, "expiration")).filter(|time| !time.is_empty()),
+            "usages": usages(secret),
+            "description": field(secret, "description"),
+        })
+    };
+
     let mut rows = vec![["ID", "TTL", "EXPIRES", "USAGES", "DESCRIPTION"].map(str::to_owned)];
-    rows.extend(all(client).await?.iter().map(|secret| row(secret, now)));
-    print_line!("{}", output::table(&rows));
-    Ok(())
+    rows.extend(secrets.iter().map(|secret| row(secret, Timestamp::now())));
+    output.print_list(&secrets.iter().map(item).collect::<Vec<_>>(), || terminal::table(rows))
+}
+
+fn usages(secret: &Secret) -> Vec<&'static str> {
+    let has = |usage: &&str| field(secret, &format!("usage-bootstrap-{usage}")) == "true";
+    ["authentication", "signing"].into_iter().filter(has).collect()
 }
 
 fn row(secret: &Secret, now: Timestamp) -> [String; 5] {
@@ -165,24 +147,47 @@ fn row(secret: &Secret, now: Timestamp) -> [String; 5] {
         }
         _ => "<expired>".into(),
     };
-    let usages = ["authentication", "signing"]
-        .into_iter()
-        .filter(|u| field(&format!("usage-bootstrap-{u}")) == "true");
-    let usages = usages.collect::<Vec<_>>().join(",");
     let none = |text: String| if text.is_empty() { "<never>".to_owned() } else { text };
-    [field("token-id"), left, none(expires), usages, field("description")]
+    [field("token-id"), left, none(expires), usages(secret).join(","), field("description")]
 }
 
-async fn delete(client: &kube::Client, token: &str) -> Result<()> {
-    let credential = token.rsplit("::").next().unwrap_or(token);
-    let id = split(credential).map_or(credential, |(id, _)| id);
-    let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
-    match secrets.delete(&format!("{NAME_PREFIX}{id}"), &DeleteParams::default()).await {
-        Err(kube::Error::Api(status)) if status.code == 404 => bail!("there is no token {id}"),
-        outcome => outcome.map(drop).with_context(|| format!("delete the token {id}"))?,
+async fn delete(installation: &Installation, tokens: &[String], consent: Consent) -> Result<()> {
+    let secrets: Api<Secret> = Api::namespaced(installation.client().await?, NAMESPACE);
+    let name = |id: &str| format!("{NAME_PREFIX}{id}");
+
+    let mut uids = BTreeMap::new();
+    for token in tokens {
+        let credential = token.rsplit("::").next().unwrap_or(token);
+        let id = split(credential).map_or(credential, |(id, _)| id);
+        let secret = secrets.get_opt(&name(id)).await?;
+        let secret = secret.with_context(|| format!("there is no token {id}, so nothing was deleted"))?;
+        uids.insert(id, secret.metadata.uid);
     }
-    print_line!("deleted the token {id}");
-    Ok(())
+
+    let steps = uids.keys().map(|id| format!("Delete the token {id}. Nodes that have joined with it stay."));
+    let plan = Steps::new("Go ahead?", steps.collect());
+    let act = async || {
+        for id in uids.keys() {
+            secrets
+                .delete(&name(id), &DeleteParams::default())
+                .await
+                .with_context(|| format!("delete the token {id}"))?;
+        }
+        Ok(())
+    };
+    let check = async |_: &()| {
+        for (id, uid) in &uids {
+            let live = secrets.get_opt(&name(id)).await?;
+            ensure!(
+                live.is_none_or(|live| live.metadata.uid != *uid),
+                "a finalizer holds the Secret {}",
+                name(id)
+            );
+            print_line!("deleted the token {id}");
+        }
+        Ok(())
+    };
+    consent.carry_out(&installation.name_for_plan(), &plan, act, check).await.map(drop)
 }
 
 #[cfg(test)]
@@ -190,25 +195,6 @@ mod tests {
     use k8s_openapi::ByteString;
 
     use super::*;
-
-    #[test]
-    fn parses_ttls_as_go_durations_or_days() {
-        for (text, seconds) in [
-            ("0", Some(0)),
-            ("30m", Some(1800)),
-            ("24h", Some(86400)),
-            ("1h30m0s", Some(5400)),
-            ("7d", Some(604_800)),
-            ("", None),
-            ("24", None),
-            ("1 h", None),
-            ("-1h", None),
-            ("99999999999999999999h", None),
-            ("9999999999d", None),
-        ] {
-            assert_eq!(lifetime(text).ok().map(|d| d.as_secs()), seconds, "{text}");
-        }
-    }
 
     #[test]
     fn token_list_shows_the_remaining_ttl() {

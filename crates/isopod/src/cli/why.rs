@@ -1,10 +1,10 @@
 //! `isopod why`: explains why something does not work.
 
 use anyhow::{Result, bail};
+use terminal::{Output, print_line};
 use why::{Object, Options, Question, Verdict};
 
 use crate::cli::installation::{Installation, Outage, check_store};
-use crate::host::output::{self, print_line};
 
 /// Also that of a wrong command line.
 const NO_ANSWER: i32 = 2;
@@ -26,15 +26,8 @@ pub struct Flags {
     /// Only read objects and logs: do not connect to pods or run commands in them
     #[arg(long)]
     no_probe: bool,
-    /// The format of the answer
-    #[arg(long, short, value_enum, default_value = "text")]
-    output: Format,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Format {
-    Text,
-    Json,
+    #[command(flatten)]
+    output: Output,
 }
 
 impl Flags {
@@ -67,7 +60,7 @@ impl Flags {
     fn print_outage(&self, outage: Outage) -> Result<()> {
         let step = outage.into_step();
         let verdict = step.verdict;
-        if self.output == Format::Json && self.subject.is_empty() && self.from.is_none() {
+        if self.output.is_json() && self.subject.is_empty() && self.from.is_none() {
             let problems = vec![why::Problem { step, affected: Vec::new() }];
             return self.print(&why::Overview { verdict, problems, unread: Vec::new() });
         }
@@ -75,11 +68,8 @@ impl Flags {
     }
 
     fn print(&self, answer: &(impl serde::Serialize + std::fmt::Display)) -> Result<()> {
-        match self.output {
-            Format::Text => output::write(format_args!("{answer}")),
-            Format::Json => print_line!("{}", serde_json::to_string_pretty(answer)?),
-        }
-        Ok(())
+        self.output.print(answer, || answer.to_string())?;
+        terminal::check_written()
     }
 }
 

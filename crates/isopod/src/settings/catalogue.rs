@@ -12,7 +12,7 @@ use super::{FlagValues, Flags, LogFlags, Selectors, ServerFlags, go_flags};
 use crate::agent::AgentFlags;
 
 /// Flags that destroy something or skip a question, or that keep a command from its work. No variable may set them.
-const DELIBERATE: [&str; 5] = ["purge", "force", "yes", "reset", "dry-run"];
+const DELIBERATE: [&str; 6] = ["purge", "force", "yes", "reset", "dry-run", "output"];
 /// The flags of the catalogue that `isopod server` lacks.
 pub const NOT_FOR_SERVERS: [&str; 3] = ["kubeconfig", "context", "discovery-token-ca-cert-hash"];
 

@@ -278,7 +278,7 @@ pub struct ServerFlags {
     #[arg(long, value_name = "URL", hide_env_values = true, help_heading = "Notifications")]
     pub notify_url: Option<String>,
     /// How long a problem lasts before it is posted to --notify-url [default: 5m]
-    #[arg(long, value_name = "DURATION", value_parser = component::flags::duration, help_heading = "Notifications")]
+    #[arg(long, value_name = "DURATION", value_parser = terminal::duration::parse, help_heading = "Notifications")]
     pub notify_after: Option<std::time::Duration>,
     #[command(flatten, next_help_heading = "Snapshots")]
     pub snapshots: SnapshotFlags,
@@ -430,13 +430,7 @@ pub fn flannel_files(node: &str, data_dir: &Path, run_dir: &Path) -> flannel::Co
 pub fn trash_retention(text: &str) -> Result<std::time::Duration, &'static str> {
     // Nodes get the value as one of Go's durations, which end at 292 years.
     let fits = |duration: &std::time::Duration| i64::try_from(duration.as_nanos()).is_ok();
-    match text {
-        "0" | "0s" | "0m" | "0h" | "0d" => Ok(std::time::Duration::ZERO),
-        _ => history::parse_duration(text)
-            .ok()
-            .filter(fits)
-            .ok_or("expected 0, or a duration such as 12h or 7d"),
-    }
+    terminal::duration::parse(text).ok().filter(fits).ok_or("expected 0, or a duration such as 12h or 7d")
 }
 
 /// Parses an octal file mode. YAML turns an unquoted 0644 into 420, so a number that would deny the owner write access

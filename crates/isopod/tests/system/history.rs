@@ -58,7 +58,7 @@ pub fn tells_each_user_what_they_may_read(cluster: &Cluster) {
     let lines: Vec<&str> = service.lines().skip(1).collect();
     let [created, changed, deleted] = lines[..] else { panic!("{service}") };
     let change = "by isopod-admin as alice (kubectl-patch): spec.ports[80-3000].targetPort: 3000 -> 8080";
-    assert!(changed.ends_with(change) && deleted.ends_with("deleted  by alice (kubectl)"), "{service}");
+    assert!(changed.ends_with(change) && deleted.ends_with("deleted   by alice (kubectl)"), "{service}");
     let as_created = as_alice(&format!("svc/web --at {}", created.split(' ').next().unwrap())).unwrap();
     cluster.apply(&as_created);
     assert_eq!(shop.field("svc/web", "{.spec.ports[0].targetPort}"), "3000");

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use terminal::{Consent, Plan as _, Steps, WithoutTerminal, print_line};
 
 use crate::config::{Config, Host, work_dir};
 use crate::steps::context::{Context, Facts};
@@ -22,29 +23,22 @@ pub async fn adopt(config: &Config, host: &dyn Host) -> Result<()> {
     let mut journal = match Journal::open(&config.work_dir())? {
         Some(journal) => {
             ensure!(!journal.is_reverting, "a revert has begun. Finish it with isopod adopt --revert");
-            if !journal.remaining().is_empty() {
-                host.print("An adoption has begun, and goes on with the settings of its plan.");
+            if !journal.remaining().is_empty() && !config.consent.is_json() {
+                print_line!("An adoption has begun, and goes on with the settings of its plan.");
             }
-            if config.dry_run && !journal.remaining().is_empty() {
+            if config.consent.dry_run {
                 let steps = journal.remaining().iter().filter_map(|step| step.describe(&journal.facts));
-                steps.for_each(|text| host.print(&format!("  - {text}")));
-                return Ok(());
+                let rest = Steps::new("Go on?", steps.collect());
+                return config.consent.approve(&cluster_name(&journal.facts), &rest).map(drop);
             }
             journal
         }
         None => {
             let plan = plan::make(config, host).await?;
-            plan.print();
-            ensure!(
-                plan.settings.refusals.is_empty(),
-                "the cluster cannot be adopted as it is. Nothing was changed"
-            );
-            if config.dry_run {
-                host.print("The cluster can be adopted. Nothing was changed.");
+            if !config.consent.approve(&cluster_name(&plan.facts), &plan.proposal())? {
                 return Ok(());
             }
 
-            confirm(config, host, "Every container on this machine restarts once. Take the cluster over?")?;
             files::create_parent(&config.work_dir())?;
             kubelet::files::make_private(&config.work_dir())?;
             data_dir::sync(&config.data_dir)?;
@@ -76,14 +70,10 @@ pub async fn revert(config: &Config, host: &dyn Host) -> Result<()> {
         old.kind
     );
 
-    if !journal.is_reverting {
-        print_losses(&context, &journal).await?;
-    }
-    if config.dry_run {
+    // A revert that has begun was approved then.
+    let consent = Consent { yes: config.consent.yes || journal.is_reverting, ..config.consent };
+    if !consent.approve(&cluster_name(&context.facts), &plan_revert(&context, &journal).await?)? {
         return Ok(());
-    }
-    if !journal.is_reverting {
-        confirm(config, host, &format!("Go back to {}?", old.kind))?;
     }
     go_back(&context, journal).await
 }
@@ -109,7 +99,7 @@ fn lock(config: &Config) -> Result<Option<File>> {
         nix::unistd::geteuid().is_root(),
         "the old cluster's files are root's. Run the command with sudo"
     );
-    if config.dry_run {
+    if config.consent.dry_run {
         return Ok(None);
     }
     let file = File::options().create(true).append(true).mode(0o600).open(LOCK).context(LOCK)?;
@@ -117,35 +107,31 @@ fn lock(config: &Config) -> Result<Option<File>> {
     Ok(Some(file))
 }
 
-fn confirm(config: &Config, host: &dyn Host, question: &str) -> Result<()> {
-    ensure!(config.yes || host.confirm(question)?, "nothing was changed. Answer y, or pass --yes");
-    Ok(())
+fn cluster_name(facts: &Facts) -> String {
+    format!("{} on this machine", facts.old.kind)
 }
 
 fn print_result(context: &Context<'_>) -> Result<()> {
-    let Context { config, host, facts } = context;
+    let Context { config, facts, .. } = context;
     let kind = facts.old.kind;
-    host.print(&format!("\nIsopod has adopted {} from {kind}.", facts.node));
+    print_line!("\nIsopod has adopted {} from {kind}.", facts.node);
     if facts.old.server.is_some() {
-        host.print(&format!(
-            "Your kubeconfigs still work, and Isopod's own is {}.",
-            config.kubeconfig.display()
-        ));
+        print_line!("Your kubeconfigs still work, and Isopod's own is {}.", config.kubeconfig.display());
     }
-    host.print(&format!("Until {kind} is removed, isopod adopt --revert goes back."));
+    print_line!("Until {kind} is removed, isopod adopt --revert goes back.");
     print_command_for_workers(context)
 }
 
 fn print_command_for_workers(context: &Context<'_>) -> Result<()> {
     let token = files::read_text(&pki::node_token_file(&context.config.data_dir))?;
     if let Some(text) = machines::instructions(context, false, token.trim()).filter(|_| !token.is_empty()) {
-        context.host.print(&format!("\n{text}"));
+        print_line!("\n{text}");
     }
     Ok(())
 }
 
 async fn offer_revert(context: &Context<'_>, mut journal: Journal, error: anyhow::Error) -> Result<()> {
-    let Context { config, host, facts } = context;
+    let Context { config, facts, .. } = context;
     let is_preparation =
         |step: &Step| matches!(step, Step::ExportImages { .. } | Step::Write { .. } | Step::Copy { .. });
     if journal.begun().iter().all(is_preparation) {
@@ -154,71 +140,102 @@ async fn offer_revert(context: &Context<'_>, mut journal: Journal, error: anyhow
         return Err(error.context("nothing was stopped"));
     }
 
-    host.print(&format!("\nThe adoption has not finished: {error:#}\n"));
+    print_line!("\nThe adoption has not finished: {error:#}\n");
     // Pods of this node may be waiting for those of another.
     print_command_for_workers(context)?;
-    print_losses(context, &journal).await?;
-    if config.yes || !host.confirm(&format!("Go back to {}?", facts.old.kind))? {
+
+    // --yes approved the adoption, not its revert.
+    let revert = plan_revert(context, &journal).await?;
+    if config.consent.yes {
+        revert.lines().iter().for_each(|line| print_line!("{line}"));
+    }
+    if config.consent.yes || !matches!(config.consent.approve(&cluster_name(facts), &revert), Ok(true)) {
         bail!("the adoption has not finished. {HOW_TO_GO_ON}");
     }
     go_back(context, journal).await?;
     bail!("the adoption was reverted")
 }
 
-async fn print_losses(context: &Context<'_>, journal: &Journal) -> Result<()> {
-    let Context { host, facts, .. } = context;
-    if !journal.begun().contains(&Step::Start) {
-        host.print("Isopod has not run yet, so going back loses nothing.");
-        return Ok(());
+/// What going back to the old cluster means.
+#[derive(serde::Serialize)]
+struct Revert {
+    to: String,
+    losses: Vec<String>,
+}
+
+impl terminal::Plan for Revert {
+    fn lines(&self) -> Vec<String> {
+        self.losses.clone()
     }
 
+    fn question(&self) -> String {
+        format!("Go back to {}?", self.to)
+    }
+
+    fn without_terminal(&self) -> WithoutTerminal {
+        WithoutTerminal::ReadAnswer
+    }
+}
+
+async fn plan_revert(context: &Context<'_>, journal: &Journal) -> Result<Revert> {
+    let losses = if journal.is_reverting {
+        vec!["A revert has begun, and goes on.".into()]
+    } else if journal.begun().contains(&Step::Start) {
+        losses(context, journal).await?
+    } else {
+        vec!["Isopod has not run yet, so going back loses nothing.".into()]
+    };
+    Ok(Revert { to: context.facts.old.kind.to_string(), losses })
+}
+
+async fn losses(context: &Context<'_>, journal: &Journal) -> Result<Vec<String>> {
+    let facts = &context.facts;
+    let mut lines = Vec::new();
     if facts.join.is_some() {
-        host.print("This node works again once the first server has gone back too, which lists the writes that are lost.");
+        lines.push("This node works again once the first server has gone back too, which lists the writes that are lost.".into());
     } else {
         match store::later_writes(context).await {
-            Ok(writes) if writes.is_empty() => host.print("No object has been changed since the adoption."),
+            Ok(writes) if writes.is_empty() => {
+                lines.push("No object has been changed since the adoption.".into())
+            }
             Ok(writes) => {
-                host.print(&format!("Going back loses these writes to the API ({}):", writes.len()));
-                writes.iter().take(WRITES_SHOWN_MAX).for_each(|write| host.print(&format!("  {write}")));
+                lines.push(format!("Going back loses these writes to the API ({}):", writes.len()));
+                writes.iter().take(WRITES_SHOWN_MAX).for_each(|write| lines.push(format!("  {write}")));
             }
             Err(error) => {
-                host.print(&format!("Going back loses all later writes, which cannot be listed: {error:#}"))
+                lines.push(format!("Going back loses all later writes, which cannot be listed: {error:#}"))
             }
         }
     }
 
-    host.print("Volumes keep their present files.");
+    lines.push("Volumes keep their present files.".into());
     let mut new_volumes = files::entries(&context.config.data_dir.join("volumes"))?;
     for step in journal.begun() {
         let Step::Move { to, .. } = step else { continue };
         new_volumes.retain(|volume| volume != to);
         if to.starts_with(&facts.volumes_dir) && !files::exists(to)? {
-            host.print(&format!(
+            lines.push(format!(
                 "  {} is gone. To take it back, first restore it: see isopod trash list",
                 to.display()
             ));
         }
     }
     for volume in new_volumes.iter().filter(|volume| !files::name(volume).starts_with('.')) {
-        host.print(&format!("  {} is new, and stays there without its claim", volume.display()));
+        lines.push(format!("  {} is new, and stays there without its claim", volume.display()));
     }
 
     if !facts.others.is_empty() {
-        host.print("First run isopod adopt --revert on each machine that has followed.");
+        lines.push("First run isopod adopt --revert on each machine that has followed.".into());
     }
-    Ok(())
+    Ok(lines)
 }
 
 async fn go_back(context: &Context<'_>, mut journal: Journal) -> Result<()> {
-    let Context { config, host, facts } = context;
+    let Context { config, facts, .. } = context;
     journal.revert(context).await.context("the revert has not finished; run isopod adopt --revert again")?;
 
     let kept = config.data_dir.join(data_dir::unused_name(&config.data_dir, "reverted"));
     moving::rename(&config.work_dir(), &kept).with_context(|| format!("create {}", kept.display()))?;
-    host.print(&format!(
-        "\n{} has this machine again. Isopod's state is kept in {}.",
-        facts.old.kind,
-        kept.display()
-    ));
+    print_line!("\n{} has this machine again. Isopod's state is kept in {}.", facts.old.kind, kept.display());
     Ok(())
 }

@@ -13,9 +13,7 @@ pub struct Config {
     pub run_dir: PathBuf,
     /// Where Isopod writes the administrator's kubeconfig.
     pub kubeconfig: PathBuf,
-    pub dry_run: bool,
-    /// Do not ask before changing the machine.
-    pub yes: bool,
+    pub consent: terminal::Consent,
     /// For a machine that follows the first server.
     pub join: Option<Join>,
     /// Flags of Isopod that replace the translated ones.
@@ -43,14 +41,9 @@ pub struct Join {
     pub token: String,
 }
 
-/// What only the binary knows: its flags, its processes and the terminal.
+/// What only the binary knows: its flags and its processes.
 #[async_trait::async_trait(?Send)]
 pub trait Host {
-    fn print(&self, text: &str);
-
-    /// Whether the user answers yes.
-    fn confirm(&self, question: &str) -> Result<bool>;
-
     /// Reads a file of flags with its drop-ins. k3s and Isopod share the format.
     fn read_flags(&self, file: &Path) -> Result<Flags>;
 

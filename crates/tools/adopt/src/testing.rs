@@ -22,12 +22,6 @@ pub struct TestHost;
 
 #[async_trait::async_trait(?Send)]
 impl Host for TestHost {
-    fn print(&self, _: &str) {}
-
-    fn confirm(&self, _: &str) -> Result<bool> {
-        Ok(false)
-    }
-
     fn read_flags(&self, file: &Path) -> Result<Flags> {
         Ok(if file.exists() { serde_json::from_value(files::read_yaml(file)?)? } else { Flags::new() })
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use api::value::Read;
 use serde_json::Value;
+use terminal::{Consent, Output, Steps, print_line};
 
 use crate::cluster::namespace::{Namespace, WORKLOADS};
 use crate::cluster::survey::survey;
@@ -13,6 +14,7 @@ use crate::cluster::{bind_sources, down, exec, logs, preflight, ps, up, volumes}
 use crate::convert::convert;
 use crate::machine::{Machine, Runtime};
 use crate::model::{Facts, Finding, Plan, Site, creates_source};
+use crate::names::{id, name_of, object_name};
 use crate::source::Source;
 use crate::{images, pins};
 
@@ -32,7 +34,12 @@ enum Command {
     /// Start or update the project, wait until it is ready, and print its addresses
     Up(UpFlags),
     /// List the project's containers and their addresses
-    Ps(Source),
+    Ps {
+        #[command(flatten)]
+        source: Source,
+        #[command(flatten)]
+        output: Output,
+    },
     /// Print the output of the project's containers
     Logs {
         /// The project's name
@@ -61,6 +68,8 @@ enum Command {
         /// Also remove the services that the file does not name
         #[arg(long)]
         remove_orphans: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Print the project's Kubernetes objects, with its secrets
     Convert(Conversion),
@@ -87,35 +96,44 @@ struct UpFlags {
     /// Fill new volumes from the project's volumes in Docker or Podman
     #[arg(long)]
     copy_volumes: bool,
-    /// How long to wait for the services
-    #[arg(long, alias = "timeout", value_name = "SECONDS", default_value_t = 300)]
-    wait_timeout: u64,
+    /// How long to wait for the services, such as 10m; a bare number means seconds
+    #[arg(long, alias = "timeout", value_name = "DURATION", default_value = "5m", value_parser = seconds_or_duration)]
+    wait_timeout: Duration,
     /// Replace the project's services even if they all came from another file
     #[arg(long)]
     remove_orphans: bool,
+    #[command(flatten)]
+    consent: Consent,
     /// Accepted as by Compose: up always detaches and waits
     #[arg(long = "detach", short = 'd', alias = "wait", hide = true, action = clap::ArgAction::Count)]
     _detach: u8,
 }
 
+/// Compose itself takes a number of seconds.
+fn seconds_or_duration(text: &str) -> Result<Duration, String> {
+    text.parse().map(Duration::from_secs).or_else(|_| terminal::duration::parse(text))
+}
+
 impl Arguments {
     /// Returns the exit code. The caller must end the process: `exec` may leave a thread that reads standard input.
     pub async fn run(self, machine: &impl Machine) -> Result<i32> {
-        let print = |line: &str| machine.print(line);
         let mut common = self.source;
         match self.command {
             Command::Up(flags) => flags.run(machine, &common.and(flags.conversion.source.clone())).await?,
             Command::Convert(flags) => flags.print(machine, &common.and(flags.source.clone())).await?,
-            Command::Ps(source) => print(&ps::table(&open(machine, common.and(source)).await?).await?),
+            Command::Ps { source, output } => {
+                let containers = ps::list(&open(machine, common.and(source)).await?).await?;
+                output.print_list(&containers, || ps::table(&containers))?;
+            }
             Command::Exec { source, exec } => {
                 return exec.run(&open(machine, common.and(source)).await?).await;
             }
             Command::Logs { project_name, files, logs } => {
                 common.project_name = project_name.or(common.project_name);
                 common.files.extend(files);
-                logs.run(&open(machine, common).await?, &print).await?;
+                logs.run(&open(machine, common).await?).await?;
             }
-            Command::Down { source, volumes, remove_orphans } => {
+            Command::Down { source, volumes, remove_orphans, consent } => {
                 let source = common.and(source);
                 let (name, file) = match &source.project_name {
                     Some(name) if source.files.is_empty() => (name.clone(), None),
@@ -128,12 +146,11 @@ impl Arguments {
 
                 let scope = down::Scope { file, with_orphans: remove_orphans, with_volumes: volumes };
                 let namespace = Namespace::new(machine.connect().await?, &name);
-                match namespace.settings().await? {
-                    Some(_) => down::run(&namespace, &scope, &print).await?,
-                    None => eprintln!("note: there is no project {}", namespace.name),
-                }
+                down::run(&namespace, &scope, &machine.cluster_name(), consent).await?;
             }
         }
+
+        terminal::check_written()?;
         Ok(0)
     }
 }
@@ -237,7 +254,7 @@ impl Conversion {
         let plan = plan(&project, &facts)?;
         for object in [&plan.namespace].into_iter().chain(plan.objects()) {
             let yaml = apimachinery::codec::yaml::write(object);
-            machine.print(&format!("---\n{}", yaml.strip_suffix('\n').unwrap_or(&yaml)));
+            print_line!("---\n{}", yaml.strip_suffix('\n').unwrap_or(&yaml));
         }
         Ok(())
     }
@@ -258,9 +275,10 @@ impl UpFlags {
         self.conversion.add_facts(source, &project, &mut facts)?;
         facts.settings.sites.retain(|site| all_services.contains(&site.service));
 
+        let workloads = namespace.list(&WORKLOADS).await?;
         let earlier = std::mem::replace(&mut facts.settings.origin, source.origin()?);
         if earlier != facts.settings.origin && !self.remove_orphans {
-            preflight::check_same_application(&namespace.list(&WORKLOADS).await?, &all_services, &earlier)?;
+            preflight::check_same_application(&workloads, &all_services, &earlier)?;
         }
 
         // What does not depend on the images is refused before minutes are spent on them.
@@ -270,6 +288,10 @@ impl UpFlags {
         findings.retain(|finding| !["user", "group_add", "healthcheck"].contains(&finding.key.as_str()));
         findings.extend(self.check_machine(&project, &facts, is_local, runtime.is_some()));
         refuse(findings.iter())?;
+        if !self.approve(&machine.cluster_name(), &project, &all_services, &workloads)? {
+            return Ok(());
+        }
+
         match &runtime {
             Some(runtime) => {
                 pins::restore_names(runtime, &facts.settings).await?;
@@ -298,10 +320,34 @@ impl UpFlags {
             sites: &facts.settings.sites,
             all_services,
             copies: volumes::find_copies(&namespace, &plan, self.copy_volumes).await?,
-            timeout: Duration::from_secs(self.wait_timeout),
-            print: &|line| machine.print(line),
+            timeout: self.wait_timeout,
         };
         up.run().await
+    }
+
+    /// Shows the plan before any image is replaced. It asks only if a service would be removed.
+    fn approve(
+        &self,
+        cluster: &str,
+        project: &Value,
+        all_services: &[String],
+        workloads: &[Value],
+    ) -> Result<bool> {
+        let is_named =
+            |workload: &Value| all_services.iter().any(|name| object_name(name) == name_of(workload));
+        let removed = workloads.iter().filter(|workload| !is_named(workload));
+        let mut steps: Vec<String> = removed
+            .map(|workload| format!("Remove {}, which the file does not name.", id(workload)))
+            .collect();
+        let consent = Consent { yes: self.consent.yes || steps.is_empty(), ..self.consent };
+
+        let services: Vec<&str> = project.entries("services").map(|(name, _)| name.as_str()).collect();
+        steps.push(format!(
+            "Start or update in the project {}: {}.",
+            project.text("name"),
+            services.join(", ")
+        ));
+        consent.approve(cluster, &Steps::new("Go ahead?", steps))
     }
 
     /// The keys that need more of this machine than it has.

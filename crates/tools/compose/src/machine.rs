@@ -15,7 +15,8 @@ pub trait Machine {
     /// The container runtime of a node on this machine, if this user can reach it.
     fn runtime(&self, node: &str) -> Option<Self::Runtime>;
 
-    fn print(&self, line: &str);
+    /// The cluster's name in plans.
+    fn cluster_name(&self) -> String;
 }
 
 /// A node's images. Names are as a Compose file has them.

@@ -59,7 +59,7 @@ pub async fn answer(cluster: &kube::Client, question: &str, query: &str) -> Resu
 
 fn of_why(error: why::Error) -> Failure {
     match error {
-        why::Error::Api(error) => Failure::from(*error),
+        why::Error::Api(error) => Failure::from(error),
         why::Error::NotFound(_) => Failure::new(StatusCode::NOT_FOUND, error),
         error => Failure::new(StatusCode::BAD_REQUEST, error),
     }
@@ -87,7 +87,7 @@ async fn history(cluster: &kube::Client, query: &str) -> Result<Reply, Failure> 
         history::Query::parse(query).map_err(|status| Failure::of_cluster(status.code, status.message))?;
     let client = history::Client::new(cluster.clone());
     let failed = |error| match error {
-        history::Error::Request(error) => Failure::from(*error),
+        history::Error::Request(error) => Failure::from(error),
         history::Error::Refused { code, message } => Failure::of_cluster(code, message),
         error @ history::Error::NotKept => Failure::new(StatusCode::NOT_FOUND, error),
     };
@@ -120,12 +120,6 @@ async fn logs(
     let path = Resource::new("", "v1", "pods").object_path(Some(namespace), pod)?;
     let which = if previous.is_empty() { "follow" } else { "previous" };
     let path = format!("{path}/log?container={}&tailLines={LOG_LINES}&{which}=true", query_value(container));
-    let request = http::Request::get(path).body(Vec::new().into()).map_err(kube::Error::HttpError)?;
-    let (response, body) = cluster.send(request).await?.into_parts();
-    if !response.status.is_success() {
-        let status: Value = serde_json::from_slice(&body.collect_bytes().await?).unwrap_or_default();
-        let message = status["message"].as_str().unwrap_or("the log cannot be read");
-        return Err(Failure::of_cluster(response.status.as_u16(), message));
-    }
+    let body = client::JsonApi::new(cluster.clone()).stream(&path).await?;
     Ok(reply::stream(body.into_data_stream().map_err(io::Error::other)))
 }

@@ -5,7 +5,6 @@ use client::Resource;
 use http::StatusCode;
 use serde_json::Value;
 
-use crate::objects;
 use crate::reply::Failure;
 
 const HIDDEN: &str = "(hidden)";
@@ -18,7 +17,7 @@ pub async fn current(
     name: &str,
 ) -> Result<String, Failure> {
     let path = discover(cluster, kind).await?.object_path(namespace, name)?;
-    Ok(yaml(objects::require(cluster, path).await?))
+    Ok(yaml(client::JsonApi::new(cluster.clone()).get(&path).await?))
 }
 
 /// The resource of a kind, in its group's preferred version. A built-in kind goes before a custom one of the same name.

@@ -30,7 +30,7 @@ const KINDS: [(&str, &str, &str); 11] = [
 pub async fn watch(
     cluster: &kube::Client,
     namespace: Option<&str>,
-) -> kube::Result<impl Stream<Item = io::Result<Bytes>> + Send + use<>> {
+) -> Result<impl Stream<Item = io::Result<Bytes>> + Send + use<>, client::ApiError> {
     let source = RemoteSource::new(cluster.clone());
     let (mut kinds, mut forbidden, mut streams) = (Vec::new(), Vec::new(), Vec::new());
     for (kind, group, plural) in KINDS {

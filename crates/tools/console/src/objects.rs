@@ -1,6 +1,7 @@
 //! Reading objects of which the user may see only some, and the keys that the page knows them by.
 
 use api::value::Read as _;
+use client::{ApiError, JsonApi};
 use serde_json::Value;
 
 pub enum Unread {
@@ -8,15 +9,11 @@ pub enum Unread {
     NotServed,
 }
 
-pub async fn require(cluster: &kube::Client, path: String) -> kube::Result<Value> {
-    cluster.request(http::Request::get(path).body(Vec::new()).map_err(kube::Error::HttpError)?).await
-}
-
 /// Only the inner error leaves the rest of the page worth showing.
-pub async fn get(cluster: &kube::Client, path: String) -> kube::Result<Result<Value, Unread>> {
-    match require(cluster, path).await {
-        Err(kube::Error::Api(status)) if status.code == 403 => Ok(Err(Unread::Forbidden)),
-        Err(kube::Error::Api(status)) if status.code == 404 => Ok(Err(Unread::NotServed)),
+pub async fn get(cluster: &kube::Client, path: String) -> Result<Result<Value, Unread>, ApiError> {
+    match JsonApi::new(cluster.clone()).get(&path).await {
+        Err(ApiError::Refused { code: 403, .. }) => Ok(Err(Unread::Forbidden)),
+        Err(ApiError::Refused { code: 404, .. }) => Ok(Err(Unread::NotServed)),
         answer => answer.map(Ok),
     }
 }

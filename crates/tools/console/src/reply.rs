@@ -3,6 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
+use client::ApiError;
 use futures::{Stream, TryStreamExt as _};
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -42,13 +43,21 @@ impl Failure {
     }
 }
 
+impl From<ApiError> for Failure {
+    fn from(error: ApiError) -> Failure {
+        match &error {
+            ApiError::Refused { code, message } => Failure::of_cluster(*code, message),
+            ApiError::Request(cause) if matches!(**cause, kube::Error::BuildRequest(_)) => {
+                Failure::new(StatusCode::BAD_REQUEST, error)
+            }
+            _ => Failure::new(StatusCode::BAD_GATEWAY, error),
+        }
+    }
+}
+
 impl From<kube::Error> for Failure {
     fn from(error: kube::Error) -> Failure {
-        match error {
-            kube::Error::Api(status) => Failure::of_cluster(status.code, &status.message),
-            kube::Error::BuildRequest(error) => Failure::new(StatusCode::BAD_REQUEST, error),
-            error => Failure::new(StatusCode::BAD_GATEWAY, format!("cannot reach the API server: {error}")),
-        }
+        ApiError::from(error).into()
     }
 }
 

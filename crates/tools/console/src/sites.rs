@@ -16,7 +16,7 @@ const GATEWAY_API: &str = "gateway.networking.k8s.io";
 pub async fn list(
     cluster: &kube::Client,
     namespace: Option<&str>,
-) -> kube::Result<BTreeMap<String, BTreeSet<String>>> {
+) -> Result<BTreeMap<String, BTreeSet<String>>, client::ApiError> {
     let path = |group: &str, plural: &str| Resource::new(group, "v1", plural).path(namespace);
     let ingresses = objects::get(cluster, path("networking.k8s.io", "ingresses")).await?.unwrap_or_default();
     let routes = objects::get(cluster, path(GATEWAY_API, "httproutes")).await?.unwrap_or_default();

@@ -30,7 +30,7 @@ fn core(plural: &str) -> Resource {
     Resource::new("", "v1", plural)
 }
 
-async fn reports(cluster: &kube::Client, count_files: bool) -> kube::Result<Reports> {
+async fn reports(cluster: &kube::Client, count_files: bool) -> Result<Reports, client::ApiError> {
     let nodes = objects::get(cluster, core("nodes").path(None)).await?.unwrap_or_default();
     let mut requests = Vec::new();
     for node in nodes.list("items") {
@@ -50,12 +50,12 @@ async fn report(cluster: kube::Client, node: String, count_files: bool) -> (Stri
 
 async fn ask_kubelet(cluster: &kube::Client, node: &str, route: &str) -> Option<Value> {
     let path = format!("{}/proxy/{route}", core("nodes").object_path(None, node).ok()?);
-    let answer = tokio::time::timeout(NODE_TIMEOUT, objects::require(cluster, path)).await.ok()?;
+    let answer = client::JsonApi::new(cluster.clone()).with_timeout(NODE_TIMEOUT).get(&path).await;
     answer.inspect_err(|error| tracing::debug!(node, route, %error, "failed to ask a kubelet")).ok()
 }
 
 /// The disks of each node, by the keys of the map.
-pub async fn disks(cluster: &kube::Client) -> kube::Result<Value> {
+pub async fn disks(cluster: &kube::Client) -> Result<Value, client::ApiError> {
     let reports = reports(cluster, false).await?;
     Ok(reports.iter().map(|(node, report)| (key("Node", "", node), disks_of(report))).collect())
 }
@@ -87,8 +87,9 @@ fn disks_of(report: &Report) -> Vec<Value> {
 }
 
 /// Has the nodes count the files of their `local-path` volumes.
-pub async fn volumes(cluster: &kube::Client, namespace: Option<&str>) -> kube::Result<Value> {
-    let claims = objects::require(cluster, core("persistentvolumeclaims").path(namespace)).await?;
+pub async fn volumes(cluster: &kube::Client, namespace: Option<&str>) -> Result<Value, client::ApiError> {
+    let claims =
+        client::JsonApi::new(cluster.clone()).get(&core("persistentvolumeclaims").path(namespace)).await?;
     let volumes = objects::get(cluster, core("persistentvolumes").path(None)).await?.unwrap_or_default();
     let status_path = core("configmaps").object_path(Some("kube-system"), CONFIG_MAP)?;
     let backups = match objects::get(cluster, status_path).await? {

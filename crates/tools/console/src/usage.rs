@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use crate::objects::{self, amount, key_of};
 
 /// Cores and bytes, by the keys of the map. What the user may not read is missing.
-pub async fn sample(cluster: &kube::Client, namespace: Option<&str>) -> kube::Result<Value> {
+pub async fn sample(cluster: &kube::Client, namespace: Option<&str>) -> Result<Value, client::ApiError> {
     let path = |plural, namespace| Resource::new("metrics.k8s.io", "v1beta1", plural).path(namespace);
     let (pods, nodes) = tokio::join!(
         objects::get(cluster, path("pods", namespace)),

@@ -1,5 +1,6 @@
 //! Asks a server for its history.
 
+use client::{ApiError, JsonApi};
 use serde::de::DeserializeOwned;
 
 use crate::entry::{Entry, Page, Past};
@@ -14,17 +15,17 @@ pub enum Error {
     /// The server's answer, with its HTTP status code.
     #[error("{message}")]
     Refused { code: u16, message: String },
-    #[error("cannot reach the API server: {0}")]
-    Request(Box<kube::Error>),
+    #[error(transparent)]
+    Request(ApiError),
 }
 
 /// Gets what the user of its connection may read.
 #[derive(Clone)]
-pub struct Client(kube::Client);
+pub struct Client(JsonApi);
 
 impl Client {
     pub fn new(kube: kube::Client) -> Client {
-        Client(kube)
+        Client(JsonApi::new(kube))
     }
 
     pub async fn page(&self, query: &Query) -> Result<Page, Error> {
@@ -65,14 +66,11 @@ impl Client {
     }
 
     async fn ask<T: DeserializeOwned>(&self, path: &str, query: &Query) -> Result<T, Error> {
-        let failed = |error| Error::Request(Box::new(error));
-        let request = http::Request::get(format!("{path}?{}", query.encode())).body(Vec::new());
-        let request = request.map_err(|error| failed(kube::Error::HttpError(error)))?;
-        self.0.request(request).await.map_err(|error| match error {
+        self.0.get_as(&format!("{path}?{}", query.encode())).await.map_err(|error| match error {
             // The history itself answers "gone" for what it does not have.
-            kube::Error::Api(status) if status.code == 404 => Error::NotKept,
-            kube::Error::Api(status) => Error::Refused { code: status.code, message: status.message },
-            error => failed(error),
+            ApiError::Refused { code: 404, .. } => Error::NotKept,
+            ApiError::Refused { code, message } => Error::Refused { code, message },
+            error => Error::Request(error),
         })
     }
 }

@@ -4,16 +4,16 @@ use std::fmt::Write as _;
 
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, civil};
+pub use terminal::printable;
 
 use crate::client::{Client, Error};
 use crate::entry::{Action, Entry};
-use crate::flags::duration;
 use crate::hint;
 use crate::query::{Category, LIMIT_MAX, Query};
 
 /// Without `--since` or `--limit`.
 const ENTRIES: usize = 100;
-/// Longer names and authors push their line's other columns aside.
+/// A row with a longer name is not aligned, so that it does not widen all the others.
 const COLUMN_MAX: usize = 48;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -94,7 +94,7 @@ pub fn local_zone() -> TimeZone {
 
 /// Reads a time on the command line.
 pub fn time(text: &str) -> Result<Timestamp, &'static str> {
-    let ago = || Timestamp::now().checked_sub(duration(text).ok()?).ok();
+    let ago = || Timestamp::now().checked_sub(terminal::duration::positive(text).ok()?).ok();
     let local = || local_zone().to_timestamp(text.parse::<civil::DateTime>().ok()?).ok();
     let now = (text == "now").then(Timestamp::now);
     now.or_else(|| text.parse().ok())
@@ -193,13 +193,6 @@ pub fn clock(time: Timestamp, zone: &TimeZone) -> String {
     time.to_zoned(zone.clone()).strftime("%Y-%m-%dT%H:%M:%S%.3f").to_string()
 }
 
-/// Users' text can neither steer the terminal nor pass for another line.
-pub fn printable(text: &str) -> String {
-    let is_unsafe =
-        |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    text.chars().map(|c| if is_unsafe(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
-}
-
 fn table(entries: &[Entry], with_diffs: bool, zone: &TimeZone) -> String {
     if entries.is_empty() {
         return String::new();
@@ -226,12 +219,15 @@ fn table(entries: &[Entry], with_diffs: bool, zone: &TimeZone) -> String {
     };
     let header = ["TIME", "NAMESPACE", "OBJECT", "WHAT", "DETAILS"].map(str::to_owned);
     let rows: Vec<[String; 5]> = std::iter::once(header).chain(entries.iter().map(cells)).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let [a, b, c, d] = [0, 1, 2, 3].map(|column| width(column).min(COLUMN_MAX));
+
+    let fits = |[_, namespace, object, ..]: &[String; 5]| namespace.len().max(object.len()) <= COLUMN_MAX;
+    let aligned = terminal::table(rows.iter().filter(|row| fits(row)));
+    let mut aligned = aligned.lines().map(str::to_owned);
+
     let mut out = String::new();
     for (row, entry) in rows.iter().zip(std::iter::once(None).chain(entries.iter().map(Some))) {
-        let [time, namespace, object, what, details] = row;
-        let _ = writeln!(out, "{time:a$}  {namespace:b$}  {object:c$}  {what:d$}  {details}");
+        let line = if fits(row) { aligned.next().unwrap_or_default() } else { terminal::table([row]) };
+        let _ = writeln!(out, "{line}");
         for change in entry.filter(|_| with_diffs).into_iter().flat_map(|entry| &entry.changes) {
             let _ = writeln!(out, "    {}", printable(&change.path));
             for line in change.lines() {
@@ -263,12 +259,12 @@ mod tests {
         let event =
             Entry { action: Action::Event, message: "a\n\x1b[2J".into(), changes: vec![], ..changed.clone() };
         let want = "\
-TIME                     NAMESPACE  OBJECT         WHAT     DETAILS
-1970-01-01T00:00:00.000  shop       configmap/web  changed  by alice as bob (kubectl-edit)
+TIME                      NAMESPACE   OBJECT          WHAT      DETAILS
+1970-01-01T00:00:00.000   shop        configmap/web   changed   by alice as bob (kubectl-edit)
     data.a
       - 1
       + 2
-1970-01-01T00:00:00.000  shop       configmap/web  event    a\\n\\u{1b}[2J
+1970-01-01T00:00:00.000   shop        configmap/web   event     a\\n\\u{1b}[2J
 ";
         let entries = [changed, event];
         assert_eq!(table(&entries, true, &TimeZone::UTC), want);

@@ -27,13 +27,13 @@ mod service;
 mod tests;
 mod writer;
 
+pub use self::client::{Client, Error};
 pub use access::{Caller, Kind};
-pub use client::{Client, Error};
 pub use copying::{COPY_PATH, Peer};
 pub use diff::{FieldChange, between as differences};
 pub use encryption::Encryption;
 pub use entry::{Action, Entry, Page, Past};
-pub use flags::{Flags, duration as parse_duration};
+pub use flags::Flags;
 pub use hint::undo_command;
 pub use log::Limits;
 pub use past::{existed, for_applying};

@@ -67,8 +67,7 @@ pub async fn everything(client: &kube::Client) -> Survey {
 }
 
 async fn get<T: DeserializeOwned>(client: &kube::Client, path: &str) -> Option<T> {
-    let request = http::Request::get(path).body(Vec::new()).ok()?;
-    let outcome = tokio::time::timeout(REQUEST_TIMEOUT, client.request(request)).await.ok()?;
+    let outcome = client::JsonApi::new(client.clone()).with_timeout(REQUEST_TIMEOUT).get_as(path).await;
     outcome.inspect_err(|error| tracing::debug!(%error, path, "failed to read for notifications")).ok()
 }
 

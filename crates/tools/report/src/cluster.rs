@@ -1,19 +1,17 @@
 //! Lists the cluster's nodes, workloads and events.
 
-use std::time::Duration;
-
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Result, anyhow, ensure};
 use base64::prelude::*;
 use client::path::query_value;
+use client::{ApiError, JsonApi};
 use serde_json::Value;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::fields;
 use crate::part::{Content, Part};
 use crate::scrub::Secrets;
 
-const PAGE_SIZE: usize = 250;
 const OBJECTS_MAX: usize = 5000;
 
 const RESOURCES: [(&str, &[&str]); 6] = [
@@ -29,7 +27,7 @@ const RESOURCES: [(&str, &[&str]); 6] = [
 ];
 
 pub(crate) async fn read(config: &Config, secrets: &mut Secrets) -> Vec<Part> {
-    let api = match Api::connect(config).await {
+    let api = match connect(config).await {
         Ok(api) => api,
         Err(error) => return vec![Part { name: "cluster".into(), content: None, error: Some(error) }],
     };
@@ -37,7 +35,7 @@ pub(crate) async fn read(config: &Config, secrets: &mut Secrets) -> Vec<Part> {
     // Secrets are read only to remove their values from logs and messages. Helm's are large, compressed archives.
     let mut parts = Vec::new();
     let listed =
-        api.list("api/v1/secrets", "type!=helm.sh/release.v1", |secret| add_secret(&secret, secrets)).await;
+        list(&api, "api/v1/secrets", "type!=helm.sh/release.v1", |secret| add_secret(&secret, secrets)).await;
     parts.push(Part {
         name: "the search for values of Secrets in the logs".into(),
         content: None,
@@ -62,7 +60,7 @@ fn add_secret(secret: &Value, secrets: &mut Secrets) {
 }
 
 async fn read_resource(
-    api: &Api,
+    api: &JsonApi,
     group: &str,
     resource: &str,
     node: Option<&str>,
@@ -75,7 +73,7 @@ async fn read_resource(
     };
 
     let path = format!("{group}/{resource}");
-    let mut outcome = api.list(&path, "", &mut keep).await;
+    let mut outcome = list(api, &path, "", &mut keep).await;
 
     // An agent may read only its own node and that node's pods.
     let own = match (resource, node) {
@@ -84,9 +82,9 @@ async fn read_resource(
         _ => None,
     };
     if let Some(selector) = own
-        && outcome.as_ref().is_err_and(|error| error.is::<Forbidden>())
+        && outcome.as_ref().is_err_and(|error| error.downcast_ref().and_then(ApiError::code) == Some(403))
     {
-        outcome = api.list(&path, &selector, &mut keep).await;
+        outcome = list(api, &path, &selector, &mut keep).await;
     }
 
     let has_content = outcome.is_ok() || !objects.is_empty();
@@ -94,53 +92,30 @@ async fn read_resource(
     Part { name: format!("cluster/{resource}.json"), content, error: outcome.err() }
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("this machine's credentials do not allow it; run isopod report on a server too")]
-struct Forbidden;
+async fn connect(config: &Config) -> Result<JsonApi> {
+    let kubeconfig = client::kubeconfig::read(&config.kubeconfig).map_err(|error| anyhow!("{error}"))?;
+    let client = client::connect(client::kubeconfig::config(kubeconfig).await?)?;
 
-struct Api {
-    client: kube::Client,
-    timeout: Duration,
-    /// Shared by all requests, so that a server that hangs delays the report only once.
-    deadline: Instant,
+    let api = JsonApi::new(client).with_deadline(Instant::now() + config.timeout);
+    api.get("/version").await?;
+    Ok(api)
 }
 
-impl Api {
-    async fn connect(config: &Config) -> Result<Api> {
-        let kubeconfig = client::kubeconfig::read(&config.kubeconfig).map_err(|error| anyhow!("{error}"))?;
-        let client = client::connect(client::kubeconfig::config(kubeconfig).await?)?;
-
-        let api = Api { client, timeout: config.timeout, deadline: Instant::now() + config.timeout };
-        api.get("/version").await.context("reach the API server")?;
-        Ok(api)
+async fn list(api: &JsonApi, path: &str, selector: &str, mut each: impl FnMut(Value)) -> Result<()> {
+    let mut pages = api.pages(&format!("/{path}?fieldSelector={}", query_value(selector)));
+    let mut count = 0;
+    while let Some(page) = pages.next().await.map_err(with_advice)? {
+        ensure!(count < OBJECTS_MAX, "only the first {count} objects were read");
+        count += page.len();
+        page.into_iter().for_each(&mut each);
     }
+    Ok(())
+}
 
-    async fn get(&self, path: &str) -> Result<Value> {
-        let request = http::Request::get(path).body(Vec::new())?;
-        match timeout_at(self.deadline, self.client.request_text(request)).await {
-            Ok(Ok(text)) => Ok(serde_json::from_str(&text)?),
-            Ok(Err(kube::Error::Api(status))) if status.code == 403 => Err(Forbidden.into()),
-            Ok(Err(kube::Error::Api(status))) => bail!("{}", status.message),
-            Ok(Err(error)) => bail!("{}", anyhow!(error).root_cause()),
-            Err(_) => bail!("no answer within {:?}", self.timeout),
-        }
-    }
-
-    async fn list(&self, path: &str, selector: &str, mut each: impl FnMut(Value)) -> Result<()> {
-        let first_page = format!("/{path}?limit={PAGE_SIZE}&fieldSelector={}", query_value(selector));
-        let mut url = first_page.clone();
-
-        for _ in 0..OBJECTS_MAX / PAGE_SIZE {
-            let mut page = self.get(&url).await?;
-            if let Some(Value::Array(items)) = page.get_mut("items").map(Value::take) {
-                items.into_iter().for_each(&mut each);
-            }
-
-            match page["metadata"]["continue"].as_str() {
-                None | Some("") => return Ok(()),
-                Some(position) => url = format!("{first_page}&continue={}", query_value(position)),
-            }
-        }
-        bail!("only the first {OBJECTS_MAX} objects were read")
+fn with_advice(error: ApiError) -> ApiError {
+    let advice = "this machine's credentials do not allow it; run isopod report on a server too";
+    match error.code() {
+        Some(code @ 403) => ApiError::Refused { code, message: advice.into() },
+        _ => error,
     }
 }

@@ -124,5 +124,5 @@ pub enum Error {
     #[error("{0} does not exist")]
     NotFound(Object),
     #[error("ask the API server: {0}")]
-    Api(Box<kube::Error>),
+    Api(client::ApiError),
 }

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use client::Resource;
 use client::path::{query_value, segment};
+use client::{ApiError, JsonApi, Resource};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::AttachParams;
@@ -18,7 +18,6 @@ use crate::facts::{Facts, PodName, Reply, Request, order};
 use crate::json::{Json, Read};
 
 const AT_ONCE: usize = 16;
-const PAGE: usize = 500;
 const READ_WITHIN: Duration = Duration::from_secs(60);
 /// Longer than the commands that connect wait by themselves.
 const PROBE_WITHIN: Duration = Duration::from_secs(10);
@@ -52,17 +51,18 @@ pub async fn until_known<T>(
 }
 
 async fn send(client: kube::Client, request: Request) -> Result<(Request, Reply), Error> {
+    let api = JsonApi::new(client.clone());
     let is_read = matches!(request, Request::Get(_) | Request::List(..));
     let sending = async {
         match &request {
-            Request::Get(path) => client.request(get(path, "application/json")?).await.map(Reply::Object),
+            Request::Get(path) => api.get(path).await.map(Reply::Object),
             Request::List(resource, namespace, names) => {
-                list(&client, resource, namespace.as_deref(), *names).await
+                list(&api, resource, namespace.as_deref(), *names).await
             }
-            Request::Log(pod, container, previous) => log(&client, pod, container, *previous).await,
+            Request::Log(pod, container, previous) => log(&api, pod, container, *previous).await,
             Request::Exec(pod, container, command) => exec(&client, pod, container, command).await,
             Request::Forward(pod, port, text) => forward(&client, pod, *port, text).await,
-            Request::Kubelet(node) => kubelet(&client, node).await,
+            Request::Kubelet(node) => kubelet(&api, node).await,
             Request::Lookup(host) => Ok(Reply::Lookup(browser::lookup(host).await)),
             Request::Visit(visit) => Ok(Reply::Visit(Box::new(browser::get(visit).await))),
             Request::Proxy(pod, port) => proxy(&client, pod, *port).await,
@@ -71,65 +71,55 @@ async fn send(client: kube::Client, request: Request) -> Result<(Request, Reply)
     let reply = match timeout(if is_read { READ_WITHIN } else { PROBE_WITHIN * 2 }, sending).await {
         Err(_) => Reply::Failed("the API server did not answer in time".into()),
         Ok(Ok(reply)) => reply,
-        Ok(Err(kube::Error::Api(status))) if status.code != 401 => match status.code {
+        Ok(Err(ApiError::Refused { code, message })) if code != 401 => match code {
             403 => Reply::Forbidden,
             404 if is_read => Reply::Missing,
-            _ => Reply::Failed(status.message),
+            _ => Reply::Failed(message),
         },
-        Ok(Err(error)) if is_read => return Err(Error::Api(Box::new(error))),
+        Ok(Err(error)) if is_read => return Err(Error::Api(error)),
         Ok(Err(error)) => Reply::Failed(error.to_string()),
     };
     Ok((request, reply))
 }
 
-fn get(path: &str, accept: &str) -> kube::Result<http::Request<Vec<u8>>> {
-    http::Request::get(path)
-        .header(http::header::ACCEPT, accept)
-        .body(Vec::new())
-        .map_err(kube::Error::HttpError)
-}
-
 async fn list(
-    client: &kube::Client,
+    api: &JsonApi,
     resource: &Resource,
     namespace: Option<&str>,
     names: bool,
-) -> kube::Result<Reply> {
+) -> Result<Reply, ApiError> {
     namespace.map(segment).transpose()?;
-    let (mut objects, mut token) = (vec![], String::new());
-    loop {
-        let path = format!("{}?limit={PAGE}&continue={}", resource.path(namespace), query_value(&token));
-        let mut page: Value =
-            client.request(get(&path, if names { METADATA } else { "application/json" })?).await?;
-        let builtin = apimachinery::resources::find(&resource.group, &resource.version, &resource.plural);
-        let kind =
-            builtin.map_or(page.kind().strip_suffix("List").unwrap_or_default(), |info| info.kind).to_owned();
-        token = page.text("metadata.continue").to_owned();
-        if let Some(Value::Array(items)) = page.get_mut("items").map(Value::take) {
-            for mut item in items.into_iter().filter(Value::is_object) {
-                item["kind"] = kind.as_str().into();
-                item["apiVersion"] = resource.api_version().into();
-                if let Some(metadata) = item["metadata"].as_object_mut() {
-                    metadata.remove("managedFields");
-                }
-                objects.push(item);
+    let api = if names { api.accepting(METADATA) } else { api.clone() };
+    let builtin = apimachinery::resources::find(&resource.group, &resource.version, &resource.plural);
+
+    let mut objects = Vec::new();
+    let mut pages = api.pages(&resource.path(namespace));
+    while let Some(page) = pages.next().await? {
+        for mut item in page {
+            // A list of metadata does not name the objects' own kind.
+            if let Some(builtin) = builtin {
+                item["kind"] = builtin.kind.into();
             }
-        }
-        if token.is_empty() {
-            objects.sort_by(|a, b| order(a).cmp(&order(b)));
-            return Ok(Reply::List(objects));
+            item["apiVersion"] = resource.api_version().into();
+            if let Some(metadata) = item["metadata"].as_object_mut() {
+                metadata.remove("managedFields");
+            }
+            objects.push(item);
         }
     }
+
+    objects.sort_by(|a, b| order(a).cmp(&order(b)));
+    Ok(Reply::List(objects))
 }
 
 fn pod_path((namespace, name): &PodName) -> kube::Result<String> {
     Resource::of::<Pod>().object_path(Some(namespace), name)
 }
 
-async fn log(client: &kube::Client, pod: &PodName, container: &str, previous: bool) -> kube::Result<Reply> {
+async fn log(api: &JsonApi, pod: &PodName, container: &str, previous: bool) -> Result<Reply, ApiError> {
     let query = format!("container={}&previous={previous}&tailLines={LOG_LINES}", query_value(container));
     let path = format!("{}/log?{query}&timestamps=true&limitBytes=262144", pod_path(pod)?);
-    Ok(Reply::Output(true, client.request_text(get(&path, "*/*")?).await?))
+    Ok(Reply::Output(true, api.text(&path).await?))
 }
 
 async fn read(stream: Option<impl AsyncRead + Unpin>) -> String {
@@ -146,7 +136,7 @@ async fn exec(
     pod: &PodName,
     container: &str,
     command: &[String],
-) -> kube::Result<Reply> {
+) -> Result<Reply, ApiError> {
     let pods: kube::Api<Pod> = kube::Api::namespaced(client.clone(), &segment(&pod.0)?);
     let options = AttachParams::default().container(container);
     let mut process = pods.exec(&segment(&pod.1)?, command.to_vec(), &options).await?;
@@ -172,7 +162,7 @@ async fn exec(
 }
 
 /// Sends `text`, if there is any, and returns the beginning of the answer.
-async fn forward(client: &kube::Client, pod: &PodName, port: u16, text: &str) -> kube::Result<Reply> {
+async fn forward(client: &kube::Client, pod: &PodName, port: u16, text: &str) -> Result<Reply, ApiError> {
     let pods: kube::Api<Pod> = kube::Api::namespaced(client.clone(), &segment(&pod.0)?);
     let mut tunnel = pods.portforward(&segment(&pod.1)?, &[port]).await?;
     let (Some(mut stream), Some(error)) = (tunnel.take_stream(port), tunnel.take_error(port)) else {
@@ -202,19 +192,19 @@ async fn forward(client: &kube::Client, pod: &PodName, port: u16, text: &str) ->
 }
 
 /// The output says whether the API server reached the kubelet, and why not.
-async fn kubelet(client: &kube::Client, node: &str) -> kube::Result<Reply> {
-    let request = get(&format!("/api/v1/nodes/{}/proxy/healthz", segment(node)?), "*/*")?;
-    match timeout(PROBE_WITHIN, client.request_text(request)).await {
-        Err(_) => Ok(Reply::TimedOut),
-        Ok(Err(kube::Error::Api(status))) if matches!(status.code, 401 | 503) => {
-            Ok(Reply::Output(false, status.message))
-        }
-        Ok(answer) => Ok(Reply::Output(true, answer?)),
+async fn kubelet(api: &JsonApi, node: &str) -> Result<Reply, ApiError> {
+    let path = format!("/api/v1/nodes/{}/proxy/healthz", segment(node)?);
+    match api.with_timeout(PROBE_WITHIN).text(&path).await {
+        Err(ApiError::TimedOut(_)) => Ok(Reply::TimedOut),
+        Err(ApiError::Refused { code: 401 | 503, message }) => Ok(Reply::Output(false, message)),
+        answer => Ok(Reply::Output(true, answer?)),
     }
 }
 
-async fn proxy(client: &kube::Client, pod: &PodName, port: u16) -> kube::Result<Reply> {
-    let request = get(&format!("{}:{port}/proxy/", pod_path(pod)?), "*/*")?.map(kube::client::Body::from);
+async fn proxy(client: &kube::Client, pod: &PodName, port: u16) -> Result<Reply, ApiError> {
+    let request =
+        http::Request::get(format!("{}:{port}/proxy/", pod_path(pod)?)).header(http::header::ACCEPT, "*/*");
+    let request = request.body(kube::client::Body::empty()).map_err(kube::Error::HttpError)?;
     let Ok(response) = timeout(PROBE_WITHIN, client.send(request)).await else { return Ok(Reply::TimedOut) };
     let response = response?;
     let code = response.status().as_u16();

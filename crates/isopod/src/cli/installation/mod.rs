@@ -89,7 +89,11 @@ impl Installation {
 
     /// Tells the user which cluster is about to be changed.
     pub fn announce(&self) {
-        eprintln!("cluster: {self}");
+        eprintln!("Cluster: {}", self.name_for_plan());
+    }
+
+    /// The name to show above a plan. Warns if sudo has changed which cluster that is.
+    pub fn name_for_plan(&self) -> String {
         if let Some(own) = self.choice_before_sudo() {
             eprintln!(
                 "isopod: warning: sudo does not follow your context {} at {}. For that cluster, omit sudo or pass \
@@ -99,6 +103,7 @@ impl Installation {
                 own.files()
             );
         }
+        self.name()
     }
 
     /// The current context of the user who ran sudo, if that is another cluster and the user has not chosen this one.

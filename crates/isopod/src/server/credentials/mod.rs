@@ -46,6 +46,10 @@ pub enum Request {
         name: String,
     },
     Secrets(secrets_encryption::Command),
+    /// As `Secrets(Status)`, in JSON.
+    SecretsState,
+    /// Fails if the server would refuse a change of keys, and changes nothing.
+    Check(Box<Request>),
 }
 
 impl Request {
@@ -83,6 +87,24 @@ impl Operator {
             Request::ListUsers => users::list(self),
             Request::RevokeUser { name } => users::revoke(self, name).await,
             Request::Secrets(command) => self.running()?.secrets.perform(&self.keyring, *command).await,
+            Request::SecretsState => Ok(self.running()?.secrets.state().await?.to_string()),
+            Request::Check(request) => self.check(request).await.map(|()| String::new()),
+        }
+    }
+
+    async fn check(&self, request: &Request) -> Result<()> {
+        match request {
+            Request::Rotate { keys } => rotation::begin(self, keys).await.map(drop),
+            Request::Revoke { keys, force } => {
+                let change = rotation::begin(self, keys).await?;
+                rotation::earlier_keys(self, &change, keys, *force).await.map(drop)
+            }
+            Request::RotateToken { new } => {
+                new.as_deref().map(membership::token::chosen_password).transpose()?;
+                self.running().map(drop)
+            }
+            Request::Secrets(_) => self.running()?.secrets.begin(&self.keyring).await.map(drop),
+            _ => anyhow::bail!("this request cannot be checked in advance"),
         }
     }
 

@@ -31,7 +31,26 @@ pub async fn rotate(operator: &Operator, keys: &[Key]) -> Result<String> {
 }
 
 pub async fn revoke(operator: &Operator, keys: &[Key], force: bool) -> Result<String> {
-    let (mut change, mut lines) = (begin(operator, keys).await?, Vec::new());
+    let mut change = begin(operator, keys).await?;
+    let (dropped, mut lines) = earlier_keys(operator, &change, keys, force).await?;
+    if !dropped.is_empty() {
+        change.publish(dropped).await?;
+    }
+    // The rotation of the others revokes them.
+    for key in keys.iter().filter(|key| !matches!(key, Key::Ca | Key::ServiceAccount)) {
+        lines.push(rotate_one(&mut change, *key).await?.to_owned());
+    }
+    Ok(operator.conclude(&change, lines))
+}
+
+/// The changes that end the trust in earlier keys, and what to tell the user afterwards.
+pub async fn earlier_keys(
+    operator: &Operator,
+    change: &Change<'_>,
+    keys: &[Key],
+    force: bool,
+) -> Result<(Changes, Vec<String>)> {
+    let mut lines = Vec::new();
     let mut dropped = Changes::new();
     if keys.contains(&Key::Ca) {
         let changes = Authority::Cluster.drop_others(&change.files()?)?;
@@ -39,7 +58,7 @@ pub async fn revoke(operator: &Operator, keys: &[Key], force: bool) -> Result<St
             "no earlier CA is trusted. To replace the present one: isopod certificates rotate --ca",
         )?);
         if !force {
-            check_nodes(operator, &change).await?;
+            check_nodes(operator, change).await?;
         }
         lines.push(
             "revoked the earlier CAs and their certificates. Join tokens are not revoked: use isopod token \
@@ -60,17 +79,10 @@ pub async fn revoke(operator: &Operator, keys: &[Key], force: bool) -> Result<St
                 .to_owned(),
         );
     }
-    if !dropped.is_empty() {
-        change.publish(dropped).await?;
-    }
-    // The rotation of the others revokes them.
-    for key in keys.iter().filter(|key| !matches!(key, Key::Ca | Key::ServiceAccount)) {
-        lines.push(rotate_one(&mut change, *key).await?.to_owned());
-    }
-    Ok(operator.conclude(&change, lines))
+    Ok((dropped, lines))
 }
 
-async fn begin<'a>(operator: &'a Operator, keys: &[Key]) -> Result<Change<'a>> {
+pub async fn begin<'a>(operator: &'a Operator, keys: &[Key]) -> Result<Change<'a>> {
     let pki = Pki::open(&operator.data_dir.join("pki"))?;
     let of_store = keys.contains(&Key::StoreCa);
     ensure!(

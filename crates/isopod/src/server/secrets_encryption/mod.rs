@@ -31,19 +31,22 @@ const TRY_AGAIN_AFTER: Duration = Duration::from_millis(200);
 const OWN_CONFIGURATION: &str =
     "secrets are encrypted as --encryption-provider-config says, whose keys Isopod does not manage";
 
-#[derive(Clone, Copy, Debug, clap::Subcommand, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Command {
-    /// Show the key, and how many secrets are encrypted with it
     Status,
-    /// Encrypt all secrets, on all servers
     Enable,
-    /// Encrypt all secrets with a new key, and forget the old one
     RotateKeys,
 }
 
 fn read_keys(data_dir: &Path) -> Result<Keys> {
     let path = data_dir.join("pki").join(FILE);
     Keys::parse(files::read(&path)?.as_deref()).with_context(|| format!("read {}", path.display()))
+}
+
+/// Whether a rotation has finished, and no other has begun.
+pub fn has_settled_key(data_dir: &Path) -> Result<bool> {
+    let keys = read_keys(data_dir)?;
+    Ok(keys.active().is_some() && !keys.is_rotating())
 }
 
 /// The API server's configuration, unless the user has one. Without a key it stores secrets as they are.
@@ -122,8 +125,7 @@ impl Secrets {
     }
 
     fn is_enabled(&self) -> Result<bool> {
-        let keys = read_keys(&self.data_dir)?;
-        Ok(self.is_managed && keys.active().is_some() && !keys.is_rotating())
+        Ok(self.is_managed && has_settled_key(&self.data_dir)?)
     }
 
     /// Honours `--secrets-encryption`. A rotation that was interrupted needs all servers, so it must not keep one from
@@ -141,11 +143,17 @@ impl Secrets {
         Ok(())
     }
 
-    async fn rotate(&self, keyring: &Keyring) -> Result<String> {
+    /// Fails unless a rotation can begin.
+    pub async fn begin<'a>(&self, keyring: &'a Keyring) -> Result<Change<'a>> {
         ensure!(self.is_managed, OWN_CONFIGURATION);
+        let change = keyring.begin(Wait::All).await?;
+        all_readable(self.store()?.census(SECRETS).await?)?;
+        Ok(change)
+    }
+
+    async fn rotate(&self, keyring: &Keyring) -> Result<String> {
+        let mut change = self.begin(keyring).await?;
         let store = self.store()?;
-        let mut change = keyring.begin(Wait::All).await?;
-        all_readable(store.census(SECRETS).await?)?;
         let key = Key::generate();
         step(&mut change, |keys| {
             keys.add(&key);
@@ -174,6 +182,18 @@ impl Secrets {
             }
         };
         Ok(format!("encrypted {} secrets with the key {}. {left}", census.current, key.name))
+    }
+
+    /// The status for programs.
+    pub async fn state(&self) -> Result<serde_json::Value> {
+        let keys = read_keys(&self.data_dir)?;
+        let census = self.store()?.census(SECRETS).await?;
+        Ok(serde_json::json!({
+            "managed": self.is_managed,
+            "key": keys.active().map(|key| &key.name),
+            "rotating": keys.is_rotating(),
+            "secrets": census,
+        }))
     }
 
     /// One line.

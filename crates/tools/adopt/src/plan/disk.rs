@@ -79,9 +79,9 @@ impl Plan<'_> {
         if copied > 0 {
             need(&volumes_dir, copied);
             self.settings.notes.push(format!(
-                "{} MB of volumes are copied to another file system while the pods are stopped. To avoid that, make {} \
+                "{} of volumes are copied to another file system while the pods are stopped. To avoid that, make {} \
                  a link to a new directory on their present one",
-                megabytes(copied),
+                terminal::size(copied),
                 volumes_dir.display()
             ));
         }
@@ -96,10 +96,10 @@ impl Plan<'_> {
         let needed = bytes + disk.blocks() * disk.fragment_size() / 100 * RESERVE_PERCENT;
         if free < needed {
             let why = format!(
-                "{} has {} MB free, and needs about {} MB",
+                "{} has {} free, and needs about {}",
                 mount.display(),
-                megabytes(free),
-                megabytes(needed)
+                terminal::size(free),
+                terminal::size(needed)
             );
             self.settings.refuse("disk-space", why);
         }
@@ -110,10 +110,6 @@ impl Plan<'_> {
 /// Follows links. `path` need not exist yet.
 fn is_inside(path: &Path, directory: &Path) -> bool {
     directory.canonicalize().is_ok_and(|directory| files::nearest(path).starts_with(directory))
-}
-
-fn megabytes(bytes: u64) -> u64 {
-    bytes.div_ceil(1_000_000)
 }
 
 /// The space that a tree takes. Its files may come and go meanwhile.

@@ -44,7 +44,7 @@ impl Plan<'_> {
         }
     }
 
-    pub fn print(&self) {
+    pub fn proposal(&self) -> Proposal {
         let flags =
             self.settings.flags.iter().filter(|(_, values)| !values.is_empty()).map(|(name, values)| {
                 let is_secret =
@@ -54,17 +54,60 @@ impl Plan<'_> {
             });
         let steps = self.steps.iter().filter_map(|step| step.describe(&self.facts));
 
-        for (heading, lines) in [
-            ("Found", &self.summary),
-            ("Isopod's settings", &flags.collect()),
-            ("Steps", &steps.collect()),
+        Proposal {
+            found: self.summary.clone(),
+            settings: flags.collect(),
+            steps: steps.collect(),
+            changes: self.changes.clone(),
+            notes: self.settings.notes.clone(),
+            refusals: self.settings.refusals.clone(),
+        }
+    }
+}
+
+/// A plan as the user sees it, without its secrets.
+#[derive(serde::Serialize)]
+pub struct Proposal {
+    found: Vec<String>,
+    settings: Vec<String>,
+    steps: Vec<String>,
+    changes: Vec<String>,
+    notes: Vec<String>,
+    refusals: Vec<String>,
+}
+
+impl terminal::Plan for Proposal {
+    fn lines(&self) -> Vec<String> {
+        let mut text = String::new();
+        for (heading, items) in [
+            ("Found", &self.found),
+            ("Isopod's settings", &self.settings),
+            ("Steps", &self.steps),
             ("Changes in Isopod's copy of the objects", &self.changes),
-            ("Notes", &self.settings.notes),
-            ("Cannot be taken over", &self.settings.refusals),
+            ("Notes", &self.notes),
+            ("Cannot be taken over", &self.refusals),
         ] {
-            if !lines.is_empty() {
-                self.host.print(&format!("{heading}:\n  - {}\n", lines.join("\n  - ")));
+            if !items.is_empty() {
+                text += &format!("{heading}:\n  - {}\n\n", items.join("\n  - "));
             }
         }
+
+        if self.refusals.is_empty() {
+            text += "The cluster can be adopted.";
+        }
+        text.lines().map(str::to_owned).collect()
+    }
+
+    fn question(&self) -> String {
+        "Every container on this machine restarts once. Take the cluster over?".into()
+    }
+
+    fn refusal(&self) -> Option<String> {
+        (!self.refusals.is_empty())
+            .then(|| "the cluster cannot be adopted as it is. Nothing was changed".into())
+    }
+
+    fn without_terminal(&self) -> terminal::WithoutTerminal {
+        terminal::WithoutTerminal::ReadAnswer
     }
 }

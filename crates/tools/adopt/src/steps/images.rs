@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use kubelet::cri::Cri;
 use kubelet::cri::api::Image;
+use terminal::print_line;
 
 use super::context::Context;
 use super::moving;
@@ -46,9 +47,7 @@ pub async fn export(context: &Context<'_>, may_lose: bool) -> Result<()> {
                 may_lose || !is_used,
                 "the image {name} is in use and cannot be copied: {error:#}. If a registry has it, pass --ignore images"
             );
-            context
-                .host
-                .print(&format!("  {name} is left behind, and will be pulled when needed: {error:#}"));
+            print_line!("  {name} is left behind, and will be pulled when needed: {error:#}");
         }
     }
 
@@ -101,6 +100,6 @@ pub async fn remove_imported(context: &Context<'_>) -> Result<()> {
     if present.is_ok_and(|images| exported.lines().all(|id| images.iter().any(|image| image.id == id))) {
         return remove_archives(context);
     }
-    context.host.print(&format!("  not all images are imported yet, so {} is kept", archive.display()));
+    print_line!("  not all images are imported yet, so {} is kept", archive.display());
     Ok(())
 }

@@ -9,6 +9,7 @@ use kube::api::{Patch, PatchParams};
 use membership::discovery;
 use membership::join_token::Token;
 use serde_json::json;
+use terminal::print_line;
 
 use super::context::{Context, Facts, POLL_INTERVAL, REQUEST_TIMEOUT, connect};
 use crate::config::Join;
@@ -39,7 +40,7 @@ pub fn instructions(context: &Context<'_>, for_servers: bool, token: &str) -> Op
 
 /// Old servers that kept their quorum would go on as a second cluster, with the same volumes and addresses.
 pub async fn await_other_servers(context: &Context<'_>, token: &str) {
-    context.host.print(&instructions(context, true, token).unwrap_or_default());
+    print_line!("{}", instructions(context, true, token).unwrap_or_default());
 
     let accepts_unreachable = context.config.ignored.iter().any(|name| name == UNREACHABLE);
     let servers: Vec<_> = context.facts.others.iter().filter(|machine| machine.is_server).collect();
@@ -50,7 +51,7 @@ pub async fn await_other_servers(context: &Context<'_>, token: &str) {
         for (server, reported) in servers.iter().zip(&mut reported) {
             let state = probe(&server.addresses, context.facts.api_address.port()).await;
             if std::mem::replace(reported, state) != state {
-                context.host.print(&format!("  {} {}", server.name, state.describe()));
+                print_line!("  {} {}", server.name, state.describe());
             }
         }
 

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use context::Context;
 use serde::{Deserialize, Serialize};
+use terminal::print_line;
 
 use crate::files;
 use crate::journal::Executor;
@@ -99,7 +100,7 @@ impl Step {
 impl Executor<Step> for Context<'_> {
     async fn run(&self, step: &Step) -> Result<Vec<Step>> {
         if let Some(text) = step.describe(&self.facts) {
-            self.host.print(&format!("* {text}"));
+            print_line!("* {text}");
         }
 
         match step {

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::Value;
+use terminal::print_line;
 use why::Object;
 
 use super::context::{Context, Facts, POLL_INTERVAL, connect, list};
@@ -19,7 +20,7 @@ const EXPLAINED_MAX: usize = 5;
 const STABLE_POLLS: u32 = 4;
 
 pub async fn wait(context: &Context<'_>, since: Timestamp) -> Result<()> {
-    let Context { config, facts, host } = context;
+    let Context { config, facts, .. } = context;
     let kubeconfig = match facts.old.server {
         Some(_) => config.kubeconfig.clone(),
         None => config.data_dir.join("pki/node.kubeconfig"),
@@ -35,7 +36,7 @@ pub async fn wait(context: &Context<'_>, since: Timestamp) -> Result<()> {
             STABLE_POLLS => return Ok(()),
             0 if Instant::now() > deadline => break missing,
             0 if reported.elapsed() > REPORT_INTERVAL => {
-                host.print(&format!("  waiting for {}", describe(&missing)));
+                print_line!("  waiting for {}", describe(&missing));
                 reported = Instant::now();
             }
             _ => {}
@@ -46,8 +47,8 @@ pub async fn wait(context: &Context<'_>, since: Timestamp) -> Result<()> {
     for object in missing.iter().flatten().take(EXPLAINED_MAX) {
         let question = why::Question::Object(object.clone());
         match why::ask(&connect(&kubeconfig, None).await?, &question, why::Options { probe: false }).await {
-            Ok(answer) => host.print(&format!("\n{answer}")),
-            Err(error) => host.print(&format!("\nno explanation for {object}: {error}")),
+            Ok(answer) => print_line!("\n{answer}"),
+            Err(error) => print_line!("\nno explanation for {object}: {error}"),
         }
     }
     bail!("not ready after {} s: {}", config.timeout.as_secs(), describe(&missing))

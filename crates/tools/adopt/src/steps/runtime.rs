@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use kubelet::cri::{self, Cri};
 use kubelet::runtime::drain::{Progress, drain_containers};
+use terminal::print_line;
 
 use super::context::{Context, POLL_INTERVAL, is_listening};
 use crate::old::{CONTROL_PLANE, Installation, Kind};
@@ -149,8 +150,8 @@ async fn drain(context: &Context<'_>, cri: &Cri, chosen: impl Fn(&str) -> bool) 
 
     let report = |progress| match progress {
         Progress::Stopping { pods, seconds } => tracing::debug!(pods, seconds, "stopping pods"),
-        Progress::Stopped { pod } => context.host.print(&format!("  stopped {pod}")),
-        Progress::Failed { pod, why } => context.host.print(&format!("  pod {pod}: {why}")),
+        Progress::Stopped { pod } => print_line!("  stopped {pod}"),
+        Progress::Failed { pod, why } => print_line!("  pod {pod}: {why}"),
     };
     drain_containers(cri.clone(), containers, &chosen, report).await?;
 

@@ -6,6 +6,7 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use terminal::print_line;
 
 use super::context::{Context, POLL_INTERVAL, is_listening};
 use super::machines;
@@ -31,7 +32,7 @@ pub async fn start_old(context: &Context<'_>, was_enabled: bool, was_active: boo
     }
 
     // The start of a worker, or of one of several servers, completes only when the others are back.
-    context.host.print(&format!("* start {unit}"));
+    print_line!("* start {unit}");
     systemctl(&["start", "--no-block", unit]).await?;
     if facts.join.is_some() || facts.others.iter().any(|machine| machine.is_server) {
         return Ok(());
@@ -62,7 +63,7 @@ pub async fn start_isopod(context: &Context<'_>) -> Result<()> {
         Ok(_) => Ok(()),
         // It may still be importing images. The workloads decide.
         Err(error) if context.host.is_running() => {
-            context.host.print(&format!("  {error:#}"));
+            print_line!("  {error:#}");
             Ok(())
         }
         Err(error) => Err(error),
@@ -89,7 +90,7 @@ async fn start_agent(context: &Context<'_>) -> Result<()> {
 }
 
 pub async fn stop_isopod(context: &Context<'_>) -> Result<()> {
-    context.host.print("* stop Isopod and its pods");
+    print_line!("* stop Isopod and its pods");
     program::output(program::command(std::env::current_exe()?).arg("down")).await?;
 
     let kubelet_dir = context.config.data_dir.join("kubelet");

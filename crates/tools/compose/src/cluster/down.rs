@@ -1,8 +1,10 @@
 //! Removes a project's objects. The namespace stays: it has the settings and certificates, and perhaps a user's objects.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use api::value::Read;
+use serde::{Serialize, Serializer};
 use serde_json::Value;
+use terminal::{Consent, print_line};
 
 use super::namespace::{ACCESSORIES, CLAIM, Namespace, WORKLOADS};
 use crate::names::{
@@ -41,15 +43,105 @@ impl Scope {
     }
 }
 
-pub async fn run(namespace: &Namespace, scope: &Scope, print: &dyn Fn(&str)) -> Result<()> {
-    let workloads = namespace.list(&WORKLOADS).await?;
-    let (mut remaining, orphans): (Vec<Value>, Vec<Value>) =
-        workloads.into_iter().partition(|workload| scope.has_service(name_of(workload)));
-    for orphan in &orphans {
-        print(&format!("keeping {}, which the file does not name. --remove-orphans removes it", id(orphan)));
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Removal {
+    project: String,
+    #[serde(serialize_with = "ids")]
+    workloads: Vec<Value>,
+    /// Pods, Services, Secrets and the like.
+    #[serde(serialize_with = "ids")]
+    accessories: Vec<Value>,
+    #[serde(serialize_with = "ids")]
+    claims: Vec<Value>,
+    #[serde(serialize_with = "ids")]
+    kept_workloads: Vec<Value>,
+    #[serde(serialize_with = "ids")]
+    kept_claims: Vec<Value>,
+}
+
+fn ids<S: Serializer>(objects: &[Value], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(objects.iter().map(id))
+}
+
+impl Removal {
+    fn new(project: &str, scope: &Scope, mut objects: Vec<Value>) -> Removal {
+        let (workloads, kept_workloads): (Vec<Value>, Vec<Value>) = objects
+            .extract_if(.., |object| WORKLOADS.contains(&object.text("kind")))
+            .partition(|workload| scope.has_service(name_of(workload)));
+        let (claims, kept_claims) = objects
+            .extract_if(.., |object| object["kind"] == CLAIM)
+            .partition(|claim| scope.has_claim(claim, &kept_workloads));
+
+        objects.retain(|object| kept_workloads.is_empty() || scope.has_service(label(object, SERVICE_LABEL)));
+        Removal {
+            project: project.into(),
+            workloads,
+            accessories: objects,
+            claims,
+            kept_workloads,
+            kept_claims,
+        }
     }
 
+    fn removed(&self) -> impl Iterator<Item = &Value> {
+        self.workloads.iter().chain(&self.accessories).chain(&self.claims)
+    }
+}
+
+impl terminal::Plan for Removal {
+    fn lines(&self) -> Vec<String> {
+        let mut lines = vec![format!("Project: {}", self.project)];
+        lines.extend(self.workloads.iter().map(|workload| format!("  - Stop and remove {}.", id(workload))));
+        if !self.accessories.is_empty() {
+            let objects = terminal::count(self.accessories.len(), "other object");
+            lines.push(format!("  - Remove {objects}, such as Services and Secrets."));
+        }
+        lines.extend(
+            self.claims
+                .iter()
+                .map(|claim| format!("  - Delete the volume {} with its files.", name_of(claim))),
+        );
+        lines
+    }
+
+    fn is_empty(&self) -> bool {
+        self.removed().next().is_none()
+    }
+}
+
+pub async fn run(namespace: &Namespace, scope: &Scope, cluster: &str, consent: Consent) -> Result<()> {
+    let kinds = [&WORKLOADS[..], &["Pod", CLAIM], &ACCESSORIES].concat();
+    let survey = async || {
+        let objects = if namespace.settings().await?.is_some() {
+            namespace.list(&kinds).await?
+        } else {
+            terminal::note!("note: there is no project {}", namespace.name);
+            Vec::new()
+        };
+        anyhow::Ok(Removal::new(&namespace.name, scope, objects))
+    };
+
+    let plan = survey().await?;
+    let check = async |_: &()| {
+        let left: Vec<String> = survey().await?.removed().map(id).collect();
+        ensure!(left.is_empty(), "these were created meanwhile: {}", left.join(", "));
+        Ok(())
+    };
+    consent.carry_out(cluster, &plan, async || remove(namespace, &plan).await, check).await?;
+
+    if !consent.is_json() {
+        for orphan in &plan.kept_workloads {
+            print_line!("keeping {}, which the file does not name. --remove-orphans removes it", id(orphan));
+        }
+        plan.kept_claims.iter().for_each(|claim| print_line!("keeping the volume {}", name_of(claim)));
+    }
+    Ok(())
+}
+
+async fn remove(namespace: &Namespace, plan: &Removal) -> Result<()> {
     // An application stops before the database that it writes to.
+    let mut remaining = plan.workloads.clone();
     while !remaining.is_empty() {
         let needed: Vec<String> = remaining
             .iter()
@@ -62,25 +154,18 @@ pub async fn run(namespace: &Namespace, scope: &Scope, print: &dyn Fn(&str)) -> 
         if next.is_empty() {
             next.append(&mut remaining);
         }
-        next.iter().for_each(|workload| print(&format!("removing {}", id(workload))));
+        next.iter().for_each(|workload| print_line!("removing {}", id(workload)));
         namespace.delete(&next).await?;
     }
 
-    for kinds in [&["Pod"][..], &ACCESSORIES] {
-        let mut objects = namespace.list(kinds).await?;
-        objects.retain(|object| orphans.is_empty() || scope.has_service(label(object, SERVICE_LABEL)));
-        namespace.delete(&objects).await?;
-    }
+    // A pod needs its network policy and its Services until it has stopped.
+    let (pods, others): (Vec<Value>, Vec<Value>) =
+        plan.accessories.iter().cloned().partition(|object| object["kind"] == "Pod");
+    namespace.delete(&pods).await?;
+    namespace.delete(&others).await?;
 
-    for claim in namespace.list(&[CLAIM]).await? {
-        if scope.has_claim(&claim, &orphans) {
-            print(&format!("removing the volume {}", name_of(&claim)));
-            namespace.delete(&[claim]).await?;
-        } else {
-            print(&format!("keeping the volume {}", name_of(&claim)));
-        }
-    }
-    Ok(())
+    plan.claims.iter().for_each(|claim| print_line!("removing the volume {}", name_of(claim)));
+    namespace.delete(&plan.claims).await
 }
 
 #[cfg(test)]
@@ -88,6 +173,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_plan_names_objects_without_their_secrets() {
+        let objects = ["Job", "Secret", CLAIM]
+            .map(|kind| json!({"kind": kind, "metadata": {"name": "db"}, "data": "hunter2"}));
+        let scope = Scope { file: None, with_orphans: false, with_volumes: false };
+
+        let expected = json!({"project": "shop", "workloads": ["job/db"], "accessories": ["secret/db"], "claims": [],
+            "keptWorkloads": [], "keptClaims": ["persistentvolumeclaim/db"]});
+        assert_eq!(json!(Removal::new("shop", &scope, objects.into())), expected);
+    }
 
     #[test]
     fn only_what_the_file_names_is_removed() {

@@ -70,7 +70,7 @@ impl Exec {
             .stdin(true)
             .tty(has_terminal)
             .stderr(!has_terminal);
-        let api = kube::Api::<Pod>::namespaced(namespace.kube.clone(), &namespace.name);
+        let api = kube::Api::<Pod>::namespaced(namespace.api.kube().clone(), &namespace.name);
         let mut process = api.exec(name_of(pod), command.to_vec(), &options).await?;
         let status = process.take_status().context("the command has no status")?;
 

@@ -32,7 +32,7 @@ pub struct Logs {
 }
 
 impl Logs {
-    pub async fn run(&self, namespace: &Namespace, print: &dyn Fn(&str)) -> Result<()> {
+    pub async fn run(&self, namespace: &Namespace) -> Result<()> {
         let mut pods = namespace.pods(&self.services).await?;
         let chosen: BTreeSet<String> = pods.iter().map(|pod| label(pod, SERVICE_LABEL).to_owned()).collect();
         // A container without an ID has not run yet.
@@ -43,24 +43,25 @@ impl Logs {
             pods.retain(|pod| seen.insert(container_status(pod).text("containerID").to_owned()));
             if !self.follow {
                 for pod in pods {
-                    self.copy(namespace, pod, print).await?;
+                    self.copy(namespace, pod).await?;
                 }
                 return Ok(());
             }
 
-            streams.extend(pods.into_iter().map(|pod| self.copy(namespace, pod, print)));
+            streams.extend(pods.into_iter().map(|pod| self.copy(namespace, pod)));
             let next_look = tokio::time::Instant::now() + 4 * POLL_INTERVAL;
             while let Ok(Some(outcome)) = tokio::time::timeout_at(next_look, streams.next()).await {
                 outcome.unwrap_or_else(|error| {
                     eprintln!("isopod: failed to follow a container's log: {error:#}")
                 });
             }
+            terminal::check_written()?;
             tokio::time::sleep_until(next_look).await;
             pods = namespace.pods(&[]).await?;
         }
     }
 
-    async fn copy(&self, namespace: &Namespace, pod: Value, print: &dyn Fn(&str)) -> Result<()> {
+    async fn copy(&self, namespace: &Namespace, pod: Value) -> Result<()> {
         let service = annotation(&pod, SERVICE_LABEL);
         let options = LogParams {
             container: Some(label(&pod, SERVICE_LABEL).to_owned()),
@@ -69,13 +70,13 @@ impl Logs {
             timestamps: self.timestamps,
             ..LogParams::default()
         };
-        let pods = kube::Api::<Pod>::namespaced(namespace.kube.clone(), &namespace.name);
+        let pods = kube::Api::<Pod>::namespaced(namespace.api.kube().clone(), &namespace.name);
         let stream = pods.log_stream(name_of(&pod), &options).await;
         let mut stream = Box::pin(stream.with_context(|| format!("read the log of {service}"))?);
 
         let mut line = Vec::new();
         while stream.read_until(b'\n', &mut line).await? > 0 {
-            print(&format!("{service} | {}", String::from_utf8_lossy(&line).trim_end_matches('\n')));
+            terminal::print_line!("{service} | {}", String::from_utf8_lossy(&line).trim_end_matches('\n'));
             line.clear();
         }
         Ok(())

@@ -5,8 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use api::value::{Read, Write};
 use base64::prelude::*;
-use client::Resource;
-use http::Method;
+use client::{JsonApi, Resource};
 use serde_json::{Value, json};
 
 use crate::model::{Settings, scalar};
@@ -21,7 +20,7 @@ pub const CLAIM: &str = "PersistentVolumeClaim";
 const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub struct Namespace {
-    pub kube: kube::Client,
+    pub api: JsonApi,
     pub name: String,
     project: String,
 }
@@ -39,27 +38,13 @@ fn resource(kind: &str) -> Resource {
     Resource::new(group, "v1", plural)
 }
 
-fn unless_absent(answer: Result<Value>) -> Result<Option<Value>> {
-    match answer {
-        Err(error) if error.downcast_ref::<Refused>().is_some_and(|refused| refused.code == 404) => Ok(None),
-        answer => answer.map(Some),
-    }
-}
-
-#[derive(Debug, thiserror::Error)]
-#[error("{message}")]
-struct Refused {
-    code: u16,
-    message: String,
-}
-
 impl Namespace {
     pub fn new(kube: kube::Client, project: &str) -> Namespace {
-        Namespace { kube, name: object_name(project), project: project.to_owned() }
+        Namespace { api: JsonApi::new(kube), name: object_name(project), project: project.to_owned() }
     }
 
     pub fn other(&self, name: &str) -> Namespace {
-        Namespace::new(self.kube.clone(), name)
+        Namespace::new(self.api.kube().clone(), name)
     }
 
     pub fn owns(&self, object: &Value) -> bool {
@@ -98,29 +83,13 @@ impl Namespace {
         self.path(object.text("kind"), name_of(object))
     }
 
-    async fn request(&self, method: Method, path: &str, format: &str, body: Option<&Value>) -> Result<Value> {
-        let request = http::Request::builder().method(method).uri(path);
-        let request = request.header(http::header::CONTENT_TYPE, format!("application/{format}"));
-        let request = request.body(body.map(Value::to_string).unwrap_or_default().into_bytes())?;
-        self.kube.request(request).await.map_err(|error| match error {
-            kube::Error::Api(status) => Refused { code: status.code, message: status.message }.into(),
-            error => error.into(),
-        })
-    }
-
     pub async fn get(&self, kind: &str, name: &str) -> Result<Option<Value>> {
-        unless_absent(self.request(Method::GET, &self.path(kind, name)?, "json", None).await)
+        Ok(self.api.find(&self.path(kind, name)?).await?)
     }
 
     /// The object of the same kind and name, as it is now.
     pub async fn live(&self, object: &Value) -> Result<Option<Value>> {
         self.get(object.text("kind"), name_of(object)).await
-    }
-
-    async fn items(&self, kind: &str, path: &str) -> Result<Vec<Value>> {
-        let mut items = self.request(Method::GET, path, "json", None).await?.list("items").to_vec();
-        items.iter_mut().for_each(|item| item["kind"] = json!(kind));
-        Ok(items)
     }
 
     /// The project's objects of these kinds.
@@ -129,20 +98,20 @@ impl Namespace {
         let mut objects = Vec::new();
         for kind in kinds {
             let path = format!("{}?labelSelector={selector}", resource(kind).path(Some(&self.name)));
-            objects.extend(self.items(kind, &path).await?);
+            objects.extend(self.api.list(&path).await?);
         }
         Ok(objects)
     }
 
     pub async fn list_everywhere(&self, kind: &str) -> Result<Vec<Value>> {
-        self.items(kind, &resource(kind).path(None)).await
+        Ok(self.api.list(&resource(kind).path(None)).await?)
     }
 
     pub async fn events(&self, object: &Value) -> Result<Vec<Value>> {
         let selector =
             client::path::query_value(&format!("involvedObject.uid={}", object.text("metadata.uid")));
-        self.items("Event", &format!("{}?fieldSelector={selector}", resource("Event").path(Some(&self.name))))
-            .await
+        let path = format!("{}?fieldSelector={selector}", resource("Event").path(Some(&self.name)));
+        Ok(self.api.list(&path).await?)
     }
 
     /// The pods of these services, or of all, oldest first.
@@ -171,7 +140,7 @@ impl Namespace {
         }
 
         let path = format!("{}?fieldManager=isopod-compose&force=true", self.path_of(object)?);
-        let applied = self.request(Method::PATCH, &path, "apply-patch+yaml", Some(&body)).await;
+        let applied = self.api.apply(&path, &body).await;
         applied.with_context(|| format!("apply {}", id(object)))
     }
 
@@ -186,13 +155,13 @@ impl Namespace {
             "{}?dryRun=All&fieldValidation=Strict",
             resource(object.text("kind")).path(Some(&self.name))
         );
-        self.request(Method::POST, &path, "json", Some(&body)).await.map(drop)
+        self.api.post(&path, &body).await?;
+        Ok(())
     }
 
     pub async fn patch_metadata(&self, object: &Value, metadata: Value) -> Result<()> {
         let patch = json!({"metadata": metadata});
-        let patched =
-            self.request(Method::PATCH, &self.path_of(object)?, "merge-patch+json", Some(&patch)).await;
+        let patched = self.api.merge_patch(&self.path_of(object)?, &patch).await;
         patched.map(drop).with_context(|| format!("update {}", id(object)))
     }
 
@@ -203,12 +172,12 @@ impl Namespace {
             let policy = if WORKLOADS.contains(&object.text("kind")) { "Foreground" } else { "Background" };
             let options =
                 json!({"propagationPolicy": policy, "preconditions": {"uid": object.text("metadata.uid")}});
-            let answer = self.request(Method::DELETE, &self.path_of(object)?, "json", Some(&options)).await;
+            let answer = self.api.delete(&self.path_of(object)?, Some(&options)).await;
             // A conflict means that another object has taken the name.
             if let Err(error) = answer
-                && !error.downcast_ref::<Refused>().is_some_and(|refused| matches!(refused.code, 404 | 409))
+                && error.code() != Some(409)
             {
-                return Err(error.context(format!("delete {}", id(object))));
+                return Err(error).context(format!("delete {}", id(object)));
             }
         }
 
@@ -236,7 +205,7 @@ impl Namespace {
     /// The answer of `isopod why`.
     pub async fn explain(&self, object: &Value) -> String {
         let subject = why::Object::new(object.text("kind"), Some(&self.name), name_of(object));
-        match why::ask(&self.kube, &why::Question::Object(subject), why::Options { probe: true }).await {
+        match why::ask(self.api.kube(), &why::Question::Object(subject), why::Options { probe: true }).await {
             Ok(answer) => answer.to_string(),
             Err(error) => format!("failed to examine {}: {error}", id(object)),
         }

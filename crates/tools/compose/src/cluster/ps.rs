@@ -9,28 +9,54 @@ use super::preflight::host_ports;
 use super::state::container_status;
 use crate::names::{SERVICE_LABEL, annotation, label, name_of};
 
-pub async fn table(namespace: &Namespace) -> Result<String> {
+#[derive(PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
+pub struct Container {
+    service: String,
+    pod: Option<String>,
+    status: String,
+    addresses: Vec<String>,
+}
+
+pub async fn list(namespace: &Namespace) -> Result<Vec<Container>> {
     let pods = namespace.pods(&[]).await?;
     let routes = namespace.list(&["Ingress", "Service"]).await?;
-    let mut rows = vec![["SERVICE", "POD", "STATUS", "ADDRESSES"].map(String::from)];
+
+    let mut containers = Vec::new();
     for workload in namespace.list(&WORKLOADS).await? {
         let service = annotation(workload.at("spec.template"), SERVICE_LABEL);
         let own: Vec<&Value> =
             pods.iter().filter(|pod| label(pod, SERVICE_LABEL) == name_of(&workload)).collect();
         if own.is_empty() {
-            rows.push([service, "-", "no pod", ""].map(String::from));
+            containers.push(Container {
+                service: service.into(),
+                pod: None,
+                status: "no pod".into(),
+                addresses: Vec::new(),
+            });
         }
-        rows.extend(
-            own.iter().map(|pod| [service.into(), name_of(pod).into(), status(pod), addresses(pod, &routes)]),
-        );
+        containers.extend(own.iter().map(|pod| Container {
+            service: service.into(),
+            pod: Some(name_of(pod).into()),
+            status: status(pod),
+            addresses: addresses(pod, &routes),
+        }));
     }
-    rows[1..].sort();
 
-    let [a, b, c] = [0, 1, 2].map(|column| rows.iter().map(|row| row[column].len() + 3).max().unwrap_or(0));
-    let lines = rows.iter().map(|[service, pod, status, addresses]| {
-        format!("{service:a$}{pod:b$}{status:c$}{addresses}").trim_end().to_owned()
-    });
-    Ok(lines.collect::<Vec<_>>().join("\n"))
+    containers.sort();
+    Ok(containers)
+}
+
+pub fn table(containers: &[Container]) -> String {
+    let mut rows = vec![["SERVICE", "POD", "STATUS", "ADDRESSES"].map(String::from)];
+    for Container { service, pod, status, addresses } in containers {
+        rows.push([
+            service.clone(),
+            pod.as_deref().unwrap_or("-").into(),
+            status.clone(),
+            addresses.join(", "),
+        ]);
+    }
+    terminal::table(rows)
 }
 
 fn status(pod: &Value) -> String {
@@ -49,7 +75,7 @@ fn status(pod: &Value) -> String {
     status.to_owned()
 }
 
-fn addresses(pod: &Value, routes: &[Value]) -> String {
+fn addresses(pod: &Value, routes: &[Value]) -> Vec<String> {
     let mapping = |port: &Value, outer: &str, inner: &str| {
         let ip = port["hostIP"].as_str().unwrap_or(pod.text("status.hostIP"));
         let ip = if ip.contains(':') { format!("[{ip}]") } else { ip.to_owned() };
@@ -64,5 +90,5 @@ fn addresses(pod: &Value, routes: &[Value]) -> String {
         addresses.extend(node_ports.map(|port| mapping(port, "nodePort", "port")));
     }
     addresses.extend(host_ports(pod).map(|port| mapping(port, "hostPort", "containerPort")));
-    addresses.join(", ")
+    addresses
 }

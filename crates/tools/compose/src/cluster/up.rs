@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use api::value::Read;
 use serde_json::{Value, json};
+use terminal::print_line;
 
 use super::namespace::{ACCESSORIES, CLAIM, Namespace, POLL_INTERVAL, WORKLOADS};
 use super::state::{self, State, has_condition, revision};
@@ -29,7 +30,6 @@ pub struct Up<'a> {
     pub all_services: Vec<String>,
     pub copies: volumes::Copies,
     pub timeout: Duration,
-    pub print: &'a dyn Fn(&str),
 }
 
 /// A service that was applied.
@@ -69,9 +69,9 @@ impl Up<'_> {
         for site in self.sites {
             is_private |= https::secure(namespace, site).await?;
         }
-        (self.print)(&format!("\n{}", ps::table(namespace).await?));
+        print_line!("\n{}", ps::table(&ps::list(namespace).await?));
         if is_private {
-            (self.print)("\nClients must trust the cluster's own CA: isopod private-ca > isopod-ca.crt");
+            print_line!("\nClients must trust the cluster's own CA: isopod private-ca > isopod-ca.crt");
         }
         Ok(())
     }
@@ -95,7 +95,7 @@ impl Up<'_> {
 
     async fn prune(&self, kinds: &[&str]) -> Result<()> {
         let objects = self.unplanned(kinds).await?;
-        objects.iter().for_each(|object| (self.print)(&format!("removing {}", id(object))));
+        objects.iter().for_each(|object| print_line!("removing {}", id(object)));
         self.namespace.delete(&objects).await
     }
 
@@ -229,7 +229,7 @@ impl Up<'_> {
             Some(_) if obsolete.is_some() || !pods.is_empty() => Some("restarted"),
             Some(live) => (live["spec"] != applied["spec"]).then_some("updated"),
         };
-        (self.print)(&format!("{}: {}", unit.service, change.unwrap_or("unchanged")));
+        print_line!("{}: {}", unit.service, change.unwrap_or("unchanged"));
         Ok(change.is_some())
     }
 
@@ -246,7 +246,7 @@ impl Up<'_> {
                     self.awaited(unit, started).unwrap_or("another")
                 ),
             };
-            (self.print)(&format!("\n{} {reason}", unit.service));
+            print_line!("\n{} {reason}", unit.service);
             failed.push(unit.service.as_str());
         }
 

@@ -1,0 +1,105 @@
+//! What `isopod down` is about to stop and delete, and the check that it did.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use kubelet::files::entries;
+
+use crate::cli::installation::Local;
+use crate::host::purge;
+
+#[derive(Default, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Teardown {
+    /// The running servers and agents.
+    processes: Vec<i32>,
+    /// The nodes whose pods may be running.
+    nodes: Vec<String>,
+    force: bool,
+    /// The directories that are purged.
+    data_dirs: Vec<PathBuf>,
+    pub volumes: Vec<PathBuf>,
+}
+
+impl Teardown {
+    /// Fails before anything is stopped if a directory to purge is not Isopod's.
+    pub fn survey(local: &Local, purge: bool, force: bool) -> Result<Teardown> {
+        let mut teardown = Teardown { force, ..Teardown::default() };
+        for machine in &local.machines {
+            teardown.processes.extend(machine.process());
+            teardown.nodes.extend(machine.name.clone().filter(|_| machine.record.is_some()));
+        }
+        if !purge {
+            return Ok(teardown);
+        }
+
+        teardown.data_dirs = match &local.plan {
+            Some(plan) => plan.data_dirs(),
+            None => {
+                purge::check_own(&local.data_dir)?;
+                vec![local.data_dir.clone()]
+            }
+        };
+        teardown.data_dirs.retain(|directory| directory.try_exists().unwrap_or(true));
+        for directory in &teardown.data_dirs {
+            teardown.volumes.extend(volumes(&directory.join("volumes"))?);
+        }
+        Ok(teardown)
+    }
+
+    pub fn is_harmless(&self) -> bool {
+        self.processes.is_empty() && self.nodes.is_empty() && self.data_dirs.is_empty()
+    }
+
+    pub fn check_outcome(&self, local: &Local) -> Result<()> {
+        if let Some(pid) = local.machines.iter().find_map(|machine| machine.process()) {
+            bail!("process {pid} is running. Does a service manager start it again?");
+        }
+
+        let keys: Vec<PathBuf> =
+            self.data_dirs.iter().map(|directory| directory.join("pki/ca.crt")).collect();
+        for path in self.volumes.iter().chain(&keys) {
+            ensure!(!path.try_exists()?, "{} is still there", path.display());
+        }
+        Ok(())
+    }
+}
+
+/// The volumes that a purge deletes. It does not follow a link to another disk.
+fn volumes(directory: &Path) -> Result<Vec<PathBuf>> {
+    if directory.is_symlink() {
+        return Ok(Vec::new());
+    }
+
+    let mut volumes = entries(directory).with_context(|| format!("read {}", directory.display()))?;
+    let is_empty_trash =
+        |path: &Path| path.ends_with(".trash") && entries(path).is_ok_and(|slots| slots.is_empty());
+    volumes.retain(|path| !is_empty_trash(path) && !path.ends_with(".copies"));
+    volumes.sort();
+    Ok(volumes)
+}
+
+impl terminal::Plan for Teardown {
+    fn lines(&self) -> Vec<String> {
+        let verb = if self.force { "Kill" } else { "Stop" };
+        let mut steps: Vec<String> =
+            self.processes.iter().map(|pid| format!("Stop Isopod (process {pid}).")).collect();
+        steps.extend(self.nodes.iter().map(|node| format!("{verb} the pods of the node {node}.")));
+        steps.push("Remove what is left of the cluster's network and mounts.".into());
+        steps.extend(
+            self.data_dirs
+                .iter()
+                .map(|path| format!("Delete the objects, keys and images in {}.", path.display())),
+        );
+        steps.extend(self.volumes.iter().map(|path| format!("Delete the volume {}.", path.display())));
+        steps.iter().map(|step| format!("  - {step}")).collect()
+    }
+
+    fn question(&self) -> String {
+        if self.data_dirs.is_empty() {
+            return "Stop the cluster? Its objects and volumes stay.".into();
+        }
+        let volumes = terminal::count(self.volumes.len(), "volume");
+        format!("Delete the cluster's state and {volumes}? This cannot be undone.")
+    }
+}
