@@ -51,7 +51,8 @@ pub fn brings_back_a_namespace_with_its_files(cluster: &Cluster) {
     assert!(as_admin("namespace/undo-shop").unwrap_err().contains("nothing was changed"));
     cluster.kubectl_fails("get namespace undo-shop");
 
-    as_admin("namespace/undo-shop --yes").unwrap();
+    let printed = as_admin("namespace/undo-shop --yes --wait-timeout 2m").unwrap();
+    assert!(printed.ends_with("Ready: 1 workload\nDone.\n"), "{printed}");
     assert_eq!(in_database("cat /data/file || true").trim(), "orders");
     assert_eq!(shop.field("secret/key", "{.data.tiger}"), "dGlnZXI=");
     assert_eq!(

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use api::value::Read;
-use client::Resource;
+use client::{ApiError, JsonApi, Resource};
 use http::Method;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -25,62 +25,44 @@ pub enum Error {
     /// An object of the same name is in the way.
     #[error("{0}")]
     Occupied(&'static str),
-    #[error("the request failed: {0}")]
-    Request(Box<kube::Error>),
+    #[error(transparent)]
+    Request(ApiError),
+}
+
+impl From<ApiError> for Error {
+    fn from(error: ApiError) -> Error {
+        match error {
+            ApiError::Refused { code, message } => Error::Refused { code, message },
+            error => Error::Request(error),
+        }
+    }
 }
 
 impl From<kube::Error> for Error {
     fn from(error: kube::Error) -> Error {
-        match error {
-            kube::Error::Api(status) => Error::Refused { code: status.code, message: status.message },
-            error => Error::Request(Box::new(error)),
-        }
+        ApiError::from(error).into()
     }
 }
 
 /// A connection to the API server that finds an object's path from its `apiVersion`, `kind`, namespace and name.
 pub struct Cluster {
-    kube: kube::Client,
+    api: JsonApi,
     /// By `apiVersion` and kind: the resource, and whether it has namespaces.
     resources: Mutex<HashMap<(String, String), (Resource, bool)>>,
 }
 
 impl Cluster {
     pub fn new(kube: kube::Client) -> Cluster {
-        Cluster { kube, resources: Mutex::default() }
+        Cluster { api: JsonApi::new(kube), resources: Mutex::default() }
     }
 
     pub async fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Error> {
-        let request = http::Request::builder()
-            .method(method)
-            .uri(path)
-            .header(http::header::CONTENT_TYPE, "application/json")
-            .body(body.map(|body| body.to_string().into_bytes()).unwrap_or_default())
-            .map_err(kube::Error::HttpError)?;
-        Ok(self.kube.request(request).await?)
-    }
-
-    async fn read(&self, path: &str) -> Result<Option<Value>, Error> {
-        match self.request(Method::GET, path, None).await {
-            Err(Error::Refused { code: 404, .. }) => Ok(None),
-            answer => answer.map(Some),
-        }
+        Ok(self.api.request(method, path, body).await?)
     }
 
     async fn discover(&self, api_version: &str, kind: &str) -> Result<(Resource, bool), Error> {
-        let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-        let path = match group {
-            "" => format!("/api/{}", client::path::segment(version)?),
-            _ => format!("/apis/{}/{}", client::path::segment(group)?, client::path::segment(version)?),
-        };
-        let list = self.read(&path).await?.unwrap_or_default();
-
-        let found = list
-            .list("resources")
-            .iter()
-            .find(|resource| resource["kind"] == kind && !resource.text("name").contains('/'))
-            .ok_or_else(|| Error::NotServed { api_version: api_version.into(), kind: kind.into() })?;
-        Ok((Resource::new(group, version, found.text("name")), found["namespaced"] == true))
+        let found = self.api.discover(api_version, kind).await?;
+        found.ok_or_else(|| Error::NotServed { api_version: api_version.into(), kind: kind.into() })
     }
 
     /// The resource of an object, and its namespace if that resource has namespaces.
@@ -105,7 +87,7 @@ impl Cluster {
 
     /// The object that has the kind, namespace and name of `object` now.
     pub async fn get(&self, object: &Value) -> Result<Option<Value>, Error> {
-        self.read(&self.path(object).await?).await
+        Ok(self.api.find(&self.path(object).await?).await?)
     }
 
     pub(crate) async fn create(&self, object: &Value, manager: &str) -> Result<Value, Error> {

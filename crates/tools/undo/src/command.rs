@@ -2,14 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use history::command::printable;
 use jiff::Timestamp;
+use terminal::{Consent, WithoutTerminal, note, print_line, printable};
 
 use crate::cluster::Cluster;
-use crate::error::Error;
+use crate::error::{Error, cannot};
 use crate::execute::execute;
 use crate::plan::Plan;
 use crate::records::Records;
+use crate::recreate::{Report, outcome};
 use crate::survey::{Target, survey};
 
 /// How long to wait for a deletion that is under way. By default, pods have 30 seconds to stop.
@@ -30,22 +31,45 @@ pub struct Arguments {
     /// then [default: before the last change]
     #[arg(long, value_name = "TIME", value_parser = history::command::time)]
     to: Option<Timestamp>,
-    /// Do not ask for confirmation
-    #[arg(long, short)]
-    yes: bool,
-    /// Only show the plan
-    #[arg(long)]
-    dry_run: bool,
     /// Go on although something cannot come back; claims whose files are gone get new, empty volumes
     #[arg(long)]
     partial: bool,
+    /// How long to wait for the workloads to become ready
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = terminal::duration::parse)]
+    wait_timeout: Duration,
+    #[command(flatten)]
+    consent: Consent,
 }
 
-/// Where the command prints and asks.
-pub trait Terminal {
-    fn print(&self, line: &str);
-    /// Asks a question, and returns whether the answer is yes.
-    fn confirm(&self, question: &str) -> std::io::Result<bool>;
+/// What the user sees of a plan. The plan itself holds the values of Secrets.
+#[derive(serde::Serialize)]
+struct Proposal<'a> {
+    steps: Vec<String>,
+    losses: &'a [String],
+    #[serde(skip)]
+    is_empty: bool,
+    #[serde(skip)]
+    accepts_losses: bool,
+}
+
+impl terminal::Plan for Proposal<'_> {
+    fn lines(&self) -> Vec<String> {
+        self.steps.clone()
+    }
+
+    fn is_empty(&self) -> bool {
+        self.is_empty
+    }
+
+    fn refusal(&self) -> Option<String> {
+        let advice = ". --partial brings back the rest, with new, empty volumes in place of lost ones";
+        (!self.losses.is_empty() && !self.accepts_losses)
+            .then(|| format!("nothing was changed{}", if self.is_empty { "" } else { advice }))
+    }
+
+    fn without_terminal(&self) -> WithoutTerminal {
+        WithoutTerminal::ReadAnswer
+    }
 }
 
 impl Arguments {
@@ -63,66 +87,83 @@ impl Arguments {
         Ok(Target { kind: kind.into(), namespace: namespace.into(), name: name.into(), to: self.to })
     }
 
-    pub async fn run(&self, kube: kube::Client, terminal: &impl Terminal) -> Result<(), Error> {
-        let print = |line: &str| terminal.print(&printable(line));
+    pub async fn run(&self, kube: kube::Client, cluster_name: &str) -> anyhow::Result<()> {
         let target = self.target(kube.default_namespace())?;
         let cluster = Cluster::new(kube.clone());
 
-        let plan = plan_when_settled(&kube, &cluster, &target, print).await?;
-        plan.lines().iter().for_each(|line| print(line));
-
-        if !plan.losses.is_empty() && !self.partial {
-            let advice = ". --partial brings back the rest, with new, empty volumes in place of lost ones";
-            return Err(Error::Refused(format!(
-                "nothing was changed{}",
-                if plan.is_empty() { "" } else { advice }
-            )));
-        }
-        if plan.is_empty() || self.dry_run {
-            print(if plan.is_empty() { "Nothing to do." } else { "This is a dry run; nothing was changed." });
+        let mut plan = plan_when_settled(&kube, &cluster, &target).await?;
+        let proposal = Proposal {
+            steps: plan.lines(),
+            losses: &plan.losses,
+            is_empty: plan.is_empty(),
+            accepts_losses: self.partial,
+        };
+        if !self.consent.approve(cluster_name, &proposal)? {
             return Ok(());
         }
-        if !self.yes && !terminal.confirm("Go ahead?")? {
-            return Err(Error::Refused("nothing was changed. Answer y, or pass --yes".into()));
-        }
 
-        let report = execute(&cluster, plan).await?;
-        for note in &report.notes {
-            print(&format!("Warning: {note}"));
-        }
-        // Each new namespace gets this account from a controller.
-        for id in report.existing.iter().filter(|id| id.to_string() != "serviceaccount/default") {
-            print(&format!("Warning: {id} was created meanwhile, and is left as it is"));
-        }
-        for (id, error) in &report.failed {
-            print(&format!("Failed to bring back {id}: {error}"));
-        }
-        for id in &report.held_back {
-            print(&format!("Held back {id}, which may need what failed"));
-        }
+        print_report(&execute(&cluster, &mut plan).await?)?;
+        Ok(self.check(&cluster, plan).await?)
+    }
 
-        if !report.failed.is_empty() {
+    /// Says "Done" only if all claims have their files.
+    async fn check(&self, cluster: &Cluster, plan: Plan) -> Result<(), Error> {
+        let unbound =
+            outcome::await_binding(cluster, &plan.claims).await.map_err(cannot("check the claims".into()))?;
+        for id in &unbound {
+            print(&format!("The files of {id} are not back: it is not bound to its volume"));
+        }
+        if !unbound.is_empty() {
             return Err(Error::Incomplete);
         }
-        print("Done.");
+
+        let mut objects = plan.objects;
+        objects.extend(plan.revert.map(|revert| revert.live));
+        let readiness = outcome::await_readiness(cluster, &objects, self.wait_timeout).await;
+        let readiness = readiness.map_err(cannot("check the workloads".into()))?;
+        readiness.lines().iter().for_each(|line| print(line));
+
+        print(match (plan.losses.is_empty(), readiness.unready.is_empty()) {
+            (false, _) => "Partly undone. What could not come back is listed above.",
+            (true, false) => "Done, but not all workloads are ready.",
+            (true, true) => "Done.",
+        });
         Ok(())
     }
 }
 
+fn print(line: &str) {
+    print_line!("{}", printable(line));
+}
+
+/// Fails if some object has failed.
+fn print_report(report: &Report) -> Result<(), Error> {
+    for note in &report.notes {
+        print(&format!("Warning: {note}"));
+    }
+    // Each new namespace gets this account from a controller.
+    for id in report.existing.iter().filter(|id| id.to_string() != "serviceaccount/default") {
+        print(&format!("Warning: {id} was created meanwhile, and is left as it is"));
+    }
+    for (id, error) in &report.failed {
+        print(&format!("Failed to bring back {id}: {error}"));
+    }
+    for id in &report.held_back {
+        print(&format!("Held back {id}, which may need what failed"));
+    }
+
+    if report.failed.is_empty() { Ok(()) } else { Err(Error::Incomplete) }
+}
+
 /// Makes the plan, once the deletions that it depends on have finished.
-async fn plan_when_settled(
-    kube: &kube::Client,
-    cluster: &Cluster,
-    target: &Target,
-    print: impl Fn(&str),
-) -> Result<Plan, Error> {
+async fn plan_when_settled(kube: &kube::Client, cluster: &Cluster, target: &Target) -> Result<Plan, Error> {
     let began = Instant::now();
     let mut last_reason = String::new();
     loop {
         match survey(cluster, Records::new(kube.clone()), target).await.and_then(Plan::new) {
             Err(Error::Busy(reason)) if began.elapsed() < DELETION_TIMEOUT => {
                 if reason != last_reason {
-                    print(&format!("Waiting: {reason}"));
+                    note!("Waiting: {}", printable(&reason));
                 }
                 last_reason = reason;
                 tokio::time::sleep(POLL_INTERVAL).await;

@@ -16,8 +16,6 @@ pub enum Error {
     Cluster { action: String, error: cluster::Error },
     #[error("the undo is incomplete. Remove the cause and run the same command again")]
     Incomplete,
-    #[error(transparent)]
-    Terminal(#[from] std::io::Error),
 }
 
 /// Names the action that a failed request was for, as in "cannot read pod/web".

@@ -12,7 +12,7 @@ use crate::recreate::managers::hand_back;
 use crate::recreate::{self, Report};
 use crate::timeline::REVERT_MANAGER;
 
-pub async fn execute(cluster: &Cluster, mut plan: Plan) -> Result<Report, Error> {
+pub async fn execute(cluster: &Cluster, plan: &mut Plan) -> Result<Report, Error> {
     for (claim, directory) in &plan.directories {
         recover(cluster, directory, &mut plan.objects)
             .await

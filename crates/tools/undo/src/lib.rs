@@ -18,5 +18,5 @@ pub mod secrets;
 mod survey;
 mod timeline;
 
-pub use command::{Arguments, Terminal};
+pub use command::Arguments;
 pub use error::Error;

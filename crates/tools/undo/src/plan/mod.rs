@@ -70,6 +70,8 @@ pub struct Plan {
     /// For [`recreate::create`].
     pub objects: Vec<Value>,
     pub revert: Option<Revert>,
+    /// The claims that must be bound to their old volumes afterwards.
+    pub claims: Vec<Value>,
     /// Deleted objects whose names are in use again.
     pub kept: Vec<Id>,
     pub skipped: Vec<(Id, Reason)>,
@@ -147,7 +149,12 @@ impl Plan {
         facts: &VolumeFacts,
     ) -> Result<(), Error> {
         let id = Id::of(claim);
-        match volumes::recovery(claim, live, facts)? {
+        let recovery = volumes::recovery(claim, live, facts)?;
+        if !matches!(recovery, Recovery::Postponed(_) | Recovery::Lost(_)) {
+            self.claims.push(claim.clone());
+        }
+
+        match recovery {
             Recovery::InPlace => {}
             Recovery::Reserve(volume) => {
                 self.directories.extend(Directory::of(&volume).map(|directory| (id.clone(), directory)));

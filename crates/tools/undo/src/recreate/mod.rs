@@ -11,6 +11,7 @@
 mod clean;
 mod create;
 pub(crate) mod managers;
+pub mod outcome;
 mod relocate;
 pub(crate) mod select;
 #[cfg(test)]

@@ -1,0 +1,123 @@
+//! Checks what became of objects that were brought back: whether claims have their volumes, and workloads are ready.
+
+use std::time::{Duration, Instant};
+
+use api::value::Read;
+use serde_json::Value;
+
+use crate::cluster::{Cluster, Error};
+use crate::object::{Id, POD, STATEFUL_SET, kind};
+
+const BINDING_TIMEOUT: Duration = Duration::from_secs(120);
+/// A container without a probe is ready for a moment even if it fails at once.
+const STEADY_FOR: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Waits until the claims are bound to the volumes that they name. Returns those that are not.
+pub async fn await_binding(cluster: &Cluster, claims: &[Value]) -> Result<Vec<Id>, Error> {
+    let began = Instant::now();
+    let mut unbound = Vec::new();
+
+    for claim in claims {
+        let is_bound = |live: Value| {
+            live["status"]["phase"] == "Bound" && live["spec"]["volumeName"] == claim["spec"]["volumeName"]
+        };
+        while !cluster.get(claim).await?.is_some_and(is_bound) {
+            if began.elapsed() > BINDING_TIMEOUT {
+                unbound.push(Id::of(claim));
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(unbound)
+}
+
+#[derive(Debug, Default)]
+pub struct Readiness {
+    pub ready: usize,
+    pub unready: Vec<Id>,
+}
+
+impl Readiness {
+    pub fn lines(&self) -> Vec<String> {
+        let ready = (self.ready > 0).then(|| format!("Ready: {}", terminal::count(self.ready, "workload")));
+        let describe = |id: &Id| format!("Not ready: {id}. See isopod why -n {} {id}", id.namespace);
+        ready.into_iter().chain(self.unready.iter().map(describe)).collect()
+    }
+}
+
+/// Waits for at most `limit` until the workloads among `objects` are ready.
+pub async fn await_readiness(
+    cluster: &Cluster,
+    objects: &[Value],
+    limit: Duration,
+) -> Result<Readiness, Error> {
+    let workloads: Vec<&Value> = objects.iter().filter(|object| is_ready(object).is_some()).collect();
+    let began = Instant::now();
+    let mut last_unready = began;
+
+    loop {
+        let mut readiness = Readiness::default();
+        for workload in &workloads {
+            match cluster.get(workload).await?.as_ref().and_then(is_ready) {
+                Some(true) => readiness.ready += 1,
+                _ => readiness.unready.push(Id::of(workload)),
+            }
+        }
+
+        if !readiness.unready.is_empty() {
+            last_unready = Instant::now();
+        }
+        if workloads.is_empty() || last_unready.elapsed() >= STEADY_FOR || began.elapsed() >= limit {
+            return Ok(readiness);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// `None` for an object that keeps no pods running.
+fn is_ready(object: &Value) -> Option<bool> {
+    let replicas = object.maybe_int("spec.replicas").unwrap_or(1);
+    let is_observed = object.int("status.observedGeneration") >= object.int("metadata.generation");
+    let has_replicas =
+        object.int("status.readyReplicas") == replicas && object.int("status.replicas") == replicas;
+    let is_updated = object.int("status.updatedReplicas") == replicas;
+
+    match kind(object) {
+        ("apps", "Deployment") | STATEFUL_SET => Some(is_observed && has_replicas && is_updated),
+        ("apps", "DaemonSet") => {
+            let counts = [object.int("status.numberReady"), object.int("status.updatedNumberScheduled")];
+            Some(is_observed && counts == [object.int("status.desiredNumberScheduled"); 2])
+        }
+        POD => {
+            let says_ready =
+                |condition: &Value| condition["type"] == "Ready" && condition["status"] == "True";
+            Some(
+                object["status"]["phase"] == "Succeeded"
+                    || object.list("status.conditions").iter().any(says_ready),
+            )
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::object::testing::object;
+
+    #[test]
+    fn pods_of_the_replaced_version_do_not_make_a_workload_ready() {
+        for (observed, replicas, ready, expected) in
+            [(2, 1, 1, true), (1, 1, 1, false), (2, 2, 1, false), (2, 1, 0, false)]
+        {
+            let status = json!({"observedGeneration": observed, "replicas": replicas, "readyReplicas": ready, "updatedReplicas": 1});
+            let web =
+                object("apps/v1 Deployment web", json!({"metadata": {"generation": 2}, "status": status}));
+            assert_eq!(is_ready(&web), Some(expected), "{web}");
+        }
+    }
+}
