@@ -93,10 +93,20 @@ impl Series {
         self.records.held.iter().chain(latest).any(|held| held == file)
     }
 
+    /// What [`Series::prune`] would delete.
+    pub fn surplus_in_directory(&self, directory: &Path, kept: usize) -> Result<Vec<Snapshot>> {
+        Ok(self.surplus(list(directory)?, kept, true))
+    }
+
+    /// What [`Series::prune_bucket`] would delete.
+    pub async fn surplus_in_bucket(&self, bucket: &Bucket, kept: usize) -> Result<Vec<Snapshot>> {
+        Ok(self.surplus(bucket.list().await?, bucket.retention.unwrap_or(kept), false))
+    }
+
     /// Deletes all but the newest `kept` in a directory, and spares those from before the cluster was emptied. Returns
     /// the deleted snapshots.
     pub fn prune(&self, directory: &Path, kept: usize) -> Result<Vec<Snapshot>> {
-        let surplus = self.surplus(list(directory)?, kept, true);
+        let surplus = self.surplus_in_directory(directory, kept)?;
         for Snapshot { path, .. } in &surplus {
             std::fs::remove_file(path).with_context(|| format!("delete {}", path.display()))?;
         }
@@ -105,7 +115,7 @@ impl Series {
 
     /// Like [`Series::prune`], in a bucket. The bucket's own retention overrides `kept`.
     pub async fn prune_bucket(&self, bucket: &Bucket, kept: usize) -> Result<Vec<Snapshot>> {
-        let surplus = self.surplus(bucket.list().await?, bucket.retention.unwrap_or(kept), false);
+        let surplus = self.surplus_in_bucket(bucket, kept).await?;
         for snapshot in &surplus {
             bucket.delete(&snapshot.path).await?;
         }

@@ -78,6 +78,12 @@ pub fn check_restorable(config: &Config, options: RestoreOptions) -> Result<()> 
     check_target(config, &Marker::read(&config.data_dir).ok().flatten().unwrap_or_default(), options)
 }
 
+/// Fails if [`restore`] would refuse the snapshot. It is unpacked among the temporary files.
+pub fn check_unpacks(path: &Path, config: &Config) -> Result<()> {
+    let scratch = Scratch::create()?;
+    stage(path, &scratch.0.join("unpacked"), 0, config).map(drop)
+}
+
 /// Fails if the data directory must not be restored into.
 fn check_target(config: &Config, marker: &Marker, options: RestoreOptions) -> Result<()> {
     let data_dir = &config.data_dir;

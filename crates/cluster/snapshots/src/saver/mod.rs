@@ -215,6 +215,12 @@ impl Saver {
         Ok(saved.snapshot)
     }
 
+    /// Checks an administrator's name for a snapshot. The returned future saves and uploads the snapshot.
+    pub fn save_on_request(self: Arc<Self>, name: String) -> Result<impl Future<Output = Result<Saved>>> {
+        Series::of(&self.config, &name)?;
+        Ok(self.save_and_upload(name))
+    }
+
     /// Answers requests at [`PATH`]: saves a snapshot by the name in the body.
     pub async fn answer(self: Arc<Self>, method: http::Method, body: Bytes) -> Result<Value, Status> {
         #[derive(Deserialize)]
@@ -227,10 +233,10 @@ impl Saver {
         }
         let bad_request = |error: anyhow::Error| Status::bad_request(format!("{error:#}"));
         let request: Request = serde_json::from_slice(&body).map_err(|error| bad_request(error.into()))?;
-        Series::of(&self.config, &request.name).map_err(bad_request)?;
+        let saving = self.save_on_request(request.name).map_err(bad_request)?;
 
         // A task of its own, because the upload may outlast the request.
-        let task = tokio::spawn(self.save_and_upload(request.name));
+        let task = tokio::spawn(saving);
         let Ok(outcome) = tokio::time::timeout(REQUEST_TIMEOUT, task).await else {
             return Err(Status::internal(
                 "the snapshot is still being saved or uploaded; isopod status will show if that fails",
