@@ -1,17 +1,18 @@
-//! `isopod backup` and `isopod volume`: gives the crate `backup` what it needs of this machine's server.
+//! `isopod backup` and `isopod volume move`: gives the crate `backup` what it needs of this machine's server.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process;
 
+use admin_api::Request;
 use anyhow::{Context, Result, ensure};
-use backup::Api;
 use backup::restore::Machine;
 use backup::settings::Settings;
+use backup::{Api, CreateOptions, MoveOptions};
 use tokio::runtime::Handle;
 
 use crate::cli::installation::Installation;
-use crate::cli::rehearsal;
+use crate::cli::{rehearsal, remote};
 use crate::host::output::print_line;
 use crate::host::run_dir::{self, Record};
 use crate::host::unit;
@@ -21,9 +22,10 @@ use crate::settings::{CONFIG, ServerFlags, configuration, runtime_flags, secret_
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// Back up the cluster and its local-path volumes now
-    Create(backup::CreateOptions),
+    #[command(visible_alias = "save")]
+    Create(CreateOptions),
     /// List the backups in the repository, or the volumes in one of them
-    #[command(alias = "ls")]
+    #[command(visible_alias = "ls")]
     List {
         /// A backup's name, or latest
         backup: Option<String>,
@@ -37,18 +39,36 @@ pub enum Command {
     Restore(backup::restore::Options),
 }
 
-#[derive(Debug, clap::Subcommand)]
-pub enum VolumeCommand {
-    /// Move local-path volumes to another node; their pods are stopped meanwhile
-    Move(backup::MoveOptions),
+pub async fn run(installation: &Installation, command: Command) -> Result<()> {
+    if matches!(command, Command::Create(_) | Command::Restore(_)) {
+        installation.announce();
+    }
+
+    // The patterns name all fields, so that no new option can be left out of a request.
+    let request = match &command {
+        Command::Create(CreateOptions { init, if_due: false }) => Request::CreateBackup { init: *init },
+        Command::List { backup } => Request::ListBackups { backup: backup.clone(), json: false },
+        _ => return run_here(installation, command).await,
+    };
+    match remote::ask_unless_local(installation, &request).await? {
+        Some(_) => Ok(()),
+        None => run_here(installation, command).await,
+    }
 }
 
-pub async fn run(installation: &Installation, command: Command) -> Result<()> {
+pub async fn run_here(installation: &Installation, command: Command) -> Result<()> {
+    if let Command::List { backup } = &command
+        && !installation.is_local()
+    {
+        let config = backups::config(&remote::flags_for_listing(installation)?)?;
+        let name = backup.clone();
+        return tokio::task::spawn_blocking(move || backup::list(&config, None, name.as_deref())).await?;
+    }
+
     let only_reads = matches!(command, Command::List { .. } | Command::Verify { .. });
     let server = ThisServer::find(installation)?;
     if !only_reads {
-        server.check_live()?;
-        installation.announce();
+        check_live(&server.flags.data_dir)?;
     }
 
     let config = backups::config(&server.flags)?;
@@ -63,28 +83,30 @@ pub async fn run(installation: &Installation, command: Command) -> Result<()> {
     tokio::task::spawn_blocking(work).await?
 }
 
-pub async fn run_volume(
-    installation: &Installation,
-    VolumeCommand::Move(options): VolumeCommand,
-) -> Result<()> {
+/// Carries out a move that the user has approved.
+pub async fn move_here(installation: &Installation, options: MoveOptions) -> Result<()> {
     let server = ThisServer::find(installation)?;
-    server.check_live()?;
-    installation.announce();
+    check_live(&server.flags.data_dir)?;
     let config = backups::config(&server.flags)?;
     tokio::task::spawn_blocking(move || backup::move_volumes(&config, &server.connect()?, &options)).await?
 }
 
 /// The lines of `isopod status`.
-pub async fn print_summary(config: kube::Config) -> Result<()> {
-    let lines = match tokio::task::spawn_blocking(|| backup::status::describe(&Api::new(config)?)).await? {
+pub async fn summary(config: kube::Config) -> Result<Vec<String>> {
+    Ok(match tokio::task::spawn_blocking(|| backup::status::describe(&Api::new(config)?)).await? {
         Ok(lines) => lines,
         // A worker's identity may not read them.
         Err(error) if error.to_string().contains("is forbidden") => Vec::new(),
         Err(error) => vec![format!("not known: {error:#}")],
-    };
-    for (at, line) in lines.iter().enumerate() {
-        print_line!("{}{line}", if at == 0 { "backups     " } else { "              " });
+    })
+}
+
+/// Refuses an agent, and a rehearsal, whose backups would pass for those of the live cluster.
+pub fn check_live(data_dir: &Path) -> Result<()> {
+    if rehearsal::is_marked(data_dir) {
+        return rehearsal::refuse("this command", data_dir);
     }
+    ensure!(!crate::agent::has_joined(data_dir), "this machine is an agent. Run the command on a server");
     Ok(())
 }
 
@@ -101,18 +123,6 @@ impl ThisServer {
         let flags = installation.server_flags()?;
         let is_simulated = installation.local()?.plan.is_some() || flags.nodes.is_some();
         Ok(ThisServer { is_simulated, flags, given: installation.settings().given() })
-    }
-
-    /// Refuses an agent, and a rehearsal, whose backups would pass for those of the live cluster.
-    fn check_live(&self) -> Result<()> {
-        if rehearsal::is_marked(&self.flags.data_dir) {
-            return rehearsal::refuse("this command", &self.flags.data_dir);
-        }
-        ensure!(
-            !crate::agent::has_joined(&self.flags.data_dir),
-            "this machine is an agent. Run the command on a server"
-        );
-        Ok(())
     }
 
     /// The flags that `up` has saved, and those of the configuration files.

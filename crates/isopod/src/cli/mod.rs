@@ -1,5 +1,6 @@
 //! The command line: one binary, a command for the whole cluster and one for each component.
 
+mod admin_worker;
 mod adopt;
 mod api_connection;
 mod arguments;
@@ -32,6 +33,7 @@ mod private_ca;
 mod published_ports;
 mod rehearsal;
 mod rejoin;
+mod remote;
 mod report;
 mod scope;
 mod secrets_encrypt;
@@ -41,9 +43,9 @@ mod snapshot;
 mod status;
 mod token;
 mod tools;
-mod trash;
 mod undo;
 mod up;
+mod volume;
 mod why;
 
 use std::ffi::OsString;
@@ -84,7 +86,7 @@ pub enum Command {
     /// Checks everything, prints a plan and asks. Containers restart once. After an interruption, run it again.
     Adopt(Box<adopt::Flags>),
     /// Show the status of the cluster
-    Status,
+    Status(terminal::Output),
     /// Explain why an object, a URL or a connection does not work
     ///
     /// Follows the chain to its first broken link, with your own credentials. The exit code is 0 if nothing is broken, 1
@@ -130,10 +132,10 @@ pub enum Command {
         #[command(subcommand)]
         command: backup::Command,
     },
-    /// Move volumes between nodes
+    /// List volumes, move them between nodes, and manage the deleted ones
     Volume {
         #[command(subcommand)]
-        command: backup::VolumeCommand,
+        command: volume::Command,
     },
     /// Check the configuration of a server or an agent
     Config {
@@ -169,7 +171,7 @@ pub enum Command {
     /// List who changed what and when, with events, restarts and node conditions; or print an object as it was
     History(Box<history::Flags>),
     /// List, erase or restore the deleted volumes that the nodes still keep
-    Trash(trash::Flags),
+    Trash(volume::trash::Flags),
     /// Bring back a deleted namespace or object with its volumes' files, or revert an object's last change
     Undo(Box<undo::Flags>),
     /// Add k3s' kinds HelmChart and HelmChartConfig to the cluster
@@ -185,6 +187,9 @@ pub enum Command {
     Component(components::Component),
     /// Print a directory for KUBEBUILDER_ASSETS, with which controller-runtime's envtest runs Isopod
     Envtest(envtest::Flags),
+    /// Work on a request that the server on this machine has received
+    #[command(hide = true)]
+    AdminWorker { request: String },
     /// Write manual pages into a directory
     #[command(hide = true)]
     Manual { directory: PathBuf },
@@ -340,7 +345,8 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
     match cli.command {
         Command::Up => up::run(server()?, settings()?).await,
         Command::Adopt(flags) => Box::pin(adopt::run(*flags, settings()?)).await,
-        Command::Status => status::run(&cluster()?).await,
+        Command::Status(output) => status::run(&cluster()?, output).await,
+        Command::AdminWorker { request } => admin_worker::run(&cluster()?, &request).await,
         Command::Why(flags) => why::run(cluster(), flags).await,
         Command::Images { command } => images::run(&cluster()?, command).await,
         Command::Snapshot { command } => {
@@ -348,13 +354,13 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
             snapshot::run(&cluster().map_err(|error| snapshot::explain_name(error, name))?, &command).await
         }
         Command::Backup { command } => backup::run(&cluster()?, command).await,
-        Command::Volume { command } => backup::run_volume(&cluster()?, command).await,
+        Command::Volume { command } => volume::run(&cluster()?, command).await,
         Command::Config { command: ConfigCommand::Check } => {
             crate::server::preflight::check_configuration(&settings()?.complete::<ServerFlags>()?.0)?;
             print_line!("the configuration is valid");
             Ok(())
         }
-        Command::Logs { follow, tail } => tools::logs(&cluster()?, follow, tail),
+        Command::Logs { follow, tail } => tools::logs(&cluster()?, follow, tail).await,
         Command::LogLevel(flags) => log_level::run(&cluster()?, flags).await,
         Command::Report(flags) => report::run(&cluster()?, flags).await,
         Command::Kubeconfig { flags } => kubeconfig::run(&cluster()?, flags).await,
@@ -379,7 +385,7 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
         Command::Undo(flags) => undo::run(&cluster()?, &flags).await,
         Command::History(flags) => history::run(&cluster()?, &flags).await,
         Command::Policy { command } => policy::run(&cluster()?, command).await,
-        Command::Trash(flags) => trash::run(&cluster()?, flags).await,
+        Command::Trash(flags) => volume::trash::run(&cluster()?, flags).await,
         Command::Component(component) => components::run(component, flag_values).await,
         Command::Agent => crate::agent::run(&settings()?.complete::<crate::agent::AgentFlags>()?.0).await,
         Command::SecretsEncrypt { command } => secrets_encrypt::run(&cluster()?, command).await,

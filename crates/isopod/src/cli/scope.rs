@@ -14,11 +14,12 @@ pub fn of(matches: &ArgMatches) -> Need {
     };
 
     let scope = match (command, verb) {
-        ("down" | "config" | "report" | "kubectl" | "ctr" | "crictl", _) | ("server", "rejoin") => {
+        ("admin-worker" | "down" | "config" | "report" | "kubectl" | "ctr" | "crictl", _)
+        | ("server", "rejoin") => Scope::Machine,
+        // KUBECONFIG often names the file that the printed kubeconfig is to be written to.
+        ("kubeconfig", "" | "merge" | "export") if !["user", "list", "revoke"].into_iter().any(is_set) => {
             Scope::Machine
         }
-        // KUBECONFIG often names the file that the printed kubeconfig is to be written to.
-        ("kubeconfig", "" | "merge") if !["user", "list", "revoke"].into_iter().any(is_set) => Scope::Machine,
         ("snapshot" | "backup", "create" | "save" | "list") => Scope::Admin,
         (
             "snapshot" | "backup" | "server" | "kubeconfig" | "certificates" | "secrets-encrypt"

@@ -3,10 +3,11 @@
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use admin_api::Request;
 use anyhow::{Context, Result, bail};
 
-use crate::cli::installation::{Installation, Local};
-use crate::cli::{Tool, kubectl_version};
+use crate::cli::installation::Installation;
+use crate::cli::{Tool, kubectl_version, remote};
 use crate::host::process::find_program;
 
 fn program(name: &str, package: &str) -> Result<Command> {
@@ -20,14 +21,6 @@ fn program(name: &str, package: &str) -> Result<Command> {
 fn run(mut command: Command) -> Result<()> {
     let name = command.get_program().to_string_lossy().into_owned();
     Err(command.exec()).with_context(|| format!("run {name}"))
-}
-
-pub fn print_kubeconfig(local: &Local) -> Result<()> {
-    let path = local.own_kubeconfig();
-    let text = std::fs::read_to_string(&path)
-        .with_context(|| format!("read {}; is the cluster up?", path.display()))?;
-    crate::host::output::write(format_args!("{text}"));
-    Ok(())
 }
 
 pub fn kubectl(installation: &Installation, tool: &Tool) -> Result<()> {
@@ -77,7 +70,14 @@ pub fn crictl(installation: &Installation, tool: &Tool) -> Result<()> {
     run(command)
 }
 
-pub fn logs(installation: &Installation, follow: bool, tail: Option<u64>) -> Result<()> {
+pub async fn logs(installation: &Installation, follow: bool, tail: Option<u64>) -> Result<()> {
+    match remote::ask_unless_local(installation, &Request::Logs { follow, tail }).await? {
+        Some(_) => Ok(()),
+        None => print_own_log(installation, follow, tail),
+    }
+}
+
+pub fn print_own_log(installation: &Installation, follow: bool, tail: Option<u64>) -> Result<()> {
     let machine = installation.local()?.first();
     if let Some(unit) = machine.record.as_ref().and_then(|record| record.unit.as_ref()) {
         let mut command = program("journalctl", "systemd")?;

@@ -104,27 +104,3 @@ pub async fn run(installation: Result<Installation>, flags: Flags) -> ! {
         }
     })
 }
-
-/// The lines of `isopod status`: one or two for each cause. Without a cause, `local_summary` replaces "nothing".
-pub async fn print_summary(client: &kube::Client, local_summary: Option<&str>) {
-    const PROBLEMS_MAX: usize = 10;
-    let overview = match why::broken(client, None, Options { probe: false }).await {
-        Ok(overview) => overview,
-        Err(error) => return print_line!("broken      not known: {error:#}"),
-    };
-    let problems: Vec<_> = overview.problems.iter().filter(|p| p.step.verdict > Verdict::Waiting).collect();
-    let scope = if overview.unread.is_empty() { "" } else { " in what you may read" };
-    match problems.len() {
-        0 => print_line!("broken      {}", local_summary.unwrap_or(&format!("nothing{scope}"))),
-        1 => print_line!("broken      1 cause{scope}; isopod why explains it"),
-        causes => print_line!("broken      {causes} causes{scope}; isopod why explains them"),
-    }
-    for problem in problems.iter().take(PROBLEMS_MAX) {
-        let mark = if problem.step.verdict == Verdict::Broken { "FAIL" } else { "?" };
-        print_line!("              {mark:<6}{}", problem.step.text);
-        print_line!("                    Affects {}.", problem.affected_text());
-    }
-    if problems.len() > PROBLEMS_MAX {
-        print_line!("              and {} more", problems.len() - PROBLEMS_MAX);
-    }
-}

@@ -1,8 +1,5 @@
 //! A server's part in backups: their schedule and their metrics.
 
-use std::os::unix::process::CommandExt;
-use std::process::Command;
-
 use anyhow::Result;
 use backup::status::{CONFIG_MAP, Status};
 use client::Client;
@@ -10,6 +7,7 @@ use component::Supervisor;
 use futures::FutureExt as _;
 use kube_apiserver::Handle;
 
+use super::admin_commands::own_command;
 use crate::settings::ServerFlags;
 
 pub fn config(flags: &ServerFlags) -> Result<backup::Config> {
@@ -30,7 +28,8 @@ pub fn start(components: &mut Supervisor, flags: &ServerFlags, api: &Handle, adm
     components.keep_running("backups", move |shutdown| {
         let (config, flags, admin) = context.clone();
         async move {
-            let schedule = backup::schedule::run(&config, &admin, || scheduled_backup(&flags));
+            let command = || own_command(&flags, &["backup", "create", "--if-due"]);
+            let schedule = backup::schedule::run(&config, &admin, command);
             shutdown.run_until_cancelled(schedule).await.unwrap_or(Ok(()))
         }
     });
@@ -48,15 +47,4 @@ fn add_metrics(api: &Handle) {
         let status = stored.as_ref().map(Status::of).unwrap_or_default();
         std::future::ready(status.metrics(jiff::Timestamp::now())).boxed()
     }));
-}
-
-fn scheduled_backup(flags: &ServerFlags) -> Command {
-    // This path also works after an upgrade has replaced the program's file.
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0("isopod").args(["backup", "create", "--if-due"]).envs(flags.backups.variables());
-    command.arg("--data-dir").arg(&flags.data_dir).arg("--run-dir").arg(&flags.run_dir);
-    if let Some(file) = &flags.config {
-        command.arg("--config").arg(file);
-    }
-    command
 }

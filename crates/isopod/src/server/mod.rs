@@ -3,6 +3,7 @@
 mod acme;
 #[cfg(test)]
 mod add_on_tests;
+pub mod admin_commands;
 mod api_config;
 mod api_vip;
 pub mod apiserver;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use apimachinery::status::Status;
-use futures::FutureExt as _;
-use kube_apiserver::Handle;
+use futures::{FutureExt as _, StreamExt as _};
+use kube_apiserver::{Body, Handle, StreamingRequest};
 use membership::health::{self, Health};
 use membership::members::{self, Servers};
 use snapshots::Saver;
@@ -25,6 +25,19 @@ pub fn serve_members(handle: &Handle, servers: Servers) {
 /// Lets administrators save snapshots.
 pub fn serve_snapshots(handle: &Handle, saver: Arc<Saver>) {
     handle.extend(snapshots::PATH, Box::new(move |method, body| saver.clone().answer(method, body).boxed()));
+}
+
+/// Lets administrators run this server's commands from elsewhere.
+pub fn serve_admin_commands(handle: &Handle, config: admin_api::Config) {
+    let service = admin_api::Service::new(config);
+    let answer = move |StreamingRequest { path, user, request }| {
+        let lines =
+            service.answer(&user.name, request.method(), &path, request.uri().query().unwrap_or_default())?;
+        let response = http::Response::builder().header(http::header::CONTENT_TYPE, admin_api::CONTENT_TYPE);
+        response.body(Body::stream(lines.map(Ok))).map_err(Status::internal)
+    };
+    handle
+        .add_streaming(admin_api::ROOT, Box::new(move |request| std::future::ready(answer(request)).boxed()));
 }
 
 /// Adds the servers' health to the metrics. A single server also lists itself, and refuses to be joined.

@@ -206,6 +206,9 @@ impl Server<'_> {
         let history = Recording::start(self.flags, &handle, &earlier_secrets);
 
         let shutdown = CancellationToken::new();
+        let commands = super::admin_commands::config(self.flags, self.saver.clone(), shutdown.clone())?;
+        routes::serve_admin_commands(&handle, commands);
+
         let task = tokio::spawn(prepared.run(shutdown.clone()));
         Ok(ApiServer { handle, task, shutdown, history, earlier_secrets, manages_encryption })
     }

@@ -36,6 +36,7 @@ mod network;
 mod nodes;
 mod pods;
 mod recovery;
+mod remote;
 mod resizing;
 mod runtimes;
 #[path = "../sandbox/mod.rs"]
@@ -95,6 +96,7 @@ const WITHOUT_SERVER: &[Scenario] = &[
     ),
     ("snapshots_outlive_their_server_in_s3", snapshots::outlive_their_server_in_s3),
     ("backups_let_databases_outlive_all_their_machines", backups::databases_outlive_all_their_machines),
+    ("a_laptop_manages_the_cluster_without_root", remote::a_laptop_manages_the_cluster_without_root),
     ("the_api_vip_follows_a_ready_server", addresses::the_api_vip_follows_a_ready_server),
     ("servers_change_their_addresses", addresses::servers_change_their_addresses),
     (

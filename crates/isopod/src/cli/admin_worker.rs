@@ -1,0 +1,28 @@
+//! `isopod admin-worker`: the process in which a server runs a command for an administrator elsewhere.
+
+use admin_api::Request;
+use anyhow::{Result, anyhow, bail};
+use backup::{CreateOptions, MoveOptions};
+use terminal::{Format, Output};
+
+use crate::cli::backup::{Command, move_here, run_here};
+use crate::cli::installation::Installation;
+use crate::cli::{status, tools};
+
+pub async fn run(installation: &Installation, uri: &str) -> Result<()> {
+    let output = |is_json| Output { output: if is_json { Format::Json } else { Format::Text } };
+
+    match Request::from_uri(uri).map_err(|status| anyhow!("{uri} is no valid request: {}", status.message))? {
+        Request::Status { json } => status::print(installation, output(json), None).await,
+        Request::Logs { follow, tail } => tools::print_own_log(installation, follow, tail),
+        Request::CreateBackup { init } => {
+            run_here(installation, Command::Create(CreateOptions { init, if_due: false })).await
+        }
+        Request::ListBackups { json: true, .. } => bail!("this server cannot list backups as JSON"),
+        Request::ListBackups { backup, .. } => run_here(installation, Command::List { backup }).await,
+        Request::MoveVolumes { namespace, claims, to } => {
+            move_here(installation, MoveOptions { namespace, claims, to }).await
+        }
+        Request::CreateSnapshot { .. } | Request::ListSnapshots => bail!("the server answers {uri} itself"),
+    }
+}

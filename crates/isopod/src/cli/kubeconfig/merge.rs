@@ -1,0 +1,290 @@
+//! Adds a cluster to `~/.kube/config` of the invoking user, also under sudo.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use client::JsonApi;
+use nix::unistd::{Gid, Uid, User, chown, fchown};
+use serde_json::{Value, json};
+use terminal::print_line;
+
+use super::{parse, read_own};
+use crate::cli::installation::Installation;
+
+const FILE_BYTES_MAX: u64 = 1 << 20;
+const ANSWER_WITHIN: Duration = Duration::from_secs(15);
+const AUTHORITY: &str = "certificate-authority-data";
+
+/// What a kubeconfig needs for one cluster.
+pub struct Entries {
+    /// Of the context and the cluster.
+    name: String,
+    user_name: String,
+    pub cluster: Value,
+    user: Value,
+    namespace: Value,
+    /// The field by which an older entry of this name is known to be the same cluster.
+    identity: &'static str,
+}
+
+impl Entries {
+    /// The first cluster and user of a kubeconfig. With the same CA at another address, it is the same cluster.
+    pub fn of(config: &Value, name: &str) -> Entries {
+        Entries {
+            name: name.into(),
+            user_name: name.into(),
+            cluster: config["clusters"][0]["cluster"].clone(),
+            user: config["users"][0]["user"].clone(),
+            namespace: config["contexts"][0]["context"]["namespace"].clone(),
+            identity: AUTHORITY,
+        }
+    }
+
+    /// Here the CA settles nothing, because a rehearsal has that of the live cluster.
+    fn of_this_machine(config: &Value, name: &str) -> Entries {
+        Entries { user_name: format!("{name}-admin"), identity: "server", ..Entries::of(config, name) }
+    }
+}
+
+pub fn own(installation: &Installation) -> Result<()> {
+    let config = parse(read_own(installation)?.as_bytes())?;
+    add_to_users(&Entries::of_this_machine(&config, &installation.readable_local()?.merged_context()))
+}
+
+/// Merges a kubeconfig from a server, once it is known to work from this machine.
+pub async fn file(path: &Path, name: Option<&str>) -> Result<()> {
+    let config = read_exported(path).with_context(|| format!("read the kubeconfig {}", path.display()))?;
+    let name =
+        name.or(config["contexts"][0]["name"].as_str()).context("the kubeconfig's context has no name")?;
+    let entries = Entries::of(&config, name);
+
+    let alone = client::kubeconfig::parse(merged(Value::Null, &entries)?.to_string().as_bytes())?;
+    let api = JsonApi::new(client::connect(client::kubeconfig::config(alone).await?)?);
+    api.with_timeout(ANSWER_WITHIN).get("/api").await.with_context(|| {
+        format!(
+            "nothing was merged, because {} cannot be used from here. Check the firewall, or run isopod kubeconfig export \
+             with another --address",
+            entries.cluster["server"].as_str().unwrap_or_default()
+        )
+    })?;
+    add_to_users(&entries)
+}
+
+fn read_exported(path: &Path) -> Result<Value> {
+    let source: Box<dyn Read> =
+        if path == Path::new("-") { Box::new(std::io::stdin()) } else { Box::new(File::open(path)?) };
+    let mut text = Vec::new();
+    source.take(FILE_BYTES_MAX + 1).read_to_end(&mut text)?;
+    ensure!(text.len() as u64 <= FILE_BYTES_MAX, "it is larger than 1 MiB");
+
+    let config = parse(&text)?;
+    ensure!(!config.is_null(), "it is empty");
+
+    // Other credentials would let the file's author run programs or read files on this machine.
+    let fields = config["users"][0]["user"].as_object().into_iter().flat_map(|user| user.keys());
+    let mut fields = Vec::from_iter(fields.map(String::as_str));
+    fields.sort_unstable();
+    ensure!(
+        ["clusters", "users", "contexts"].iter().all(|list| listed(&config, list).count() == 1)
+            && config["clusters"][0]["cluster"][AUTHORITY].is_string()
+            && fields == ["client-certificate-data", "client-key-data"],
+        "expected one cluster and one user with embedded certificates, as isopod kubeconfig export prints them"
+    );
+    Ok(config)
+}
+
+fn add_to_users(entries: &Entries) -> Result<()> {
+    let user = calling_user()?;
+    let target = user.dir.join(".kube/config");
+    let existing = match std::fs::read(&target) {
+        Ok(text) => parse(&text).with_context(|| format!("read {}", target.display()))?,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Value::Null,
+        Err(error) => return Err(error).with_context(|| format!("read {}", target.display())),
+    };
+
+    let merged = merged(existing, entries).with_context(|| format!("merge into {}", target.display()))?;
+    replace(&target, &serde_saphyr::to_string(&merged)?, &user)?;
+
+    let name = terminal::printable(&entries.name);
+    print_line!(
+        "added the context {name} to {}; kubectl config use-context {name} selects it",
+        target.display()
+    );
+    Ok(())
+}
+
+/// Merges `new` into `existing`, replacing the entries of an earlier merge.
+pub fn merged(existing: Value, new: &Entries) -> Result<Value> {
+    let mut config = match existing {
+        Value::Null => json!({"apiVersion": "v1", "kind": "Config", "preferences": {}}),
+        Value::Object(_) => existing,
+        _ => bail!("not a valid kubeconfig"),
+    };
+    check_names_are_free(&config, new)?;
+
+    let mut context = json!({"cluster": new.name, "user": new.user_name});
+    if !new.namespace.is_null() {
+        context["namespace"] = new.namespace.clone();
+    }
+    let entries = [
+        ("clusters", "cluster", &new.name, &new.cluster),
+        ("users", "user", &new.user_name, &new.user),
+        ("contexts", "context", &new.name, &context),
+    ];
+    for (list, kind, name, value) in entries {
+        if config[list].is_null() {
+            config[list] = json!([]);
+        }
+        let Some(list) = config[list].as_array_mut() else { bail!("its {list} field is not a list") };
+        let entry = json!({"name": name, kind: value});
+        match list.iter_mut().find(|entry| entry["name"] == *name) {
+            None => list.push(entry),
+            Some(old) => *old = entry,
+        }
+    }
+
+    if config["current-context"].as_str().unwrap_or_default().is_empty() {
+        config["current-context"] = json!(new.name);
+    }
+    Ok(config)
+}
+
+/// Fails if a context of another cluster uses one of the names. The same address with other keys is the same cluster,
+/// recreated.
+fn check_names_are_free(config: &Value, new: &Entries) -> Result<()> {
+    for entry in listed(config, "contexts") {
+        let context = &entry["context"];
+        let Some(old) = listed(config, "clusters").find(|old| old["name"] == context["cluster"]) else {
+            continue;
+        };
+        let has_same = |field: &str| old["cluster"][field] == new.cluster[field];
+
+        let has_name = entry["name"] == new.name || context["cluster"] == new.name;
+        let has_user = context["user"] == new.user_name && !has_same(AUTHORITY);
+        if (has_name || has_user) && !has_same("server") && !has_same(new.identity) {
+            bail!(
+                "{} is the name of another cluster there, at {}. If that one is gone, run kubectl config delete-context {}; \
+                 otherwise rename its cluster, user and context in the file",
+                new.name,
+                old["cluster"]["server"].as_str().unwrap_or("an unknown address"),
+                entry["name"].as_str().unwrap_or(&new.name)
+            );
+        }
+    }
+    Ok(())
+}
+
+fn listed<'a>(config: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> {
+    config[list].as_array().into_iter().flatten()
+}
+
+fn calling_user() -> Result<User> {
+    let through_sudo = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok()).map(Uid::from_raw);
+    let uid = through_sudo.filter(|_| Uid::effective().is_root()).unwrap_or_else(Uid::effective);
+    let mut user = User::from_uid(uid)?.with_context(|| format!("user {uid} has no home directory"))?;
+    if uid == Uid::effective()
+        && let Some(home) = std::env::var_os("HOME")
+    {
+        user.dir = home.into();
+    }
+    Ok(user)
+}
+
+/// Replaces a user's file atomically, preserving mode and owner or setting them for a new file.
+fn replace(target: &Path, text: &str, user: &User) -> Result<()> {
+    let target = target.canonicalize().unwrap_or_else(|_| target.to_owned());
+    let directory = target.parent().unwrap_or(Path::new("/"));
+    if !directory.exists() {
+        std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
+        chown(directory, Some(user.uid), Some(user.gid))?;
+    }
+    let old = std::fs::metadata(&target).ok();
+    let (uid, gid) =
+        old.as_ref().map_or((user.uid, user.gid), |m| (Uid::from_raw(m.uid()), Gid::from_raw(m.gid())));
+    let mode = old.map_or(0o600, |old| old.mode() & 0o777);
+
+    let write = || {
+        let mut replacement = atomic_file::Replacement::begin(&target, mode)?;
+        replacement.write_all(text.as_bytes())?;
+        fchown(replacement.file(), Some(uid), Some(gid))?;
+        replacement.commit()
+    };
+    write().with_context(|| format!("write {}", target.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merging_leaves_other_clusters_alone() {
+        let new = parse(config(pki::holders::ADMIN).as_bytes()).unwrap();
+        let fresh = merged(Value::Null, &Entries::of_this_machine(&new, "isopod")).unwrap();
+        assert_eq!(fresh["current-context"], "isopod");
+        let other = json!({
+            "clusters": [{"name": "work", "cluster": {"server": "https://work"}}], "users": [{"name": "me", "user": {}}],
+            "contexts": [{"name": "work", "context": {"cluster": "work", "user": "me"}}], "current-context": "work",
+        });
+        let both = merged(other.clone(), &Entries::of_this_machine(&new, "isopod")).unwrap();
+        assert_eq!(both["clusters"][0], other["clusters"][0]);
+        assert_eq!(both["clusters"][1]["cluster"]["server"], "https://127.0.0.1:6443");
+        assert_eq!(both["current-context"], "work");
+        assert_eq!(
+            merged(both.clone(), &Entries::of_this_machine(&new, "isopod")).unwrap(),
+            both,
+            "it may be repeated"
+        );
+        let error = merged(other, &Entries::of_this_machine(&new, "work")).unwrap_err().to_string();
+        assert!(error.contains("https://work"), "{error}");
+        assert!(kube::config::Kubeconfig::from_yaml(&serde_saphyr::to_string(&both).unwrap()).is_ok());
+    }
+
+    #[test]
+    fn a_cluster_that_no_context_uses_is_replaced() {
+        let new = parse(config(pki::holders::ADMIN).as_bytes()).unwrap();
+        let left =
+            json!({"clusters": [{"name": "isopod", "cluster": {"server": "https://old"}}], "contexts": null});
+        assert_eq!(
+            merged(left, &Entries::of_this_machine(&new, "isopod")).unwrap()["clusters"],
+            new["clusters"]
+        );
+    }
+
+    #[test]
+    fn an_exported_cluster_may_change_its_address_but_takes_no_name_of_another() {
+        let new = parse(config("ada").as_bytes()).unwrap();
+        let mut entries = Entries::of(&new, "home");
+        let before = merged(Value::Null, &entries).unwrap();
+        entries.cluster["server"] = "https://elsewhere".into();
+        assert_eq!(merged(before, &entries).unwrap()["clusters"][0]["cluster"], entries.cluster);
+
+        let other = json!({
+            "clusters": [{"name": "a", "cluster": {"server": "https://work"}}],
+            "contexts": [{"name": "b", "context": {"cluster": "a", "user": "c"}}],
+        });
+        for name in ["a", "b", "c"] {
+            assert!(merged(other.clone(), &Entries::of(&new, name)).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn only_a_file_with_embedded_certificates_is_merged() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let with_program = config("ada") + "    exec: {command: x}\n";
+        for (text, is_valid) in
+            [(config("ada"), true), (with_program, false), (String::new(), false), ("[1]".into(), false)]
+        {
+            std::fs::write(&file, &text).unwrap();
+            assert_eq!(read_exported(file.path()).is_ok(), is_valid, "{text}");
+        }
+    }
+
+    fn config(user: &str) -> String {
+        let pair = pki::Pair { certificate: "c".into(), key: "k".into() };
+        pki::kubeconfig("https://127.0.0.1:6443", "authority", user, &pair)
+    }
+}

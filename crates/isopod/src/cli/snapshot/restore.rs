@@ -1,0 +1,131 @@
+//! `isopod snapshot restore` and `verify`.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, bail, ensure};
+use membership::life;
+use snapshots::{Bucket, Config, RestoreOptions, Restored, Scratch};
+use terminal::{Consent, Steps, print_line};
+
+use super::{is_in_bucket, is_name};
+use crate::cli::installation::Installation;
+use crate::cli::rehearsal;
+use crate::host::run_dir;
+use crate::settings::ServerFlags;
+
+pub async fn verify(config: &Config, file: &Path) -> Result<()> {
+    let (path, _scratch) = fetch(config, file).await?;
+    let revision = snapshots::verify(&path, config).await?;
+    print_line!("{} is intact, at revision {revision}", file.display());
+    Ok(())
+}
+
+pub async fn run(
+    installation: &Installation,
+    file: &Path,
+    options: RestoreOptions,
+    consent: Consent,
+) -> Result<()> {
+    let flags = installation.server_flags()?;
+    let config = super::config(&flags)?;
+    let data_dir = &flags.data_dir;
+    check_stopped(installation, &flags, options)?;
+    snapshots::check_restorable(&config, options)?;
+
+    let (path, _scratch) = fetch(&config, file).await?;
+    if consent.dry_run {
+        snapshots::check_unpacks(&path, &config)?;
+    }
+
+    let plan = plan(file, data_dir, life::has_cluster(data_dir), options);
+    let act = || {
+        // The user may have taken long to answer.
+        check_stopped(installation, &flags, options)?;
+        snapshots::restore(&path, &config, options)
+    };
+    let check = |_: &Restored| {
+        ensure!(life::has_cluster(data_dir), "{} holds no cluster", data_dir.display());
+        Ok(())
+    };
+    let Some(restored) = consent.carry_out_blocking(&installation.name_for_plan(), &plan, act, check)? else {
+        return Ok(());
+    };
+
+    if let Some(directory) = restored.previous_state {
+        print_line!("moved the previous state to {}", directory.display());
+    }
+    for note in restored.notes {
+        print_line!("{note}");
+    }
+
+    let next = if options.rehearse {
+        "Start the rehearsal with isopod up and the same directories"
+    } else {
+        "Stop the cluster's other servers, if any, and start this one: isopod up"
+    };
+    print_line!("restored {} into {}. {next}", file.display(), data_dir.display());
+    Ok(())
+}
+
+fn plan(file: &Path, data_dir: &Path, has_cluster: bool, options: RestoreOptions) -> Steps {
+    let mut steps = vec![format!("Unpack and check {}.", file.display())];
+    if has_cluster {
+        steps.push(
+            "Move the present objects and keys aside. All changes to them since the snapshot are undone."
+                .into(),
+        );
+    }
+    steps.push(format!(
+        "Put the snapshot's objects and keys into {}. The files of volumes are not restored.",
+        data_dir.display()
+    ));
+    if options.rehearse {
+        steps.push(
+            "Mark the copy as a rehearsal, which runs no pods and cannot reach the live cluster.".into(),
+        );
+    }
+    Steps::new("Restore the snapshot?", steps)
+}
+
+fn check_stopped(installation: &Installation, flags: &ServerFlags, options: RestoreOptions) -> Result<()> {
+    const OWN_PATHS: &str = "Give the rehearsal a --run-dir, --data-dir and --write-kubeconfig of its own";
+
+    if options.rehearse {
+        if let Some(plan) = &installation.readable_local()?.plan {
+            bail!("a cluster uses {}. {OWN_PATHS}", plan.data_dir.display());
+        }
+        rehearsal::check_run_dir(flags)?;
+    }
+
+    let Some(pid) = run_dir::server(&flags.run_dir) else { return Ok(()) };
+    ensure!(
+        !options.rehearse || rehearsal::is_marked(&flags.data_dir),
+        "a live server (process {pid}) uses {}. {OWN_PATHS}",
+        flags.run_dir.display()
+    );
+    bail!("the server is running (process {pid}). Stop it first: isopod down")
+}
+
+/// The file of a snapshot, and the directory that it was downloaded to. A name that is no file here means the bucket's
+/// copy, or without a bucket the one in the snapshot directory.
+async fn fetch(config: &Config, file: &Path) -> Result<(PathBuf, Option<Scratch>)> {
+    if !is_in_bucket(file) && (file.exists() || !is_name(file)) {
+        return Ok((file.to_owned(), None));
+    }
+    let Some(bucket) = Bucket::configured(config).await? else {
+        ensure!(is_name(file), "{} needs --etcd-s3 and the bucket's flags", file.display());
+        return Ok((config.directory().join(file), None));
+    };
+    let name = file.file_name().unwrap_or_default();
+    let copy = bucket.path(&name.to_string_lossy());
+    ensure!(
+        is_name(file) || file == copy,
+        "{} is not in {}: set --etcd-s3-bucket and --etcd-s3-folder",
+        file.display(),
+        bucket.path("").display()
+    );
+    let scratch = Scratch::create()?;
+    let path = scratch.0.join(name);
+    bucket.download(&copy, &path).await?;
+    Ok((path, Some(scratch)))
+}

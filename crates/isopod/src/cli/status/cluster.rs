@@ -1,0 +1,153 @@
+//! The part of the status about nodes, pods and their data.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::ResourceExt as _;
+use kube::api::ListParams;
+use serde::Serialize;
+
+use super::broken::Broken;
+use super::control_plane::ControlPlane;
+use super::this_machine::ThisMachine;
+use super::{is_ready, print_details, print_section};
+use crate::cli::installation::Local;
+use crate::cli::node_check::{self, Finding};
+use crate::cli::{backup, secrets_encrypt, volume};
+use crate::settings::ServerFlags;
+
+const SERVICE_WITHIN: Duration = Duration::from_secs(2);
+
+#[derive(Serialize)]
+pub struct Cluster {
+    nodes: Vec<NodeStatus>,
+    pods: PodCounts,
+    runtime: Vec<String>,
+    network: Vec<Finding>,
+    trash: Option<String>,
+    backups: Vec<String>,
+    broken: Broken,
+    secrets: Option<String>,
+}
+
+#[derive(Serialize)]
+struct NodeStatus {
+    name: String,
+    ready: bool,
+    findings: Vec<Finding>,
+}
+
+#[derive(Serialize)]
+struct PodCounts {
+    total: usize,
+    running: usize,
+}
+
+impl Cluster {
+    pub async fn read(
+        local: &Local,
+        flags: &ServerFlags,
+        config: kube::Config,
+        machine: &ThisMachine,
+        control_plane: &ControlPlane,
+    ) -> Result<Cluster> {
+        let client = client::connect(config.clone())?;
+        let record = local.first().record.as_ref();
+        let own_name = local.first().name.as_deref();
+        let nodes = readable_nodes(&client, own_name).await?;
+        let pods = readable_pods(&client, own_name).await?;
+
+        // The nodes of --nodes are in namespaces of their own.
+        let is_own = |node: &Node| node.metadata.name.as_deref() == own_name;
+        let can_try = local.plan.is_none() && nodes.iter().any(|node| is_own(node) && is_ready(node));
+        let mut trial = None;
+        if let Some(record) = record.filter(|_| can_try) {
+            let tried = node_check::try_pod(flags, record, &client, SERVICE_WITHIN).await;
+            trial = tried.unwrap_or_else(|error| Some(Finding::Problem(format!("{error:#}"))));
+        }
+
+        let network = node_check::peers::check(flags, &flags.run_dir, &client, &nodes, &pods)
+            .await
+            .unwrap_or_else(|error| vec![Finding::Unknown(format!("cannot try other nodes: {error:#}"))]);
+        let local_summary = local_summary(machine, &Vec::from_iter(trial.iter().chain(&network)));
+        let runtime = record.and_then(|record| node_check::runtime_report(record, &flags.run_dir));
+
+        let describe =
+            |node: &Node| NodeStatus::of(node, trial.take_if(|_| is_own(node)), &control_plane.version);
+        let is_running =
+            |pod: &&Pod| pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Running");
+        Ok(Cluster {
+            nodes: nodes.iter().map(describe).collect(),
+            pods: PodCounts { total: pods.len(), running: pods.iter().filter(is_running).count() },
+            runtime: runtime
+                .map(|report| [vec![report.summary], report.warnings].concat())
+                .unwrap_or_default(),
+            network,
+            trash: volume::trash::summary(&client).await,
+            backups: backup::summary(config).await?,
+            broken: Broken::read(&client, local_summary).await,
+            secrets: secrets_encrypt::status(&flags.data_dir).await,
+        })
+    }
+
+    pub fn print(&self) {
+        for NodeStatus { name, ready, findings } in &self.nodes {
+            print_section("node", [format!("{name} {}", if *ready { "Ready" } else { "NotReady" })]);
+            print_details(findings);
+        }
+
+        print_section("pods", [format!("{} ({} running)", self.pods.total, self.pods.running)]);
+        print_section("runtime", &self.runtime);
+        print_section("network", &self.network);
+        print_section("trash", &self.trash);
+        print_section("backups", &self.backups);
+        self.broken.print();
+        print_section("secrets", &self.secrets);
+    }
+}
+
+impl NodeStatus {
+    fn of(node: &Node, trial: Option<Finding>, server_version: &str) -> NodeStatus {
+        let kubelet =
+            node.status.clone().and_then(|status| status.node_info).unwrap_or_default().kubelet_version;
+        let skew = membership::version::skew_of_node(&kubelet, server_version);
+
+        let conditions = node_check::conditions(node).into_iter().map(Finding::Problem);
+        let findings = conditions.chain(trial).chain(skew.map(Finding::Problem)).collect();
+        NodeStatus { name: node.name_any(), ready: is_ready(node), findings }
+    }
+}
+
+/// All nodes, or on an agent its own: its identity may read no other.
+async fn readable_nodes(client: &kube::Client, own: Option<&str>) -> Result<Vec<Node>> {
+    let nodes = kube::Api::<Node>::all(client.clone());
+    match (nodes.list(&ListParams::default()).await, own) {
+        (Err(kube::Error::Api(status)), Some(own)) if status.code == 403 => Ok(vec![nodes.get(own).await?]),
+        (listed, _) => Ok(listed?.items),
+    }
+}
+
+/// All pods, or on an agent those of its node.
+async fn readable_pods(client: &kube::Client, own: Option<&str>) -> Result<Vec<Pod>> {
+    let pods = kube::Api::<Pod>::all(client.clone());
+    match (pods.list(&ListParams::default()).await, own) {
+        (Err(kube::Error::Api(status)), Some(own)) if status.code == 403 => {
+            Ok(pods.list(&ListParams::default().fields(&format!("spec.nodeName={own}"))).await?.items)
+        }
+        (listed, _) => Ok(listed?.items),
+    }
+}
+
+/// What the checks on this machine have to say in the line `broken`.
+fn local_summary(machine: &ThisMachine, findings: &[&Finding]) -> Option<&'static str> {
+    if !machine.problems.is_empty() {
+        Some("this machine's address, as described above")
+    } else if findings.iter().any(|finding| matches!(finding, Finding::Problem(_))) {
+        Some("this node's pods or their network, as described above")
+    } else if findings.iter().any(|finding| matches!(finding, Finding::Unknown(_))) {
+        Some("not known: a check above got no answer")
+    } else {
+        None
+    }
+}

@@ -1,0 +1,102 @@
+//! `isopod volume list`.
+
+use anyhow::{Context, Result};
+use apimachinery::quantity::Quantity;
+use client::JsonApi;
+use serde::Serialize;
+use serde_json::Value;
+use terminal::{Output, note, size, table};
+
+use super::nodes::{self, LIST_TIMEOUT, Listing};
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Volume {
+    volume: Option<String>,
+    /// `NAMESPACE/NAME`.
+    claim: Option<String>,
+    phase: Option<String>,
+    storage_class: Option<String>,
+    capacity_bytes: Option<u64>,
+    /// Only `local-path` volumes have this and the following fields.
+    node: Option<String>,
+    path: Option<String>,
+    used_bytes: Option<u64>,
+}
+
+impl Volume {
+    fn of(object: &Value) -> Volume {
+        let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
+        let claim = text("/spec/claimRef/namespace").zip(text("/spec/claimRef/name"));
+        let capacity = text("/spec/capacity/storage").and_then(|text| Quantity::parse(&text).ok());
+        let local_path = backup::Volume::of(object);
+
+        Volume {
+            volume: text("/metadata/name"),
+            claim: claim.map(|(namespace, name)| format!("{namespace}/{name}")),
+            phase: text("/status/phase"),
+            storage_class: text("/spec/storageClassName"),
+            capacity_bytes: capacity.and_then(|capacity| capacity.value().try_into().ok()),
+            node: local_path.as_ref().map(|volume| volume.node().to_owned()),
+            path: local_path.as_ref().map(|volume| volume.path().to_owned()),
+            used_bytes: None,
+        }
+    }
+
+    fn is_on(&self, node: &str) -> bool {
+        self.node.as_deref() == Some(node)
+    }
+
+    /// Directories are matched by name, because a node's volumes may have moved to another disk.
+    fn read_usage(&mut self, listing: &Listing) {
+        let name = self.path.as_deref().and_then(|path| path.rsplit('/').next());
+        let directory = listing.volumes.iter().find(|directory| Some(directory.name.as_str()) == name);
+        self.used_bytes = directory.and_then(|directory| directory.used_bytes);
+    }
+
+    fn row(&self) -> [String; 7] {
+        let cells = [
+            self.claim.clone(),
+            self.node.clone(),
+            self.phase.clone(),
+            self.used_bytes.map(size),
+            self.capacity_bytes.map(size),
+            self.storage_class.clone(),
+            self.volume.clone(),
+        ];
+        cells.map(|cell| cell.filter(|text| !text.is_empty()).unwrap_or_else(|| "-".into()))
+    }
+}
+
+pub async fn run(api: &JsonApi, only: Option<&str>, output: Output) -> Result<()> {
+    let objects = api.list("/api/v1/persistentvolumes").await.context("list the volumes")?;
+    let mut volumes: Vec<Volume> = objects.iter().map(Volume::of).collect();
+    volumes.retain(|volume| only.is_none_or(|node| volume.is_on(node)));
+    volumes.sort_by(|a, b| a.claim.cmp(&b.claim));
+
+    // A deleted node may still have volumes, so only a name without any is checked.
+    if volumes.is_empty() && only.is_some() {
+        nodes::names(api, only).await?;
+    }
+
+    let mut names: Vec<String> = volumes.iter().filter_map(|volume| volume.node.clone()).collect();
+    names.sort();
+    names.dedup();
+    for (node, answer) in nodes::list_all(&api.with_timeout(LIST_TIMEOUT), names, "?usage=true").await {
+        let on_node = volumes.iter_mut().filter(|volume| volume.is_on(&node));
+        match answer {
+            Ok(listing) => on_node.for_each(|volume| volume.read_usage(&listing)),
+            Err(error) => {
+                note!("isopod: warning: the usage of the volumes on node {node} is not known: {error}")
+            }
+        }
+    }
+
+    output.print_list(&volumes, || {
+        if volumes.is_empty() {
+            return "there are no volumes".into();
+        }
+        let header = ["CLAIM", "NODE", "STATUS", "USED", "CAPACITY", "CLASS", "VOLUME"].map(String::from);
+        table([header].into_iter().chain(volumes.iter().map(Volume::row)))
+    })
+}

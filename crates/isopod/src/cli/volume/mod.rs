@@ -1,0 +1,57 @@
+//! `isopod volume`.
+
+mod list;
+mod nodes;
+pub mod trash;
+
+use admin_api::Request;
+use anyhow::Result;
+use backup::MoveOptions;
+use client::JsonApi;
+use terminal::Output;
+
+use crate::cli::backup::{check_live, move_here};
+use crate::cli::installation::Installation;
+use crate::cli::remote;
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Command {
+    /// List the persistent volumes, with their nodes and how much they hold
+    #[command(visible_alias = "ls")]
+    List {
+        /// Only the volumes on this node [default: all]
+        #[arg(long)]
+        node: Option<String>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Move local-path volumes to another node; their pods are stopped meanwhile
+    Move(MoveOptions),
+    /// List, erase or restore deleted volumes; the same as isopod trash
+    Trash(trash::Flags),
+}
+
+pub async fn run(installation: &Installation, command: Command) -> Result<()> {
+    match command {
+        Command::List { node, output } => {
+            list::run(&JsonApi::new(installation.client().await?), node.as_deref(), output).await
+        }
+        Command::Move(options) => move_volumes(installation, options).await,
+        Command::Trash(flags) => trash::run(installation, flags).await,
+    }
+}
+
+/// A server moves the volumes, so that the files take no detour.
+async fn move_volumes(installation: &Installation, options: MoveOptions) -> Result<()> {
+    let MoveOptions { namespace, claims, to } = options.clone();
+    let request = Request::MoveVolumes { namespace, claims, to };
+    if remote::is_for_this_machine(installation, &request) {
+        check_live(installation.data_dir()?)?;
+    }
+
+    installation.announce();
+    if remote::ask_unless_local(installation, &request).await?.is_none() {
+        move_here(installation, options).await?;
+    }
+    Ok(())
+}

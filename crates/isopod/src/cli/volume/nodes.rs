@@ -1,0 +1,72 @@
+//! Asks kubelets about their `local-path` directories, through the API server.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use client::path::segment;
+use client::{ApiError, JsonApi};
+use futures::StreamExt as _;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// A node may have to count the files of its volumes first.
+pub const LIST_TIMEOUT: Duration = Duration::from_secs(30);
+const PARALLEL_REQUESTS: usize = 64;
+
+/// A kubelet's answer.
+#[derive(Deserialize)]
+pub struct Listing {
+    pub volumes: Vec<Directory>,
+    pub trash: Vec<DeletedDirectory>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Directory {
+    pub name: String,
+    pub path: String,
+    pub used_bytes: Option<u64>,
+}
+
+#[derive(Deserialize, Serialize)]
+pub struct DeletedDirectory {
+    /// `VOLUME_NAMESPACE_CLAIM`.
+    pub name: String,
+    pub deleted: Timestamp,
+    pub expires: Timestamp,
+    pub bytes: u64,
+}
+
+/// The names of all nodes, or only the given one, which must exist.
+pub async fn names(api: &JsonApi, only: Option<&str>) -> Result<Vec<String>> {
+    let nodes = api.list("/api/v1/nodes").await.context("list the nodes")?;
+    let mut names: Vec<String> =
+        nodes.iter().filter_map(|node| node["metadata"]["name"].as_str().map(str::to_owned)).collect();
+
+    if let Some(only) = only {
+        names.retain(|name| name == only);
+        ensure!(!names.is_empty(), "there is no node {only}");
+    }
+    Ok(names)
+}
+
+pub fn path(node: &str) -> Result<String, ApiError> {
+    Ok(format!("/api/v1/nodes/{}/proxy/localVolumes", segment(node)?))
+}
+
+pub async fn list(api: &JsonApi, node: &str, query: &str) -> Result<Listing, ApiError> {
+    api.get_as(&format!("{}{query}", path(node)?)).await
+}
+
+/// Each node with its answer.
+pub async fn list_all(
+    api: &JsonApi,
+    nodes: Vec<String>,
+    query: &str,
+) -> Vec<(String, Result<Listing, ApiError>)> {
+    let ask = |node: String| async move {
+        let answer = list(api, &node, query).await;
+        (node, answer)
+    };
+    futures::stream::iter(nodes).map(ask).buffered(PARALLEL_REQUESTS).collect().await
+}
