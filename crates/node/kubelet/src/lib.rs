@@ -44,7 +44,9 @@ pub use node::trial;
 pub use plugins::grpc;
 pub use plugins::host_view;
 pub use resources::{devices, dra, pod_resources};
+pub use runtime::images::access::Policy as ImageAccessPolicy;
 pub use runtime::images::normalize as full_image_name;
+pub use runtime::images::source::{ImageSource, Provided};
 pub use runtime::{cri, pod_logs};
 pub use volume_copy::worker as copy_worker;
 pub use volumes::in_memory::remove_from_disk as remove_secrets_from_disk;
@@ -147,6 +149,7 @@ async fn run_with(
     let events = client.recorder("kubelet", config.node_name.clone());
     let mut images = open_images(&config, &cri, &events).await?.for_runtime(&runtime.name, &runtime.version);
     images.layers = layers.clone();
+    images.source = config.image_source.clone();
     remove_secrets_of_stopped_pods(&cri, &config.root_dir).await;
 
     let tasks = Tasks::new(shutdown);

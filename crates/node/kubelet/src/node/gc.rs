@@ -179,7 +179,9 @@ pub(super) fn removable(
         let access = &deps.images.access;
         let is_imported =
             !access.was_pulled(&i.id) || i.repo_tags.iter().any(|tag| access.is_imported_as(tag, &i));
-        let is_kept = in_use || i.pinned || is_imported || i.repo_tags.contains(sandbox);
+        let is_loaded =
+            deps.images.source.iter().any(|source| i.repo_tags.iter().any(|tag| source.keeps(tag)));
+        let is_kept = in_use || i.pinned || is_loaded || is_imported || i.repo_tags.contains(sandbox);
         if !is_kept
             && now.duration_since(since) > SignedDuration::try_from(age).unwrap_or(SignedDuration::MAX)
         {

@@ -257,6 +257,10 @@ async fn handle(deps: &Arc<Dependencies>, route: Route, request: Request<Incomin
         Route::RestoreVolume(name) => local_volumes::restore(deps, name).await,
         Route::EraseDeletedVolume(name) => local_volumes::erase(deps, name).await,
         Route::CopyVolumes => volume_copies::serve(deps, request),
+        Route::LoadedImages => match config.image_source.clone() {
+            Some(source) => Ok(source.serve(request).await.map(full)),
+            None => Err(refuse(StatusCode::NOT_FOUND, "404 page not found\n")),
+        },
         Route::WrongMethod => Err(refuse(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed")),
         Route::NotFound => Err(refuse(StatusCode::NOT_FOUND, "404 page not found\n")),
     }

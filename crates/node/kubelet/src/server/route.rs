@@ -35,6 +35,7 @@ pub enum Route {
     CreateVolume(String),
     DeleteVolume(String),
     CopyVolumes,
+    LoadedImages,
     WrongMethod,
     NotFound,
 }
@@ -139,6 +140,8 @@ impl Route {
             ["localVolumes", name] => (&["update"], Route::CreateVolume(name.into())),
             // It gives away the files of pods, so it needs the same permission as running commands in them.
             ["volumeCopies"] => (&["create"], Route::CopyVolumes),
+            // It decides what pods run, which is as much as running commands in them.
+            ["loadedImages"] => (&["create"], Route::LoadedImages),
             _ => return Route::NotFound,
         };
         if verbs.contains(&verb) { route } else { Route::WrongMethod }
@@ -197,6 +200,7 @@ mod tests {
             ("GET /portForward/n/p", "create proxy"),
             ("POST /run/n/p/c", "create proxy"),
             ("POST /volumeCopies", "create proxy"),
+            ("POST /loadedImages", "create proxy"),
             ("PUT /localVolumes/v", "update proxy"),
             ("DELETE /localVolumes/v", "delete proxy"),
             ("POST /checkpoint/n/p/c", "create checkpoint"),
@@ -239,6 +243,7 @@ mod tests {
             "GET /containerLogs/n/p/c",
             "GET /configz",
             "GET /flagz",
+            "POST /loadedImages",
             "GET /statusz",
             "GET /localVolumes",
             "POST /localVolumes/v/restore",

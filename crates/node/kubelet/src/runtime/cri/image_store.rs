@@ -15,15 +15,23 @@ impl Cri {
         Ok(records.images)
     }
 
-    pub(crate) async fn remove_image_record(&self, name: &str) -> Result<()> {
+    pub async fn remove_image_record(&self, name: &str) -> Result<()> {
         let request = NameRequest { name: name.into() };
         self.call::<_, Empty>(IMAGES, "Delete", request, Some(self.timeout)).await.map(drop)
     }
 
     /// The digests of the blobs that containerd believes it has.
-    pub(crate) async fn blob_records(&self) -> Result<Vec<String>> {
+    pub async fn blob_records(&self) -> Result<Vec<String>> {
         let pages: Vec<Blobs> = self.pages("/containerd.services.content.v1.Content/List", Empty {}).await?;
         Ok(pages.into_iter().flat_map(|page| page.blobs).map(|blob| blob.digest).collect())
+    }
+
+    /// Reads up to `size` bytes of a blob.
+    pub async fn read_blob(&self, digest: &str, offset: u64, size: u64) -> Result<Vec<u8>> {
+        let request = ReadBlobRequest { digest: digest.into(), offset, size };
+        let parts: Vec<BlobPart> =
+            self.pages("/containerd.services.content.v1.Content/Read", request).await?;
+        Ok(Vec::from_iter(parts.into_iter().map(|part| part.data)).concat())
     }
 
     pub(crate) async fn remove_blob_record(&self, digest: &str) -> Result<()> {

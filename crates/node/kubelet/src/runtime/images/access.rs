@@ -77,6 +77,11 @@ impl Policy {
         Ok(policy)
     }
 
+    /// Whether all pods may use an image that was imported under this full name.
+    pub fn opens_import(&self, name: &str) -> bool {
+        !self.verifies(repository(name), false)
+    }
+
     fn verifies(&self, repository: &str, pulled: bool) -> bool {
         match self {
             Policy::NeverVerify => false,
@@ -350,7 +355,7 @@ impl ImageAccess {
 
     /// Whether the policy lets all pods use `image` by this name, because it was imported.
     pub fn is_open_import(&self, name: &str, image: &Image) -> bool {
-        !self.policy.verifies(repository(name), false) && self.is_imported_as(name, image)
+        self.policy.opens_import(name) && self.is_imported_as(name, image)
     }
 
     /// Whether the image with this id came from a registry, by any of its names.

@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod credentials;
+pub mod source;
 mod stalls;
 
 use std::collections::HashMap;
@@ -14,6 +15,7 @@ use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
 use parking_lot::Mutex;
 
 use self::access::{Credential, ImageAccess, Pull};
+use self::source::{ImageSource, Provided};
 use super::cri::Cri;
 use super::cri::api::{AuthConfig, Image, PodSandboxConfig};
 use super::layers::Layers;
@@ -46,6 +48,7 @@ pub struct Images {
     pub access: ImageAccess,
     /// `None` with a runtime that Isopod does not manage.
     pub layers: Option<Arc<Layers>>,
+    pub source: Option<Arc<dyn ImageSource>>,
     failed: Mutex<HashMap<String, Failed>>,
     /// Limits the number of parallel pulls.
     slots: tokio::sync::Semaphore,
@@ -71,6 +74,7 @@ impl Images {
             plugins,
             access,
             layers: None,
+            source: None,
             failed: Mutex::default(),
             slots: tokio::sync::Semaphore::new(pulls_max),
             turns: Locks::new(),
@@ -93,7 +97,8 @@ impl Images {
         candidates: credentials::Candidates,
         sandbox: PodSandboxConfig,
     ) -> Result<Image, ImageError> {
-        let image = self.find_or_pull(pod, container, reference, candidates, sandbox).await?;
+        let usual = Box::pin(self.find_or_pull(pod, container, reference, candidates, sandbox));
+        let image = self.ask_source_first(pod, container, reference, usual).await?;
 
         if let Some(layers) = &self.layers
             && let Err(error) = layers.prepare(&image.id).await
@@ -108,6 +113,45 @@ impl Images {
             });
         }
         Ok(image)
+    }
+
+    /// Takes the image from the [`ImageSource`] if that knows its name, and otherwise in the `usual` way.
+    async fn ask_source_first(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        reference: &ObjectReference,
+        usual: impl Future<Output = Result<Image, ImageError>>,
+    ) -> Result<Image, ImageError> {
+        let wanted = container.image.as_deref().unwrap_or_default();
+        let (Some(source), Some(name)) = (&self.source, normalize(wanted)) else { return usual.await };
+
+        let why = match source.provide(&name, must_start(pod)).await {
+            Provided::Unknown => return usual.await,
+            Provided::Refused(why) => why,
+            Provided::Missing { id, why } => match usual.await {
+                Ok(image) if image.id == id => return Ok(image),
+                _ => why,
+            },
+            Provided::Present => match self.cri.image_status(&name).await {
+                Ok(Some(image)) => return Ok(self.use_present(image, wanted, reference)),
+                Ok(None) => "it has just been removed".to_owned(),
+                Err(error) => error.to_string(),
+            },
+        };
+
+        let message = format!("Failed to get the loaded image \"{wanted}\": {why}");
+        self.events.warning(reference, "Failed", message.clone());
+        Err(ImageError { reason: "ErrImagePull", message, retry_at: clock::now() + BACKOFF.first })
+    }
+
+    fn use_present(&self, image: Image, wanted: &str, reference: &ObjectReference) -> Image {
+        let message =
+            format!("Container image \"{wanted}\" already present on machine and can be accessed by the pod");
+        tracing::debug!(image = wanted, "the image is already on the node");
+        self.events.normal(reference, "Pulled", message);
+        self.used.lock().insert(image.id.clone(), clock::now());
+        image
     }
 
     async fn find_or_pull(
@@ -153,13 +197,7 @@ impl Images {
             };
             // A pod that may not use an image must not learn whether it is present.
             if let Some(image) = present.filter(may_use) {
-                let message = format!(
-                    "Container image \"{wanted}\" already present on machine and can be accessed by the pod"
-                );
-                tracing::debug!(image = wanted, policy, "the image is already on the node");
-                self.events.normal(reference, "Pulled", message);
-                self.used.lock().insert(image.id.clone(), now);
-                return Ok(image);
+                return Ok(self.use_present(image, wanted, reference));
             }
             if policy == "Never" {
                 let message =
@@ -297,6 +335,15 @@ impl Images {
     pub fn forget(&self, uid: &str) {
         self.failed.lock().retain(|key, _| !key.starts_with(uid));
     }
+}
+
+/// Whether the pod is static, or one of its containers has been created before.
+fn must_start(pod: &Pod) -> bool {
+    let source = pod.metadata.annotations.as_ref().and_then(|all| all.get("kubernetes.io/config.source"));
+    let lists =
+        pod.status.iter().flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
+    source.is_some_and(|source| source != "api")
+        || lists.flatten().flatten().any(|status| !status.image_id.is_empty())
 }
 
 /// Pulls with each credential, and then with none. The error is that of the first, most specific credential: a private
