@@ -1,0 +1,161 @@
+//! `images delete`, and the deletions of `--keep`.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, ensure};
+use serde::Serialize;
+use terminal::{Consent, Plan, print_line};
+
+use super::Cluster;
+use super::workloads::{self, Users};
+use crate::image::{Binding, full_name};
+use crate::protocol::{Call, Edit, Inventory, STALL_LIMIT};
+
+#[derive(Serialize)]
+struct Deletions {
+    images: Vec<Deletion>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Deletion {
+    name: String,
+    nodes: Vec<String>,
+    used_by: BTreeSet<String>,
+}
+
+impl Plan for Deletions {
+    fn lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for Deletion { name, nodes, used_by } in &self.images {
+            let place =
+                if nodes.is_empty() { "the list of loaded images".to_owned() } else { nodes.join(", ") };
+            lines.push(format!("  - Delete {name} from {place}."));
+            lines.extend(
+                used_by.iter().map(|user| format!("    {user} uses it, and will need it from a registry.")),
+            );
+        }
+        lines
+    }
+
+    fn question(&self) -> String {
+        "Delete these images?".into()
+    }
+}
+
+impl Cluster {
+    /// Deletes names from all nodes, and an image with its last name. An unknown name stops it before any change.
+    pub async fn delete(&self, names: &[String], consent: &Consent) -> Result<()> {
+        let names = names.iter().map(|name| full_name(name)).collect::<Result<_>>()?;
+        self.warn_of_left_out("; it keeps its images");
+        self.carry_out(&self.plan(names, &self.users().await?)?, consent).await
+    }
+
+    pub(super) async fn delete_older(&self, loaded: &[&str], keep: usize) -> Result<()> {
+        let mut older = older_tags(&self.bindings, loaded, keep);
+        if older.is_empty() {
+            return Ok(());
+        }
+
+        let users = self.users().await?;
+        older.retain(|name| !users.contains_key(name) && !self.is_sandbox_image(name));
+        if older.is_empty() {
+            return Ok(());
+        }
+        self.carry_out(&self.plan(older, &users)?, &Consent::YES).await
+    }
+
+    async fn users(&self) -> Result<Users> {
+        match &self.api {
+            Some(api) => workloads::users(api).await.context("find out which images are in use"),
+            None => Ok(Users::new()),
+        }
+    }
+
+    fn is_sandbox_image(&self, name: &str) -> bool {
+        self.nodes.iter().any(|(_, inventory)| inventory.sandbox_image == name)
+    }
+
+    fn plan(&self, names: BTreeSet<String>, users: &Users) -> Result<Deletions> {
+        let present = self.images();
+        let mut images = Vec::new();
+        for name in names {
+            ensure!(!self.is_sandbox_image(&name), "{name} is not removed: no pod can start without it");
+            let listed = present.get(name.as_str());
+            let listed =
+                listed.with_context(|| format!("there is no image {name}. See isopod images list"))?;
+            let nodes = listed.nodes.iter().map(|node| node.name.to_owned()).collect();
+            images.push(Deletion { used_by: users.get(&name).cloned().unwrap_or_default(), nodes, name });
+        }
+        Ok(Deletions { images })
+    }
+
+    async fn carry_out(&self, plan: &Deletions, consent: &Consent) -> Result<()> {
+        let act = async || {
+            for Deletion { name, .. } in &plan.images {
+                // First, or a node would fetch it again.
+                self.edit(Edit::Unbind(name.clone())).await?;
+                for (link, _) in &self.nodes {
+                    let removed = link.ask::<()>(&Call::Remove(name.clone()), STALL_LIMIT).await;
+                    removed.with_context(|| format!("delete {name} from {}", link.node))?;
+                }
+            }
+            Ok(())
+        };
+        let check = async |_: &()| {
+            for (link, _) in &self.nodes {
+                let inventory: Inventory = link.ask(&Call::List, STALL_LIMIT).await?;
+                for name in inventory.images.iter().flat_map(|image| &image.names) {
+                    ensure!(
+                        plan.images.iter().all(|image| image.name != *name),
+                        "{} still has {name}",
+                        link.node
+                    );
+                }
+            }
+            Ok(())
+        };
+
+        if consent.carry_out(&self.name, plan, act, check).await?.is_some() {
+            plan.images.iter().for_each(|image| print_line!("removed {}", image.name));
+        }
+        Ok(())
+    }
+}
+
+/// The tags beyond the newest `keep` in each repository of those that were just `loaded`, which all stay.
+fn older_tags(earlier: &[Binding], loaded: &[&str], keep: usize) -> BTreeSet<String> {
+    let repository = |name: &str| name.rsplit_once(':').map(|(repository, _)| repository.to_owned());
+    let mut earlier =
+        Vec::from_iter(earlier.iter().filter(|binding| !loaded.contains(&binding.image.name.as_str())));
+    earlier.sort_by_key(|binding| std::cmp::Reverse(binding.loaded_at));
+
+    let mut older = BTreeSet::new();
+    for own in loaded.iter().map(|name| repository(name)) {
+        let new = loaded.iter().filter(|name| repository(name) == own).count();
+        let tags = earlier.iter().map(|binding| &binding.image.name).filter(|name| repository(name) == own);
+        older.extend(tags.skip(keep.saturating_sub(new)).cloned());
+    }
+    older
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::image::Image;
+
+    #[test]
+    fn keep_spares_the_newest_tags_and_other_repositories() {
+        let earlier = [("web:c", 1), ("web:a", 3), ("web:b", 2), ("web/db:1", 0), ("web:new", 0)].map(
+            |(name, second)| Binding {
+                image: Image { name: name.into(), variants: Vec::new() },
+                loaded_at: jiff::Timestamp::from_second(second).unwrap(),
+            },
+        );
+        let older = |keep| Vec::from_iter(older_tags(&earlier, &["web:new"], keep));
+
+        assert_eq!(older(1), ["web:a", "web:b", "web:c"]);
+        assert_eq!(older(3), ["web:c"]);
+        assert!(older(4).is_empty());
+    }
+}

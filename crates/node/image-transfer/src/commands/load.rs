@@ -1,0 +1,151 @@
+//! `images load` and `import`.
+
+use anyhow::{Result, anyhow, ensure};
+use futures::StreamExt;
+use terminal::{count, note, print_line, printable, size};
+
+use super::link::Link;
+use super::{Cluster, NODES_AT_ONCE, workloads};
+use crate::archive::Archive;
+use crate::image::{Image, Variant};
+use crate::protocol::{Call, Edit, Inventory, Stored, UNPACK_LIMIT};
+use crate::runtime::CONTAINERD;
+
+type Target<'a> = (&'a Link, &'a Variant);
+
+impl Cluster {
+    /// Gives all nodes the images. With `keep`, only so many loaded tags of each repository stay, and those in use.
+    pub async fn load(&self, archives: &[Archive], keep: Option<usize>) -> Result<()> {
+        ensure!(
+            keep.is_none() || self.api.is_some(),
+            "--keep needs the API server, to see which images are in use"
+        );
+        let mut planned = Vec::new();
+        for archive in archives {
+            for image in &archive.images {
+                planned.push((archive, image, self.targets(image)?));
+            }
+        }
+        self.edit(Edit::Nothing).await?;
+
+        self.warn_of_left_out(if self.api.is_some() {
+            "; it gets the image when a pod needs it"
+        } else {
+            ""
+        });
+        for (archive, image, targets) in &planned {
+            let ids = self.distribute(archive, &image.name, targets).await?;
+            print_line!("imported {}", image.name);
+            self.advise(&image.name, &ids).await;
+        }
+
+        let Some(keep) = keep else { return Ok(()) };
+        self.delete_older(&Vec::from_iter(planned.iter().map(|(_, image, _)| image.name.as_str())), keep)
+            .await
+    }
+
+    /// The nodes that can run the image. Fails if there is none.
+    fn targets<'a>(&'a self, image: &'a Image) -> Result<Vec<Target<'a>>> {
+        let mut targets = Vec::new();
+        let mut unfit = Vec::new();
+        for (link, inventory) in &self.nodes {
+            match variant_for(image, inventory) {
+                Ok(variant) => targets.push((link, variant)),
+                Err(error) => unfit.push(describe(link, &error)),
+            }
+        }
+
+        ensure!(!targets.is_empty(), "no node can take {}:{}", image.name, unfit.concat());
+        if !unfit.is_empty() {
+            note!("warning: these nodes do not get {}:{}", image.name, unfit.concat());
+        }
+        Ok(targets)
+    }
+
+    /// Returns the IDs by which the statuses of pods may name the image.
+    async fn distribute(&self, archive: &Archive, name: &str, targets: &[Target<'_>]) -> Result<Vec<String>> {
+        note!("sending {name} to {}", count(targets.len(), "node"));
+        let sending = targets.iter().map(|(link, variant)| link.send(archive, name, variant));
+        let mut failures = Vec::new();
+        let mut reached = Vec::new();
+        let mut variants = Vec::new();
+        for (&(link, variant), sent) in targets.iter().zip(several_at_once(sending).await) {
+            match sent {
+                Ok(bytes) => {
+                    let total = variant.blobs().map(|blob| blob.size).sum();
+                    note!("  {}: needed {} of {}", link.node, size(bytes), size(total));
+                    reached.push((link, variant));
+                    if !variants.contains(variant) {
+                        variants.push(variant.clone());
+                    }
+                }
+                Err(error) => failures.push(describe(link, &error)),
+            }
+        }
+        ensure!(!reached.is_empty(), "no node has taken {name}:{}", failures.concat());
+
+        // Only now, so that a name never means an image that no node has.
+        self.edit(Edit::Bind(Image { name: name.to_owned(), variants })).await?;
+
+        let confirm = Call::Confirm(name.to_owned());
+        let confirming = reached.iter().map(|(link, _)| link.ask::<Stored>(&confirm, UNPACK_LIMIT));
+        let mut ids = Vec::new();
+        for ((link, variant), stored) in reached.iter().zip(several_at_once(confirming).await) {
+            match stored {
+                Ok(stored) if stored.id == variant.id() => {
+                    ids.extend(stored.names.into_iter().chain([stored.id]))
+                }
+                Ok(_) => {
+                    failures.push(describe(link, &anyhow!("another image has taken the name meanwhile")))
+                }
+                Err(error) => failures.push(describe(link, &error)),
+            }
+        }
+        ensure!(
+            failures.is_empty(),
+            "{name} is loaded, but pods cannot use it on these nodes yet:{}",
+            failures.concat()
+        );
+        Ok(ids)
+    }
+
+    async fn advise(&self, name: &str, ids: &[String]) {
+        let Some(api) = &self.api else {
+            if name.ends_with(":latest") {
+                note!(
+                    "note: a pod pulls an image with the tag latest from a registry, unless it has imagePullPolicy: IfNotPresent"
+                );
+            }
+            return;
+        };
+
+        match workloads::outdated(api, name, ids).await {
+            Ok(outdated) if outdated.is_empty() => {}
+            Ok(outdated) => {
+                note!(
+                    "These still run the earlier image of that name. Restart them, as with kubectl rollout restart:"
+                );
+                outdated.iter().for_each(|workload| note!("  {}", printable(workload)));
+            }
+            Err(error) => note!("warning: cannot tell whether pods still run an earlier {name}: {error:#}"),
+        }
+    }
+}
+
+fn variant_for<'a>(image: &'a Image, node: &Inventory) -> Result<&'a Variant> {
+    ensure!(
+        node.runtime == CONTAINERD,
+        "{} cannot import image archives through its API; copy them into its storage with its own tools, such as \
+         skopeo copy docker-archive:FILE containers-storage:NAME",
+        node.runtime
+    );
+    image.variant(&node.architecture)
+}
+
+fn describe(link: &Link, error: &anyhow::Error) -> String {
+    format!("\n  {}: {}", link.node, printable(&format!("{error:#}")))
+}
+
+async fn several_at_once<F: Future>(work: impl Iterator<Item = F>) -> Vec<F::Output> {
+    futures::stream::iter(work).buffered(NODES_AT_ONCE).collect().await
+}

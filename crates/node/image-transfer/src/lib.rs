@@ -1,0 +1,27 @@
+//! Takes images that are in no registry to every node, through the API.
+//!
+//! A command reads an [`Archive`], sends each node the blobs that it lacks, and then binds the image's name to its
+//! digests in the servers' [`Catalog`]. Before a container is created, its [`Node`] looks the name up there. If it has
+//! another image by that name, or none, it fetches the blobs of the right one from another node, through a server.
+//!
+//! Only administrators may write the catalog, and servers pass on only the blobs that it lists. Nodes check each blob
+//! against its digest, so they need not trust each other.
+
+#![forbid(unsafe_code)]
+
+mod archive;
+mod catalog;
+mod commands;
+mod image;
+mod node;
+mod protocol;
+mod runtime;
+#[cfg(test)]
+mod tests;
+
+pub use archive::Archive;
+pub use archive::compression::unpacked;
+pub use catalog::Catalog;
+pub use commands::{Cluster, import_here};
+pub use node::{Config, Node};
+pub use protocol::CATALOG_PATH;
