@@ -136,19 +136,8 @@ impl compose::Runtime for Containerd {
         let Some(found) = builders::find_own(image).filter(|_| !image.contains('@')) else {
             return Ok(false);
         };
-        let archive = found.save()?;
-        let names = images::import_one(&self.socket, &archive.path()).await?;
-
-        // Podman saves an image that it built under a short name as localhost/NAME.
-        let wanted = full_name(image)?;
-        if let [name] = &names[..]
-            && *name != wanted
-            && name.starts_with("localhost/")
-        {
-            self.ctr(&["images", "tag", "--force", name, &wanted]).await?;
-        }
-
-        self.wait_for_name(image, &found.id()?).await?;
+        // Podman would save an image that it built under a short name as localhost/NAME.
+        image_transfer::import_here(&self.socket, &found.save(Some(image))?).await?;
         Ok(true)
     }
 

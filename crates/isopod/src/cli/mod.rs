@@ -116,7 +116,7 @@ pub enum Command {
         #[command(subcommand)]
         command: secrets_encrypt::Command,
     },
-    /// Import, list or remove the container images of this machine's nodes
+    /// Load, list or delete the container images of the cluster's nodes
     Images {
         #[command(subcommand)]
         command: images::Command,

@@ -33,7 +33,7 @@ pub async fn import_one(socket: &Path, archive: &Path) -> Result<Vec<String>> {
     let mut command = ctr(socket)?;
     command.args(["images", "import"]);
     let unpacked =
-        crate::node::archive::unpacked(archive).with_context(|| format!("read {}", archive.display()))?;
+        image_transfer::unpacked(archive).with_context(|| format!("read {}", archive.display()))?;
     let output = match unpacked {
         None => command.arg(archive).output().await.context("run ctr")?,
         Some(mut content) => {
@@ -112,7 +112,7 @@ pub async fn names(socket: &Path) -> Result<Vec<String>> {
 }
 
 /// Removes one of an image's names.
-pub async fn remove_name(socket: &Path, name: &str) -> Result<()> {
+async fn remove_name(socket: &Path, name: &str) -> Result<()> {
     let output = ctr(socket)?.args(["images", "rm", name]).output().await.context("run ctr")?;
     if !output.status.success() {
         bail!("remove {name}: {}", String::from_utf8_lossy(&output.stderr).trim());

@@ -1,7 +1,6 @@
 //! The node's components: kubelet with its runtime, kube-proxy, flannel, cluster DNS.
 
 pub mod addons;
-mod archive;
 mod archives;
 pub mod compose_init;
 pub mod dns_endpoints;
@@ -183,6 +182,9 @@ pub fn start(
     if let Some(servers) = clients.tunnels {
         tunnels::start(components, &config, servers);
     }
+    let loaded =
+        image_transfer::Node::new(image_transfer::Config::for_kubelet(&config), clients.kubelet.kube());
+    config.image_source = Some(Arc::new(loaded));
     let ready = config.ready.subscribe();
     let client = clients.kubelet;
     components

@@ -155,6 +155,11 @@ fn cluster_roles() -> Vec<(&'static str, Option<Value>, Value)> {
             Some(json!([{"nonResourceURLs": [tunnel::PATH], "verbs": ["get"]}])),
             json!([group(NODES)]),
         ),
+        (
+            "system:isopod:node-images",
+            Some(json!([{"nonResourceURLs": [image_transfer::CATALOG_PATH], "verbs": ["get"]}])),
+            json!([group(NODES)]),
+        ),
         ("system:isopod:node-flannel", Some(json!([read("", &["nodes"])])), json!([user(FLANNEL)])),
         (
             "system:isopod:node-dns",

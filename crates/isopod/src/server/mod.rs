@@ -18,6 +18,7 @@ mod earlier_secrets;
 mod helm_chart;
 mod history;
 mod identities;
+mod images;
 mod local;
 mod local_storage;
 mod maintenance;

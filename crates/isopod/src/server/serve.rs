@@ -209,6 +209,7 @@ impl Server<'_> {
         let commands = super::admin_commands::config(self.flags, self.saver.clone(), shutdown.clone())?;
         routes::serve_admin_commands(&handle, commands);
 
+        super::images::serve(&handle, self.opened.store.clone(), shutdown.clone());
         let task = tokio::spawn(prepared.run(shutdown.clone()));
         Ok(ApiServer { handle, task, shutdown, history, earlier_secrets, manages_encryption })
     }

@@ -152,7 +152,7 @@ fn start_databases(m: &Nodes<'_>) {
     m.run("b", "setsid isopod agent --server https://$A:6443 --token-file ../a/data/token >agent.log 2>&1 </dev/null &");
     m.eventually("a", "kubectl get node b | grep -w Ready");
 
-    // Moves and restores have to take each image to the other machine.
+    // The first image reaches both nodes. Restores have to take the second from the agent to another machine.
     m.run("a", "isopod images import $IMAGES/sqlite.tar");
     m.run("b", "isopod images import $IMAGES/postgres.tar");
     m.run("a", "kubectl label node a not-for=postgres; kubectl label node b not-for=sqlite");

@@ -24,6 +24,7 @@ mod example;
 mod faults;
 mod hardening;
 mod history;
+mod images;
 mod joining;
 mod kubectl;
 mod leaving;
@@ -97,6 +98,7 @@ const WITHOUT_SERVER: &[Scenario] = &[
     ("snapshots_outlive_their_server_in_s3", snapshots::outlive_their_server_in_s3),
     ("backups_let_databases_outlive_all_their_machines", backups::databases_outlive_all_their_machines),
     ("a_laptop_manages_the_cluster_without_root", remote::a_laptop_manages_the_cluster_without_root),
+    ("images_reach_every_node_from_a_laptop", images::reach_every_node_from_a_laptop),
     ("the_api_vip_follows_a_ready_server", addresses::the_api_vip_follows_a_ready_server),
     ("servers_change_their_addresses", addresses::servers_change_their_addresses),
     (

@@ -22,6 +22,6 @@ mod tests;
 pub use archive::Archive;
 pub use archive::compression::unpacked;
 pub use catalog::Catalog;
-pub use commands::{Cluster, import_here};
+pub use commands::{Cluster, Sockets, import_here};
 pub use node::{Config, Node};
 pub use protocol::CATALOG_PATH;

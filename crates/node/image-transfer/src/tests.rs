@@ -247,7 +247,7 @@ async fn a_node_that_must_verify_all_images_with_their_registry_takes_none() {
 async fn an_older_agent_is_named_with_the_remedy() {
     let (server, _store) = Server::start();
     let error =
-        Cluster::survey("test".into(), JsonApi::new(server.client())).await.err().unwrap().to_string();
+        Cluster::survey("test".into(), JsonApi::new(server.client()), None).await.err().unwrap().to_string();
     assert!(error.contains("older is left out") && error.contains("Upgrade its agent"), "{error}");
 }
 

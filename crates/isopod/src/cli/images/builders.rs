@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
+use image_transfer::Archive;
 use nix::unistd::{Uid, User};
 
-use super::archive::Archive;
 use crate::host::process::find_program;
 
 /// An image, and where it is.
@@ -26,7 +26,7 @@ pub fn find(name: &str) -> Result<Image> {
     for program in ["docker", "podman"].into_iter().filter_map(find_program) {
         for owner in caller.clone().map(Some).into_iter().chain([None]) {
             let image = Image { name: name.to_owned(), program: program.clone(), owner };
-            let why = match image.command(&["image", "inspect"]).output() {
+            let why = match image.command(&["image", "inspect"], name).output() {
                 Ok(output) if output.status.success() => return Ok(image),
                 Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
                 Err(error) => error.to_string(),
@@ -51,15 +51,15 @@ pub fn find_own(name: &str) -> Option<Image> {
 }
 
 impl Image {
-    pub fn id(&self) -> Result<String> {
-        let output = self.command(&["image", "inspect", "--format={{.Id}}"]).output()?;
+    fn id(&self) -> Result<String> {
+        let output = self.command(&["image", "inspect", "--format={{.Id}}"], &self.name).output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, words: &[&str], image: &str) -> Command {
         let mut command = Command::new(&self.program);
-        command.args(words).args(["--", &self.name]).stdin(Stdio::null());
+        command.args(words).args(["--", image]).stdin(Stdio::null());
         if let Some(user) = &self.owner {
             command.uid(user.uid.as_raw()).gid(user.gid.as_raw()).current_dir("/");
             command.env("HOME", &user.dir).env("USER", &user.name).env("LOGNAME", &user.name);
@@ -69,13 +69,16 @@ impl Image {
         command
     }
 
-    pub fn save(&self) -> Result<Archive> {
+    /// A `tag` replaces the name under which the builder saves the image.
+    pub fn save(&self, tag: Option<&str>) -> Result<Archive> {
         let shown = format!("{} save {}", self.program.display(), self.name);
+        // For a name without a tag, Docker would save all images of the repository.
+        let saved = if tag.is_some() { self.id()? } else { self.name.clone() };
         let mut child =
-            self.command(&["save"]).stdout(Stdio::piped()).spawn().with_context(|| shown.clone())?;
-        let archive = Archive::copy(child.stdout.take().context("the archive's pipe")?);
+            self.command(&["save"], &saved).stdout(Stdio::piped()).spawn().with_context(|| shown.clone())?;
+        let archive = Archive::from_stream(child.stdout.take().context("the archive's pipe")?, tag);
         let status = child.wait()?;
-        let archive = archive.context("copy the archive to /var/tmp")?;
+        let archive = archive.with_context(|| format!("read the output of {shown}"))?;
         ensure!(status.success(), "{shown} failed");
         Ok(archive)
     }

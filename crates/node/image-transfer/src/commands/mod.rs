@@ -27,6 +27,29 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 /// A node that is not Ready may be off, or may lack only its network plugin's image.
 const NOT_READY_LIMIT: Duration = Duration::from_secs(3);
 
+/// The container runtimes of this machine.
+pub struct Sockets {
+    /// Each node's name and socket.
+    pub nodes: Vec<(String, PathBuf)>,
+    pub sandbox_image: String,
+}
+
+impl Sockets {
+    async fn ask(&self, node: &str, socket: &Path) -> (Result<Inventory>, Link) {
+        let link = socket_link(node.to_owned(), socket, &self.sandbox_image);
+        let answer = match tokio::net::UnixStream::connect(socket).await {
+            Ok(_) => link.ask(&Call::List, STALL_LIMIT).await,
+            Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+                Err(anyhow::anyhow!("you may not open {}; use sudo", socket.display()))
+            }
+            Err(error) => {
+                Err(error).with_context(|| format!("no container runtime runs at {}", socket.display()))
+            }
+        };
+        (answer, link)
+    }
+}
+
 /// The nodes that a command reaches, and their images.
 pub struct Cluster {
     name: String,
@@ -41,13 +64,17 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Fails unless at least one node answers.
-    pub async fn through_api(name: String, mut config: kube::Config) -> Result<Cluster> {
+    /// Uses the `sockets` of nodes that the API server does not reach. Fails unless at least one node answers.
+    pub async fn through_api(
+        name: String,
+        mut config: kube::Config,
+        sockets: Option<&Sockets>,
+    ) -> Result<Cluster> {
         config.default_retry = false;
-        Cluster::survey(name, JsonApi::new(client::connect_for_uploads(config)?)).await
+        Cluster::survey(name, JsonApi::new(client::connect_for_uploads(config)?), sockets).await
     }
 
-    pub(crate) async fn survey(name: String, api: JsonApi) -> Result<Cluster> {
+    pub(crate) async fn survey(name: String, api: JsonApi, sockets: Option<&Sockets>) -> Result<Cluster> {
         let bindings = match api.with_timeout(ANSWER_LIMIT).get_as(CATALOG_PATH).await {
             Err(error) if error.code() == Some(404) => {
                 bail!("the server cannot pass images on; upgrade Isopod there")
@@ -63,30 +90,24 @@ impl Cluster {
             let limit = if is_ready { ANSWER_LIMIT } else { NOT_READY_LIMIT };
             async move { (link.ask::<Inventory>(&Call::List, limit).await, link) }
         });
-        let answers: Vec<_> = asking.buffered(4 * NODES_AT_ONCE).collect().await;
+        let mut answers: Vec<_> = asking.buffered(4 * NODES_AT_ONCE).collect().await;
+
+        if let Some(sockets) = sockets {
+            for (node, socket) in &sockets.nodes {
+                let has_answered = answers.iter().any(|(answer, link)| link.node == *node && answer.is_ok());
+                if !has_answered && let answer @ (Ok(_), _) = sockets.ask(node, socket).await {
+                    answers.retain(|(_, link)| link.node != *node);
+                    answers.push(answer);
+                }
+            }
+        }
         Cluster::of_answers(name, Some(api), bindings, answers)
     }
 
-    /// Reaches only these runtimes, each given as a node's name and a socket. Fails unless at least one answers.
-    pub async fn through_sockets(
-        name: String,
-        sockets: Vec<(String, PathBuf)>,
-        sandbox_image: &str,
-    ) -> Result<Cluster> {
-        let mut answers = Vec::new();
-        for (node, socket) in sockets {
-            let link = socket_link(node, &socket, sandbox_image);
-            let answer = match tokio::net::UnixStream::connect(&socket).await {
-                Ok(_) => link.ask(&Call::List, STALL_LIMIT).await,
-                Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
-                    bail!("cannot open {}: permission denied; use sudo", socket.display())
-                }
-                Err(error) => {
-                    Err(error).with_context(|| format!("no container runtime runs at {}", socket.display()))
-                }
-            };
-            answers.push((answer, link));
-        }
+    /// Reaches only this machine's nodes. Fails unless at least one answers.
+    pub async fn through_sockets(name: String, sockets: &Sockets) -> Result<Cluster> {
+        let asking = sockets.nodes.iter().map(|(node, socket)| sockets.ask(node, socket));
+        let answers = futures::future::join_all(asking).await;
         Cluster::of_answers(name, None, Vec::new(), answers)
     }
 
@@ -133,11 +154,6 @@ impl Cluster {
 
     fn warn_of_left_out(&self, consequence: &str) {
         self.left_out(consequence).iter().for_each(|line| note!("warning: {line}"));
-    }
-
-    /// The names of the nodes that the command reaches.
-    pub fn node_names(&self) -> Vec<&str> {
-        self.nodes.iter().map(|(link, _)| link.node.as_str()).collect()
     }
 
     async fn edit(&self, edit: Edit) -> Result<()> {

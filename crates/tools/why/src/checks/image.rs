@@ -12,6 +12,12 @@ use crate::kinds::{NODE, SECRET};
 use crate::words::{base_name, between, is_similar, list};
 
 pub fn not_pulled(facts: &Facts, pod: &Value, source: Object, image: &str, message: &str) -> Flow {
+    if let Some(detail) = message.strip_prefix(&format!("Failed to get the loaded image \"{image}\": ")) {
+        let text = format!("Image {image} was loaded into the cluster, but the node cannot get it.");
+        let fix = "Load it again with isopod images load. To pull it from a registry instead, run isopod images delete.";
+        return broken("loaded-image-unavailable", source, text).with([detail]).fix(fix).end();
+    }
+
     // The name of the image must not pass for an error.
     let repository =
         image.split([':', '@']).next().unwrap_or_default().rsplit('/').next().unwrap_or_default();

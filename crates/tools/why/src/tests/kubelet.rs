@@ -69,6 +69,10 @@ async fn report(client: &kube::Client, pod: &Value, number: usize) -> kube::Resu
     let mut events: Vec<(&str, String)> = vec![];
     let mut container = match image.rsplit('/').next().unwrap_or_default() {
         "typo:1" => pull(&format!("{image}: not found")),
+        "loaded:1" => waiting(
+            "ErrImagePull",
+            &format!("Failed to get the loaded image \"{image}\": no running node has it"),
+        ),
         "private:1" => {
             for secret in pod.list("spec.imagePullSecrets").iter().map(|secret| secret.text("name")) {
                 let text = format!(

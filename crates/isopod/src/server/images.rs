@@ -1,0 +1,31 @@
+//! Serves the catalog of loaded images.
+
+use std::sync::Arc;
+
+use client::Informers;
+use futures::FutureExt as _;
+use image_transfer::{CATALOG_PATH, Catalog};
+use kube_apiserver::Handle;
+use kube_apiserver::server::Asked;
+use tokio_util::sync::CancellationToken;
+
+use super::identities::administrator;
+use super::local::Local;
+
+/// Call it before the API server answers: a node that finds no catalog takes the image that it has for the right one.
+pub fn serve(handle: &Handle, store: Arc<dyn storage::Store>, shutdown: CancellationToken) {
+    let local = Local::new(handle.clone(), Informers::new(shutdown.clone()));
+    let catalog = Arc::new(Catalog::new(store, administrator(&local).kube()));
+
+    let served = catalog.clone();
+    let answer = move |asked: Asked| {
+        let catalog = served.clone();
+        async move { catalog.answer(&asked.method, &asked.query, &asked.body).await }.boxed()
+    };
+    handle.add_reader(CATALOG_PATH, Box::new(answer));
+
+    tokio::spawn(async move {
+        shutdown.cancelled().await;
+        catalog.close();
+    });
+}
