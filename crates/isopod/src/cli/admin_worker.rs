@@ -2,8 +2,8 @@
 
 use admin_api::Request;
 use anyhow::{Result, anyhow, bail};
-use backup::{CreateOptions, MoveOptions};
-use terminal::{Format, Output};
+use backup::{CreateOptions, ListOptions, MoveOptions};
+use terminal::{Consent, Format, Output};
 
 use crate::cli::backup::{Command, move_here, run_here};
 use crate::cli::installation::Installation;
@@ -18,10 +18,11 @@ pub async fn run(installation: &Installation, uri: &str) -> Result<()> {
         Request::CreateBackup { init } => {
             run_here(installation, Command::Create(CreateOptions { init, if_due: false })).await
         }
-        Request::ListBackups { json: true, .. } => bail!("this server cannot list backups as JSON"),
-        Request::ListBackups { backup, .. } => run_here(installation, Command::List { backup }).await,
+        Request::ListBackups { backup, json } => {
+            run_here(installation, Command::List(ListOptions { backup, output: output(json) })).await
+        }
         Request::MoveVolumes { namespace, claims, to } => {
-            move_here(installation, MoveOptions { namespace, claims, to }).await
+            move_here(installation, MoveOptions { namespace, claims, to, consent: Consent::YES }).await
         }
         Request::CreateSnapshot { .. } | Request::ListSnapshots => bail!("the server answers {uri} itself"),
     }

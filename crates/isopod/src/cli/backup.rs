@@ -8,7 +8,7 @@ use admin_api::Request;
 use anyhow::{Context, Result, ensure};
 use backup::restore::Machine;
 use backup::settings::Settings;
-use backup::{Api, CreateOptions, MoveOptions};
+use backup::{Api, CreateOptions, ListOptions, MoveOptions};
 use tokio::runtime::Handle;
 
 use crate::cli::installation::Installation;
@@ -26,10 +26,7 @@ pub enum Command {
     Create(CreateOptions),
     /// List the backups in the repository, or the volumes in one of them
     #[command(visible_alias = "ls")]
-    List {
-        /// A backup's name, or latest
-        backup: Option<String>,
-    },
+    List(ListOptions),
     /// Read and check all data in the repository, or that of one backup
     Verify {
         /// A backup's name, or latest
@@ -47,7 +44,9 @@ pub async fn run(installation: &Installation, command: Command) -> Result<()> {
     // The patterns name all fields, so that no new option can be left out of a request.
     let request = match &command {
         Command::Create(CreateOptions { init, if_due: false }) => Request::CreateBackup { init: *init },
-        Command::List { backup } => Request::ListBackups { backup: backup.clone(), json: false },
+        Command::List(ListOptions { backup, output }) => {
+            Request::ListBackups { backup: backup.clone(), json: output.is_json() }
+        }
         _ => return run_here(installation, command).await,
     };
     match remote::ask_unless_local(installation, &request).await? {
@@ -57,12 +56,12 @@ pub async fn run(installation: &Installation, command: Command) -> Result<()> {
 }
 
 pub async fn run_here(installation: &Installation, command: Command) -> Result<()> {
-    if let Command::List { backup } = &command
+    if let Command::List(options) = &command
         && !installation.is_local()
     {
         let config = backups::config(&remote::flags_for_listing(installation)?)?;
-        let name = backup.clone();
-        return tokio::task::spawn_blocking(move || backup::list(&config, None, name.as_deref())).await?;
+        let options = options.clone();
+        return tokio::task::spawn_blocking(move || backup::list(&config, None, &options)).await?;
     }
 
     let only_reads = matches!(command, Command::List { .. } | Command::Verify { .. });
@@ -74,7 +73,7 @@ pub async fn run_here(installation: &Installation, command: Command) -> Result<(
     let config = backups::config(&server.flags)?;
     let work = move || match command {
         Command::Create(options) => backup::create(&config, &server.connect()?, &server, &options),
-        Command::List { backup } => backup::list(&config, server.connect().ok().as_ref(), backup.as_deref()),
+        Command::List(options) => backup::list(&config, server.connect().ok().as_ref(), &options),
         Command::Verify { backup } => {
             backup::verify(&config, server.connect().ok().as_ref(), backup.as_deref())
         }

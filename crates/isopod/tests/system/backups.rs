@@ -122,7 +122,7 @@ pub fn databases_outlive_all_their_machines(cluster: &Cluster) {
     assert_eq!(m.run("a", "kubectl -n shop exec sqlite -- cat /data/hooks"), "pre\npost\n");
     let stock =
         "export RESTIC_REPOSITORY=$REPOSITORY RESTIC_PASSWORD_FILE=password; restic -q check --read-data
-        restic -q restore latest --tag claim=shop/notes --target out; tar -xOf out/*.tar ./hooks";
+        restic -q restore latest --tag claim=shop/notes --target out; cat out/shop_notes_*/hooks";
     assert!(m.run("a", stock).ends_with("pre\n"));
 
     mend_the_running_cluster(&m, &committed);

@@ -174,11 +174,13 @@ fn save_and_list(site: &Site<'_>) {
         sed -n '/command has/{/started/d; /backup.create/{p;q}}' pipe >outcome
         kill $! || :; grep succeeded outcome",
     );
+    assert_eq!(site.count("backup list"), 1);
     assert!(site.on_laptop("isopod backup list latest").contains("default/notes"));
     site.assert_refused("backup list no-such-backup", "server a: the command failed");
 }
 
 fn move_and_erase_a_volume(site: &Site<'_>) {
+    assert!(site.on_laptop("isopod volume move notes --to b --dry-run").contains("Cluster: isopod-a-"));
     assert_eq!(site.count("volume list --node b"), 0);
 
     site.on_laptop("isopod volume move notes --to b 2>&1");

@@ -66,6 +66,8 @@ pub struct Config {
     pub local_volumes_dir: PathBuf,
     /// Where a restore records the host paths that must not be created empty.
     pub awaited_paths_dir: PathBuf,
+    /// Records the host paths that backups may read and write.
+    pub admitted_paths_dir: PathBuf,
     /// How long a deleted `local-path` volume stays in the trash; zero erases it at once.
     pub trash_retention: Duration,
     /// The directory of container logs.
@@ -203,6 +205,7 @@ impl Config {
             root_dir: data_dir.join("kubelet"),
             local_volumes_dir: data_dir.join("volumes"),
             awaited_paths_dir: data_dir.join(volume_copy::awaited::RECORDS),
+            admitted_paths_dir: data_dir.join(volume_copy::host_paths::RECORDS),
             trash_retention: Config::TRASH_RETENTION,
             pod_logs_dir: "/var/log/pods".into(),
             container_runtime_endpoint: None,

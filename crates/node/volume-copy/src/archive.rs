@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::ops::Range;
 
-use serde::{Deserialize, Serialize};
 use tar::{EntryType, Header};
 
 const BLOCK: usize = 512;
@@ -16,7 +15,7 @@ pub const EXTENTS_MAX: usize = 1 << 20;
 const XATTR: &[u8] = b"SCHILY.xattr.";
 const NANOS: u32 = 1_000_000_000;
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Hash)]
 pub enum Kind {
     File,
     Directory,
@@ -29,7 +28,7 @@ pub enum Kind {
 }
 
 /// All about a file except its content.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Hash)]
 pub struct Entry {
     /// `.` or `./a/b`.
     pub path: Vec<u8>,

@@ -1,22 +1,89 @@
 //! A server's requests to a node. Each takes a connection of its own; when that closes, the node stops and cleans up.
 
 use std::io::{self, Read, Write};
-use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 pub use crate::protocol::ArchiveReader;
-use crate::protocol::{Connection, Images, Message, Placed, unexpected};
+use crate::protocol::{Connection, HostPathState, Images, Message, Place, Placed, unexpected};
 
 /// A node that works says so every second.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
+/// Longer than a node takes to report that its disk hangs.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(35 * 60);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 fn request(stream: UnixStream, message: &Message) -> io::Result<Connection> {
     stream.set_read_timeout(Some(READ_TIMEOUT))?;
+    stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
     let connection = Connection::new(stream);
     connection.send(message)?;
     Ok(connection)
+}
+
+/// `None` if the node's release does not know the request.
+pub(crate) fn unless_unknown(answer: io::Result<Message>) -> io::Result<Option<Message>> {
+    match answer {
+        Err(error) if error.to_string().starts_with("unknown variant") => Ok(None),
+        answer => answer.map(Some),
+    }
+}
+
+/// A connection for several requests, between which the server may be busy for hours.
+pub(crate) struct Conversation {
+    connection: Arc<Connection>,
+    _alive: mpsc::Sender<()>,
+}
+
+impl Conversation {
+    pub fn begin(stream: UnixStream, message: &Message) -> io::Result<Conversation> {
+        let connection = Arc::new(request(stream, message)?);
+        let (alive, ended) = mpsc::channel();
+        let shared = connection.clone();
+        std::thread::spawn(move || {
+            while ended.recv_timeout(KEEP_ALIVE_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout)
+                && shared.send(&Message::Working).is_ok()
+            {}
+        });
+        Ok(Conversation { connection, _alive: alive })
+    }
+}
+
+impl std::ops::Deref for Conversation {
+    type Target = Connection;
+
+    fn deref(&self) -> &Connection {
+        &self.connection
+    }
+}
+
+impl Drop for Conversation {
+    fn drop(&mut self) {
+        self.connection.hang_up();
+    }
+}
+
+/// Keeps pods from starting on a volume's or host path, or lets them again.
+pub fn hold(stream: UnixStream, path: &Path, hold: crate::awaited::Hold) -> io::Result<()> {
+    match unless_unknown(request(stream, &Message::Hold { path: path.to_owned(), hold })?.receive())? {
+        Some(Message::End(_)) => Ok(()),
+        Some(_) => Err(unexpected()),
+        None => Err(too_old("hold back pods for a restore")),
+    }
+}
+
+pub(crate) fn too_old(task: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::Unsupported, format!("the node cannot {task}; upgrade Isopod there"))
+}
+
+pub fn find_host_path(stream: UnixStream, path: &Path) -> io::Result<HostPathState> {
+    match unless_unknown(request(stream, &Message::FindHostPath { path: path.to_owned() })?.receive())? {
+        Some(Message::HostPath(state)) => Ok(state),
+        Some(_) => Err(unexpected()),
+        None => Err(too_old("copy host paths")),
+    }
 }
 
 /// Whether the node has the directory of the volume with this path.
@@ -29,11 +96,10 @@ pub fn exists(stream: UnixStream, path: &Path) -> io::Result<bool> {
 
 /// `None` if the node's release cannot copy images.
 pub fn images(stream: UnixStream) -> io::Result<Option<Images>> {
-    match request(stream, &Message::ListImages)?.receive() {
-        Ok(Message::Images(images)) => Ok(Some(images)),
-        Ok(_) => Err(unexpected()),
-        Err(error) if error.to_string().starts_with("unknown variant") => Ok(None),
-        Err(error) => Err(error),
+    match unless_unknown(request(stream, &Message::ListImages)?.receive())? {
+        Some(Message::Images(images)) => Ok(Some(images)),
+        Some(_) => Err(unexpected()),
+        None => Ok(None),
     }
 }
 
@@ -65,6 +131,15 @@ impl Download {
         request(stream, &Message::Read { paths, known }).map(Download)
     }
 
+    /// Like [`Download::volumes`]. Only host paths need a node of this release.
+    pub fn places(stream: UnixStream, places: Vec<Place>, known: Vec<u64>) -> io::Result<Download> {
+        let volume = |place: &Place| if let Place::Volume(path) = place { Some(path.clone()) } else { None };
+        match places.iter().map(volume).collect() {
+            Some(paths) => Download::volumes(stream, paths, known),
+            None => request(stream, &Message::ReadPlaces { places, known }).map(Download),
+        }
+    }
+
     /// One OCI archive with imported images.
     pub fn images(stream: UnixStream, names: Vec<String>) -> io::Result<Download> {
         request(stream, &Message::ReadImages { names }).map(Download)
@@ -94,9 +169,18 @@ pub struct Upload<'a> {
 impl Upload<'_> {
     /// Creates the volume from an archive, unless it exists. It appears whole, or on any error not at all.
     pub fn send(&self, stream: UnixStream, archive: &mut dyn Read) -> io::Result<Placed> {
+        self.send_with(stream, |out| copy(archive, out).map(drop))
+    }
+
+    /// Like [`Upload::send`], with the archive that `write` produces.
+    pub fn send_with(
+        &self,
+        stream: UnixStream,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<Placed> {
         let message =
             Message::Write { name: self.name.to_owned(), bytes: self.bytes, capacity: self.capacity };
-        match upload(stream, &message, |out| copy(archive, out).map(drop))? {
+        match upload(stream, &message, write)? {
             // The path goes into a PersistentVolume, so a node must not name just any directory.
             Message::Placed(placed) if placed.path.ends_with(self.name) => Ok(placed),
             _ => Err(unexpected()),
@@ -117,21 +201,24 @@ fn upload(
 ) -> io::Result<Message> {
     let connection = request(stream, message)?;
     match connection.receive()? {
-        Message::Ready => {}
-        answer => return Ok(answer),
+        Message::Ready => send_and_await(&connection, write),
+        answer => Ok(answer),
     }
+}
 
-    let hang_up = || drop(connection.stream.shutdown(Shutdown::Both));
+/// Sends what `write` produces, and returns the node's answer.
+pub(crate) fn send_and_await(
+    connection: &Connection,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<Message> {
     std::thread::scope(|scope| {
         // The node may give up long before all is sent.
-        let answer = scope.spawn(|| connection.receive().inspect_err(|_| hang_up()));
+        let answer = scope.spawn(|| connection.receive().inspect_err(|_| connection.hang_up()));
 
-        if let Err(error) = connection.send_archive(write)
-            && error.kind() != io::ErrorKind::BrokenPipe
-        {
-            hang_up();
-            return Err(error);
+        let sent = connection.send_archive(write).inspect_err(|_| connection.hang_up());
+        match (sent, answer.join().map_err(|_| unexpected())?) {
+            (Err(error), _) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
+            (_, answer) => answer,
         }
-        answer.join().map_err(|_| unexpected())?
     })
 }

@@ -1,35 +1,52 @@
-//! Copies the directories of volumes, and imported images, out of a node and into it, as tar archives.
+//! Copies volumes, host paths and imported images out of a node and into it: file by file, or as tar archives.
 //!
-//! A kubelet calls [`serve`] for each connection, and a server uses [`client`] at the other end. Everything here blocks,
-//! and knows nothing of Kubernetes: the kubelet supplies that through [`Node`] and [`Users`]. Files are read and
-//! written by a [`worker`] process.
+//! A kubelet calls [`serve`] for each connection, and a server uses [`source`], [`target`] or [`client`] at the other
+//! end. Everything here blocks, and knows nothing of Kubernetes: the kubelet supplies that through [`Node`] and
+//! [`Users`]. Files are read and written by a [`worker`] process.
 //!
 //! Pods control what is in a volume, and another node may have written an archive. So every path is resolved by
 //! `tree::Tree`, which follows no symbolic link and crosses no mount point.
 
 mod archive;
+pub mod archived;
 pub mod awaited;
+mod capture;
 pub mod client;
+pub mod content;
 mod freezer;
+pub mod host_paths;
+pub mod listing;
 mod local;
+pub mod mirror;
 mod pack;
+pub mod plan;
 mod priority;
 pub mod process;
 mod protocol;
 mod reading;
 mod room;
 mod service;
+pub mod source;
 mod staging;
+mod stamp;
+pub mod target;
 #[cfg(test)]
 mod tests;
+mod tracked;
 mod tree;
 mod unpack;
 mod users;
+mod watch;
+pub mod wire;
 pub mod worker;
+mod writers;
+mod writing;
 
 pub use archive::check_archive;
 pub use local::copy_directory;
-pub use protocol::{Images, PROTOCOL, Placed, Report, STALLED};
+pub use protocol::{HostPathState, Images, PROTOCOL, Place, Placed, Report, STALLED};
 pub use room::Reserve;
 pub use service::{Node, clean_up, serve};
+pub use stamp::WRITE_DURATION_MAX;
+pub use tree::Tree;
 pub use users::{HookOutcome, Users};

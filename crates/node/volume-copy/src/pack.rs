@@ -3,8 +3,8 @@
 use std::fs::File;
 use std::io::{self, Write};
 
-use crate::archive::{self, Entry, Kind, Layout};
-use crate::tree::{self, CHUNK_BYTES, Tree};
+use crate::archive::{self, Entry, Layout};
+use crate::tree::{self, CHUNK_BYTES};
 
 pub struct Packer<W> {
     out: W,
@@ -17,16 +17,16 @@ impl<W: Write> Packer<W> {
     }
 
     /// Adds an entry; `content` is given for a regular file.
-    pub fn add(&mut self, entry: &Entry, content: Option<File>) -> io::Result<()> {
+    pub fn add(&mut self, entry: &Entry, content: Option<&File>) -> io::Result<()> {
         let Some(file) = content else {
             return archive::write_header(&mut self.out, entry, &Layout::default());
         };
         let length = file.metadata()?.len();
-        let layout = Layout { length, extents: tree::extents(&file, length)? };
+        let layout = Layout { length, extents: tree::extents(file, length)? };
 
         archive::write_header(&mut self.out, entry, &layout)?;
         for (offset, length) in tree::chunks(&layout.extents) {
-            tree::read_padded(&file, &mut self.buffer[..length], offset)?;
+            tree::read_padded(file, &mut self.buffer[..length], offset)?;
             self.out.write_all(&self.buffer[..length])?;
         }
         archive::write_padding(&mut self.out, layout.stored_bytes())
@@ -36,16 +36,4 @@ impl<W: Write> Packer<W> {
         archive::write_end(&mut self.out)?;
         self.out.flush()
     }
-}
-
-/// Archives a tree as it is while it is read. Returns sentences about what was left out.
-pub fn pack(tree: &Tree, out: impl Write) -> io::Result<Vec<String>> {
-    let mut packer = Packer::new(out);
-    let omissions = tree.walk(|found| {
-        let content = (found.entry.kind == Kind::File).then(|| found.open()).transpose()?;
-        content.iter().try_for_each(tree::write_back)?;
-        packer.add(&found.entry, content)
-    })?;
-    packer.finish()?;
-    Ok(omissions)
 }

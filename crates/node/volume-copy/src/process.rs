@@ -45,6 +45,10 @@ impl Process {
         Ok(Process { name: command.get_program().display().to_string(), child, errors })
     }
 
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     /// It stays open until the output is read, so that a program that is dropped never sees its end.
     pub fn input(&mut self) -> io::Result<&mut ChildStdin> {
         Ok(self.child.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe)?)

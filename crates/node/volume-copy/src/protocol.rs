@@ -1,9 +1,9 @@
 //! What a server and a node send each other. A frame is a byte for its type, a big-endian 32-bit length, and either a
 //! [`Message`] in JSON or a part of an archive. A message ends each archive, so a broken connection never looks like its
-//! end.
+//! end. Listings and the contents of files travel like archives, in the encoding of [`crate::wire`].
 
 use std::collections::BTreeMap;
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -13,6 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::listing::{Listing, Record};
 use crate::tree::CHUNK_BYTES;
 
 /// The value of the `Upgrade` header that opens a connection.
@@ -21,6 +22,8 @@ pub const PROTOCOL: &str = "isopod-volume-copy/1";
 const MESSAGE: u8 = b'm';
 const DATA: u8 = b'd';
 const FRAME_BYTES_MAX: usize = 1 << 20;
+/// How many files one request may name.
+pub const BATCH_FILES_MAX: usize = 4096;
 const HEARTBEAT: Duration = Duration::from_secs(1);
 /// Generous, because one step can be the flush of a whole file system.
 const IDLE_HEARTBEATS_MAX: u32 = 30 * 60;
@@ -50,6 +53,70 @@ pub enum Message {
         bytes: u64,
         capacity: u64,
     },
+    /// The answer is `HostPath`.
+    FindHostPath {
+        path: PathBuf,
+    },
+    HostPath(HostPathState),
+    /// Keeps pods from starting on a path, or lets them again. The answer is `End`.
+    Hold {
+        path: PathBuf,
+        hold: crate::awaited::Hold,
+    },
+    /// Like `Read`, but also for host paths.
+    ReadPlaces {
+        places: Vec<Place>,
+        known: Vec<u64>,
+    },
+
+    /// Begins to read file by file. The answer is `Opened` and the listings. The next five requests may follow, which
+    /// [`crate::source::Source`] explains.
+    Open {
+        places: Vec<Place>,
+    },
+    CatchUp,
+    Stage {
+        root: usize,
+    },
+    Capture {
+        copies: bool,
+    },
+    Fetch {
+        root: usize,
+    },
+    Release,
+    Opened {
+        in_use: bool,
+        has_hooks: bool,
+    },
+
+    /// Begins to write a new volume file by file. The answer is `Placed` if it exists, or else as for `Update`.
+    Create {
+        name: String,
+        bytes: u64,
+        capacity: u64,
+    },
+    /// Begins to change files. The answer is `Writable`. The next five requests may follow, which
+    /// [`crate::target::Target`] explains.
+    Update {
+        place: Place,
+        is_file: bool,
+    },
+    List {
+        paths: Vec<Vec<u8>>,
+    },
+    Checksums,
+    Measure,
+    Apply,
+    Commit,
+    Writable {
+        /// The name of a single file.
+        file: Option<Vec<u8>>,
+    },
+    Room {
+        bytes: u64,
+    },
+
     /// The answer is `Images`.
     ListImages,
     /// Asks for imported images. The answer is `Begin`, an OCI archive and `End`.
@@ -74,6 +141,34 @@ pub enum Message {
     /// Tells a busy node from one that is gone.
     Working,
     Failed(String),
+}
+
+/// Where a node has files.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Place {
+    /// By the path in its PersistentVolume.
+    Volume(PathBuf),
+    /// A directory or file that a pod mounts.
+    Host(PathBuf),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct HostPathState {
+    pub exists: bool,
+    pub is_file: bool,
+    /// A socket, pipe or device.
+    pub is_special: bool,
+    pub is_network: bool,
+    /// An empty directory.
+    pub is_empty: bool,
+    /// Where its symbolic links lead.
+    pub real_path: PathBuf,
+    /// Whether pods wait for a restore of it.
+    pub is_held: bool,
+    /// Whether the node lets a server read and write it: a pod there mounts it, or did at an earlier request.
+    pub is_admitted: bool,
 }
 
 /// The names of the images that a node has.
@@ -117,6 +212,7 @@ pub struct Connection {
     /// The heartbeats since the work last made progress.
     idle_heartbeats: AtomicU32,
     awaits_hooks: AtomicBool,
+    is_idle: AtomicBool,
 }
 
 enum Frame {
@@ -132,6 +228,7 @@ impl Connection {
             sending: Mutex::new(()),
             idle_heartbeats: AtomicU32::new(0),
             awaits_hooks: AtomicBool::new(false),
+            is_idle: AtomicBool::new(false),
         }
     }
 
@@ -145,6 +242,52 @@ impl Connection {
             Frame::Message(message) => Ok(message),
             Frame::Data(_) => Err(unexpected()),
         }
+    }
+
+    pub fn receive_end(&self) -> io::Result<Report> {
+        match self.receive()? {
+            Message::End(report) => Ok(report),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// The server's next request; `None` once it has closed the connection.
+    ///
+    /// No heartbeat is sent meanwhile, because the server does not read, and they would fill the connection.
+    pub fn next_request(&self) -> io::Result<Option<Message>> {
+        self.is_idle.store(true, Ordering::Relaxed);
+        let request = self.receive();
+        self.is_idle.store(false, Ordering::Relaxed);
+        self.note_progress();
+
+        match request {
+            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => Ok(None),
+            request => request.map(Some),
+        }
+    }
+
+    /// Sends a request about at most [`BATCH_FILES_MAX`] files.
+    pub fn send_records(&self, request: &Message, listing: &Listing, positions: &[usize]) -> io::Result<()> {
+        self.send(request)?;
+        self.send_archive(|out| {
+            positions.iter().try_for_each(|position| listing.records[*position].write(out))
+        })
+    }
+
+    pub fn receive_records(&self) -> io::Result<Vec<Record>> {
+        let mut input = self.buffered_reader();
+        let mut records = Vec::new();
+        while !input.fill_buf()?.is_empty() {
+            if records.len() == BATCH_FILES_MAX {
+                return Err(unexpected());
+            }
+            records.push(Record::read(&mut input)?);
+        }
+        Ok(records)
+    }
+
+    pub fn hang_up(&self) {
+        let _ = self.stream.shutdown(std::net::Shutdown::Both);
     }
 
     /// Does a node's `work`, and tells the server meanwhile whether it goes on. An error is also sent to the server.
@@ -194,6 +337,9 @@ impl Connection {
 
     /// Work that waits for a hung disk cannot be interrupted, so the heartbeat reports the failure in its place.
     fn send_heartbeat(&self) -> io::Result<()> {
+        if self.is_idle.load(Ordering::Relaxed) {
+            return Ok(());
+        }
         if self.awaits_hooks.load(Ordering::Relaxed)
             || self.idle_heartbeats.fetch_add(1, Ordering::Relaxed) < IDLE_HEARTBEATS_MAX
         {
@@ -220,6 +366,10 @@ impl Connection {
         ArchiveReader { connection: self, left_in_frame: 0, report: None }
     }
 
+    pub fn buffered_reader(&self) -> BufReader<ArchiveReader<'_>> {
+        BufReader::with_capacity(CHUNK_BYTES, self.archive_reader())
+    }
+
     fn send_frame(&self, kind: u8, payload: &[u8]) -> io::Result<()> {
         let [a, b, c, d] = (payload.len() as u32).to_be_bytes();
         let _sending = self.sending.lock();
@@ -243,7 +393,7 @@ impl Connection {
             let mut payload = vec![0; length];
             self.read_exact(&mut payload)?;
             match serde_json::from_slice(&payload)? {
-                Message::Working => {}
+                Message::Working => self.note_progress(),
                 Message::Failed(why) => return Err(io::Error::other(printable(&why))),
                 Message::End(mut report) => {
                     let texts = report
@@ -261,7 +411,9 @@ impl Connection {
 
     fn read_exact(&self, buffer: &mut [u8]) -> io::Result<()> {
         (&self.stream).read_exact(buffer).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => io::Error::other("the connection between server and node broke"),
+            io::ErrorKind::UnexpectedEof => {
+                io::Error::new(io::ErrorKind::ConnectionReset, "the connection between server and node broke")
+            }
             io::ErrorKind::WouldBlock => io::Error::other("the connection between server and node timed out"),
             _ => error,
         })
@@ -269,7 +421,7 @@ impl Connection {
 }
 
 /// An administrator's terminal shows what a node says.
-fn printable(text: &str) -> String {
+pub fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 

@@ -1,259 +1,159 @@
-//! Sends the archives of volumes as of one instant, or says why they are not.
+//! A worker's answers to a server that reads from its node: file by file, or as tar archives.
 
-use std::collections::BTreeMap;
-use std::io;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::collections::HashMap;
+use std::io::{self, Write};
 
-use crate::freezer::Frozen;
-use crate::pack::pack;
-use crate::priority;
-use crate::protocol::{Connection, Message, Proceed, Report};
-use crate::room::{Room, WorkDir};
-use crate::staging::{Pass, Scope, Staged, Survey, survey};
-use crate::tree::Tree;
-use crate::users::{HookOutcome, RemoteUsers};
+use crate::capture::{Capture, Receiver};
+use crate::content::{self, Outcome};
+use crate::listing::{Entry, Kind, Listing};
+use crate::pack::Packer;
+use crate::protocol::{Connection, Message, Report, unexpected};
+use crate::source::explain_torn;
+use crate::stamp;
+use crate::tracked::Tracked;
+use crate::wire::write_number;
 
-const FREEZE_LIMIT: Duration = Duration::from_secs(10);
+/// Serves a [`crate::source::Source`] until that closes the connection.
+pub fn serve_files(mut capture: Capture<'_>) -> io::Result<()> {
+    let connection = capture.connection;
+    let in_use = !capture.users.cgroups()?.is_empty();
+    connection.send(&Message::Opened { in_use, has_hooks: capture.users.has_hooks()? })?;
+    send_changes(connection, |receiver| capture.catch_up(receiver).map(|()| Report::default()))?;
 
-impl Report {
-    fn add(&mut self, hooks: HookOutcome) {
-        self.failed_hooks.extend(hooks.failures);
-        self.notes.extend(hooks.notes);
-    }
-}
-
-/// By the position of their volumes. A volume whose archive the server has needs none.
-type Copies<'a> = BTreeMap<usize, Staged<'a>>;
-
-struct Volume {
-    tree: Tree,
-    /// From before any file was read.
-    survey: Survey,
-    /// Whether the server has the archive of that state.
-    is_known: bool,
-}
-
-impl Volume {
-    fn open(directory: &Path, known: &[u64], proceed: Proceed<'_>) -> io::Result<Volume> {
-        let tree = Tree::open(directory)?;
-        let survey = survey(&tree, proceed)?;
-        Ok(Volume { tree, is_known: known.contains(&survey.fingerprint), survey })
-    }
-
-    fn has_changed(&self, proceed: Proceed<'_>) -> io::Result<bool> {
-        Ok(survey(&self.tree, proceed)?.fingerprint != self.survey.fingerprint)
-    }
-
-    /// If the volume has changed since the survey, it never has that fingerprint again.
-    fn begin(&self, is_left_out: bool) -> Message {
-        let has_fingerprint = if self.is_known { is_left_out } else { self.survey.is_conclusive };
-        Message::Begin {
-            bytes: self.survey.bytes,
-            fingerprint: has_fingerprint.then_some(self.survey.fingerprint),
-        }
-    }
-
-    fn stage<'a>(
-        &'a self,
-        position: usize,
-        work_dir: &Path,
-        room: &'a Room,
-        scope: Scope,
-    ) -> io::Result<Staged<'a>> {
-        Staged::new(&self.tree, work_dir.join(position.to_string()), room, self.survey.bytes, scope)
-    }
-}
-
-pub struct Reading<'a> {
-    pub connection: &'a Connection,
-    pub users: RemoteUsers,
-    pub proceed: Proceed<'a>,
-}
-
-impl Reading<'_> {
-    pub fn send(
-        &mut self,
-        directories: &[PathBuf],
-        known: &[u64],
-        work_dir: Result<WorkDir, String>,
-    ) -> io::Result<()> {
-        let volumes = directories.iter().map(|directory| Volume::open(directory, known, self.proceed));
-        let volumes = volumes.collect::<io::Result<Vec<_>>>()?;
-        if self.users.cgroups()?.is_empty() {
-            return self.send_unused(&volumes);
-        }
-
-        match work_dir.map(|work_dir| self.send_as_room_allows(&volumes, &work_dir)) {
-            // Only staging writes to the disk, so nothing has been sent yet.
-            Ok(Err(error)) if is_unwritable(&error) => self.send_live(&volumes, &error.to_string()),
-            Ok(sent) => sent,
-            Err(why) => self.send_live(&volumes, &why),
-        }
-    }
-
-    /// Volumes without pods need no copy, only proof that they did not change while they were read.
-    fn send_unused(&mut self, volumes: &[Volume]) -> io::Result<()> {
-        std::thread::sleep(volumes.iter().map(|volume| volume.survey.settles_in).max().unwrap_or_default());
-
-        for volume in volumes {
-            self.connection.send(&volume.begin(volume.is_known))?;
-            let notes = match volume.is_known {
-                true => volume.survey.omissions.clone(),
-                false => pack(&volume.tree, self.connection.archive_writer())?,
-            };
-
-            let has_changed = volume.has_changed(self.proceed)?;
-            let inconsistent = has_changed.then(|| "its files changed while they were read".to_owned());
-            let in_use = !self.users.cgroups()?.is_empty();
-            self.connection.send(&Message::End(Report {
-                inconsistent,
-                in_use,
-                notes,
-                ..Report::default()
-            }))?;
-        }
-        Ok(())
-    }
-
-    fn send_live(&mut self, volumes: &[Volume], why: &str) -> io::Result<()> {
-        let connection = self.connection;
-        for volume in volumes {
-            let inconsistent =
-                Some(format!("it was read while in use, as it could not be copied first: {why}"));
-            let mut report = Report { inconsistent, in_use: true, ..Report::default() };
-            connection.send(&volume.begin(false))?;
-
-            report.add(connection.await_hooks(|| self.users.run_pre_hooks())?);
-            let packed = pack(&volume.tree, connection.archive_writer());
-            // Only now, because a post hook may delete the dump that a pre hook has made.
-            report.add(connection.await_hooks(|| self.users.run_post_hooks())?);
-
-            report.notes.extend(packed?);
-            connection.send(&Message::End(report))?;
-        }
-        Ok(())
-    }
-
-    fn send_as_room_allows(&mut self, volumes: &[Volume], work_dir: &WorkDir) -> io::Result<()> {
-        let lack = match self.send_staged(volumes, work_dir, Scope::All) {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => error,
-            sent => return sent,
-        };
-
-        // The other half is for what pods and hooks write meanwhile.
-        let bytes = work_dir.room()?.available()? / 2;
-        let trees: Vec<&Tree> = volumes.iter().map(|volume| &volume.tree).collect();
-        match Scope::fitting(&trees, bytes, self.proceed)? {
-            Scope::All => Err(lack),
-            scope => self.send_staged(volumes, work_dir, scope),
-        }
-    }
-
-    fn send_staged(&mut self, volumes: &[Volume], work_dir: &WorkDir, scope: Scope) -> io::Result<()> {
-        let room = work_dir.room()?;
-        let mut copies = Copies::new();
-        for (position, volume) in volumes.iter().enumerate().filter(|(_, volume)| !volume.is_known) {
-            copies.insert(position, volume.stage(position, &work_dir.path, &room, scope)?);
-        }
-        update(&mut copies, Pass::Early, self.proceed)?;
-
-        let pre_hooks = self.connection.await_hooks(|| self.users.run_pre_hooks())?;
-        let completed = self.complete_all(volumes, &mut copies, &work_dir.path, &room, scope);
-        let post_hooks = self.connection.await_hooks(|| self.users.run_post_hooks())?;
-        let mut report = completed?;
-        report.add(pre_hooks);
-        report.add(post_hooks);
-
-        for (position, volume) in volumes.iter().enumerate() {
-            let copy = copies.remove(&position);
-            self.connection.send(&volume.begin(copy.is_none()))?;
-            let mut report = report.clone();
-            match &copy {
-                Some(copy) => copy.pack(self.connection.archive_writer(), &mut report)?,
-                None => report.notes.extend(volume.survey.omissions.iter().cloned()),
+    while let Some(request) = connection.next_request()? {
+        match request {
+            Message::CatchUp => {
+                send_changes(connection, |receiver| capture.catch_up(receiver).map(|()| Report::default()))?;
             }
-            self.connection.send(&Message::End(report))?;
-        }
-        Ok(())
-    }
-
-    /// Completes the copies. If a volume without a copy has changed by then, it gets one, and all are completed again.
-    fn complete_all<'a>(
-        &mut self,
-        volumes: &'a [Volume],
-        copies: &mut Copies<'a>,
-        work_dir: &Path,
-        room: &'a Room,
-        scope: Scope,
-    ) -> io::Result<Report> {
-        loop {
-            let report = self.complete(copies, work_dir)?;
-
-            let mut added = Copies::new();
-            for (position, volume) in volumes.iter().enumerate() {
-                if !copies.contains_key(&position) && volume.has_changed(self.proceed)? {
-                    added.insert(position, volume.stage(position, work_dir, room, scope)?);
-                }
+            Message::Stage { root } => {
+                let root = capture.roots.get_mut(root).ok_or_else(unexpected)?;
+                connection
+                    .receive_records()?
+                    .iter()
+                    .try_for_each(|record| root.stage(record, capture.proceed))?;
+                connection.send(&Message::End(Report::default()))?;
             }
-            if added.is_empty() {
-                return Ok(report);
+            Message::Capture { copies } => {
+                send_changes(connection, |receiver| capture.capture(copies, receiver))?
             }
-            update(&mut added, Pass::Early, self.proceed)?;
-            copies.append(&mut added);
+            Message::Fetch { root } => {
+                send_files(connection, capture.roots.get_mut(root).ok_or_else(unexpected)?)?
+            }
+            Message::Release => {
+                let mut report = Report { inconsistent: capture.uncopied(), ..Report::default() };
+                capture.release(&mut report)?;
+                connection.send(&Message::End(report))?;
+            }
+            _ => return Err(unexpected()),
         }
     }
-
-    /// Brings the copies to one instant, or else says in the report why not.
-    fn complete(&mut self, copies: &mut Copies<'_>, work_dir: &Path) -> io::Result<Report> {
-        // Catches up with the hooks, and with what was written during the long first pass.
-        update(copies, Pass::Early, self.proceed)?;
-
-        self.users.set_frozen(true)?;
-        let began = Instant::now();
-        // The pods wait for this pass.
-        let outcome = priority::raised(|| self.update_frozen(copies, work_dir));
-        let frozen_millis = began.elapsed().min(FREEZE_LIMIT).as_millis() as u64;
-        self.users.set_frozen(false)?;
-
-        let inconsistent = outcome.err().map(|error| error.to_string());
-        if inconsistent.is_some() {
-            update(copies, Pass::Last, self.proceed)?;
-        }
-        Ok(Report { inconsistent, in_use: true, frozen_millis, ..Report::default() })
-    }
-
-    fn update_frozen(&mut self, copies: &mut Copies<'_>, work_dir: &Path) -> io::Result<()> {
-        let deadline = Instant::now() + FREEZE_LIMIT;
-        let too_slow = || {
-            io::Error::other(format!(
-                "its changes could not be copied in a freeze of {} s",
-                FREEZE_LIMIT.as_secs()
-            ))
-        };
-        let cgroups = self.users.cgroups()?;
-        let frozen = Frozen::new(&cgroups, FREEZE_LIMIT, work_dir)
-            .map_err(|error| io::Error::other(format!("its pods could not be frozen: {error}")))?;
-
-        update(copies, Pass::Last, &|| {
-            if Instant::now() < deadline { (self.proceed)() } else { Err(too_slow()) }
-        })?;
-
-        if !frozen.holds() {
-            return Err(too_slow());
-        }
-        if self.users.cgroups()?.iter().any(|cgroup| !cgroups.contains(cgroup)) {
-            return Err(io::Error::other("a pod started on it during the freeze"));
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
-fn update(copies: &mut Copies<'_>, pass: Pass, proceed: Proceed<'_>) -> io::Result<()> {
-    copies.values_mut().try_for_each(|copy| copy.update(pass, proceed))
+pub fn send_changes(
+    connection: &Connection,
+    produce: impl FnOnce(Receiver<'_>) -> io::Result<Report>,
+) -> io::Result<()> {
+    let mut out = connection.archive_writer();
+    let report = produce(&mut |root, change| {
+        write_number(&mut out, root as u64)?;
+        change.write(&mut out)
+    })?;
+    out.flush()?;
+    connection.send(&Message::End(report))
 }
 
-fn is_unwritable(error: &io::Error) -> bool {
-    use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
-    matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem)
+fn send_files(connection: &Connection, root: &mut Tracked) -> io::Result<()> {
+    let records = connection.receive_records()?;
+    connection.send_archive(|out| {
+        for record in &records {
+            content::send(out, |sink| {
+                root.fetch(record, |file| content::read_file(file, record.length, sink))
+            })?;
+        }
+        Ok(())
+    })
+}
+
+/// Sends an archive of each root, except of those whose fingerprint is `known`.
+///
+/// An archive cannot be corrected once it is sent, so as many files as fit get a copy first.
+pub fn send_archives(mut capture: Capture<'_>, known: &[u64]) -> io::Result<()> {
+    let connection = capture.connection;
+    let mut listings = vec![Listing::default(); capture.roots.len()];
+    collect(&mut listings, |receiver| capture.catch_up(receiver))?;
+
+    let in_use = !capture.users.cgroups()?.is_empty();
+    for (root, listing) in capture.roots.iter_mut().zip(&listings) {
+        if in_use && !known.contains(&fingerprint(listing)) {
+            let mut files: Vec<usize> = listing.files().map(|(position, _)| position).collect();
+            listing.busiest_first(&mut files);
+            files.iter().try_for_each(|position| root.stage(&listing.records[*position], capture.proceed))?;
+        }
+    }
+    let captured = collect(&mut listings, |receiver| capture.capture(true, receiver))?;
+
+    for (number, listing) in listings.iter().enumerate() {
+        let fingerprint = fingerprint(listing);
+        connection.send(&Message::Begin { bytes: listing.room(), fingerprint: Some(fingerprint) })?;
+
+        let mut report = captured.clone();
+        report.notes.extend(listing.notes.iter().cloned());
+        if !known.contains(&fingerprint)
+            && let Some((path, outcome)) =
+                pack(&mut capture.roots[number], listing, connection.archive_writer())?
+        {
+            report.inconsistent.get_or_insert_with(|| explain_torn(path, outcome, capture.uncopied()));
+        }
+        if number + 1 == listings.len() {
+            capture.release(&mut report)?;
+        }
+        connection.send(&Message::End(report))?;
+    }
+    Ok(())
+}
+
+fn collect<T>(
+    listings: &mut [Listing],
+    produce: impl FnOnce(Receiver<'_>) -> io::Result<T>,
+) -> io::Result<T> {
+    let produced = produce(&mut |root, change| {
+        listings[root].apply(change);
+        Ok(())
+    })?;
+    listings.iter_mut().try_for_each(Listing::settle)?;
+    Ok(produced)
+}
+
+fn fingerprint(listing: &Listing) -> u64 {
+    listing.records.iter().fold(0, |before, record| stamp::hash((before, &record.entry, record.version)))
+}
+
+/// Returns the first file that is not as listed.
+fn pack<'a>(
+    root: &mut Tracked,
+    listing: &'a Listing,
+    out: impl Write,
+) -> io::Result<Option<(&'a [u8], Outcome)>> {
+    let mut packer = Packer::new(out);
+    let mut first_names: HashMap<u64, &[u8]> = HashMap::new();
+    let mut torn = None;
+    for record in &listing.records {
+        if !record.is_file() {
+            packer.add(&record.entry, None)?;
+        } else if let Some(first) = first_names.get(&record.identity) {
+            packer.add(&Entry { kind: Kind::HardLink(first.to_vec()), ..record.entry.clone() }, None)?;
+        } else {
+            let outcome =
+                root.fetch(record, |file| packer.add(&record.entry, Some(file)).map(|()| Outcome::Intact))?;
+            if outcome != Outcome::Lost && record.is_linked {
+                first_names.insert(record.identity, record.path());
+            }
+            if outcome != Outcome::Intact {
+                torn.get_or_insert((record.path(), outcome));
+            }
+        }
+    }
+    packer.finish()?;
+    Ok(torn)
 }

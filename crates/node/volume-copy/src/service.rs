@@ -11,15 +11,16 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
 
+use crate::capture::Root;
 use crate::client::copy;
-use crate::freezer;
 use crate::process::Process;
-use crate::protocol::{Connection, Images, Message, Placed, Report, unexpected};
+use crate::protocol::{Connection, Images, Message, Place, Placed, Report, unexpected};
 use crate::room::{Reserve, Room, WorkDir};
 use crate::users::{Control, Users, answer_calls};
 use crate::worker::{self, Job};
+use crate::{awaited, freezer, host_paths, writing};
 
-/// Below the directory of the volumes, because reflinks and renames work only within a file system.
+/// Beside the volumes, because reflinks and renames work only within a file system.
 const COPIES: &str = ".copies";
 /// Longer than restic waits for a repository that does not answer.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20 * 60);
@@ -35,6 +36,12 @@ pub trait Node: Sync {
     fn locate(&self, path: &Path) -> io::Result<PathBuf>;
     /// Where a new volume of this name belongs. Refuses what is not a volume's name.
     fn place(&self, name: &str) -> io::Result<PathBuf>;
+    /// The paths of this machine that the node's pods mount, or wait to mount.
+    fn mounted_paths(&self) -> Vec<PathBuf>;
+    /// The directory that records which of those a server has used.
+    fn host_path_records(&self) -> PathBuf;
+    /// The directory that records the paths for which pods wait.
+    fn awaited_path_records(&self) -> PathBuf;
     /// Gives an empty directory its quota.
     fn limit(&self, directory: &Path, capacity: u64);
     /// What must stay free of a file system with so many bytes and inodes.
@@ -64,7 +71,7 @@ pub fn serve(stream: UnixStream, node: &dyn Node) -> io::Result<()> {
     stream.set_read_timeout(Some(STALL_TIMEOUT))?;
     stream.set_write_timeout(Some(STALL_TIMEOUT))?;
     let connection = &Connection::new(stream);
-    let mut session = Session { connection, node, work_dir: None, _reading: None };
+    let mut session = Session { connection, node, work_dirs: Vec::new(), _reading: None };
 
     // This heartbeat ends before the worker starts, because the frames of two processes would get mixed up.
     let job = connection.attend(|_| session.answer())?;
@@ -75,7 +82,7 @@ struct Session<'a> {
     connection: &'a Connection,
     node: &'a dyn Node,
     /// Deleted here, so that a worker that is killed leaves nothing.
-    work_dir: Option<TempDir>,
+    work_dirs: Vec<TempDir>,
     _reading: Option<MutexGuard<'static, ()>>,
 }
 
@@ -83,8 +90,43 @@ impl Session<'_> {
     /// Returns what is left for a worker to do.
     fn answer(&mut self) -> io::Result<Option<Job>> {
         match self.connection.receive()? {
-            Message::Read { paths, known } => return self.prepare_reading(&paths, known).map(Some),
-            Message::Write { name, bytes, capacity } => return self.prepare_writing(&name, bytes, capacity),
+            Message::Open { places } => {
+                return Ok(Some(Job::ReadFiles { roots: self.prepare_reading(&places)? }));
+            }
+            Message::ReadPlaces { places, known } => {
+                return Ok(Some(Job::ReadArchives { roots: self.prepare_reading(&places)?, known }));
+            }
+            Message::Read { paths, known } => {
+                let places: Vec<Place> = paths.into_iter().map(Place::Volume).collect();
+                return Ok(Some(Job::ReadArchives { roots: self.prepare_reading(&places)?, known }));
+            }
+            Message::Write { name, bytes, capacity } => {
+                let prepared = self.prepare_volume(&name, bytes, capacity)?;
+                return Ok(prepared.map(|(unfinished, path)| Job::WriteArchive { unfinished, path }));
+            }
+            Message::Create { name, bytes, capacity } => {
+                let Some((work_dir, path)) = self.prepare_volume(&name, bytes, capacity)? else {
+                    return Ok(None);
+                };
+                let job = writing::Job {
+                    path,
+                    is_file: false,
+                    unfinished: Some(work_dir.path),
+                    reserve: work_dir.reserve,
+                };
+                return Ok(Some(Job::WriteFiles(job)));
+            }
+            Message::Update { place, is_file } => return self.prepare_update(&place, is_file).map(Some),
+            Message::FindHostPath { path } => {
+                let mut state = host_paths::examine(&path)?;
+                state.is_held = awaited::check(&self.node.awaited_path_records(), &path).is_err();
+                state.is_admitted = self.locate(&Place::Host(path)).is_ok();
+                self.connection.send(&Message::HostPath(state))?;
+            }
+            Message::Hold { path, hold } => {
+                awaited::set(&self.node.awaited_path_records(), &path, hold)?;
+                self.connection.send(&Message::End(Report::default()))?;
+            }
             Message::Find { path } => {
                 self.connection.send(&Message::Found { exists: self.node.locate(&path)?.try_exists()? })?;
             }
@@ -96,37 +138,71 @@ impl Session<'_> {
         Ok(None)
     }
 
-    fn make_work_dir(&mut self) -> io::Result<WorkDir> {
-        let copies = self.node.root().join(COPIES);
+    fn locate(&self, place: &Place) -> io::Result<PathBuf> {
+        match place {
+            Place::Volume(path) => self.node.locate(path),
+            Place::Host(path) => {
+                host_paths::admit(path, &self.node.mounted_paths(), &self.node.host_path_records())
+            }
+        }
+    }
+
+    /// Without a volume, it is in the node's usual directory of volumes: nothing is put among a user's own files.
+    fn make_work_dir(&mut self, volume: Option<&Path>) -> io::Result<WorkDir> {
+        let copies = volume.and_then(Path::parent).unwrap_or(self.node.root()).join(COPIES);
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&copies)?;
         let reserve = Room::of(&copies, |bytes, inodes| self.node.reserve(bytes, inodes))?.reserve;
-        let path = self.work_dir.insert(tempfile::tempdir_in(copies)?).path().to_owned();
+        let directory = tempfile::tempdir_in(copies)?;
+        let path = directory.path().to_owned();
+        self.work_dirs.push(directory);
         Ok(WorkDir { path, reserve })
     }
 
-    fn prepare_reading(&mut self, paths: &[PathBuf], known: Vec<u64>) -> io::Result<Job> {
-        let directories = paths.iter().map(|path| self.node.locate(path)).collect::<io::Result<_>>()?;
+    fn prepare_reading(&mut self, places: &[Place]) -> io::Result<Vec<Root>> {
+        let paths: Vec<PathBuf> = places.iter().map(|place| self.locate(place)).collect::<io::Result<_>>()?;
         self._reading = Some(READING.lock());
-        Ok(Job::Read {
-            directories,
-            known,
-            work_dir: self.make_work_dir().map_err(|error| error.to_string()),
-        })
+
+        let prepare = |(path, place): (PathBuf, &Place)| {
+            let volume = Some(&*path).filter(|path| matches!(place, Place::Volume(_)) && path.exists());
+            Root { work_dir: self.make_work_dir(volume).map_err(|error| error.to_string()), path }
+        };
+        Ok(paths.into_iter().zip(places).map(prepare).collect())
     }
 
-    fn prepare_writing(&mut self, name: &str, bytes: u64, capacity: u64) -> io::Result<Option<Job>> {
+    fn prepare_update(&self, place: &Place, is_file: bool) -> io::Result<Job> {
+        let path = self.locate(place)?;
+        let exists = path.try_exists()?;
+        if matches!(place, Place::Volume(_)) && !exists {
+            return Err(io::Error::other(format!("{} is missing", path.display())));
+        }
+
+        // Files that were on a nearly full disk must fit there again, so most of the usual reserve may be used.
+        let room = Room::of(writing::nearest_directory(&path), |bytes, inodes| match exists {
+            true => Reserve { bytes: bytes / 100, inodes: 0 },
+            false => self.node.reserve(bytes, inodes),
+        })?;
+        Ok(Job::WriteFiles(writing::Job { path, is_file, unfinished: None, reserve: room.reserve }))
+    }
+
+    /// The empty directory to fill, and the path that it gets then. `None` if the volume exists.
+    fn prepare_volume(
+        &mut self,
+        name: &str,
+        bytes: u64,
+        capacity: u64,
+    ) -> io::Result<Option<(WorkDir, PathBuf)>> {
         let path = self.node.place(name)?;
         if path.try_exists()? {
             self.connection.send(&Message::Placed(Placed { path, existed: true }))?;
             return Ok(None);
         }
 
-        let mut unfinished = self.make_work_dir()?;
+        let mut unfinished = self.make_work_dir(Some(&path))?;
         unfinished.room()?.require(bytes)?;
         unfinished.path.push("volume");
         fs::create_dir(&unfinished.path)?;
         self.node.limit(&unfinished.path, capacity);
-        Ok(Some(Job::Write { unfinished, path }))
+        Ok(Some((unfinished, path)))
     }
 
     fn supervise(&self, job: &Job) -> io::Result<()> {
@@ -138,10 +214,11 @@ impl Session<'_> {
             let worker = scope.spawn(move || node.run_worker(server, theirs));
             let mut control = Control::new(ours);
             let sent = control.send(job);
-            if let (Ok(()), Job::Read { directories, .. }) = (&sent, job) {
+            if let (Ok(()), Job::ReadFiles { roots } | Job::ReadArchives { roots, .. }) = (&sent, job) {
+                let paths: Vec<PathBuf> = roots.iter().map(|root| root.path.clone()).collect();
                 let thaw =
-                    || self.work_dir.iter().for_each(|directory| freezer::thaw_recorded(directory.path()));
-                answer_calls(control, &mut *node.users(directories), thaw);
+                    || self.work_dirs.iter().for_each(|directory| freezer::thaw_recorded(directory.path()));
+                answer_calls(control, &mut *node.users(&paths), thaw);
             } else {
                 drop(control);
             }

@@ -1,18 +1,18 @@
 //! Reads a directory tree that others may change at any time, without ever leaving it.
 
-use std::collections::HashMap;
 use std::fs::{File, Metadata};
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom};
 use rustix::io::Errno;
 
 use crate::archive::{Entry, Kind};
+use crate::listing::{ROOT, join};
 
 /// The kernel's limit for an extended attribute's value, and for the list of their names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
@@ -23,7 +23,20 @@ const TRACK_MAPPED_WRITES: [u32; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
 /// A file's device and inode number.
 pub type FileId = (u64, u64);
 
-pub struct Tree(File);
+pub struct Tree {
+    root: File,
+    /// The path of the only file that counts as being in the directory.
+    single_file: Option<Vec<u8>>,
+    /// Directories that walks leave out.
+    skipped: Vec<FileId>,
+}
+
+/// How far a walk goes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Depth {
+    Top,
+    All,
+}
 
 /// Something in a tree.
 pub struct Found {
@@ -40,50 +53,146 @@ impl Found {
 
     /// Opens this very file for reading, whatever its name leads to by now.
     pub fn open(&self) -> io::Result<File> {
-        File::open(path_of(&self.handle))
+        reopen(&self.handle)
     }
+
+    /// A path that leads to this very file.
+    pub fn path(&self) -> PathBuf {
+        path_of(&self.handle)
+    }
+}
+
+/// Reading leaves the time of access alone, where that is permitted.
+fn reopen(handle: &File) -> io::Result<File> {
+    let path = path_of(handle);
+    File::options().read(true).custom_flags(libc::O_NOATIME).open(&path).or_else(|_| File::open(&path))
 }
 
 impl Tree {
     pub fn open(root: &Path) -> io::Result<Tree> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let opened = rustix::fs::open(root, flags, Mode::empty());
-        Ok(Tree(opened.map_err(|error| at(root.as_os_str().as_encoded_bytes(), error.into()))?.into()))
+        let root = opened.map_err(|error| at(root.as_os_str().as_bytes(), error.into()))?.into();
+        Ok(Tree { root, single_file: None, skipped: Vec::new() })
+    }
+
+    /// The file's directory, as if that held nothing else.
+    pub fn of_file(file: &Path) -> io::Result<Tree> {
+        let (directory, name) = file.parent().zip(file.file_name()).ok_or(io::ErrorKind::IsADirectory)?;
+        Ok(Tree { single_file: Some(join(ROOT, name.as_bytes())), ..Tree::open(directory)? })
+    }
+
+    /// Makes walks leave out these directories, should they be in the tree.
+    pub fn without(mut self, directories: &[PathBuf]) -> io::Result<Tree> {
+        for directory in directories {
+            let metadata = directory.metadata()?;
+            self.skipped.push((metadata.dev(), metadata.ino()));
+        }
+        Ok(self)
+    }
+
+    pub fn single_file(&self) -> Option<&[u8]> {
+        self.single_file.as_deref()
+    }
+
+    /// Refuses the directory of a single file, and the files beside it.
+    pub fn admit(&self, path: &[u8]) -> io::Result<()> {
+        match self.single_file() {
+            Some(file) if file != path => Err(io::ErrorKind::PermissionDenied.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Opens a regular file for reading.
+    pub fn open_file(&self, path: &[u8]) -> io::Result<File> {
+        self.admit(path)?;
+        let handle = self.resolve(path)?;
+        if handle.metadata()?.is_file() { reopen(&handle) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
     /// An `O_PATH` handle of something in the tree. That of a symbolic link stands for the link itself.
     pub fn resolve(&self, path: &[u8]) -> Result<File, Errno> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let limits = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-        rustix::fs::openat2(&self.0, path, flags, Mode::empty(), limits).map(File::from)
+        rustix::fs::openat2(&self.root, path, flags, Mode::empty(), limits).map(File::from)
     }
 
     /// Whether a write through a memory mapping is known to change a file's times after [`write_back`].
     pub fn tracks_mapped_writes(&self) -> io::Result<bool> {
-        Ok(TRACK_MAPPED_WRITES.contains(&(rustix::fs::fstatfs(&self.0)?.f_type as u32)))
+        Ok(TRACK_MAPPED_WRITES.contains(&(rustix::fs::fstatfs(&self.root)?.f_type as u32)))
     }
 
     pub fn sync(&self) -> io::Result<()> {
-        Ok(rustix::fs::syncfs(&self.0)?)
+        Ok(rustix::fs::syncfs(&self.root)?)
     }
 
     /// Visits the root and all below it, depth first and in order of name. Returns sentences about what was left out.
-    pub fn walk(&self, mut visit: impl FnMut(Found) -> io::Result<()>) -> io::Result<Vec<String>> {
-        let mut walk =
-            Walk { pending: vec![b".".to_vec()], buffer: vec![0; XATTR_BYTES_MAX], ..Walk::default() };
-        while let Some(path) = walk.pending.pop() {
-            let visited = walk.examine(self, &path).and_then(|found| found.map_or(Ok(()), &mut visit));
-            visited.map_err(|error| at(&path, error))?;
+    pub fn walk(&self, visit: impl FnMut(Found) -> io::Result<()>) -> io::Result<Vec<String>> {
+        self.walk_from(ROOT, Depth::All, visit)
+    }
+
+    /// Like [`Tree::walk`], from a path that need not exist. A directory is visited before its names are read.
+    pub fn walk_from(
+        &self,
+        top: &[u8],
+        depth: Depth,
+        mut visit: impl FnMut(Found) -> io::Result<()>,
+    ) -> io::Result<Vec<String>> {
+        let mut walk = Walk::default();
+        let mut open: Vec<Names> = Vec::new();
+        let mut next = Some(top.to_vec());
+        while let Some(path) = next {
+            let mut step = || -> io::Result<()> {
+                let found = walk.examine(self, &path)?.filter(|found| !self.skipped.contains(&found.id()));
+                let Some(found) = found else { return Ok(()) };
+                let descends = depth == Depth::All && found.entry.kind == Kind::Directory;
+                let directory = descends.then(|| found.handle.try_clone()).transpose()?;
+                visit(found)?;
+
+                if let Some(directory) = directory {
+                    open.push(Names::read(self, &directory, &path)?);
+                }
+                Ok(())
+            };
+            step().map_err(|error| at(&path, error))?;
+
+            while open.pop_if(|names| names.unvisited.is_empty()).is_some() {}
+            next = open.last_mut().and_then(Names::next_path);
         }
         Ok(walk.omissions)
     }
 }
 
+/// The names in a directory. They share one buffer, as there can be millions.
+struct Names {
+    directory: Vec<u8>,
+    bytes: Vec<u8>,
+    /// In descending order of name.
+    unvisited: Vec<Range<usize>>,
+}
+
+impl Names {
+    fn read(tree: &Tree, handle: &File, directory: &[u8]) -> io::Result<Names> {
+        let mut bytes = Vec::new();
+        let mut unvisited = Vec::new();
+        for entry in std::fs::read_dir(path_of(handle))? {
+            let name = entry?.file_name();
+            if tree.single_file().is_none_or(|file| file == join(directory, name.as_bytes())) {
+                unvisited.push(bytes.len()..bytes.len() + name.len());
+                bytes.extend_from_slice(name.as_bytes());
+            }
+        }
+        unvisited.sort_unstable_by(|one, other| bytes[other.clone()].cmp(&bytes[one.clone()]));
+        Ok(Names { directory: directory.to_vec(), bytes, unvisited })
+    }
+
+    fn next_path(&mut self) -> Option<Vec<u8>> {
+        Some(join(&self.directory, &self.bytes[self.unvisited.pop()?]))
+    }
+}
+
 #[derive(Default)]
 struct Walk {
-    pending: Vec<Vec<u8>>,
-    /// The first path of each file that has several.
-    linked: HashMap<FileId, Vec<u8>>,
     omissions: Vec<String>,
     buffer: Vec<u8>,
 }
@@ -104,13 +213,6 @@ impl Walk {
         let metadata = handle.metadata()?;
         let Some(kind) = self.kind(&handle, &metadata, path)? else { return Ok(None) };
 
-        if kind == Kind::Directory {
-            let names = std::fs::read_dir(path_of(&handle))?.map(|entry| Ok(entry?.file_name().into_vec()));
-            let mut names = names.collect::<io::Result<Vec<_>>>()?;
-            names.sort();
-            self.pending.extend(names.into_iter().rev().map(|name| [path, b"/", &name].concat()));
-        }
-
         let entry = Entry {
             path: path.to_vec(),
             kind,
@@ -125,13 +227,6 @@ impl Walk {
 
     fn kind(&mut self, handle: &File, metadata: &Metadata, path: &[u8]) -> io::Result<Option<Kind>> {
         let kind = metadata.file_type();
-        if kind.is_file() && metadata.nlink() > 1 {
-            let first = self.linked.entry((metadata.dev(), metadata.ino())).or_insert_with(|| path.to_vec());
-            if first != path {
-                return Ok(Some(Kind::HardLink(first.clone())));
-            }
-        }
-
         Ok(if kind.is_file() {
             Some(Kind::File)
         } else if kind.is_dir() {
@@ -152,10 +247,13 @@ impl Walk {
     }
 
     fn xattrs(&mut self, path: &Path) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        let names = match rustix::fs::listxattr(path, &mut self.buffer[..]) {
-            Err(Errno::NOTSUP) => return Ok(Vec::new()),
-            length => self.buffer[..length?].to_vec(),
-        };
+        // Most files have none, which is quicker to ask.
+        if matches!(rustix::fs::listxattr(path, &mut self.buffer[..0]), Ok(0) | Err(Errno::NOTSUP)) {
+            return Ok(Vec::new());
+        }
+        self.buffer.resize(XATTR_BYTES_MAX, 0);
+        let length = rustix::fs::listxattr(path, &mut self.buffer[..])?;
+        let names = self.buffer[..length].to_vec();
 
         let mut xattrs = Vec::new();
         for name in names.split(|byte| *byte == 0).filter(|name| is_portable(name)) {

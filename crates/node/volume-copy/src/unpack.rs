@@ -43,10 +43,8 @@ pub fn unpack(mut input: impl Read, tree: &Tree, room: &Room) -> io::Result<()> 
 }
 
 /// A path's directory and last name.
-fn split(path: &[u8]) -> io::Result<(&[u8], &[u8])> {
-    let slash = path.iter().rposition(|byte| *byte == b'/');
-    let parts = slash.map(|slash| (&path[..slash], &path[slash + 1..]));
-    parts
+pub fn split(path: &[u8]) -> io::Result<(&[u8], &[u8])> {
+    crate::listing::split(path)
         .filter(|(_, name)| !matches!(*name, b"" | b"." | b".."))
         .ok_or_else(|| at(path, damaged("its name")))
 }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 pub trait Users {
     /// Their cgroups, in the hierarchy that has the freezer.
     fn cgroups(&self) -> Vec<PathBuf>;
+    fn has_hooks(&self) -> bool;
     fn run_pre_hooks(&mut self) -> HookOutcome;
     /// Follows every call of [`Users::run_pre_hooks`], whatever fails in between.
     fn run_post_hooks(&mut self) -> HookOutcome;
@@ -27,6 +28,7 @@ pub struct HookOutcome {
 #[derive(Serialize, Deserialize)]
 enum Call {
     Cgroups,
+    HasHooks,
     RunPreHooks,
     RunPostHooks,
     SetFrozen(bool),
@@ -59,6 +61,10 @@ impl RemoteUsers {
         self.call(Call::Cgroups)
     }
 
+    pub fn has_hooks(&mut self) -> io::Result<bool> {
+        self.call(Call::HasHooks)
+    }
+
     pub fn run_pre_hooks(&mut self) -> io::Result<HookOutcome> {
         self.call(Call::RunPreHooks)
     }
@@ -84,6 +90,7 @@ pub fn answer_calls(mut control: Control, users: &mut dyn Users, thaw: impl FnOn
     while let Ok(call) = control.receive() {
         let answered = match call {
             Call::Cgroups => control.send(&users.cgroups()),
+            Call::HasHooks => control.send(&users.has_hooks()),
             Call::RunPreHooks => {
                 owes_post_hooks = true;
                 control.send(&users.run_pre_hooks())

@@ -4,35 +4,41 @@
 //! It is the kubelet's own program, whose `main` must call [`main`] if [`is_this_process`]. Its standard input is the
 //! connection to the server, and its standard output a socket to the kubelet.
 
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
+use crate::capture::{Capture, Root};
 use crate::protocol::{Connection, Message, Placed, Proceed};
-use crate::reading::Reading;
 use crate::room::WorkDir;
-use crate::tree::{CHUNK_BYTES, Tree};
+use crate::tree::Tree;
 use crate::unpack::unpack;
 use crate::users::{Control, RemoteUsers};
+use crate::{reading, writing};
 
 const NAME: &std::ffi::CStr = c"isopod-copy";
 const ARGUMENT: &str = "--copy-volumes";
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Job {
-    Read {
-        directories: Vec<PathBuf>,
-        known: Vec<u64>,
-        /// Or why none could be made.
-        work_dir: Result<WorkDir, String>,
+    ReadFiles {
+        roots: Vec<Root>,
     },
+    ReadArchives {
+        roots: Vec<Root>,
+        known: Vec<u64>,
+    },
+    WriteFiles(writing::Job),
     /// Fills the directory `unfinished`, and renames it to `path`.
-    Write { unfinished: WorkDir, path: PathBuf },
+    WriteArchive {
+        unfinished: WorkDir,
+        path: PathBuf,
+    },
 }
 
 pub fn is_this_process() -> bool {
@@ -61,31 +67,30 @@ pub(crate) fn run(server: UnixStream, kubelet: UnixStream) -> io::Result<()> {
     Err(io::Error::other(format!("{} ({})", String::from_utf8_lossy(&ended.stderr).trim(), ended.status)))
 }
 
-pub(crate) fn work(server: UnixStream, kubelet: UnixStream) -> io::Result<()> {
+/// Does the work in the calling thread.
+pub fn work(server: UnixStream, kubelet: UnixStream) -> io::Result<()> {
     let connection = &Connection::new(server);
     let mut control = Control::new(kubelet);
     let job: Job = control.receive()?;
     connection.attend(|proceed| match job {
-        Job::Read { directories, known, work_dir } => {
-            Reading { connection, users: RemoteUsers(control), proceed }.send(&directories, &known, work_dir)
+        Job::ReadFiles { roots } => {
+            reading::serve_files(Capture::new(connection, RemoteUsers(control), proceed, &roots)?)
         }
-        Job::Write { unfinished, path } => write(connection, &unfinished, &path, proceed),
+        Job::ReadArchives { roots, known } => {
+            reading::send_archives(Capture::new(connection, RemoteUsers(control), proceed, &roots)?, &known)
+        }
+        Job::WriteFiles(job) => writing::serve(connection, job, proceed),
+        Job::WriteArchive { unfinished, path } => write(connection, &unfinished, &path, proceed),
     })
 }
 
 fn write(connection: &Connection, unfinished: &WorkDir, path: &Path, proceed: Proceed<'_>) -> io::Result<()> {
     connection.send(&Message::Ready)?;
     let tree = Tree::open(&unfinished.path)?;
-    unpack(
-        io::BufReader::with_capacity(CHUNK_BYTES, connection.archive_reader()),
-        &tree,
-        &unfinished.room()?,
-    )?;
+    unpack(connection.buffered_reader(), &tree, &unfinished.room()?)?;
     tree.sync()?;
     proceed()?;
 
-    // This cannot replace a directory that has files.
-    fs::rename(&unfinished.path, path)?;
-    fs::File::open(path.join(".."))?.sync_all()?;
+    writing::publish(&unfinished.path, path)?;
     connection.send(&Message::Placed(Placed { path: path.to_owned(), existed: false }))
 }

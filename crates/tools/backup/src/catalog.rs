@@ -5,12 +5,13 @@ use std::io::{self, Read};
 
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
+use terminal::Progress;
 
-use crate::index::{self, Index, SavedVolume};
+use crate::index::{self, Content, Index, StoredTree};
 use crate::lineage::Lineage;
-use crate::output::Progress;
 use crate::restic::{Restic, Snapshot};
-use crate::volumes::{Volume, short_hash};
+use crate::roots::Root;
+use crate::volumes::short_hash;
 
 pub const LATEST: &str = "latest";
 /// A rollback leaves backups that nothing descends from. Once they are this much older, they no longer compete for [`LATEST`].
@@ -19,6 +20,11 @@ const ABANDONED_AFTER: jiff::SignedDuration = jiff::SignedDuration::from_hours(7
 const REUSE_BYTES_MIN: u64 = 64 << 20;
 /// The tag with a volume's fingerprint. Snapshots that have it as `fingerprint` may stem from a damaged archive.
 const FINGERPRINT: &str = "content";
+/// The tag of a listing with the snapshot that it describes.
+const TREE: &str = "tree";
+/// The tag of an index with the turn of its read-back, if that succeeded.
+const READ_BACK: &str = "read-back";
+const READ_BACK_INTERVAL: jiff::SignedDuration = jiff::SignedDuration::from_hours(12);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
@@ -59,13 +65,22 @@ impl Backup {
                 .any(|(ancestor, restored)| ancestor == cluster && self.began <= *restored)
     }
 
-    pub fn volume_tags(&self, volume: &Volume, bytes: u64, fingerprint: Option<u64>) -> Vec<String> {
+    pub fn root_tags(&self, root: &Root, bytes: u64, fingerprint: Option<u64>) -> Vec<String> {
+        let (label, key) = match root {
+            Root::Volume(volume) => (format!("claim={volume}"), volume.name().to_owned()),
+            // Restic divides tags at commas, so a path could otherwise add tags of its own.
+            Root::Host(host) => (format!("path={host}").replace(',', "%2C"), host.key()),
+        };
         [
             self.tags(),
-            vec![format!("claim={volume}"), format!("volume={}", volume.name()), format!("bytes={bytes}")],
+            vec![label, format!("volume={key}"), format!("bytes={bytes}")],
             Vec::from_iter(fingerprint.map(|fingerprint| format!("{FINGERPRINT}={fingerprint}"))),
         ]
         .concat()
+    }
+
+    pub fn listing_tags(&self, tree: &str) -> Vec<String> {
+        [self.tags(), vec![format!("{TREE}={tree}")]].concat()
     }
 
     pub fn images_tags(&self, node: &str) -> Vec<String> {
@@ -76,12 +91,13 @@ impl Backup {
     pub fn index_tags(&self, index: &Index) -> Vec<String> {
         let summary = vec![
             format!("bytes={}", index.files().map(|(_, bytes)| bytes).sum::<u64>()),
-            format!("files={}", index.files().count()),
+            format!("files={}", index.files().count() + index.listings().count()),
             format!("objects={}", index.objects),
             format!("failures={}", index.failures.len()),
             format!("inconsistent={}", index.inconsistent().count()),
         ];
-        [self.tags(), summary].concat()
+        let read_back = index.read_back.iter().filter(|read| read.damaged.is_empty());
+        [self.tags(), summary, read_back.map(|read| format!("{READ_BACK}={}", read.turn)).collect()].concat()
     }
 
     /// One of the numbers in [`Backup::index_tags`].
@@ -89,7 +105,7 @@ impl Backup {
         self.find(index::FILE)?.tag(key)?.parse().ok()
     }
 
-    /// The approximate size of each volume, by the name of its PersistentVolume.
+    /// The approximate size of each volume, by the name of its PersistentVolume, and of each host path by its key.
     pub fn volumes(&self) -> BTreeMap<&str, u64> {
         self.snapshots
             .iter()
@@ -115,30 +131,47 @@ impl Backup {
     }
 
     pub fn snapshot(&self, file: &str) -> Result<&Snapshot> {
-        self.find(file)
-            .with_context(|| format!("backup {} is damaged: the repository has lost its {file}", self.name))
+        self.find(file).with_context(|| self.explain_loss(file))
+    }
+
+    /// The snapshot with a tree, or what `restic repair` or `restic copy` has made of it.
+    pub fn tree(&self, name: &str, tree: &StoredTree) -> Result<&Snapshot> {
+        let named = || self.snapshots.iter().filter(|snapshot| snapshot.file() == name);
+        let stems_from_it = |snapshot: &&Snapshot| {
+            snapshot.original.as_ref().unwrap_or(&snapshot.id).starts_with(&tree.snapshot)
+        };
+
+        // A second repair forgets the first origin. The checksums still tell whether a file is right.
+        let found = named().find(stems_from_it).or_else(|| named().rfind(|snapshot| snapshot.is_rewritten()));
+        found.with_context(|| self.explain_loss(name))
+    }
+
+    fn explain_loss(&self, file: &str) -> String {
+        format!("backup {} is damaged: the repository has lost its {file}", self.name)
     }
 
     pub fn index(&self, restic: &Restic) -> Result<Index> {
         let unreadable = || format!("cannot read the index of backup {}", self.name);
         let json = io::read_to_string(restic.read(self.snapshot(index::FILE)?)?).with_context(unreadable)?;
         let index: serde_json::Value = serde_json::from_str(&json).with_context(unreadable)?;
-        ensure!(index["format"] == index::FORMAT, "backup {} needs a later release of Isopod", self.name);
+        let is_known = (1..=index::FORMAT).any(|format| index["format"] == format);
+        ensure!(is_known, "backup {} needs a later release of Isopod", self.name);
         serde_json::from_value(index).with_context(unreadable)
     }
 
     /// Copies one of its files, which must have the length that the index gives.
     pub fn copy(&self, restic: &Restic, file: &str, bytes: u64, out: &mut dyn io::Write) -> Result<()> {
-        let copied =
-            volume_copy::client::copy(Progress::new(restic.read(self.snapshot(file)?)?, file, bytes), out);
+        let progress = Progress::bytes(file, Some(bytes));
+        let copied = volume_copy::client::copy(progress.reader(restic.read(self.snapshot(file)?)?), out);
         let copied = copied.with_context(|| format!("cannot get {file} from backup {}", self.name))?;
         self.check_length(file, copied, bytes)
     }
 
     /// Reads a volume's archive as a restore would, and writes nothing.
-    pub fn check_volume(&self, restic: &Restic, saved: &SavedVolume) -> Result<()> {
-        let SavedVolume { file, bytes, .. } = saved;
-        let mut archive = Progress::new(restic.read(self.snapshot(file)?)?, file, *bytes).take(u64::MAX);
+    pub fn check_archive(&self, restic: &Restic, content: &Content) -> Result<()> {
+        let Content { file, bytes, .. } = content;
+        let progress = Progress::bytes(file, Some(*bytes));
+        let mut archive = progress.reader(restic.read(self.snapshot(file)?)?).take(u64::MAX);
 
         volume_copy::check_archive(&mut archive)
             .with_context(|| format!("cannot get {file} from backup {}", self.name))?;
@@ -184,12 +217,31 @@ impl Catalog {
         self.0.iter().filter(|backup| backup.state() != State::Unfinished)
     }
 
-    /// The fingerprint and snapshot of a file in the cluster's newest backup, if it is worth saving again. After an
-    /// unfinished or partial backup there is none, because its snapshots may be truncated.
+    /// The cluster's newest listing of this name, and its tree. That of an interrupted backup serves too, but none that a
+    /// repair has rewritten.
+    pub fn parent(&self, lineage: &Lineage, listing: &str) -> Option<(&Snapshot, &Snapshot)> {
+        let mut own = self.0.iter().rev().filter(|backup| backup.is_past_of(lineage));
+        let (backup, listing) = own.find_map(|backup| Some((backup, backup.find(listing)?)))?;
+        let id = listing.tag(TREE).filter(|_| !listing.is_rewritten())?;
+        Some((listing, backup.snapshots.iter().find(|snapshot| snapshot.id.starts_with(id))?))
+    }
+
+    /// The turn of the read-back that follows this new backup, unless one has succeeded a few hours before.
+    pub fn due_read_back(&self, new: &Backup) -> Option<u64> {
+        let mut own = self.0.iter().rev().filter(|backup| backup.lineage.cluster == new.lineage.cluster);
+        match own.find_map(|backup| Some((backup.began, backup.count(READ_BACK)?))) {
+            Some((began, turn)) => {
+                (new.began.duration_since(began).abs() > READ_BACK_INTERVAL).then_some(turn + 1)
+            }
+            None => Some(0),
+        }
+    }
+
+    /// The fingerprint and snapshot of a tar archive in the cluster's newest backup, if it is worth saving again. After an
+    /// unfinished or flawed backup there is none, because its snapshots may be truncated or torn.
     pub fn reusable(&self, cluster: &str, file: &str) -> Option<(u64, &Snapshot)> {
         let newest = self.0.iter().rfind(|backup| backup.lineage.cluster == cluster)?;
-        let snapshot =
-            newest.find(file).filter(|_| matches!(newest.state(), State::Complete | State::NotConsistent))?;
+        let snapshot = newest.find(file).filter(|_| newest.state() == State::Complete)?;
         let bytes: u64 = snapshot.tag("bytes")?.parse().ok()?;
         (bytes >= REUSE_BYTES_MIN && !snapshot.is_rewritten())
             .then_some((snapshot.tag(FINGERPRINT)?.parse().ok()?, snapshot))
@@ -281,6 +333,15 @@ pub mod tests {
         for snapshots in [repaired, unchecked] {
             assert!(Catalog::of(snapshots).reusable("a", "v.tar").is_none());
         }
+    }
+
+    #[test]
+    fn a_read_back_is_due_once_a_night_and_moves_on_only_after_a_success() {
+        let catalog =
+            Catalog::of([stored("a", 1, "", Some("read-back=4")), stored("a", 2, "", Some(""))].concat());
+        let due =
+            |cluster, number| catalog.due_read_back(&Backup::begin(Lineage::original(cluster), day(number)));
+        assert_eq!([due("a", 1), due("a", 3), due("b", 3)], [None, Some(5), Some(0)]);
     }
 
     #[test]

@@ -8,20 +8,21 @@ use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 use serde_json::Value;
 use volume_copy::Images;
-use volume_copy::client::{self, Archive, Download, exists};
+use volume_copy::client::{self, Download, exists};
 
 use crate::api::{Api, CLAIMS, NODES, PODS, VOLUMES, is_ready, name};
 use crate::catalog::{Backup, Catalog};
 use crate::config::Config;
-use crate::index::{self, Index, SavedImages, SavedVolume};
+use crate::index::{self, Index, SavedImages, SavedPath, SavedVolume};
 use crate::lineage::Lineage;
 use crate::lock::Lock;
-use crate::output::{self, Progress, say};
+use crate::output::{self, say};
 use crate::restic::{Restic, WriteFailed};
+use crate::roots::Root;
 use crate::settings::Settings;
 use crate::status::Status;
-use crate::volumes::{self, Volume};
-use crate::{cluster_archive, images, rebind, retention};
+use crate::volumes;
+use crate::{cluster_archive, files, images, rebind, retention};
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct CreateOptions {
@@ -90,7 +91,7 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
 struct StalledNodes(BTreeSet<String>);
 
 impl StalledNodes {
-    fn attempt(&mut self, node: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    fn attempt<T>(&mut self, node: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
         ensure!(!self.0.contains(node), "skipped, because node {node} has stalled");
 
         work().inspect_err(|error| {
@@ -99,6 +100,14 @@ impl StalledNodes {
             }
         })
     }
+}
+
+/// What a node has at the path of a root.
+#[derive(PartialEq)]
+enum Shape {
+    Directory,
+    File,
+    Special,
 }
 
 struct Run<'a> {
@@ -134,12 +143,36 @@ impl Run<'_> {
         self.save_images()?;
 
         // Restic does not store again what its index lists, even if the file with that data is lost.
-        self.restic
-            .run(&["check", "--no-lock"])
-            .context("the repository is damaged; repair it with restic, or start a new one")?;
+        self.restic.check_structure()?;
+        if let Some(turn) = earlier.due_read_back(&self.backup) {
+            self.read_back(turn)?;
+        }
 
         let tags = self.backup.index_tags(&self.index);
         self.restic.save_whole(index::FILE, &tags, &serde_json::to_vec_pretty(&self.index)?)
+    }
+
+    fn read_back(&mut self, turn: u64) -> Result<()> {
+        let catalog = Catalog::read(&self.restic)?;
+        let stored = catalog.0.iter().find(|backup| backup.name == self.backup.name);
+        let stored = stored.context("the repository has lost the backup that was just saved")?;
+
+        let read = files::read_back(&self.restic, stored, &self.index, turn);
+        if !read.damaged.is_empty() {
+            let advice = self.restic.repair_advice();
+            self.index.failures.push(format!(
+                "reading it back failed: {}. If the repository is damaged, {advice}",
+                read.damaged.join("; ")
+            ));
+        } else if read.files > 0 {
+            say!(
+                "read back {} intact: {}",
+                terminal::count(read.files as usize, "file"),
+                terminal::size(read.bytes)
+            );
+        }
+        self.index.read_back = Some(read);
+        Ok(())
     }
 
     fn open_repository(&self, status: &Status, options: &CreateOptions) -> Result<Catalog> {
@@ -222,7 +255,8 @@ impl Run<'_> {
         let file = if is_own { index::IMAGES_FILE.to_owned() } else { images::file(node) };
         let save = || {
             let mut download = Download::images(self.api.connect(node)?, names.clone())?;
-            let archive = Progress::new(download.next_archive()?.content, &file, 0);
+            let progress = terminal::Progress::bytes(&file, None);
+            let archive = progress.reader(download.next_archive()?.content);
             self.restic
                 .save(&file, &self.backup.images_tags(node), |out| Ok(client::copy(archive, out).map(drop)?))
         };
@@ -251,83 +285,100 @@ impl Run<'_> {
         self.index.not_covered.extend(coverage.not_covered);
         self.index.host_paths = coverage.host_paths;
 
+        let groups = volumes::groups(coverage.covered, &pods).into_iter();
+        self.save_roots(groups.map(|group| group.into_iter().map(Root::Volume).collect()).collect(), earlier)
+    }
+
+    /// The roots of a group are on one node, and are saved as of one instant.
+    fn save_roots(&mut self, groups: Vec<Vec<Root>>, earlier: &Catalog) -> Result<()> {
         let mut stalled = StalledNodes::default();
-
-        // A volume that is missing must not fail the others of its pod.
-        let mut present = Vec::new();
-        for volume in coverage.covered {
-            match stalled.attempt(volume.node(), || self.check_present(&volume)) {
-                Ok(()) => present.push(volume),
-                Err(error) => self.miss(&[volume], error)?,
+        for group in groups {
+            // A root that is missing must not fail the others of its pod.
+            let mut present = Vec::new();
+            let mut shapes = Vec::new();
+            for root in group {
+                match stalled.attempt(root.node(), || self.find(&root)) {
+                    Ok(Shape::Special) => {
+                        self.index.not_covered.push(format!("{root}: it is a socket, pipe or device"))
+                    }
+                    Ok(shape) => {
+                        present.push(root);
+                        shapes.push(shape);
+                    }
+                    Err(error) => self.miss(&[root], error)?,
+                }
             }
-        }
 
-        for group in volumes::groups(present, &pods) {
-            let saved_before = self.index.volumes.len();
-            if let Err(error) = stalled.attempt(group[0].node(), || self.save_group(&group, earlier)) {
-                // Half of a group would be restored beside older copies of the other half.
-                self.index.volumes.truncate(saved_before);
-                self.miss(&group, error)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn check_present(&self, volume: &Volume) -> Result<()> {
-        let is_there = exists(self.api.connect(volume.node())?, Path::new(volume.path()))?;
-        ensure!(is_there, "its directory is missing on {}", volume.node());
-        Ok(())
-    }
-
-    fn save_group(&mut self, group: &[Volume], earlier: &Catalog) -> Result<()> {
-        let reusable: Vec<_> = group
-            .iter()
-            .map(|volume| earlier.reusable(&self.backup.lineage.cluster, &volume.file()))
-            .collect();
-        let known: Vec<u64> = reusable.iter().flatten().map(|(fingerprint, _)| *fingerprint).collect();
-        let paths = group.iter().map(|volume| volume.path().into()).collect();
-        let mut download = Download::volumes(self.api.connect(group[0].node())?, paths, known)?;
-
-        for (volume, reusable) in group.iter().zip(reusable) {
-            let Archive { bytes: expected, fingerprint, mut content } = download.next_archive()?;
-            let file = volume.file();
-            let tags = self.backup.volume_tags(volume, expected, fingerprint);
-            let bytes = if let Some((_, snapshot)) = reusable.filter(|(known, _)| Some(*known) == fingerprint)
+            if let Some(first) = present.first()
+                && let Err(error) =
+                    stalled.attempt(first.node(), || self.save_group(&present, &shapes, earlier))
             {
-                client::copy(&mut content, &mut std::io::sink())?;
-                say!("{volume} is unchanged, and is not read again");
-                let saved = self.restic.save_again(snapshot, &tags)?;
-                saved.context(
-                    "its earlier copy cannot be used. Run isopod backup verify, and repeat the backup",
-                )?
-            } else {
-                self.restic.save(&file, &tags, |out| {
-                    let bytes =
-                        client::copy(Progress::new(&mut content, &volume.to_string(), expected), out)?;
-                    ensure!(bytes > 0, "the node sent an empty archive");
-                    Ok(())
-                })?
-            };
-
-            let report = content.report().context("the node did not complete the archive")?.clone();
-            self.index.failures.extend(report.failed_hooks.iter().map(|why| format!("{volume}: {why}")));
-            let saved = SavedVolume { volume: volume.clone(), file, bytes, report };
-            say!("saved {}", saved.describe());
-            self.index.volumes.push(saved);
+                self.miss(&present, error)?;
+            }
         }
         Ok(())
     }
 
-    fn miss(&mut self, volumes: &[Volume], error: anyhow::Error) -> Result<()> {
-        self.index.missing.extend_from_slice(volumes);
-        if let [volume] = volumes
+    fn find(&self, root: &Root) -> Result<Shape> {
+        let connection = self.api.connect(root.node())?;
+        let path = Path::new(root.path());
+        if matches!(root, Root::Volume(_)) {
+            ensure!(exists(connection, path)?, "its directory is missing on {}", root.node());
+            return Ok(Shape::Directory);
+        }
+
+        root.admit_if_local(self.config)?;
+        let found = client::find_host_path(connection, path)?;
+        ensure!(found.exists, "it is missing");
+        if found.is_special {
+            return Ok(Shape::Special);
+        }
+        ensure!(found.is_admitted, "no pod on {} mounts it", root.node());
+        Ok(if found.is_file { Shape::File } else { Shape::Directory })
+    }
+
+    /// Saves all or none: half of a group would be restored beside older copies of the other half.
+    fn save_group(&mut self, roots: &[Root], shapes: &[Shape], earlier: &Catalog) -> Result<()> {
+        let connect = &|| self.api.connect(roots[0].node());
+        let contents =
+            files::Group { restic: &self.restic, backup: &self.backup, earlier, roots, connect }.save()?;
+
+        for ((root, shape), mut content) in roots.iter().zip(shapes).zip(contents) {
+            content.is_single_file = *shape == Shape::File;
+            self.index
+                .failures
+                .extend(content.report.failed_hooks.iter().map(|why| format!("{root}: {why}")));
+            match root.clone() {
+                Root::Volume(volume) => {
+                    let saved = SavedVolume { volume, content };
+                    say!("saved {}", saved.describe());
+                    self.index.volumes.push(saved);
+                }
+                Root::Host(host) => {
+                    let saved = SavedPath { host, content };
+                    say!("saved {}", saved.describe());
+                    self.index.paths.push(saved);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn miss(&mut self, roots: &[Root], error: anyhow::Error) -> Result<()> {
+        for root in roots {
+            match root.clone() {
+                Root::Volume(volume) => self.index.missing.push(volume),
+                Root::Host(host) => self.index.missing_paths.push(host),
+            }
+        }
+        if let [Root::Volume(volume)] = roots
             && self.api.get(&format!("{VOLUMES}/{}", volume.name()))?.is_none()
         {
             self.index.not_covered.push(format!("{volume}: it was deleted during the backup"));
             return Ok(());
         }
 
-        self.fail(&volumes.iter().map(Volume::to_string).collect::<Vec<_>>().join(", "), error)
+        self.fail(&roots.iter().map(Root::to_string).collect::<Vec<_>>().join(", "), error)
     }
 
     /// Lets the backup go on without something, unless the repository is at fault.
@@ -397,7 +448,7 @@ mod tests {
     fn only_a_stalled_node_is_skipped_afterwards() {
         let mut stalled = StalledNodes::default();
         for (node, why) in [("a", volume_copy::STALLED), ("b", "its directory is missing")] {
-            assert!(stalled.attempt(node, || Err(std::io::Error::other(why).into())).is_err());
+            assert!(stalled.attempt::<()>(node, || Err(std::io::Error::other(why).into())).is_err());
         }
 
         assert!(stalled.attempt("a", || Ok(())).is_err());

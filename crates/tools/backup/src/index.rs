@@ -2,13 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::files::stored_listing;
+use crate::roots::HostPath;
 use crate::volumes::Volume;
 
 pub const FILE: &str = "index.json";
 pub const CLUSTER_FILE: &str = "cluster.tar";
 pub const IMAGES_FILE: &str = "images.tar";
-/// Raised only for a change that earlier releases would misread.
-pub const FORMAT: u32 = 1;
+/// Raised only for a change that earlier releases would misread. Format 2 adds trees and host paths.
+pub const FORMAT: u32 = 2;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -30,6 +32,14 @@ pub struct Index {
     pub volumes: Vec<SavedVolume>,
     /// Volumes that could not be copied.
     pub missing: Vec<Volume>,
+    #[serde(default)]
+    pub paths: Vec<SavedPath>,
+    /// Host paths that could not be copied.
+    #[serde(default)]
+    pub missing_paths: Vec<HostPath>,
+    /// `None` if no read-back was due.
+    #[serde(default)]
+    pub read_back: Option<ReadBack>,
     /// Sentences about all that went wrong. With any, the backup is partial.
     pub failures: Vec<String>,
     /// Sentences about what backups do not cover.
@@ -42,9 +52,54 @@ pub struct Index {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SavedVolume {
     pub volume: Volume,
+    #[serde(flatten)]
+    pub content: Content,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SavedPath {
+    pub host: HostPath,
+    #[serde(flatten)]
+    pub content: Content,
+}
+
+/// How the files of a volume or host path are stored.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Content {
+    /// The name of the tree's top directory, or of the tar archive.
     pub file: String,
+    /// Roughly the room that the files need. For an archive, exactly its length.
     pub bytes: u64,
     pub report: volume_copy::Report,
+    /// `None` for a tar archive.
+    #[serde(default)]
+    pub tree: Option<StoredTree>,
+    /// Whether the top directory only stands for the one file in it.
+    #[serde(default)]
+    pub is_single_file: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StoredTree {
+    /// The beginning of the restic snapshot's ID. Snapshots of earlier rounds may have the same name.
+    pub snapshot: String,
+    pub listing_bytes: u64,
+    pub files: u64,
+    /// How much the node had to send.
+    pub sent_bytes: u64,
+}
+
+/// The share of the files that was read from the repository and compared with their checksums.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ReadBack {
+    /// Decides which share that is.
+    pub turn: u64,
+    pub files: u64,
+    pub bytes: u64,
+    /// A sentence for each volume or host path with damage.
+    pub damaged: Vec<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -56,13 +111,30 @@ pub struct SavedImages {
 }
 
 impl Index {
-    /// The names and lengths of the backup's other files.
+    /// The saved volumes and host paths, each with its name for messages.
+    pub fn contents(&self) -> impl Iterator<Item = (String, &Content)> {
+        let volumes = self.volumes.iter().map(|saved| (saved.volume.to_string(), &saved.content));
+        volumes.chain(self.paths.iter().map(|saved| (saved.host.to_string(), &saved.content)))
+    }
+
+    /// The names and sizes of the backup's other files and trees, without the listings.
     pub fn files(&self) -> impl Iterator<Item = (&str, u64)> {
-        let volumes = self.volumes.iter().map(|saved| (saved.file.as_str(), saved.bytes));
+        self.cluster_files().chain(self.contents().map(|(_, content)| (content.file.as_str(), content.bytes)))
+    }
+
+    /// The names and lengths of the trees' listings.
+    pub fn listings(&self) -> impl Iterator<Item = (String, u64)> {
+        self.contents().filter_map(|(_, content)| {
+            Some((stored_listing::file_name(&content.file), content.tree.as_ref()?.listing_bytes))
+        })
+    }
+
+    /// The names and lengths of the archives with objects and images.
+    pub fn cluster_files(&self) -> impl Iterator<Item = (&str, u64)> {
         let images = self.images_bytes.map(|bytes| (IMAGES_FILE, bytes));
         let elsewhere = self.images.iter().filter(|saved| saved.file != IMAGES_FILE);
         let images = images.into_iter().chain(elsewhere.map(|saved| (saved.file.as_str(), saved.bytes)));
-        std::iter::once((CLUSTER_FILE, self.cluster_bytes)).chain(images).chain(volumes)
+        std::iter::once((CLUSTER_FILE, self.cluster_bytes)).chain(images)
     }
 
     /// Why the backup is no success, as the rest of a sentence after "is".
@@ -71,31 +143,37 @@ impl Index {
             return Some(format!("partial: {}", self.failures.join("; ")));
         }
 
-        let describe =
-            |saved: &SavedVolume| Some(format!("{}: {}", saved.volume, saved.report.inconsistent.as_ref()?));
-        let torn: Vec<String> = self.volumes.iter().filter_map(describe).collect();
+        let torn: Vec<String> = self.inconsistent().map(|(label, why)| format!("{label}: {why}")).collect();
         (!torn.is_empty()).then(|| format!("not consistent: {}", torn.join("; ")))
     }
 
-    pub fn inconsistent(&self) -> impl Iterator<Item = &SavedVolume> {
-        self.volumes.iter().filter(|saved| saved.report.inconsistent.is_some())
+    /// The copies that are not of one instant, each with the reason.
+    pub fn inconsistent(&self) -> impl Iterator<Item = (String, &str)> {
+        self.contents().filter_map(|(label, content)| Some((label, content.report.inconsistent.as_deref()?)))
     }
 }
 
 impl SavedVolume {
     pub fn describe(&self) -> String {
+        format!("{} on {}: {}", self.volume, self.volume.node(), self.content.describe())
+    }
+}
+
+impl SavedPath {
+    pub fn describe(&self) -> String {
+        format!("{}: {}", self.host, self.content.describe())
+    }
+}
+
+impl Content {
+    fn describe(&self) -> String {
         let how = match (&self.report.inconsistent, self.report.in_use) {
             (Some(why), _) => format!("NOT CONSISTENT: {why}"),
             (None, true) => format!("frozen for {} ms", self.report.frozen_millis),
             (None, false) => "not in use".to_owned(),
         };
         let notes: String = self.report.notes.iter().map(|note| format!("; {note}")).collect();
-        format!(
-            "{} on {}: {}, {how}{notes}",
-            self.volume,
-            self.volume.node(),
-            crate::output::size(self.bytes)
-        )
+        format!("{}, {how}{notes}", terminal::size(self.bytes))
     }
 }
 

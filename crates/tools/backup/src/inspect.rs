@@ -1,13 +1,25 @@
 //! `isopod backup list` and `verify`. They need no cluster, and write nothing to the repository.
 
 use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
+use terminal::size;
 
 use crate::api::Api;
 use crate::catalog::{Backup, Catalog, LATEST, State};
 use crate::config::Config;
+use crate::files::Files;
+use crate::index::{Content, Index};
 use crate::lineage::Lineage;
-use crate::output::{say, size};
+use crate::output::say;
 use crate::restic::Restic;
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct ListOptions {
+    /// A backup's name, or latest
+    pub backup: Option<String>,
+    #[command(flatten)]
+    pub output: terminal::Output,
+}
 
 /// Where a server answers, [`LATEST`] is the latest backup of its cluster.
 fn select<'a>(catalog: &'a Catalog, api: Option<&Api>, name: &str) -> Result<&'a Backup> {
@@ -16,36 +28,94 @@ fn select<'a>(catalog: &'a Catalog, api: Option<&Api>, name: &str) -> Result<&'a
 }
 
 /// Lists all backups, or what one of them holds.
-pub fn list(config: &Config, api: Option<&Api>, name: Option<&str>) -> Result<()> {
+pub fn list(config: &Config, api: Option<&Api>, options: &ListOptions) -> Result<()> {
     let restic = Restic::new(config)?;
     let catalog = Catalog::read(&restic)?;
-    if let Some(name) = name {
-        let index = select(&catalog, api, name)?.index(&restic)?;
-        index.volumes.iter().for_each(|saved| say!("{}", saved.describe()));
-        index.images.iter().for_each(|saved| say!("images on {}: {:?}", saved.node, saved.names));
-        index.failures.iter().for_each(|line| say!("FAILED: {line}"));
-        index.not_covered.iter().for_each(|line| say!("not covered: {line}"));
-        return Ok(());
+    if let Some(name) = &options.backup {
+        let backup = select(&catalog, api, name)?;
+        let index = backup.index(&restic)?;
+        return options.output.print(&details(backup, &index), || describe(&index));
     }
 
-    say!("NAME                  BEGAN                 CLUSTER   VOLUMES      SIZE  STATE");
-    for backup in &catalog.0 {
-        let state = match backup.state() {
-            State::Complete => "complete",
-            State::NotConsistent => "not consistent",
-            State::Partial => "partial",
-            State::Unfinished => continue,
-        };
+    options.output.print_list(&catalog.finished().map(summary).collect::<Vec<_>>(), || table(&catalog))
+}
+
+fn state(backup: &Backup) -> &'static str {
+    match backup.state() {
+        State::Complete => "complete",
+        State::NotConsistent => "not consistent",
+        State::Partial => "partial",
+        State::Unfinished => "unfinished",
+    }
+}
+
+fn table(catalog: &Catalog) -> String {
+    let mut lines =
+        vec!["NAME                  BEGAN                 CLUSTER   VOLUMES      SIZE  STATE".to_owned()];
+    for backup in catalog.finished() {
         let began = backup.began.strftime("%F %R UTC");
         let size = size(backup.count("bytes").unwrap_or_default());
-        say!(
-            "{}  {began}  {:8.8}  {:>7}  {size:>8}  {state}",
+        let volumes = backup.volumes().len();
+        lines.push(format!(
+            "{}  {began}  {:8.8}  {volumes:>7}  {size:>8}  {}",
             backup.name,
             backup.lineage.cluster,
-            backup.volumes().len()
-        );
+            state(backup)
+        ));
     }
-    Ok(())
+    lines.join("\n")
+}
+
+fn describe(index: &Index) -> String {
+    let mut lines: Vec<String> = index.volumes.iter().map(|saved| saved.describe()).collect();
+    lines.extend(index.paths.iter().map(|saved| saved.describe()));
+    lines.extend(index.images.iter().map(|saved| format!("images on {}: {:?}", saved.node, saved.names)));
+    lines.extend(index.failures.iter().map(|line| format!("FAILED: {line}")));
+    lines.extend(index.not_covered.iter().map(|line| format!("not covered: {line}")));
+    lines.join("\n")
+}
+
+fn summary(backup: &Backup) -> Value {
+    json!({
+        "name": backup.name,
+        "began": backup.began,
+        "cluster": backup.lineage.cluster,
+        "volumeCount": backup.volumes().len(),
+        "bytes": backup.count("bytes"),
+        "state": state(backup),
+    })
+}
+
+fn details(backup: &Backup, index: &Index) -> Value {
+    let root = |name: String, node: &str, path: &str, content: &Content| {
+        let tree = content.tree.as_ref();
+        json!({
+            "name": name,
+            "node": node,
+            "path": path,
+            "format": if tree.is_some() { "files" } else { "tar" },
+            "bytes": content.bytes,
+            "files": tree.map(|tree| tree.files),
+            "sentBytes": tree.map(|tree| tree.sent_bytes),
+            "report": content.report,
+        })
+    };
+    let volumes = index.volumes.iter().map(|saved| {
+        root(saved.volume.to_string(), saved.volume.node(), saved.volume.path(), &saved.content)
+    });
+    let paths = index
+        .paths
+        .iter()
+        .map(|saved| root(saved.host.to_string(), &saved.host.node, &saved.host.path, &saved.content));
+
+    let mut details = summary(backup);
+    details["volumes"] = volumes.collect();
+    details["hostPaths"] = paths.collect();
+    details["images"] = json!(index.images);
+    details["readBack"] = json!(index.read_back);
+    details["failures"] = json!(index.failures);
+    details["notCovered"] = json!(index.not_covered);
+    details
 }
 
 /// Reads all of the repository's data, or that of one backup.
@@ -55,12 +125,12 @@ pub fn verify(config: &Config, api: Option<&Api>, name: Option<&str>) -> Result<
     if let Some(name) = name {
         let backup = select(&catalog, api, name)?;
         let index = backup.index(&restic)?;
-        for (file, bytes) in index.files() {
-            match index.volumes.iter().find(|saved| saved.file == file) {
-                Some(saved) => backup.check_volume(&restic, saved)?,
-                None => backup.copy(&restic, file, bytes, &mut std::io::sink())?,
-            }
-        }
+        let copy = |(file, bytes)| backup.copy(&restic, file, bytes, &mut std::io::sink());
+        let read = |(label, content)| read_files(&Files { restic: &restic, backup, content }, label);
+        let outcomes = index.cluster_files().map(copy).chain(index.contents().map(read));
+        let damage: Vec<String> =
+            outcomes.filter_map(|outcome| Some(format!("{:#}", outcome.err()?))).collect();
+        ensure!(damage.is_empty(), "{}", damage.join("\n"));
 
         if let Some(flaw) = index.flaw() {
             bail!("backup {} is readable, but {flaw}", backup.name);
@@ -94,13 +164,30 @@ pub fn verify(config: &Config, api: Option<&Api>, name: Option<&str>) -> Result<
 
 /// Finds what restic's own check cannot: files that were forgotten, or shortened by a repair.
 fn check_files(restic: &Restic, backup: &Backup) -> Result<()> {
-    for (file, bytes) in backup.index(restic)?.files() {
-        let snapshot = backup.snapshot(file)?;
-        if snapshot.is_rewritten() {
-            backup.check_length(file, restic.list_file(snapshot)?.size, bytes)?;
+    let check_length = |file: &str, bytes| match backup.snapshot(file)? {
+        snapshot if snapshot.is_rewritten() => {
+            backup.check_length(file, restic.list_file(snapshot)?.size, bytes)
+        }
+        _ => Ok(()),
+    };
+
+    let index = backup.index(restic)?;
+    index.cluster_files().try_for_each(|(file, bytes)| check_length(file, bytes))?;
+    index.listings().try_for_each(|(file, bytes)| check_length(&file, bytes))?;
+    for (label, content) in index.contents() {
+        match &content.tree {
+            Some(tree) if backup.tree(&content.file, tree)?.is_rewritten() => {
+                read_files(&Files { restic, backup, content }, label)?
+            }
+            Some(_) => {}
+            None => check_length(&content.file, content.bytes)?,
         }
     }
     Ok(())
+}
+
+fn read_files(files: &Files<'_>, label: String) -> Result<()> {
+    files.refuse_damage(&files.check()?).context(label)
 }
 
 /// Checks what a backup needs on this machine, if backups are on. It does not reach the repository.

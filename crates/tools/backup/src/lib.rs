@@ -2,7 +2,7 @@
 //! nodes.
 //!
 //! All of it runs as a command on a server, and blocks; only [`schedule`] and [`status`] run within the server's process.
-//! Nodes exchange tar archives with that command through the API server, and never learn of the repository. Errors are
+//! Nodes exchange files with that command through the API server, and never learn of the repository. Errors are
 //! sentences for the user.
 
 mod api;
@@ -10,6 +10,7 @@ mod catalog;
 mod cluster_archive;
 mod config;
 mod create;
+mod files;
 mod images;
 mod index;
 mod inspect;
@@ -21,7 +22,9 @@ mod rebind;
 mod restic;
 pub mod restore;
 mod retention;
+mod roots;
 pub mod schedule;
+mod scratch;
 pub mod settings;
 pub mod status;
 mod volumes;
@@ -29,6 +32,6 @@ mod volumes;
 pub use self::api::Api;
 pub use config::{Config, Flags};
 pub use create::{CreateOptions, Server, create};
-pub use inspect::{check, list, verify};
-pub use move_volume::{MoveOptions, move_volumes};
+pub use inspect::{ListOptions, check, list, verify};
+pub use move_volume::{MoveOptions, approve_move, move_volumes};
 pub use volumes::Volume;

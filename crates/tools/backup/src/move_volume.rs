@@ -1,17 +1,27 @@
-//! `isopod volume move`: stops the pods of claims, copies their volumes to another node, and lets the pods start there.
+//! `isopod volume move`: copies volumes to another node, stops their pods for the last changes, and lets them start there.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
+use terminal::{Consent, Progress, Steps};
 use volume_copy::client::{self, Archive, Download, Upload, exists};
+use volume_copy::listing::Listing;
+use volume_copy::mirror::Mirror;
+use volume_copy::source::Source;
+use volume_copy::target::{NewVolume, Target};
+use volume_copy::{Place, Report};
 
-use crate::api::{Api, PODS, VOLUMES, claim_path, controller, is_terminating, name, wait_until};
+use crate::api::{
+    Api, SYSTEM_CONFIG_MAPS, VOLUMES, claim_path, controller, is_terminating, name, namespace, wait_until,
+};
 use crate::config::Config;
 use crate::images;
 use crate::lock::Lock;
-use crate::output::{Progress, say};
-use crate::rebind::{self, CONTROLLER_TIMEOUT, Journal};
+use crate::output::say;
+use crate::rebind::{self, Journal, users};
+use crate::roots::name_on_node;
 use crate::volumes::{Volume, short_hash};
 
 const SCHEDULING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
@@ -27,19 +37,59 @@ pub struct MoveOptions {
     /// The node that gets the volumes
     #[arg(long, value_name = "NODE")]
     pub to: String,
+    #[command(flatten)]
+    pub consent: Consent,
+}
+
+/// Shows the plan and asks. Returns whether [`move_volumes`] should follow.
+pub fn approve_move(api: &Api, cluster: &str, options: &MoveOptions) -> Result<bool> {
+    let to = &options.to;
+    let mut steps = Vec::new();
+    if api.get(&format!("{SYSTEM_CONFIG_MAPS}/{}", rebind::JOURNAL))?.is_some() {
+        // Its PersistentVolumes may be missing, so nothing can be checked yet.
+        steps.push("complete the move or restore that was interrupted, or wait for its end".to_owned());
+        steps.push(format!("move {} to {to}, and restart the pods there", options.claims.join(", ")));
+    } else {
+        let (volumes, _) = prepare(api, options)?;
+        steps.extend(volumes.iter().map(|volume| format!("copy {volume} from {} to {to}", volume.node())));
+        for pod in users(api, &volumes)? {
+            steps.push(format!(
+                "stop the pod {}/{} for the last changes, and start it on {to}",
+                namespace(&pod),
+                name(&pod)
+            ));
+        }
+        for volume in &volumes {
+            let policy = volume.0["spec"]["persistentVolumeReclaimPolicy"].as_str().unwrap_or("Retain");
+            steps.push(format!(
+                "release {} on {}, whose reclaim policy is {policy}",
+                volume.path(),
+                volume.node()
+            ));
+        }
+    }
+    options.consent.approve(cluster, &Steps::new("Move the volumes?", steps))
+}
+
+/// The volumes that must move, and the node that gets them.
+fn prepare(api: &Api, options: &MoveOptions) -> Result<(Vec<Volume>, Value)> {
+    let target = api.ready_node(&options.to)?;
+    let all: Vec<Volume> = api.list(VOLUMES)?.iter().filter_map(Volume::of).collect();
+    let volumes = chosen(api, &all, options)?;
+    if !volumes.is_empty() {
+        check(api, &volumes, &all, &target)?;
+    }
+    Ok((volumes, target))
 }
 
 pub fn move_volumes(config: &Config, api: &Api, options: &MoveOptions) -> Result<()> {
     let lock = Lock::take(api, config)?;
     rebind::complete(api, &lock)?;
 
-    let target = api.ready_node(&options.to)?;
-    let all: Vec<Volume> = api.list(VOLUMES)?.iter().filter_map(Volume::of).collect();
-    let volumes = chosen(api, &all, options)?;
+    let (volumes, target) = prepare(api, options)?;
     if volumes.is_empty() {
         return Ok(());
     }
-    check(api, &volumes, &all, &target)?;
     for volume in &volumes {
         if let Err(error) = copy_images(api, volume, &options.to) {
             say!("warning: cannot copy the imported images for {volume} to {}: {error:#}", options.to);
@@ -47,8 +97,12 @@ pub fn move_volumes(config: &Config, api: &Api, options: &MoveOptions) -> Result
     }
 
     let suffix = format!("-{}", &short_hash(&[&jiff::Timestamp::now().to_string()])[..6]);
-    let moved = Move { api, lock: &lock, volumes: &volumes, target: &target, suffix }.run();
-    match (moved, rebind::complete(api, &lock)) {
+    let step = Move { api, lock: &lock, volumes: &volumes, target: &target, suffix };
+    let nodes: BTreeSet<&str> = volumes.iter().map(Volume::node).collect();
+    let begun: Result<Vec<_>> = nodes.into_iter().filter_map(|node| step.begin(node).transpose()).collect();
+    let begun = begun.context("the move failed before any pod was stopped")?;
+
+    match (step.run(begun), rebind::complete(api, &lock)) {
         (Ok(()), completed) => completed?,
         (Err(error), Ok(())) => return Err(error.context("the move failed, and the pods start again")),
         (Err(error), Err(also)) => {
@@ -92,7 +146,9 @@ fn chosen(api: &Api, all: &[Volume], options: &MoveOptions) -> Result<Vec<Volume
         );
 
         if volume.node() == options.to {
-            say!("{volume} is on {} already", options.to);
+            if !options.consent.is_json() {
+                say!("{volume} is on {} already", options.to);
+            }
         } else if !chosen.contains(volume) {
             chosen.push(volume.clone());
         }
@@ -129,7 +185,7 @@ fn check(api: &Api, volumes: &[Volume], all: &[Volume], target: &Value) -> Resul
         ensure!(is_there, "{}: {} is missing on {}", remedy(), volume.path(), volume.node());
     }
     // Any answer shows that the target can take volumes.
-    exists(api.connect(name(target))?, Path::new(volumes[0].path()))?;
+    exists(api.connect(name(target))?, &Path::new("/").join(volumes[0].directory()))?;
     Ok(())
 }
 
@@ -148,12 +204,6 @@ fn copy_images(api: &Api, volume: &Volume, target: &str) -> Result<()> {
     images::import(api, target, &names, download.next_archive()?.content)
 }
 
-fn users(api: &Api, volumes: &[Volume]) -> Result<Vec<Value>> {
-    let mut pods = api.list(PODS)?;
-    pods.retain(|pod| volumes.iter().any(|volume| volume.is_used_by(pod)));
-    Ok(pods)
-}
-
 struct Move<'a> {
     api: &'a Api,
     lock: &'a Lock,
@@ -163,9 +213,88 @@ struct Move<'a> {
     suffix: String,
 }
 
+/// The volumes that leave one node, with their unfinished copies.
+struct Transfer<'a> {
+    volumes: Vec<&'a Volume>,
+    source: Source,
+    listings: Vec<Listing>,
+    mirrors: Vec<Mirror>,
+}
+
+impl Transfer<'_> {
+    fn send_changes(&mut self) -> Result<()> {
+        for (number, mirror) in self.mirrors.iter_mut().enumerate() {
+            let listing = &self.listings[number];
+            let volume = self.volumes[number];
+            let progress = Progress::bytes(&volume.to_string(), None);
+            let advance = |bytes| progress.advance(bytes);
+            let sent =
+                mirror.update(listing, &mut self.source.contents(number, listing).with_progress(&advance));
+            let bytes = sent.with_context(|| format!("cannot copy {volume}"))?;
+            tracing::debug!(%volume, bytes, "sent a volume's changes to its new node");
+        }
+        Ok(())
+    }
+
+    /// Sends the last changes, once the pods are stopped. Returns the volumes in their new places.
+    fn finish(mut self, target: &Value) -> Result<Vec<Volume>> {
+        check_unused(self.volumes[0], &self.source.capture(&mut self.listings, false)?)?;
+        self.send_changes()?;
+
+        let mut moved = Vec::new();
+        for ((volume, mirror), listing) in self.volumes.into_iter().zip(self.mirrors).zip(self.listings) {
+            let placed = mirror.commit().with_context(|| format!("cannot copy {volume}"))?;
+            listing.notes.iter().for_each(|note| say!("warning: {volume}: {note}"));
+            moved.push(volume.placed(target, &placed.path));
+        }
+        Ok(moved)
+    }
+}
+
+fn check_unused(volume: &Volume, report: &Report) -> Result<()> {
+    ensure!(
+        !report.in_use && report.inconsistent.is_none(),
+        "something on {} still uses {volume}",
+        volume.node()
+    );
+    Ok(())
+}
+
 impl Move<'_> {
+    /// Copies the volumes of one node while their pods run. `None` if either node's release knows only archives.
+    fn begin(&self, node: &str) -> Result<Option<Transfer<'_>>> {
+        let volumes: Vec<&Volume> = self.volumes.iter().filter(|volume| volume.node() == node).collect();
+        let places = volumes.iter().map(|volume| Place::Volume(volume.path().into())).collect();
+        let opened = Source::open(self.api.connect(node)?, places)
+            .with_context(|| format!("cannot read {}", volumes[0]))?;
+        let Some((source, listings)) = opened else { return Ok(None) };
+
+        let mut mirrors = Vec::new();
+        for (volume, listing) in volumes.iter().zip(&listings) {
+            let upload =
+                Upload { name: &self.directory(volume), bytes: listing.room(), capacity: volume.capacity() };
+            let created = Target::new_volume(self.api.connect(name(self.target))?, &upload);
+            match created.with_context(|| format!("cannot copy {volume} to {}", name(self.target)))? {
+                NewVolume::Empty(target) => mirrors.push(Mirror::new(target)),
+                NewVolume::Exists(placed) => bail!("{} exists already", placed.path.display()),
+                NewVolume::Unsupported => return Ok(None),
+            }
+        }
+
+        let mut transfer = Transfer { volumes, source, listings, mirrors };
+        transfer.send_changes()?;
+        // The first copy may have taken hours.
+        transfer.source.catch_up(&mut transfer.listings)?;
+        transfer.send_changes()?;
+        Ok(Some(transfer))
+    }
+
+    fn directory(&self, volume: &Volume) -> String {
+        name_on_node(volume, &volume.new_directory(&self.suffix))
+    }
+
     /// The journal leads back to the old node until the last step, which turns it towards the new one.
-    fn run(&self) -> Result<()> {
+    fn run(&self, begun: Vec<Transfer<'_>>) -> Result<()> {
         let abandoned_copy = |volume: &Volume| {
             let path = Path::new(volume.path()).with_file_name(volume.new_directory(&self.suffix));
             self.released(&volume.placed(self.target, &path))
@@ -174,52 +303,34 @@ impl Move<'_> {
         let mut journal = Journal { volumes: self.volumes.to_vec(), released, pods: Vec::new() };
         journal.save(self.api, self.lock)?;
 
-        self.stop_pods(&mut journal)?;
+        rebind::stop_pods(self.api, self.lock, &mut journal)?;
 
-        journal.volumes = self.volumes.iter().map(|volume| self.copy(volume)).collect::<Result<_>>()?;
+        let mut moved = Vec::new();
+        for transfer in begun {
+            moved.extend(transfer.finish(self.target)?);
+        }
+        for volume in &mut journal.volumes {
+            *volume = match moved.iter().find(|moved| moved.name() == volume.name()) {
+                Some(moved) => moved.clone(),
+                None => self.copy_as_archive(volume)?,
+            };
+        }
         journal.released = self.volumes.iter().map(|volume| self.released(volume)).collect();
         journal.save(self.api, self.lock)
     }
 
-    /// Their controllers' new pods wait for the claims, so no workload has to be scaled down.
-    fn stop_pods(&self, journal: &mut Journal) -> Result<()> {
-        for volume in self.volumes {
-            rebind::withdraw(self.api, volume)?;
-            let claim = claim_path(volume.claim().0, volume.claim().1)?;
-            wait_until(&format!("the claim {volume} takes no pods"), CONTROLLER_TIMEOUT, || {
-                Ok(self.api.require(&claim)?["status"]["phase"] != "Bound")
-            })?;
-        }
-
-        let mut pods = users(self.api, self.volumes)?;
-        pods.retain(|pod| pod["spec"]["nodeName"].is_string());
-        journal.pods = pods.iter().filter(|pod| controller(pod).is_none()).cloned().collect();
-        journal.save(self.api, self.lock)?;
-
-        for pod in &pods {
-            say!("stopping the pod {}. If this command is interrupted, repeat it", name(pod));
-            self.api.delete_pod(pod, None)?;
-        }
-        pods.iter().try_for_each(|pod| rebind::await_deletion(self.api, pod))
-    }
-
-    fn copy(&self, volume: &Volume) -> Result<Volume> {
-        let label = volume.to_string();
+    fn copy_as_archive(&self, volume: &Volume) -> Result<Volume> {
         let mut download =
             Download::volumes(self.api.connect(volume.node())?, vec![volume.path().into()], Vec::new())?;
         let Archive { bytes, content: mut archive, .. } =
             download.next_archive().with_context(|| format!("cannot read {volume}"))?;
-        let upload = Upload { name: &volume.new_directory(&self.suffix), bytes, capacity: volume.capacity() };
-        let placed = upload
-            .send(self.api.connect(name(self.target))?, &mut Progress::new(&mut archive, &label, bytes));
+        let progress = Progress::bytes(&volume.to_string(), Some(bytes));
+        let upload = Upload { name: &self.directory(volume), bytes, capacity: volume.capacity() };
+        let placed = upload.send(self.api.connect(name(self.target))?, &mut progress.reader(&mut archive));
         let placed = placed.with_context(|| format!("cannot copy {volume} to {}", name(self.target)))?;
 
         let report = archive.report().with_context(|| format!("{} exists already", placed.path.display()))?;
-        ensure!(
-            !report.in_use && report.inconsistent.is_none(),
-            "something on {} still uses {volume}",
-            volume.node()
-        );
+        check_unused(volume, report)?;
         report.notes.iter().for_each(|note| say!("warning: {volume}: {note}"));
         Ok(volume.placed(self.target, &placed.path))
     }

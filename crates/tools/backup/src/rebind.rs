@@ -84,6 +84,37 @@ impl Journal {
     }
 }
 
+pub fn users(api: &Api, volumes: &[Volume]) -> Result<Vec<Value>> {
+    let mut pods = api.list(PODS)?;
+    pods.retain(|pod| volumes.iter().any(|volume| volume.is_used_by(pod)));
+    Ok(pods)
+}
+
+/// Stops the pods on the volumes of a saved journal, until [`complete`].
+///
+/// Their controllers' new pods wait for the claims, so no workload has to be scaled down.
+pub fn stop_pods(api: &Api, lock: &Lock, journal: &mut Journal) -> Result<()> {
+    for volume in &journal.volumes {
+        withdraw(api, volume)?;
+        let claim = claim_path(volume.claim().0, volume.claim().1)?;
+        wait_until(&format!("the claim {volume} takes no pods"), CONTROLLER_TIMEOUT, || {
+            Ok(api.require(&claim)?["status"]["phase"] != "Bound")
+        })?;
+    }
+
+    let mut pods = users(api, &journal.volumes)?;
+    pods.retain(|pod| pod["spec"]["nodeName"].is_string());
+    journal.pods = pods.iter().filter(|pod| controller(pod).is_none()).cloned().collect();
+    journal.save(api, lock)?;
+
+    for pod in &pods {
+        say!("stopping the pod {}. If this command is interrupted, repeat it", name(pod));
+        // Without a grace period, the object would go before its containers have stopped.
+        api.delete_pod(pod, (pod["spec"]["terminationGracePeriodSeconds"] == 0).then_some(1))?;
+    }
+    pods.iter().try_for_each(|pod| await_deletion(api, pod))
+}
+
 /// Makes the cluster match the saved journal, if there is one, and deletes that.
 pub fn complete(api: &Api, lock: &Lock) -> Result<()> {
     let path = format!("{SYSTEM_CONFIG_MAPS}/{JOURNAL}");

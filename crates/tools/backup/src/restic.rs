@@ -1,9 +1,13 @@
-//! Calls the program restic, 0.14 or later. Each of our restic snapshots holds one file.
+//! Calls the program restic, 0.14 or later. Each of our restic snapshots holds one file or one tree.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufWriter, Read, Seek, Write};
+use std::ffi::OsStr;
+use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use jiff::{SignedDuration, Timestamp};
@@ -12,11 +16,23 @@ use serde_json::Value;
 use volume_copy::process::Process;
 
 use crate::config::Config;
+use crate::output::say;
+use crate::scratch::Scratch;
 
 /// The tag and the host name of all our snapshots.
 const OWNER: &str = "isopod";
 const CACHE: &str = "cache";
 const BUFFER_BYTES: usize = 256 << 10;
+const OLDEST: Version = (0, 14);
+const HAS_NO_SCAN: Version = (0, 15);
+const HAS_REPAIR: Version = (0, 16);
+/// How long to wait for another cluster's `prune`. That is less than a node waits for its server.
+const EXCLUSIVE_LOCK_WAIT: Duration = Duration::from_secs(15 * 60);
+/// Another cluster's backup can take hours, and holds up only the deletion of old backups.
+const SHARED_LOCK_WAIT: Duration = Duration::from_secs(60);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+type Version = (u32, u32);
 
 #[derive(Clone, Debug, Deserialize)]
 pub struct Snapshot {
@@ -53,6 +69,10 @@ impl Snapshot {
         self.original.is_some()
     }
 
+    fn full_path(&self, path: &[u8]) -> Vec<u8> {
+        [b"/", self.file().as_bytes(), path].concat()
+    }
+
     pub fn file(&self) -> &str {
         self.paths.first().and_then(|path| path.rsplit('/').next()).unwrap_or_default()
     }
@@ -64,6 +84,9 @@ pub struct Restic {
     ca_file: Option<PathBuf>,
     environment: BTreeMap<String, String>,
     state_dir: PathBuf,
+    version: OnceLock<Version>,
+    /// Lasts only for one command, since an older cache would hide damage of the repository.
+    cache: OnceLock<Option<Scratch>>,
 }
 
 impl Restic {
@@ -85,10 +108,13 @@ impl Restic {
             environment.get("AWS_ENDPOINT_URL").cloned().or_else(|| std::env::var("AWS_ENDPOINT_URL").ok());
         Ok(Restic {
             location: in_restics_syntax(location, endpoint.as_deref()),
-            password_file,
-            ca_file: flags.backup_ca_file.clone(),
+            // Restic runs in other working directories.
+            password_file: std::path::absolute(password_file)?,
+            ca_file: flags.backup_ca_file.as_ref().map(std::path::absolute).transpose()?,
             environment,
-            state_dir: config.data_dir.join(data_dir::BACKUP_STATE),
+            state_dir: std::path::absolute(config.data_dir.join(data_dir::BACKUP_STATE))?,
+            version: OnceLock::new(),
+            cache: OnceLock::new(),
         })
     }
 
@@ -101,11 +127,60 @@ impl Restic {
     }
 
     pub fn check_installed(&self) -> Result<()> {
-        self.run(&["version"]).map(drop)
+        let (major, minor) = self.version()?;
+        ensure!(
+            (major, minor) >= OLDEST,
+            "backups need restic {}.{} or later, not {major}.{minor}",
+            OLDEST.0,
+            OLDEST.1
+        );
+        Ok(())
+    }
+
+    fn version(&self) -> Result<Version> {
+        if let Some(version) = self.version.get() {
+            return Ok(*version);
+        }
+        let printed = self.run(&["version"])?;
+        let version = parse_version(&printed)
+            .with_context(|| format!("cannot find restic's version in {printed:?}"))?;
+        Ok(*self.version.get_or_init(|| version))
+    }
+
+    pub fn is_local(&self) -> bool {
+        self.location.starts_with('/')
+    }
+
+    pub fn scratch(&self) -> io::Result<Scratch> {
+        Scratch::new(&self.state_dir)
+    }
+
+    /// Where [`Restic::save_tree`] expects trees to be mounted.
+    pub fn trees_dir(&self) -> PathBuf {
+        self.state_dir.join("trees")
+    }
+
+    /// Checks that the repository has all that its snapshots need, without reading the files' data.
+    pub fn check_structure(&self) -> Result<()> {
+        if self.run(&["check", "--no-lock"]).is_ok() {
+            return Ok(());
+        }
+        // Without a lock, the check also fails if another cluster prunes meanwhile.
+        self.await_exclusive_lock()?;
+        let checked = self.run(&["check", "--no-lock"]);
+        checked.map(drop).with_context(|| format!("the repository is damaged; {}", self.repair_advice()))
+    }
+
+    pub fn repair_advice(&self) -> &'static str {
+        match self.version() {
+            Ok(version) if version >= HAS_REPAIR => "repair it with restic repair, or start a new one",
+            _ => "repair it with restic 0.16 or later, or start a new one",
+        }
     }
 
     /// Our snapshots; `None` if restic finds no repository.
     pub fn snapshots(&self) -> Result<Option<Vec<Snapshot>>> {
+        self.check_installed()?;
         match self.run(&["snapshots", "--no-lock", "--json", "--tag", OWNER]) {
             Ok(json) => {
                 let snapshots: Option<_> =
@@ -137,6 +212,8 @@ impl Restic {
         tags: &[String],
         write: impl FnOnce(&mut dyn Write) -> Result<()>,
     ) -> Result<u64> {
+        // What `write` produces cannot be repeated.
+        self.await_exclusive_lock().context(WriteFailed)?;
         let mut restic = self.start_backup(file, tags, Stdio::piped())?;
         let mut input = BufWriter::with_capacity(
             BUFFER_BYTES,
@@ -156,8 +233,43 @@ impl Restic {
     pub fn save_whole(&self, file: &str, tags: &[String], content: &[u8]) -> Result<()> {
         let mut input = tempfile::tempfile_in(&self.state_dir).context("create a temporary file")?;
         input.write_all(content).context("write a temporary file")?;
-        input.rewind()?;
-        finish_backup(self.start_backup(file, tags, input.into())?, content.len() as u64).map(drop)
+        self.retry_while_locked(|| {
+            input.rewind()?;
+            finish_backup(self.start_backup(file, tags, input.try_clone()?.into())?, content.len() as u64)
+                .map(drop)
+        })
+    }
+
+    /// Saves a directory in [`Restic::trees_dir`], whose files have so many `bytes`. Returns the snapshot's ID.
+    ///
+    /// `is_wanted` is told restic's process ID when that starts, and `None` when it has ended.
+    pub fn save_tree(
+        &self,
+        name: &str,
+        tags: &[String],
+        parent: Option<&str>,
+        bytes: u64,
+        is_wanted: impl Fn(Option<u32>) -> bool,
+    ) -> Result<String> {
+        let saved = self.retry_while_locked(|| {
+            let mut command = self.backup_command(tags);
+            command.args(parent.map_or(vec!["--force"], |parent| vec!["--parent", parent]));
+            command.args((self.version()? >= HAS_NO_SCAN).then_some("--no-scan"));
+            command.args(["--", name]).current_dir(self.trees_dir());
+
+            let restic = spawn(command, Stdio::null())?;
+            let saved = is_wanted(Some(restic.id())).then(|| finish_backup(restic, bytes));
+            is_wanted(None);
+            saved.context("the transfer has ended")?
+        });
+
+        match saved {
+            // The repository is not at fault then, and one node's files must not fail the backups of all others.
+            Err(error) if format!("{error:#}").contains("could not be read") => {
+                bail!("{}", error.root_cause())
+            }
+            saved => saved,
+        }
     }
 
     /// Makes a new snapshot of an earlier one's tar archive, without transferring it. Returns its length, or `None` if it
@@ -166,6 +278,7 @@ impl Restic {
     /// Restic takes a file's content from the parent snapshot if its length and time are the same. So it is shown an empty,
     /// sparse file that has those.
     pub fn save_again(&self, earlier: &Snapshot, tags: &[String]) -> Result<Option<u64>> {
+        self.await_exclusive_lock().context(WriteFailed)?;
         let directory = self.state_dir.join("unchanged");
         let saved = self.make_placeholder(earlier, &directory).ok().map(|bytes| {
             let mut command = self.backup_command(tags);
@@ -203,10 +316,35 @@ impl Restic {
     }
 
     /// A snapshot's file. Restic checks each piece against its hash, and reading fails at the first that is damaged.
-    pub fn read(&self, snapshot: &Snapshot) -> Result<impl Read + use<>> {
-        let restic = self
-            .start(&["dump", "--no-lock", &snapshot.id, &format!("/{}", snapshot.file())], Stdio::null())?;
-        Ok(io::BufReader::with_capacity(BUFFER_BYTES, restic))
+    pub fn read(&self, snapshot: &Snapshot) -> Result<BufReader<Process>> {
+        self.dump(snapshot, b"")
+    }
+
+    /// A file of a snapshot's tree, or a tar archive of a directory there. `path` is empty or begins with a slash.
+    pub fn dump(&self, snapshot: &Snapshot, path: &[u8]) -> Result<BufReader<Process>> {
+        let mut command = self.command(&["dump", "--no-lock", &snapshot.id]);
+        command.arg(OsStr::from_bytes(&snapshot.full_path(path)));
+        Ok(BufReader::with_capacity(BUFFER_BYTES, spawn(command, Stdio::null())?))
+    }
+
+    /// Writes the files of a snapshot's tree that match the patterns, which begin with a slash.
+    pub fn restore(&self, snapshot: &Snapshot, patterns: &[Vec<u8>], directory: &Path) -> Result<()> {
+        let mut command = self.command(&["restore", "--no-lock", &snapshot.id]);
+        command.arg("--target").arg(directory);
+        for pattern in patterns {
+            command.arg("--include").arg(OsStr::from_bytes(&snapshot.full_path(pattern)));
+        }
+        io::copy(&mut spawn(command, Stdio::null())?, &mut io::sink())?;
+        Ok(())
+    }
+
+    /// For snapshots that do no harm if they stay until their backup expires.
+    pub fn forget_unless_busy(&self, ids: &[&str]) {
+        if !ids.is_empty()
+            && let Err(error) = self.run_once(&[&["forget"], ids].concat())
+        {
+            tracing::debug!(?ids, %error, "kept the snapshots of a backup's earlier rounds");
+        }
     }
 
     pub fn forget(&self, snapshots: &[&Snapshot]) -> Result<()> {
@@ -214,18 +352,61 @@ impl Restic {
             let arguments: Vec<&str> =
                 std::iter::once("forget").chain(some.iter().map(|snapshot| &*snapshot.id)).collect();
             self.run(&arguments)?;
+
+            // Releases 0.17 and 0.18 succeed even if the repository has refused.
+            let left = self.run(&["list", "--no-lock", "snapshots"])?;
+            if let Some(kept) =
+                left.lines().find(|id| some.iter().any(|snapshot| id.starts_with(&snapshot.id)))
+            {
+                bail!("the repository did not let restic delete the snapshot {kept:.8}");
+            }
         }
         Ok(())
     }
 
     /// Removes the locks of processes that have ended, and no others.
     pub fn remove_stale_locks(&self) -> Result<()> {
-        let locks = std::fs::read_dir(Path::new(&self.location).join("locks"));
-        if !locks.is_ok_and(|mut locks| locks.next().is_none()) {
+        if self.may_have_locks() {
             self.remove_own_locks_before(boot_time()?)?;
             self.run(&["unlock"])?;
         }
         Ok(())
+    }
+
+    fn may_have_locks(&self) -> bool {
+        let locks = std::fs::read_dir(Path::new(&self.location).join("locks"));
+        !locks.is_ok_and(|mut locks| locks.next().is_none())
+    }
+
+    /// Waits while another process has the repository to itself.
+    fn await_exclusive_lock(&self) -> Result<()> {
+        if self.may_have_locks() {
+            self.run(&["cat", "config"])?;
+        }
+        Ok(())
+    }
+
+    /// Restic's own `--retry-lock` needs release 0.16.
+    fn retry_while_locked<T>(&self, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+        let mut since = None;
+        loop {
+            let outcome = attempt();
+            let limit = match outcome.as_ref().map_err(|error| format!("{error:#}")) {
+                Err(error) if error.contains("repository is already locked exclusively") => {
+                    EXCLUSIVE_LOCK_WAIT
+                }
+                Err(error) if error.contains("repository is already locked by") => SHARED_LOCK_WAIT,
+                _ => return outcome,
+            };
+            if since.is_none() {
+                say!("waiting for another restic process to unlock the repository");
+            }
+            if since.get_or_insert_with(Instant::now).elapsed() > limit {
+                return outcome;
+            }
+            std::thread::sleep(LOCK_RETRY_INTERVAL);
+            self.run_once(&["unlock"])?;
+        }
     }
 
     /// Restic takes a lock for live if any process has its process ID, and a reboot gives those out anew.
@@ -248,12 +429,16 @@ impl Restic {
 
     /// Deletes the data that no snapshot needs.
     pub fn prune(&self, options: &[&str]) -> Result<()> {
-        // A power cut may have left damaged files in the cache.
+        // Earlier releases kept their cache.
         let _ = std::fs::remove_dir_all(self.state_dir.join(CACHE));
         self.run(&[&["prune"], options].concat()).map(drop)
     }
 
     pub fn run(&self, arguments: &[&str]) -> Result<String> {
+        self.retry_while_locked(|| self.run_once(arguments))
+    }
+
+    fn run_once(&self, arguments: &[&str]) -> Result<String> {
         Ok(io::read_to_string(self.start(arguments, Stdio::null())?)?)
     }
 
@@ -277,21 +462,33 @@ impl Restic {
         let mut command = Command::new("restic");
         command.arg("--quiet").args(arguments).envs(&self.environment);
         // The user's shell may be set up for another repository. Progress reports would fill a pipe that nobody reads yet.
-        for name in ["REPOSITORY_FILE", "PASSWORD", "PASSWORD_COMMAND", "HOST", "PROGRESS_FPS"] {
+        for name in
+            ["REPOSITORY_FILE", "PASSWORD", "PASSWORD_COMMAND", "HOST", "PROGRESS_FPS", "READ_CONCURRENCY"]
+        {
             command.env_remove(format!("RESTIC_{name}"));
         }
         command.env("RESTIC_REPOSITORY", &self.location).env("RESTIC_PASSWORD_FILE", &self.password_file);
         if let Some(file) = &self.ca_file {
             command.arg("--cacert").arg(file);
         }
-        // Elsewhere, a cache would hide damage of the repository.
-        if arguments[0] == "prune" {
-            command.arg("--cache-dir").arg(self.state_dir.join(CACHE));
+
+        // Without a cache, restic asks a remote repository for each directory separately. Pruning always needs one.
+        let walks_trees = ["backup", "check", "dump", "restore"].contains(&arguments[0]);
+        if (arguments[0] == "prune" || (walks_trees && !self.is_local()))
+            && let Some(cache) = self.cache.get_or_init(|| self.scratch().ok())
+        {
+            command.arg("--cache-dir").arg(cache.path());
         } else {
             command.arg("--no-cache");
         }
         command
     }
+}
+
+/// From a line such as `restic 0.14.0 compiled with go1.19.8 on linux/amd64`.
+fn parse_version(printed: &str) -> Option<Version> {
+    let mut numbers = printed.split_whitespace().nth(1)?.trim_start_matches('v').split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
 fn boot_time() -> Result<Timestamp> {
@@ -381,10 +578,10 @@ fn read_environment(file: &Path) -> Result<BTreeMap<String, String>> {
 }
 
 #[cfg(test)]
-mod tests {
+pub mod tests {
     use super::*;
 
-    fn restic(location: &str, directory: &Path) -> Restic {
+    pub fn restic(location: &str, directory: &Path) -> Restic {
         let password_file = directory.join("password");
         Restic {
             location: location.into(),
@@ -392,6 +589,8 @@ mod tests {
             ca_file: None,
             environment: [].into(),
             state_dir: directory.into(),
+            version: OnceLock::new(),
+            cache: OnceLock::new(),
         }
     }
 

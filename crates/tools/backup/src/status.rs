@@ -87,7 +87,7 @@ impl Status {
         }
         self.repositories.insert(repository);
         self.volumes = index.volumes.iter().map(|saved| saved.volume.name().to_owned()).collect();
-        self.inconsistent = index.inconsistent().map(|saved| saved.volume.to_string()).collect();
+        self.inconsistent = index.inconsistent().map(|(label, _)| label).collect();
     }
 
     pub(crate) fn has_used(&self, repository: &str) -> bool {
@@ -322,7 +322,7 @@ mod tests {
     fn a_torn_copy_is_a_problem_and_no_success() {
         let report = volume_copy::Report { inconsistent: Some("no room".into()), ..Default::default() };
         let volume = volumes::Volume(json!({"metadata": {"name": "pvc-1"}}));
-        let saved = SavedVolume { volume, file: String::new(), bytes: 1, report };
+        let saved = SavedVolume { volume, content: crate::index::Content { report, ..Default::default() } };
         let index = Index { volumes: vec![saved], ..Index::default() };
         let mut status = stored();
 

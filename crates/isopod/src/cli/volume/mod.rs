@@ -6,7 +6,7 @@ pub mod trash;
 
 use admin_api::Request;
 use anyhow::Result;
-use backup::MoveOptions;
+use backup::{Api, MoveOptions};
 use client::JsonApi;
 use terminal::Output;
 
@@ -41,16 +41,23 @@ pub async fn run(installation: &Installation, command: Command) -> Result<()> {
     }
 }
 
-/// A server moves the volumes, so that the files take no detour.
+/// The plan is confirmed here, where the user is. A server carries it out, so that the files take no detour.
 async fn move_volumes(installation: &Installation, options: MoveOptions) -> Result<()> {
-    let MoveOptions { namespace, claims, to } = options.clone();
+    let MoveOptions { namespace, claims, to, consent: _ } = options.clone();
     let request = Request::MoveVolumes { namespace, claims, to };
     if remote::is_for_this_machine(installation, &request) {
         check_live(installation.data_dir()?)?;
     }
 
-    installation.announce();
-    if remote::ask_unless_local(installation, &request).await?.is_none() {
+    // This explains why a cluster does not answer.
+    installation.client().await?;
+    let api = Api::new(installation.kube_config().await?)?;
+    let cluster = installation.name_for_plan();
+    let planned = options.clone();
+    let is_approved =
+        tokio::task::spawn_blocking(move || backup::approve_move(&api, &cluster, &planned)).await??;
+
+    if is_approved && remote::ask_unless_local(installation, &request).await?.is_none() {
         move_here(installation, options).await?;
     }
     Ok(())

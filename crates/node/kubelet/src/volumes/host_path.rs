@@ -61,18 +61,18 @@ impl VolumeType for Persistent<'_, HostPathVolumeSource> {
             setup.deps.events.warning(&pod_reference(setup.pod), "MountOptionsIgnored", text);
         }
 
+        check_not_awaited(setup.deps.awaited_paths_dir.clone(), self.source.path.clone()).await?;
         if is_local_path {
             // Whatever the type says: earlier releases provisioned `DirectoryOrCreate`.
             let path = local_path::locate(&setup.deps.volume_roots, &self.source.path).await?;
             return Ok(Mounted { must_exist: true, ..set_up(path, "Directory").await? });
         }
-        check_not_awaited(setup.deps.awaited_paths_dir.clone(), self.source.path.clone()).await?;
         set_up(PathBuf::from(&self.source.path), self.source.type_.as_deref().unwrap_or_default()).await
     }
 }
 
 /// Fails while the path lacks the files that it had before a restore.
-async fn check_not_awaited(records: PathBuf, path: String) -> Result<(), Error> {
+pub(super) async fn check_not_awaited(records: PathBuf, path: String) -> Result<(), Error> {
     Ok(bounded::call(Path::new(&path), move |path| volume_copy::awaited::check(&records, path)).await?)
 }
 

@@ -48,6 +48,7 @@ impl VolumeType for Persistent<'_, LocalVolumeSource> {
     }
 
     async fn set_up(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
+        host_path::check_not_awaited(setup.deps.awaited_paths_dir.clone(), self.source.path.clone()).await?;
         let path = setup.dir(PLUGIN, name);
         set_up(setup.deps, setup.pod, self.volume, self.source, &path).await?;
         // The claim of a directory waits for its new size too.

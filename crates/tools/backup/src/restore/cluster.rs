@@ -151,7 +151,8 @@ fn fetch(machine: &dyn Machine, source: &Source<'_>, options: &Options, unpacked
             && !volumes_dir.join(volume.directory()).exists()
     });
     if options.to.is_none() {
-        options.tolerate(check_space(&volumes_dir, needed.clone().map(|copy| copy.saved.bytes).sum()))?;
+        options
+            .tolerate(check_space(&volumes_dir, needed.clone().map(|copy| copy.saved.content.bytes).sum()))?;
     }
     for copy in needed {
         source.verify(copy, options)?;

@@ -89,7 +89,7 @@ pub fn plan<'a>(restore: &Restore<'a>, wanted: impl Fn(&Volume) -> bool) -> Resu
         let target = node.map_or_else(|| restore.target(volume.node()), Ok)?;
         plan.lost.push((volume, copy, target));
     }
-    plan.lost.sort_by_key(|(_, copy, _)| std::cmp::Reverse(copy.saved.bytes));
+    plan.lost.sort_by_key(|(_, copy, _)| std::cmp::Reverse(copy.saved.content.bytes));
     Ok(plan)
 }
 

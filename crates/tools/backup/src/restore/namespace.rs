@@ -56,7 +56,7 @@ pub fn restore(restore: &Restore<'_>, from: &str) -> Result<()> {
         volume.claim().0 == into && source.copy_of(volume.name()).is_some()
     })?;
 
-    new_volumes.sort_by_key(|(_, copy, _)| std::cmp::Reverse(copy.saved.bytes));
+    new_volumes.sort_by_key(|(_, copy, _)| std::cmp::Reverse(copy.saved.content.bytes));
     restore.verify(new_volumes.iter().chain(&lost.lost))?;
 
     let paths = host_paths::used_by(&objects);

@@ -13,10 +13,12 @@ use crate::api::{Api, is_ready, name};
 use crate::catalog::{Backup, Catalog};
 use crate::cluster_archive;
 use crate::config::Config;
-use crate::index::{CLUSTER_FILE, Index, SavedImages, SavedVolume};
+use crate::files::Files;
+use crate::index::{CLUSTER_FILE, Index, SavedImages, SavedPath, SavedVolume};
 use crate::lock::Lock;
-use crate::output::{Progress, say, size};
+use crate::output::{say, size};
 use crate::restic::Restic;
+use crate::roots::name_on_node;
 use crate::volumes::{Volume, is_pod, pod_spec};
 
 /// On a PersistentVolume: the backup and the volume that it was made from.
@@ -27,16 +29,37 @@ pub struct Source<'a> {
     pub backup: &'a Backup,
     pub index: Index,
     pub copies: Vec<VolumeCopy<'a>>,
+    pub paths: Vec<PathCopy<'a>>,
+    /// How many damaged files `--partial` has left out of new volumes.
+    pub damaged: Cell<u64>,
     /// The server's come first.
     pub images: Vec<(&'a Backup, SavedImages)>,
     workloads: OnceCell<Vec<Value>>,
 }
 
-/// A volume's archive in a backup.
+/// A volume's files in a backup.
 pub struct VolumeCopy<'a> {
     pub backup: &'a Backup,
     pub saved: SavedVolume,
     is_verified: Cell<bool>,
+}
+
+impl VolumeCopy<'_> {
+    pub fn files<'a>(&'a self, restic: &'a Restic) -> Files<'a> {
+        Files { restic, backup: self.backup, content: &self.saved.content }
+    }
+}
+
+/// A host path's files in a backup.
+pub struct PathCopy<'a> {
+    pub backup: &'a Backup,
+    pub saved: SavedPath,
+}
+
+impl PathCopy<'_> {
+    pub fn files<'a>(&'a self, restic: &'a Restic) -> Files<'a> {
+        Files { restic, backup: self.backup, content: &self.saved.content }
+    }
 }
 
 impl<'a> Source<'a> {
@@ -68,7 +91,17 @@ impl<'a> Source<'a> {
         }
         let missed = index.missing.clone();
         let images = newest_images(restic, catalog, backup, &index)?;
-        let mut source = Source { restic, backup, index, copies, images, workloads: OnceCell::new() };
+        let paths = newest_paths(restic, catalog, backup, &index)?;
+        let mut source = Source {
+            restic,
+            backup,
+            index,
+            copies,
+            paths,
+            damaged: Cell::new(0),
+            images,
+            workloads: OnceCell::new(),
+        };
         source.add_origins(catalog, missed)?;
         Ok(source)
     }
@@ -130,10 +163,36 @@ impl<'a> Source<'a> {
     /// Reads a copy once, unless the restore would go on without it anyway.
     pub fn verify(&self, copy: &VolumeCopy<'_>, options: &Options) -> Result<()> {
         if !options.partial && !copy.is_verified.replace(true) {
-            options.tolerate(copy.backup.check_volume(self.restic, &copy.saved))?;
+            let files = copy.files(self.restic);
+            let checked = files.check().and_then(|damaged| files.refuse_damage(&damaged));
+            options.tolerate(checked.with_context(|| format!("cannot restore {}", copy.saved.volume)))?;
         }
         Ok(())
     }
+}
+
+/// The backup's host paths, and for each that it missed, the newest earlier copy.
+fn newest_paths<'a>(
+    restic: &Restic,
+    catalog: &'a Catalog,
+    backup: &'a Backup,
+    index: &Index,
+) -> Result<Vec<PathCopy<'a>>> {
+    let mut paths: Vec<_> =
+        index.paths.iter().map(|saved| PathCopy { backup, saved: saved.clone() }).collect();
+    for host in &index.missing_paths {
+        let candidates = catalog
+            .finished()
+            .rev()
+            .filter(|other| other.is_past_of(&backup.lineage) && other.began < backup.began);
+        for earlier in candidates.filter(|other| other.volumes().contains_key(&*host.key())) {
+            if let Some(saved) = earlier.index(restic)?.paths.into_iter().find(|saved| saved.host == *host) {
+                paths.push(PathCopy { backup: earlier, saved });
+                break;
+            }
+        }
+    }
+    Ok(paths)
 }
 
 /// The backup's images, and for each node that it missed, those of the newest earlier backup.
@@ -200,17 +259,16 @@ impl Restore<'_> {
         node: &Value,
         directory: &str,
     ) -> Result<Option<Volume>> {
-        let SavedVolume { file, bytes, report, .. } = &copy.saved;
-        let send = || {
-            let archive = self.source.restic.read(copy.backup.snapshot(file)?)?;
-            let upload = Upload { name: directory, bytes: *bytes, capacity: volume.capacity() };
-            anyhow::Ok(upload.send(
-                self.api.connect(name(node))?,
-                &mut Progress::new(archive, &volume.to_string(), *bytes),
-            )?)
+        let content = &copy.saved.content;
+        let upload = Upload {
+            name: &name_on_node(volume, directory),
+            bytes: content.bytes,
+            capacity: volume.capacity(),
         };
-        let sent = send().with_context(|| format!("cannot restore {volume} on {}", name(node)));
-        let Some(placed) = self.options.tolerate(sent)? else { return Ok(None) };
+        let connect = || self.api.connect(name(node));
+        let sent = copy.files(self.source.restic).create_volume(&connect, &upload, self.options.partial);
+        let sent = sent.with_context(|| format!("cannot restore {volume} on {}", name(node)));
+        let Some((placed, damaged)) = self.options.tolerate(sent)? else { return Ok(None) };
 
         if placed.existed {
             say!("{volume} gets the directory {}, which {} has already", placed.path.display(), name(node));
@@ -218,11 +276,18 @@ impl Restore<'_> {
             say!(
                 "restored {volume} on {}: {}, as of {}",
                 name(node),
-                size(*bytes),
+                size(content.bytes),
                 copy.backup.began.strftime("%F %R UTC")
             );
         }
-        if let Some(why) = &report.inconsistent {
+        if damaged.count > 0 {
+            say!(
+                "warning: {volume} lacks {}: {damaged}",
+                terminal::count(damaged.count as usize, "damaged file")
+            );
+            self.source.damaged.set(self.source.damaged.get() + damaged.count);
+        }
+        if let Some(why) = &content.report.inconsistent {
             say!("warning: the copy of {volume} is not consistent: {why}");
         }
         Ok(Some(volume.placed(node, &placed.path)))

@@ -30,6 +30,10 @@ struct Hook {
     may_fail: bool,
 }
 
+pub fn has_any(pod: &Pod) -> bool {
+    [Phase::Pre, Phase::Post].into_iter().any(|phase| Hook::of(pod, phase).is_some())
+}
+
 /// Runs the hooks of pods, one after the other.
 pub async fn run(cri: &Cri, pods: &[Arc<PodHandle>], phase: Phase) -> HookOutcome {
     let mut outcome = HookOutcome::default();

@@ -116,6 +116,24 @@ impl volume_copy::Node for ThisNode {
         Ok(path)
     }
 
+    fn mounted_paths(&self) -> Vec<PathBuf> {
+        let mut paths = Vec::new();
+        for pod in self.deps.pods.list() {
+            paths.extend(local_paths(&pod));
+            let named = pod.decode().and_then(|pod| pod.spec?.volumes).unwrap_or_default();
+            paths.extend(named.into_iter().filter_map(|volume| Some(PathBuf::from(volume.host_path?.path))));
+        }
+        paths
+    }
+
+    fn host_path_records(&self) -> PathBuf {
+        self.deps.config.admitted_paths_dir.clone()
+    }
+
+    fn awaited_path_records(&self) -> PathBuf {
+        self.deps.config.awaited_paths_dir.clone()
+    }
+
     fn limit(&self, directory: &Path, capacity: u64) {
         if capacity > 0
             && let Err(error) = project_quota::limit(directory, capacity)
@@ -185,6 +203,15 @@ impl volume_copy::Node for ThisNode {
     }
 }
 
+/// Where a pod's local volumes and host paths are. Looking at a network volume would hang while its server is down.
+fn local_paths(pod: &PodHandle) -> Vec<PathBuf> {
+    let volumes = pod.volumes();
+    let local = volumes
+        .values()
+        .filter(|volume| ["local-volume", "host-path"].iter().any(|kind| volume.plugin.ends_with(kind)));
+    local.map(|volume| volume.path.clone()).collect()
+}
+
 struct Users<'a> {
     node: &'a ThisNode,
     directories: Vec<PathBuf>,
@@ -198,12 +225,8 @@ impl Users<'_> {
         let is_copied = |path: &Path| self.directories.iter().any(|directory| is_same_file(directory, path));
         let mut pods = self.node.deps.pods.list();
         pods.retain(|pod| {
-            let volumes = pod.volumes();
-            // Looking at a network volume would hang while its server is down.
-            let mut local = volumes.values().filter(|volume| {
-                ["local-volume", "host-path"].iter().any(|kind| volume.plugin.ends_with(kind))
-            });
-            pod.observed().current().is_some() && local.any(|volume| volume.path.ancestors().any(is_copied))
+            pod.observed().current().is_some()
+                && local_paths(pod).iter().any(|path| path.ancestors().any(is_copied))
         });
         pods
     }
@@ -218,6 +241,10 @@ impl volume_copy::Users for Users<'_> {
         // Without a freezer, the empty path makes the freeze fail, which marks the copy.
         let cgroup = |pod: &PodHandle| self.node.deps.cgroups.pod_dir("freezer", &pod.decode()?);
         self.pods().iter().map(|pod| cgroup(pod).unwrap_or_default()).collect()
+    }
+
+    fn has_hooks(&self) -> bool {
+        self.pods().iter().filter_map(|pod| pod.decode()).any(|pod| hooks::has_any(&pod))
     }
 
     fn run_pre_hooks(&mut self) -> HookOutcome {

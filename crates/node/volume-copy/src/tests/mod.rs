@@ -1,8 +1,9 @@
 //! Real directories, cgroups and GNU tar. `TMPDIR` chooses the file system.
 
+mod files;
+
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -14,9 +15,7 @@ use parking_lot::Mutex;
 use crate::archive::{Entry, Kind};
 use crate::client::{Download, Upload};
 use crate::freezer::Frozen;
-use crate::pack::{Packer, pack};
-use crate::room::Room;
-use crate::staging::{Pass, Scope, Staged};
+use crate::pack::Packer;
 use crate::tree::Tree;
 use crate::users::{Control, RemoteUsers};
 use crate::{HookOutcome, Images, Node, Placed, Report, Reserve, Users};
@@ -25,6 +24,7 @@ use crate::{HookOutcome, Images, Node, Placed, Report, Reserve, Users};
 struct TestNode {
     root: tempfile::TempDir,
     cgroups: Vec<PathBuf>,
+    mounted: Vec<PathBuf>,
     reserve: Reserve,
     calls: Mutex<Vec<&'static str>>,
     pre_hook: &'static str,
@@ -41,6 +41,15 @@ impl Node for TestNode {
     }
     fn place(&self, name: &str) -> io::Result<PathBuf> {
         Ok(self.root().join(name))
+    }
+    fn mounted_paths(&self) -> Vec<PathBuf> {
+        self.mounted.clone()
+    }
+    fn host_path_records(&self) -> PathBuf {
+        self.root().join(crate::host_paths::RECORDS)
+    }
+    fn awaited_path_records(&self) -> PathBuf {
+        self.root().join(crate::awaited::RECORDS)
     }
     fn limit(&self, _: &Path, _: u64) {}
     fn reserve(&self, _: u64, _: u64) -> Reserve {
@@ -67,6 +76,9 @@ impl Users for &TestNode {
     fn cgroups(&self) -> Vec<PathBuf> {
         self.cgroups.clone()
     }
+    fn has_hooks(&self) -> bool {
+        !self.pre_hook.is_empty()
+    }
     fn run_pre_hooks(&mut self) -> HookOutcome {
         self.calls.lock().push("pre");
         self.shell(self.pre_hook);
@@ -87,6 +99,7 @@ impl TestNode {
         let node = TestNode {
             root,
             cgroups: vec![],
+            mounted: vec![],
             reserve: Reserve::default(),
             calls: Mutex::default(),
             pre_hook: "",
@@ -214,11 +227,10 @@ fn a_mount_in_a_volume_is_left_out_even_from_the_same_file_system() {
     }
     let node =
         TestNode::with("mkdir inner ../other; echo secret >../other/file; mount --bind ../other inner");
-    let mut archive = Vec::new();
-    let notes = pack(&Tree::open(&node.root().join("v")).unwrap(), &mut archive);
+    let [(archive, report)] = node.read(["v"]);
     node.shell("umount v/inner");
 
-    assert_eq!(notes.unwrap(), ["the mount point ./inner was left out"]);
+    assert_eq!(report.notes, ["the mount point ./inner was left out"]);
     assert!(!String::from_utf8_lossy(&archive).contains("secret"));
 }
 
@@ -285,71 +297,6 @@ fn a_volume_appears_whole_or_not_at_all_and_replaces_nothing() {
 }
 
 #[test]
-fn the_last_pass_sees_every_kind_of_change() {
-    let node = TestNode::with("for f in mapped same shrunk grown punched gone moved; do seq 99999 >$f; done");
-    let file = File::options().read(true).write(true).open(node.root().join("v/mapped")).unwrap();
-    // SAFETY: a new mapping of an open file.
-    let page = unsafe {
-        libc::mmap(std::ptr::null_mut(), 1, libc::PROT_WRITE, libc::MAP_SHARED, file.as_raw_fd(), 0)
-    };
-    assert_ne!(page, libc::MAP_FAILED);
-    // SAFETY: the page stays mapped, and the file is not truncated.
-    let write_mapped = |byte| unsafe { page.cast::<u8>().write_volatile(byte) };
-    write_mapped(b'a');
-    let tree = Tree::open(&node.root().join("v")).unwrap();
-    std::thread::sleep(crate::staging::WRITE_DURATION_MAX);
-    let room = Room::of(node.root(), |_, _| Reserve::default()).unwrap();
-    let mut staged = Staged::new(&tree, node.root().join("staged"), &room, 0, Scope::All).unwrap();
-    staged.update(Pass::Early, &|| Ok(())).unwrap();
-
-    write_mapped(b'b');
-    node.shell(
-        "cd v; touch -r same ../time; echo x | dd of=same conv=notrunc; touch -r ../time same; truncate -s 5 shrunk
-        echo x >>grown; fallocate -p -o 8192 -l 65536 punched; rm gone; echo x >new; mv moved there",
-    );
-    staged.update(Pass::Last, &|| Ok(())).unwrap();
-    let expected = node.describe("v");
-    node.shell("echo late >>v/grown");
-
-    let mut archive = Vec::new();
-    staged.pack(&mut archive, &mut Report::default()).unwrap();
-    node.write("copy", &archive[..]).unwrap();
-    assert_eq!(node.describe("copy"), expected);
-}
-
-#[test]
-fn old_files_need_no_room_and_a_late_change_of_one_is_reported() {
-    let node = TestNode::with("seq 999999 >photo; ln photo same; echo 1 >table");
-    let tree = Tree::open(&node.root().join("v")).unwrap();
-    if !tree.tracks_mapped_writes().unwrap() {
-        return;
-    }
-    std::thread::sleep(crate::staging::WRITE_DURATION_MAX);
-    let room = Room::of(node.root(), |_, _| Reserve::default()).unwrap();
-    let scope = Scope::fitting(&[&tree], 0, &|| Ok(())).unwrap();
-    let mut staged = Staged::new(&tree, node.root().join("staged"), &room, u64::MAX, scope).unwrap();
-
-    staged.update(Pass::Early, &|| Ok(())).unwrap();
-    node.shell("echo 2 >>v/table");
-    staged.update(Pass::Last, &|| Ok(())).unwrap();
-    let expected = node.describe("v");
-    assert_eq!(node.shell("find staged -size +100k"), "");
-
-    for (copy, change) in
-        [("whole", "echo 3 >>v/table"), ("torn", "echo >>v/photo"), ("lacking", "rm v/photo")]
-    {
-        node.shell(change);
-        let mut archive = Vec::new();
-        let mut report = Report::default();
-        staged.pack(&mut archive, &mut report).unwrap();
-
-        node.write(copy, &archive[..]).unwrap();
-        assert_eq!(report.inconsistent.is_none(), copy == "whole", "{copy}");
-    }
-    assert_eq!(node.describe("whole"), expected);
-}
-
-#[test]
 fn an_archive_that_lacks_a_piece_fails_its_check() {
     let [(mut archive, _)] = TestNode::with("seq 9999 >a; seq 9999 >b").read(["v"]);
     crate::check_archive(&mut &archive[..]).unwrap();
@@ -378,8 +325,8 @@ fn the_volumes_of_a_pod_are_copied_as_of_one_instant() {
 }
 
 #[test]
-fn without_room_or_a_freezer_a_copy_is_made_and_marked() {
-    for (reserved, why) in [(u64::MAX, "not enough space"), (0, "could not be frozen")] {
+fn without_a_freezer_a_copy_is_made_and_marked() {
+    for reserved in [u64::MAX, 0] {
         let mut node = TestNode::with("echo a >a");
         node.cgroups = vec![node.root().join("no-cgroup")];
         node.reserve.bytes = reserved;
@@ -388,7 +335,7 @@ fn without_room_or_a_freezer_a_copy_is_made_and_marked() {
         node.reserve.bytes = 0;
         node.write("copy", &archive[..]).unwrap();
 
-        assert!(report.inconsistent.unwrap().contains(why));
+        assert!(report.inconsistent.unwrap().contains("could not be frozen"));
         assert_eq!(node.describe("copy"), node.describe("v"));
         assert_eq!(node.calls.lock().last(), Some(&"post"));
     }
@@ -438,20 +385,20 @@ fn a_known_archive_is_left_out_until_a_file_changes() {
             (archive.fingerprint, io::read_to_string(archive.content).unwrap())
         })
     };
-    std::thread::sleep(crate::staging::WRITE_DURATION_MAX);
+    std::thread::sleep(crate::WRITE_DURATION_MAX);
     let (known, _) = read(&node, None);
-    assert_eq!(known.is_some(), Tree::open(node.root()).unwrap().tracks_mapped_writes().unwrap());
+    let is_reusable = Tree::open(node.root()).unwrap().tracks_mapped_writes().unwrap();
 
     for cgroups in [vec![], vec![node.root().join("no-cgroup")]] {
         node.cgroups = cgroups;
         let (fingerprint, content) = read(&node, known);
-        assert_eq!((fingerprint, content.is_empty()), (known, known.is_some()));
+        assert_eq!((fingerprint == known, content.is_empty()), (is_reusable, is_reusable));
     }
 
     // The change comes after the node has first looked, and keeps the length and the time of modification.
     node.pre_hook = "touch -r v/file time; echo later >v/file; touch -r time v/file";
     let (fingerprint, content) = read(&node, known);
-    assert!(fingerprint.is_none() && content.contains("later"));
+    assert!(fingerprint != known && content.contains("later"));
 }
 
 #[test]
@@ -477,7 +424,7 @@ fn only_imported_images_are_exported() {
     assert!(export("pulled:1").is_err() && export("--help").is_err());
 }
 
-const RELEASED_ARCHIVE: &[u8] = include_bytes!("../released/volume.tar");
+const RELEASED_ARCHIVE: &[u8] = include_bytes!("../../released/volume.tar");
 const RELEASED_END: &str =
     r#"{"end":{"inconsistent":null,"inUse":false,"frozenMillis":0,"failedHooks":[],"notes":[]}}"#;
 

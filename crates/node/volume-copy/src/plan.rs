@@ -1,0 +1,303 @@
+//! Decides what turns the files that a target has into the wanted ones. Pure.
+
+use std::borrow::Cow;
+use std::collections::{HashMap, HashSet};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, PathBuf};
+use std::{fmt, io};
+
+use serde::Serialize;
+
+use crate::listing::{Listing, ROOT, Record, is_within, join, shown, split};
+
+const NAMES_KEPT: usize = 100;
+const NAMES_SHOWN: usize = 10;
+
+#[derive(Clone, Debug, Default)]
+pub struct Selection {
+    /// Files and directories, relative to the root. None at all means everything.
+    pub paths: Vec<PathBuf>,
+    /// Whether to delete what only the target has below those paths.
+    pub remove_extra: bool,
+}
+
+impl Selection {
+    /// Reduces a listing to the selected paths and the directories above them. Also returns those paths in its notation.
+    pub fn narrow<'a>(&self, listing: &'a Listing) -> io::Result<(Cow<'a, Listing>, Vec<Vec<u8>>)> {
+        if self.paths.is_empty() {
+            return Ok((Cow::Borrowed(listing), vec![ROOT.to_vec()]));
+        }
+
+        let mut tops = Vec::new();
+        for path in &self.paths {
+            let names =
+                path.components().filter(|part| !matches!(part, Component::CurDir | Component::RootDir));
+            let top = names.fold(ROOT.to_vec(), |above, name| join(&above, name.as_os_str().as_bytes()));
+            if listing.position(&top).is_none() {
+                return Err(io::Error::other(format!("the backup has no file {}", shown(&top))));
+            }
+            tops.push(top);
+        }
+
+        let is_related = |path: &[u8]| tops.iter().any(|top| is_within(path, top) || is_within(top, path));
+        let mut narrowed = Listing::default();
+        narrowed.records.extend(listing.records.iter().filter(|record| is_related(record.path())).cloned());
+        Ok((Cow::Owned(narrowed), tops))
+    }
+}
+
+/// A number of files, and the names of the first hundred.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct Tally {
+    pub count: u64,
+    pub names: Vec<String>,
+}
+
+impl Tally {
+    pub fn of(listing: &Listing, positions: &[usize]) -> Tally {
+        let mut tally = Tally::default();
+        positions.iter().for_each(|position| tally.add(listing.records[*position].path()));
+        tally
+    }
+
+    pub fn add(&mut self, path: &[u8]) {
+        self.count += 1;
+        if self.names.len() < NAMES_KEPT {
+            self.names.push(shown(path));
+        }
+    }
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names = &self.names[..self.names.len().min(NAMES_SHOWN)];
+        f.write_str(&names.join(", "))?;
+        match self.count.saturating_sub(names.len() as u64) {
+            0 => Ok(()),
+            more => write!(f, ", and {more} more"),
+        }
+    }
+}
+
+/// What a restore does. A directory counts only if it is empty, or if its owner or permissions change.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct Changes {
+    pub added: Tally,
+    /// Files that get another content or other metadata.
+    pub replaced: Tally,
+    /// Those of the replaced and extra files that were modified after the copy was made.
+    pub newer: Tally,
+    /// What only the target has.
+    pub extra: Tally,
+    /// Those of the added and replaced files that could not be read. The target keeps what it had there.
+    pub damaged: Tally,
+    pub equal: u64,
+    /// To be written.
+    pub bytes: u64,
+}
+
+/// Numbers are positions in the wanted listing.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Step {
+    Remove(Vec<u8>),
+    /// Replacing the old file gives back the room `frees`.
+    Create {
+        position: usize,
+        frees: u64,
+    },
+    Link {
+        position: usize,
+        first: usize,
+    },
+    SetMetadata(usize),
+}
+
+#[derive(Default)]
+pub struct Plan {
+    pub changes: Changes,
+    pub(crate) steps: Vec<Step>,
+    /// The room that the removals give back, which come first.
+    freed: u64,
+}
+
+pub struct Comparison<'a> {
+    pub wanted: &'a Listing,
+    pub present: &'a Listing,
+    /// From [`Selection::narrow`]. Directories above these paths are only created if they are missing.
+    pub tops: &'a [Vec<u8>],
+    pub remove_extra: bool,
+    /// Whether the top directory keeps its owner and permissions.
+    pub keeps_root: bool,
+}
+
+/// Checksums decide where both files have one.
+fn has_same_content(wanted: &Record, present: &Record) -> bool {
+    let checksums = wanted.checksum.zip(present.checksum);
+    wanted.entry.kind == present.entry.kind
+        && wanted.length == present.length
+        && checksums.map_or(wanted.version == present.version, |(one, other)| one == other)
+}
+
+fn is_leaf(listing: &Listing, position: usize) -> bool {
+    listing.end_of(position) == position + 1
+}
+
+fn room_given_back(record: &Record) -> u64 {
+    if record.is_linked { 0 } else { record.room() }
+}
+
+impl Comparison<'_> {
+    pub fn plan(&self) -> io::Result<Plan> {
+        let mut plan = Plan::default();
+        self.plan_removals(&mut plan)?;
+        self.plan_files(&mut plan);
+        self.plan_directories(&mut plan);
+        Ok(plan)
+    }
+
+    fn present_at(&self, path: &[u8]) -> Option<&Record> {
+        self.present.position(path).map(|position| &self.present.records[position])
+    }
+
+    fn is_selected(&self, path: &[u8]) -> bool {
+        self.tops.iter().any(|top| is_within(path, top))
+    }
+
+    fn plan_removals(&self, plan: &mut Plan) -> io::Result<()> {
+        let newest = self.wanted.records.iter().map(|record| record.entry.modified).max();
+        let mut removals = Vec::new();
+        for (position, record) in self.present.records.iter().enumerate() {
+            let path = record.path();
+            let is_leaf = is_leaf(self.present, position);
+            let is_removed = match self.wanted.position(path).map(|position| &self.wanted.records[position]) {
+                Some(wanted) if wanted.is_directory() == record.is_directory() => false,
+                Some(_) if self.is_selected(path) && (is_leaf || self.remove_extra) => true,
+                Some(_) => {
+                    return Err(io::Error::other(format!(
+                        "{} is a directory in only one of the backup and the destination. Move it away first",
+                        shown(path)
+                    )));
+                }
+                None => {
+                    if is_leaf {
+                        plan.changes.extra.add(path);
+                    }
+                    if is_leaf && Some(record.entry.modified) > newest {
+                        plan.changes.newer.add(path);
+                    }
+                    self.remove_extra
+                }
+            };
+            if is_removed {
+                plan.freed += room_given_back(record);
+                removals.push(Step::Remove(path.to_vec()));
+            }
+        }
+        plan.steps.extend(removals.into_iter().rev());
+        Ok(())
+    }
+
+    fn plan_files(&self, plan: &mut Plan) {
+        let first_names = self.wanted.first_names();
+        // The identities of the present files with several names that stay, each with the wanted file that it is.
+        let mut kept = HashMap::new();
+
+        for (position, record) in self.wanted.records.iter().enumerate() {
+            let present = self.present_at(record.path());
+            let first = first_names.get(&position).copied();
+            let stays = present.filter(|present| match first {
+                Some(first) => present.is_linked && kept.get(&present.identity) == Some(&first),
+                None => {
+                    has_same_content(record, present)
+                        && (!present.is_linked
+                            || *kept.entry(present.identity).or_insert(position) == position)
+                }
+            });
+
+            match (stays, first) {
+                (Some(_), _) if record.is_directory() => continue,
+                (Some(present), _) if present.entry == record.entry => {
+                    plan.changes.equal += 1;
+                    continue;
+                }
+                (Some(_), _) => plan.steps.push(Step::SetMetadata(position)),
+                (None, Some(first)) => plan.steps.push(Step::Link { position, first }),
+                (None, None) if position == 0 => continue,
+                (None, None) => {
+                    let frees = present.filter(|_| record.is_file()).map_or(0, room_given_back);
+                    plan.changes.bytes += record.length.min(record.room());
+                    plan.steps.push(Step::Create { position, frees });
+                }
+            }
+
+            match present {
+                Some(_) => plan.changes.replaced.add(record.path()),
+                None if is_leaf(self.wanted, position) => plan.changes.added.add(record.path()),
+                None => {}
+            }
+            if stays.is_none()
+                && present.is_some_and(|present| present.entry.modified > record.entry.modified)
+            {
+                plan.changes.newer.add(record.path());
+            }
+        }
+    }
+
+    /// A directory gets its metadata after its content, which would change its time and inherit its default ACL.
+    fn plan_directories(&self, plan: &mut Plan) {
+        let paths = plan.steps.iter().filter_map(|step| match step {
+            Step::Remove(path) => Some(&path[..]),
+            Step::Create { position, .. } | Step::Link { position, .. } => {
+                Some(self.wanted.records[*position].path())
+            }
+            Step::SetMetadata(_) => None,
+        });
+        let touched: HashSet<&[u8]> = paths.filter_map(|path| Some(split(path)?.0)).collect();
+
+        let mut steps = Vec::new();
+        for (position, record) in self.wanted.records.iter().enumerate().rev() {
+            if !record.is_directory() || (position == 0 && self.keeps_root) {
+                continue;
+            }
+            if let Some(present) = self.present_at(record.path()).filter(|present| present.is_directory()) {
+                let is_unchanged = present.entry == record.entry && !touched.contains(record.path());
+                if is_unchanged || !self.is_selected(record.path()) {
+                    continue;
+                }
+                let [old, new] =
+                    [&present.entry, &record.entry].map(|it| (it.mode, it.uid, it.gid, &it.xattrs));
+                if old != new {
+                    plan.changes.replaced.add(record.path());
+                }
+            }
+            steps.push(Step::SetMetadata(position));
+        }
+        plan.steps.extend(steps);
+    }
+}
+
+impl Plan {
+    /// The files that fit only if the old file is deleted first. Fails if even that is not enough.
+    pub(crate) fn fit(&self, wanted: &Listing, available: u64) -> io::Result<Vec<usize>> {
+        let mut free = i128::from(available) + i128::from(self.freed);
+        let mut lowest = 0;
+        let mut crowded = Vec::new();
+        for step in &self.steps {
+            if let Step::Create { position, frees } = step {
+                free -= i128::from(wanted.records[*position].room());
+                if free < 0 {
+                    crowded.push(*position);
+                }
+                free += i128::from(*frees);
+                lowest = free.min(lowest);
+            }
+        }
+
+        if lowest < 0 {
+            let lacking = lowest.unsigned_abs().div_ceil(1_000_000);
+            let message = format!("not enough space on the disk: {lacking} MB more must be free");
+            return Err(io::Error::new(io::ErrorKind::StorageFull, message));
+        }
+        Ok(crowded)
+    }
+}

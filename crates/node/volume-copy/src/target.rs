@@ -1,0 +1,236 @@
+//! A server's side of writing files to a node, or to its own disk.
+
+use std::collections::BTreeSet;
+use std::io::{self, BufRead, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::thread::JoinHandle;
+
+use crate::client::{Conversation, Upload, send_and_await, too_old, unless_unknown};
+use crate::content::{self, Contents, Outcome};
+use crate::listing::{Listing, ROOT, check_path, join};
+use crate::plan::{Plan, Step};
+use crate::protocol::{BATCH_FILES_MAX, Connection, Message, Place, Placed, unexpected};
+use crate::room::Reserve;
+use crate::source::receive_changes;
+use crate::wire::{read_bytes, write_bytes};
+use crate::writing::{self, CREATE, LINK, REMOVE, SET_METADATA};
+
+/// Nothing changes before [`Target::apply`]. A directory that did not exist appears only with [`Target::commit`].
+pub struct Target {
+    conversation: Conversation,
+    /// The path of a single file in listings, if the target is one.
+    pub single_file: Option<Vec<u8>>,
+    /// The name that a new volume's directory must have.
+    name: Option<String>,
+    /// Does a node's part for a path on this machine.
+    local: Option<JoinHandle<io::Result<()>>>,
+}
+
+pub enum NewVolume {
+    Empty(Target),
+    Exists(Placed),
+    /// The node's release takes only archives.
+    Unsupported,
+}
+
+impl Target {
+    pub fn new_volume(stream: UnixStream, volume: &Upload<'_>) -> io::Result<NewVolume> {
+        let name = volume.name.to_owned();
+        let request = Message::Create { name: name.clone(), bytes: volume.bytes, capacity: volume.capacity };
+        let conversation = Conversation::begin(stream, &request)?;
+        match unless_unknown(conversation.receive())? {
+            None => Ok(NewVolume::Unsupported),
+            Some(Message::Placed(placed)) if placed.path.ends_with(&name) => Ok(NewVolume::Exists(placed)),
+            Some(Message::Writable { .. }) => Ok(NewVolume::Empty(Target {
+                conversation,
+                single_file: None,
+                name: Some(name),
+                local: None,
+            })),
+            Some(_) => Err(unexpected()),
+        }
+    }
+
+    pub fn on_node(stream: UnixStream, place: Place, is_file: bool) -> io::Result<Target> {
+        let conversation = Conversation::begin(stream, &Message::Update { place, is_file })?;
+        let single_file = match unless_unknown(conversation.receive())? {
+            Some(Message::Writable { file }) if file.is_some() == is_file => {
+                file.map(|name| join(ROOT, &name))
+            }
+            Some(_) => return Err(unexpected()),
+            None => {
+                return Err(too_old("restore single files"));
+            }
+        };
+        single_file.as_deref().map(check_path).transpose()?;
+        Ok(Target { conversation, single_file, name: None, local: None })
+    }
+
+    pub fn local(path: &Path, is_file: bool) -> io::Result<Target> {
+        let path = crate::host_paths::resolve(&std::path::absolute(path)?)?;
+        let job = writing::Job { path: path.clone(), is_file, unfinished: None, reserve: Reserve::default() };
+        let (ours, theirs) = UnixStream::pair()?;
+        let local = std::thread::spawn(move || {
+            let connection = Connection::new(theirs);
+            connection.attend(|proceed| {
+                connection.receive().and_then(|_| writing::serve(&connection, job, proceed))
+            })
+        });
+
+        let mut target = Target::on_node(ours, Place::Host(path), is_file)?;
+        target.local = Some(local);
+        Ok(target)
+    }
+
+    /// What the target has at and below these paths, and the directories above them. Empty if it does not exist.
+    ///
+    /// The files that may equal a wanted one get a checksum, unless the caller `trusts_versions` and those are the same.
+    pub fn list_for_comparison(
+        &self,
+        wanted: &Listing,
+        tops: &[Vec<u8>],
+        trusts_versions: bool,
+    ) -> io::Result<Listing> {
+        self.conversation.send(&Message::List { paths: tops.to_vec() })?;
+        let Message::Found { exists } = self.conversation.receive()? else { return Err(unexpected()) };
+
+        let mut listing = Listing::default();
+        if exists {
+            receive_changes(&self.conversation, std::slice::from_mut(&mut listing))?;
+        }
+
+        let doubtful = listing.files().filter(|(_, file)| {
+            let other = wanted.position(file.path()).map(|position| &wanted.records[position]);
+            other.is_some_and(|other| {
+                other.length == file.length && !(trusts_versions && other.version == file.version)
+            })
+        });
+        let doubtful: Vec<usize> = doubtful.map(|(position, _)| position).collect();
+        self.add_checksums(&mut listing, &doubtful)?;
+        Ok(listing)
+    }
+
+    /// Has the target read these files of its listing. One that it cannot read equals no other.
+    fn add_checksums(&self, present: &mut Listing, positions: &[usize]) -> io::Result<()> {
+        for batch in positions.chunks(BATCH_FILES_MAX) {
+            self.conversation.send_records(&Message::Checksums, present, batch)?;
+            let mut input = self.conversation.buffered_reader();
+            for position in batch {
+                present.records[*position].checksum =
+                    Some(read_bytes(&mut input)?.try_into().unwrap_or_default());
+            }
+            if !input.fill_buf()?.is_empty() {
+                return Err(unexpected());
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless the plan fits on the target's disk. Returns the files for which the old one must be deleted first.
+    pub fn check_room(&self, plan: &Plan, wanted: &Listing) -> io::Result<Vec<usize>> {
+        self.conversation.send(&Message::Measure)?;
+        let Message::Room { bytes } = self.conversation.receive()? else { return Err(unexpected()) };
+        plan.fit(wanted, bytes)
+    }
+
+    /// Carries out a plan, and waits until that is on the disk. Returns the positions of the files that `contents` did
+    /// not deliver intact, which are left as they were.
+    pub fn apply(
+        &self,
+        plan: &Plan,
+        wanted: &Listing,
+        contents: &mut dyn Contents,
+    ) -> io::Result<Vec<usize>> {
+        // An old file gives way only to one that is known to be readable.
+        let crowded = self.check_room(plan, wanted)?;
+        let mut failed = BTreeSet::new();
+        contents.announce(crowded.clone())?;
+        for position in &crowded {
+            if contents.copy_next(&mut |_| Ok(()))? != Outcome::Intact {
+                failed.insert(*position);
+            }
+        }
+
+        let created = plan.steps.iter().filter_map(|step| match step {
+            Step::Create { position, .. } => Some(*position),
+            _ => None,
+        });
+        contents
+            .announce(created.filter(|at| wanted.records[*at].is_file() && !failed.contains(at)).collect())?;
+
+        self.conversation.send(&Message::Apply)?;
+        let mut sender = StepSender { wanted, contents, crowded, failed };
+        match send_and_await(&self.conversation, |out| {
+            plan.steps.iter().try_for_each(|step| sender.send(step, out))
+        })? {
+            Message::End(_) => Ok(sender.failed.into_iter().collect()),
+            _ => Err(unexpected()),
+        }
+    }
+
+    pub fn commit(self) -> io::Result<Placed> {
+        self.conversation.send(&Message::Commit)?;
+        match self.conversation.receive()? {
+            // The path goes into a PersistentVolume, so a node must not name just any directory.
+            Message::Placed(placed) if self.name.as_ref().is_none_or(|name| placed.path.ends_with(name)) => {
+                Ok(placed)
+            }
+            _ => Err(unexpected()),
+        }
+    }
+}
+
+impl Drop for Target {
+    fn drop(&mut self) {
+        // The command must not end before its unfinished files are deleted.
+        self.conversation.hang_up();
+        let _ = self.local.take().map(JoinHandle::join);
+    }
+}
+
+struct StepSender<'a> {
+    wanted: &'a Listing,
+    contents: &'a mut dyn Contents,
+    crowded: Vec<usize>,
+    failed: BTreeSet<usize>,
+}
+
+impl StepSender<'_> {
+    fn send(&mut self, step: &Step, out: &mut dyn Write) -> io::Result<()> {
+        let records = &self.wanted.records;
+        match step {
+            Step::Remove(path) => {
+                out.write_all(&[REMOVE])?;
+                write_bytes(out, path)?;
+            }
+            Step::SetMetadata(position) => {
+                out.write_all(&[SET_METADATA])?;
+                records[*position].write(out)?;
+            }
+            Step::Link { position, first } if self.failed.contains(first) => {
+                self.failed.insert(*position);
+            }
+            Step::Link { position, first } => {
+                out.write_all(&[LINK])?;
+                records[*position].write(out)?;
+                write_bytes(out, records[*first].path())?;
+            }
+            Step::Create { position, .. } if self.failed.contains(position) => {}
+            Step::Create { position, .. } => {
+                let record = &records[*position];
+                if self.crowded.binary_search(position).is_ok() {
+                    self.send(&Step::Remove(record.path().to_vec()), out)?;
+                }
+                out.write_all(&[CREATE])?;
+                record.write(out)?;
+                if record.is_file()
+                    && content::send(out, |sink| self.contents.copy_next(sink))? != Outcome::Intact
+                {
+                    self.failed.insert(*position);
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,296 @@
+//! A worker's answers to a [`crate::target::Target`]. Each file is written under another name, and renamed when whole.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::AtFlags;
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use crate::content::{self, Hasher, Outcome, Piece, ZEROS};
+use crate::listing::{Change, Entry, Kind, Record, ancestors, join, read_path};
+use crate::protocol::{Connection, Message, Placed, Proceed, Report, unexpected};
+use crate::reading::send_changes;
+use crate::room::{Reserve, Room};
+use crate::stamp::{self, Stamps};
+use crate::tree::{Depth, Tree, at, path_of};
+use crate::unpack::{create, set_metadata, split};
+use crate::wire::{read_tag, write_bytes};
+
+pub const REMOVE: u8 = b'-';
+pub const CREATE: u8 = b'+';
+pub const LINK: u8 = b'l';
+pub const SET_METADATA: u8 = b'm';
+
+/// Always the same, so that the next attempt replaces what a killed one has left.
+const UNFINISHED: &str = ".isopod-unfinished";
+const HOLE_BYTES: u64 = 4096;
+
+#[derive(Serialize, Deserialize)]
+pub struct Job {
+    pub path: PathBuf,
+    pub is_file: bool,
+    /// The directory to fill and then rename to `path`, if that does not exist.
+    pub unfinished: Option<PathBuf>,
+    pub reserve: Reserve,
+}
+
+struct Writer<'a> {
+    connection: &'a Connection,
+    job: Job,
+    proceed: Proceed<'a>,
+}
+
+pub fn serve(connection: &Connection, job: Job, proceed: Proceed<'_>) -> io::Result<()> {
+    if fs::metadata(&job.path).is_ok_and(|present| present.is_dir() == job.is_file) {
+        let kind = if job.is_file { "a file" } else { "a directory" };
+        return Err(io::Error::other(format!("{} is not {kind}. Move it away first", job.path.display())));
+    }
+    let file = job.path.file_name().filter(|_| job.is_file).map(|name| name.as_bytes().to_vec());
+    connection.send(&Message::Writable { file })?;
+
+    let mut writer = Writer { connection, job, proceed };
+    while let Some(request) = connection.next_request()? {
+        match request {
+            Message::List { paths } => writer.list(&paths)?,
+            Message::Checksums => writer.send_checksums()?,
+            Message::Measure => connection.send(&Message::Room { bytes: writer.room()?.available()? })?,
+            Message::Apply => writer.apply()?,
+            Message::Commit => return writer.commit(),
+            _ => return Err(unexpected()),
+        }
+    }
+    Ok(())
+}
+
+/// The path itself, or the nearest directory above it that exists.
+pub fn nearest_directory(path: &Path) -> &Path {
+    path.ancestors().find(|path| path.is_dir()).unwrap_or(path)
+}
+
+impl Writer<'_> {
+    fn tree(&self) -> io::Result<Tree> {
+        match &self.job.unfinished {
+            Some(directory) => Tree::open(directory),
+            None if self.job.is_file => Tree::of_file(&self.job.path),
+            None => Tree::open(&self.job.path),
+        }
+    }
+
+    fn room(&self) -> io::Result<Room> {
+        Room::of(nearest_directory(&self.job.path), |_, _| self.job.reserve)
+    }
+
+    fn list(&self, tops: &[Vec<u8>]) -> io::Result<()> {
+        let exists = self.job.path.try_exists()?;
+        self.connection.send(&Message::Found { exists })?;
+        if !exists {
+            return Ok(());
+        }
+
+        let tree = self.tree()?;
+        let stamps = Stamps::of(&tree)?;
+        send_changes(self.connection, |receiver| {
+            for top in tops {
+                for path in ancestors(top) {
+                    tree.walk_from(path, if path == top { Depth::All } else { Depth::Top }, |found| {
+                        (self.proceed)()?;
+                        receiver(0, Change::Put(stamps.record(&found)))
+                    })?;
+                }
+            }
+            Ok(Report::default())
+        })
+    }
+
+    fn send_checksums(&self) -> io::Result<()> {
+        let tree = self.tree()?;
+        let records = self.connection.receive_records()?;
+        self.connection.send_archive(|out| {
+            for record in &records {
+                let mut hasher = Hasher::default();
+                let mut add = |piece: Piece<'_>| (self.proceed)().and_then(|()| hasher.add(piece));
+                let is_readable = match tree.open_file(record.path()) {
+                    Ok(file) => content::read_file(&file, record.length, &mut add)? == Outcome::Intact,
+                    Err(_) => false,
+                };
+                let checksum = hasher.finish();
+                write_bytes(out, if is_readable { &checksum[..] } else { &[] })?;
+            }
+            Ok(())
+        })
+    }
+
+    /// A missing directory is filled under another name, so that no pod starts on a part of its files.
+    fn prepare_missing_path(&mut self) -> io::Result<()> {
+        let parent = self.job.path.parent().ok_or_else(unexpected)?;
+        fs::create_dir_all(parent)?;
+        if self.job.is_file {
+            return Ok(());
+        }
+
+        let unfinished = parent.join(format!("{UNFINISHED}-{:x}", stamp::hash(&self.job.path)));
+        let _ = fs::remove_dir_all(&unfinished);
+        fs::DirBuilder::new().mode(0o700).create(&unfinished)?;
+        self.job.unfinished = Some(unfinished);
+        Ok(())
+    }
+
+    fn apply(&mut self) -> io::Result<()> {
+        if self.job.unfinished.is_none() && !self.job.path.try_exists()? {
+            self.prepare_missing_path()?;
+        }
+        let tree = self.tree()?;
+        let room = self.room()?;
+
+        let mut input = self.connection.buffered_reader();
+        while !input.fill_buf()?.is_empty() {
+            (self.proceed)()?;
+            let step = read_tag(&mut input)?;
+            if step == REMOVE {
+                let path = read_path(&mut input)?;
+                tree.admit(&path).and_then(|()| remove(&tree, &path)).map_err(|error| at(&path, error))?;
+                continue;
+            }
+
+            let mut record = Record::read(&mut input)?;
+            tree.admit(record.path())?;
+            if step == LINK {
+                let first = read_path(&mut input)?;
+                tree.admit(&first)?;
+                record.entry.kind = Kind::HardLink(first);
+            }
+            // Files that replace others are also written to a disk that is fuller than it should be.
+            if self.job.unfinished.is_some() {
+                room.require(0)?;
+            }
+            let done = match step {
+                CREATE if record.is_directory() => create(&tree, &record.entry).map(drop),
+                CREATE | LINK => replace(&tree, &record, &mut input),
+                SET_METADATA => reset_metadata(&tree, &record.entry),
+                _ => Err(unexpected()),
+            };
+            done.map_err(|error| at(record.path(), error))?;
+        }
+
+        tree.sync()?;
+        self.connection.send(&Message::End(Report::default()))
+    }
+
+    fn commit(&mut self) -> io::Result<()> {
+        if let Some(unfinished) = &self.job.unfinished {
+            publish(unfinished, &self.job.path)?;
+        }
+        let existed = self.job.unfinished.take().is_none();
+        self.connection.send(&Message::Placed(Placed { path: self.job.path.clone(), existed }))
+    }
+}
+
+impl Drop for Writer<'_> {
+    fn drop(&mut self) {
+        if let Some(unfinished) = &self.job.unfinished {
+            let _ = fs::remove_dir_all(unfinished);
+        }
+    }
+}
+
+/// Gives a finished directory its name. This cannot replace a directory that has files.
+pub fn publish(finished: &Path, path: &Path) -> io::Result<()> {
+    fs::rename(finished, path)?;
+    File::open(path.join(".."))?.sync_all()
+}
+
+/// Removes one name. A directory must be empty but for sockets, which no listing has.
+fn remove(tree: &Tree, path: &[u8]) -> io::Result<()> {
+    let (parent, name) = split(path)?;
+    let parent = tree.resolve(parent)?;
+    match rustix::fs::unlinkat(&parent, name, AtFlags::empty()) {
+        Err(Errno::ISDIR) => {}
+        Err(Errno::NOENT) => return Ok(()),
+        outcome => return Ok(outcome?),
+    }
+
+    let directory = tree.resolve(&join(path, b"."))?;
+    for entry in fs::read_dir(path_of(&directory))? {
+        let entry = entry?;
+        if entry.file_type()?.is_socket() {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(rustix::fs::unlinkat(&parent, name, AtFlags::REMOVEDIR)?)
+}
+
+/// Creates anything but a directory. If its content does not arrive intact, the name keeps what it has.
+fn replace(tree: &Tree, record: &Record, input: &mut impl BufRead) -> io::Result<()> {
+    let (parent, name) = split(record.path())?;
+    let unfinished = Entry { path: join(parent, UNFINISHED.as_bytes()), ..record.entry.clone() };
+    let parent = tree.resolve(parent)?;
+    let discard = || {
+        let _ = rustix::fs::unlinkat(&parent, UNFINISHED, AtFlags::empty());
+    };
+
+    discard();
+    let mut write = || -> io::Result<()> {
+        if let Some(file) = create(tree, &unfinished)?
+            && fill(&file, record, input)? != Outcome::Intact
+        {
+            return Ok(());
+        }
+        if !matches!(unfinished.kind, Kind::HardLink(_)) {
+            reset_metadata(tree, &unfinished)?;
+        }
+        Ok(rustix::fs::renameat(&parent, UNFINISHED, &parent, name)?)
+    };
+    let written = write();
+    discard();
+    written
+}
+
+fn fill(file: &File, record: &Record, input: &mut impl BufRead) -> io::Result<Outcome> {
+    // A repository delivers holes as zeros.
+    let is_sparse = record.allocated < record.length;
+    let mut offset = 0;
+    let outcome = content::receive(input, record.length, &mut |piece| {
+        match piece {
+            Piece::Data(mut bytes) => {
+                while !bytes.is_empty() {
+                    let limit =
+                        if is_sparse { (HOLE_BYTES - offset % HOLE_BYTES) as usize } else { usize::MAX };
+                    let (block, rest) = bytes.split_at(limit.min(bytes.len()));
+                    if !(is_sparse && ZEROS.starts_with(block)) {
+                        file.write_all_at(block, offset)?;
+                    }
+                    offset += block.len() as u64;
+                    bytes = rest;
+                }
+            }
+            Piece::Hole(length) => offset += length,
+            Piece::Restart => {
+                offset = 0;
+                file.set_len(0)?;
+            }
+        }
+        Ok(())
+    })?;
+    file.set_len(record.length)?;
+    Ok(outcome)
+}
+
+/// Also removes the extended attributes that the entry lacks, such as an ACL that a new file has inherited.
+fn reset_metadata(tree: &Tree, entry: &Entry) -> io::Result<()> {
+    tree.walk_from(&entry.path, Depth::Top, |found| {
+        // Security modules assign their labels themselves, and setting the owner removes capabilities.
+        let mut names =
+            found.entry.xattrs.iter().map(|(name, _)| name).filter(|name| !name.starts_with(b"security."));
+        Ok(names.try_for_each(|name| rustix::fs::removexattr(found.path(), &name[..]))?)
+    })?;
+
+    if nix::unistd::geteuid().is_root() {
+        set_metadata(tree, entry)
+    } else {
+        crate::local::set_permitted_metadata(tree, entry)
+    }
+}

@@ -1,0 +1,207 @@
+//! The files of volumes and host paths on their way into a repository and out of it.
+//!
+//! A root is stored as a tree, in which restic sees the user's own files, or else as one tar archive. [`Group`] saves
+//! either, and [`Files`] reads either. Neither needs the API server, only connections to a node.
+
+mod extract;
+mod feed;
+mod parent;
+mod read_back;
+mod save;
+mod snapshot;
+pub mod stored_listing;
+#[cfg(test)]
+mod tests;
+mod view;
+
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+pub use read_back::read_back;
+pub use save::Group;
+use terminal::Progress;
+use volume_copy::Placed;
+use volume_copy::archived::{self, ArchivedContents};
+use volume_copy::client::Upload;
+use volume_copy::content::{Contents, Outcome};
+use volume_copy::listing::{Listing, ROOT};
+use volume_copy::plan::Comparison;
+pub use volume_copy::plan::{Changes, Selection, Tally};
+use volume_copy::target::{NewVolume, Target};
+
+use self::extract::Extraction;
+use crate::api::Api;
+use crate::catalog::Backup;
+use crate::index::Content;
+use crate::restic::Restic;
+use crate::roots::Root;
+
+/// What a backup holds of one root.
+pub struct Files<'a> {
+    pub restic: &'a Restic,
+    pub backup: &'a Backup,
+    pub content: &'a Content,
+}
+
+/// A directory that is missing appears only once it is complete.
+pub enum Destination<'a> {
+    /// An existing volume, or a host path.
+    Node(&'a Api, &'a Root),
+    /// A path on this machine. A directory that has files already keeps its own owner and permissions.
+    Local(&'a Path),
+}
+
+impl Files<'_> {
+    pub fn is_single_file(&self) -> bool {
+        self.content.is_single_file
+    }
+
+    /// What [`Files::restore`] would do. It fails if that would not fit, and finds no damage.
+    pub fn compare(&self, destination: &Destination<'_>, selection: &Selection) -> Result<Changes> {
+        self.update(destination, selection, false)
+    }
+
+    /// Writes the files that differ. Damaged ones are only named in the result.
+    pub fn restore(&self, destination: &Destination<'_>, selection: &Selection) -> Result<Changes> {
+        self.update(destination, selection, true)
+    }
+
+    fn update(&self, destination: &Destination<'_>, selection: &Selection, writes: bool) -> Result<Changes> {
+        let listing = self.listing()?;
+        let (mut wanted, mut tops) = selection.narrow(&listing)?;
+        let (target, is_occupied) = match destination {
+            Destination::Node(api, root) => {
+                (Target::on_node(api.connect(root.node())?, root.place(), self.is_single_file())?, false)
+            }
+            Destination::Local(path) => {
+                let has_files = path.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+                (Target::local(path, self.is_single_file())?, has_files)
+            }
+        };
+        if let Some(path) = &target.single_file {
+            ensure!(matches!(&wanted.records[..], [_, file] if file.is_file()), "the backup lacks the file");
+            wanted.to_mut().records[1].entry.path.clone_from(path);
+            tops = vec![path.clone()];
+        }
+
+        // Whoever names files may suspect the disk, so those are read even if their versions are the same.
+        let present = target.list_for_comparison(&wanted, &tops, selection.paths.is_empty())?;
+        let comparison = Comparison {
+            wanted: &wanted,
+            present: &present,
+            tops: &tops,
+            remove_extra: selection.remove_extra,
+            keeps_root: is_occupied || self.is_single_file(),
+        };
+        let plan = comparison.plan()?;
+        if !writes {
+            target.check_room(&plan, &wanted)?;
+            return Ok(plan.changes);
+        }
+
+        let damaged = target.apply(&plan, &wanted, &mut *self.contents(&listing, &wanted)?)?;
+        target.commit()?;
+        Ok(Changes { damaged: Tally::of(&wanted, &damaged), ..plan.changes })
+    }
+
+    /// Creates a volume, unless it exists. If files are damaged, it appears only with `allows_damage`.
+    pub fn create_volume(
+        &self,
+        connect: &dyn Fn() -> Result<UnixStream>,
+        volume: &Upload<'_>,
+        allows_damage: bool,
+    ) -> Result<(Placed, Tally)> {
+        if self.content.tree.is_none() {
+            let progress = Progress::bytes(&self.content.file, Some(self.content.bytes));
+            return Ok((volume.send(connect()?, &mut progress.reader(self.archive()?))?, Tally::default()));
+        }
+
+        let target = match Target::new_volume(connect()?, volume)? {
+            NewVolume::Exists(placed) => return Ok((placed, Tally::default())),
+            NewVolume::Empty(target) => Some(target),
+            NewVolume::Unsupported => None,
+        };
+        let wanted = &self.listing()?;
+        let mut contents = self.contents(wanted, wanted)?;
+        let Some(target) = target else {
+            let placed = volume.send_with(connect()?, |out| archived::write(wanted, &mut *contents, out))?;
+            return Ok((placed, Tally::default()));
+        };
+
+        let present = &Listing::default();
+        let plan =
+            Comparison { wanted, present, tops: &[ROOT.to_vec()], remove_extra: false, keeps_root: false }
+                .plan()?;
+        let damaged = Tally::of(wanted, &target.apply(&plan, wanted, &mut *contents)?);
+        if !allows_damage {
+            self.refuse_damage(&damaged)?;
+        }
+        Ok((target.commit()?, damaged))
+    }
+
+    /// Reads all files as a restore would, and returns the damaged ones. Damage to a tar archive is an error.
+    pub fn check(&self) -> Result<Tally> {
+        if self.content.tree.is_none() {
+            return self.backup.check_archive(self.restic, self.content).map(|()| Tally::default());
+        }
+        let listing = self.listing()?;
+        self.check_some(&listing, listing.files().map(|(position, _)| position).collect())
+    }
+
+    fn check_some(&self, listing: &Listing, positions: Vec<usize>) -> Result<Tally> {
+        let mut contents = self.contents(listing, listing)?;
+        contents.announce(positions.clone())?;
+
+        let mut damaged = Tally::default();
+        for position in positions {
+            if contents.copy_next(&mut |_| Ok(()))? != Outcome::Intact {
+                damaged.add(listing.records[position].path());
+            }
+        }
+        Ok(damaged)
+    }
+
+    pub fn refuse_damage(&self, damaged: &Tally) -> Result<()> {
+        let files = terminal::count(damaged.count as usize, "file");
+        ensure!(damaged.count == 0, "backup {} is damaged in {files}: {damaged}", self.backup.name);
+        Ok(())
+    }
+
+    fn archive(&self) -> Result<impl io::BufRead + use<>> {
+        self.restic.read(self.backup.snapshot(&self.content.file)?)
+    }
+
+    fn listing(&self) -> Result<Listing> {
+        let unreadable = |file: &str| format!("cannot get {file} from backup {}", self.backup.name);
+        let Some(tree) = &self.content.tree else {
+            return archived::list(self.archive()?).with_context(|| unreadable(&self.content.file));
+        };
+
+        let file = stored_listing::file_name(&self.content.file);
+        let snapshot = &self.backup.tree(&self.content.file, tree)?.id;
+        let read = || {
+            let mut listing = Listing::default();
+            let input = self.restic.read(self.backup.snapshot(&file)?)?;
+            stored_listing::read(input, |record, _| listing.records.push(record))?;
+            listing.settle()?;
+            anyhow::Ok(listing)
+        };
+        read().with_context(|| {
+            format!("{} (restic restore {snapshot:.8} gets the files without it)", unreadable(&file))
+        })
+    }
+
+    fn contents<'a>(&'a self, listing: &'a Listing, selected: &'a Listing) -> Result<Box<dyn Contents + 'a>> {
+        Ok(match &self.content.tree {
+            Some(tree) => Box::new(Extraction::new(
+                self.restic,
+                self.backup.tree(&self.content.file, tree)?,
+                listing,
+                selected,
+            )),
+            None => Box::new(ArchivedContents::new(selected, || self.archive().map_err(io::Error::other))),
+        })
+    }
+}

@@ -1,0 +1,61 @@
+//! Proves that backups restore: each night, another share of their files is read as a restore would read it.
+
+use anyhow::Result;
+use volume_copy::listing::Listing;
+
+use super::Files;
+use super::extract::BYTES_PER_FILE;
+use crate::catalog::Backup;
+use crate::index::{Index, ReadBack};
+use crate::restic::Restic;
+
+const NIGHTS: u64 = 30;
+/// A smaller root takes fewer nights, and a larger one more.
+const SHARE_BYTES: std::ops::RangeInclusive<u64> = 32 << 20..=4 << 30;
+
+/// `turn` counts the earlier read-backs that succeeded, so a damaged share is read again until it is repaired.
+pub fn read_back(restic: &Restic, backup: &Backup, index: &Index, turn: u64) -> ReadBack {
+    let mut outcome = ReadBack { turn, ..ReadBack::default() };
+    for (label, content) in index.contents() {
+        if let Err(error) = read_share(&Files { restic, backup, content }, &mut outcome) {
+            outcome.damaged.push(format!("{label}: {error:#}"));
+        }
+    }
+    outcome
+}
+
+fn read_share(files: &Files<'_>, outcome: &mut ReadBack) -> Result<()> {
+    // An archive can only be read whole, so it is read as seldom as each file of a tree.
+    if files.content.tree.is_none() {
+        if outcome.turn.is_multiple_of(shares(files.content.bytes)) {
+            files.check()?;
+            outcome.files += 1;
+            outcome.bytes += files.content.bytes;
+        }
+        return Ok(());
+    }
+
+    let listing = files.listing()?;
+    let share = share(&listing, outcome.turn);
+    outcome.files += share.len() as u64;
+    outcome.bytes += share.iter().map(|position| listing.records[*position].length).sum::<u64>();
+    files.refuse_damage(&files.check_some(&listing, share)?)
+}
+
+fn shares(bytes: u64) -> u64 {
+    bytes.div_ceil(bytes.div_ceil(NIGHTS).clamp(*SHARE_BYTES.start(), *SHARE_BYTES.end())).max(1)
+}
+
+/// Neighbouring files, which lie together in the repository too.
+pub(super) fn share(listing: &Listing, turn: u64) -> Vec<usize> {
+    let total = listing.files().map(|(_, file)| file.length + BYTES_PER_FILE).sum();
+    let shares = shares(total);
+
+    let mut before = 0;
+    let chosen = listing.files().filter(|(_, file)| {
+        let share = before / total.div_ceil(shares);
+        before += file.length + BYTES_PER_FILE;
+        share == turn % shares
+    });
+    chosen.map(|(position, _)| position).collect()
+}

@@ -1,0 +1,271 @@
+//! Saves the roots of one node as of one instant.
+//!
+//! The node captures an instant, and restic then reads what its parent snapshot lacks while the pods run again. Busy
+//! files come from staged copies. If another file changes before it is read, the next round captures a later instant,
+//! and has only the changes since the first to upload.
+
+use std::hash::{BuildHasher, RandomState};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, ensure};
+use terminal::Progress;
+use volume_copy::client::{self, Archive, Download};
+use volume_copy::content::Outcome;
+use volume_copy::listing::Listing;
+use volume_copy::source::{Source, explain_torn};
+use volume_copy::{Place, Report};
+
+use super::parent::Parent;
+use super::snapshot::{NewSnapshot, UnusableParent};
+use super::stored_listing;
+use super::view::Mount;
+use crate::catalog::{Backup, Catalog};
+use crate::index::{Content, StoredTree};
+use crate::output::say;
+use crate::restic::Restic;
+use crate::roots::Root;
+
+const ROUNDS_MAX: usize = 3;
+/// So much of a root's changes is staged as a precaution, which is cheaper than another round.
+const PRECAUTION_BYTES: u64 = 256 << 20;
+const PRECAUTION_FILES: usize = 2000;
+
+pub struct Group<'a> {
+    pub restic: &'a Restic,
+    pub backup: &'a Backup,
+    pub earlier: &'a Catalog,
+    pub roots: &'a [Root],
+    pub connect: &'a dyn Fn() -> Result<UnixStream>,
+}
+
+/// What the rounds so far have saved of one root.
+#[derive(Default)]
+struct Saved {
+    parent: Parent,
+    /// Each replaces the one before.
+    snapshots: Vec<String>,
+    inodes: Vec<u64>,
+    /// The files that the last snapshot does not have as they were listed.
+    torn: Vec<(usize, Outcome)>,
+    sent_bytes: u64,
+}
+
+impl Group<'_> {
+    /// Returns what was saved of each root.
+    pub fn save(&self) -> Result<Vec<Content>> {
+        let why = match Mount::probe(&self.restic.trees_dir()) {
+            Err(error) => format!("this server cannot use FUSE ({error:#})"),
+            Ok(()) => match self.save_trees()? {
+                Some(contents) => return Ok(contents),
+                None => "its node runs an older release of Isopod".to_owned(),
+            },
+        };
+
+        let mut contents = self.save_archives()?;
+        for content in &mut contents {
+            content.report.notes.push(format!("it is saved as one tar archive, because {why}"));
+        }
+        Ok(contents)
+    }
+
+    fn places(&self) -> Vec<Place> {
+        self.roots.iter().map(Root::place).collect()
+    }
+
+    /// `None` if the node can only send archives.
+    fn save_trees(&self) -> Result<Option<Vec<Content>>> {
+        match self.save_trees_after(|root| self.parent(root).unwrap_or_default()) {
+            Err(error) if error.is::<UnusableParent>() => {
+                say!("warning: the last backup of {} is damaged, so all files are read again", self.roots[0]);
+                self.save_trees_after(|_| Parent::default())
+            }
+            saved => saved,
+        }
+    }
+
+    fn parent(&self, root: &Root) -> Option<Parent> {
+        let file = stored_listing::file_name(&root.stored_name());
+        let (listing, tree) = self.earlier.parent(&self.backup.lineage, &file)?;
+
+        let mut parent = Parent::default();
+        stored_listing::read(self.restic.read(listing).ok()?, |record, inode| parent.add(&record, inode))
+            .inspect_err(|error| {
+                say!("warning: all files of {root} are read again: {file} is unreadable: {error:#}")
+            })
+            .ok()?;
+        Some(parent.of_snapshot(tree.id.clone()))
+    }
+
+    fn save_trees_after(&self, parent: impl Fn(&Root) -> Parent) -> Result<Option<Vec<Content>>> {
+        let Some((source, listings)) = Source::open((self.connect)()?, self.places())? else {
+            return Ok(None);
+        };
+        let saved =
+            self.roots.iter().map(|root| Saved { parent: parent(root), ..Saved::default() }).collect();
+        let mut transfer = Transfer { group: self, source, listings, saved };
+
+        let report = transfer.save_one_instant()?;
+        let contents = (0..self.roots.len()).map(|root| transfer.conclude(root, report.clone()));
+        let contents = contents.collect::<Result<_>>()?;
+
+        let replaced = transfer.saved.iter().flat_map(|saved| saved.snapshots.iter().rev().skip(1));
+        self.restic.forget_unless_busy(&replaced.map(String::as_str).collect::<Vec<_>>());
+        Ok(Some(contents))
+    }
+
+    pub(super) fn save_archives(&self) -> Result<Vec<Content>> {
+        let file = |root: &Root| format!("{}.tar", root.stored_name());
+        let reusable = |root: &Root| self.earlier.reusable(&self.backup.lineage.cluster, &file(root));
+        let known = self.roots.iter().filter_map(reusable).map(|(fingerprint, _)| fingerprint).collect();
+        let mut download = Download::places((self.connect)()?, self.places(), known)?;
+
+        let mut contents = Vec::new();
+        for root in self.roots {
+            let Archive { bytes: expected, fingerprint, mut content } = download.next_archive()?;
+            let tags = self.backup.root_tags(root, expected, fingerprint);
+            let bytes = if let Some((_, snapshot)) =
+                reusable(root).filter(|(known, _)| Some(*known) == fingerprint)
+            {
+                client::copy(&mut content, &mut std::io::sink())?;
+                say!("{root} is unchanged, and is not read again");
+                let saved = self.restic.save_again(snapshot, &tags)?;
+                saved.context(
+                    "its earlier copy cannot be used. Run isopod backup verify, and repeat the backup",
+                )?
+            } else {
+                self.restic.save(&file(root), &tags, |out| {
+                    let progress = Progress::bytes(&root.to_string(), Some(expected));
+                    ensure!(
+                        client::copy(progress.reader(&mut content), out)? > 0,
+                        "the node sent an empty archive"
+                    );
+                    Ok(())
+                })?
+            };
+
+            let report = content.report().context("the node did not complete the archive")?.clone();
+            contents.push(Content { file: file(root), bytes, report, ..Content::default() });
+        }
+        Ok(contents)
+    }
+}
+
+struct Transfer<'a> {
+    group: &'a Group<'a>,
+    source: Source,
+    /// These two have an element for each root.
+    listings: Vec<Listing>,
+    saved: Vec<Saved>,
+}
+
+impl Transfer<'_> {
+    fn save_one_instant(&mut self) -> Result<Report> {
+        let roots = 0..self.listings.len();
+        if self.source.in_use {
+            roots.clone().try_for_each(|root| self.prepare(root))?;
+        }
+
+        let mut report = Report::default();
+        for round in 1..=ROUNDS_MAX {
+            let earlier = std::mem::replace(&mut report, self.source.capture(&mut self.listings, true)?);
+            report.frozen_millis = report.frozen_millis.max(earlier.frozen_millis);
+            report.failed_hooks.extend(earlier.failed_hooks);
+            roots.clone().try_for_each(|root| self.upload(root))?;
+            let uncopied = self.source.release(&mut report)?;
+
+            let torn = roots.clone().find_map(|root| Some((root, *self.saved[root].torn.first()?)));
+            let Some((root, (position, outcome))) = torn.filter(|_| report.inconsistent.is_none()) else {
+                break;
+            };
+            let why = explain_torn(self.listings[root].records[position].path(), outcome, uncopied);
+            tracing::debug!(root = %self.group.roots[root], round, why, "the saved files are not those of one instant");
+            report.inconsistent = Some(why);
+        }
+        Ok(report)
+    }
+
+    /// Makes it likely that one round suffices.
+    fn prepare(&mut self, root: usize) -> Result<()> {
+        let listing = &self.listings[root];
+        let mut lacking = self.saved[root].parent.lacking(listing);
+        listing.busiest_first(&mut lacking);
+
+        let mut bytes = 0;
+        let staged = lacking.iter().take(PRECAUTION_FILES).take_while(|position| {
+            let file = &listing.records[**position];
+            bytes += file.room();
+            file.is_open || bytes <= PRECAUTION_BYTES
+        });
+        let staged = staged.count();
+
+        // Hooks should run once, and a lock that they take must not last for a long upload.
+        if self.source.has_hooks && staged < lacking.len() {
+            return self.upload(root);
+        }
+        Ok(self.source.stage(root, listing, &lacking[..staged])?)
+    }
+
+    /// Makes a snapshot of a root's listing, which is the parent of the next.
+    fn upload(&mut self, number: usize) -> Result<()> {
+        let root = &self.group.roots[number];
+        let saved = &mut self.saved[number];
+        saved.inodes = saved.parent.assign_inodes(&mut self.listings[number]);
+        let parent = std::mem::take(&mut saved.parent).snapshot;
+
+        let listing = Arc::new(std::mem::take(&mut self.listings[number]));
+        let snapshot = NewSnapshot {
+            restic: self.group.restic,
+            name: &root.stored_name(),
+            tags: &self.group.backup.root_tags(root, listing.room(), None),
+            parent: parent.as_deref(),
+            listing: &listing,
+            inodes: &saved.inodes,
+        };
+        let (id, fetched) = snapshot.save(&mut self.source.contents(number, &listing), &root.to_string())?;
+
+        let mut listing = Arc::unwrap_or_clone(listing);
+        saved.torn.clear();
+        for file in fetched {
+            let record = &mut listing.records[file.position];
+            record.checksum = Some(file.checksum);
+            saved.sent_bytes += record.length;
+            if file.outcome != Outcome::Intact {
+                // What restic has is no version that the file ever had.
+                record.version = RandomState::new().hash_one(0);
+                saved.torn.push((file.position, file.outcome));
+            }
+        }
+
+        let mut parent = Parent::default();
+        listing.records.iter().zip(&saved.inodes).for_each(|(record, inode)| parent.add(record, *inode));
+        saved.parent = parent.of_snapshot(id.clone());
+        saved.snapshots.push(id);
+        self.listings[number] = listing;
+        Ok(())
+    }
+
+    /// Saves the listing of a root's last snapshot.
+    fn conclude(&mut self, root: usize, mut report: Report) -> Result<Content> {
+        // Zeros must not pass for a file. Each repetition shortens the listing.
+        while self.saved[root].torn.iter().any(|(_, outcome)| *outcome == Outcome::Lost) {
+            let lost = self.saved[root].torn.iter().filter(|(_, outcome)| *outcome == Outcome::Lost);
+            self.listings[root].remove_files(&lost.map(|(position, _)| *position).collect::<Vec<_>>());
+            self.upload(root)?;
+        }
+
+        let listing = &self.listings[root];
+        let saved = &self.saved[root];
+        let file = self.group.roots[root].stored_name();
+        let snapshot = saved.snapshots.last().context("restic has saved no snapshot")?.clone();
+        let tags = self.group.backup.listing_tags(&snapshot);
+        let listing_bytes = self.group.restic.save(&stored_listing::file_name(&file), &tags, |out| {
+            stored_listing::write(listing, &saved.inodes, out)
+        })?;
+
+        report.notes.extend(listing.notes.iter().cloned());
+        let files = listing.files().count() as u64;
+        let tree = StoredTree { snapshot, listing_bytes, files, sent_bytes: saved.sent_bytes };
+        Ok(Content { file, bytes: listing.room(), report, tree: Some(tree), ..Content::default() })
+    }
+}
