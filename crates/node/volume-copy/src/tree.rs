@@ -247,8 +247,8 @@ impl Walk {
     }
 
     fn xattrs(&mut self, path: &Path) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        // Most files have none, which is quicker to ask.
-        if matches!(rustix::fs::listxattr(path, &mut self.buffer[..0]), Ok(0) | Err(Errno::NOTSUP)) {
+        // Most files have none, which the kernel tells sooner for a small buffer.
+        if matches!(rustix::fs::listxattr(path, &mut [0_u8; 1][..]), Ok(0) | Err(Errno::NOTSUP)) {
             return Ok(Vec::new());
         }
         self.buffer.resize(XATTR_BYTES_MAX, 0);

@@ -24,6 +24,8 @@ pub const BYTES_PER_FILE: u64 = 4096;
 /// A dump asks a remote repository for each file separately, which is too slow for smaller ones.
 const REMOTE_DUMP_BYTES_MIN: u64 = 1 << 20;
 const TAR_BLOCK: u64 = 512;
+/// A greater length is only in the extended header that precedes the usual one.
+const TAR_LENGTH_MAX: u64 = (8 << 30) - 1;
 
 /// A directory's tar archive, whose regular files are those of the listing, in its order.
 struct Dump {
@@ -241,15 +243,17 @@ fn skip(input: &mut impl BufRead, bytes: u64) -> io::Result<()> {
 impl Dump {
     /// Advances to the content of a file. Names need no parsing, since the checksum tells whether it is the right one.
     fn seek(&mut self, listing: &Listing, position: usize) -> io::Result<()> {
-        for skipped in listing.records[self.next..position].iter().filter(|record| record.is_file()) {
-            self.pass_next_file_header()?;
+        for skipped in listing.records[self.next..position].iter().filter(|record| record.length > 0) {
+            self.pass_next_file_header(skipped.length)?;
             skip(&mut self.input, skipped.length.next_multiple_of(TAR_BLOCK))?;
         }
         self.next = position + 1;
-        self.pass_next_file_header()
+        self.pass_next_file_header(listing.records[position].length)
     }
 
-    fn pass_next_file_header(&mut self) -> io::Result<()> {
+    /// Empty files do not count, because restic also writes some pipes and devices as such.
+    fn pass_next_file_header(&mut self, length: u64) -> io::Result<()> {
+        let mut is_extended = false;
         let mut header = tar::Header::new_old();
         loop {
             self.input.read_exact(header.as_mut_bytes())?;
@@ -259,9 +263,10 @@ impl Dump {
             }
 
             let kind = header.entry_type();
-            if kind.is_file() {
+            if kind.is_file() && (header.entry_size()? > 0 || (is_extended && length > TAR_LENGTH_MAX)) {
                 return Ok(());
             }
+            is_extended = kind.is_pax_local_extensions();
             if !kind.is_dir() && !kind.is_symlink() {
                 let bytes = header.entry_size()?.checked_next_multiple_of(TAR_BLOCK);
                 skip(&mut self.input, bytes.ok_or(io::ErrorKind::InvalidData)?)?;

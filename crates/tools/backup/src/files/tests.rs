@@ -245,7 +245,8 @@ fn owners_links_holes_attributes_and_odd_names_survive_here_and_in_stock_restic(
     let Some(setup) = Setup::with(ODD_FILES) else { return };
     // Restic cannot put this name into a tar archive, so its dump breaks off there.
     let attribute = "user.a=b";
-    rustix::fs::setxattr(setup.path("v/file"), attribute, b"1\n\0", rustix::fs::XattrFlags::empty()).unwrap();
+    rustix::fs::setxattr(setup.path("v/sparse"), attribute, b"1\n\0", rustix::fs::XattrFlags::empty())
+        .unwrap();
     let saved = setup.save();
 
     setup.create(&saved, "volume", false).unwrap();
@@ -257,7 +258,7 @@ fn owners_links_holes_attributes_and_odd_names_survive_here_and_in_stock_restic(
     for copy in ["volume", "local", "older", "stock"] {
         assert_eq!(setup.describe(copy), setup.describe("v"), "{copy}");
         let mut value = [9; 3];
-        rustix::fs::getxattr(setup.path(copy).join("file"), attribute, &mut value[..]).unwrap();
+        rustix::fs::getxattr(setup.path(copy).join("sparse"), attribute, &mut value[..]).unwrap();
         assert_eq!(&value, b"1\n\0");
     }
     setup.shell("test $(stat -c %b volume/sparse) -lt 100");
