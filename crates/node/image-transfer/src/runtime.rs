@@ -95,7 +95,24 @@ impl Runtime {
         within(UNPACK_LIMIT, ctr::sync_imports(self.cri.socket()))
             .await
             .context("write the image to the disk")?;
-        self.wait_for(&upload.name, Some(upload.variant.id())).await
+        self.wait_for(&upload.name, Some(upload.variant.id())).await?;
+        self.record_id(&upload.name, upload.variant.id()).await
+    }
+
+    /// Makes the ID one of the image's names, by which it is unpacked after a power cut and kept for its containers.
+    /// containerd 1.6 does so only if the image's own name is new.
+    async fn record_id(&self, name: &str, id: &str) -> Result<()> {
+        let run = |arguments: &[&str]| {
+            let mut command = Command::from(ctr::command(self.cri.socket()));
+            within(STALL_LIMIT, command.arg("images").args(arguments).kill_on_drop(true).output())
+        };
+
+        // This fails if the ID is a name already.
+        let tagged = run(&["tag", name, id]).await?;
+        if !tagged.status.success() && run(&["list", "-q", &format!("name=={id}")]).await?.stdout.is_empty() {
+            bail!("record the ID of {name}: {}", String::from_utf8_lossy(&tagged.stderr).trim());
+        }
+        Ok(())
     }
 
     /// Removes a name, and an image with its last tag.

@@ -131,6 +131,11 @@ impl Machine {
     async fn assert_runs(&self, archive: &Archive) {
         assert_eq!(self.node.provide(NAME, false).await, Provided::Present);
         assert_eq!(self.runtime.id(NAME).await.unwrap().unwrap(), id(archive));
+
+        let mut ctr =
+            kubelet::runtime::ctr::command(self.containerd.endpoint().trim_start_matches("unix://").as_ref());
+        let names = ctr.args(["images", "list", "-q"]).output().unwrap().stdout;
+        assert!(String::from_utf8_lossy(&names).contains(id(archive)), "containerd knows it by its ID too");
     }
 }
 
