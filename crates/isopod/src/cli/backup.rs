@@ -21,7 +21,7 @@ use crate::settings::{CONFIG, ServerFlags, configuration, runtime_flags, secret_
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Back up the cluster and its local-path volumes now
+    /// Back up the cluster and its applications' files now
     #[command(visible_alias = "save")]
     Create(CreateOptions),
     /// List the backups in the repository, or the volumes in one of them
@@ -32,12 +32,15 @@ pub enum Command {
         /// A backup's name, or latest
         backup: Option<String>,
     },
-    /// Restore and start a whole cluster; in a running cluster, restore a namespace or the volumes that are lost
-    Restore(backup::restore::Options),
+    /// Restore and start a whole cluster; in a running cluster, restore files, a namespace or the volumes that are lost
+    Restore(Box<backup::restore::Options>),
+    /// Delete backups from the repository
+    #[command(visible_aliases = ["rm", "remove"])]
+    Delete(backup::DeleteOptions),
 }
 
 pub async fn run(installation: &Installation, command: Command) -> Result<()> {
-    if matches!(command, Command::Create(_) | Command::Restore(_)) {
+    if matches!(command, Command::Create(_)) {
         installation.announce();
     }
 
@@ -77,6 +80,10 @@ pub async fn run_here(installation: &Installation, command: Command) -> Result<(
         Command::Verify { backup } => {
             backup::verify(&config, server.connect().ok().as_ref(), backup.as_deref())
         }
+        Command::Delete(options) => {
+            let api = server.is_running().then(|| server.connect()).transpose()?;
+            backup::delete(&config, api.as_ref(), &server.name(), &options)
+        }
         Command::Restore(options) => backup::restore::run(&config, &server, &options),
     };
     tokio::task::spawn_blocking(work).await?
@@ -95,7 +102,11 @@ pub async fn summary(config: kube::Config) -> Result<Vec<String>> {
     Ok(match tokio::task::spawn_blocking(|| backup::status::describe(&Api::new(config)?)).await? {
         Ok(lines) => lines,
         // A worker's identity may not read them.
-        Err(error) if error.to_string().contains("is forbidden") => Vec::new(),
+        Err(error)
+            if error.downcast_ref::<client::ApiError>().and_then(client::ApiError::code) == Some(403) =>
+        {
+            Vec::new()
+        }
         Err(error) => vec![format!("not known: {error:#}")],
     })
 }
@@ -110,6 +121,7 @@ pub fn check_live(data_dir: &Path) -> Result<()> {
 }
 
 struct ThisServer {
+    installation: Installation,
     /// With the directories and names that the running server has.
     flags: ServerFlags,
     given: Settings,
@@ -121,7 +133,12 @@ impl ThisServer {
     fn find(installation: &Installation) -> Result<ThisServer> {
         let flags = installation.server_flags()?;
         let is_simulated = installation.local()?.plan.is_some() || flags.nodes.is_some();
-        Ok(ThisServer { is_simulated, flags, given: installation.settings().given() })
+        Ok(ThisServer {
+            installation: installation.clone(),
+            is_simulated,
+            flags,
+            given: installation.settings().given(),
+        })
     }
 
     /// The flags that `up` has saved, and those of the configuration files.
@@ -165,6 +182,10 @@ impl backup::Server for ThisServer {
 }
 
 impl Machine for ThisServer {
+    fn name(&self) -> String {
+        self.installation.name_for_plan()
+    }
+
     fn is_running(&self) -> bool {
         run_dir::server(&self.flags.run_dir).is_some()
     }

@@ -12,5 +12,5 @@ pub struct Flags {
 
 pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
     let kube = installation.client().await?;
-    flags.arguments.run(kube, &installation.name()).await
+    flags.arguments.run(kube, &installation.name_for_plan()).await
 }

@@ -19,6 +19,17 @@ pub fn config(flags: &ServerFlags) -> Result<backup::Config> {
 }
 
 pub fn start(components: &mut Supervisor, flags: &ServerFlags, api: &Handle, admin: &Client) -> Result<()> {
+    if flags.backups.is_turned_off() {
+        let admin = admin.clone();
+        components.keep_running("backups", move |shutdown| {
+            let admin = admin.clone();
+            async move {
+                shutdown.run_until_cancelled(backup::schedule::turn_off(&admin)).await.transpose()?;
+                shutdown.cancelled().await;
+                anyhow::Ok(())
+            }
+        });
+    }
     if flags.backups.repository().is_none() {
         return Ok(());
     }

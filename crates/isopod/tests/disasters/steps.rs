@@ -50,8 +50,9 @@ kinds! {
     FillDisk,
     DamageStore,
     DamageKey,
+    /// With a rollback of files to it.
     Backup,
-    /// Of a deleted namespace.
+    /// Of the whole cluster, and of a deleted namespace.
     RestoreBackup,
     Undo,
     /// To another node and back.

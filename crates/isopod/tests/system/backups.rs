@@ -68,6 +68,11 @@ impl Nodes<'_> {
         })
     }
 
+    fn assert_album(&self, name: &str) {
+        let files = self.eventually(name, "kubectl exec album -- sh -c 'cat /album/*/* /album/*.jpg; true'");
+        assert_eq!(files, "cat\ndog");
+    }
+
     fn committed(&self) -> [Committed; 2] {
         self.query("a", "shop", ["select n, text from rows where n > 20 order by n desc limit 1"; 2]).map(
             |row| {
@@ -117,7 +122,7 @@ pub fn databases_outlive_all_their_machines(cluster: &Cluster) {
     for flags in [S3, ""] {
         let printed = m.run("a", &format!("isopod backup create {flags}"));
         println!("{printed}");
-        assert_eq!(printed.matches("frozen for").count(), 2);
+        assert_eq!(printed.matches("frozen for").count(), 3);
     }
     assert_eq!(m.run("a", "kubectl -n shop exec sqlite -- cat /data/hooks"), "pre\npost\n");
     let stock =
@@ -125,14 +130,16 @@ pub fn databases_outlive_all_their_machines(cluster: &Cluster) {
         restic -q restore latest --tag claim=shop/notes --target out; cat out/shop_notes_*/hooks";
     assert!(m.run("a", stock).ends_with("pre\n"));
 
+    bring_back_earlier_files(&m);
     mend_the_running_cluster(&m, &committed);
 
-    m.run("a", DESTROY);
+    m.run("a", &format!("{DESTROY}; rm -r album"));
     let wrong = "echo wrong >password; isopod backup restore latest --backup-repository $REPOSITORY --backup-password-file password";
     m.assert_refused("d", wrong, "wrong password");
     m.run("d", "test ! -e data; cp ../a/password .");
     m.follow("All machines are lost");
     m.assert_served("d", "shop", &committed);
+    m.assert_album("d");
     assert_eq!(m.run("d", "kubectl -n shop exec sqlite -- cat /data/hooks"), "pre\nrestored\n");
     m.run(
         "d",
@@ -140,13 +147,34 @@ pub fn databases_outlive_all_their_machines(cluster: &Cluster) {
     );
 
     // The S3 service is reached only at the address that the lost server had.
-    m.run("a", &format!("ISOPOD_NODE_NAME=e isopod backup restore latest {S3}"));
+    let without_permission = format!("rm -r album/*; ISOPOD_NODE_NAME=e isopod backup restore latest {S3}");
+    m.assert_refused("a", &without_permission, "is written only with --host-paths");
     m.assert_served("a", "shop", &committed);
+    m.eventually("a", "kubectl get events | grep 'its pods wait for them'");
+    m.run("a", "ISOPOD_NODE_NAME=e isopod backup restore latest --host-paths");
+    m.assert_album("a");
+}
+
+fn bring_back_earlier_files(m: &Nodes<'_>) {
+    let restore = "isopod backup restore latest -n default --claim album";
+    m.run(
+        "a",
+        "isopod status | grep 'last read back intact'; echo scribble | tee album/2024/a.jpg >album/c.jpg",
+    );
+    assert!(
+        m.run("a", &format!("{restore} --path 2024/a.jpg --to-dir one; grep -r . one"))
+            .ends_with("\none/2024/a.jpg:cat\n")
+    );
+
+    m.assert_refused("a", &format!("{restore} --host-paths </dev/null"), "pass --yes");
+    m.run("a", &format!("test -e album/c.jpg; {restore} --host-paths --yes"));
+    m.assert_album("a");
 }
 
 /// PostgreSQL runs on the agent `b`, and SQLite on the server `a`.
 fn start_databases(m: &Nodes<'_>) {
     m.run("a", "mkdir -p data/manifests; echo '{apiVersion: v1, kind: Namespace, metadata: {name: kept}}' >data/manifests/kept.yaml");
+    m.run("a", "mkdir -p album/2024; echo cat >album/2024/a.jpg; echo dog >album/b.jpg");
     m.follow("Turning backups on");
     m.run("a", "echo 'backup-keep-daily: 9' >>data/up.yaml");
     m.run("b", "setsid isopod agent --server https://$A:6443 --token-file ../a/data/token >agent.log 2>&1 </dev/null &");
@@ -158,12 +186,17 @@ fn start_databases(m: &Nodes<'_>) {
     m.run("a", "kubectl label node a not-for=postgres; kubectl label node b not-for=sqlite");
     m.eventually(
         "a",
-        concat!("kubectl apply -f '", env!("CARGO_MANIFEST_DIR"), "/tests/system/backups.yaml'"),
+        concat!(
+            "sed s,ALBUM,$PWD/album, '",
+            env!("CARGO_MANIFEST_DIR"),
+            "/tests/system/backups.yaml' | kubectl apply -f -"
+        ),
     );
+    m.assert_album("a");
     m.committed();
     assert!(
         m.run("a", "kubectl label node a b not-for-; isopod status")
-            .contains("2 volumes without a current backup")
+            .contains("3 volumes without a current backup")
     );
 }
 

@@ -68,3 +68,38 @@ spec:
             echo 'pragma journal_mode = wal; create table if not exists rows (n integer primary key, text);'
             while echo 'insert into rows (text) values (hex(randomblob(16)));'; do sleep 0.02; done
           } | sqlite3 -cmd '.timeout 10000' /data/db
+---
+# A static volume. The test replaces ALBUM.
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: album}
+spec:
+  accessModes: [ReadWriteOnce]
+  capacity: {storage: 1Gi}
+  local: {path: ALBUM}
+  nodeAffinity:
+    required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [a]}]}]}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: album, namespace: default}
+spec: {accessModes: [ReadWriteOnce], storageClassName: "", volumeName: album, resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: thumbnails, namespace: default, annotations: {isopod.io/backup: "false"}}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: album, namespace: default}
+spec:
+  terminationGracePeriodSeconds: 1
+  volumes:
+    - {name: album, persistentVolumeClaim: {claimName: album}}
+    - {name: thumbnails, persistentVolumeClaim: {claimName: thumbnails}}
+  containers:
+    - name: album
+      image: isopod.local/tests/sqlite:1
+      command: [sleep, "9999"]
+      volumeMounts: [{name: album, mountPath: /album}, {name: thumbnails, mountPath: /thumbnails}]

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use api::value::Read as _;
-use http::{Method, StatusCode, header};
+use client::{JsonApi, unless_absent};
+use http::{Method, header};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::AttachParams;
@@ -16,12 +17,14 @@ use tokio::runtime::Handle;
 pub use undo::object::{controller, is_terminating, name, namespace, uid};
 
 pub const NODES: &str = "/api/v1/nodes";
+pub const NAMESPACES: &str = "/api/v1/namespaces";
 pub const PODS: &str = "/api/v1/pods";
 pub const VOLUMES: &str = "/api/v1/persistentvolumes";
 pub const CLAIMS: &str = "/api/v1/persistentvolumeclaims";
 pub const SYSTEM_CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
+const LISTING_TIMEOUT: Duration = Duration::from_secs(20);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const RELAY_BUFFER_BYTES: usize = 256 << 10;
 const EXEC_ERROR_BYTES_MAX: u64 = 500;
@@ -30,6 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// For threads that belong to a Tokio runtime and may block.
 pub struct Api {
     pub(crate) kube: kube::Client,
+    json: JsonApi,
     pub(crate) config: kube::Config,
 }
 
@@ -38,23 +42,23 @@ impl Api {
         // By this name, `isopod history` tells a move or a restore from what a user may want to undo.
         let mut named = config.clone();
         named.headers.push((header::USER_AGENT, header::HeaderValue::from_static("isopod-backup")));
-        Ok(Api { kube: client::connect(named)?, config })
+        let kube = client::connect(named)?;
+        Ok(Api { json: JsonApi::new(kube.clone()), kube, config })
     }
 
     /// `None` if the object does not exist.
     fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Option<Value>> {
-        let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-        let request = http::Request::builder().method(&method).uri(path).header(header::CONTENT_TYPE, kind);
-        let request = request.body(body.map(Value::to_string).unwrap_or_default().into_bytes())?;
+        let answer = block_on(self.json.request(method.clone(), path, body));
+        let answer = if matches!(method, Method::POST | Method::PUT) {
+            answer.map(Some)
+        } else {
+            unless_absent(answer)
+        };
+        answer.with_context(|| format!("{method} {path}"))
+    }
 
-        match within(REQUEST_TIMEOUT, self.kube.request(request))
-            .with_context(|| format!("{method} {path}"))?
-        {
-            Ok(object) => Ok(Some(object)),
-            Err(kube::Error::Api(status)) if status.code == 404 && method != Method::POST => Ok(None),
-            Err(kube::Error::Api(status)) => bail!("{method} {path}: {}", status.message),
-            Err(error) => bail!("cannot reach the API server: {error}"),
-        }
+    pub(crate) fn put(&self, path: &str) -> Result<Value> {
+        Ok(self.request(Method::PUT, path, None)?.unwrap_or_default())
     }
 
     pub(crate) fn get(&self, path: &str) -> Result<Option<Value>> {
@@ -102,30 +106,34 @@ impl Api {
 
     /// Visits a collection page by page. Each object has its `apiVersion` and `kind`.
     pub(crate) fn pages(&self, path: &str, mut visit: impl FnMut(Vec<Value>) -> Result<()>) -> Result<()> {
-        let mut next = String::new();
-        loop {
-            let mut page = self.require(&format!("{path}?limit=200&continue={next}"))?;
-            let mut objects = page["items"].as_array_mut().map(std::mem::take).unwrap_or_default();
-            for object in objects.iter_mut().filter(|object| object["kind"].is_null()) {
-                object["apiVersion"] = page["apiVersion"].clone();
-                object["kind"] = page.text("kind").strip_suffix("List").into();
-            }
+        let mut pages = self.json.pages(path);
+        while let Some(objects) = block_on(pages.next()).with_context(|| format!("GET {path}"))? {
             visit(objects)?;
-
-            next = client::path::query_value(page.text("metadata.continue"));
-            if next.is_empty() {
-                return Ok(());
-            }
         }
+        Ok(())
     }
 
     pub(crate) fn list(&self, path: &str) -> Result<Vec<Value>> {
-        let mut all = Vec::new();
-        self.pages(path, |objects| {
-            all.extend(objects);
-            Ok(())
-        })?;
-        Ok(all)
+        block_on(self.json.list(path)).with_context(|| format!("GET {path}"))
+    }
+
+    /// The workloads that keep their files while they have no pod.
+    pub(crate) fn workloads(&self) -> Result<Vec<Value>> {
+        let mut workloads = self.list("/apis/apps/v1/deployments")?;
+        workloads.extend(self.list("/apis/apps/v1/statefulsets")?);
+        workloads.extend(self.list("/apis/batch/v1/cronjobs")?);
+        Ok(workloads)
+    }
+
+    /// What a node has in `volumes` and in its `trash`.
+    pub(crate) fn local_volumes(&self, node: &str) -> Result<Value> {
+        let path = format!("{NODES}/{}/proxy/localVolumes", client::path::segment(node)?);
+        Ok(block_on(self.json.with_timeout(LISTING_TIMEOUT).get(&path))?)
+    }
+
+    /// For objects of any kind.
+    pub(crate) fn objects(&self) -> undo::cluster::Cluster {
+        undo::cluster::Cluster::new(self.kube.clone())
     }
 
     pub(crate) fn cluster_id(&self) -> Result<String> {
@@ -162,18 +170,16 @@ impl Api {
                     .header(header::CONNECTION, "Upgrade")
                     .header(header::UPGRADE, volume_copy::PROTOCOL)
                     .body(Vec::new().into())?;
-            let response = client::connect_for_uploads(self.config.clone())?.send(request).await?;
-            let code = response.status();
-            if code != StatusCode::SWITCHING_PROTOCOLS {
-                let body = response.into_body().collect_bytes().await?;
-                match serde_json::from_slice::<Value>(&body) {
-                    Ok(status) => bail!("{}", status.text("message")),
-                    Err(_) if code == StatusCode::NOT_FOUND => {
-                        bail!("its kubelet cannot copy volumes; upgrade Isopod there")
-                    }
-                    Err(_) => bail!("{}", String::from_utf8_lossy(&body).trim()),
+            let uploads = JsonApi::new(client::connect_for_uploads(self.config.clone())?);
+            let response = match uploads.send(request).await {
+                Err(error)
+                    if error.code() == Some(404)
+                        && self.json.find(&format!("{NODES}/{node}")).await?.is_some() =>
+                {
+                    bail!("its kubelet cannot copy volumes; upgrade Isopod there")
                 }
-            }
+                answer => answer?,
+            };
 
             let mut remote = TokioIo::new(hyper::upgrade::on(response).await?);
             let (ours, relayed) = UnixStream::pair()?;
@@ -227,9 +233,8 @@ impl Api {
 
     /// Creates those of the stored objects that do not exist. Returns how many it has created.
     pub(crate) fn recreate(&self, stored: Vec<Value>) -> Result<usize> {
-        let cluster = undo::cluster::Cluster::new(self.kube.clone());
-        let report = Handle::current()
-            .block_on(undo::recreate::create(&cluster, &undo::recreate::select(stored).objects));
+        let report =
+            block_on(undo::recreate::create(&self.objects(), &undo::recreate::select(stored).objects));
         report.notes.iter().for_each(|note| crate::output::say!("note: {note}"));
 
         let failed = report.failed.iter().map(|(id, error)| format!("\n  {id}: {error}"));
@@ -250,6 +255,10 @@ fn kubelet_listens(node: &Value) -> bool {
     addresses
         .filter_map(|address| address.text("address").parse().ok())
         .any(|address| TcpStream::connect_timeout(&SocketAddr::new(address, port), PROBE_TIMEOUT).is_ok())
+}
+
+pub fn block_on<T>(work: impl Future<Output = T>) -> T {
+    Handle::current().block_on(work)
 }
 
 fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {

@@ -14,6 +14,8 @@ use crate::roots::Root;
 use crate::volumes::short_hash;
 
 pub const LATEST: &str = "latest";
+/// A tag of an index.
+pub const MANUAL: &str = "manual=true";
 /// A rollback leaves backups that nothing descends from. Once they are this much older, they no longer compete for [`LATEST`].
 const ABANDONED_AFTER: jiff::SignedDuration = jiff::SignedDuration::from_hours(7 * 24);
 /// A smaller volume is read in less time than the additional calls of restic take.
@@ -98,6 +100,11 @@ impl Backup {
         ];
         let read_back = index.read_back.iter().filter(|read| read.damaged.is_empty());
         [self.tags(), summary, read_back.map(|read| format!("{READ_BACK}={}", read.turn)).collect()].concat()
+    }
+
+    /// Whether a user has asked for it. Such a backup never expires.
+    pub fn is_manual(&self) -> bool {
+        self.find(index::FILE).is_some_and(|index| index.tags.iter().any(|tag| tag == MANUAL))
     }
 
     /// One of the numbers in [`Backup::index_tags`].

@@ -15,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use api::value::Read as _;
 use serde_json::Value;
 
-use crate::api::{Api, name, namespace};
+use crate::api::{Api, NAMESPACES, name, namespace};
 use crate::index::Index;
 use crate::settings::{self, Settings};
 
@@ -24,7 +24,6 @@ pub const SETTINGS: &str = "settings.json";
 pub const FILES: &str = "files";
 pub const USER_DIRECTORIES: [&str; 3] = ["manifests", "images", "static"];
 const OBJECTS: &str = "objects";
-const NAMESPACES: &str = "/api/v1/namespaces";
 /// Larger files that a flag names are no configuration.
 const INPUT_BYTES_MAX: u64 = 1 << 20;
 const USER_DIRECTORY_DEPTH: usize = 16;

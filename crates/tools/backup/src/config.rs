@@ -50,6 +50,11 @@ impl Flags {
         self.backup_repository.as_deref().filter(|location| *location != NONE)
     }
 
+    /// A repository that is merely not set may be a mistake, which must not silence the alerts.
+    pub fn is_turned_off(&self) -> bool {
+        self.backup_repository.as_deref() == Some(NONE)
+    }
+
     pub fn check(&self) -> Result<()> {
         anyhow::ensure!(
             self.repository().is_none() || self.backup_password_file.is_some(),

@@ -1,6 +1,6 @@
 //! `isopod backup create`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::Path;
 
@@ -10,19 +10,23 @@ use serde_json::Value;
 use volume_copy::Images;
 use volume_copy::client::{self, Download, exists};
 
-use crate::api::{Api, CLAIMS, NODES, PODS, VOLUMES, is_ready, name};
-use crate::catalog::{Backup, Catalog};
+use crate::api::{Api, NODES, VOLUMES, is_ready, name};
+use crate::catalog::{Backup, Catalog, MANUAL};
 use crate::config::Config;
 use crate::index::{self, Index, SavedImages, SavedPath, SavedVolume};
+use crate::inventory::admission::{self, Admission};
+use crate::inventory::{self, Inventory, Objects, Place, State};
 use crate::lineage::Lineage;
 use crate::lock::Lock;
-use crate::output::{self, say};
+use crate::output::say;
 use crate::restic::{Restic, WriteFailed};
 use crate::roots::Root;
 use crate::settings::Settings;
 use crate::status::Status;
-use crate::volumes;
 use crate::{cluster_archive, files, images, rebind, retention};
+
+/// The inventory has to fit into a ConfigMap.
+const REASON_CHARS_MAX: usize = 200;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct CreateOptions {
@@ -62,6 +66,7 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
         backup,
         index: Index { format: index::FORMAT, ..Index::default() },
         own_images: Images::default(),
+        inherited: BTreeMap::new(),
     };
     let saved = run.save(server, &lock, &status, options);
     let saved_to = saved.is_ok().then(|| run.restic.location());
@@ -77,6 +82,7 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
     if options.if_due || status.is_usual(&run.restic.location()) {
         if let Some(repository) = saved_to {
             status.record_backup(&run.backup, &run.index, repository);
+            status.inherited = std::mem::take(&mut run.inherited);
         }
         status.record_attempt(Timestamp::now(), failure);
     } else {
@@ -107,7 +113,6 @@ impl StalledNodes {
 enum Shape {
     Directory,
     File,
-    Special,
 }
 
 struct Run<'a> {
@@ -118,6 +123,7 @@ struct Run<'a> {
     index: Index,
     /// This server's images, once they are saved.
     own_images: Images,
+    inherited: BTreeMap<String, usize>,
 }
 
 impl Run<'_> {
@@ -133,13 +139,14 @@ impl Run<'_> {
             "a restore is unfinished. Repeat its command, isopod backup restore, to complete it"
         );
         let earlier = self.open_repository(status, options)?;
+        self.inherited = retention::inherited(&earlier, &self.backup.lineage, self.backup.began);
         if let Err(error) = rebind::complete(self.api, lock) {
             self.index.failures.push(format!("{error:#}"));
         }
 
         // Objects before volumes: a volume without its claim does no harm, but a claim without its volume does.
         self.save_cluster(server)?;
-        self.save_volumes(&earlier)?;
+        self.save_places(&earlier, status)?;
         self.save_images()?;
 
         // Restic does not store again what its index lists, even if the file with that data is lost.
@@ -148,7 +155,8 @@ impl Run<'_> {
             self.read_back(turn)?;
         }
 
-        let tags = self.backup.index_tags(&self.index);
+        let mut tags = self.backup.index_tags(&self.index);
+        tags.extend((!options.if_due).then(|| MANUAL.to_owned()));
         self.restic.save_whole(index::FILE, &tags, &serde_json::to_vec_pretty(&self.index)?)
     }
 
@@ -205,7 +213,7 @@ impl Run<'_> {
             archive.add_objects(self.api, &mut self.index)?;
             archive.finish(snapshot, &settings, &self.config.data_dir)
         })?;
-        say!("saved the cluster: {}", output::size(self.index.cluster_bytes));
+        say!("saved the cluster: {}", terminal::size(self.index.cluster_bytes));
         Ok(())
     }
 
@@ -270,7 +278,7 @@ impl Run<'_> {
             self.own_images = present;
         }
         self.index.images.push(SavedImages { node: node.to_owned(), file, bytes, names });
-        say!("saved the imported images of {node}: {}", output::size(bytes));
+        say!("saved the imported images of {node}: {}", terminal::size(bytes));
         Ok(())
     }
 
@@ -279,14 +287,89 @@ impl Run<'_> {
         self.fail(&format!("the imported images of {node}"), error)
     }
 
-    fn save_volumes(&mut self, earlier: &Catalog) -> Result<()> {
-        let pods = self.api.list(PODS)?;
-        let coverage = volumes::coverage(&self.api.list(VOLUMES)?, &self.api.list(CLAIMS)?, &pods);
-        self.index.not_covered.extend(coverage.not_covered);
-        self.index.host_paths = coverage.host_paths;
+    fn save_places(&mut self, earlier: &Catalog, status: &Status) -> Result<()> {
+        let objects = Objects::read(self.api)?;
+        let Inventory(places) = Inventory::of(&objects, &status.inventory);
+        let past = earlier.finished().filter(|backup| backup.is_past_of(&self.backup.lineage));
+        let saved_before: BTreeSet<&str> = past.flat_map(|backup| backup.volumes().into_keys()).collect();
 
-        let groups = volumes::groups(coverage.covered, &pods).into_iter();
-        self.save_roots(groups.map(|group| group.into_iter().map(Root::Volume).collect()).collect(), earlier)
+        let mut wanted = Vec::new();
+        for place in &places {
+            self.index.static_volumes.extend(place.volumes.iter().cloned());
+            self.index.host_paths.extend(place.volumes.iter().map(|volume| volume.path().to_owned()));
+            let admission = match status.rewrites.contains_key(&place.key) {
+                true => Admission::Miss("its restore is unfinished".into()),
+                false => self.admit(place, saved_before.contains(&*place.key)),
+            };
+            tracing::debug!(place = place.label, rule = ?place.rule, ?admission, "decided whether to save a place");
+
+            wanted.extend((admission == Admission::Save).then_some(place));
+            self.enter(place, admission)?;
+        }
+        self.save_roots(inventory::groups(wanted, &objects.pods), earlier)?;
+
+        let new = self.index.paths.iter().filter(|saved| !saved_before.contains(&*saved.host.key()));
+        let sizes: Vec<u64> = new.map(|saved| saved.content.bytes).collect();
+        if !sizes.is_empty() {
+            say!(
+                "this is the first backup of {}, which adds {}. To leave one out, list it in its namespace's annotation {}",
+                terminal::count(sizes.len(), "host path"),
+                terminal::size(sizes.iter().sum()),
+                inventory::EXCLUDE
+            );
+        }
+        Ok(())
+    }
+
+    fn admit(&self, place: &Place, was_saved: bool) -> Admission {
+        let (root, skipped) = match (&place.root, place.state_if_skipped()) {
+            (Some(root @ Root::Host(_)), skipped @ (None | Some(State::Problem(_)))) => (root, skipped),
+            (_, skipped) => return skipped.map_or(Admission::Save, Admission::Skip),
+        };
+
+        let own = [self.config.data_dir.clone(), self.restic.location().into()];
+        let own = if root.node() == self.config.node_name { &own[..] } else { &[] };
+        let find = || {
+            if skipped.is_none() {
+                root.admit_if_local(self.config)?;
+            }
+            anyhow::Ok(client::find_host_path(self.api.connect(root.node())?, Path::new(root.path()))?)
+        };
+        match find() {
+            Ok(found) => admission::admit(place, &found, was_saved, own),
+            Err(error) => skipped.map_or(Admission::Miss(format!("{error:#}")), Admission::Skip),
+        }
+    }
+
+    /// Adds a place to the inventory. One that is to be saved counts as a problem until it is.
+    fn enter(&mut self, place: &Place, admission: Admission) -> Result<()> {
+        let why = match admission {
+            Admission::Forget => {
+                self.index.without_files.insert(place.key.clone());
+                return Ok(());
+            }
+            Admission::Skip(state) => {
+                if let State::Excluded(why) = &state {
+                    self.index.not_covered.push(format!("{}: {why}", place.label));
+                }
+                let entry = place.entry(state);
+                self.index.failures.extend(entry.problem());
+                self.index.inventory.push(entry);
+                return Ok(());
+            }
+            Admission::Save => None,
+            Admission::Miss(why) => Some(why),
+        };
+
+        self.index.inventory.push(place.entry(State::Problem("it was not saved".into())));
+        why.map_or(Ok(()), |why| self.miss(place.root.as_slice(), anyhow::Error::msg(why)))
+    }
+
+    fn settle(&mut self, root: &Root, state: State) {
+        let key = root.key();
+        if let Some(entry) = self.index.inventory.iter_mut().find(|entry| entry.key == key) {
+            entry.state = state;
+        }
     }
 
     /// The roots of a group are on one node, and are saved as of one instant.
@@ -298,9 +381,6 @@ impl Run<'_> {
             let mut shapes = Vec::new();
             for root in group {
                 match stalled.attempt(root.node(), || self.find(&root)) {
-                    Ok(Shape::Special) => {
-                        self.index.not_covered.push(format!("{root}: it is a socket, pipe or device"))
-                    }
                     Ok(shape) => {
                         present.push(root);
                         shapes.push(shape);
@@ -327,13 +407,8 @@ impl Run<'_> {
             return Ok(Shape::Directory);
         }
 
-        root.admit_if_local(self.config)?;
         let found = client::find_host_path(connection, path)?;
         ensure!(found.exists, "it is missing");
-        if found.is_special {
-            return Ok(Shape::Special);
-        }
-        ensure!(found.is_admitted, "no pod on {} mounts it", root.node());
         Ok(if found.is_file { Shape::File } else { Shape::Directory })
     }
 
@@ -344,6 +419,10 @@ impl Run<'_> {
             files::Group { restic: &self.restic, backup: &self.backup, earlier, roots, connect }.save()?;
 
         for ((root, shape), mut content) in roots.iter().zip(shapes).zip(contents) {
+            let torn =
+                content.report.inconsistent.as_ref().map(|why| format!("its copy is not consistent: {why}"));
+            self.settle(root, torn.map_or(State::Saved, State::Problem));
+
             content.is_single_file = *shape == Shape::File;
             self.index
                 .failures
@@ -366,6 +445,7 @@ impl Run<'_> {
 
     fn miss(&mut self, roots: &[Root], error: anyhow::Error) -> Result<()> {
         for root in roots {
+            self.settle(root, State::Problem(format!("{error:#}").chars().take(REASON_CHARS_MAX).collect()));
             match root.clone() {
                 Root::Volume(volume) => self.index.missing.push(volume),
                 Root::Host(host) => self.index.missing_paths.push(host),
@@ -374,6 +454,7 @@ impl Run<'_> {
         if let [Root::Volume(volume)] = roots
             && self.api.get(&format!("{VOLUMES}/{}", volume.name()))?.is_none()
         {
+            self.index.inventory.retain(|entry| entry.key != volume.name());
             self.index.not_covered.push(format!("{volume}: it was deleted during the backup"));
             return Ok(());
         }
@@ -401,8 +482,8 @@ impl Run<'_> {
         let bytes = self.index.files().map(|(_, bytes)| bytes).sum();
         say!(
             "backup {name} is complete: {}, {} in all",
-            output::volumes(self.index.volumes.len()),
-            output::size(bytes)
+            terminal::count(self.index.contents().count(), "volume"),
+            terminal::size(bytes)
         );
         pruned.with_context(|| format!("backup {name} was made, but old ones could not be deleted"))
     }
@@ -427,14 +508,7 @@ impl Run<'_> {
             return Ok(());
         }
 
-        self.restic.remove_stale_locks()?;
-
-        // Indexes first, so that an interruption leaves nothing that looks like a backup.
-        let snapshots = expired.iter().flat_map(|backup| &backup.snapshots);
-        let (indexes, others): (Vec<_>, Vec<_>) =
-            snapshots.partition(|snapshot| snapshot.file() == index::FILE);
-        self.restic.forget(&indexes)?;
-        self.restic.forget(&others)?;
+        crate::delete::forget(&self.restic, &expired)?;
         expired.iter().for_each(|backup| say!("deleted the expired backup {}", backup.name));
         self.restic.prune(&[])
     }

@@ -1,8 +1,11 @@
 //! `index.json`, which is saved last and makes the files before it a backup.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::files::stored_listing;
+use crate::inventory::Entry;
 use crate::roots::HostPath;
 use crate::volumes::Volume;
 
@@ -44,9 +47,17 @@ pub struct Index {
     pub failures: Vec<String>,
     /// Sentences about what backups do not cover.
     pub not_covered: Vec<String>,
-    /// The paths of the `hostPath` PersistentVolumes among those.
+    /// The paths of the static volumes, which is all that format 1 has of them.
     #[serde(default)]
     pub host_paths: Vec<String>,
+    #[serde(default)]
+    pub static_volumes: Vec<Volume>,
+    /// Each problem in it is also among the `failures`, or an inconsistent copy.
+    #[serde(default)]
+    pub inventory: Vec<Entry>,
+    /// The keys of the host paths that turned out to be absent, sockets or devices.
+    #[serde(default)]
+    pub without_files: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Backups of a cluster and its `local-path` volumes in a restic repository, their restore, and moving volumes between
+//! Backups of a cluster and its pods' files in a restic repository, their restore, and moving volumes between
 //! nodes.
 //!
 //! All of it runs as a command on a server, and blocks; only [`schedule`] and [`status`] run within the server's process.
@@ -10,14 +10,17 @@ mod catalog;
 mod cluster_archive;
 mod config;
 mod create;
+mod delete;
 mod files;
 mod images;
 mod index;
 mod inspect;
+mod inventory;
 mod lineage;
 mod lock;
 mod move_volume;
 mod output;
+mod projects;
 mod rebind;
 mod restic;
 pub mod restore;
@@ -27,11 +30,13 @@ pub mod schedule;
 mod scratch;
 pub mod settings;
 pub mod status;
+mod summary;
 mod volumes;
 
 pub use self::api::Api;
 pub use config::{Config, Flags};
 pub use create::{CreateOptions, Server, create};
+pub use delete::{DeleteOptions, delete};
 pub use inspect::{ListOptions, check, list, verify};
 pub use move_volume::{MoveOptions, approve_move, move_volumes};
 pub use volumes::Volume;

@@ -20,6 +20,7 @@ use crate::config::Config;
 use crate::images;
 use crate::lock::Lock;
 use crate::output::say;
+use crate::projects::{self, is_service};
 use crate::rebind::{self, Journal, users};
 use crate::roots::name_on_node;
 use crate::volumes::{Volume, short_hash};
@@ -59,6 +60,9 @@ pub fn approve_move(api: &Api, cluster: &str, options: &MoveOptions) -> Result<b
                 name(&pod)
             ));
         }
+        for project in moving_projects(api, &volumes, to)? {
+            steps.push(format!("restart all services of the Compose project {project} on {to}"));
+        }
         for volume in &volumes {
             let policy = volume.0["spec"]["persistentVolumeReclaimPolicy"].as_str().unwrap_or("Retain");
             steps.push(format!(
@@ -76,6 +80,10 @@ fn prepare(api: &Api, options: &MoveOptions) -> Result<(Vec<Volume>, Value)> {
     let target = api.ready_node(&options.to)?;
     let all: Vec<Volume> = api.list(VOLUMES)?.iter().filter_map(Volume::of).collect();
     let volumes = chosen(api, &all, options)?;
+    let rewrites = crate::status::Status::load(api)?.rewrites;
+    if let Some(volume) = volumes.iter().find(|volume| rewrites.contains_key(volume.name())) {
+        bail!("the restore of {volume} is unfinished. Repeat it first");
+    }
     if !volumes.is_empty() {
         check(api, &volumes, &all, &target)?;
     }
@@ -163,7 +171,14 @@ fn check(api: &Api, volumes: &[Volume], all: &[Volume], target: &Value) -> Resul
         "node {} is cordoned, so no pod would start there",
         name(target)
     );
-    for pod in users(api, volumes)? {
+    let projects = moving_projects(api, volumes, name(target))?;
+    for mut pod in users(api, volumes)? {
+        if projects.contains(namespace(&pod))
+            && is_service(&pod)
+            && controller(&pod).is_some_and(|owner| owner["kind"] != "Job")
+        {
+            pod["spec"]["affinity"].take();
+        }
         if let Some(why) = rebind::obstacle(&pod, target) {
             bail!("{why}");
         }
@@ -189,9 +204,17 @@ fn check(api: &Api, volumes: &[Volume], all: &[Volume], target: &Value) -> Resul
     Ok(())
 }
 
-/// Gives the target the imported images that the volume's pods run.
+fn moving_projects(api: &Api, volumes: &[Volume], target: &str) -> Result<BTreeSet<String>> {
+    let all = api.list(VOLUMES)?;
+    let bound: Vec<Volume> =
+        all.iter().filter(|volume| volume["status"]["phase"] == "Bound").filter_map(Volume::of).collect();
+    projects::following(&api.workloads()?, volumes, &bound, target)
+}
+
+/// Gives the target the imported images that the volume's pods run, and the other services of their Compose project.
 fn copy_images(api: &Api, volume: &Volume, target: &str) -> Result<()> {
-    let pods = users(api, std::slice::from_ref(volume))?;
+    let mut pods = api.list(crate::api::PODS)?;
+    pods.retain(|pod| volume.is_used_by(pod) || is_service(pod) && namespace(pod) == volume.claim().0);
     let present = client::images(api.connect(volume.node())?)?;
     let mut names = present.with_context(|| format!("upgrade Isopod on {}", volume.node()))?.imported;
     names.retain(|image| pods.iter().any(|pod| images::is_used_by(image, pod)));
@@ -300,7 +323,8 @@ impl Move<'_> {
             self.released(&volume.placed(self.target, &path))
         };
         let released = self.volumes.iter().map(abandoned_copy).collect();
-        let mut journal = Journal { volumes: self.volumes.to_vec(), released, pods: Vec::new() };
+        let mut journal = Journal { volumes: self.volumes.to_vec(), released, ..Journal::default() };
+        let projects = moving_projects(self.api, self.volumes, name(self.target))?;
         journal.save(self.api, self.lock)?;
 
         rebind::stop_pods(self.api, self.lock, &mut journal)?;
@@ -315,6 +339,7 @@ impl Move<'_> {
                 None => self.copy_as_archive(volume)?,
             };
         }
+        journal.projects = projects.into_iter().collect();
         journal.released = self.volumes.iter().map(|volume| self.released(volume)).collect();
         journal.save(self.api, self.lock)
     }

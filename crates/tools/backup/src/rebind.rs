@@ -36,6 +36,9 @@ pub struct Journal {
     pub released: Vec<Volume>,
     /// Pods that no controller would create again.
     pub pods: Vec<Value>,
+    /// The namespaces of the Compose projects that run wherever their `volumes` are.
+    #[serde(default)]
+    pub projects: Vec<String>,
 }
 
 impl Journal {
@@ -138,6 +141,12 @@ fn apply(api: &Api, journal: Journal) -> Result<()> {
         await_binding(api, volume)?;
     }
 
+    for volume in &journal.volumes {
+        if let Some(project) = journal.projects.iter().find(|project| *project == volume.claim().0) {
+            crate::projects::repin(api, project, volume.node())?;
+        }
+    }
+
     // A pod that was assigned to the old node meanwhile would wait there for ever.
     for pod in api.list(PODS)? {
         let Some(node) = pod["spec"]["nodeName"].as_str() else { continue };
@@ -156,7 +165,9 @@ fn apply(api: &Api, journal: Journal) -> Result<()> {
             name(pod)
         );
     }
-    api.recreate(journal.pods.into_iter().map(unassigned).collect()).map(drop)
+    // Where no volume has moved, a pod returns to the node that has its host paths.
+    let place = |pod| if journal.volumes.is_empty() { pod } else { unassigned(pod) };
+    api.recreate(journal.pods.into_iter().map(place).collect()).map(drop)
 }
 
 fn install(api: &Api, volume: &Volume) -> Result<()> {
@@ -269,7 +280,7 @@ mod tests {
             [(Some(true), "old", Some("Delete")), (Some(false), "new", None), (None, "old", Some("Retain"))]
         {
             let mut journal =
-                Journal { volumes: vec![volume("old")], released: vec![volume("new")], pods: vec![] };
+                Journal { volumes: vec![volume("old")], released: vec![volume("new")], ..Journal::default() };
             journal.adapt(|volume| if volume.path() == "old" { has_old } else { Some(true) });
             let released =
                 journal.released.first().map(|other| other.0.text("spec.persistentVolumeReclaimPolicy"));

@@ -1,14 +1,17 @@
 //! Which backups are deleted. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
 
 use crate::catalog::{Backup, Catalog, State};
+use crate::lineage::Lineage;
 
 const DAY: SignedDuration = SignedDuration::from_hours(24);
 /// A copy of the cluster may still be writing a backup that has no index.
 const UNFINISHED_KEPT: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// A cluster that has made no backup for so long is taken to be gone.
+const GONE_AFTER: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 /// For how many days, weeks and months with a backup the last one is kept.
 #[derive(Clone, Copy)]
@@ -24,7 +27,7 @@ impl Policy {
     }
 }
 
-/// The backups of `cluster` that no rule keeps. A policy of zeros keeps all.
+/// The scheduled backups of `cluster` that no rule keeps. A policy of zeros keeps all.
 pub fn expired<'a>(catalog: &'a Catalog, cluster: &str, policy: Policy, now: Timestamp) -> Vec<&'a Backup> {
     if policy.span().is_zero() {
         return Vec::new();
@@ -56,7 +59,21 @@ pub fn expired<'a>(catalog: &'a Catalog, cluster: &str, policy: Policy, now: Tim
         now.duration_since(backup.began)
             > if backup.state() == State::Unfinished { UNFINISHED_KEPT } else { DAY }
     };
-    own.into_iter().filter(|backup| is_old(backup) && !kept.contains(&backup.name)).collect()
+    own.into_iter()
+        .filter(|backup| is_old(backup) && !backup.is_manual() && !kept.contains(&backup.name))
+        .collect()
+}
+
+/// For each ancestor that seems to be gone, the number of its scheduled backups. Nothing lets them expire, because an
+/// ancestor may only be switched off.
+pub fn inherited(catalog: &Catalog, lineage: &Lineage, now: Timestamp) -> BTreeMap<String, usize> {
+    let count = |(cluster, _): &(String, Timestamp)| {
+        let backups = || catalog.finished().filter(|backup| backup.lineage.cluster == *cluster);
+        let is_gone = backups().all(|backup| now.duration_since(backup.began) > GONE_AFTER);
+        let scheduled = backups().filter(|backup| !backup.is_manual()).count();
+        (is_gone && scheduled > 0).then(|| (cluster.clone(), scheduled))
+    };
+    lineage.ancestors.iter().filter_map(count).collect()
 }
 
 /// Whether a volume is gone, or a volume or the number of objects has shrunk to less than half.
@@ -90,6 +107,21 @@ mod tests {
     #[test]
     fn the_last_of_each_day_week_and_month_is_kept() {
         assert_eq!(left(100, |night| stored("a", night, "", Some(""))), [58, 89, 94, 97, 98, 99]);
+    }
+
+    #[test]
+    fn a_manual_backup_never_expires() {
+        let backup = |night| stored("a", night, "", Some(if night == 2 { "manual=true" } else { "" }));
+        assert_eq!(left(200, backup)[0], 2);
+    }
+
+    #[test]
+    fn a_parents_backups_are_counted_once_it_makes_no_more() {
+        let catalog = Catalog::of([1, 2].map(|night| stored("a", night, "", Some(""))).concat());
+        let restored = Lineage::original("a").child(day(1), day(3));
+
+        assert!(inherited(&catalog, &restored, day(4)).is_empty());
+        assert_eq!(inherited(&catalog, &restored, day(20))["a"], 2);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::volumes::{Volume, short_hash};
 
 /// On a PersistentVolume: the directory of its StorageClass, if that has one of its own.
-const NODE_PATH: &str = "isopod.io/node-path";
+pub const NODE_PATH: &str = "isopod.io/node-path";
 
 /// A directory or a single file of a node's machine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -54,6 +54,19 @@ impl Root {
             Root::Volume(volume) => volume.path(),
             Root::Host(host) => &host.path,
         }
+    }
+
+    /// Stands for it in the inventory.
+    pub fn key(&self) -> String {
+        match self {
+            Root::Volume(volume) => volume.name().to_owned(),
+            Root::Host(host) => host.key(),
+        }
+    }
+
+    /// The node and the path, also of a volume.
+    pub fn location(&self) -> HostPath {
+        HostPath { node: self.node().to_owned(), path: self.path().to_owned() }
     }
 
     pub fn place(&self) -> Place {

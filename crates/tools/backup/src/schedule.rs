@@ -54,6 +54,11 @@ pub async fn run(config: &Config, client: &Client, command: impl Fn() -> Command
     }
 }
 
+/// Records that backups are off on purpose, so that none is overdue.
+pub async fn turn_off(client: &Client) -> Result<()> {
+    update(client, Status::turn_off).await.map(drop)
+}
+
 async fn back_up(mut command: Command) -> Result<()> {
     volume_copy::process::run_in_background(&mut command);
     let mut command = tokio::process::Command::from(command);

@@ -1,7 +1,7 @@
 //! The outcome of backups, kept in a ConfigMap for all servers, `isopod status`, `isopod why` and the metrics.
 
-use std::collections::BTreeSet;
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use api::value::Read as _;
@@ -11,10 +11,12 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::api::{Api, CLAIMS, PODS, SYSTEM_CONFIG_MAPS, VOLUMES};
+use crate::api::{Api, SYSTEM_CONFIG_MAPS, name};
 use crate::catalog::Backup;
 use crate::index::Index;
-use crate::{output, rebind, volumes};
+use crate::inventory::{Entry, State};
+pub use crate::summary::describe;
+use crate::volumes;
 
 /// In the namespace `kube-system`.
 pub const CONFIG_MAP: &str = "isopod-backup";
@@ -22,7 +24,6 @@ const RETRY_AFTER: SignedDuration = SignedDuration::from_hours(1);
 /// How long after its time a scheduled backup may still be running.
 const OVERDUE_AFTER: SignedDuration = SignedDuration::from_hours(12);
 const FAILURE_CHARS_MAX: usize = 2000;
-const NAMES_SHOWN: usize = 5;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -45,6 +46,29 @@ pub struct Status {
     volumes: BTreeSet<String>,
     /// The claims whose copy in it is not consistent.
     inconsistent: Vec<String>,
+    /// Its inventory. To fit into a ConfigMap, this leaves out the sound ones among `volumes`.
+    pub(crate) inventory: Vec<Entry>,
+    /// The keys of the host paths that it found to be absent, sockets or devices.
+    pub(crate) without_files: BTreeSet<String>,
+    /// When a share of the saved files was last read back, and found intact.
+    last_read_back: Option<Timestamp>,
+    /// See `retention::inherited`.
+    pub(crate) inherited: BTreeMap<String, usize>,
+    /// The places that a restore has begun to write to, by their keys.
+    pub(crate) rewrites: BTreeMap<String, Rewrite>,
+}
+
+/// An unfinished restore of files in place.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Rewrite {
+    pub label: String,
+    /// Whether the place had no files when the restore began.
+    #[serde(default, rename = "wasEmpty")]
+    pub was_empty: bool,
+    /// The values of `--path`.
+    pub paths: Vec<PathBuf>,
+    /// The paths for which pods wait on its node.
+    pub held: BTreeSet<String>,
 }
 
 /// What the latest backup holds of one volume.
@@ -88,6 +112,41 @@ impl Status {
         self.repositories.insert(repository);
         self.volumes = index.volumes.iter().map(|saved| saved.volume.name().to_owned()).collect();
         self.inconsistent = index.inconsistent().map(|(label, _)| label).collect();
+
+        self.inventory = index.inventory.clone();
+        self.inventory.retain(|entry| entry.host.is_some() || entry.state != State::Saved);
+        self.without_files = index.without_files.clone();
+        self.rewrites.retain(|key, _| index.inventory.iter().any(|entry| entry.key == *key));
+        if index.read_back.as_ref().is_some_and(|read_back| read_back.damaged.is_empty()) {
+            self.last_read_back = self.last_backup;
+        }
+    }
+
+    pub(crate) fn mentions(&self, backup: &Backup) -> bool {
+        [self.last_backup, self.last_success].contains(&Some(backup.began))
+    }
+
+    pub(crate) fn forget_backups(&mut self) {
+        self.since = self.last_backup;
+        self.last_backup = None;
+        self.last_success = None;
+        self.last_read_back = None;
+        self.volumes.clear();
+        self.inconsistent.clear();
+        self.inventory.clear();
+    }
+
+    /// Nothing is due or failed afterwards. The repositories stay known, so that a missing one is still noticed later.
+    pub(crate) fn turn_off(&mut self) {
+        *self = Status {
+            repositories: std::mem::take(&mut self.repositories),
+            rewrites: std::mem::take(&mut self.rewrites),
+            ..Status::default()
+        };
+    }
+
+    pub(crate) fn is_on(&self) -> bool {
+        self.since.is_some() || self.last_backup.is_some() || self.failure.is_some()
     }
 
     pub(crate) fn has_used(&self, repository: &str) -> bool {
@@ -136,38 +195,85 @@ impl Status {
 
     /// What is wrong with the backups, as the rest of a sentence after "the".
     pub fn problem(&self, now: Timestamp) -> Option<String> {
+        if let Some(Rewrite { label, .. }) = self.rewrites.values().next() {
+            return Some(format!(
+                "restore of {label} is unfinished, and its pods wait. If that command was interrupted, repeat it"
+            ));
+        }
         if let Some(why) = self.any_failure() {
             return Some(format!("latest backup failed: {why}"));
         }
         if !self.inconsistent.is_empty() {
             return Some(format!("latest backup is not consistent: {}", self.inconsistent.join(", ")));
         }
+        if let Some(problem) = self.inventory.iter().find_map(Entry::problem) {
+            return Some(format!("latest backup lacks {problem}"));
+        }
         self.is_overdue(now).then(|| format!("scheduled backup is overdue; {}", self.summary()))
+    }
+
+    /// What the latest backup holds of the place or the PersistentVolume with this key; `None` if it did not know it.
+    pub(crate) fn state_of(&self, key: &str) -> Option<State> {
+        let entry = self.inventory.iter().find(|entry| entry.has_volume(key));
+        entry.map(|entry| entry.state.clone()).or(self.volumes.contains(key).then_some(State::Saved))
+    }
+
+    fn of_place(&self, key: &str) -> VolumeBackup {
+        let state = self.state_of(key);
+        let remark = match &state {
+            Some(State::Saved) => None,
+            Some(State::Excluded(why) | State::Problem(why)) => Some(why.as_str()),
+            None if !self.is_on() => Some("backups are off"),
+            None if self.last_backup.is_none() => Some("no backup has been made yet"),
+            None => Some("it is not in the latest backup"),
+        };
+        VolumeBackup {
+            time: self.last_backup.filter(|_| remark.is_none()),
+            remark: remark.map(str::to_owned),
+        }
     }
 
     /// For a PersistentVolume and its claim.
     pub fn of_volume(&self, volume: &Value, claim: &Value) -> VolumeBackup {
-        let coverage = volumes::coverage(std::slice::from_ref(volume), std::slice::from_ref(claim), &[]);
-        let volume = volumes::Volume(volume.clone());
-        let time = self.last_backup.filter(|_| self.volumes.contains(volume.name()));
+        let mut backup = self.of_place(name(volume));
+        if volumes::has_opted_out(claim) {
+            backup.remark = Some("its claim opts out".into());
+        } else if self.inconsistent.contains(&volumes::Volume::stored(volume).to_string()) {
+            backup.remark.get_or_insert("the copy is not consistent".into());
+        }
+        backup
+    }
 
-        let remark = match coverage.not_covered.first().and_then(|line| line.split_once(": ")) {
-            Some((_, reason)) => Some(reason),
-            None if *self == Status::default() => Some("backups are off"),
-            None if self.last_backup.is_none() => Some("no backup has been made yet"),
-            None if time.is_none() => Some("it is not in the latest backup"),
-            None if self.inconsistent.contains(&volume.to_string()) => Some("the copy is not consistent"),
-            None if self.failure.is_some() => Some("the latest attempt reported a failure"),
-            None => None,
-        };
-        VolumeBackup { time, remark: remark.map(str::to_owned) }
+    /// The label and the backup of each host path that has no claim.
+    pub fn of_host_paths(&self, namespace: Option<&str>) -> Vec<(&str, VolumeBackup)> {
+        let unclaimed =
+            self.inventory.iter().filter(|entry| entry.host.is_some() && entry.volumes.is_empty());
+        unclaimed
+            .filter(|entry| namespace.is_none_or(|namespace| entry.namespaces.contains(namespace)))
+            .map(|entry| (entry.label.as_str(), self.of_place(&entry.key)))
+            .collect()
+    }
+
+    /// Lines for `isopod status` about what is no problem.
+    pub(crate) fn remarks(&self) -> Vec<String> {
+        let read_back = self.last_backup.map(|_| match self.last_read_back {
+            Some(time) => format!("saved files were last read back intact on {}", time.strftime("%F %R UTC")),
+            None => "no saved files have been read back intact yet".to_owned(),
+        });
+        let inherited = self.inherited.iter().map(|(cluster, count)| {
+            format!(
+                "{} from before the restore will never expire. To delete: isopod backup delete --of-cluster {cluster:.8}",
+                terminal::count(*count, "scheduled backup")
+            )
+        });
+        read_back.into_iter().chain(inherited).collect()
     }
 
     fn is_overdue(&self, now: Timestamp) -> bool {
         self.overdue_at.is_some_and(|overdue_at| overdue_at < now)
     }
 
-    fn summary(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         match self.last_success {
             Some(time) => format!("the last complete one is of {}", time.strftime("%F %R UTC")),
             None => "none is complete yet".to_owned(),
@@ -177,6 +283,7 @@ impl Status {
     /// In Prometheus' text format.
     pub fn metrics(&self, now: Timestamp) -> String {
         let last_success = self.last_success.map_or(0, Timestamp::as_second);
+        let problems = self.inventory.iter().filter_map(Entry::problem).count();
         let gauges = [
             (
                 "last_success_timestamp_seconds",
@@ -186,7 +293,7 @@ impl Status {
             (
                 "failed",
                 "Whether the latest backup failed, is partial or is not consistent.",
-                (self.any_failure().is_some() || !self.inconsistent.is_empty()).into(),
+                (self.any_failure().is_some() || !self.inconsistent.is_empty() || problems > 0).into(),
             ),
             (
                 "overdue",
@@ -198,6 +305,16 @@ impl Status {
                 "Volumes in the latest backup that are not as of one instant.",
                 self.inconsistent.len() as i64,
             ),
+            (
+                "unprotected_volumes",
+                "Volumes and host paths that are not excluded and have no sound copy in the latest backup.",
+                problems as i64,
+            ),
+            (
+                "last_read_back_timestamp_seconds",
+                "When saved files were last read back intact; 0 if never.",
+                self.last_read_back.map_or(0, Timestamp::as_second),
+            ),
         ];
         let family = |(name, help, value)| {
             format!(
@@ -206,56 +323,6 @@ impl Status {
         };
         gauges.map(family).concat()
     }
-}
-
-/// The lines of `isopod status`; none for a cluster that has neither backups nor volumes.
-pub fn describe(api: &Api) -> Result<Vec<String>> {
-    let status = Status::load(api)?;
-    let coverage = volumes::coverage(&api.list(VOLUMES)?, &api.list(CLAIMS)?, &api.list(PODS)?);
-    let unsaved = coverage.covered.iter().filter(|volume| !status.volumes.contains(volume.name()));
-    let uncovered = coverage.not_covered.iter().filter_map(|line| Some(line.rsplit_once(':')?.0.to_owned()));
-    let without: Vec<String> = unsaved.map(ToString::to_string).chain(uncovered).collect();
-
-    let mut lines =
-        Vec::from_iter(status.problem(Timestamp::now()).map(|problem| format!("PROBLEM: the {problem}")));
-    for (claims, what) in
-        [(&without, "without a current backup"), (&status.inconsistent, "with a copy that is not consistent")]
-    {
-        if !claims.is_empty() {
-            let more = if claims.len() > NAMES_SHOWN { ", …" } else { "" };
-            lines.push(format!(
-                "{} {what}: {}{more}",
-                output::volumes(claims.len()),
-                claims[..claims.len().min(NAMES_SHOWN)].join(", ")
-            ));
-        }
-    }
-    if api.get(&format!("{SYSTEM_CONFIG_MAPS}/{}", rebind::JOURNAL))?.is_some() {
-        lines.push(
-            "PROBLEM: a volume is being moved or restored. If that command was interrupted, repeat it".into(),
-        );
-    }
-    lines.extend(coverage.covered.iter().filter_map(|volume| describe_left_behind(api, volume)));
-
-    if status != Status::default() {
-        lines.insert(0, status.summary());
-    } else if !lines.is_empty() {
-        lines.insert(0, "off (turn them on with --backup-repository)".into());
-    }
-    Ok(lines)
-}
-
-/// A line about the directory that a restore gave up as lost, if its node has come back with it.
-fn describe_left_behind(api: &Api, volume: &volumes::Volume) -> Option<String> {
-    let (node, path) = volume.left_behind()?;
-    api.ready_node(node).ok()?;
-    let is_there = volume_copy::client::exists(api.connect(node).ok()?, Path::new(path)).ok()?;
-    is_there.then(|| {
-        format!(
-            "PROBLEM: {volume} was restored from a backup, but node {node} is back with files that may be newer. \
-             Take what you need from {path}, and delete that directory"
-        )
-    })
 }
 
 #[cfg(test)]
@@ -316,6 +383,35 @@ mod tests {
         status.record_attempt(day(2), Some("the disk is full".into()));
         status.record_elsewhere(Some("/usb".into()), None);
         assert!(status.problem(day(2)).unwrap().contains("the disk is full") && status.has_used("/usb"));
+    }
+
+    #[test]
+    fn backups_that_are_turned_off_are_neither_overdue_nor_failed() {
+        let mut status = stored();
+        status.record_attempt(day(2), Some("wrong password".into()));
+
+        status.turn_off();
+        assert_eq!(status.problem(day(30)), None);
+        assert!(!status.is_on() && status.has_used("/r"));
+    }
+
+    #[test]
+    fn every_reader_sees_a_problem_of_the_stored_inventory() {
+        let mut status = Status::of(&json!({"data": {"status": r#"{"lastBackup":"2026-01-02T03:30:00Z",
+            "lastReadBack":"2026-01-01T03:30:00Z","inherited":{"0123456789":3},"withoutFiles":["x"],
+            "rewrites":{"pvc-1":{"label":"shop/db","paths":[],"held":["/v/a"]}},
+            "inventory":[{"key":"k","label":"n:/srv","host":{"node":"n","path":"/srv"},"namespaces":["shop"],
+                "state":{"problem":"it is missing"}}]}"#}}));
+        assert!(status.problem(day(1)).unwrap().starts_with("restore of shop/db is unfinished"));
+        status.rewrites.clear();
+
+        assert_eq!(status.problem(day(1)).unwrap(), "latest backup lacks n:/srv: it is missing");
+        assert!(status.metrics(day(1)).contains("\nisopod_backup_unprotected_volumes 1\n"));
+        assert_eq!(status.of_host_paths(Some("shop"))[0].1.time, None);
+        assert!(
+            status.remarks()[0].contains("2026-01-01")
+                && status.remarks()[1].ends_with("--of-cluster 01234567")
+        );
     }
 
     #[test]

@@ -1,20 +1,23 @@
-//! `local-path` volumes and their pods: what a backup covers, and what is copied together. Pure.
+//! PersistentVolumes, and the storage that pods mount. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use api::value::Read as _;
+use apimachinery::object::typed;
 use apimachinery::quantity::Quantity;
+use k8s_openapi::api::core::v1::{Node, PodSpec};
+use pod_rules::placement;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::api::{controller, name, namespace, uid};
+use crate::api::{name, namespace};
+use crate::inventory::system::is_system;
 
 const NODE: &str = "local.path.provisioner/selected-node";
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// As a label or an annotation of a claim, with the value `false`.
+/// As a label or an annotation of a claim, with the value `true` or `false`.
 const BACKUP: &str = "isopod.io/backup";
 const VELERO_EXCLUDE: &str = "velero.io/exclude-from-backup";
 /// On a PersistentVolume: `NODE:PATH` of the directory that a restore has replaced, because its node seemed lost.
@@ -22,43 +25,40 @@ pub const LEFT_BEHIND: &str = "isopod.io/left-behind";
 const FILE_NAME_BYTES_MAX: usize = 255;
 /// Where a pod or a workload has the spec of a pod.
 pub const POD_SPECS: [&str; 3] = ["/spec", "/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
-/// Pods mount these to work with the machine, not to keep their files.
-const SYSTEM_PATHS: [&str; 13] = [
-    "/dev",
-    "/etc/cni",
-    "/etc/localtime",
-    "/etc/timezone",
-    "/lib/modules",
-    "/opt/cni",
-    "/proc",
-    "/run",
-    "/sys",
-    "/var/lib/cni",
-    "/var/lib/kubelet",
-    "/var/log",
-    "/var/run",
-];
-/// Where desktops mount removable disks.
-const MEDIA: &str = "/run/media";
 
-/// A PersistentVolume of the `local-path` provisioner. It is displayed as its claim.
+/// A PersistentVolume, usually of the `local-path` provisioner. It is displayed as its claim.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Volume(pub Value);
 
 impl Volume {
-    /// Keeps what it takes to create the object again. `None` for other kinds of volumes.
+    /// `None` unless it is a `local-path` volume.
     pub fn of(object: &Value) -> Option<Volume> {
-        let metadata = &object["metadata"];
         let is_local_path =
-            metadata["annotations"]["pv.kubernetes.io/provisioned-by"] == "rancher.io/local-path";
-        let volume = Volume(json!({
+            object["metadata"]["annotations"]["pv.kubernetes.io/provisioned-by"] == "rancher.io/local-path";
+        is_local_path.then(|| Volume::stored(object)).filter(|volume| !volume.node().is_empty())
+    }
+
+    /// A `local-path` volume that takes the files of a host path. It has yet to be placed and to get a claim.
+    pub(crate) fn for_copy(name: &str, node: &str) -> Volume {
+        let annotations = json!({"pv.kubernetes.io/provisioned-by": "rancher.io/local-path", NODE: node});
+        let finalizers = ["external-provisioner.volume.kubernetes.io/finalizer"];
+        Volume::stored(
+            &json!({"metadata": {"name": name, "annotations": annotations, "finalizers": finalizers},
+            "spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Pi"}, "storageClassName": "local-path",
+                "persistentVolumeReclaimPolicy": "Delete", "hostPath": {"type": "Directory"}}}),
+        )
+    }
+
+    /// Keeps what it takes to create the object again.
+    pub(crate) fn stored(object: &Value) -> Volume {
+        let metadata = &object["metadata"];
+        Volume(json!({
             "apiVersion": "v1",
             "kind": "PersistentVolume",
             "metadata": {"name": metadata["name"], "labels": metadata["labels"], "annotations": metadata["annotations"],
                 "finalizers": metadata["finalizers"]},
             "spec": object["spec"],
-        }));
-        (is_local_path && !volume.node().is_empty()).then_some(volume)
+        }))
     }
 
     pub fn name(&self) -> &str {
@@ -102,6 +102,12 @@ impl Volume {
         format!("{}{suffix}_{namespace}_{claim}", self.name()).chars().take(FILE_NAME_BYTES_MAX).collect()
     }
 
+    /// Whether the provisioner, a move or a restore has named that directory for this volume's claim.
+    pub(crate) fn is_named_in(&self, directory: &str) -> bool {
+        let (namespace, claim) = self.claim();
+        directory.ends_with(&format!("_{namespace}_{claim}"))
+    }
+
     /// The name of its archive in the repository.
     pub fn file(&self) -> String {
         let (namespace, claim) = self.claim();
@@ -117,6 +123,14 @@ impl Volume {
         object["spec"]["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [
             {"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": [host]}]}]}});
         Volume(object)
+    }
+
+    /// Whether its node affinity allows the node.
+    pub(crate) fn may_be_on(&self, node: &Value) -> bool {
+        let required = json!({"requiredDuringSchedulingIgnoredDuringExecution": self.0["spec"]["nodeAffinity"]["required"]});
+        let spec = typed(&json!({"containers": [], "affinity": {"nodeAffinity": required}})).ok();
+        spec.zip(typed(node).ok())
+            .is_some_and(|(spec, node): (PodSpec, Node)| placement::selects(&spec, &node))
     }
 
     /// Whether the pod has the volume's claim, and has not ended.
@@ -136,11 +150,31 @@ impl fmt::Display for Volume {
 
 /// The spec of a pod, or of the pods that a workload makes.
 pub fn pod_spec(object: &Value) -> Option<&Value> {
-    POD_SPECS.into_iter().filter_map(|place| object.pointer(place)).find(|spec| spec["containers"].is_array())
+    pod_template(object).map(|template| &template["spec"])
+}
+
+/// A pod itself, or the template of a workload.
+pub fn pod_template(object: &Value) -> Option<&Value> {
+    let mut templates =
+        POD_SPECS.into_iter().filter_map(|place| object.pointer(place.strip_suffix("/spec")?));
+    templates.find(|template| template["spec"]["containers"].is_array())
 }
 
 pub fn is_pod(object: &Value) -> bool {
     object["apiVersion"] == "v1" && object["kind"] == "Pod"
+}
+
+pub fn is_claim(object: &Value) -> bool {
+    object["apiVersion"] == "v1" && object["kind"] == "PersistentVolumeClaim"
+}
+
+/// Whether a container of the pod has been started, and so has its volumes.
+pub fn is_running(pod: &Value) -> bool {
+    pod["status"]["phase"] == "Running"
+        || pod
+            .list("status.initContainerStatuses")
+            .iter()
+            .any(|status| status["state"]["running"].is_object())
 }
 
 pub fn claims_of(pod: &Value) -> impl Iterator<Item = (&str, &str)> {
@@ -148,6 +182,10 @@ pub fn claims_of(pod: &Value) -> impl Iterator<Item = (&str, &str)> {
     let volumes = pod.list("spec.volumes").iter().filter(move |_| !has_ended);
     volumes
         .filter_map(|volume| Some((namespace(pod), volume["persistentVolumeClaim"]["claimName"].as_str()?)))
+}
+
+pub fn has_opted_in(claim: &Value) -> bool {
+    claim["metadata"]["labels"][BACKUP] == "true" || claim["metadata"]["annotations"][BACKUP] == "true"
 }
 
 pub fn has_opted_out(claim: &Value) -> bool {
@@ -162,127 +200,62 @@ pub fn short_hash(parts: &[&str]) -> String {
     Sha256::digest(parts.join("\n")).iter().take(16).map(|byte| format!("{byte:02x}")).collect()
 }
 
-#[derive(Default)]
-pub struct Coverage {
-    pub covered: Vec<Volume>,
-    /// A sentence for each of the others.
-    pub not_covered: BTreeSet<String>,
-    /// The paths of the bound `hostPath` PersistentVolumes among the others.
-    pub host_paths: Vec<String>,
+/// The path without repeated or final slashes.
+pub fn normalized(path: &str) -> String {
+    Path::new(path).components().collect::<PathBuf>().to_string_lossy().into_owned()
 }
 
-pub fn coverage(volumes: &[Value], claims: &[Value], pods: &[Value]) -> Coverage {
-    let claims: BTreeMap<&str, &Value> = claims.iter().map(|claim| (uid(claim), claim)).collect();
-    let mut coverage = Coverage::default();
-    for object in volumes {
-        let claim = claims.get(object.text("spec.claimRef.uid"));
-        let why = match (Volume::of(object), claim) {
-            _ if is_being_reclaimed(object) => continue,
-            (None, _) => {
-                coverage
-                    .host_paths
-                    .extend(claim.and(object["spec"]["hostPath"]["path"].as_str()).map(str::to_owned));
-                "it is not a local-path volume"
-            }
-            (_, Some(claim)) if has_opted_out(claim) => "its claim opts out",
-            (_, Some(claim)) if controller(claim).is_some_and(|owner| owner["kind"] == "Pod") => {
-                "it ends with its pod"
-            }
-            (Some(volume), _) => {
-                coverage.covered.push(volume);
-                continue;
-            }
-        };
-        coverage.not_covered.insert(format!("{}: {why}", Volume(object.clone())));
-    }
+/// A `hostPath` volume of a pod.
+pub struct HostMount {
+    pub path: String,
+    pub is_writable: bool,
+    /// Whether it is declared as a socket or a device.
+    pub is_special: bool,
+}
 
-    for pod in pods {
-        let lines = writable_without_claim(&pod["spec"])
+impl HostMount {
+    /// Whether it shows files of `root`. Agents that mount the whole machine do not count.
+    pub fn reaches(&self, root: &str) -> bool {
+        let is_within = !root.is_empty() && Path::new(&self.path).starts_with(root);
+        is_within || Path::new(root).starts_with(&self.path) && !is_system(&self.path)
+    }
+}
+
+fn is_written(spec: &Value, volume: &Value) -> bool {
+    let containers = spec.list("containers").iter().chain(spec.list("initContainers"));
+    let mut mounts = containers.flat_map(|container| container.list("volumeMounts"));
+    mounts.any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true)
+}
+
+pub fn host_mounts(spec: &Value) -> Vec<HostMount> {
+    let mount = |volume: &Value| {
+        Some(HostMount {
+            path: normalized(volume["hostPath"]["path"].as_str()?),
+            is_writable: is_written(spec, volume),
+            is_special: matches!(volume.text("hostPath.type"), "Socket" | "CharDevice" | "BlockDevice"),
+        })
+    };
+    spec.list("volumes").iter().filter_map(mount).collect()
+}
+
+/// The kind, and the path or else the name, of the network volumes that a pod's spec names directly and writes to.
+pub fn writable_on_network(spec: &Value) -> impl Iterator<Item = (&'static str, &str)> {
+    spec.list("volumes").iter().filter(|volume| is_written(spec, volume)).filter_map(|volume| {
+        let kind = ["nfs", "iscsi"]
             .into_iter()
-            .filter(|place| !place.strip_prefix("hostPath ").is_some_and(is_system_path));
-        coverage
-            .not_covered
-            .extend(lines.map(|place| format!("{place} of a pod in {}: it has no claim", namespace(pod))));
-    }
-    coverage
-}
-
-pub fn is_system_path(path: &str) -> bool {
-    let path = Path::new(path);
-    SYSTEM_PATHS.iter().any(|system| path.starts_with(system)) && !path.starts_with(MEDIA)
+            .find(|kind| volume[kind].is_object() && volume[kind]["readOnly"] != true)?;
+        Some((kind, volume[kind]["path"].as_str().unwrap_or(volume.text("name"))))
+    })
 }
 
 /// The lasting storage that a pod's spec names directly and mounts for writing, such as `hostPath /srv`.
 pub fn writable_without_claim(spec: &Value) -> Vec<String> {
-    let mut places = Vec::new();
-    for volume in spec.list("volumes") {
-        let containers = spec.list("containers").iter().chain(spec.list("initContainers"));
-        let mut mounts = containers.flat_map(|container| container.list("volumeMounts"));
-        if let Some(kind) = ["hostPath", "nfs", "iscsi"].into_iter().find(|kind| volume[kind].is_object())
-            && mounts.any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true)
-        {
-            places.push(format!("{kind} {}", volume[kind]["path"].as_str().unwrap_or(volume.text("name"))));
-        }
-    }
-    places
+    let on_host = host_mounts(spec).into_iter().filter(|mount| mount.is_writable);
+    let on_network = writable_on_network(spec).map(|(kind, path)| format!("{kind} {path}"));
+    on_host.map(|mount| format!("hostPath {}", mount.path)).chain(on_network).collect()
 }
 
 pub fn is_being_reclaimed(volume: &Value) -> bool {
     matches!(volume.text("status.phase"), "Released" | "Failed")
         && volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
-}
-
-/// Divides volumes into the groups that are copied as of one instant: those of one pod, and of pods that share a volume.
-pub fn groups(volumes: Vec<Volume>, pods: &[Value]) -> Vec<Vec<Volume>> {
-    let mut groups: Vec<Vec<Volume>> = volumes.into_iter().map(|volume| vec![volume]).collect();
-    for pod in pods.iter().filter(|pod| claims_of(pod).count() > 1) {
-        let is_mounted = |volume: &Volume| volume.is_used_by(pod) && pod["spec"]["nodeName"] == volume.node();
-        let joined: Vec<Volume> =
-            groups.extract_if(.., |group| group.iter().any(is_mounted)).flatten().collect();
-        groups.extend((!joined.is_empty()).then_some(joined));
-    }
-    groups.sort_by_cached_key(|group| group[0].to_string());
-    groups
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn volume(claim: &str) -> Value {
-        json!({"metadata": {"name": claim, "annotations": {NODE: "n", "pv.kubernetes.io/provisioned-by": "rancher.io/local-path"}},
-            "spec": {"claimRef": {"namespace": "shop", "name": claim, "uid": claim}}})
-    }
-
-    #[test]
-    fn every_volume_is_covered_or_listed() {
-        let mut volumes = ["db", "retained", "cache", "velero", "nfs"].map(volume);
-        volumes[4]["metadata"]["annotations"].take();
-        let claims = [
-            json!({"metadata": {"uid": "db"}}),
-            json!({"metadata": {"uid": "cache", "annotations": {BACKUP: "false"}}}),
-            json!({"metadata": {"uid": "velero", "labels": {VELERO_EXCLUDE: "true"}}}),
-        ];
-        let pod = json!({"metadata": {"namespace": "shop"}, "spec": {"volumes": [{"name": "v", "hostPath": {"path": "/srv"}}],
-            "containers": [{"volumeMounts": [{"name": "v"}]}]}});
-
-        let coverage = coverage(&volumes, &claims, &[pod]);
-        assert!(coverage.covered.iter().map(Volume::name).eq(["db", "retained"]));
-        let listed = coverage.not_covered.iter().filter_map(|line| line.split(':').next());
-        assert!(listed.eq(["hostPath /srv of a pod in shop", "shop/cache", "shop/nfs", "shop/velero"]));
-    }
-
-    #[test]
-    fn volumes_that_pods_connect_are_copied_together() {
-        let pod = |claims: [&str; 2]| {
-            let volumes = claims.map(|claim| json!({"persistentVolumeClaim": {"claimName": claim}}));
-            json!({"metadata": {"namespace": "shop"}, "spec": {"nodeName": "n", "volumes": volumes}})
-        };
-        let volumes = ["a", "b", "c", "d"].map(|claim| Volume(volume(claim)));
-
-        let groups = groups(volumes.into(), &[pod(["a", "b"]), pod(["d", "b"]), pod(["x", "y"])]);
-        assert!(
-            groups.iter().map(|group| group.iter().map(Volume::name).collect::<String>()).eq(["c", "dab"])
-        );
-    }
 }

@@ -281,6 +281,9 @@ impl UpFlags {
             preflight::check_same_application(&workloads, &all_services, &earlier)?;
         }
 
+        facts.settings.directory = Some(source.directory()?.to_string_lossy().into_owned());
+        facts.settings.files = if is_local { source.own_files(&project)? } else { Vec::new() };
+
         // What does not depend on the images is refused before minutes are spent on them.
         let runtime =
             facts.settings.node.as_deref().filter(|_| is_local).and_then(|node| machine.runtime(node));

@@ -15,6 +15,12 @@ pub struct Settings {
     pub project: String,
     /// The files of the last `up`, or else its directory.
     pub origin: String,
+    /// The base of its relative paths. Backups save what services mount from there.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub directory: Option<String>,
+    /// The files on its node that define it, which backups save.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<String>,
     pub node: Option<String>,
     pub sites: Vec<Site>,
     pub images: BTreeMap<String, Image>,

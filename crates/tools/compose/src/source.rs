@@ -1,8 +1,9 @@
 //! Reads a project through Compose, and the files that it names.
 
+use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -117,6 +118,49 @@ impl Source {
         Ok(paths.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>().join(", "))
     }
 
+    /// The base of the project's relative paths.
+    pub fn directory(&self) -> Result<PathBuf> {
+        let current = std::env::current_dir()?;
+        let directory = match (&self.project_directory, self.files.first()) {
+            (Some(directory), _) => Some(directory.as_path()),
+            (None, Some(file)) => file.parent(),
+            (None, None) => {
+                current.ancestors().find(|path| DEFAULT_FILES.iter().any(|file| path.join(file).exists()))
+            }
+        };
+
+        // As Compose does, this resolves `..` and no links.
+        let mut resolved = PathBuf::new();
+        for part in current.join(directory.unwrap_or(&current)).components() {
+            if part == Component::ParentDir {
+                resolved.pop();
+            } else {
+                resolved.push(part);
+            }
+        }
+        Ok(resolved)
+    }
+
+    /// The Compose files, and the files of variables, secrets and configs.
+    pub fn own_files(&self, project: &Value) -> Result<Vec<String>> {
+        let mut paths = [&self.files[..], &self.env_files[..]].concat();
+        let definitions = project.entries("secrets").chain(project.entries("configs"));
+        paths
+            .extend(definitions.filter_map(|(_, definition)| definition["file"].as_str()).map(PathBuf::from));
+
+        // Compose prints the content of an `env_file` and not its name, so these are found by convention.
+        for entry in std::fs::read_dir(self.directory()?).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().replace(".override", "");
+            if name.starts_with(".env") || name.ends_with(".env") || DEFAULT_FILES.contains(&name.as_str()) {
+                paths.push(entry.path());
+            }
+        }
+
+        let files = paths.iter().filter_map(|path| path.canonicalize().ok()).filter(|path| path.is_file());
+        let names: BTreeSet<String> = files.map(|path| path.to_string_lossy().into_owned()).collect();
+        Ok(names.into_iter().collect())
+    }
+
     /// The services of all profiles.
     pub fn all_services(&self, project: &Value) -> Result<Vec<String>> {
         // Standard input cannot be read a second time.
@@ -130,18 +174,10 @@ impl Source {
 
     /// A variable of the environment or of `.env`. Compose does not print a secret's, so it gets a file that uses it.
     pub fn variable(&self, name: &str) -> Result<String> {
-        let current = std::env::current_dir()?;
-        let directory = match (&self.project_directory, self.files.first()) {
-            (Some(directory), _) => Some(directory.as_path()),
-            (None, Some(file)) => file.parent(),
-            (None, None) => {
-                current.ancestors().find(|path| DEFAULT_FILES.iter().any(|file| path.join(file).exists()))
-            }
-        };
         let source = Source {
             files: vec!["-".into()],
             project_name: Some("variable".into()),
-            project_directory: directory.map(|directory| current.join(directory)),
+            project_directory: Some(self.directory()?),
             ..self.clone()
         };
 

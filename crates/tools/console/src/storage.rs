@@ -100,7 +100,14 @@ pub async fn volumes(cluster: &kube::Client, namespace: Option<&str>) -> Result<
     let reports =
         if claims.list("items").is_empty() { Reports::new() } else { reports(cluster, true).await? };
 
-    Ok(rows(claims.list("items"), volumes.list("items"), &reports, backups.as_ref()).into())
+    let mut rows = rows(claims.list("items"), volumes.list("items"), &reports, backups.as_ref());
+    for (label, backup) in backups.iter().flat_map(|backups| backups.of_host_paths(namespace)) {
+        rows.push(
+            json!({"key": key("HostPath", "", label), "phase": "Bound", "class": "", "node": null, "size": 0,
+            "used": null, "backup": backup}),
+        );
+    }
+    Ok(rows.into())
 }
 
 fn rows(claims: &[Value], volumes: &[Value], reports: &Reports, backups: Option<&Status>) -> Vec<Value> {

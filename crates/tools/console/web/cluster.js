@@ -21,7 +21,7 @@ import { ask, explain, lines, repeat } from "./api.js";
  */
 /**
  * @typedef {object} Volume
- * @property {string} key Of its claim.
+ * @property {string} key Of its claim, or of the kind HostPath.
  * @property {string} phase
  * @property {string} class
  * @property {string | null} node

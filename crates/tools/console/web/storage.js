@@ -71,7 +71,8 @@ function usersOfClaims({ cluster, links }) {
 export function showStorage(root, view) {
   const { cluster, isWanted, select } = view;
   const users = usersOfClaims(view);
-  const wanted = cluster.volumes?.filter(({ key }) => isWanted(key));
+  const wanted = cluster.volumes?.filter(({ key }) => isWanted(key) && !isA(key, "HostPath"));
+  const paths = cluster.volumes?.filter(({ key }) => isWanted(key) && isA(key, "HostPath")) ?? [];
   const volumes = wanted
     ?.slice(0, ROWS_MAX)
     .map((volume) => ({ ...volume, users: [...(users.get(volume.key) ?? [])] }));
@@ -99,10 +100,13 @@ export function showStorage(root, view) {
     useCell(volume),
     backupCell(volume),
   ];
+  /** @param {Volume} path */
+  const pathRow = (path) => [[nameOf(path.key).name], backupCell(path)];
 
   const minute = Math.floor(Date.now() / 60_000);
-  const nothing = !volumes ? "Measuring…" : cluster.volumes?.length ? "Nothing matches." : "There are no volumes here.";
-  refill(root, [volumes, nodes, cluster.disks, cluster.trouble.volumes, nothing, minute], () => [
+  const hasClaims = cluster.volumes?.some(({ key }) => !isA(key, "HostPath"));
+  const nothing = !volumes ? "Measuring…" : hasClaims ? "Nothing matches." : "There are no volumes here.";
+  refill(root, [volumes, paths, nodes, cluster.disks, cluster.trouble.volumes, nothing, minute], () => [
     nodes.length > 0 && h("h2", {}, "Disks"),
     nodes.length > 0 && table(["Node", "Holds", "Use", "Space"], nodes.flatMap(diskRows)),
     h("h2", {}, "Volumes"),
@@ -110,5 +114,7 @@ export function showStorage(root, view) {
       ? table(["Claim", "Used by", "Use", "Last backup"], volumes.map(volumeRow))
       : note(cluster.trouble.volumes || nothing),
     wanted && wanted.length > ROWS_MAX && note(`And ${wanted.length - ROWS_MAX} more. The filter finds them.`),
+    paths.length > 0 && h("h2", {}, "Host paths"),
+    paths.length > 0 && table(["Node and path", "Last backup"], paths.map(pathRow)),
   ]);
 }

@@ -88,7 +88,10 @@ fn add_objects(survey: &mut Survey, overview: &Overview) {
         let affected = problem.affected_text();
         let text = match step.cause {
             // Its text has the output of restic and of hooks.
-            Some("backup") => "The latest backup failed or is overdue: see isopod why.".to_owned(),
+            Some("backup") => {
+                "The latest backup failed or is overdue, or a restore is unfinished: see isopod why."
+                    .to_owned()
+            }
             Some(cause) if QUOTABLE_CAUSES.contains(&cause) => format!("{} Affects {affected}.", step.text),
             cause => {
                 format!("{}: {}, see isopod why. Affects {affected}.", step.object, cause.unwrap_or("broken"))

@@ -4,6 +4,7 @@
 mod addresses;
 mod commands;
 mod faults;
+mod restores;
 mod rotations;
 mod runbooks;
 mod volumes;
@@ -85,6 +86,7 @@ impl<'a> Operator<'a> {
         self.owner.apply_manifests(self.cluster);
         self.owner.finish_installation(self.cluster);
         self.install_database();
+        self.install_uploads();
         self.conclude();
         self.save_snapshot();
     }

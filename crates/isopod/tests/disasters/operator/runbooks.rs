@@ -212,7 +212,7 @@ impl Operator<'_> {
     }
 
     /// Lets the others join a server that is alone.
-    fn gather(&mut self, first: usize, others: &[usize]) {
+    pub(super) fn gather(&mut self, first: usize, others: &[usize]) {
         others.iter().for_each(|at| self.forget(*at));
         self.cluster.members = vec![first];
         others.iter().for_each(|at| self.add(*at));
@@ -233,15 +233,21 @@ impl Operator<'_> {
 
     /// "Going back to a snapshot".
     pub(super) fn restore(&mut self) {
-        let mut others = self.cluster.members.clone();
-        let first = self.any(&others);
+        let first = self.any(&self.cluster.members.clone());
         self.cluster.run(first, &format!("snapshot verify {SNAPSHOT}"));
+        let others = self.stop_servers(first);
+        self.go_back(first, "--force", "up", &others);
+    }
+
+    /// Stops all members. Returns them without `first`.
+    pub(super) fn stop_servers(&mut self, first: usize) -> Vec<usize> {
+        let mut others = self.cluster.members.clone();
         for &at in &others {
             self.run(at, "down");
             self.forget(at);
         }
         others.retain(|at| *at != first);
-        self.go_back(first, "--force", "up", &others);
+        others
     }
 
     /// "All servers are lost".

@@ -1,4 +1,4 @@
-//! A database's volume is backed up, restored, undeleted and moved. Each command is killed at a random point, at times
+//! A database's volume is undeleted and moved. Each command is killed at a random point, at times
 //! with its server or the worker's agent, and repeated. The database's pod must then read exactly the expected files.
 
 use std::collections::BTreeMap;
@@ -20,8 +20,6 @@ pub struct Database {
     pub directory: String,
     /// The checksums in each directory that it has had. A snapshot can lead back to an earlier one.
     files: BTreeMap<String, String>,
-    /// The checksums in the latest backup.
-    backed_up: Option<String>,
 }
 
 impl Operator<'_> {
@@ -40,28 +38,6 @@ impl Operator<'_> {
         self.cluster.run(0, "kubectl create namespace shop");
         self.cluster.run(0, "kubectl create -n shop -f ../db.json");
         self.check_and_write(0, WORKER, "");
-    }
-
-    pub(super) fn back_up(&mut self) {
-        let (at, files) = self.reach_database();
-        self.kill_and_repeat(at, &self.backup_command("create"), 6000);
-        self.cluster.run(at, &self.backup_command("verify"));
-
-        self.check_and_write(at, WORKER, &files);
-        self.known.database.backed_up = Some(files);
-    }
-
-    pub(super) fn restore_backup(&mut self) {
-        let (at, files) = self.reach_database();
-        if self.known.database.backed_up.is_none() {
-            self.cluster.run(at, &self.backup_command("create"));
-            self.check_and_write(at, WORKER, &files);
-        }
-        let backed_up = self.known.database.backed_up.get_or_insert(files).clone();
-        self.delete_namespace(at);
-
-        self.kill_and_repeat(at, &self.backup_command("restore latest --namespace shop"), 5000);
-        self.check_and_write(at, WORKER, &backed_up);
     }
 
     pub(super) fn undo(&mut self) {
@@ -127,14 +103,7 @@ impl Operator<'_> {
         (at, files[directory].clone())
     }
 
-    fn backup_command(&self, command: &str) -> String {
-        let shared = self.cluster.directory.display();
-        format!(
-            "backup {command} --backup-repository {shared}/repository --backup-password-file {shared}/password"
-        )
-    }
-
-    fn kill_and_repeat(&mut self, at: usize, line: &str, millis_max: u64) {
+    pub(super) fn kill_and_repeat(&mut self, at: usize, line: &str, millis_max: u64) {
         let command = self.cluster.start(at, line);
         std::thread::sleep(Duration::from_millis(self.random.random_range(0..millis_max)));
         match self.random.random_range(0..4u8) {
@@ -151,7 +120,7 @@ impl Operator<'_> {
         self.again(at, line).unwrap_or_else(|why| panic!("isopod {line} failed:\n{why}"));
     }
 
-    fn delete_namespace(&self, at: usize) {
+    pub(super) fn delete_namespace(&self, at: usize) {
         self.cluster.note("the namespace shop is deleted");
         self.kubectl(at, "delete namespace shop --ignore-not-found");
         until_true("the deletion of the volume", || self.database_volumes(at).is_empty());
@@ -160,13 +129,13 @@ impl Operator<'_> {
     }
 
     /// Changes a file after the check, so that no copy from before passes a later one. Returns the new checksums.
-    fn check_and_write(&mut self, at: usize, node: usize, expected: &str) -> String {
+    pub(super) fn check_and_write(&mut self, at: usize, node: usize, expected: &str) -> String {
         self.await_files(at, node, expected);
 
         let file = self.random.random_range(0..4u8);
         self.kubectl(at, &format!("exec db-0 -- dd if=/dev/urandom of=/data/{file} bs=1M count=4"));
         self.kubectl(at, &format!("exec db-0 -- sync /data/{file} /data"));
-        let files = until("the checksums", || self.checksums(at));
+        let files = until("the checksums", || self.checksums(at, "db-0"));
 
         let bound = until("a bound volume", || {
             let mut volumes = self.database_volumes(at).into_iter();
@@ -188,7 +157,7 @@ impl Operator<'_> {
                 return Err(format!("on the node {}: {}", pod["spec"]["nodeName"], pod["status"]));
             }
 
-            let found = self.checksums(at)?;
+            let found = self.checksums(at, "db-0")?;
             if found == expected { Ok(()) } else { Err(format!("it has\n{found}\ninstead of\n{expected}")) }
         });
     }
@@ -208,10 +177,10 @@ impl Operator<'_> {
             .collect()
     }
 
-    fn checksums(&self, at: usize) -> Result<String, String> {
+    pub(super) fn checksums(&self, at: usize, pod: &str) -> Result<String, String> {
         let printed = self
             .machine(at)
-            .start("kubectl -n shop exec db-0 -- find /data -type f -exec md5sum {} +")
+            .start(&format!("kubectl -n shop exec {pod} -- find /data -type f -exec md5sum {{}} +"))
             .finish()?;
         let mut lines: Vec<&str> = printed.lines().collect();
         lines.sort_unstable();

@@ -7,16 +7,20 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use api::value::Read as _;
 use serde_json::Value;
+use terminal::size;
+use terminal::{Consent, Steps};
+use volume_copy::{HostPathState, awaited};
 
 use super::options::Options;
+use super::plan::{self, Plan, host_paths};
 use super::source::{Restore, Source};
-use super::{hooks, host_paths, images, lost_volumes};
+use super::{execute, hooks, images, survey};
 use crate::api::{Api, NODES, PODS, name, uid};
 use crate::cluster_archive::{self, FILES, SETTINGS, SNAPSHOT, USER_DIRECTORIES};
 use crate::config::{Config, make_private_directory};
 use crate::index::{CLUSTER_FILE, IMAGES_FILE, Index};
 use crate::lock::Lock;
-use crate::output::{say, size};
+use crate::output::say;
 use crate::rebind;
 use crate::settings::{self, Settings};
 use crate::status::Status;
@@ -26,9 +30,12 @@ pub const RESTORED_IMAGES: &str = "images/from-backup.tar";
 /// How long a node has to answer. An agent that lost its server pauses for up to 15 s between its attempts to connect.
 const NODE_PATIENCE: Duration = Duration::from_secs(40);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+const UNFINISHED: &str = "the restore is unfinished; remove the cause and repeat the command";
 
 /// The server on this machine.
 pub trait Machine {
+    /// The cluster's name in plans.
+    fn name(&self) -> String;
     fn is_running(&self) -> bool;
     /// Fails if the data directory cannot take a snapshot, as when it holds a cluster and `force` is not set.
     fn check_restorable(&self, force: bool) -> Result<()>;
@@ -76,6 +83,44 @@ pub fn check_kept_nodes(index: &Index, options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Returns false after a dry run.
+pub fn approve(
+    config: &Config,
+    machine: &dyn Machine,
+    source: &Source<'_>,
+    options: &Options,
+    resumes: bool,
+) -> Result<bool> {
+    let steps = if resumes {
+        vec![format!(
+            "start the server, and complete the unfinished restore of backup {}",
+            source.backup.name
+        )]
+    } else {
+        machine.check_restorable(options.force)?;
+        plan::of_server(&survey::contents(source), &source.index.nodes, &config.data_dir, options)
+    };
+    options.consent.approve(&machine.name(), &Steps::new("Restore the cluster?", steps))
+}
+
+/// This machine's pods start with its server, before a plan can tell its node to hold them back.
+fn await_host_paths(config: &Config, source: &Source<'_>) -> Result<()> {
+    let contents = survey::contents(source);
+    let records = config.data_dir.join(awaited::RECORDS);
+    let mut paths = host_paths::used_by(source.workloads()?);
+    paths.extend(source.index.host_paths.iter().map(|path| crate::volumes::normalized(path)));
+
+    for path in &paths {
+        let is_empty = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
+        let found = HostPathState { exists: Path::new(path).exists(), is_empty, ..HostPathState::default() };
+        if let Some(hold) = host_paths::hold_for(&contents, path, &found) {
+            awaited::set(&records, Path::new(path), hold)
+                .with_context(|| format!("write to {}", records.display()))?;
+        }
+    }
+    Ok(())
+}
+
 pub fn restore_server(
     config: &Config,
     machine: &dyn Machine,
@@ -97,7 +142,7 @@ pub fn restore_server(
             move_missing(&unpacked.join(directory), &config.data_dir.join(directory))?;
         }
         move_missing(&unpacked.join(FILES), &state_dir.join(FILES))?;
-        host_paths::await_missing(&config.data_dir, &source.host_paths()?)?;
+        await_host_paths(config, source)?;
         machine.adopt(settings::portable(saved, &state_dir.join(FILES)))?;
 
         let authority = || fs::read(config.data_dir.join("pki/ca.crt")).ok();
@@ -201,9 +246,9 @@ pub fn start_and_finish(
     source: &Source<'_>,
     options: &Options,
 ) -> Result<()> {
-    let node_name = machine.start()?.unwrap_or_else(|| config.node_name.clone());
+    let node_name = machine.start().context(UNFINISHED)?.unwrap_or_else(|| config.node_name.clone());
     let config = &Config { node_name, ..config.clone() };
-    let api = &machine.connect()?;
+    let api = &machine.connect().context(UNFINISHED)?;
     ensure!(
         api.cluster_id()? == source.backup.lineage.root(),
         "another cluster runs here by now; delete {}",
@@ -211,41 +256,92 @@ pub fn start_and_finish(
     );
     Lock::remove_restored(api)?;
     let lock = &Lock::take(api, config)?;
-    rebind::complete(api, lock)?;
+    let restore = &Restore { config, api, lock, source, options };
 
-    let before = hooks::Before::read(api)?;
-    let survivors = remove_lost_nodes(config, api, options)?;
-    let is_stranded = |pod: &Value| {
-        let node = pod.text("spec.nodeName");
-        !node.is_empty() && node != config.node_name && !survivors.iter().any(|survivor| survivor == node)
+    let finish = || {
+        rebind::complete(api, lock)?;
+        let plan = plan_volumes(restore, &machine.name())?;
+        carry_out(restore, &plan)?;
+        record(restore).map(|()| plan)
     };
-    let restore = Restore { config, api, lock, source, options };
+    let plan = finish().context(UNFINISHED)?;
+
+    source.index.not_covered.iter().for_each(|line| say!("not in the backup: {line}"));
+    let is_whole =
+        execute::check(restore, &plan, &execute::live_workloads(api, |_| true)?).with_context(|| {
+            format!(
+                "the cluster runs. For the rest, run isopod backup restore {} without --force",
+                source.backup.name
+            )
+        })?;
+    say!(
+        "restored the cluster from backup {}{}",
+        source.backup.name,
+        if is_whole { "" } else { ", in part" }
+    );
+    Ok(())
+}
+
+/// The user has agreed to the restore, and is asked again only before a node is given up.
+fn plan_volumes(restore: &Restore<'_>, cluster: &str) -> Result<Plan> {
+    let Restore { config, api, source, options, .. } = *restore;
+    let (lost, kept_nodes) = sort_nodes(config, api, options)?;
+    let consent = if lost.is_empty() { Consent::YES } else { options.consent };
+
+    let contents = survey::contents(source);
+    let facts = plan::Facts { kept_nodes, ..survey::facts(restore, &contents, None, lost)? };
+    let plan = plan::decide(&contents, &facts, None, options)?;
+    execute::approve(consent, cluster, &plan)?;
+    Ok(plan)
+}
+
+fn carry_out(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
+    let Restore { config, api, source, options, .. } = *restore;
+    let before = hooks::Before::read(api)?;
+    let own = api.node(&config.node_name)?.unwrap_or_default();
+    for lost in &plan.removed_nodes {
+        let Some(node) = api.node(lost)? else { continue };
+        ensure!(
+            shares_address(&node, &own) || !api.kubelet_answers(&node)?,
+            "node {lost} answers now, and keeps its files"
+        );
+    }
+
+    let postponed = execute::begin(restore, plan)?;
+    for lost in &plan.removed_nodes {
+        api.delete(&format!("{NODES}/{lost}"))?;
+        say!("removed node {lost}, which does not answer");
+    }
+
+    let nodes = api.list(NODES)?;
+    let is_stranded = |pod: &Value| {
+        let assigned = pod.text("spec.nodeName");
+        !assigned.is_empty() && !nodes.iter().any(|node| name(node) == assigned)
+    };
     let target = options.to.as_ref().unwrap_or(&config.node_name);
-    images::restore(&restore, target, &source.workloads()?.iter().collect::<Vec<_>>());
+    if nodes.iter().any(|node| name(node) == target) {
+        images::restore(restore, target, &source.workloads()?.iter().collect::<Vec<_>>());
+    }
 
     // The hooks of pods that an earlier run has replaced do not run again.
     let pods = source.pods()?;
     let returns = |pod: &Value| is_stranded(pod) && before.pods.iter().any(|live| uid(live) == uid(pod));
-    hooks::run_init(&restore, target, &hooks::due(&pods, &[], returns))?;
+    hooks::run_init(restore, target, &hooks::due(&pods, &[], returns))?;
     for pod in api.list(PODS)?.iter().filter(|pod| is_stranded(pod)) {
         api.delete_pod(pod, Some(0))?;
     }
 
-    let plan =
-        lost_volumes::plan(&restore, |volume| !survivors.iter().any(|survivor| survivor == volume.node()))?;
-    restore.verify(&plan.lost)?;
-    let restored = lost_volumes::execute(&restore, &plan, &pods)?;
+    let restored = execute::mend_volumes(restore, plan, &pods)?;
     let due = hooks::due(&pods, &restored, returns);
     let stranded = pods.iter().filter(|pod| is_stranded(pod)).cloned().map(rebind::unassigned);
     options.tolerate(api.recreate(stranded.collect())).inspect_err(|_| hooks::warn_of_skipped(&due))?;
-    hooks::run_post(api, &due, &restored, &before)?;
+    execute::finish(restore, plan, postponed)?;
+    hooks::run_post(api, &due, &restored, &before)
+}
 
-    source.index.not_covered.iter().for_each(|line| say!("not in the backup: {line}"));
-    host_paths::warn(&source.host_paths()?);
-    plan.unresolved.iter().for_each(|line| say!("warning: {line}"));
-    if plan.is_incomplete {
-        options.tolerate::<()>(Err(anyhow::anyhow!("some volumes were not restored")))?;
-    }
+/// Gives the cluster its identity and its status, and lets backups run again.
+fn record(restore: &Restore<'_>) -> Result<()> {
+    let Restore { config, api, source, .. } = *restore;
 
     // Only now, because a webhook for namespaces may need its pod and its volume back first.
     source.backup.lineage.child(source.backup.began, jiff::Timestamp::now()).save(api)?;
@@ -260,16 +356,18 @@ pub fn start_and_finish(
 
     fs::remove_file(config.restore_marker())?;
     // A marker that a power cut brought back would block all backups.
-    File::open(config.state_dir()?)?.sync_all()?;
-    say!("restored the cluster from backup {}", source.backup.name);
-    Ok(())
+    Ok(File::open(config.state_dir()?)?.sync_all()?)
 }
 
-/// Deletes the Nodes of machines that are gone. Returns the other machines, whose volumes are newer than the backup.
-fn remove_lost_nodes(config: &Config, api: &Api, options: &Options) -> Result<Vec<String>> {
+fn shares_address(node: &Value, other: &Value) -> bool {
+    let mut addresses = node.list("status.addresses").iter();
+    addresses
+        .any(|address| address["type"] == "InternalIP" && other.list("status.addresses").contains(address))
+}
+
+/// The names of the machines that are gone, and of the others, whose files are newer than the backup.
+fn sort_nodes(config: &Config, api: &Api, options: &Options) -> Result<(Vec<String>, Vec<String>)> {
     let own = api.node(&config.node_name)?.unwrap_or_default();
-    let is_own =
-        |address: &Value| address["type"] == "InternalIP" && own.list("status.addresses").contains(address);
 
     let mut marker = unfinished(config)?.context("another command has finished the restore")?;
     marker.kept_nodes.extend(options.keep_node.iter().cloned());
@@ -281,25 +379,11 @@ fn remove_lost_nodes(config: &Config, api: &Api, options: &Options) -> Result<Ve
         .iter()
         .filter(|node| !marker.keeps_all_nodes && !marker.kept_nodes.iter().any(|kept| kept == name(node)));
     // This machine would answer for the one whose address it has taken.
-    let (mut lost, asked): (Vec<&Value>, Vec<&Value>) =
-        doubtful.partition(|node| node.list("status.addresses").iter().any(is_own));
+    let (mut lost, asked): (Vec<&Value>, Vec<&Value>) = doubtful.partition(|node| shares_address(node, &own));
     lost.extend(silent_nodes(asked, NODE_PATIENCE, |node| api.kubelet_answers(node))?);
 
-    let mut survivors = Vec::new();
-    for node in &others {
-        let name = name(node).to_owned();
-        if !lost.contains(&node) {
-            say!(
-                "node {name} keeps its volumes. Once it is Ready, or you have deleted it as lost, run the restore \
-                 again without --force and --keep-node for those that are missing"
-            );
-            survivors.push(name);
-        } else {
-            api.delete(&format!("{NODES}/{name}"))?;
-            say!("removed node {name}, which does not answer");
-        }
-    }
-    Ok(survivors)
+    let names = others.iter().map(|node| name(node).to_owned());
+    Ok(names.partition(|other| lost.iter().any(|node| name(node) == other)))
 }
 
 /// The nodes that answer no probe, the last of which begins after `patience`.

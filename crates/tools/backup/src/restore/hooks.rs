@@ -345,7 +345,7 @@ mod tests {
             ("hostPath", true, false),
             ("emptyDir", false, false),
         ] {
-            let stored = json!({"spec": {"volumes": [{"name": "v", kind: {}}],
+            let stored = json!({"spec": {"volumes": [{"name": "v", kind: {"path": "/srv"}}],
                 "containers": [{"volumeMounts": [{"name": "v", "readOnly": is_read_only}]}]}});
             assert_eq!(before.kept_storage(&stored, &[]).is_some(), is_kept, "{kind}");
         }

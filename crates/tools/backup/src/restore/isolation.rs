@@ -8,7 +8,7 @@ use crate::volumes::{POD_SPECS, pod_spec};
 
 /// The NetworkPolicy that keeps a copy's connections within its namespace.
 pub const POLICY: &str = "isopod-isolated-copy";
-const NETWORK_POLICY: (&str, &str) = ("networking.k8s.io", "NetworkPolicy");
+pub const NETWORK_POLICY: (&str, &str) = ("networking.k8s.io", "NetworkPolicy");
 
 /// Returns sentences about what differs from the original.
 pub fn isolate(objects: &mut Vec<Value>, namespace: &str) -> Vec<String> {

@@ -2,200 +2,155 @@
 
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use api::value::Read as _;
 use serde_json::Value;
 
-use super::source::{Restore, Transfer};
-use super::{hooks, images};
-use crate::api::{Api, NODES, PODS, VOLUMES, controller, is_ready, name, namespace};
+use super::plan::{self, Origin, Transfer};
+use super::source::Restore;
+use super::{execute, hooks, images, survey};
+use crate::api::{Api, NODES, PODS, controller, name, namespace};
 use crate::output::say;
 use crate::rebind::{self, Journal};
-use crate::volumes::{LEFT_BEHIND, Volume, is_being_reclaimed, short_hash};
+use crate::volumes::{LEFT_BEHIND, Volume, is_running};
 
-#[derive(Default)]
-pub struct Plan<'a> {
-    /// The largest comes first.
-    pub lost: Vec<Transfer<'a>>,
-    /// Sentences about volumes that may be lost, and are not restored.
-    pub unresolved: Vec<String>,
-    /// Whether any of those is one that backups cover.
-    pub is_incomplete: bool,
-}
+pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
+    let Restore { api, source, options, .. } = *restore;
+    let contents = survey::contents(source);
+    let plan = plan::decide(&contents, &survey::facts(restore, &contents, None, Vec::new())?, None, options)?;
+    if !execute::approve(options.consent, cluster, &plan)? {
+        return Ok(());
+    }
 
-pub fn restore_all(restore: &Restore<'_>) -> Result<()> {
-    let plan = plan(restore, |_| true)?;
-    let pods = restore.source.pods()?;
-    restore.verify(&plan.lost)?;
-
-    let before = hooks::Before::read(restore.api)?;
-    let restored = execute(restore, &plan, &pods)?;
+    let pods = source.pods()?;
+    let before = hooks::Before::read(api)?;
+    let postponed = execute::begin(restore, &plan)?;
+    let restored = execute::mend_volumes(restore, &plan, &pods)?;
+    execute::finish(restore, &plan, postponed)?;
     images::restore_for_pending(restore)?;
-    hooks::run_post(restore.api, &hooks::due(&pods, &restored, |_| false), &restored, &before)?;
+    hooks::run_post(api, &hooks::due(&pods, &restored, |_| false), &restored, &before)?;
 
-    if plan.lost.is_empty() && plan.unresolved.is_empty() {
+    let is_affected = |scope: &str| {
+        plan.lost_volumes.iter().any(|lost| lost.volume.claim().0 == scope)
+            || contents
+                .paths_in(scope)
+                .any(|saved| plan.paths.iter().any(|(written, _)| written.place == saved.place))
+    };
+    if execute::check(restore, &plan, &execute::live_workloads(api, is_affected)?)? && plan.steps().is_empty()
+    {
         say!(
-            "no volume is lost, and nothing was changed. To bring back objects or earlier files, see --namespace and --into"
+            "no volume is lost, and nothing was changed. To bring back objects or earlier files, see --namespace and --claim"
         );
     }
-    ensure!(
-        plan.unresolved.is_empty(),
-        "some volumes were not restored:\n  {}",
-        plan.unresolved.join("\n  ")
-    );
     Ok(())
-}
-
-/// Finds the lost ones among the `wanted` volumes.
-pub fn plan<'a>(restore: &Restore<'a>, wanted: impl Fn(&Volume) -> bool) -> Result<Plan<'a>> {
-    let Restore { api, source, .. } = *restore;
-    let mut plan = Plan::default();
-    for volume in api
-        .list(VOLUMES)?
-        .iter()
-        .filter(|volume| !is_being_reclaimed(volume))
-        .filter_map(Volume::of)
-        .filter(wanted)
-    {
-        let node = api.node(volume.node())?;
-        if let Some(node) = &node {
-            let ask = || {
-                ensure!(is_ready(node), "its node is not Ready");
-                Ok(volume_copy::client::exists(api.connect(name(node))?, Path::new(volume.path()))?)
-            };
-            match ask() {
-                Ok(false) => {}
-                Ok(true) => continue,
-                Err(error) => {
-                    let remedy = format!(
-                        "If that machine is lost, run kubectl delete node {}, and repeat the restore",
-                        name(node)
-                    );
-                    plan.unresolved.push(format!("{volume}: {error:#}. {remedy}"));
-                    plan.is_incomplete = true;
-                    continue;
-                }
-            }
-        }
-
-        let Some(copy) = source.copy_of(volume.name()) else {
-            plan.is_incomplete |= source.index.missing.iter().any(|missing| missing.name() == volume.name());
-            plan.unresolved.push(format!(
-                "{volume} is not in the backup. For an empty volume, delete the claim and create it again"
-            ));
-            continue;
-        };
-        // On a node that runs, it stays beside the other volumes of its pods.
-        let target = node.map_or_else(|| restore.target(volume.node()), Ok)?;
-        plan.lost.push((volume, copy, target));
-    }
-    plan.lost.sort_by_key(|(_, copy, _)| std::cmp::Reverse(copy.saved.content.bytes));
-    Ok(plan)
 }
 
 /// `stored_pods` are those of the backup: a pod without a controller is deleted with its Node. Returns the volumes that
 /// have got the backup's files.
-pub fn execute(restore: &Restore<'_>, plan: &Plan<'_>, stored_pods: &[Value]) -> Result<Vec<Volume>> {
+pub fn execute(restore: &Restore<'_>, lost: &[Transfer], stored_pods: &[Value]) -> Result<Vec<Volume>> {
     let mut restored = Vec::new();
-    send_all(restore, plan, stored_pods, &mut restored)
-        .inspect_err(|_| hooks::warn_of_skipped(&hooks::due(stored_pods, &restored, |_| false)))?;
+    for transfer in lost {
+        mend(restore, transfer, stored_pods, &mut restored)
+            .inspect_err(|_| hooks::warn_of_skipped(&hooks::due(stored_pods, &restored, |_| false)))?;
+    }
     Ok(restored)
 }
 
-fn send_all(
+fn mend(
     restore: &Restore<'_>,
-    plan: &Plan<'_>,
+    transfer: &Transfer,
     stored_pods: &[Value],
     restored: &mut Vec<Volume>,
 ) -> Result<()> {
-    let Restore { api, lock, .. } = *restore;
-    for (volume, copy, node) in &plan.lost {
-        // The init hook of a pod with several volumes runs before the first of them returns.
-        let mut returning = hooks::due(stored_pods, std::slice::from_ref(volume), |_| false);
-        returning.retain(|pod| !restored.iter().any(|earlier| earlier.is_used_by(pod)));
-        let neighbours = restore
-            .source
-            .workloads()?
-            .iter()
-            .filter(|workload| namespace(workload) == copy.saved.volume.claim().0);
-        images::restore(restore, name(node), &neighbours.collect::<Vec<_>>());
+    let api = restore.api;
+    let Transfer { volume, origin, node } = transfer;
+    let stays = name(node) == volume.node();
 
-        if name(node) == volume.node() {
-            // Such a pod is not stopped, because the files that it has open may be newer than the backup.
-            for pod in api.list(PODS)?.iter().filter(|pod| volume.is_used_by(pod)) {
-                if pod
-                    .list("status.containerStatuses")
-                    .iter()
-                    .any(|status| status["state"]["running"].is_object())
-                {
-                    say!(
-                        "warning: if the pod {} still runs on the lost directory of {volume}, replace that pod",
-                        name(pod)
-                    );
-                }
-            }
-            if !take_from_trash(api, volume)? {
-                hooks::run_init(restore, name(node), &returning)?;
-                restored.extend(restore.send(copy, volume, node, volume.directory())?);
-            }
-            continue;
-        }
-
-        let suffix = format!("-{}", &short_hash(&[&copy.backup.name, volume.path()])[..6]);
-        // A node that has the lost one's disk has newer files than the backup.
-        let has_original =
-            volume_copy::client::exists(api.connect(name(node))?, &Path::new("/").join(volume.directory()))?;
-        let directory =
-            if has_original { volume.directory().to_owned() } else { volume.new_directory(&suffix) };
-        let Some(mut placed) = restore.send(copy, volume, node, &directory)? else {
-            continue;
-        };
-        if !has_original {
-            hooks::run_init(restore, name(node), &returning)?;
-            placed.0["metadata"]["annotations"][LEFT_BEHIND] =
-                format!("{}:{}", volume.node(), volume.path()).into();
-        }
-        ensure!(
-            api.node(volume.node())?.is_none(),
-            "node {} has come back, and keeps {volume}",
-            volume.node()
+    let neighbours =
+        restore.source.workloads()?.iter().filter(|workload| namespace(workload) == volume.claim().0);
+    images::restore(restore, name(node), &neighbours.collect::<Vec<_>>());
+    // Such a pod is not stopped, because the files that it has open may be newer than the backup.
+    for pod in api.list(PODS)?.iter().filter(|pod| stays && volume.is_used_by(pod) && is_running(pod)) {
+        say!(
+            "warning: if the pod {} still runs on the lost directory of {volume}, replace that pod",
+            name(pod)
         );
-
-        let mut stranded = api.list(PODS)?;
-        stranded.retain(|pod| volume.is_used_by(pod) && pod["spec"]["nodeName"] == volume.node());
-        let bare = stranded
-            .iter()
-            .chain(stored_pods)
-            .filter(|pod| volume.is_used_by(pod) && controller(pod).is_none());
-        let mut pods: Vec<Value> = bare.cloned().collect();
-        pods.sort_by(|a, b| name(a).cmp(name(b)));
-        pods.dedup_by(|a, b| name(a) == name(b));
-        // No kubelet will confirm their end.
-        stranded.iter().try_for_each(|pod| api.delete_pod(pod, Some(0)))?;
-
-        Journal { volumes: vec![placed], released: Vec::new(), pods }.save(api, lock)?;
-        rebind::complete(api, lock)?;
-        if !has_original {
-            say!(
-                "if {} still has its disk, newer files of {volume} stay there in {}",
-                volume.node(),
-                volume.path()
-            );
-            restored.push(volume.clone());
-        }
-        rebind::warn_of_obstacles(volume, stored_pods, node);
     }
-    Ok(())
+
+    let placed = match origin {
+        Origin::Trash => {
+            api.post(&format!("{}/restore", directory_route(transfer)?), &Value::Null)?;
+            say!("took {volume} from the trash of {}, whose files are newer than the backup", volume.node());
+            return Ok(());
+        }
+        Origin::Directory(path) => {
+            say!("{volume} gets the directory {path}, which {} has already", name(node));
+            return point_to(restore, transfer, volume.placed(node, Path::new(path)), stored_pods);
+        }
+        Origin::Empty => Some(create_empty(api, transfer)?),
+        Origin::Backup(saved) => {
+            // The init hook of a pod with several volumes runs before the first of them returns.
+            let mut returning = hooks::due(stored_pods, std::slice::from_ref(volume), |_| false);
+            returning.retain(|pod| !restored.iter().any(|earlier| earlier.is_used_by(pod)));
+            hooks::run_init(restore, name(node), &returning)?;
+
+            let copy = execute::copy_for(restore, transfer).context("the backup lacks a volume")?;
+            let directory =
+                if stays { volume.directory().to_owned() } else { plan::directory_for(volume, saved) };
+            restore.send(copy, volume, node, &directory)?.inspect(|_| restored.push(volume.clone()))
+        }
+    };
+
+    let Some(mut placed) = placed.filter(|_| !stays) else { return Ok(()) };
+    ensure!(api.node(volume.node())?.is_none(), "node {} has come back, and keeps {volume}", volume.node());
+    placed.0["metadata"]["annotations"][LEFT_BEHIND] = format!("{}:{}", volume.node(), volume.path()).into();
+    say!("if {} still has its disk, newer files of {volume} stay there in {}", volume.node(), volume.path());
+    point_to(restore, transfer, placed, stored_pods)
 }
 
-/// Brings a volume back from its node's trash, if that has it.
-fn take_from_trash(api: &Api, volume: &Volume) -> Result<bool> {
-    let path = format!("{NODES}/{}/proxy/localVolumes", volume.node());
-    let is_in_trash =
-        api.require(&path)?.list("trash").iter().any(|entry| entry["name"] == volume.directory());
-    if is_in_trash {
-        api.post(&format!("{path}/{}/restore", volume.directory()), &Value::Null)?;
-        say!("took {volume} from the trash of {}, whose files are newer than the backup", volume.node());
+fn directory_route(Transfer { volume, node, .. }: &Transfer) -> Result<String> {
+    Ok(format!("{NODES}/{}/proxy/localVolumes/{}", name(node), client::path::segment(volume.directory())?))
+}
+
+fn create_empty(api: &Api, transfer: &Transfer) -> Result<Volume> {
+    let Transfer { volume, node, .. } = transfer;
+    let mut route = format!("{}?size={}", directory_route(transfer)?, volume.capacity());
+    if let Some(root) = volume.0["metadata"]["annotations"][crate::roots::NODE_PATH].as_str() {
+        route += &format!("&nodePath={}", client::path::query_value(root));
     }
-    Ok(is_in_trash)
+
+    let answer = api.put(&route)?;
+    let path = Path::new(answer.text("path"));
+    ensure!(
+        path.ends_with(volume.directory()),
+        "node {} has made another directory than that of {volume}",
+        name(node)
+    );
+    say!("{volume} starts empty, because it opts out of backups");
+    Ok(volume.placed(node, path))
+}
+
+/// Replaces the PersistentVolume, and the pods that wait for it on its former node.
+fn point_to(restore: &Restore<'_>, transfer: &Transfer, placed: Volume, stored_pods: &[Value]) -> Result<()> {
+    let Restore { api, lock, .. } = *restore;
+    let volume = &transfer.volume;
+    let is_node_gone = api.node(volume.node())?.is_none();
+
+    let mut stranded = api.list(PODS)?;
+    stranded.retain(|pod| volume.is_used_by(pod) && pod["spec"]["nodeName"] == volume.node());
+    let known = stranded.iter().chain(stored_pods.iter().filter(|_| is_node_gone));
+    let mut pods: Vec<Value> =
+        known.filter(|pod| volume.is_used_by(pod) && controller(pod).is_none()).cloned().collect();
+    pods.sort_by(|a, b| name(a).cmp(name(b)));
+    pods.dedup_by(|a, b| name(a) == name(b));
+
+    // Without a node, no kubelet will confirm their end.
+    stranded.iter().try_for_each(|pod| api.delete_pod(pod, is_node_gone.then_some(0)))?;
+    Journal { volumes: vec![placed], pods, ..Journal::default() }.save(api, lock)?;
+    rebind::complete(api, lock)?;
+
+    let unpinned: Vec<Value> =
+        stored_pods.iter().filter(|pod| !crate::projects::is_service(pod)).cloned().collect();
+    rebind::warn_of_obstacles(volume, &unpinned, &transfer.node);
+    Ok(())
 }

@@ -1,20 +1,25 @@
 //! `isopod backup restore`.
 //!
-//! No restore overwrites a volume: a node creates a directory only if it has none of that name, and only when all of its
-//! files have arrived. Each restore reads all volumes before the first appears, so that a damaged repository changes nothing. It
-//! does whatever is still to be done, so that it can be repeated.
+//! `survey` gathers facts, `plan` decides, and `execute` shows the plan, asks, acts and checks. A node creates a volume
+//! only if it has none of that name, and only when all of its files have arrived. Only `rollback` replaces files that an
+//! application has. Each restore does whatever is still to be done, so that it can be repeated.
 
 mod cluster;
+mod execute;
 mod hooks;
-mod host_paths;
 mod images;
+mod in_place;
 mod isolation;
 mod lost_volumes;
 mod namespace;
 mod options;
+mod own_storage;
+mod plan;
+mod rollback;
 mod source;
+mod survey;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 pub use cluster::{Machine, RESTORED_IMAGES};
 pub use options::Options;
 
@@ -33,6 +38,13 @@ use source::Source;
 pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<()> {
     let restic = Restic::new(config)?;
     let catalog = Catalog::read(&restic)?;
+    if let Some(directory) = &options.to_dir {
+        let own_cluster = machine.connect().and_then(|api| Lineage::load(&api)).ok();
+        let source =
+            Source::open(&restic, &catalog, catalog.select(&options.backup, own_cluster.as_ref())?, options)?;
+        return rollback::extract(&source, &machine.name(), directory, options);
+    }
+
     let unfinished = cluster::unfinished(config)?.map(|unfinished| unfinished.backup);
 
     if options.namespace.is_none() && (!machine.is_running() || unfinished.is_some()) {
@@ -43,20 +55,19 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
             [name, LATEST].contains(&&*options.backup),
             "the restore of backup {name} is unfinished. Repeat it, or run isopod down and add --force"
         );
-        let source = Source::open(&restic, &catalog, catalog.select(name, None)?)?;
+        let source = Source::open(&restic, &catalog, catalog.select(name, None)?, options)?;
         cluster::check_kept_nodes(&source.index, options)?;
+        if !cluster::approve(config, machine, &source, options, unfinished.is_some())? {
+            return Ok(());
+        }
+
         if unfinished.is_none() {
             cluster::restore_server(config, machine, &source, options)?;
         }
-        let finished = cluster::start_and_finish(config, machine, &source, options);
-        return finished.context("the restore is unfinished; remove the cause and repeat the command");
+        return cluster::start_and_finish(config, machine, &source, options);
     }
 
     ensure!(!options.force, "the server is running. To replace its cluster, stop it first: isopod down");
-    ensure!(
-        options.keep_node.is_empty(),
-        "--keep-node is for a whole cluster. In a running one, every node keeps its volumes"
-    );
     let api = machine.connect()?;
     let own_cluster = Lineage::load(&api)?;
     let backup = catalog.select(&options.backup, Some(&own_cluster))?;
@@ -67,13 +78,22 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
         backup.name
     );
 
-    let mut source = Source::open(&restic, &catalog, backup)?;
+    let mut source = Source::open(&restic, &catalog, backup, options)?;
     let lock = Lock::take(&api, config)?;
-    rebind::complete(&api, &lock)?;
+    if !options.consent.dry_run {
+        rebind::complete(&api, &lock)?;
+    }
+    if options.is_copy() {
+        source.add_paths_as_volumes();
+    }
     source.add_origins(&catalog, api.list(VOLUMES)?.iter().filter_map(Volume::of).collect())?;
+
     let restore = source::Restore { config, api: &api, lock: &lock, source: &source, options };
     match &options.namespace {
-        Some(name) => namespace::restore(&restore, name),
-        None => lost_volumes::restore_all(&restore),
+        _ if !options.claim.is_empty() || !options.bind_mount.is_empty() => {
+            rollback::run(&restore, &machine.name())
+        }
+        Some(name) => namespace::restore(&restore, &machine.name(), name),
+        None => lost_volumes::restore_all(&restore, &machine.name()),
     }
 }

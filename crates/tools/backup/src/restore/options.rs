@@ -1,12 +1,34 @@
 //! The command line of a restore.
 
-#[derive(Clone, Debug, clap::Args)]
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use crate::inventory::system::is_chosen_by;
+
+#[derive(Clone, Debug, Default, clap::Args)]
+#[command(group = clap::ArgGroup::new("files").multiple(true).requires("namespace").conflicts_with_all(["into", "to", "keep_node", "force"]))]
 pub struct Options {
     /// A name from isopod backup list, or latest
     pub backup: String,
     /// Restore only what this namespace lacks, into the running cluster
     #[arg(short, long, value_parser = namespace)]
     pub namespace: Option<String>,
+    /// Restore only the files of this claim, in place of those that it has; may be repeated
+    #[arg(long, group = "files", value_name = "NAME")]
+    pub claim: Vec<String>,
+    /// Like --claim, for a host path that the namespace's pods mount
+    #[arg(long, group = "files", value_name = "[NODE:]PATH")]
+    pub bind_mount: Vec<String>,
+    /// Restore only this file or directory within it, and delete nothing; may be repeated
+    #[arg(long, requires = "files", value_name = "PATH", value_parser = inner_path)]
+    pub path: Vec<PathBuf>,
+    /// Write those files to this directory on this machine instead
+    #[arg(long, requires = "files", conflicts_with = "host_paths", value_name = "DIR")]
+    pub to_dir: Option<PathBuf>,
+    /// Allow writing to host paths: all except system directories, or those in these directories
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "/", value_delimiter = ',')]
+    #[arg(conflicts_with = "into", value_name = "DIR", value_parser = absolute_path)]
+    pub host_paths: Vec<PathBuf>,
     /// Restore that namespace under this name, with volumes of its own
     #[arg(long, requires = "namespace", value_name = "NAMESPACE", value_parser = namespace)]
     pub into: Option<String>,
@@ -16,15 +38,31 @@ pub struct Options {
     /// The node that gets the volumes [default: each volume's own node, or this server's if that is gone]
     #[arg(long, value_name = "NODE")]
     pub to: Option<String>,
-    /// For a whole cluster: nodes that keep their volumes although they do not answer now
-    #[arg(long, value_delimiter = ',', conflicts_with = "namespace", value_name = "NODE")]
+    /// Nodes whose files come before the backup's, even if they do not answer now
+    #[arg(long, value_delimiter = ',', value_name = "NODE")]
     pub keep_node: Vec<String>,
-    /// Go on without the volumes and images that cannot be read or do not fit
+    /// Go on without the files, volumes and images that cannot be read or do not fit
     #[arg(long)]
     pub partial: bool,
     /// Move the state of a stopped cluster on this machine aside; its volumes stay
     #[arg(long, conflicts_with = "namespace")]
     pub force: bool,
+    /// How long to wait for the workloads to become ready
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = terminal::duration::parse)]
+    pub wait_timeout: Duration,
+    #[command(flatten)]
+    pub consent: terminal::Consent,
+}
+
+fn inner_path(text: &str) -> Result<PathBuf, &'static str> {
+    let path: PathBuf = Path::new(text).components().filter(|part| *part != Component::CurDir).collect();
+    let is_valid =
+        path.file_name().is_some() && path.components().all(|part| matches!(part, Component::Normal(_)));
+    is_valid.then_some(path).ok_or("expected a path within the volume, such as 2024/a.jpg")
+}
+
+fn absolute_path(text: &str) -> Result<PathBuf, &'static str> {
+    text.starts_with('/').then(|| text.into()).ok_or("expected an absolute path")
 }
 
 fn namespace(text: &str) -> Result<String, &'static str> {
@@ -33,6 +71,25 @@ fn namespace(text: &str) -> Result<String, &'static str> {
 }
 
 impl Options {
+    /// Whether the restore concerns this namespace of the running cluster.
+    pub(super) fn covers(&self, namespace: &str) -> bool {
+        self.into.as_ref().or(self.namespace.as_ref()).is_none_or(|chosen| chosen == namespace)
+    }
+
+    pub(super) fn is_copy(&self) -> bool {
+        self.into.is_some() && self.into != self.namespace
+    }
+
+    pub(super) fn is_isolated(&self) -> bool {
+        self.is_copy() && !self.no_isolation
+    }
+
+    /// Whether the restore may write to this host path. Nothing in the cluster or the backup can grant that.
+    pub(super) fn allows(&self, path: &str) -> bool {
+        let is_plain = path != "/" && !Path::new(path).components().any(|part| part == Component::ParentDir);
+        is_plain && self.host_paths.iter().any(|chosen| is_chosen_by(path, chosen))
+    }
+
     /// With `--partial`, turns a failure into a warning and `None`.
     pub(super) fn tolerate<T>(&self, outcome: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
         match outcome {

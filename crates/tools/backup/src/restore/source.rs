@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
+use terminal::size;
 use volume_copy::client::Upload;
 
-use super::host_paths;
 use super::options::Options;
-use crate::api::{Api, is_ready, name};
+use crate::api::{Api, name};
 use crate::catalog::{Backup, Catalog};
 use crate::cluster_archive;
 use crate::config::Config;
 use crate::files::Files;
 use crate::index::{CLUSTER_FILE, Index, SavedImages, SavedPath, SavedVolume};
 use crate::lock::Lock;
-use crate::output::{say, size};
+use crate::output::say;
 use crate::restic::Restic;
 use crate::roots::name_on_node;
 use crate::volumes::{Volume, is_pod, pod_spec};
@@ -65,10 +65,17 @@ impl PathCopy<'_> {
 impl<'a> Source<'a> {
     /// For each volume that the backup missed, takes the newest earlier copy: after a node has died, every backup misses
     /// exactly the volumes that are needed.
-    pub fn open(restic: &'a Restic, catalog: &'a Catalog, backup: &'a Backup) -> Result<Source<'a>> {
-        say!("restoring from backup {} of {}", backup.name, backup.began.strftime("%F %R UTC"));
+    pub fn open(
+        restic: &'a Restic,
+        catalog: &'a Catalog,
+        backup: &'a Backup,
+        options: &Options,
+    ) -> Result<Source<'a>> {
+        let tell =
+            |line: String| if options.consent.is_json() { terminal::note!("{line}") } else { say!("{line}") };
+        tell(format!("restoring from backup {} of {}", backup.name, backup.began.strftime("%F %R UTC")));
         let index = backup.index(restic)?;
-        index.failures.iter().for_each(|why| say!("warning: the backup is partial: {why}"));
+        index.failures.iter().for_each(|why| tell(format!("warning: the backup is partial: {why}")));
         let copy = |backup, saved| VolumeCopy { backup, saved, is_verified: Cell::new(false) };
         let mut copies: Vec<VolumeCopy<'a>> =
             index.volumes.iter().map(|saved| copy(backup, saved.clone())).collect();
@@ -149,11 +156,14 @@ impl<'a> Source<'a> {
         Ok(self.workloads.get_or_init(|| workloads).as_slice())
     }
 
-    /// The host paths in which the cluster's applications kept files.
-    pub fn host_paths(&self) -> Result<BTreeSet<&str>> {
-        let mut paths = host_paths::used_by(self.workloads()?);
-        paths.extend(self.index.host_paths.iter().map(String::as_str));
-        Ok(paths)
+    /// Lets the copy of a namespace have each saved directory of a host as a volume, named after the path's key.
+    pub fn add_paths_as_volumes(&mut self) {
+        for PathCopy { backup, saved } in self.paths.iter().filter(|copy| !copy.saved.content.is_single_file)
+        {
+            let volume = Volume::for_copy(&saved.host.key(), &saved.host.node);
+            let saved = SavedVolume { volume, content: saved.content.clone() };
+            self.copies.push(VolumeCopy { backup, saved, is_verified: Cell::new(false) });
+        }
     }
 
     pub fn pods(&self) -> Result<Vec<Value>> {
@@ -221,9 +231,6 @@ fn newest_images<'a>(
     Ok(images)
 }
 
-/// A volume with its copy and the node that gets it.
-pub type Transfer<'a> = (Volume, &'a VolumeCopy<'a>, Value);
-
 /// A restore into a running cluster.
 pub struct Restore<'a> {
     pub config: &'a Config,
@@ -234,22 +241,6 @@ pub struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    /// The node for a volume that was on `former`.
-    pub fn target(&self, former: &str) -> Result<Value> {
-        if let Some(chosen) = &self.options.to {
-            return self.api.ready_node(chosen);
-        }
-        let former =
-            self.api.node(former)?.filter(|node| is_ready(node) && node["spec"]["unschedulable"] != true);
-        former.map_or_else(|| self.api.ready_node(&self.config.node_name), Ok)
-    }
-
-    /// Reads the copies that are to be sent in this order. The first needs no such pass: if it is damaged, its volume does
-    /// not appear, and nothing has changed.
-    pub fn verify<'t>(&self, transfers: impl IntoIterator<Item = &'t Transfer<'t>>) -> Result<()> {
-        transfers.into_iter().skip(1).try_for_each(|(_, copy, _)| self.source.verify(copy, self.options))
-    }
-
     /// Unpacks a copy into a directory of a node, and returns `volume` with that place. `None` if it failed with
     /// `--partial`.
     pub fn send(

@@ -15,9 +15,9 @@ pub fn problem(facts: &Facts) -> Flow<Option<Step>> {
     };
     let problem = Status::of(stored).problem(facts.now);
     Ok(problem.map(|problem| {
-        broken("backup", stored.id(), format!("The {problem}.")).fix(format!(
-            "Remove the cause, then run isopod backup create on a server. If backups are off on purpose, delete {}.",
-            stored.id()
-        ))
+        broken("backup", stored.id(), format!("The {problem}.")).fix(
+            "Remove the cause, then run isopod backup create. To turn backups off, start the servers with \
+             --backup-repository none.",
+        )
     }))
 }

@@ -1,0 +1,155 @@
+//! `isopod backup delete`.
+
+use anyhow::{Context, Result, ensure};
+use jiff::Timestamp;
+use terminal::{Consent, Steps, WithoutTerminal};
+
+use crate::api::Api;
+use crate::catalog::{Backup, Catalog};
+use crate::config::Config;
+use crate::lineage::Lineage;
+use crate::lock::Lock;
+use crate::output::say;
+use crate::restic::Restic;
+use crate::status::Status;
+use crate::{index, retention};
+
+/// `isopod backup list` shows so much of a cluster's identity.
+const CLUSTER_CHARS_MIN: usize = 8;
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct DeleteOptions {
+    /// Names from isopod backup list
+    #[arg(value_name = "BACKUP", required_unless_present = "of_cluster")]
+    pub names: Vec<String>,
+    /// Delete the scheduled backups of this cluster, as isopod backup list shows it
+    #[arg(long, value_name = "CLUSTER", conflicts_with = "names")]
+    pub of_cluster: Option<String>,
+    #[command(flatten)]
+    pub consent: Consent,
+}
+
+/// `api` is that of the server on this machine, if one runs.
+pub fn delete(config: &Config, api: Option<&Api>, cluster: &str, options: &DeleteOptions) -> Result<()> {
+    let restic = Restic::new(config)?;
+    let catalog = Catalog::read(&restic)?;
+    let chosen = choose(&catalog, options)?;
+
+    let plan =
+        Steps::new(format!("Delete from {} for good?", restic.location()), describe(&catalog, &chosen));
+    if !options.consent.approve(cluster, &plan.with_rule(WithoutTerminal::Refuse))? {
+        return Ok(());
+    }
+
+    let _lock = api.map(|api| Lock::take(api, config)).transpose()?;
+    ensure!(
+        !config.restore_marker().exists(),
+        "a restore is unfinished, and may need these backups. Repeat it first"
+    );
+    forget(&restic, &chosen)?;
+    chosen.iter().for_each(|backup| say!("deleted the backup {}", backup.name));
+
+    if let Some(api) = api {
+        update_status(api, &restic, &chosen)?;
+    }
+    restic.prune(&[]).context("the backups are deleted, but their space was not freed")
+}
+
+/// Removes backups from the repository, which frees their space when it is pruned.
+pub(crate) fn forget(restic: &Restic, backups: &[&Backup]) -> Result<()> {
+    restic.remove_stale_locks()?;
+
+    // Indexes first, so that an interruption leaves nothing that looks like a backup.
+    let snapshots = backups.iter().flat_map(|backup| &backup.snapshots);
+    let (indexes, others): (Vec<_>, Vec<_>) = snapshots.partition(|snapshot| snapshot.file() == index::FILE);
+    restic.forget(&indexes)?;
+    restic.forget(&others)
+}
+
+fn choose<'a>(catalog: &'a Catalog, options: &DeleteOptions) -> Result<Vec<&'a Backup>> {
+    for name in &options.names {
+        ensure!(
+            catalog.0.iter().any(|backup| backup.name == *name),
+            "there is no backup {name}. See isopod backup list"
+        );
+    }
+
+    let cluster = options.of_cluster.as_ref().filter(|cluster| cluster.len() >= CLUSTER_CHARS_MIN);
+    let is_chosen = |backup: &&Backup| {
+        options.names.contains(&backup.name)
+            || cluster.is_some_and(|cluster| backup.lineage.cluster.starts_with(cluster))
+                && !backup.is_manual()
+    };
+    let chosen: Vec<&Backup> = catalog.0.iter().filter(is_chosen).collect();
+    ensure!(
+        !chosen.is_empty(),
+        "that cluster has no scheduled backups. See the column CLUSTER of isopod backup list"
+    );
+    Ok(chosen)
+}
+
+fn describe(catalog: &Catalog, chosen: &[&Backup]) -> Vec<String> {
+    let kept: Vec<&Backup> =
+        catalog.finished().filter(|backup| chosen.iter().all(|other| other.name != backup.name)).collect();
+    let describe = |backup: &&Backup| {
+        let has_last_copy =
+            backup.volumes().keys().any(|key| kept.iter().all(|other| !other.volumes().contains_key(key)));
+        format!(
+            "delete the backup {} of {}{}",
+            backup.name,
+            backup.began.strftime("%F %R UTC"),
+            if has_last_copy { "; some of its volumes are in no backup that remains" } else { "" }
+        )
+    };
+
+    chosen
+        .iter()
+        .map(describe)
+        .chain([format!("keep {}", terminal::count(kept.len(), "other backup"))])
+        .collect()
+}
+
+/// The status must not vouch for a backup that is gone.
+fn update_status(api: &Api, restic: &Restic, deleted: &[&Backup]) -> Result<()> {
+    let mut status = Status::load(api)?;
+    if !status.is_usual(&restic.location()) || !status.has_used(&restic.location()) {
+        return Ok(());
+    }
+    let catalog = Catalog::read(restic)?;
+    let lineage = Lineage::load(api)?;
+
+    if deleted.iter().any(|backup| status.mentions(backup)) {
+        status.forget_backups();
+        let own = || catalog.finished().filter(|backup| backup.is_past_of(&lineage));
+        let complete = own().rfind(|backup| backup.state() == crate::catalog::State::Complete);
+        for backup in complete.into_iter().chain(own().next_back()) {
+            status.record_backup(backup, &backup.index(restic)?, restic.location());
+        }
+    }
+    status.inherited = retention::inherited(&catalog, &lineage, Timestamp::now());
+    status.save(api)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::tests::stored;
+
+    #[test]
+    fn a_cluster_stands_only_for_its_own_scheduled_backups() {
+        let backups = [("aaaaaaaa-1", 1, ""), ("aaaaaaaa-1", 2, "manual=true"), ("bbbbbbbb-1", 3, "")];
+        let catalog =
+            Catalog::of(backups.map(|(cluster, day, tags)| stored(cluster, day, "", Some(tags))).concat());
+        let chosen = |names: &[&str], cluster: Option<&str>| {
+            let names = names.iter().map(ToString::to_string).collect();
+            let options = DeleteOptions { names, of_cluster: cluster.map(Into::into), consent: Consent::YES };
+            choose(&catalog, &options)
+                .ok()
+                .map(|all| all.iter().map(|backup| &*backup.name).collect::<String>())
+        };
+
+        assert_eq!(chosen(&[], Some("aaaaaaaa")).unwrap(), "1");
+        assert_eq!(chosen(&["3", "2", "2"], None).unwrap(), "23");
+        assert_eq!([chosen(&[], Some("")), chosen(&["1", "latest"], None)], [None, None]);
+    }
+}

@@ -1,0 +1,136 @@
+use serde_json::json;
+
+use super::*;
+
+fn volume(claim: &str) -> Value {
+    let annotations = json!({"local.path.provisioner/selected-node": "n", "pv.kubernetes.io/provisioned-by": "rancher.io/local-path"});
+    json!({"metadata": {"name": claim, "annotations": annotations},
+        "spec": {"claimRef": {"namespace": "shop", "name": claim, "uid": claim}}})
+}
+
+/// A pod of the namespace `shop`, with mounts such as `/srv` and `/srv:ro`.
+fn pod(paths: &[&str], labels: Value) -> Value {
+    let volumes: Value = paths
+        .iter()
+        .map(|path| json!({"name": path, "hostPath": {"path": path.trim_end_matches(":ro")}}))
+        .collect();
+    let mounts: Value =
+        paths.iter().map(|path| json!({"name": path, "readOnly": path.ends_with(":ro")})).collect();
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": "shop", "labels": labels},
+        "spec": {"nodeName": "n", "volumes": volumes, "containers": [{"volumeMounts": mounts}]}})
+}
+
+fn shop(annotations: Value) -> Vec<Value> {
+    vec![json!({"metadata": {"name": "shop", "annotations": annotations}})]
+}
+
+fn verdicts(objects: &Objects, earlier: &[Entry]) -> Vec<String> {
+    let describe = |place: &Place| match place.state_if_skipped() {
+        Some(State::Problem(_)) => format!("problem {}", place.label),
+        Some(_) => format!("exclude {}", place.label),
+        None => format!("save {}", place.label),
+    };
+    Inventory::of(objects, earlier).0.iter().map(describe).collect()
+}
+
+#[test]
+fn every_volume_is_saved_excluded_or_a_problem() {
+    let mut volumes = ["db", "retained", "cache", "velero", "nfs", "static"].map(volume);
+    volumes[4]["metadata"]["annotations"].take();
+    volumes[5]["metadata"]["annotations"].take();
+    volumes[5]["spec"]["local"]["path"] = "/mnt/photos/".into();
+    let claims = vec![
+        json!({"metadata": {"uid": "db"}}),
+        json!({"metadata": {"uid": "nfs"}}),
+        json!({"metadata": {"uid": "static"}}),
+        json!({"metadata": {"uid": "cache", "annotations": {"isopod.io/backup": "false"}}}),
+        json!({"metadata": {"uid": "velero", "labels": {"velero.io/exclude-from-backup": "true"}}}),
+    ];
+    let nodes = vec![json!({"metadata": {"name": "n"}})];
+
+    assert_eq!(
+        verdicts(&Objects { volumes: volumes.into(), claims, nodes, ..Objects::default() }, &[]),
+        [
+            "save n:/mnt/photos",
+            "exclude shop/cache",
+            "save shop/db",
+            "problem shop/nfs",
+            "save shop/retained",
+            "exclude shop/velero"
+        ]
+    );
+}
+
+#[test]
+fn a_project_is_saved_with_its_configuration_but_without_the_system_or_what_it_only_reads() {
+    let settings = r#"{"node":"n","directory":"/srv/p","files":["/srv/p/.env"]}"#;
+    let mounts =
+        ["/srv/p/data", "/srv/p/nginx.conf:ro", "/films:ro", "/etc", "/var/run/docker.sock", "/cache"];
+    let objects = Objects {
+        namespaces: shop(json!({"compose.isopod.io/settings": settings, EXCLUDE: "/, /cache,"})),
+        pods: vec![pod(&mounts, json!({"compose.isopod.io/project": "shop"}))],
+        ..Objects::default()
+    };
+
+    assert_eq!(
+        verdicts(&objects, &[]),
+        [
+            "exclude n:/cache",
+            "problem n:/etc",
+            "save n:/srv/p/.env",
+            "save n:/srv/p/data",
+            "save n:/srv/p/nginx.conf"
+        ]
+    );
+}
+
+#[test]
+fn other_host_paths_are_saved_on_request_and_system_directories_only_by_name() {
+    let objects = Objects {
+        namespaces: shop(json!({INCLUDE: "/var,/etc/app"})),
+        pods: vec![pod(&["/etc/app", "/srv", "/var/lib/docker", "/var/www"], Value::Null)],
+        ..Objects::default()
+    };
+
+    assert_eq!(
+        verdicts(&objects, &[]),
+        ["save n:/etc/app", "problem n:/srv", "problem n:/var/lib/docker", "save n:/var/www"]
+    );
+}
+
+#[test]
+fn a_stored_entry_keeps_the_path_of_a_workload_whose_node_is_gone() {
+    let stored = r#"[{"key":"k","label":"gone:/srv","host":{"node":"gone","path":"/srv"},"namespaces":["shop"],
+        "volumes":["v"],"state":"saved"},{"key":"a","label":"a","namespaces":[],"state":{"problem":"torn"}},
+        {"key":"b","label":"b","namespaces":[],"state":{"excluded":"a cache"}}]"#;
+    let earlier: Vec<Entry> = serde_json::from_str(stored).unwrap();
+    let mut template = pod(&["/srv"], Value::Null);
+    template["spec"]["nodeName"].take();
+    let workloads = vec![json!({"metadata": {"namespace": "shop"}, "spec": {"template": template}})];
+
+    let objects = Objects { namespaces: shop(json!({INCLUDE: "/srv"})), workloads, ..Objects::default() };
+    assert_eq!(verdicts(&objects, &earlier), ["save gone:/srv"]);
+    assert!(earlier.iter().filter_map(Entry::problem).eq(["a: torn"]));
+}
+
+#[test]
+fn places_that_pods_connect_are_copied_together() {
+    let user = |claim: &str| {
+        let mut pod = pod(&[if claim == "a" { "/srv" } else { "/srv:ro" }], Value::Null);
+        pod["spec"]["volumes"]
+            .as_array_mut()
+            .unwrap()
+            .push(json!({"persistentVolumeClaim": {"claimName": claim}}));
+        pod
+    };
+    let objects = Objects {
+        volumes: ["a", "b", "c"].map(volume).into(),
+        pods: vec![user("a"), user("c")],
+        ..Objects::default()
+    };
+
+    let inventory = Inventory::of(&objects, &[]);
+    let groups = groups(inventory.0.iter().collect(), &objects.pods);
+    assert!(groups.iter().map(Vec::len).eq([1, 3]));
+    assert_eq!(groups[0][0].to_string(), "shop/b");
+}

@@ -1,0 +1,154 @@
+//! What backups know of Compose projects: their files, and the node to which all their pods are tied.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Result, bail, ensure};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::api::{Api, NAMESPACES, controller, name, namespace};
+use crate::inventory::system::is_interface;
+use crate::volumes::{Volume, host_mounts, pod_template};
+
+const SETTINGS: &str = "compose.isopod.io/settings";
+const PROJECT_LABEL: &str = "compose.isopod.io/project";
+
+/// A part of the settings that `isopod compose up` stores in a project's namespace.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Project {
+    pub node: Option<String>,
+    /// Its Compose files and files of variables, if they are on that node.
+    pub files: Vec<String>,
+    directory: Option<String>,
+    /// Its Compose files or else its directory. Earlier releases store only this.
+    origin: String,
+}
+
+impl Project {
+    pub fn of(namespace: &Value) -> Option<Project> {
+        serde_json::from_str(namespace["metadata"]["annotations"][SETTINGS].as_str()?).ok()
+    }
+
+    /// Whether the path is in the project's directory.
+    pub fn contains(&self, path: &str) -> bool {
+        let first = Path::new(self.origin.split(", ").next().unwrap_or_default());
+        let is_file = first.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
+        let guessed = first.parent().filter(|_| is_file).unwrap_or(first);
+
+        let directory = self.directory.as_deref().map_or(guessed, Path::new);
+        directory.parent().is_some() && Path::new(path).starts_with(directory)
+    }
+}
+
+/// Whether a pod or its template is that of a Compose service.
+pub fn is_service(pod: &Value) -> bool {
+    pod["metadata"]["labels"][PROJECT_LABEL].is_string()
+}
+
+/// The namespaces of the projects that follow the `moving` volumes to `target`. Fails if one would leave files behind.
+pub fn following(
+    workloads: &[Value],
+    moving: &[Volume],
+    bound: &[Volume],
+    target: &str,
+) -> Result<BTreeSet<String>> {
+    let services = workloads.iter().filter_map(|workload| Some((workload, pod_template(workload)?)));
+    let mut projects = BTreeSet::new();
+
+    for (workload, template) in services.filter(|(_, template)| is_service(template)) {
+        let project = namespace(workload);
+        let is_own = |volume: &&Volume| volume.claim().0 == project;
+        if !moving.iter().any(|volume| is_own(&volume)) {
+            continue;
+        }
+
+        if let Some(mount) = host_mounts(&template["spec"]).iter().find(|mount| !is_interface(&mount.path)) {
+            bail!(
+                "the Compose project {project} cannot leave its node, because {} mounts {}",
+                name(workload),
+                mount.path
+            );
+        }
+        for volume in bound.iter().filter(is_own) {
+            ensure!(
+                volume.node() == target || moving.iter().any(|other| other.name() == volume.name()),
+                "the Compose project {project} also has {volume}. Name that claim too"
+            );
+        }
+        projects.insert(project.to_owned());
+    }
+    Ok(projects)
+}
+
+/// Ties a project's services to another node. It can be repeated. Jobs cannot be changed, and stay as they are.
+pub fn repin(api: &Api, namespace: &str, node: &str) -> Result<()> {
+    let path = format!("{NAMESPACES}/{}", client::path::segment(namespace)?);
+    let scope = api.get(&path)?.unwrap_or_default();
+    let Some(settings) = scope["metadata"]["annotations"][SETTINGS].as_str() else { return Ok(()) };
+
+    let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
+    let affinity = json!({"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}});
+    let patch = json!({"spec": {"template": {"spec": {"affinity": {"nodeAffinity": affinity}}}}});
+    for plural in ["deployments", "statefulsets"] {
+        let collection = format!("/apis/apps/v1/namespaces/{namespace}/{plural}");
+        for workload in
+            api.list(&collection)?.iter().filter(|workload| is_service(&workload["spec"]["template"]))
+        {
+            api.patch(&format!("{collection}/{}", name(workload)), &patch)?;
+        }
+    }
+
+    // A StatefulSet does not replace a pod that has never become ready.
+    crate::api::wait_until("the project's pods are replaced", crate::rebind::CONTROLLER_TIMEOUT, || {
+        let mut stale = api.list(&format!("{path}/pods"))?;
+        stale.retain(|pod| {
+            is_service(pod)
+                && controller(pod).is_some_and(|owner| owner["kind"] == "StatefulSet")
+                && pod["spec"]["affinity"]["nodeAffinity"] != affinity
+        });
+        for pod in &stale {
+            let has_kubelet =
+                pod["spec"]["nodeName"].as_str().map(|node| api.node(node)).transpose()?.flatten().is_some();
+            api.delete_pod(pod, (!has_kubelet).then_some(0))?;
+        }
+        Ok(stale.is_empty())
+    })?;
+
+    let mut settings: serde_json::Map<String, Value> = serde_json::from_str(settings)?;
+    settings.insert("node".into(), node.into());
+    api.patch(&path, &json!({"metadata": {"annotations": {SETTINGS: json!(settings).to_string()}}})).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_project_moves_only_with_all_its_files() {
+        let volumes = ["a", "b"].map(|name| {
+            Volume(json!({"metadata": {"name": name}, "spec": {"claimRef": {"namespace": "shop"}}}))
+        });
+
+        for (path, moving, follows) in [
+            ("/etc/localtime", 2, Some(1)),
+            ("/etc/localtime", 1, None),
+            ("/srv", 2, None),
+            ("/srv", 0, Some(0)),
+        ] {
+            let service = json!({"metadata": {"namespace": "shop", "labels": {PROJECT_LABEL: "shop"}},
+                "spec": {"containers": [], "volumes": [{"hostPath": {"path": path}}]}});
+            let projects = following(&[service], &volumes[..moving], &volumes, "target");
+            assert_eq!(projects.ok().map(|projects| projects.len()), follows);
+        }
+    }
+
+    #[test]
+    fn the_directory_of_an_earlier_releases_project_follows_from_its_origin() {
+        for origin in ["/srv/shop", "/srv/shop/a.yaml, /b.yaml"] {
+            let project = Project { origin: origin.into(), ..Project::default() };
+            assert!(project.contains("/srv/shop/nginx.conf") && !project.contains("/srv/films"));
+        }
+    }
+}

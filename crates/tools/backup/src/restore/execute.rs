@@ -1,0 +1,188 @@
+//! Shows a plan, carries it out, and checks the outcome. The user may have taken long to confirm it, so each step checks
+//! what it relies on.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use api::value::Read as _;
+use serde_json::{Value, json};
+use terminal::Consent;
+use undo::recreate::outcome;
+
+use super::in_place::{self, Target};
+use super::options::Options;
+use super::plan::{Plan, Transfer};
+use super::source::{Restore, VolumeCopy};
+use super::{lost_volumes, survey};
+use crate::api::{Api, VOLUMES, block_on, name, namespace, wait_until};
+use crate::files::Selection;
+use crate::output::say;
+use crate::projects;
+use crate::rebind::{self, Journal};
+use crate::roots::Root;
+use crate::volumes::Volume;
+
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What the user sees of a plan. The plan itself holds Secrets.
+#[derive(serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Proposal<'a> {
+    steps: Vec<String>,
+    notes: &'a [String],
+    not_restored: Vec<String>,
+}
+
+impl terminal::Plan for Proposal<'_> {
+    fn lines(&self) -> Vec<String> {
+        let steps = self.steps.iter().map(|step| format!("  - {step}"));
+        let notes = self.notes.iter().map(|note| format!("note: {note}"));
+        steps.chain(notes).chain(self.not_restored.iter().map(|gap| format!("warning: {gap}"))).collect()
+    }
+}
+
+/// Returns false after a dry run. A plan without steps needs no answer: it only completes an interrupted restore.
+pub fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
+    let proposal = Proposal { steps: plan.steps(), notes: &plan.notes, not_restored: plan.gaps() };
+    Consent { yes: consent.yes || proposal.steps.is_empty(), ..consent }.approve(cluster, &proposal)
+}
+
+pub fn copy_for<'a>(restore: &Restore<'a>, transfer: &Transfer) -> Option<&'a VolumeCopy<'a>> {
+    restore.source.copy_of(transfer.saved()?.place.name())
+}
+
+/// Reads the saved files, so that a damaged repository changes nothing. Then makes pods wait for their host paths, and
+/// writes those. Returns the paths that an agent accepts only once one of its pods names them.
+pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> {
+    let Restore { api, source, options, .. } = *restore;
+    let copies =
+        plan.new_volumes.iter().chain(&plan.lost_volumes).filter_map(|transfer| copy_for(restore, transfer));
+    // If the first to be written is damaged, its volume does not appear.
+    for copy in copies.skip(usize::from(plan.paths.is_empty())) {
+        source.verify(copy, options)?;
+    }
+
+    let mut targets = Vec::new();
+    let mut postponed = Vec::new();
+    for (saved, host) in &plan.paths {
+        let copy = source
+            .paths
+            .iter()
+            .find(|copy| copy.saved.host == saved.place)
+            .context("the backup lacks a path")?;
+        let target = Target { files: copy.files(source.restic), root: Root::Host(host.clone()) };
+        target.verify(options)?;
+
+        target.root.admit_if_local(restore.config)?;
+        let found = survey::find(api, host)?;
+        ensure!(
+            !found.exists || found.is_empty || found.is_held,
+            "{host} has got files meanwhile. Repeat the command"
+        );
+        if found.is_admitted { targets.push(target) } else { postponed.push(target) }
+    }
+
+    for (host, hold) in &plan.holds {
+        in_place::hold(api, &host.node, &host.path, *hold)?;
+    }
+    in_place::write(restore, &targets, &Selection::default(), in_place::Stop::RunningPods)?;
+    Ok(postponed)
+}
+
+/// Gives the claims that exist their files. Returns the volumes that have got the backup's.
+pub fn mend_volumes(restore: &Restore<'_>, plan: &Plan, stored_pods: &[Value]) -> Result<Vec<Volume>> {
+    let api = restore.api;
+    if !plan.moved_volumes.is_empty() {
+        Journal { volumes: plan.moved_volumes.clone(), ..Journal::default() }.save(api, restore.lock)?;
+        rebind::complete(api, restore.lock)?;
+    }
+
+    for volume in &plan.reservations {
+        let path = format!("{VOLUMES}/{}", name(volume));
+        let live = api.require(&path)?;
+        ensure!(
+            live["spec"]["claimRef"] == volume["spec"]["claimRef"],
+            "the volume {} has changed meanwhile",
+            name(volume)
+        );
+
+        let metadata = json!({"resourceVersion": live["metadata"]["resourceVersion"]});
+        api.patch(
+            &path,
+            &json!({"metadata": metadata, "spec": {"claimRef": {"uid": null, "resourceVersion": null}}}),
+        )?;
+    }
+
+    lost_volumes::execute(restore, &plan.lost_volumes, stored_pods)
+}
+
+/// The steps that need the workloads to exist.
+pub fn finish(restore: &Restore<'_>, plan: &Plan, mut postponed: Vec<Target<'_>>) -> Result<()> {
+    let api = restore.api;
+    plan.moved_projects.iter().try_for_each(|(namespace, node)| projects::repin(api, namespace, node))?;
+
+    let is_admitted = |Target { root, .. }: &Target<'_>| {
+        let host = root.location();
+        survey::find(api, &host).is_ok_and(|found| found.is_admitted)
+    };
+    let what = "pods on the agents ask for their host paths";
+    if let Err(error) = wait_until(what, ADMISSION_TIMEOUT, || Ok(postponed.iter().all(is_admitted))) {
+        say!("warning: {error:#}");
+        postponed.retain(is_admitted);
+    }
+    in_place::write(restore, &postponed, &Selection::default(), in_place::Stop::RunningPods)
+}
+
+/// Reports on the workloads, and fails unless all files are back. With `--partial`, returns whether they are.
+pub fn check(restore: &Restore<'_>, plan: &Plan, workloads: &[Value]) -> Result<bool> {
+    let Restore { api, source, options, .. } = *restore;
+    let mut gaps = plan.gaps();
+
+    let mut absent = BTreeSet::new();
+    for Transfer { volume, .. } in plan.new_volumes.iter().chain(&plan.lost_volumes) {
+        let live = api.get(&format!("{VOLUMES}/{}", volume.name()))?.map(Volume);
+        let has_directory = |live: Volume| {
+            volume_copy::client::exists(api.connect(live.node()).ok()?, live.path().as_ref()).ok()
+        };
+        if live.and_then(has_directory) != Some(true) {
+            gaps.push(format!("{volume} has no directory"));
+            absent.insert(volume.name());
+        }
+    }
+    for (_, host) in &plan.paths {
+        let found = survey::find(api, host)?;
+        gaps.extend((!found.exists || found.is_held).then(|| format!("{host} lacks its files")));
+    }
+
+    let mut claims = plan.claims.clone();
+    claims.retain(|claim| !absent.contains(claim.text("spec.volumeName")));
+    let unbound = block_on(outcome::await_binding(&api.objects(), &claims))?;
+    gaps.extend(unbound.iter().map(|id| format!("{id} is not bound to its volume")));
+    if source.damaged.get() > 0 {
+        gaps.push(format!(
+            "damaged in the backup: {}",
+            terminal::count(source.damaged.get() as usize, "file")
+        ));
+    }
+
+    ensure!(gaps.is_empty() || options.partial, "some volumes were not restored:\n  {}", gaps.join("\n  "));
+    gaps.iter().for_each(|gap| say!("warning: not restored: {gap}"));
+    report_readiness(api, options, workloads)?;
+    Ok(gaps.is_empty())
+}
+
+/// The workloads and the pods without a controller that run in the `wanted` namespaces.
+pub fn live_workloads(api: &Api, wanted: impl Fn(&str) -> bool) -> Result<Vec<Value>> {
+    let mut workloads = api.list(crate::api::PODS)?;
+    workloads.retain(|pod| crate::api::controller(pod).is_none() && pod["status"]["phase"] != "Failed");
+    workloads.extend(api.workloads()?);
+    workloads.retain(|workload| wanted(namespace(workload)));
+    Ok(workloads)
+}
+
+pub fn report_readiness(api: &Api, options: &Options, workloads: &[Value]) -> Result<()> {
+    let readiness = block_on(outcome::await_readiness(&api.objects(), workloads, options.wait_timeout))?;
+    readiness.lines().iter().for_each(|line| say!("{line}"));
+    Ok(())
+}

@@ -1,0 +1,104 @@
+//! Plans as the user reads them.
+
+use std::path::Path;
+
+use terminal::size;
+
+use super::{Contents, Origin, Plan, Saved, Transfer};
+use crate::api::name;
+use crate::inventory::Entry;
+use crate::restore::options::Options;
+
+impl<T> Saved<T> {
+    pub fn describe(&self) -> String {
+        format!("{}, as of {}", size(self.bytes), self.began.strftime("%F %R UTC"))
+    }
+}
+
+impl Plan {
+    /// A sentence for each change.
+    pub fn steps(&self) -> Vec<String> {
+        let mut steps = Vec::new();
+        steps.extend(self.removed_nodes.iter().map(|node| {
+            format!("remove node {node}, which does not answer. If it still has its files, pass --keep-node {node} instead")
+        }));
+        steps.extend(
+            self.holds.iter().map(|(host, _)| format!("start no pod on {host} until its files are there")),
+        );
+        steps
+            .extend(self.paths.iter().map(|(saved, target)| format!("write {target}: {}", saved.describe())));
+
+        for Transfer { volume, origin, node } in self.new_volumes.iter().chain(&self.lost_volumes) {
+            let node = name(node);
+            steps.push(match origin {
+                Origin::Backup(saved) => format!("restore {volume} on {node}: {}", saved.describe()),
+                Origin::Trash => format!("take {volume} from the trash of {node}"),
+                Origin::Directory(path) => {
+                    format!("give {volume} the files in {node}:{path}, instead of the backup's")
+                }
+                Origin::Empty => {
+                    format!("give {volume} an empty directory on {node}, because it opts out of backups")
+                }
+            });
+        }
+
+        steps.extend(self.moved_volumes.iter().map(|volume| format!("point {volume} to {}", volume.node())));
+        steps.extend(
+            self.reservations
+                .iter()
+                .map(|volume| format!("bind the volume {} to its claim again", name(volume))),
+        );
+        steps.extend(self.created.iter().map(|id| format!("create {id}")));
+        steps.extend(
+            self.moved_projects
+                .iter()
+                .map(|(project, node)| format!("move the Compose project {project} to {node}")),
+        );
+        steps
+    }
+
+    /// A sentence for each place whose files do not come back.
+    pub fn gaps(&self) -> Vec<String> {
+        self.unresolved.iter().cloned().chain(self.withheld.iter().map(|path| withheld(path))).collect()
+    }
+}
+
+fn withheld(path: &str) -> String {
+    format!("{path} is in the backup, but is written only with --host-paths={path}")
+}
+
+/// The steps of a whole cluster's restore, as far as they are known before its server runs.
+pub fn of_server(contents: &Contents, nodes: &[String], data_dir: &Path, options: &Options) -> Vec<String> {
+    let is_kept = |node: &str| options.keep_node.iter().any(|kept| kept == node);
+    let mut steps = Vec::from_iter(
+        options.force.then(|| format!("move aside the cluster that is in {}", data_dir.display())),
+    );
+    steps.push(format!(
+        "restore all objects, keys and settings of backup {} in {}",
+        contents.backup,
+        data_dir.display()
+    ));
+    steps.push("start the server".into());
+
+    steps.extend(nodes.iter().map(|node| match is_kept(node) {
+        true => format!("keep node {node} and its files"),
+        false => format!("look for node {node}, which keeps its files unless it is lost"),
+    }));
+    for saved in &contents.volumes {
+        steps.push(format!("restore {} if no node has it: {}", saved.place, saved.describe()));
+    }
+    for saved in &contents.paths {
+        steps.push(match options.allows(&saved.place.path) {
+            true => format!("write {} if it is missing or empty: {}", saved.place, saved.describe()),
+            false => format!("leave out {}; to restore it, add --host-paths", saved.place),
+        });
+    }
+    steps.extend(
+        contents
+            .inventory
+            .iter()
+            .filter_map(Entry::problem)
+            .map(|problem| format!("the backup lacks {problem}")),
+    );
+    steps
+}

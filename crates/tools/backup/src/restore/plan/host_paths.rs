@@ -1,0 +1,181 @@
+//! The host paths that applications need. One that lacks its files gets them if the user allows that; until then its pods
+//! wait.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::Result;
+use api::value::Read as _;
+use serde_json::Value;
+use volume_copy::HostPathState;
+use volume_copy::awaited::Hold;
+
+use super::{Contents, Planner, Saved, Stored};
+use crate::api::{controller, name};
+use crate::inventory::system::is_interface;
+use crate::inventory::{Objects, writes_to};
+use crate::projects::Project;
+use crate::roots::{HostPath, Root};
+use crate::volumes::{Volume, host_mounts, is_running, normalized, pod_spec};
+
+/// The host paths in which the workloads among `objects` expect their files.
+pub fn used_by<'a>(objects: impl IntoIterator<Item = &'a Value>) -> BTreeSet<String> {
+    // A DaemonSet is made to start on new machines, and a Deployment's old revisions run no pods.
+    let expects_files = |object: &&Value| {
+        object["kind"] != "DaemonSet"
+            && !controller(object)
+                .is_some_and(|owner| matches!(owner.text("kind"), "DaemonSet" | "Deployment"))
+    };
+
+    let mounts = objects.into_iter().filter(expects_files).filter_map(pod_spec).flat_map(host_mounts);
+    mounts.map(|mount| mount.path).filter(|path| !is_interface(path)).collect()
+}
+
+/// The paths that pods need after the restore, directly or through static volumes.
+pub fn expected(contents: &Contents, live: &Objects, stored: Option<&Stored>) -> BTreeSet<String> {
+    let (mut paths, claims) = match stored {
+        Some(stored) => (used_by(&stored.objects), &stored.objects),
+        None => (used_by(live.pods.iter().chain(&live.workloads)), &live.claims),
+    };
+
+    let is_claimed =
+        |volume: &&Volume| claims.iter().any(|claim| claim["spec"]["volumeName"] == volume.name());
+    paths.extend(contents.static_volumes.iter().filter(is_claimed).map(|volume| normalized(volume.path())));
+    paths
+}
+
+/// How pods must wait for a path that no restore is writing to; `None` if it has files, or had none.
+pub fn hold_for(contents: &Contents, path: &str, found: &HostPathState) -> Option<Hold> {
+    let had_files = contents.paths.iter().any(|saved| saved.place.path == path && saved.bytes > 0);
+    match had_files {
+        true => (!found.exists || found.is_empty).then_some(Hold::UntilFilled),
+        false => (!found.exists).then_some(Hold::UntilPresent),
+    }
+}
+
+impl Planner<'_> {
+    pub(super) fn add_host_paths(&mut self, stored: Option<&Stored>) -> Result<()> {
+        let Planner { contents, facts, options, .. } = *self;
+        let expected = expected(contents, &facts.live, stored);
+
+        let returning = stored.iter().flat_map(|stored| &stored.objects);
+        let returning = returning.filter(|object| {
+            object["kind"] == "Namespace" && self.plan.created.contains(&undo::object::Id::of(object))
+        });
+        let scopes: Vec<&Value> = facts
+            .live
+            .namespaces
+            .iter()
+            .filter(|scope| options.covers(name(scope)))
+            .chain(returning)
+            .collect();
+
+        let mut seen = BTreeSet::new();
+        for scope in scopes {
+            let pinned = self.add_project(scope)?;
+            for saved in
+                contents.paths_in(name(scope)).filter(|saved| !options.is_copy() && seen.insert(&saved.place))
+            {
+                self.add_saved_path(saved, pinned.as_deref(), expected.contains(&saved.place.path))?;
+            }
+        }
+        self.plan.paths.sort_by(|(_, a), (_, b)| a.cmp(b));
+
+        for live in contents.static_volumes.iter().filter_map(|volume| facts.volume(volume.name())) {
+            let volume = Volume::stored(live);
+            if options.covers(volume.claim().0) {
+                let moved = self.relocated(&volume)?;
+                self.plan.moved_volumes.extend(moved);
+            }
+        }
+
+        expected.iter().for_each(|path| self.add_holds(path));
+        Ok(())
+    }
+
+    /// Returns the node of the namespace's Compose project, if it has one.
+    fn add_project(&mut self, scope: &Value) -> Result<Option<String>> {
+        let Some(node) = Project::of(scope).and_then(|project| project.node) else { return Ok(None) };
+        if self.facts.node(&node).is_some() {
+            return Ok(Some(node));
+        }
+
+        let node = name(self.target(&node)?).to_owned();
+        self.plan.moved_projects.push((name(scope).to_owned(), node.clone()));
+        Ok(Some(node))
+    }
+
+    /// A saved static volume on another node, if none that it allows is left.
+    pub(super) fn relocated(&self, volume: &Volume) -> Result<Option<Volume>> {
+        let has_node = self.facts.live.nodes.iter().any(|node| volume.may_be_on(node));
+        match self.contents.path_of(volume.name()).filter(|_| !has_node) {
+            Some(saved) => Ok(Some(volume.placed(self.target(&saved.place.node)?, Path::new(volume.path())))),
+            None => Ok(None),
+        }
+    }
+
+    fn add_saved_path(
+        &mut self,
+        saved: &Saved<HostPath>,
+        pinned: Option<&str>,
+        is_needed: bool,
+    ) -> Result<()> {
+        let Planner { contents, facts, options, .. } = *self;
+        let HostPath { node: former, path } = &saved.place;
+        let node = match pinned.or(facts.node(former).map(name)) {
+            Some(node) => node,
+            None => name(self.target(former)?),
+        };
+        let target = HostPath { node: node.to_owned(), path: path.clone() };
+        let Some(found) = facts.paths.get(&target) else {
+            self.add_unknown(path, node);
+            return Ok(());
+        };
+
+        let has_rival = contents.paths.iter().any(|other| other.place == target)
+            || self.plan.paths.iter().any(|(_, other)| *other == target);
+        if target != saved.place && has_rival {
+            self.plan
+                .unresolved
+                .push(format!("{}: {node} needs that path for other files. Use --to", saved.place));
+        } else if !found.is_held && hold_for(contents, path, found).is_none() {
+            self.plan.notes.push(format!("{target} exists, and keeps the files that it has"));
+        } else if options.allows(path) {
+            self.plan.paths.push((saved.clone(), target));
+        } else if is_needed {
+            self.plan.withheld.push(path.clone());
+        } else {
+            self.plan.notes.push(format!("{target} is missing. To restore it, add --host-paths"));
+        }
+        Ok(())
+    }
+
+    /// A pod may start on any node, so each node that lacks the path must wait for it.
+    fn add_holds(&mut self, path: &str) {
+        let Planner { contents, facts, .. } = *self;
+        let is_saved = contents.paths.iter().any(|saved| saved.place.path == path);
+        let states = || facts.paths.iter().filter(|(host, _)| host.path == path);
+        let is_in_use = |host: &HostPath| {
+            let root = Root::Host(host.clone());
+            facts
+                .live
+                .pods
+                .iter()
+                .any(|pod| is_running(pod) && writes_to(pod, &root, &contents.static_volumes))
+        };
+        // An application that runs has its files, or has emptied the directory itself.
+        if states().any(|(host, found)| found.exists && !found.is_held && is_in_use(host)) {
+            return;
+        }
+
+        for (host, found) in states().filter(|(_, found)| !found.is_held) {
+            self.plan.holds.extend(hold_for(contents, path, found).map(|hold| (host.clone(), hold)));
+        }
+        if !is_saved {
+            self.plan.notes.push(match states().any(|(_, found)| found.exists) {
+                true => format!("{path} is not in the backup; its pods get the files that are there now"),
+                false => format!("{path} is not in the backup, and its pods wait for it. Move your own copy there, or create it"),
+            });
+        }
+    }
+}

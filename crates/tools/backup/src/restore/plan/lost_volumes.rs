@@ -1,0 +1,78 @@
+//! The volumes whose claims exist and whose files do not. Whatever a node still has of them comes before the backup.
+
+use anyhow::Result;
+use api::value::Read as _;
+
+use super::{Origin, Planner, Saved, Transfer};
+use crate::api::{name, uid};
+use crate::volumes::{Volume, has_opted_out, is_being_reclaimed, short_hash};
+
+/// The name of a lost volume's directory on another node. It is the same at each attempt.
+pub fn directory_for(volume: &Volume, saved: &Saved<Volume>) -> String {
+    volume.new_directory(&format!("-{}", &short_hash(&[&saved.backup, volume.path()])[..6]))
+}
+
+impl Planner<'_> {
+    pub(super) fn add_lost_volumes(&mut self) -> Result<()> {
+        let volumes = self.facts.live.volumes.iter().filter(|volume| !is_being_reclaimed(volume));
+
+        for volume in volumes.filter_map(Volume::of).filter(|volume| self.options.covers(volume.claim().0)) {
+            if self.facts.lost.contains(&volume) {
+                self.add_lost_volume(volume)?;
+            } else if self.facts.silent.contains_key(volume.node()) {
+                self.add_unknown(&volume.to_string(), volume.node());
+            }
+        }
+        Ok(())
+    }
+
+    fn add_lost_volume(&mut self, volume: Volume) -> Result<()> {
+        let Planner { contents, facts, options, .. } = *self;
+        // On a node that runs, it stays beside the other volumes of its pods.
+        let usual = facts.node(volume.node()).map_or_else(|| self.target(volume.node()), Ok);
+
+        let newer = facts.newer.get(volume.name()).map_or(&[][..], Vec::as_slice);
+        // Any node can make a directory of that name, and would get the claim's pods with their Secrets.
+        let is_trusted = |node: &str| {
+            options.keep_node.iter().any(|kept| kept == node)
+                || usual.as_ref().is_ok_and(|usual| name(usual) == node)
+        };
+        if let [only] = newer
+            && let Some(node) = facts.node(&only.node).filter(|_| is_trusted(&only.node))
+        {
+            let origin = Origin::Directory(only.path.clone());
+            self.plan.lost_volumes.push(Transfer { volume, origin, node: node.clone() });
+            return Ok(());
+        }
+        if !newer.is_empty() {
+            let places: Vec<String> = newer.iter().map(ToString::to_string).collect();
+            self.plan.unresolved.push(format!(
+                "{volume} has newer files than the backup in {}. Move away the directories that you do not want, and \
+                 name the node of the remaining one with --keep-node",
+                places.join(" and ")
+            ));
+            return Ok(());
+        }
+
+        let claim = facts.live.claims.iter().find(|claim| uid(claim) == volume.0.text("spec.claimRef.uid"));
+        let origin = if facts.trash().any(|entry| entry == (volume.node(), volume.directory())) {
+            Origin::Trash
+        } else if let Some(saved) = contents.volume(volume.name()) {
+            Origin::Backup(saved.clone())
+        } else if claim.is_some_and(has_opted_out) || has_opted_out(&volume.0) {
+            Origin::Empty
+        } else if claim
+            .is_none_or(|claim| crate::api::controller(claim).is_some_and(|owner| owner["kind"] == "Pod"))
+        {
+            self.plan.notes.push(format!("{volume} is not in the backup, and no lasting claim needs it"));
+            return Ok(());
+        } else {
+            let advice = "For an empty volume, delete the claim and create it again";
+            self.plan.unresolved.push(format!("{volume} is not in the backup. {advice}"));
+            return Ok(());
+        };
+
+        self.plan.lost_volumes.push(Transfer { volume, origin, node: usual?.clone() });
+        Ok(())
+    }
+}

@@ -1,0 +1,235 @@
+//! What a restore does in a running cluster, decided from the backup's contents and facts about the present. Pure.
+
+mod describe;
+pub mod host_paths;
+mod lost_volumes;
+mod namespace;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, Result, ensure};
+use api::value::Read as _;
+use jiff::Timestamp;
+use serde_json::Value;
+use undo::object::Id;
+use volume_copy::HostPathState;
+use volume_copy::awaited::Hold;
+
+use super::options::Options;
+use crate::api::{is_ready, name};
+use crate::inventory::{Entry, Objects};
+use crate::roots::HostPath;
+use crate::volumes::Volume;
+pub use describe::of_server;
+pub use lost_volumes::directory_for;
+pub use namespace::Stored;
+
+/// A volume or host path whose files a backup has.
+#[derive(Clone, Debug)]
+pub struct Saved<T> {
+    pub place: T,
+    /// It is an earlier backup if the chosen one missed the place.
+    pub backup: String,
+    pub began: Timestamp,
+    /// Zero only if it had no files.
+    pub bytes: u64,
+}
+
+/// What the chosen backup can give.
+#[derive(Default)]
+pub struct Contents {
+    pub backup: String,
+    /// For copies of a namespace, also each saved directory of a host as a volume that has its key for a name.
+    pub volumes: Vec<Saved<Volume>>,
+    pub paths: Vec<Saved<HostPath>>,
+    /// The names of the volumes that it should have had.
+    pub missing: Vec<String>,
+    pub static_volumes: Vec<Volume>,
+    pub inventory: Vec<Entry>,
+}
+
+impl Contents {
+    pub fn volume(&self, name: &str) -> Option<&Saved<Volume>> {
+        self.volumes.iter().find(|saved| saved.place.name() == name)
+    }
+
+    /// The host path of a static volume.
+    pub fn path_of(&self, volume: &str) -> Option<&Saved<HostPath>> {
+        let host = self.inventory.iter().find(|entry| entry.has_volume(volume))?.host.as_ref()?;
+        self.paths.iter().find(|saved| saved.place == *host)
+    }
+
+    pub fn paths_in<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a Saved<HostPath>> {
+        self.paths.iter().filter(move |saved| {
+            let mut entries = self.inventory.iter().filter(|entry| entry.namespaces.contains(namespace));
+            entries.any(|entry| entry.host.as_ref() == Some(&saved.place))
+        })
+    }
+}
+
+#[derive(Default)]
+pub struct Facts {
+    /// The name of this server's node.
+    pub own_node: String,
+    /// Without the nodes that this restore removes.
+    pub live: Objects,
+    pub removed_nodes: Vec<String>,
+    /// The nodes that keep what they have. It is no failure if they do not answer.
+    pub kept_nodes: Vec<String>,
+    /// The volumes and the trash of each node that answers.
+    pub listings: BTreeMap<String, Value>,
+    /// Why the other nodes do not.
+    pub silent: BTreeMap<String, String>,
+    /// The volumes whose node has been deleted or lacks their directory.
+    pub lost: Vec<Volume>,
+    /// By the name of a lost volume: unused directories of its claim that have newer files than the backup.
+    pub newer: BTreeMap<String, Vec<HostPath>>,
+    pub paths: BTreeMap<HostPath, HostPathState>,
+    /// The stored objects of the namespace that exist.
+    pub existing: BTreeSet<Id>,
+}
+
+impl Facts {
+    fn node(&self, wanted: &str) -> Option<&Value> {
+        self.live.nodes.iter().find(|node| name(node) == wanted)
+    }
+
+    fn volume(&self, wanted: &str) -> Option<&Value> {
+        self.live.volumes.iter().find(|volume| name(volume) == wanted)
+    }
+
+    /// The nodes and names of the directories in the trash.
+    fn trash(&self) -> impl Iterator<Item = (&str, &str)> {
+        let listings = self.listings.iter();
+        listings.flat_map(|(node, listing)| {
+            listing.list("trash").iter().map(|entry| (node.as_str(), entry.text("name")))
+        })
+    }
+}
+
+/// Where a volume gets its files.
+#[derive(Clone, Debug)]
+pub enum Origin {
+    Backup(Saved<Volume>),
+    Trash,
+    /// A path that the node has already.
+    Directory(String),
+    /// Its owner has excluded it from backups.
+    Empty,
+}
+
+#[derive(Clone, Debug)]
+pub struct Transfer {
+    pub volume: Volume,
+    pub origin: Origin,
+    pub node: Value,
+}
+
+impl Transfer {
+    pub fn saved(&self) -> Option<&Saved<Volume>> {
+        match &self.origin {
+            Origin::Backup(saved) => Some(saved),
+            _ => None,
+        }
+    }
+}
+
+/// No step replaces or deletes a file that an application has.
+#[derive(Default)]
+pub struct Plan {
+    pub holds: Vec<(HostPath, Hold)>,
+    pub removed_nodes: Vec<String>,
+    /// Directories come before what is in them.
+    pub paths: Vec<(Saved<HostPath>, HostPath)>,
+    /// For claims that the restore creates.
+    pub new_volumes: Vec<Transfer>,
+    /// For claims that exist.
+    pub lost_volumes: Vec<Transfer>,
+    /// Static volumes of lost nodes, as they must be.
+    pub moved_volumes: Vec<Volume>,
+    /// Released volumes, each to be kept for the claim that returns.
+    pub reservations: Vec<Value>,
+    /// Those that exist stay as they are.
+    pub objects: Vec<Value>,
+    pub created: Vec<Id>,
+    /// The claims among `objects` that must be bound afterwards.
+    pub claims: Vec<Value>,
+    /// The namespaces of Compose projects whose node is lost, each with its new node.
+    pub moved_projects: Vec<(String, String)>,
+    pub notes: Vec<String>,
+    /// Sentences about files that do not come back.
+    pub unresolved: Vec<String>,
+    /// The host paths that pods need and the backup has, but that the user has not allowed.
+    pub withheld: Vec<String>,
+}
+
+struct Planner<'a> {
+    contents: &'a Contents,
+    facts: &'a Facts,
+    options: &'a Options,
+    plan: Plan,
+}
+
+/// `stored` is the namespace to restore, if the restore is of one.
+pub fn decide(
+    contents: &Contents,
+    facts: &Facts,
+    stored: Option<&Stored>,
+    options: &Options,
+) -> Result<Plan> {
+    let plan = Plan { removed_nodes: facts.removed_nodes.clone(), ..Plan::default() };
+    let mut planner = Planner { contents, facts, options, plan };
+    for node in options.keep_node.iter().chain(&options.to) {
+        ensure!(facts.node(node).is_some() || facts.kept_nodes.contains(node), "there is no node {node}");
+    }
+
+    if let Some(stored) = stored {
+        planner.add_namespace(stored)?;
+    }
+    planner.add_lost_volumes()?;
+    planner.add_host_paths(stored)?;
+
+    // The first copy is not read in advance, so it should be the largest.
+    let mut plan = planner.plan;
+    for transfers in [&mut plan.new_volumes, &mut plan.lost_volumes] {
+        transfers.sort_by_key(|transfer| std::cmp::Reverse(transfer.saved().map(|saved| saved.bytes)));
+    }
+    Ok(plan)
+}
+
+impl<'a> Planner<'a> {
+    /// The node for files that were on `former`.
+    fn target(&self, former: &str) -> Result<&'a Value> {
+        let is_usable = self
+            .facts
+            .node(former)
+            .is_some_and(|node| is_ready(node) && node["spec"]["unschedulable"] != true);
+        let chosen =
+            self.options.to.as_deref().unwrap_or(if is_usable { former } else { &self.facts.own_node });
+
+        let node = self
+            .facts
+            .node(chosen)
+            .with_context(|| format!("there is no node {chosen}. Name another with --to"))?;
+        ensure!(is_ready(node), "node {chosen} is not Ready");
+        Ok(node)
+    }
+
+    /// Records that a node cannot say whether it has `what`.
+    fn add_unknown(&mut self, what: &str, node: &str) {
+        let why =
+            self.facts.silent.get(node).map_or("it did not answer; it may need an upgrade", String::as_str);
+        if self.facts.kept_nodes.iter().any(|kept| kept == node) {
+            self.plan.notes.push(format!(
+                "node {node} keeps {what}. Once it is Ready, or you have deleted it as lost, run the restore again \
+                 without --force for the files that are missing"
+            ));
+        } else {
+            self.plan.unresolved.push(format!(
+                "{what}: node {node}: {why}. If that machine is lost, run kubectl delete node {node}, and repeat the restore"
+            ));
+        }
+    }
+}

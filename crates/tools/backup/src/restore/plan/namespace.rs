@@ -1,0 +1,211 @@
+//! What a namespace lacks, or a copy of it. Objects that exist stay as they are.
+
+use anyhow::{Result, ensure};
+use api::value::Read as _;
+use serde_json::{Value, json};
+use undo::object::{Id, remove};
+
+use super::{Contents, Origin, Planner, Saved, Transfer};
+use crate::api::{is_terminating, name, namespace};
+use crate::rebind;
+use crate::restore::options::Options;
+use crate::restore::source::RESTORED_FROM;
+use crate::restore::{isolation, own_storage};
+use crate::volumes::{LEFT_BEHIND, Volume, has_opted_out, is_claim, is_pod, short_hash};
+
+/// A namespace of the backup, rewritten for the name under which it returns.
+pub struct Stored {
+    pub name: String,
+    /// Those that can be created.
+    pub objects: Vec<Value>,
+    /// Also those that controllers make. They have the restore hooks.
+    pub pods: Vec<Value>,
+    notes: Vec<String>,
+}
+
+impl Stored {
+    pub fn new(
+        mut objects: Vec<Value>,
+        from: &str,
+        contents: &Contents,
+        options: &Options,
+    ) -> Result<Stored> {
+        ensure!(
+            !objects.is_empty(),
+            "backup {} has no namespace {from}. See isopod backup list for earlier ones",
+            contents.backup
+        );
+        let into = options.into.as_deref().unwrap_or(from);
+        undo::recreate::move_to_namespace(&mut objects, from, into);
+
+        let mut notes = Vec::new();
+        if options.is_copy() {
+            notes = own_storage::separate(&mut objects, from, contents, options.is_isolated());
+        }
+        let mut pods: Vec<Value> = objects.iter().filter(|object| is_pod(object)).cloned().collect();
+        let mut objects = undo::recreate::select(objects).objects;
+        if options.is_isolated() {
+            notes.extend(isolation::isolate(&mut objects, into));
+            pods.retain(|pod| isolation::reason_to_omit(pod).is_none());
+        }
+        Ok(Stored { name: into.to_owned(), objects, pods, notes })
+    }
+}
+
+impl Planner<'_> {
+    pub(super) fn add_namespace(&mut self, stored: &Stored) -> Result<()> {
+        let facts = self.facts;
+        let into = &stored.name;
+        ensure!(
+            !facts.live.namespaces.iter().any(|live| name(live) == into && is_terminating(live)),
+            "the namespace {into} is still being deleted. Repeat the command when it is gone"
+        );
+        // The isolation covers a whole namespace, and must not cut off an application that runs there already.
+        ensure!(
+            !self.options.is_isolated()
+                || facts.existing.contains(&Id::new(isolation::NETWORK_POLICY, into, isolation::POLICY))
+                || !facts.live.pods.iter().any(|pod| namespace(pod) == into),
+            "the namespace {into} has pods, which would be isolated with the copy. Choose a new namespace, or add \
+             --no-isolation"
+        );
+
+        self.plan.notes.extend(stored.notes.iter().cloned());
+        for mut object in stored.objects.iter().cloned() {
+            if is_claim(&object) {
+                self.add_claim(&mut object)?;
+            } else if is_pod(&object) {
+                let stays = !super::host_paths::used_by([&object]).is_empty()
+                    && facts.node(object.text("spec.nodeName")).is_some();
+                object = if stays { object } else { rebind::unassigned(object) };
+            }
+            self.add_object(object);
+        }
+        Ok(())
+    }
+
+    fn add_object(&mut self, object: Value) {
+        self.plan.created.extend(Some(Id::of(&object)).filter(|id| !self.facts.existing.contains(id)));
+        self.plan.objects.push(object);
+    }
+
+    /// Sets the volume that a stored claim is to have.
+    fn add_claim(&mut self, claim: &mut Value) -> Result<()> {
+        let facts = self.facts;
+        let label = format!("{}/{}", namespace(claim), name(claim));
+        let original = claim.text("spec.volumeName").to_owned();
+        let live = facts.live.claims.iter().find(|live| Id::of(live) == Id::of(claim));
+        let Some(saved) = self.contents.volume(&original) else {
+            return self.add_claim_without_copy(claim, live, &label);
+        };
+
+        let origin = format!("{}/{original}", self.contents.backup);
+        let unused = self.unused_name(&origin, &label);
+        let bound = live.map_or(unused.as_str(), |live| live.text("spec.volumeName"));
+        claim["spec"]["volumeName"] = bound.into();
+        self.plan.claims.push(claim.clone());
+
+        if bound != unused {
+            let is_restored = facts
+                .volume(bound)
+                .is_some_and(|volume| volume["metadata"]["annotations"][RESTORED_FROM] == origin);
+            ensure!(
+                bound == original || is_restored,
+                "the claim {label} exists with another volume. To replace its files, add --claim {}. Or restore into a \
+                 new namespace with --into",
+                name(claim)
+            );
+            self.plan.notes.push(format!("the claim {label} exists, and keeps the files that it has"));
+        } else if facts.volume(bound).is_none() {
+            self.add_new_volume(claim, saved, origin)?;
+        }
+        Ok(())
+    }
+
+    fn add_claim_without_copy(&mut self, claim: &mut Value, live: Option<&Value>, label: &str) -> Result<()> {
+        let original = claim.text("spec.volumeName").to_owned();
+        if let Some(live) = live {
+            claim["spec"]["volumeName"] = live["spec"]["volumeName"].clone();
+        }
+        if original.is_empty()
+            || live.is_some_and(|live| {
+                live["status"]["phase"] == "Bound" || live["spec"]["volumeName"] != original
+            })
+        {
+            return Ok(());
+        }
+
+        let present = self.facts.volume(&original);
+        let is_own = |volume: &&Value| Volume::stored(volume).to_string() == label;
+        let is_retained = |volume: &&Value| volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain";
+        let mut stored = self.contents.static_volumes.iter().map(|volume| &volume.0).filter(is_own);
+
+        if let Some(volume) = present.filter(is_own).filter(is_retained) {
+            self.plan.reservations.push(volume.clone());
+            self.plan.claims.push(claim.clone());
+        } else if let Some(volume) = stored.find(|volume| name(volume) == original && present.is_none()) {
+            let volume = Volume::stored(volume);
+            let mut volume = self.relocated(&volume)?.unwrap_or(volume).0;
+            volume["spec"]["claimRef"] = reservation(claim);
+            self.add_object(volume);
+            self.plan.claims.push(claim.clone());
+        } else if has_opted_out(claim) && live.is_none() {
+            self.plan.notes.push(format!("{label} starts empty, because it opts out of backups"));
+            claim["spec"]["volumeName"].take();
+        } else if present.is_some_and(|volume| volume["spec"]["claimRef"].is_null()) {
+            self.plan.claims.push(claim.clone());
+        } else {
+            ensure!(
+                self.options.partial || !self.contents.missing.contains(&original),
+                "no backup has the files of {label}. To restore the rest, add --partial"
+            );
+            self.plan
+                .unresolved
+                .push(format!("{label} waits for the PersistentVolume {original}, which no backup has"));
+        }
+        Ok(())
+    }
+
+    /// A name for a claim's new PersistentVolume. It is the same at each attempt, until a claim has used it.
+    fn unused_name(&self, origin: &str, claim: &str) -> String {
+        let is_used = |candidate: &str| match self.facts.volume(candidate) {
+            Some(volume) => {
+                volume["spec"]["claimRef"]["uid"].is_string() || Volume::stored(volume).to_string() != claim
+            }
+            // An undo finds deleted files by this name.
+            None => self.facts.trash().any(|(_, directory)| directory.starts_with(candidate)),
+        };
+
+        let mut hash = short_hash(&[origin, claim]);
+        while is_used(&format!("pvc-{hash}")) {
+            hash = short_hash(&[&hash]);
+        }
+        format!("pvc-{hash}")
+    }
+
+    fn add_new_volume(&mut self, claim: &Value, saved: &Saved<Volume>, origin: String) -> Result<()> {
+        let mut volume = saved.place.clone();
+        volume.0["metadata"]["name"] = claim["spec"]["volumeName"].clone();
+        volume.0["metadata"]["annotations"][RESTORED_FROM] = origin.into();
+        volume.0["spec"]["claimRef"] = reservation(claim);
+        remove(&mut volume.0, "/metadata/annotations", &[LEFT_BEHIND]);
+
+        let is_in_trash = self.facts.trash().any(|(_, directory)| volume.is_named_in(directory));
+        let is_retained =
+            self.facts.live.volumes.iter().any(|other| Volume::stored(other).claim() == volume.claim());
+        if is_in_trash || is_retained {
+            let place = if is_in_trash { "the trash" } else { "a released volume" };
+            self.plan.notes.push(format!(
+                "{place} has files of {volume} that may be newer than the backup. isopod undo brings those back"
+            ));
+        }
+
+        let node = self.target(volume.node())?.clone();
+        self.plan.new_volumes.push(Transfer { volume, origin: Origin::Backup(saved.clone()), node });
+        Ok(())
+    }
+}
+
+/// A `claimRef` without a UID, which binds the next claim of that name.
+fn reservation(claim: &Value) -> Value {
+    json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": namespace(claim), "name": name(claim)})
+}

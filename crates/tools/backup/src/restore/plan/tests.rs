@@ -1,0 +1,169 @@
+use serde_json::json;
+
+use super::*;
+use crate::inventory::State;
+
+fn saved<T>(place: T) -> Saved<T> {
+    Saved { place, backup: "b".into(), began: Timestamp::UNIX_EPOCH, bytes: 1 }
+}
+
+fn host(node: &str, path: &str) -> HostPath {
+    HostPath { node: node.into(), path: path.into() }
+}
+
+fn object(kind: &str, name: &str, spec: Value) -> Value {
+    json!({"apiVersion": "v1", "kind": kind, "metadata": {"namespace": "shop", "name": name, "uid": name}, "spec": spec})
+}
+
+fn pod(path: &str, is_read_only: bool) -> Value {
+    let spec = json!({"volumes": [{"name": "v", "hostPath": {"path": path}}],
+        "containers": [{"volumeMounts": [{"name": "v", "readOnly": is_read_only}]}]});
+    object("Pod", "app", spec)
+}
+
+/// The server `a`, the agent `b`, and the namespace `shop`.
+fn cluster() -> Facts {
+    let node = |name| json!({"metadata": {"name": name}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+    let namespaces = vec![json!({"metadata": {"name": "shop"}})];
+    let live = Objects { nodes: vec![node("a"), node("b")], namespaces, ..Objects::default() };
+    Facts { own_node: "a".into(), live, ..Facts::default() }
+}
+
+/// The claim `shop/data` has lost its directory on the node `a`.
+fn with_lost_volume() -> (Contents, Facts) {
+    let mut volume = Volume::for_copy("pvc-1", "a");
+    volume.0["spec"]["hostPath"]["path"] = "/v/pvc-1_shop_data".into();
+    volume.0["spec"]["claimRef"] = json!({"namespace": "shop", "name": "data", "uid": "data"});
+
+    let mut facts = Facts { lost: vec![volume.clone()], ..cluster() };
+    facts.live.volumes.push(volume.0.clone());
+    facts.live.claims.push(object("PersistentVolumeClaim", "data", json!({"volumeName": "pvc-1"})));
+    (Contents { volumes: vec![saved(volume)], ..Contents::default() }, facts)
+}
+
+/// A backup with a path that is also the static volume `static`.
+fn with_path(host: HostPath) -> Contents {
+    let entry = Entry {
+        key: host.key(),
+        label: host.to_string(),
+        host: Some(host.clone()),
+        namespaces: ["shop".to_owned()].into(),
+        volumes: vec!["static".into()],
+        state: State::Saved,
+    };
+    Contents { paths: vec![saved(host)], inventory: vec![entry], ..Contents::default() }
+}
+
+#[test]
+fn whatever_a_node_has_of_a_lost_volume_comes_before_the_backup() {
+    let (contents, mut facts) = with_lost_volume();
+    let steps =
+        |facts: &Facts, options: &Options| decide(&contents, facts, None, options).unwrap().steps().concat();
+    let plain = Options::default();
+    assert!(steps(&facts, &plain).starts_with("restore shop/data on a"));
+
+    facts.listings.insert("a".into(), json!({"trash": [{"name": "pvc-1_shop_data"}]}));
+    assert_eq!(steps(&facts, &plain), "take shop/data from the trash of a");
+
+    facts.newer.insert("pvc-1".into(), vec![host("b", "/v/moved")]);
+    assert_eq!(steps(&facts, &plain), "");
+    assert!(decide(&contents, &facts, None, &plain).unwrap().gaps()[0].contains("b:/v/moved"));
+    assert!(
+        steps(&facts, &Options { keep_node: vec!["b".into()], ..plain }).contains("the files in b:/v/moved")
+    );
+}
+
+#[test]
+fn a_silent_node_keeps_its_volumes_which_is_a_gap_unless_it_was_to_be_kept() {
+    let (contents, mut facts) = with_lost_volume();
+    facts.lost.clear();
+    facts.silent.insert("a".into(), "it is not Ready".into());
+
+    for (kept, gaps) in [("b", 1), ("a", 0)] {
+        facts.kept_nodes = vec![kept.into()];
+        let plan = decide(&contents, &facts, None, &Options::default()).unwrap();
+        assert_eq!((plan.steps().len(), plan.gaps().len()), (0, gaps));
+    }
+}
+
+#[test]
+fn only_an_excluded_claim_gets_an_empty_directory() {
+    let (_, mut facts) = with_lost_volume();
+    let plan = |facts: &Facts| decide(&Contents::default(), facts, None, &Options::default()).unwrap();
+    assert!(plan(&facts).steps().is_empty() && plan(&facts).gaps().len() == 1);
+
+    facts.live.claims[0]["metadata"]["annotations"] = json!({"isopod.io/backup": "false"});
+    assert!(matches!(plan(&facts).lost_volumes[0].origin, Origin::Empty));
+}
+
+#[test]
+fn a_host_path_is_written_only_if_it_has_no_files_and_the_user_allows_it() {
+    for (path, allowed, exists, is_empty, written_held_withheld) in [
+        ("/srv/data", "/srv", false, false, [1, 1, 0]),
+        ("/srv/data", "/", true, true, [1, 1, 0]),
+        ("/srv/data", "/", true, false, [0, 0, 0]),
+        ("/srv/data", "/srv/dat", true, true, [0, 1, 1]),
+        ("/etc/cron.d", "/", false, false, [0, 1, 1]),
+        ("/etc/cron.d", "/etc/cron.d", false, false, [1, 1, 0]),
+    ] {
+        let mut facts = cluster();
+        facts.live.pods.push(pod(path, false));
+        facts.paths.insert(host("a", path), HostPathState { exists, is_empty, ..HostPathState::default() });
+        let options = Options { host_paths: vec![allowed.into()], ..Options::default() };
+
+        let plan = decide(&with_path(host("gone", path)), &facts, None, &options).unwrap();
+        assert_eq!(
+            [plan.paths.len(), plan.holds.len(), plan.withheld.len()],
+            written_held_withheld,
+            "{path} {allowed}"
+        );
+    }
+}
+
+#[test]
+fn only_the_paths_of_applications_are_expected() {
+    let objects = [("StatefulSet", "/srv/data"), ("Job", "/run/lock"), ("DaemonSet", "/var/lib/agent")]
+        .map(|(kind, path)| object(kind, "a", json!({"template": pod(path, false)})));
+    assert!(host_paths::used_by(&objects).iter().eq(["/srv/data"]));
+}
+
+#[test]
+fn a_released_volume_returns_only_to_its_own_claim() {
+    for (holder, into, reservations) in [("data", None, 1), ("other", None, 0), ("data", Some("copy"), 0)] {
+        let spec = json!({"persistentVolumeReclaimPolicy": "Retain", "claimRef": {"namespace": "shop", "name": holder, "uid": "1"}});
+        let mut facts = cluster();
+        facts.live.volumes.push(object("PersistentVolume", "static", spec));
+        let options =
+            Options { namespace: Some("shop".into()), into: into.map(Into::into), ..Options::default() };
+        let claim = object("PersistentVolumeClaim", "data", json!({"volumeName": "static"}));
+
+        let stored = Stored::new(vec![claim], "shop", &Contents::default(), &options).unwrap();
+        let plan = decide(&Contents::default(), &facts, Some(&stored), &options).unwrap();
+        assert_eq!((plan.reservations.len(), plan.gaps().len()), (reservations, 1 - reservations));
+    }
+}
+
+#[test]
+fn a_copy_gets_a_volume_for_a_saved_directory_and_no_other_host_path() {
+    let mut contents = with_path(host("a", "/saved"));
+    contents.volumes.push(saved(Volume::for_copy(&host("a", "/saved").key(), "a")));
+
+    for (path, is_read_only, no_isolation, pods_and_volumes) in [
+        ("/saved", false, false, [1, 1]),
+        ("/other", false, true, [0, 0]),
+        ("/other", true, false, [0, 0]),
+        ("/other", true, true, [1, 0]),
+    ] {
+        let options = Options {
+            namespace: Some("shop".into()),
+            into: Some("copy".into()),
+            no_isolation,
+            ..Options::default()
+        };
+        let stored = Stored::new(vec![pod(path, is_read_only)], "shop", &contents, &options).unwrap();
+
+        let plan = decide(&contents, &cluster(), Some(&stored), &options).unwrap();
+        assert_eq!([stored.pods.len(), plan.new_volumes.len()], pods_and_volumes);
+        assert!(plan.paths.is_empty() && !host_paths::used_by(&plan.objects).contains("/saved"));
+    }
+}

@@ -1,0 +1,308 @@
+//! `--claim` and `--bind-mount`: brings back earlier files, in their place or in a directory. No object is revived.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, bail, ensure};
+use api::value::Read as _;
+use serde::Serialize;
+use terminal::WithoutTerminal;
+
+use super::in_place::{self, Stop, Target};
+use super::options::Options;
+use super::source::{Restore, Source};
+use super::{execute, survey};
+use crate::api::{Api, claim_path, controller, is_terminating, name, namespace};
+use crate::files::{Changes, Destination, Files, Selection};
+use crate::inventory::{Inventory, Objects};
+use crate::roots::{HostPath, Root};
+use crate::status::Status;
+use crate::volumes::{is_claim, normalized};
+
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Plan {
+    places: Vec<PlaceChanges>,
+    deletes_extra_files: bool,
+    /// Whether an interrupted restore has left pods waiting.
+    resumes: bool,
+    stopped_pods: Vec<String>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct PlaceChanges {
+    place: String,
+    as_of: jiff::Timestamp,
+    /// Why the saved files are not as of one instant.
+    inconsistent: Option<String>,
+    changes: Changes,
+}
+
+impl PlaceChanges {
+    fn read(
+        place: String,
+        files: &Files<'_>,
+        destination: &Destination<'_>,
+        selection: &Selection,
+    ) -> Result<PlaceChanges> {
+        let changes = files
+            .compare(destination, selection)
+            .with_context(|| format!("cannot compare {place} with the backup"))?;
+        Ok(PlaceChanges {
+            place,
+            as_of: files.backup.began,
+            inconsistent: files.content.report.inconsistent.clone(),
+            changes,
+        })
+    }
+}
+
+impl Plan {
+    /// Whether files that exist now are replaced or deleted.
+    fn destroys(&self) -> bool {
+        let mut all = self.places.iter().map(|place| &place.changes);
+        all.any(|changes| changes.replaced.count > 0 || self.deletes_extra_files && changes.extra.count > 0)
+    }
+
+    /// Single files that are missing can return under a running application.
+    fn stops_pods(&self) -> bool {
+        !terminal::Plan::is_empty(self) && (self.resumes || self.deletes_extra_files || self.destroys())
+    }
+}
+
+impl terminal::Plan for Plan {
+    fn lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for PlaceChanges { place, as_of, inconsistent, changes } in &self.places {
+            lines.push(format!("{place} gets the files of {}:", as_of.strftime("%F %R UTC")));
+            let extra = if self.deletes_extra_files { "delete" } else { "keep" };
+            for (verb, tally) in
+                [("add", &changes.added), ("replace", &changes.replaced), (extra, &changes.extra)]
+            {
+                lines.extend((tally.count > 0).then(|| format!("  - {verb} {tally}")));
+            }
+            lines.push(format!(
+                "  - write {}, and skip {}",
+                terminal::size(changes.bytes),
+                terminal::count(changes.equal as usize, "equal file")
+            ));
+
+            if self.destroys() && changes.newer.count > 0 {
+                lines.push(format!("warning: newer than the backup: {}", changes.newer));
+            }
+            lines
+                .extend(inconsistent.iter().map(|why| format!("warning: the copy is not consistent: {why}")));
+        }
+
+        lines.extend(self.stopped_pods.iter().map(|pod| format!("The pod {pod} is stopped meanwhile.")));
+        lines
+    }
+
+    fn question(&self) -> String {
+        if self.destroys() {
+            "What is replaced or deleted does not go to the trash. Go ahead?"
+        } else {
+            "Go ahead?"
+        }
+        .into()
+    }
+
+    fn is_empty(&self) -> bool {
+        !self.resumes && !self.destroys() && self.places.iter().all(|place| place.changes.added.count == 0)
+    }
+
+    fn without_terminal(&self) -> WithoutTerminal {
+        if self.destroys() { WithoutTerminal::Refuse } else { WithoutTerminal::Proceed }
+    }
+}
+
+/// `--to-dir`, which needs no cluster.
+pub fn extract(source: &Source<'_>, cluster: &str, directory: &Path, options: &Options) -> Result<()> {
+    let mut path = std::path::absolute(directory)?;
+    let files = match (&options.claim[..], &options.bind_mount[..]) {
+        ([claim], []) => files_of_claim(source, options, claim)?,
+        ([], [written]) => {
+            let (host, files) = files_of_mount(source, options, written)?;
+            path.extend(Path::new(&host.path).file_name().filter(|_| files.is_single_file()));
+            files
+        }
+        _ => bail!("--to-dir takes the files of one --claim or --bind-mount"),
+    };
+    let label = path.display().to_string();
+    let destination = Destination::Local(&path);
+    let selection = Selection { paths: options.path.clone(), remove_extra: false };
+
+    let plan = Plan {
+        places: vec![PlaceChanges::read(label.clone(), &files, &destination, &selection)?],
+        ..Plan::default()
+    };
+    if !options.consent.approve(cluster, &plan)? {
+        return Ok(());
+    }
+    in_place::report(&label, &files, &files.restore(&destination, &selection)?, options)
+}
+
+pub fn run(restore: &Restore<'_>, cluster: &str) -> Result<()> {
+    let Restore { api, options, .. } = *restore;
+    let status = Status::load(api)?;
+    let targets = targets(restore, &status)?;
+    let selection = Selection { paths: options.path.clone(), remove_extra: options.path.is_empty() };
+
+    let mut plan = Plan { deletes_extra_files: selection.remove_extra, ..Plan::default() };
+    for Target { files, root } in &targets {
+        root.admit_if_local(restore.config)?;
+        plan.resumes |= is_unfinished(api, &status, root, &selection)?;
+        plan.places.push(PlaceChanges::read(
+            root.to_string(),
+            files,
+            &Destination::Node(api, root),
+            &selection,
+        )?);
+    }
+    let pods = if plan.stops_pods() { in_place::users(api, &targets)? } else { Vec::new() };
+    plan.stopped_pods = pods.iter().map(|pod| format!("{}/{}", namespace(pod), name(pod))).collect();
+    if !options.consent.approve(cluster, &plan)? {
+        return Ok(());
+    }
+
+    if !plan.stops_pods() {
+        return targets.iter().try_for_each(|target| target.write(restore, &selection));
+    }
+    if selection.remove_extra {
+        targets.iter().try_for_each(|target| target.verify(options))?;
+    }
+    in_place::write(restore, &targets, &selection, Stop::AllPods)?;
+
+    let workloads = execute::live_workloads(api, |scope| pods.iter().any(|pod| namespace(pod) == scope))?;
+    execute::report_readiness(api, options, &workloads)
+}
+
+/// Fails if the selection would let pods start on what another restore has left half written.
+fn is_unfinished(api: &Api, status: &Status, root: &Root, selection: &Selection) -> Result<bool> {
+    let begun = status.rewrites.get(&root.key());
+    let host = root.location();
+    let is_unfinished = begun.is_some() || survey::find(api, &host)?.is_held;
+
+    ensure!(
+        !is_unfinished
+            || selection.paths.is_empty()
+            || begun.is_some_and(|begun| begun.paths == selection.paths),
+        "another restore of {root} is unfinished. Repeat that one, or leave out --path"
+    );
+    Ok(is_unfinished)
+}
+
+/// The saved files, each with the place where the application has them now.
+fn targets<'a>(restore: &Restore<'a>, status: &Status) -> Result<Vec<Target<'a>>> {
+    let Restore { api, source, options, .. } = *restore;
+    let inventory = Inventory::of(&Objects::read(api)?, &status.inventory);
+    let scope = options.namespace.as_deref().unwrap_or_default();
+
+    let mut targets = Vec::new();
+    for claim in &options.claim {
+        let files = files_of_claim(source, options, claim)?;
+        let live = api.get(&claim_path(scope, claim)?)?.with_context(|| {
+            format!("there is no claim {scope}/{claim}. Bring it back with isopod undo, or leave out --claim, or add --to-dir")
+        })?;
+        ensure!(
+            !is_terminating(&live) && controller(&live).is_none_or(|owner| owner["kind"] != "Pod"),
+            "the claim {scope}/{claim} would be deleted as soon as its pods stop"
+        );
+
+        let bound = live["spec"]["volumeName"].as_str().filter(|_| live["status"]["phase"] == "Bound");
+        let mut places = inventory.0.iter();
+        let place = places.find(|place| {
+            Some(&*place.key) == bound || place.volumes.iter().any(|volume| Some(volume.name()) == bound)
+        });
+        let root = place.and_then(|place| place.root.clone());
+        let root =
+            root.with_context(|| format!("the claim {scope}/{claim} is not bound to a directory of a node"))?;
+        ensure!(
+            matches!(root, Root::Volume(_)) || options.allows(root.path()),
+            "the claim {scope}/{claim} is the host path {root}. To write there, add --host-paths={}",
+            root.path()
+        );
+        targets.push(Target { files, root });
+    }
+
+    for written in &options.bind_mount {
+        let (host, files) = files_of_mount(source, options, written)?;
+        let own = inventory.0.iter().filter(|place| place.namespaces.contains(scope));
+        let present: Vec<&Root> =
+            own.filter_map(|place| place.root.as_ref()).filter(|root| root.path() == host.path).collect();
+        let root = if let [only] = present[..] { only.clone() } else { Root::Host(host.clone()) };
+        targets.push(Target { files, root });
+    }
+    Ok(targets)
+}
+
+fn files_of_claim<'a>(source: &'a Source<'a>, options: &Options, claim: &str) -> Result<Files<'a>> {
+    let scope = options.namespace.as_deref().unwrap_or_default();
+    let stored =
+        source.objects(|object| is_claim(object) && namespace(object) == scope && name(object) == claim)?;
+    let volume = stored.first().map_or("", |claim| claim.text("spec.volumeName"));
+
+    let contents = survey::contents(source);
+    let on_host = contents
+        .path_of(volume)
+        .and_then(|saved| source.paths.iter().find(|copy| copy.saved.host == saved.place));
+    let files = source
+        .copy_of(volume)
+        .map(|copy| copy.files(source.restic))
+        .or(on_host.map(|copy| copy.files(source.restic)));
+    files.with_context(|| {
+        format!("backup {0} has no files of {scope}/{claim}. See isopod backup list {0}", source.backup.name)
+    })
+}
+
+/// `written` is `PATH` or `NODE:PATH`.
+fn files_of_mount<'a>(
+    source: &'a Source<'a>,
+    options: &Options,
+    written: &str,
+) -> Result<(&'a HostPath, Files<'a>)> {
+    let scope = options.namespace.as_deref().unwrap_or_default();
+    let written = normalized(written);
+    let contents = survey::contents(source);
+    let mut copies = source.paths.iter().filter(|copy| {
+        let host = &copy.saved.host;
+        (host.path == written || host.to_string() == written)
+            && contents.paths_in(scope).any(|saved| saved.place == *host)
+    });
+
+    let copy = copies.next().with_context(|| {
+        format!(
+            "backup {0} has no path {written} for the namespace {scope}. See isopod backup list {0}",
+            source.backup.name
+        )
+    })?;
+    ensure!(copies.next().is_none(), "several nodes have {written}. Name one, as in {}", copy.saved.host);
+    Ok((&copy.saved.host, copy.files(source.restic)))
+}
+
+#[cfg(test)]
+mod tests {
+    use terminal::{Consent, Scripted};
+
+    use super::*;
+
+    #[test]
+    fn only_what_replaces_or_deletes_needs_a_yes_and_a_missing_file_stops_no_pod() {
+        for (is_whole, [added, replaced, extra], stops_pods, unasked) in [
+            (false, [1, 0, 1], false, Some(true)),
+            (false, [0, 1, 0], true, None),
+            (true, [0, 0, 1], true, None),
+            (true, [1, 0, 0], true, Some(true)),
+            (true, [0, 0, 0], false, Some(false)),
+        ] {
+            let mut changes = Changes::default();
+            (changes.added.count, changes.replaced.count, changes.extra.count) = (added, replaced, extra);
+            let place =
+                PlaceChanges { place: "a".into(), as_of: Default::default(), inconsistent: None, changes };
+            let plan = Plan { places: vec![place], deletes_extra_files: is_whole, ..Plan::default() };
+
+            assert_eq!(plan.stops_pods(), stops_pods);
+            assert_eq!(Consent::default().approve_on(&Scripted::pipe(true), "c", &plan).ok(), unasked);
+        }
+    }
+}

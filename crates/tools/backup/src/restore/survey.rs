@@ -1,0 +1,146 @@
+//! Gathers the facts for a plan. It changes nothing.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use api::value::Read as _;
+use serde_json::Value;
+use undo::object::Id;
+use volume_copy::client::{exists, find_host_path};
+
+use super::plan::{Contents, Facts, Saved, Stored, directory_for, host_paths};
+use super::source::{Restore, Source};
+use crate::api::{Api, block_on, is_ready, name};
+use crate::catalog::Backup;
+use crate::files::{Destination, Selection};
+use crate::index::Content;
+use crate::inventory::Objects;
+use crate::roots::{HostPath, Root};
+use crate::summary::stray_directories;
+use crate::volumes::Volume;
+
+pub fn contents(source: &Source<'_>) -> Contents {
+    fn saved<T: Clone>(place: &T, backup: &Backup, content: &Content) -> Saved<T> {
+        let bytes =
+            if content.tree.as_ref().is_some_and(|tree| tree.files == 0) { 0 } else { content.bytes.max(1) };
+        Saved { place: place.clone(), backup: backup.name.clone(), began: backup.began, bytes }
+    }
+
+    Contents {
+        backup: source.backup.name.clone(),
+        volumes: source
+            .copies
+            .iter()
+            .map(|copy| saved(&copy.saved.volume, copy.backup, &copy.saved.content))
+            .collect(),
+        paths: source
+            .paths
+            .iter()
+            .map(|copy| saved(&copy.saved.host, copy.backup, &copy.saved.content))
+            .collect(),
+        missing: source.index.missing.iter().map(|volume| volume.name().to_owned()).collect(),
+        static_volumes: source.index.static_volumes.clone(),
+        inventory: source.index.inventory.clone(),
+    }
+}
+
+pub fn facts(
+    restore: &Restore<'_>,
+    contents: &Contents,
+    stored: Option<&Stored>,
+    removed_nodes: Vec<String>,
+) -> Result<Facts> {
+    let Restore { config, api, options, .. } = *restore;
+    let mut live = Objects::read(api)?;
+    live.nodes.retain(|node| !removed_nodes.iter().any(|removed| removed == name(node)));
+    let volumes: Vec<Volume> = live.volumes.iter().filter_map(Volume::of).collect();
+    let wanted: Vec<&Volume> = volumes.iter().filter(|volume| options.covers(volume.claim().0)).collect();
+    let mut facts = Facts { own_node: config.node_name.clone(), removed_nodes, ..Facts::default() };
+
+    let mut paths = host_paths::expected(contents, &live, stored);
+    paths.extend(contents.paths.iter().map(|saved| saved.place.path.clone()));
+    for node in &live.nodes {
+        match ask_for_volumes(api, node, &wanted, &mut facts) {
+            Ok(()) => facts.paths.extend(paths.iter().filter_map(|path| {
+                let host = HostPath { node: name(node).to_owned(), path: path.clone() };
+                let found = find(api, &host)
+                    .inspect_err(|error| terminal::note!("warning: cannot look at {host}: {error:#}"));
+                Some((host, found.ok()?))
+            })),
+            Err(error) => drop(facts.silent.insert(name(node).to_owned(), format!("{error:#}"))),
+        }
+    }
+
+    let has_node = |volume: &Volume| live.nodes.iter().any(|node| name(node) == volume.node());
+    facts.lost.extend(wanted.into_iter().filter(|volume| !has_node(volume)).cloned());
+    for volume in &facts.lost {
+        let mut newer = Vec::new();
+        for (node, listing) in &facts.listings {
+            for path in stray_directories(node, listing, &volumes) {
+                let directory = HostPath { node: node.clone(), path: path.to_owned() };
+                newer.extend(is_newer(restore, contents, volume, &directory)?.then_some(directory));
+            }
+        }
+        facts.newer.insert(volume.name().to_owned(), newer);
+    }
+
+    let cluster = api.objects();
+    for object in stored.iter().flat_map(|stored| &stored.objects) {
+        match block_on(cluster.get(object)) {
+            Err(undo::cluster::Error::NotServed { .. }) => {}
+            answer => facts.existing.extend(answer?.map(|_| Id::of(object))),
+        }
+    }
+
+    tracing::debug!(silent = ?facts.silent, lost = facts.lost.len(), newer = ?facts.newer, "gathered the facts for a restore");
+    Ok(Facts { live, ..facts })
+}
+
+pub fn find(api: &Api, host: &HostPath) -> Result<volume_copy::HostPathState> {
+    Ok(find_host_path(api.connect(&host.node)?, Path::new(&host.path))?)
+}
+
+fn ask_for_volumes(api: &Api, node: &Value, volumes: &[&Volume], facts: &mut Facts) -> Result<()> {
+    ensure!(is_ready(node), "it is not Ready");
+    let listing = api.local_volumes(name(node))?;
+
+    let mut lost = Vec::new();
+    for volume in volumes.iter().copied().filter(|volume| volume.node() == name(node)) {
+        // A volume from before a change of the node's directories is not listed.
+        let is_listed = listing.list("volumes").iter().any(|entry| entry["name"] == volume.directory());
+        if !is_listed && !exists(api.connect(name(node))?, Path::new(volume.path()))? {
+            lost.push(volume.clone());
+        }
+    }
+
+    facts.lost.extend(lost);
+    facts.listings.insert(name(node).to_owned(), listing);
+    Ok(())
+}
+
+/// Whether a directory that no volume uses has later files of a lost volume than the backup has.
+fn is_newer(
+    restore: &Restore<'_>,
+    contents: &Contents,
+    volume: &Volume,
+    directory: &HostPath,
+) -> Result<bool> {
+    let path = Path::new(&directory.path);
+    // A node that has the lost one's disk.
+    if path.ends_with(volume.directory()) {
+        return Ok(true);
+    }
+    let is_own_attempt =
+        contents.volume(volume.name()).is_some_and(|saved| path.ends_with(directory_for(volume, saved)));
+    let copy = restore
+        .source
+        .copy_of(volume.name())
+        .filter(|_| volume.is_named_in(&directory.path) && !is_own_attempt);
+    let Some(copy) = copy else { return Ok(false) };
+
+    let root = Root::Volume(volume.placed(&restore.api.ready_node(&directory.node)?, path));
+    let changes = copy
+        .files(restore.source.restic)
+        .compare(&Destination::Node(restore.api, &root), &Selection::default())?;
+    Ok(changes.newer.count > 0)
+}

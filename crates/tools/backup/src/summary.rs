@@ -1,0 +1,92 @@
+//! The lines of `isopod status`: the cluster's inventory as it is now, beside what the latest backup holds.
+
+use anyhow::Result;
+use api::value::Read as _;
+use jiff::Timestamp;
+use serde_json::Value;
+
+use crate::api::{Api, SYSTEM_CONFIG_MAPS, is_ready, name};
+use crate::inventory::{Inventory, Objects, State};
+use crate::lineage::Lineage;
+use crate::rebind;
+use crate::status::Status;
+use crate::volumes::Volume;
+
+const NAMES_SHOWN: usize = 5;
+
+/// None for a cluster that has neither backups nor volumes.
+pub fn describe(api: &Api) -> Result<Vec<String>> {
+    let status = Status::load(api)?;
+    let objects = Objects::read(api)?;
+
+    let mut lines =
+        Vec::from_iter(status.problem(Timestamp::now()).map(|problem| format!("PROBLEM: the {problem}")));
+    lines.extend(describe_places(&status, &Inventory::of(&objects, &status.inventory)));
+    if api.get(&format!("{SYSTEM_CONFIG_MAPS}/{}", rebind::JOURNAL))?.is_some() {
+        lines.push(
+            "PROBLEM: a volume is being moved or restored. If that command was interrupted, repeat it".into(),
+        );
+    }
+    lines.extend(describe_stray_directories(api, &objects)?);
+
+    if status.is_on() {
+        lines.insert(0, status.summary());
+        lines.extend(status.remarks());
+    } else if !lines.is_empty() {
+        lines.insert(0, "off (turn them on with --backup-repository)".into());
+    }
+    Ok(lines)
+}
+
+fn describe_places(status: &Status, inventory: &Inventory) -> Vec<String> {
+    let mut unsaved = Vec::new();
+    let mut excluded = Vec::new();
+    for place in &inventory.0 {
+        match (place.state_if_skipped(), status.state_of(&place.key)) {
+            (Some(State::Excluded(_)), _) => excluded.push(place.label.as_str()),
+            (None, Some(State::Saved)) => {}
+            _ if status.without_files.contains(&place.key) => {}
+            _ => unsaved.push(place.label.as_str()),
+        }
+    }
+
+    let line = |(mut labels, what): (Vec<&str>, &str)| {
+        let count = terminal::count(labels.len(), "volume");
+        let more = if labels.len() > NAMES_SHOWN { ", …" } else { "" };
+        labels.truncate(NAMES_SHOWN);
+        (!labels.is_empty()).then(|| format!("{count} {what}: {}{more}", labels.join(", ")))
+    };
+    [(unsaved, "without a current backup"), (excluded, "excluded")].into_iter().filter_map(line).collect()
+}
+
+/// After a restore, nodes may have volumes that the cluster does not know, with newer files than the backup's.
+fn describe_stray_directories(api: &Api, objects: &Objects) -> Result<Vec<String>> {
+    let volumes: Vec<Volume> = objects.volumes.iter().filter_map(Volume::of).collect();
+    let was_restored = !Lineage::load(api)?.ancestors.is_empty();
+    let has_left = |node: &str| volumes.iter().filter_map(Volume::left_behind).any(|(left, _)| left == node);
+    let nodes = objects.nodes.iter().filter(|node| is_ready(node)).map(name);
+
+    let mut lines = Vec::new();
+    for node in nodes.filter(|node| was_restored || has_left(node)) {
+        let Ok(listing) = api.local_volumes(node) else { continue };
+        for path in stray_directories(node, &listing, &volumes) {
+            lines.push(match volumes.iter().find(|volume| volume.is_named_in(path)) {
+                Some(volume) => format!(
+                    "PROBLEM: {volume} was restored from a backup, but node {node} is back with files that may be newer. \
+                     Take what you need from {path}, and delete that directory"
+                ),
+                None => format!("node {node} has files that no claim uses, and that are not saved: {path}"),
+            });
+        }
+    }
+    Ok(lines)
+}
+
+/// The paths in a node's listing that belong to none of the `volumes`.
+pub fn stray_directories<'a>(node: &str, listing: &'a Value, volumes: &[Volume]) -> Vec<&'a str> {
+    let is_stray = |entry: &&Value| {
+        entry.text("name").starts_with("pvc-")
+            && !volumes.iter().any(|volume| volume.node() == node && entry["name"] == volume.directory())
+    };
+    listing.list("volumes").iter().filter(is_stray).map(|entry| entry.text("path")).collect()
+}
