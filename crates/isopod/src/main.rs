@@ -1,17 +1,16 @@
 //! Isopod: Kubernetes in one binary. This crate alone knows all components; it wires them and gives them a command
 //! line.
 
-mod agent;
+mod allocator;
 mod cli;
-mod host;
-mod node;
+mod release;
 mod server;
 mod settings;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use host::{allocator, heap, limits, panics, progress, restart};
+use host::{heap, limits, panics, progress, restart};
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::prelude::*;
 

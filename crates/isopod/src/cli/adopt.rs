@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use host::{node_cleanup, run_dir};
 
-use crate::host::{node_cleanup, requirements, run_dir, unit};
 use crate::server::preflight;
 use crate::settings::catalogue::Catalogue;
 use crate::settings::{ServerFlags, Settings, catalogue, configuration, k3s};
@@ -117,13 +117,13 @@ impl adopt::Host for Host {
         let kubeconfig = pki::kubeconfigs::check_replaceable(&flags.write_kubeconfig);
         problems.extend(kubeconfig.err().map(|error| format!("{error:#}")));
         if !flags.disable_agent {
-            requirements::node(&flags, &mut problems);
+            node::requirements::node(&flags.node_config(), &mut problems);
         }
         problems
     }
 
     async fn has_unit(&self) -> bool {
-        unit::serves(&self.server).await
+        self.server.has_unit().await
     }
 
     fn is_running(&self) -> bool {

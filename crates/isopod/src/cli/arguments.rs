@@ -9,9 +9,8 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, Subcommand};
 
 use super::components::Component;
-use crate::agent::AgentFlags;
 use crate::settings::catalogue::{self, equip, flags_of};
-use crate::settings::{Flags, LogFlags, Reader, Selectors, ServerFlags, k3s};
+use crate::settings::{AgentFlags, Flags, LogFlags, Reader, Selectors, ServerFlags, k3s};
 
 /// Commands that accept all flags of a server, so that scripts can repeat those of `up`.
 pub const WITH_SERVER_FLAGS: [&str; 7] =

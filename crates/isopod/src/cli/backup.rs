@@ -9,13 +9,12 @@ use anyhow::{Context, Result, ensure};
 use backup::restore::Machine;
 use backup::settings::Settings;
 use backup::{Api, CreateOptions, ListOptions, MoveOptions};
+use host::run_dir::{self, Record};
+use terminal::print_line;
 use tokio::runtime::Handle;
 
 use crate::cli::installation::Installation;
 use crate::cli::{rehearsal, remote};
-use crate::host::output::print_line;
-use crate::host::run_dir::{self, Record};
-use crate::host::unit;
 use crate::server::{backups, snapshots_config};
 use crate::settings::{CONFIG, ServerFlags, configuration, runtime_flags, secret_flags};
 
@@ -116,7 +115,7 @@ pub fn check_live(data_dir: &Path) -> Result<()> {
     if rehearsal::is_marked(data_dir) {
         return rehearsal::refuse("this command", data_dir);
     }
-    ensure!(!crate::agent::has_joined(data_dir), "this machine is an agent. Run the command on a server");
+    ensure!(!agent::has_joined(data_dir), "this machine is an agent. Run the command on a server");
     Ok(())
 }
 
@@ -224,7 +223,7 @@ impl Machine for ThisServer {
     fn adopt(&self, mut settings: Settings) -> Result<()> {
         let own = self.configured()?;
         settings.retain(|flag, _| !own.contains_key(flag));
-        unit::keep_flags(&self.flags.data_dir.join(data_dir::UP_FLAGS), &settings)
+        crate::settings::saved::keep_flags(&self.flags.data_dir.join(data_dir::UP_FLAGS), &settings)
     }
 
     fn start(&self) -> Result<Option<String>> {

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use agent::certificates::Identity;
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 use pki::certificate;
 use terminal::{Consent, Output, Steps, print_line};
 
-use crate::agent::certificates::Identity;
 use crate::cli::installation::Installation;
 use crate::cli::key_change::KeyChange;
 use crate::server::credentials::{Key, Request, control};

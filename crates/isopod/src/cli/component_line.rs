@@ -4,10 +4,10 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use clap::{Command, Subcommand};
+use host::go_flags;
 
 use super::arguments;
 use super::components::Component;
-use crate::settings::go_flags;
 
 pub fn extend_command(definition: Command) -> Command {
     definition.mut_subcommands(|command| match Component::has_subcommand(command.get_name()) {

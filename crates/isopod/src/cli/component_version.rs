@@ -3,8 +3,7 @@
 use anyhow::{Result, anyhow};
 use clap::{Arg, ArgMatches, Command};
 use kube_apiserver::discovery;
-
-use crate::host::output::print_line;
+use terminal::print_line;
 
 const KUBERNETES: [&str; 5] =
     ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kube-proxy"];

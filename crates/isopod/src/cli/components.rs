@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use clap::Subcommand;
+use host::heap;
+use host::process::shutdown_on_signal;
 
 use crate::cli::api_connection::{Connection, connect};
 use crate::cli::kubelet_certificates;
-use crate::host::heap;
-use crate::host::process::shutdown_on_signal;
 use crate::server::apiserver;
 use crate::settings::FlagValues;
 
@@ -97,13 +97,13 @@ pub async fn run(component: Component, flag_values: FlagValues) -> Result<()> {
         }
         Component::Kubelet { flags, data_dir, run_dir, trash_retention } => {
             let mut config = kubelet::Config::new(host_name()?, data_dir, run_dir);
-            config.heartbeat = crate::host::watchdog::KUBELET.clone();
+            config.heartbeat = host::watchdog::KUBELET.clone();
             config.trash_retention = trash_retention;
             flags.apply(&mut config)?;
             config.flag_values = flag_values;
             let client = kubelet_certificates::connect(&flags, &mut config, &shutdown).await?;
             if config.container_runtime_endpoint.is_none() {
-                config.on_runtime_ready = Some(crate::node::pause::importer());
+                config.on_runtime_ready = Some(node::pause::importer());
             }
             Box::pin(kubelet::run(config, client, shutdown)).await
         }

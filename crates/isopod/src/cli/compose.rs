@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use kubelet::cri::Cri;
+use node::{compose_init, images};
 use serde_json::Value;
 
 use crate::cli::images::builders;
 use crate::cli::installation::{Installation, Outage};
-use crate::node::{compose_init, images};
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {

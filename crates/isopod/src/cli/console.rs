@@ -7,10 +7,10 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result};
 use console::Console;
+use terminal::print_line;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cli::installation::Installation;
-use crate::host::output::print_line;
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {

@@ -5,15 +5,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use host::run_dir::{self, NodeRecord, Record};
+use host::{forwarding, node_cleanup, node_lock, process, purge, unit};
 use kubelet::runtime::drain::{Progress, drain};
+use node::usual_paths::UsualPaths;
 use terminal::{Consent, print_line};
 
 use crate::cli::down_plan::Teardown;
 use crate::cli::installation::Installation;
 use crate::cli::{local_cluster, rehearsal};
-use crate::host::run_dir::{self, NodeRecord, Record};
-use crate::host::{forwarding, node_cleanup, node_lock, process, purge, unit};
-use crate::node::usual_paths::UsualPaths;
 use crate::settings::ServerFlags;
 
 const SERVER_ENDS_WITHIN: Duration = Duration::from_secs(40);
@@ -90,7 +90,7 @@ async fn end_machine(flags: &ServerFlags, record: Option<&Record>, options: Opti
                 remove_stand_in(&record.data_dir)?;
             }
             // After the pods, which resolve names and answer requests until they have stopped.
-            crate::node::edge::stop(&flags.run_dir).await?;
+            node::edge::stop(&flags.run_dir).await?;
             Record::remove(&flags.run_dir);
         }
         None => print_line!("no cluster runs with the run directory {}", flags.run_dir.display()),
@@ -211,7 +211,7 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: boo
         network_policy::cleanup().await.context("remove the rules of network policies")?;
         let mut network = crate::settings::flannel_files(&node.name, data_dir, run_dir);
         if let Some(endpoint) = &node.container_runtime_endpoint
-            && let Err(error) = crate::node::place_for_runtime(&mut network, endpoint).await
+            && let Err(error) = node::place_for_runtime(&mut network, endpoint).await
         {
             eprintln!("isopod: failed to remove flannel's CNI plugins: {error:#}");
         }
@@ -250,7 +250,7 @@ fn remove_stand_in(data_dir: &Path) -> Result<()> {
 fn delete(data_dir: &Path, run_dir: &Path, kubeconfig: &Path) -> Result<()> {
     let authority = std::fs::read_to_string(data_dir.join("pki/ca.crt")).ok();
     let has_own_ca = authority.is_some_and(|authority| pki::kubeconfigs::has_only_ca(kubeconfig, &authority));
-    if has_own_ca || crate::host::witness::names(kubeconfig, data_dir).unwrap_or(false) {
+    if has_own_ca || host::witness::names(kubeconfig, data_dir).unwrap_or(false) {
         std::fs::remove_file(kubeconfig).with_context(|| format!("delete {}", kubeconfig.display()))?;
     }
     node_cleanup::remove_pod_logs(data_dir);
@@ -278,7 +278,7 @@ mod tests {
             directory.path().display()
         ));
         let flags = installation.server_flags().unwrap();
-        crate::node::kubelet_certificate(&pki::Pki::open(&flags.pki_dir()).unwrap(), "one", &[]).unwrap();
+        node::kubelet_certificate(&pki::Pki::open(&flags.pki_dir()).unwrap(), "one", &[]).unwrap();
         let naming = |name: &str| BTreeMap::from([("node-name".to_owned(), vec![name.to_owned()])]);
 
         let error = run(&installation, Options { purge: true, force: true, consent: Consent::YES })

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use host::purge;
 use kubelet::files::entries;
 
 use crate::cli::installation::Local;
-use crate::host::purge;
 
 #[derive(Default, serde::Serialize)]
 #[serde(rename_all = "camelCase")]

@@ -4,9 +4,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-
-use crate::host::output::print_line;
-use crate::host::process::find_program;
+use host::process::find_program;
+use terminal::print_line;
 
 #[derive(Debug, clap::Args)]
 #[group(skip)]

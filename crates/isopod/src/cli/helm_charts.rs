@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use client::{Client, Informers, RemoteSource};
+use terminal::print_line;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::installation::Installation;
-use crate::host::output::print_line;
 
 pub async fn enable(installation: &Installation) -> Result<()> {
     let connection = installation.client().await?;

@@ -1,9 +1,95 @@
-//! Commands that act on a cluster take all of the server's flags, so that they share its configuration. Their help shows
-//! only the flags that bear on them.
+//! The layout of `--help`: commands grouped by task, examples, and only the flags that bear on a command.
 
 use clap::{Arg, Args, Command};
 
-use crate::settings::ServerFlags;
+use crate::settings::{CLUSTER, ServerFlags};
+
+const GROUPS: [(&str, &str); 9] = [
+    ("Run a cluster", "up down status server agent adopt config"),
+    ("Run applications", "kubectl compose images enable-helm-charts private-ca"),
+    ("Find a problem", "why console history logs log-level policy report"),
+    ("Protect and recover data", "backup snapshot undo trash volume"),
+    ("Manage access", "kubeconfig token certificates secrets-encrypt"),
+    ("Inspect the container runtime", "ctr crictl"),
+    (
+        "Run one component of the control plane",
+        "kube-apiserver etcd kube-controller-manager kube-scheduler envtest",
+    ),
+    ("Run one component of a node", "kubelet kube-proxy flannel cluster-dns"),
+    ("About this program", "version completions"),
+];
+
+/// The examples of `isopod --help`.
+const FIRST_STEPS: [(&str, &str); 4] = [
+    ("sudo isopod up", "Start a cluster on this machine"),
+    ("sudo isopod kubeconfig merge", "Use it without sudo from now on"),
+    ("isopod why", "Explain everything that is broken"),
+    ("isopod status --context home", "Look at another cluster"),
+];
+
+/// Each appears in the help of its command.
+const EXAMPLES: &[(&str, &str)] = &[
+    ("sudo isopod up", "Make this machine a cluster"),
+    ("sudo isopod up --name dev --nodes 3", "Start three nodes for development"),
+    ("isopod up --disable-agent", "Start only the control plane, without root"),
+    ("sudo isopod down", "Stop the cluster and keep its data"),
+    ("sudo isopod down --name dev --purge", "Delete a cluster with its volumes"),
+    ("isopod status --context home", "Look at the cluster of a context"),
+    ("sudo isopod agent --server https://192.0.2.1:6443 --token-file token", "Join a cluster"),
+    ("sudo isopod adopt --dry-run", "See what would change"),
+    ("sudo isopod config check", "Check an edit before a restart"),
+    ("isopod compose up", "Run the project in this directory"),
+    ("isopod images load web:1", "Copy an image from Docker or Podman"),
+    ("isopod why deployment/web", "Explain a workload"),
+    ("isopod why --from deployment/web --to db:5432", "Explain a connection"),
+    ("isopod history -n shop", "List the changes in a namespace"),
+    ("isopod logs --tail 20 --follow", "Watch the server's log"),
+    ("sudo isopod log-level info,scheduler=debug", "Hear more from one component"),
+    ("isopod backup create", "Back up now"),
+    ("isopod backup list latest", "List the volumes in the latest backup"),
+    ("isopod snapshot create before-upgrade", "Save the cluster's state under a name"),
+    ("isopod undo namespace/shop", "Bring back a deleted namespace"),
+    ("isopod trash list", "List the deleted volumes"),
+    ("sudo isopod kubeconfig merge", "Add the cluster to ~/.kube/config"),
+    ("isopod token create --ttl 1h --print-join-command", "Let a machine join"),
+    ("sudo isopod certificates check", "See when the certificates expire"),
+    ("sudo isopod secrets-encrypt enable", "Encrypt all secrets"),
+];
+
+pub fn lay_out(definition: Command) -> Command {
+    let definition = hide_server_flags(definition).mut_subcommands(|command| {
+        let is_own = |(line, _): &(&str, &str)| words(line).nth(1) == Some(command.get_name());
+        let own: Vec<_> = EXAMPLES.iter().copied().filter(is_own).collect();
+        if own.is_empty() { command } else { command.after_help(examples(&own)) }
+    });
+
+    // clap has one heading for all commands.
+    let template = format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}Options:\n{{options}}{{after-help}}",
+        GROUPS.map(|(task, names)| group(&definition, task, names)).concat()
+    );
+    let end = format!("{}\nisopod help COMMAND describes a command.", examples(&FIRST_STEPS));
+    definition.help_template(template).after_help(end)
+}
+
+fn group(definition: &Command, task: &str, names: &str) -> String {
+    let about =
+        |name| definition.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
+    section(task, names.split(' ').map(|name| [name.to_owned(), about(name).to_string()])) + "\n"
+}
+
+fn examples(examples: &[(&str, &str)]) -> String {
+    section("Examples", examples.iter().map(|(line, purpose)| [line.to_string(), format!("# {purpose}")]))
+}
+
+fn section(heading: &str, rows: impl Iterator<Item = [String; 2]>) -> String {
+    format!("{heading}:\n  {}\n", terminal::table(rows).replace('\n', "\n  "))
+}
+
+/// The words of an example, from `isopod` on.
+fn words(example: &str) -> impl Iterator<Item = &str> {
+    example.trim_start_matches("sudo ").split(' ')
+}
 
 /// The flags that select one of the machine's clusters.
 const PLACE: [&str; 5] = ["config", "name", "data-dir", "run-dir", "write-kubeconfig"];
@@ -21,11 +107,18 @@ fn bears_on(command: &str, flag: &Arg) -> bool {
         }
 }
 
-pub fn hide_server_flags(mut definition: Command) -> Command {
+/// Some commands accept all of the server's flags, so that scripts can repeat those of `up`.
+fn hide_server_flags(mut definition: Command) -> Command {
     let server = ServerFlags::augment_args(Command::new("server"));
     let hide = |command: &str, flag: Arg| {
         let is_servers = server.get_arguments().any(|other| other.get_id() == flag.get_id());
-        if is_servers && !bears_on(command, &flag) { flag.hide(true) } else { flag }
+        if PLACE.contains(&flag.get_long().unwrap_or_default()) {
+            flag.help_heading(CLUSTER)
+        } else if is_servers && !bears_on(command, &flag) {
+            flag.hide(true)
+        } else {
+            flag
+        }
     };
     for name in super::arguments::WITH_SERVER_FLAGS {
         definition = definition.mut_subcommand(name, |command| command.mut_args(|flag| hide(name, flag)));
@@ -42,6 +135,30 @@ pub fn hide_server_flags(mut definition: Command) -> Command {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_is_in_one_group() {
+        let definition = crate::cli::definition();
+        let shown = definition.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut commands: Vec<_> = shown.map(Command::get_name).collect();
+        let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
+        commands.sort();
+        grouped.sort();
+        assert_eq!(grouped, commands);
+    }
+
+    #[test]
+    fn every_example_is_a_valid_command_line() {
+        let mut definition = crate::cli::definition();
+        for (line, _) in EXAMPLES.iter().chain(&FIRST_STEPS) {
+            definition
+                .try_get_matches_from_mut(words(line))
+                .unwrap_or_else(|error| panic!("{line}: {error}"));
+        }
+        assert!(help("undo").contains("Examples:\n  isopod undo "));
+    }
+
     fn help(command: &str) -> String {
         let line = ["isopod"].into_iter().chain(command.split(' ')).chain(["--help"]);
         crate::cli::definition().try_get_matches_from(line).unwrap_err().to_string()

@@ -5,9 +5,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use apimachinery::openapi::VERSION;
+use host::process::find_program;
 use tokio::process::Command;
-
-use crate::host::process::find_program;
 
 /// A wrapper script or a version manager in kubectl's place must not hold up the caller.
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use agent::certificates::{NODE_SIGNER, SERVING_SIGNER, request_certificate};
 use anyhow::{Context, Result};
 use client::Client;
 use k8s_openapi::api::core::v1::Node;
@@ -13,7 +14,6 @@ use kube::config::{AuthInfo, Context as KubeContext, Kubeconfig, NamedAuthInfo, 
 use pki::Subject;
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::certificates::{NODE_SIGNER, SERVING_SIGNER, request_certificate};
 use crate::cli::api_connection;
 
 /// An administrator may have to approve a request.

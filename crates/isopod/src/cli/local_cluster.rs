@@ -14,17 +14,17 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use host::namespaces::{Machine, NamespaceDir, Overlay};
+use host::{process, purge, run_dir};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use serde::{Deserialize, Serialize};
+use terminal::print_line;
 
 use crate::cli::{published_ports, shared_registries, status};
-use crate::host::namespaces::{Machine, NamespaceDir, Overlay};
-use crate::host::output::print_line;
-use crate::host::{process, purge, run_dir};
 use crate::server::node_token;
+use crate::settings;
 use crate::settings::{Flags, Part, ServerFlags, secret_flags};
-use crate::{node, settings};
 
 const FILE: &str = "nodes.json";
 const SWITCH: &str = "switch";
@@ -187,11 +187,6 @@ impl Plan {
     /// The data directories of the machines.
     pub fn data_dirs(&self) -> Vec<PathBuf> {
         self.numbers().map(|number| self.data_of(number)).collect()
-    }
-
-    /// The process that serves the API.
-    pub fn server(&self) -> Option<i32> {
-        run_dir::server(&self.run_of(1))
     }
 
     fn namespace_dir(&self) -> NamespaceDir {
@@ -465,7 +460,7 @@ fn connect_host(plan: &Plan, flags: &ServerFlags, switch: &Machine) -> Result<()
     masquerade(plan, "ip", &range)?;
     if plan.has_ipv6() {
         masquerade(plan, "ip6", &ipnet::Ipv6Net::new(plan.ipv6_address(0), 64)?.trunc().to_string())?;
-        crate::host::forwarding::enable_ipv6().context("turn on IPv6 forwarding")?;
+        host::forwarding::enable_ipv6().context("turn on IPv6 forwarding")?;
     }
     let forwarding = Path::new("/proc/sys/net/ipv4/ip_forward");
     if std::fs::read_to_string(forwarding).is_ok_and(|on| on.trim() == "0") {
@@ -597,7 +592,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: crate::cli::down::Opt
         nft(&delete_table(plan, "ip6"))?;
     }
     plan.namespace_dir().remove()?;
-    crate::host::node_cleanup::remove_cgroups(&plan.cgroup_root);
+    host::node_cleanup::remove_cgroups(&plan.cgroup_root);
     let nodes = plan.run_dir.join("nodes");
     kubelet::files::remove_tree(&nodes).with_context(|| format!("delete {}", nodes.display()))?;
     let _ = std::fs::remove_file(plan.run_dir.join(FILE));

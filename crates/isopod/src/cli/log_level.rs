@@ -4,11 +4,11 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
+use host::run_dir;
 use logging::control::Request;
+use terminal::print_line;
 
 use crate::cli::installation::Installation;
-use crate::host::output::print_line;
-use crate::host::run_dir;
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {

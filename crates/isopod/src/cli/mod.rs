@@ -53,11 +53,13 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use host::isolation::Relay;
+use terminal::print_line;
 
 use self::installation::{Installation, Need};
-use crate::host::isolation::Relay;
-use crate::host::output::print_line;
-use crate::settings::{FlagValues, Input, LogFlags, ServerFlags, Settings, catalogue, secret_flags};
+use crate::settings::{
+    AgentFlags, FlagValues, Input, LogFlags, ServerFlags, Settings, catalogue, secret_flags,
+};
 
 /// Kubernetes in one small binary.
 ///
@@ -278,7 +280,7 @@ pub fn definition() -> clap::Command {
     definition = component_line::extend_command(definition);
     // The last value of a repeated flag wins, as upstream: installers append the user's flags to their own.
     let definition = component_version::extend_command(arguments::extend_command(definition));
-    help::hide_server_flags(definition).args_override_self(true)
+    help::lay_out(definition).args_override_self(true)
 }
 
 /// Parses this process's command line. A mistake in it, or a request for help, is an error of clap.
@@ -321,7 +323,7 @@ pub fn parse() -> anyhow::Result<Invocation> {
 pub fn completions(shell: clap_complete::Shell) {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut definition(), "isopod", &mut script);
-    crate::host::output::write(format_args!("{}", String::from_utf8_lossy(&script)));
+    terminal::write(format_args!("{}", String::from_utf8_lossy(&script)));
 }
 
 /// Writes a manual page for every command.
@@ -333,7 +335,7 @@ pub fn manual(directory: &std::path::Path) -> anyhow::Result<()> {
 /// Runs the command, which has also failed if its output was lost.
 pub async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
     Box::pin(run(invocation)).await?;
-    crate::host::output::check_written()
+    terminal::check_written()
 }
 
 async fn run(invocation: Invocation) -> anyhow::Result<()> {
@@ -355,11 +357,7 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
         }
         Command::Backup { command } => backup::run(&cluster()?, command).await,
         Command::Volume { command } => volume::run(&cluster()?, command).await,
-        Command::Config { command: ConfigCommand::Check } => {
-            crate::server::preflight::check_configuration(&settings()?.complete::<ServerFlags>()?.0)?;
-            print_line!("the configuration is valid");
-            Ok(())
-        }
+        Command::Config { command: ConfigCommand::Check } => check_configuration(&cluster()?),
         Command::Logs { follow, tail } => tools::logs(&cluster()?, follow, tail).await,
         Command::LogLevel(flags) => log_level::run(&cluster()?, flags).await,
         Command::Report(flags) => report::run(&cluster()?, flags).await,
@@ -387,7 +385,11 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
         Command::Policy { command } => policy::run(&cluster()?, command).await,
         Command::Trash(flags) => volume::trash::run(&cluster()?, flags).await,
         Command::Component(component) => components::run(component, flag_values).await,
-        Command::Agent => crate::agent::run(&settings()?.complete::<crate::agent::AgentFlags>()?.0).await,
+        Command::Agent => {
+            let (flags, _) = settings()?.complete::<AgentFlags>()?;
+            ::adopt::check_may_start(&flags.data_dir)?;
+            agent::run(&flags.into_config()).await
+        }
         Command::SecretsEncrypt { command } => secrets_encrypt::run(&cluster()?, command).await,
         Command::Certificates { command } => certificates::run(&cluster()?, &command).await,
         Command::PrivateCa => private_ca::run(&cluster()?).await,
@@ -398,6 +400,18 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
         }
         Command::Down { options } => down::run(&cluster()?, options).await,
     }
+}
+
+fn check_configuration(installation: &Installation) -> anyhow::Result<()> {
+    let settings = installation.settings().with_unit()?;
+    for warning in settings.overridden() {
+        eprintln!("isopod: warning: {warning}");
+    }
+
+    let (flags, _) = settings.complete::<ServerFlags>()?;
+    crate::server::preflight::check_configuration(&flags)?;
+    print_line!("the configuration is valid");
+    Ok(())
 }
 
 fn version() {

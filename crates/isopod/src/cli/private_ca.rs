@@ -1,9 +1,9 @@
 //! `isopod private-ca`: prints the CA of the sites with private names.
 
 use anyhow::Result;
+use terminal::print_line;
 
 use crate::cli::installation::Installation;
-use crate::host::output::print_line;
 
 pub async fn run(installation: &Installation) -> Result<()> {
     let certificate = ingress::private_ca::certificate(installation.client().await?).await?;

@@ -9,9 +9,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use data_dir::Marker;
+use host::isolation::{self, Relay};
+use host::run_dir::Record;
 
-use crate::host::isolation::{self, Relay};
-use crate::host::run_dir::Record;
 use crate::settings::{DATA_DIR, RUN_DIR, ServerFlags};
 
 /// What `up` and `status` say about a rehearsal.

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use data_dir::{Marker, Stage};
+use host::{process, unit};
 use membership::{join, life};
 use terminal::{Consent, Steps, print_line};
 
 use crate::cli::installation::Installation;
-use crate::host::{process, unit};
 use crate::server::membership_config;
 use crate::settings::secret_flags;
 

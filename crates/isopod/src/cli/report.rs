@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use host::run_dir::{self, Record};
+use host::unit;
 use report::{Config, Setting, Source};
+use terminal::print_line;
 
 use crate::cli::installation::{Installation, Local};
-use crate::host::output::print_line;
-use crate::host::run_dir::{self, Record};
-use crate::host::unit;
 use crate::settings::{CONFIG, configuration, runtime_flags};
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use agent::published::{AUTHORITIES_ANNOTATION, SERVER_ANNOTATION, SETTINGS};
 use anyhow::{Context, Result, bail, ensure};
 use client::Api;
 use jiff::Timestamp;
@@ -11,7 +12,6 @@ use kube::api::DeleteParams;
 use membership::join_token::{pinned, split};
 use terminal::{Consent, Output, Steps, print_line};
 
-use crate::agent::published::{AUTHORITIES_ANNOTATION, SERVER_ANNOTATION, SETTINGS};
 use crate::cli::installation::Installation;
 use crate::cli::key_change::KeyChange;
 use crate::server::node_token::{NAME_PREFIX, NAMESPACE, all, create, field, random};

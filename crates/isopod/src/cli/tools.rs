@@ -5,10 +5,10 @@ use std::process::Command;
 
 use admin_api::Request;
 use anyhow::{Context, Result, bail};
+use host::process::find_program;
 
 use crate::cli::installation::Installation;
 use crate::cli::{Tool, kubectl_version, remote};
-use crate::host::process::find_program;
 
 fn program(name: &str, package: &str) -> Result<Command> {
     match find_program(name) {

@@ -9,14 +9,15 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use host::run_dir::{self, Progress, Record};
+use host::{process, unit};
 use k8s_openapi::api::core::v1::Node;
+use terminal::print_line;
 
 use crate::cli::installation::Installation;
 use crate::cli::{kubectl_version, local_cluster, node_check, status};
-use crate::host::output::print_line;
-use crate::host::run_dir::{self, Progress, Record};
-use crate::host::{process, unit};
-use crate::settings::{Part, ServerFlags, Settings, secret_flags};
+use crate::settings::saved::{Trial, keep_flags};
+use crate::settings::{Input, Part, ServerFlags, Settings, secret_flags};
 
 const READY_WITHIN: Duration = Duration::from_secs(120);
 const SERVICE_WITHIN: Duration = Duration::from_secs(30);
@@ -26,16 +27,26 @@ const QUIET: Duration = Duration::from_secs(3);
 /// Starts `isopod server`: as the installed unit if there is one, otherwise as a background process.
 pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     let given = &settings.given();
-    let plan = Installation::to_start(settings)?.plan;
-    let server = plan.as_ref().map_or_else(|| run_dir::server(&flags.run_dir), |plan| plan.server());
-    if server.is_some() {
+    let local = Installation::to_start(settings)?;
+    let plan = local.plan.clone();
+    let has_unit = plan.is_none() && flags.nodes.is_none() && flags.has_unit().await;
+    if local.first().process().is_some() {
         warn_about_new_flags(flags, given).await;
+        warn_about_edits(settings, &local.first().run_dir);
+    }
+    if !has_unit {
+        warn(settings.overridden());
     }
 
     if flags.nodes.is_some() || plan.is_some() {
+        if let Some(flag) =
+            ["node-ip", "advertise-address"].iter().find(|flag| settings.is_on_command_line(flag))
+        {
+            bail!("--nodes gives each node its own address: omit --{flag}");
+        }
         local_cluster::up(flags, plan, given).await?;
         warn_about_kubectl(flags).await;
-        return unit::keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &lasting(given));
+        return keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &lasting(given));
     }
     if flags.publish.iter().any(|port| port.0.is_some()) {
         eprintln!(
@@ -44,6 +55,9 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     }
     if let Some(pid) = run_dir::server(&flags.run_dir) {
         print_line!("isopod is running already (process {pid})");
+        if has_unit {
+            warn_about_unit(settings);
+        }
         if Progress::read(&flags.run_dir).is_some_and(|progress| progress.pid == pid) {
             follow(flags, pid, Log::File(0)).await?;
         }
@@ -58,18 +72,20 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     membership::life::resume(&flags.data_dir)?;
     crate::server::preflight::check(flags)?;
     // If another Isopod node has the ports, the server says so itself.
-    if !flags.disable_agent && crate::host::node_lock::take()?.is_some() {
-        crate::host::requirements::kubelet_ports_are_free(flags)?;
+    if !flags.disable_agent && host::node_lock::take()?.is_some() {
+        node::requirements::kubelet_ports_are_free(&flags.node_config())?;
     }
     if given.keys().any(|flag| flag.starts_with("backup-")) {
         // Only when they are set: a lost password file must not keep a cluster down.
         backup::check(&crate::server::backups::config(flags)?)?;
     }
-    for warning in crate::host::requirements::warnings(flags) {
-        eprintln!("isopod: warning: {warning}");
+    if !flags.disable_agent {
+        warn(node::requirements::warnings(&flags.node_config()));
     }
-    if unit::serves(flags).await {
-        let trial = unit::Trial::begin(Path::new(unit::FLAGS), given)?;
+
+    if has_unit {
+        let trial = Trial::begin(Path::new(unit::FLAGS), given)?;
+        warn_about_unit(settings);
         let pid = unit::start().await?;
         print_line!("starting isopod ({}, process {pid}, log: isopod logs)", unit::SERVER);
         let outcome = follow(flags, pid, Log::Journal).await;
@@ -112,9 +128,32 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     finish(flags).await
 }
 
+fn warn(warnings: impl IntoIterator<Item = String>) {
+    for warning in warnings {
+        eprintln!("isopod: warning: {warning}");
+    }
+}
+
+/// The unit's server gets the saved flags and the unit's variables, and nothing directly from this process.
+fn warn_about_unit(settings: &Settings) {
+    match Settings::load(Input::default(), settings.reader).with_unit() {
+        Ok(of_unit) => warn(of_unit.overridden()),
+        Err(error) => {
+            warn([format!("cannot tell whether the unit's variables override a setting: {error:#}")])
+        }
+    }
+}
+
+fn warn_about_edits(settings: &Settings, run_dir: &Path) {
+    let edited = run_dir::started(run_dir).map(|time| settings.edited_since(time)).unwrap_or_default();
+    warn(edited.iter().map(|file| {
+        format!("{} has changed since the server started. To apply it, restart the server", file.display())
+    }));
+}
+
 /// A running server reads no new flags, and one of them might be meant to protect the cluster.
 async fn warn_about_new_flags(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>) {
-    let saved = match unit::serves(flags).await {
+    let saved = match flags.has_unit().await {
         true => unit::FLAGS.into(),
         false => flags.data_dir.join(data_dir::UP_FLAGS),
     };
@@ -151,7 +190,7 @@ fn has_started(flags: &ServerFlags, pid: i32) -> bool {
 /// of the host's.
 fn remember(flags: &ServerFlags, mut kept: BTreeMap<String, Vec<String>>) -> Result<()> {
     kept.insert("node-name".into(), vec![flags.node_name()?]);
-    unit::keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &kept)
+    keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &kept)
 }
 
 /// The flags that later starts get too: not those that find the data directory, act once, or are secrets.
@@ -290,7 +329,7 @@ async fn finish(flags: &ServerFlags) -> Result<()> {
             print_line!("            {works}");
         }
         if nix::unistd::geteuid().is_root() {
-            let own = crate::node::images::socket(flags).display().to_string();
+            let own = node::images::socket(&flags.node_config()).display().to_string();
             let endpoint = node.container_runtime_endpoint.clone().unwrap_or(own);
             not_running = node_check::pods::not_running(&client, &[(node.name.clone(), endpoint)]).await;
         }
@@ -358,7 +397,7 @@ mod tests {
         let first = flags(&[("disable", "ingress"), ("node-name", "a")]);
         assert_eq!(super::new_flags(&first, &saved), ["--disable", "--node-name"]);
 
-        super::unit::keep_flags(&saved, &first).unwrap();
+        super::keep_flags(&saved, &first).unwrap();
         assert!(super::new_flags(&first, &saved).is_empty());
 
         let second =

@@ -1,7 +1,7 @@
 //! `isopod why`: explains why something does not work.
 
 use anyhow::{Result, bail};
-use terminal::{Output, print_line};
+use terminal::Output;
 use why::{Object, Options, Question, Verdict};
 
 use crate::cli::installation::{Installation, Outage, check_store};

@@ -7,13 +7,13 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::IngressClass;
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Patch, PatchParams, PostParams};
+use node::addons::{self, apply_ingress_class, is_marked};
 use serde_json::{from_value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::node_objects::NodeObjects;
 use super::testing::TwoServers;
 use super::{local_storage, own_node};
-use crate::node::addons::{self, apply_ingress_class, is_marked};
 
 async fn until(what: &str, holds: impl AsyncFn() -> bool) {
     let waiting = async {

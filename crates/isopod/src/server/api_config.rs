@@ -136,7 +136,7 @@ pub fn audit(flags: &ServerFlags) -> Result<Option<audit::Config>> {
 /// Keeps the administrator's kubeconfig up to date.
 pub fn write_kubeconfig(flags: &ServerFlags, pki: &Pki) -> Result<()> {
     let text = pki::kubeconfig(&flags.local_url(), pki.ca_certificate(), ADMIN, &pki.admin()?);
-    let text = format!("{}\n{}", text.trim_end(), crate::host::witness::comment(&flags.data_dir));
+    let text = format!("{}\n{}", text.trim_end(), host::witness::comment(&flags.data_dir));
     if std::fs::read_to_string(&flags.write_kubeconfig).is_ok_and(|written| written == text) {
         return Ok(());
     }

@@ -7,10 +7,10 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use etcd::remote::{self, Remote};
+use host::heap;
 use kube_apiserver::{Certificate, Flags, Handle};
 use tokio_util::sync::CancellationToken;
 
-use crate::host::heap;
 use crate::settings;
 use crate::settings::FlagValues;
 

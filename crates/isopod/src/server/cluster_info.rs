@@ -3,6 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use agent::published::{
+    AUTHORITIES_ANNOTATION, CLUSTER_DNS, FLANNEL, NETWORK_POLICY, SERVER_ANNOTATION, SETTINGS,
+    TRASH_RETENTION_ANNOTATION,
+};
 use anyhow::{Context, Result};
 use base64::Engine as _;
 use client::{Api, Client};
@@ -12,10 +16,6 @@ use kube::api::{Patch, PatchParams};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::agent::published::{
-    AUTHORITIES_ANNOTATION, CLUSTER_DNS, FLANNEL, NETWORK_POLICY, SERVER_ANNOTATION, SETTINGS,
-    TRASH_RETENTION_ANNOTATION,
-};
 use crate::settings::{FlagValues, ServerFlags, join};
 
 /// The group of bootstrap tokens with which machines join.

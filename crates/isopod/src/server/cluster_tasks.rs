@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use client::LeaderElector;
 use component::Supervisor;
 use membership::claims::Claims;
+use node::network;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -14,7 +15,6 @@ use super::identities::{administrator, election, service_account_clients};
 use super::local::Local;
 use super::maintenance::{Reloader, with_signers};
 use super::{approver, cluster_info, helm_chart};
-use crate::node::network;
 use crate::settings::{self, FlagValues, ServerFlags};
 
 /// Cluster-wide tasks that run on one server at a time, other than controllers and scheduler.
@@ -75,9 +75,15 @@ impl ForCluster {
 
     fn start_here(&self, components: &mut Supervisor) {
         let admin = administrator(&self.local);
+        let ports = network::ServerPorts {
+            api: self.flags.https_listen_port,
+            allowed: self.flags.load_balancer_allow_ports.clone(),
+            has_node: !self.flags.disable_agent,
+        };
         network::start_for_cluster(
             components,
-            &self.flags,
+            &self.flags.node_config(),
+            &ports,
             &service_account_clients(&self.local),
             admin.clone(),
         );

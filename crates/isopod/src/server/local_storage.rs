@@ -4,9 +4,8 @@ use anyhow::{Context, Result};
 use client::Client;
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ListParams, PostParams};
+use node::addons::{apply_role, is_marked};
 use serde_json::json;
-
-use crate::node::addons::{apply_role, is_marked};
 
 const CLASS: &str = "local-path";
 const DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";

@@ -10,7 +10,6 @@ use pki::Pki;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::node;
 use crate::server::api_config::{Certificates, write_kubeconfig};
 use crate::server::node_token;
 use crate::settings::ServerFlags;

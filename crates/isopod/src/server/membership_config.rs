@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use anyhow::Result;
+use host::progress;
 use membership::{Config, Progress};
 
-use crate::host::{progress, release};
+use crate::release;
 use crate::settings::ServerFlags;
 
 pub fn membership_config(flags: &ServerFlags) -> Result<Config> {

@@ -43,11 +43,11 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
+use host::run_dir::{self, Lock, Record};
+use host::{forwarding, node_lock, process, progress, restart};
+use terminal::print_line;
 use tokio_util::sync::CancellationToken;
 
-use crate::host::output::print_line;
-use crate::host::run_dir::{self, Lock, Record};
-use crate::host::{forwarding, node_lock, process, progress, restart};
 use crate::settings::{FlagValues, ServerFlags, Settings};
 pub use membership_config::membership_config;
 use serve::serve;
@@ -88,7 +88,7 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settin
 
     let joins = membership::life::must_join(&config)?;
     if !joins && !config.has_external_datastore {
-        crate::host::witness::check_not_lost(&flags.write_kubeconfig, &flags.data_dir)?;
+        host::witness::check_not_lost(&flags.write_kubeconfig, &flags.data_dir)?;
     }
 
     // The immutable settings of the cluster to join are not known yet.
@@ -96,7 +96,9 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settin
     let shutdown = process::shutdown_on_signal()?;
     run_dir::write_pid(&flags.run_dir)?;
     let _log_level = run_dir::serve_log_level(&flags.run_dir);
-    Record::of(flags)?.write(&flags.run_dir)?;
+    let node = (!flags.disable_agent).then(|| flags.node_config().record()).transpose()?;
+    let record = Record::of_this_process(&flags.data_dir, &flags.write_kubeconfig, node);
+    Record { api_vip: flags.api_vip(), ..record }.write(&flags.run_dir)?;
     progress::begin(&flags.run_dir);
 
     let outcome = if joins {
@@ -156,5 +158,9 @@ async fn serve_on_machine(
     let running = ServerFlags { assumed: Some(assumed.clone()), ..flags.clone() };
     Box::pin(serve(&running, flag_values, initial, started, stop)).await?;
 
-    if shutdown.is_cancelled() { Ok(()) } else { Err(restart::replace_process(flags)) }
+    if shutdown.is_cancelled() {
+        Ok(())
+    } else {
+        Err(restart::replace_process(&flags.data_dir, &flags.run_dir, &flags.write_kubeconfig))
+    }
 }

@@ -1,5 +1,6 @@
 //! Records which machine holds a node's name. [`node_holder`] describes how the API server uses the records.
 
+use agent::certificates::NODE_SIGNER;
 use client::Client;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -7,8 +8,6 @@ use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use kube_apiserver::authentication::node_holder::{self, Holder};
 use serde_json::json;
 use x509::Certificate;
-
-use crate::agent::certificates::NODE_SIGNER;
 
 /// Gives a name to `holder`. A failure does not stop the join: the admission webhook that fails the write may be waiting
 /// for this very node.

@@ -7,10 +7,10 @@ use anyhow::Result;
 use client::{Client, Selection};
 use component::Supervisor;
 use k8s_openapi::api::core::v1::Node;
+use node::{addons, dns_endpoints};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::node::{addons, dns_endpoints};
 use crate::settings::{Part, ServerFlags};
 
 #[derive(Clone)]

@@ -10,20 +10,20 @@ use component::Supervisor;
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::api::{ListParams, Patch, PatchParams};
 use kube_apiserver::authentication::node_holder::Holder;
+use node::edge::Access;
+use node::{Clients, Node, kubelet_certificate};
 use pki::Pki;
 use serde_json::json;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::identities::{component, service_account_clients};
-use crate::node::edge::Access;
-use crate::node::{Clients, Node, kubelet_certificate};
 use crate::server::local::Local;
 use crate::settings::ServerFlags;
 
 const ROLE: &str = "node-role.kubernetes.io/control-plane";
 
-/// Starts the node of a server, whose components reach the API within the process. See [`crate::node::start`].
+/// Starts the node of a server, whose components reach the API within the process. See [`node::start`].
 pub fn start(
     components: &mut Supervisor,
     flags: &ServerFlags,
@@ -54,7 +54,7 @@ pub fn start(
         tunnels: None,
         ingress: Some(access("ingress")),
     };
-    crate::node::start(components, flags, node, clients)
+    node::start(components, &flags.node_config(), node, clients)
 }
 
 /// Gives this server's Node the label of its role, which a kubelet may not set, whenever it lacks it.

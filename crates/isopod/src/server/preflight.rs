@@ -6,10 +6,10 @@ use std::os::unix::net::UnixStream;
 
 use anyhow::{Result, bail};
 use data_dir::Marker;
+use host::run_dir::Record;
 use ipnet::IpNet;
+use node::requirements::{self, kubelet_settings, report};
 
-use crate::host::requirements::{kubelet_settings, node, report};
-use crate::host::run_dir::Record;
 use crate::settings::component_flags;
 use crate::settings::{ServerFlags, join};
 
@@ -34,12 +34,13 @@ pub fn mistakes(flags: &ServerFlags) -> Vec<String> {
 /// `isopod config check`. It changes nothing, and needs no port, so that it can precede a restart.
 pub fn check_configuration(flags: &ServerFlags) -> Result<()> {
     // An agent takes the cluster's flags from its servers.
-    let mut problems = match crate::agent::has_joined(&flags.data_dir) {
-        true => Vec::from_iter(component_flags::check_node(flags).err().map(|error| format!("{error:#}"))),
+    let mut problems = match agent::has_joined(&flags.data_dir) {
+        true => Vec::from_iter(flags.node_config().check_flags().err().map(|error| format!("{error:#}"))),
         false => mistakes(flags),
     };
     if !flags.disable_agent {
-        problems.extend(kubelet_settings(flags).err().map(|error| format!("kubelet: {error:#}")));
+        problems
+            .extend(kubelet_settings(&flags.node_config()).err().map(|error| format!("kubelet: {error:#}")));
     }
     if !problems.is_empty() {
         bail!("the configuration is not valid:\n  - {}", problems.join("\n  - "));
@@ -79,7 +80,7 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
         problems.push("--api-vip needs root".into());
     }
     if !flags.disable_agent {
-        node(flags, &mut problems);
+        requirements::node(&flags.node_config(), &mut problems);
     }
 
     let machine = flags.machine_config();
@@ -107,7 +108,7 @@ fn flags_agree(flags: &ServerFlags) -> Result<()> {
             file.display()
         );
     }
-    flags.flannel_config()?;
+    flags.node_config().flannel_config()?;
     flags.snapshots.schedule()?;
     snapshots::Bucket::check(&flags.snapshots.s3)?;
     flags.api_service_ip()?;

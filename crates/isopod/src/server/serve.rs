@@ -8,6 +8,7 @@ use anyhow::{Context, Result, bail};
 use client::{Client, Informers};
 use component::Supervisor;
 use futures::FutureExt as _;
+use host::{heap, log_files, progress};
 use kube_apiserver::Handle;
 use membership::claims::{self, Claims};
 use membership::health::Health;
@@ -31,8 +32,6 @@ use super::{
     acme, api_vip, approver, control_plane, credentials, manifests, membership_config, own_node, routes,
     store,
 };
-use crate::host::{heap, log_files, progress};
-use crate::node;
 use crate::settings::{self, FlagValues, ServerFlags};
 
 const INFORMER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -273,7 +272,7 @@ impl Server<'_> {
         } else {
             let name = &self.membership.name;
             let ready = own_node::start(&mut components, flags, &self.pki, local, name, &self.node_ips)?;
-            node::report_ready(flags, ready, name.clone());
+            node::report_ready(&flags.node_config(), ready, name.clone());
         }
 
         if let Some(saver) = self.saver.clone() {

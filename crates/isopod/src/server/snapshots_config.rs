@@ -6,7 +6,7 @@ use data_dir::Marker;
 use membership::Settings;
 use snapshots::Config;
 
-use crate::host::release;
+use crate::release;
 use crate::server::secrets_encryption;
 use crate::settings::ServerFlags;
 

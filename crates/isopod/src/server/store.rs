@@ -108,7 +108,7 @@ pub async fn open(
 async fn save_if_upgraded(flags: &ServerFlags, engine: Engine) -> Result<()> {
     let saver = Arc::new(snapshots::Saver::new(super::snapshots_config(flags)?, engine));
     if let Some(snapshot) = saver.save_if_upgraded().await? {
-        crate::host::progress::step(format!("saved {}", snapshot.path.display()));
+        host::progress::step(format!("saved {}", snapshot.path.display()));
     }
     Ok(())
 }

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use clap::builder::{PathBufValueParser, StringValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command};
+use host::go_flags;
 
-use super::{FlagValues, Flags, LogFlags, Selectors, ServerFlags, go_flags};
-use crate::agent::AgentFlags;
+use super::{AgentFlags, FlagValues, Flags, LogFlags, Selectors, ServerFlags};
 
 /// Flags that destroy something or skip a question, or that keep a command from its work. No variable may set them.
 const DELIBERATE: [&str; 6] = ["purge", "force", "yes", "reset", "dry-run", "output"];

@@ -25,14 +25,28 @@ pub fn alternative(flag: &str) -> Option<&'static str> {
 /// Reads the file, then its drop-in files in name order. A later file replaces a flag's values, or appends to them if
 /// the flag has a `+` suffix.
 pub fn read(file: &Path, must_exist: bool) -> Result<Vec<Setting>> {
-    let mut settings = Vec::new();
+    read_all(files(file, must_exist)?)
+}
+
+/// Reads a file without its drop-in files.
+pub fn read_one(file: &Path) -> Result<Vec<Setting>> {
+    read_all(vec![file.to_owned()])
+}
+
+/// The file and its drop-in files, in the order in which they are read.
+pub fn files(file: &Path, must_exist: bool) -> Result<Vec<PathBuf>> {
     let directory = PathBuf::from(format!("{}.d", file.display()));
     let exists = file.try_exists().with_context(|| format!("read {}", file.display()))?;
     let mut more = further(&directory)?;
     if exists || (must_exist && more.is_empty()) {
         more.insert(0, file.to_owned());
     }
-    for path in more {
+    Ok(more)
+}
+
+fn read_all(files: Vec<PathBuf>) -> Result<Vec<Setting>> {
+    let mut settings = Vec::new();
+    for path in files {
         // Keep the I/O error as the cause, so that callers can detect denied permission.
         let bytes = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
         merge(&mut settings, &path, &bytes).with_context(|| format!("read {}", path.display()))?;

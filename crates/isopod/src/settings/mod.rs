@@ -1,13 +1,13 @@
 //! The flags of `isopod server` and `isopod up`, and the settings derived from them.
 
+mod agent_flags;
 pub mod catalogue;
 pub mod component_flags;
 pub mod configuration;
-pub mod go_flags;
 pub mod k3s;
 mod layers;
 pub mod publish;
-pub mod runtime_flags;
+pub mod saved;
 pub mod secret_flags;
 mod shared;
 mod this_machine;
@@ -16,12 +16,17 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+pub use host::{DATA_DIR, RUN_DIR};
 use ipnet::IpNet;
 pub use membership::{ENCRYPTION_FLAG, PEER_PORT, url};
+pub use node::config::{Part, flannel_files, join, nth_address, trash_retention};
+use node::flags::NodeFlags;
+pub use node::runtime_flags;
 use snapshots::SnapshotFlags;
 
-use component_flags::{ControlPlaneFlags, NodeFlags};
+pub use agent_flags::AgentFlags;
+use component_flags::ControlPlaneFlags;
 pub use layers::{Flags, Input, Origin, Reader, Settings, Unread};
 
 const ACME: &str = "Automatic HTTPS";
@@ -30,8 +35,6 @@ pub const CLUSTER: &str = "Choosing the cluster";
 const SERVERS: &str = "High availability";
 
 pub const CONFIG: &str = "/etc/isopod/config.yaml";
-pub const DATA_DIR: &str = "/var/lib/isopod";
-pub const RUN_DIR: &str = "/run/isopod";
 pub const KUBECONFIG: &str = "/etc/isopod/kubeconfig.yaml";
 
 /// The values of a command's flags by their names, given or by default; `/flagz` reports them.
@@ -97,31 +100,6 @@ impl ClusterPaths {
             kubeconfig: config.join(format!("isopod/{}.yaml", name.unwrap_or("kubeconfig"))),
         }
     }
-}
-
-/// What `--disable` leaves out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Part {
-    /// NetworkPolicy enforcement
-    NetworkPolicy,
-    /// Addresses for services of type LoadBalancer
-    Servicelb,
-    /// The Ingress controller on ports 80 and 443
-    #[value(alias = "traefik")]
-    Ingress,
-    /// The storage class local-path and its provisioner
-    LocalStorage,
-    /// The pod network; nodes then wait for another network plugin
-    Flannel,
-    /// Cluster IPs, node ports and load balancer addresses of services
-    KubeProxy,
-    /// The cluster DNS server
-    #[value(alias = "coredns")]
-    ClusterDns,
-    /// The API metrics.k8s.io, for kubectl top and autoscaling
-    MetricsServer,
-    /// The controller that installs k3s' HelmChart objects
-    HelmController,
 }
 
 /// An address whose flag can be turned off again although it is remembered.
@@ -310,7 +288,7 @@ pub struct ServerFlags {
     pub audit_log_path: Option<PathBuf>,
     #[command(flatten, next_help_heading = AUDIT)]
     pub audit_webhook: kube_apiserver::AuditWebhookFlags,
-    /// Not a flag: what a running server or agent assumes of its machine.
+    /// Not a flag: what a running server assumes of its machine.
     #[arg(skip)]
     pub assumed: Option<machine::Assumptions>,
 }
@@ -340,12 +318,8 @@ impl ServerFlags {
         nth_address(self.service_cidr.first().context("--service-cidr is empty")?, 1)
     }
 
-    /// The service addresses of the cluster's DNS, one of each family that services have.
     pub fn cluster_dns(&self) -> Result<Vec<IpAddr>> {
-        if !self.cluster_dns.is_empty() {
-            return Ok(self.cluster_dns.clone());
-        }
-        self.service_cidr.iter().map(|range| nth_address(range, 10)).collect()
+        self.node_config().cluster_dns()
     }
 
     pub fn pki_dir(&self) -> PathBuf {
@@ -377,26 +351,6 @@ impl ServerFlags {
         self.data_dir.join("isopod.log")
     }
 
-    /// Flannel's configuration for this node.
-    pub fn flannel_config(&self) -> Result<flannel::Config> {
-        let mut config = flannel::Config::of(self.node_name()?, self.cluster_cidr.clone());
-        config.backend = match self.flannel_backend.as_str() {
-            "vxlan" => flannel::Backend::default(),
-            "host-gw" => flannel::Backend::HostGw,
-            // The second is k3s' name for it.
-            "wireguard" | "wireguard-native" => {
-                // Routers forget an idle UDP flow after as little as 30 s.
-                let settings = flannel::WireguardSettings { keepalive_seconds: 25, ..Default::default() };
-                flannel::Backend::Wireguard(settings)
-            }
-            "none" => bail!("--flannel-backend none: use --disable flannel for another network plugin"),
-            other => bail!("--flannel-backend {other}: choose vxlan, host-gw or wireguard"),
-        };
-        self.attach_flannel(&mut config);
-        place_flannel(&mut config, &self.data_dir, &self.run_dir);
-        Ok(config)
-    }
-
     /// Where local clients reach the API server.
     pub fn local_url(&self) -> String {
         let host = match self.advertise_address.unwrap_or(self.bind_address) {
@@ -407,32 +361,6 @@ impl ServerFlags {
     }
 }
 
-/// Formats the values of a multi-valued flag.
-pub fn join<T: ToString>(values: &[T]) -> String {
-    values.iter().map(T::to_string).collect::<Vec<_>>().join(",")
-}
-
-fn place_flannel(config: &mut flannel::Config, data_dir: &Path, run_dir: &Path) {
-    config.cni_bin_dir = data_dir.join("cni/bin");
-    config.cni_conf_dir = data_dir.join("cni/net.d");
-    config.cni_state_dir = data_dir.join("cni");
-    config.subnet_env = run_dir.join("flannel/subnet.env");
-}
-
-/// The part of flannel's configuration that cleanup needs.
-pub fn flannel_files(node: &str, data_dir: &Path, run_dir: &Path) -> flannel::Config {
-    let mut config = flannel::Config::of(node, vec![]);
-    place_flannel(&mut config, data_dir, run_dir);
-    config
-}
-
-/// Parses `--trash-retention`.
-pub fn trash_retention(text: &str) -> Result<std::time::Duration, &'static str> {
-    // Nodes get the value as one of Go's durations, which end at 292 years.
-    let fits = |duration: &std::time::Duration| i64::try_from(duration.as_nanos()).is_ok();
-    terminal::duration::parse(text).ok().filter(fits).ok_or("expected 0, or a duration such as 12h or 7d")
-}
-
 /// Parses an octal file mode. YAML turns an unquoted 0644 into 420, so a number that would deny the owner write access
 /// is read as decimal.
 fn file_mode(text: &str) -> Result<u32, String> {
@@ -441,17 +369,6 @@ fn file_mode(text: &str) -> Result<u32, String> {
     octal
         .or_else(|| text.parse().ok().filter(usable))
         .ok_or_else(|| "expected a mode such as 600 or 0644".into())
-}
-
-pub fn nth_address(range: &IpNet, n: u32) -> Result<IpAddr> {
-    let address = match range.network() {
-        IpAddr::V4(base) => IpAddr::V4((u32::from(base) + n).into()),
-        IpAddr::V6(base) => IpAddr::V6((u128::from(base) + u128::from(n)).into()),
-    };
-    if !range.contains(&address) {
-        bail!("{range} is too small for a service range");
-    }
-    Ok(address)
 }
 
 /// Parses flags that are written as `node-name=a disable=ingress`.
@@ -526,15 +443,16 @@ mod tests {
     }
 
     #[test]
-    fn nth_address_stays_within_the_cidr() {
-        for (range, n, want) in [
-            ("10.96.0.0/16", 1, Some("10.96.0.1")),
-            ("10.96.0.0/16", 10, Some("10.96.0.10")),
-            ("10.96.0.0/30", 10, None),
-            ("fd00::/108", 1, Some("fd00::1")),
-        ] {
-            let got = nth_address(&range.parse().unwrap(), n).ok().map(|a| a.to_string());
-            assert_eq!(got.as_deref(), want, "{range} {n}");
+    fn an_agent_makes_of_the_published_settings_what_the_server_makes_of_its_flags() {
+        let all = "cluster-cidr=10.1.0.0/16,fd01::/56 service-cidr=10.2.0.0/16 cluster-dns=10.2.0.9 cluster-domain=a.test \
+            flannel-backend=host-gw load-balancer-pool=192.0.2.8-192.0.2.9 load-balancer-mode=spread \
+            default-local-storage-path=/v trash-retention=5h0m0s disable=traefik,kube-proxy";
+        for text in ["", all] {
+            let published: FlagValues =
+                pairs(text).into_iter().map(|(flag, values)| (flag, values.concat())).collect();
+            let line = Vec::from_iter(text.split_whitespace().map(|word| format!("--{word}"))).join(" ");
+            let of_agent = agent::published::parse_settings(&published).unwrap();
+            assert_eq!(format!("{of_agent:?}"), format!("{:?}", flags_of(&line).node_config().cluster));
         }
     }
 }

@@ -7,15 +7,11 @@ use anyhow::{Context, Result};
 use data_dir::Marker;
 use machine::Role;
 
-use super::{Part, ServerFlags};
+use super::ServerFlags;
 
 impl ServerFlags {
     pub fn node_name(&self) -> Result<String> {
-        let assumed = self.assumed.as_ref().and_then(|assumed| assumed.node_name.as_ref());
-        match self.node_name.as_ref().or(assumed) {
-            Some(name) => Ok(name.clone()),
-            None => machine::default_node_name(&self.machine_file()),
-        }
+        self.node_config().node_name()
     }
 
     /// The primary node IP.
@@ -50,40 +46,46 @@ impl ServerFlags {
         };
 
         machine::Config {
-            file: self.machine_file(),
-            role,
             has_node: !self.disable_agent,
             is_new: !has_cluster && self.server.is_none(),
-            has_node_name: self.node_name.is_some(),
-            node_ips: self.node_ip.clone(),
-            may_have_mapped_ip: has_cluster && !self.pod_network_needs_node_ip(),
-            interface: self.node.flannel_iface.clone(),
             advertise_address: self.advertise_address,
             bind_address: Some(self.bind_address).filter(|ip| !ip.is_unspecified() && !ip.is_loopback()),
             floating_address: self.api_vip(),
-            pod_ranges: self.cluster_cidr.clone(),
-            service_ranges: self.service_cidr.clone(),
-            enables_ipv6_forwarding: false,
+            ..self.node_config().machine_config(role, has_cluster)
         }
     }
 
-    pub fn pod_network_needs_node_ip(&self) -> bool {
-        self.has(Part::Flannel) && self.node.flannel_iface.is_none()
+    pub fn node_config(&self) -> node::Config {
+        let cluster = node::ClusterConfig {
+            cluster_cidr: self.cluster_cidr.clone(),
+            service_cidr: self.service_cidr.clone(),
+            cluster_dns: self.cluster_dns.clone(),
+            cluster_domain: self.cluster_domain.clone(),
+            flannel_backend: self.flannel_backend.clone(),
+            load_balancer_pool: self.load_balancer_pool.clone(),
+            default_local_storage_path: self.default_local_storage_path.clone(),
+            disable: self.disable.clone(),
+            load_balancer_mode: self.load_balancer_mode,
+            trash_retention: self.trash_retention,
+        };
+
+        node::Config {
+            cluster,
+            data_dir: self.data_dir.clone(),
+            run_dir: self.run_dir.clone(),
+            node_name: self.node_name.clone(),
+            node_ip: self.node_ip.clone(),
+            container_runtime_endpoint: self.container_runtime_endpoint.clone(),
+            pod_infra_container_image: self.pod_infra_container_image.clone(),
+            pod_manifest_path: self.pod_manifest_path.clone(),
+            cgroup_root: self.cgroup_root.clone(),
+            components: self.node.clone(),
+            assumed: self.assumed.clone(),
+        }
     }
 
-    /// Gives flannel the interface of the node's address, so that it makes no choice of its own.
-    pub(super) fn attach_flannel(&self, config: &mut flannel::Config) {
-        config.iface =
-            self.node.flannel_iface.clone().or_else(|| self.node_ip.first().map(IpAddr::to_string));
-
-        let Some(addresses) = self.assumed.as_ref().map(|assumed| &assumed.addresses) else { return };
-        // Routers keep their address on the loopback interface, over which no other node is reached.
-        let Some(primary) = addresses.first().filter(|primary| primary.interface != "lo") else { return };
-        let has_own_network = self.node.flannel_iface.as_ref().is_some_and(|name| *name != primary.interface);
-        if primary.is_stand_in() || !has_own_network {
-            config.iface = Some(primary.ip.to_string());
-            config.is_offline = primary.is_stand_in();
-            config.tuning.mtu = addresses.iter().map(|address| address.mtu).min();
-        }
+    /// Whether the installed systemd unit runs this server.
+    pub async fn has_unit(&self) -> bool {
+        self.config.is_none() && host::unit::serves(&self.data_dir, &self.run_dir).await
     }
 }

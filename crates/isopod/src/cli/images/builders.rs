@@ -5,10 +5,9 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
+use host::process::find_program;
 use image_transfer::Archive;
 use nix::unistd::{Uid, User};
-
-use crate::host::process::find_program;
 
 /// An image, and where it is.
 pub struct Image {

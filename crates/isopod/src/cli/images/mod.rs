@@ -7,10 +7,10 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use image_transfer::{Archive, Cluster, Sockets};
+use node::pause;
 use terminal::{Consent, Output, note};
 
 use crate::cli::installation::Installation;
-use crate::node::pause;
 
 const ENDPOINT_FLAG: &str = "container-runtime-endpoint";
 

@@ -5,8 +5,8 @@ use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
 use super::{Local, Machine, Outage};
-use crate::host::run_dir::Progress;
-use crate::settings::{DATA_DIR, RUN_DIR};
+use crate::settings::{ClusterPaths, DATA_DIR, RUN_DIR};
+use host::run_dir::Progress;
 
 const LOG_LINES: usize = 4;
 const LOG_BYTES_MAX: u64 = 16 * 1024;
@@ -97,7 +97,9 @@ impl Local {
 
     /// A command line for this cluster. It names the directories, because sudo drops the variables that may have set them.
     fn command(&self, words: &str) -> String {
-        let mut line = format!("sudo isopod {words}");
+        let personal = std::env::home_dir().map(|home| ClusterPaths::personal(&home, self.name.as_deref()));
+        let is_personal = personal.is_some_and(|paths| paths.data_dir == self.data_dir);
+        let mut line = format!("{}isopod {words}", if is_personal { "" } else { "sudo " });
         let mut suffix = String::new();
         if let Some(name) = &self.name {
             line += &format!(" --name {name}");
@@ -107,7 +109,7 @@ impl Local {
         for (flag, path, usual) in
             [("data-dir", &self.data_dir, DATA_DIR), ("run-dir", &self.run_dir, RUN_DIR)]
         {
-            if path != Path::new(&format!("{usual}{suffix}")) {
+            if !is_personal && path != Path::new(&format!("{usual}{suffix}")) {
                 line += &format!(" --{flag} {}", path.display());
             }
         }

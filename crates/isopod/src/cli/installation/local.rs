@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use data_dir::Marker;
+use host::run_dir::{self, Record};
 use pki::certificate::blocks;
 
 use super::choice::Choice;
 use crate::cli::local_cluster::Plan;
-use crate::host::run_dir::{self, Record};
 use crate::settings::{ClusterPaths, Settings, Unread};
 
 /// A cluster of this machine, which need not run or exist.
@@ -186,17 +186,21 @@ impl Local {
             return Relation::Foreign;
         }
 
-        let marker = Marker::read(data_dir).ok().flatten();
-        let has_other_servers = self.is_worker()
-            || data_dir.join(data_dir::DATASTORE_ID).exists()
-            || marker.is_some_and(|marker| !marker.rehearsal && !marker.peers.is_empty());
         let is_same = match own {
             Some(own) if own.server() == choice.server() => true,
             // A rehearsal has another port.
             Some(own) if choice.is_on_this_machine() => own.port() == choice.port(),
-            _ => has_other_servers,
+            _ => self.has_other_servers(),
         };
         if is_same { Relation::Same } else { Relation::SameKeys }
+    }
+
+    pub(super) fn has_other_servers(&self) -> bool {
+        let data_dir = &self.first().data_dir;
+        let marker = Marker::read(data_dir).ok().flatten();
+        self.is_worker()
+            || data_dir.join(data_dir::DATASTORE_ID).exists()
+            || marker.is_some_and(|marker| !marker.rehearsal && !marker.peers.is_empty())
     }
 
     /// Whether a kubeconfig has an address that this cluster's server can have.

@@ -5,6 +5,7 @@ mod diagnosis;
 mod local;
 mod outage;
 mod probe;
+mod repeated_flags;
 mod resolve;
 #[cfg(test)]
 mod tests;

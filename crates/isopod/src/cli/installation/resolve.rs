@@ -9,9 +9,9 @@ use super::choice::{Choice, UserFiles};
 use super::local::{Relation, is_same_path, may_exist};
 use super::{Installation, Local, Need, Outage, Scope};
 use crate::cli::local_cluster::Plan;
-use crate::host::run_dir::{self, Record};
-use crate::host::witness;
 use crate::settings::{Origin, RUN_DIR, Settings};
+use host::run_dir::{self, Record};
+use host::witness;
 
 /// The flags that choose among the clusters of this machine.
 const LOCAL_SELECTORS: [&str; 4] = ["name", "data-dir", "run-dir", "config"];
@@ -26,6 +26,7 @@ pub fn resolve(settings: Settings, need: Need, user: &UserFiles) -> Result<Insta
     }
 
     let installation = search.run()?;
+    super::repeated_flags::check(&installation, need)?;
     tracing::debug!(cluster = installation.name(), scope = ?need.scope, "chose the cluster");
     Ok(installation)
 }

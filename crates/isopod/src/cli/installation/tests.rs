@@ -1,11 +1,11 @@
 use std::path::Path;
 use std::{fs, io};
 
+use host::run_dir::Record;
 use rustls::CertificateError;
 use serde_json::json;
 
 use super::*;
-use crate::host::run_dir::Record;
 use crate::settings::{Input, Reader, pairs};
 
 fn local(root: &Path, name: Option<&str>) -> Local {
@@ -50,7 +50,7 @@ impl Home {
         let text = pki::kubeconfig(server, keys.ca_certificate(), "admin", &keys.admin().unwrap());
         let file = root.join(file);
         fs::create_dir_all(file.parent().unwrap()).unwrap();
-        fs::write(file, text + &crate::host::witness::comment(&root.join(".local/share/isopod"))).unwrap();
+        fs::write(file, text + &host::witness::comment(&root.join(".local/share/isopod"))).unwrap();
     }
 
     fn resolve(&self, scope: Scope, flags: &str, variables: &str) -> Result<Installation, Outage> {
@@ -149,6 +149,20 @@ fn a_copied_kubeconfig_gives_no_access_to_the_local_clusters_files() {
 }
 
 #[test]
+fn a_flag_of_up_that_seems_to_choose_a_node_or_server_is_refused() {
+    let home = Home::new();
+    fs::create_dir(home.0.path().join(".local/share/isopod/etcd")).unwrap();
+    for flags in
+        ["nodes=2", "server=https://other.test", "datastore-endpoint=a", "kubeconfig=~/remote node-name=a"]
+    {
+        assert_eq!(home.chosen(Scope::Admin, flags, ""), REFUSED, "{flags}");
+    }
+
+    fs::write(home.0.path().join(".local/share/isopod/up.yaml"), "server: https://other.test").unwrap();
+    assert_eq!(home.chosen(Scope::Admin, "server=https://other.test tls-san=a", ""), DEFAULT);
+}
+
+#[test]
 fn a_file_that_cannot_be_read_is_named() {
     for file in ["state/isopod/isopod.json", "state/isopod/nodes.json", "share/isopod/up.yaml"] {
         let home = Home::new();
@@ -170,7 +184,7 @@ fn the_files_of_a_cluster_tell_how_its_server_ended() {
 
     fs::create_dir_all(root.join("data/pki")).unwrap();
     assert_eq!(outage().cause, "cluster-stopped");
-    assert!(outage().to_string().contains("sudo isopod up --name blue --data-dir "));
+    assert!(outage().to_string().contains("isopod up --name blue --data-dir "));
 
     fs::create_dir(root.join("run")).unwrap();
     fs::write(root.join("run/isopod.json"), json!({"dataDir": root.join("data")}).to_string()).unwrap();

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Node, Service};
 use kube::ResourceExt;
+use node::addons::DNS_PORT;
+use node::dns_endpoints;
 
 use super::Finding;
-use crate::node::addons::DNS_PORT;
-use crate::node::dns_endpoints;
 
 /// A header without a question. The server refuses it at once, whatever its domain and its resolvers are.
 const QUERY: [u8; 12] = [0; 12];

@@ -10,11 +10,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use host::run_dir::Record;
 use k8s_openapi::api::core::v1::{Node, Service};
 use kubelet::runtime::containerd::Report;
 use kubelet::trial;
 
-use crate::host::run_dir::Record;
 use crate::settings::{Part, ServerFlags, flannel_files};
 
 /// Services that nodes serve themselves. With network policies, a sandbox without a pod reaches only its own node.
@@ -85,7 +85,7 @@ pub async fn try_pod(
         return Ok(Some(Finding::Note("not tried, as that needs root".into())));
     }
     if let Some(endpoint) = &node.container_runtime_endpoint {
-        crate::node::place_for_runtime(&mut network, endpoint).await?;
+        node::place_for_runtime(&mut network, endpoint).await?;
     }
     if let Some(reason) = reason_not_to_try(&network)? {
         return Ok(Some(Finding::Note(reason)));

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
+use host::run_dir::{self, Record};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -18,7 +19,6 @@ use network_policy::verdict::{ClusterKind, GROUP};
 use super::Finding;
 use super::ping::{self, Echo, Echoes};
 use crate::cli::status::is_ready;
-use crate::host::run_dir::{self, Record};
 use crate::settings::{Part, ServerFlags, flannel_files};
 
 const PEERS_MAX: usize = 128;
@@ -54,7 +54,7 @@ pub async fn check(
         return Ok(vec![Finding::Note("other nodes were not tried, as that needs root".into())]);
     }
     if let Some(endpoint) = &own.container_runtime_endpoint {
-        crate::node::place_for_runtime(&mut network, endpoint).await?;
+        node::place_for_runtime(&mut network, endpoint).await?;
     }
     if flannel::conflist::third_party_plugins(&network).is_some() {
         let note = "other nodes were not tried, as the network has third-party plugins";

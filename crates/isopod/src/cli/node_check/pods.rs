@@ -10,8 +10,7 @@ use kube::ResourceExt;
 use kube::api::ListParams;
 use kubelet::cri::api::ContainerState;
 use kubelet::cri::{Cri, POD_UID_LABEL};
-
-use crate::host::output::print_line;
+use terminal::print_line;
 
 /// The wait ends when no further pod has started for this long.
 const PATIENCE: Duration = Duration::from_secs(10);

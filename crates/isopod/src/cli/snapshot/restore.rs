@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
+use host::run_dir;
 use membership::life;
 use snapshots::{Bucket, Config, RestoreOptions, Restored, Scratch};
 use terminal::{Consent, Steps, print_line};
@@ -10,7 +11,6 @@ use terminal::{Consent, Steps, print_line};
 use super::{is_in_bucket, is_name};
 use crate::cli::installation::Installation;
 use crate::cli::rehearsal;
-use crate::host::run_dir;
 use crate::settings::ServerFlags;
 
 pub async fn verify(config: &Config, file: &Path) -> Result<()> {

@@ -1,11 +1,11 @@
 //! The part of the status that needs no API server.
 
+use host::run_dir::Progress;
 use serde::Serialize;
 
 use super::{print_details, print_section};
 use crate::cli::installation::Machine;
 use crate::cli::rehearsal;
-use crate::host::run_dir::Progress;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]

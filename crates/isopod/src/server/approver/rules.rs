@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use agent::published::{CLUSTER_DNS, FLANNEL, KUBE_PROXY, NETWORK_POLICY};
 use apimachinery::validation::is_dns1123_subdomain;
 use ipnet::IpNet;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequestSpec;
 use k8s_openapi::api::core::v1::Node;
 use x509::{AlternativeNames, Request};
 
-use crate::agent::published::{CLUSTER_DNS, FLANNEL, KUBE_PROXY, NETWORK_POLICY};
 use crate::server::cluster_info::{JOINERS, NODES};
 use crate::settings::ServerFlags;
 

@@ -3,6 +3,7 @@
 //! A new key stays in memory until it signs. So a command that is run again after an interruption starts with another
 //! key, which no server that was removed meanwhile has seen.
 
+use agent::certificates::{ISSUER_ANNOTATION, issuer_id};
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::Api;
@@ -16,7 +17,6 @@ use pki::{Pki, SA_KEY, SA_PUBLIC, SERVER_PASSWORD};
 use rcgen::KeyPair;
 
 use super::{Key, Operator};
-use crate::agent::certificates::{ISSUER_ANNOTATION, issuer_id};
 use crate::server::node_token;
 
 /// How many nodes a refusal names.

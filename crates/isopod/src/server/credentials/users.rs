@@ -16,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::Operator;
-use crate::host::output;
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 /// The limit of a certificate's common name.
@@ -169,7 +168,7 @@ pub fn list(operator: &Operator) -> Result<String> {
         };
         rows.push([user.name, user.role, user.namespace.unwrap_or_else(|| "<all>".to_owned()), expires]);
     }
-    Ok(output::table(&rows))
+    Ok(terminal::table(&rows))
 }
 
 /// Revokes all kubeconfigs of a user.

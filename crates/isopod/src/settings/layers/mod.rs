@@ -1,6 +1,7 @@
 //! Merges the sources of settings. The first that sets a flag wins: the command line, variables, configuration files,
 //! earlier calls of `up`, and the cluster's first start.
 
+mod overrides;
 #[cfg(test)]
 mod tests;
 
@@ -113,6 +114,8 @@ pub struct Settings {
     /// The first file that could not be read. Each command decides whether it can do without.
     pub unread: Option<Unread>,
     pub warnings: Vec<String>,
+    /// The configuration files that were read, each with its drop-in files.
+    main_files: Vec<PathBuf>,
     entries: BTreeMap<String, (Vec<String>, Origin)>,
 }
 
@@ -124,6 +127,7 @@ impl Settings {
             reader,
             unread: None,
             warnings: Vec::new(),
+            main_files: Vec::new(),
             entries: BTreeMap::new(),
         };
         settings.add_all(input.command_line, Origin::CommandLine);
@@ -134,6 +138,7 @@ impl Settings {
         let named_file = settings.value("config").map(PathBuf::from);
         let file = named_file.as_deref().unwrap_or(Path::new(CONFIG));
         settings.add_files(catalogue, configuration::read(file, named_file.is_some()));
+        settings.main_files.push(file.to_owned());
         if reader == Reader::Agent {
             return settings;
         }
@@ -298,6 +303,7 @@ impl Settings {
             && self.origin("config").is_none()
         {
             self.add_files(catalogue, configuration::read(Path::new(file), false));
+            self.main_files.push(file.into());
         }
         self.add_files(catalogue, saved);
     }

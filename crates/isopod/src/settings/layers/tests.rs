@@ -1,5 +1,5 @@
 use super::*;
-use crate::host::unit::keep_flags;
+use crate::settings::saved::keep_flags;
 use crate::settings::{Part, ServerFlags, pairs};
 
 /// A machine whose configuration file is in its data directory.
@@ -158,4 +158,20 @@ fn flag_values_are_found_by_name_and_have_no_secret() {
     ] {
         assert_eq!(values[name], value, "{name}");
     }
+}
+
+#[test]
+fn an_edit_without_effect_is_reported_with_what_overrides_it() {
+    let machine = Machine::new("node-name: edited\ntls-san: a\ncluster-domain: edited\ndisable: ingress");
+    let drop_ins = machine.0.path().join("config.yaml.d");
+    keep_flags(&drop_ins.join("up.yaml"), &pairs("node-name=saved tls-san+=b disable=ingress")).unwrap();
+    let unit =
+        vec![Setting { flag: "cluster-domain".into(), values: vec!["a".into()], file: "/unit".into() }];
+    let settings = Settings::load(Input { unit, ..machine.input("") }, Reader::Server);
+
+    assert_eq!(
+        settings.overridden().join("\n").replace(machine.0.path().to_str().unwrap(), ""),
+        "cluster-domain in /config.yaml has no effect, because /unit overrides it\n\
+         node-name in /config.yaml has no effect, because /config.yaml.d/up.yaml overrides it"
+    );
 }

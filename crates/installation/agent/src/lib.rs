@@ -1,0 +1,414 @@
+//! `isopod agent`: turns a machine into a node of a cluster.
+//!
+//! The agent uses its token to verify the server ([`discovery`]), obtains the node's certificates ([`certificates`])
+//! and the cluster's settings, and runs the node's components. Later starts need no token. This state is persisted, so
+//! the node also starts while no server is reachable.
+
+mod addresses;
+pub mod certificates;
+mod connection;
+mod failover;
+mod member;
+pub mod published;
+mod rejoin;
+mod replaced;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use backoff::Backoff;
+use certificates::{Certificates, Identity};
+use client::Informers;
+use component::Supervisor;
+use connection::Connection;
+use failover::Choice;
+use host::run_dir::{self, Lock, Record};
+use host::{heap, log_files, node_lock, process, progress};
+use k8s_openapi::api::core::v1::ConfigMap;
+use machine::Assumptions;
+use member::Member;
+use membership::discovery::{self, Failure, server_url};
+use membership::join_token::Token;
+use node::{Node, requirements};
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
+/// How long a joined agent waits for a server before starting from its saved state.
+const SERVER_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+
+/// A node of a cluster whose servers run on other machines.
+#[derive(Clone)]
+pub struct Config {
+    /// The URL of the server to ask first.
+    pub server: String,
+    pub token: Option<String>,
+    pub token_file: Option<PathBuf>,
+    /// Hashes of the cluster CA's public key, for a token that pins none.
+    pub ca_hashes: Vec<String>,
+    /// Overrides that of the cluster.
+    pub trash_retention: Option<Duration>,
+    /// The agent replaces its cluster-wide part with what the servers publish.
+    pub node: node::Config,
+}
+
+/// The cluster state that a node persists.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Cluster {
+    servers: Vec<String>,
+    /// Flags that all nodes share with the server, by their names.
+    settings: BTreeMap<String, String>,
+}
+
+/// The file of a [`Cluster`]. After a downgrade, an agent would refuse an unknown flag among the settings.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct SavedCluster {
+    #[serde(flatten)]
+    cluster: Cluster,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    trash_retention: Option<String>,
+}
+
+impl Cluster {
+    fn file(data_dir: &Path) -> PathBuf {
+        data_dir.join("cluster.json")
+    }
+
+    fn load(data_dir: &Path) -> Option<Cluster> {
+        let json = std::fs::read(Cluster::file(data_dir)).ok()?;
+        let SavedCluster { mut cluster, trash_retention } = serde_json::from_slice(&json).ok()?;
+        cluster.settings.extend(trash_retention.map(|value| (published::TRASH_RETENTION.to_owned(), value)));
+        Some(cluster)
+    }
+
+    fn save(&self, data_dir: &Path) -> Result<()> {
+        let mut cluster = self.clone();
+        let trash_retention = cluster.settings.remove(published::TRASH_RETENTION);
+        let saved = SavedCluster { cluster, trash_retention };
+        pki::write_private(&Cluster::file(data_dir), &serde_json::to_string_pretty(&saved)?)
+    }
+}
+
+/// Whether a data directory is that of an agent.
+pub fn has_joined(data_dir: &Path) -> bool {
+    Cluster::file(data_dir).exists() && !data_dir.join("pki/ca.key").exists()
+}
+
+impl Config {
+    /// This node in a cluster with these published settings.
+    fn node_with(&self, settings: &BTreeMap<String, String>) -> Result<node::Config> {
+        let mut cluster = published::parse_settings(settings)?;
+        cluster.trash_retention = self.trash_retention.unwrap_or(cluster.trash_retention);
+        Ok(node::Config { cluster, ..self.node.clone() })
+    }
+
+    fn token(&self) -> Result<Option<Token>> {
+        let text = match (&self.token, &self.token_file) {
+            (Some(token), _) => token.clone(),
+            (None, Some(path)) => std::fs::read_to_string(path)
+                .with_context(|| format!("read the token of {}", path.display()))?,
+            (None, None) => return Ok(None),
+        };
+        Token::parse(&text, &self.ca_hashes).map(Some)
+    }
+}
+
+/// Runs until SIGTERM or SIGINT.
+pub async fn run(config: &Config) -> Result<()> {
+    let shutdown = process::shutdown_on_signal()?;
+    // Must come first: until the lock is held, the directories may belong to another server or agent.
+    let _lock = Lock::take(&config.node.run_dir)?;
+    requirements::check_node(&config.node)?;
+    let _node_lock = node_lock::take()?
+        .context("another Isopod node is running on this machine. Stop it with isopod down")?;
+    let token = config.token()?;
+    data_dir::claim(&config.node.data_dir, &BTreeMap::new())?;
+    run_dir::write_pid(&config.node.run_dir)?;
+    let _log_level = run_dir::serve_log_level(&config.node.run_dir);
+    let kubeconfig = config.node.pki_dir().join("node.kubeconfig");
+    Record::of_this_process(&config.node.data_dir, &kubeconfig, Some(config.node.record()?))
+        .write(&config.node.run_dir)?;
+    // Leave the user's working directory, so that it can be unmounted.
+    std::env::set_current_dir("/")?;
+    let outcome = loop {
+        progress::begin(&config.node.run_dir);
+        // Returns without a shutdown when the cluster's settings or the machine change. All components then restart.
+        let ended = serve(config, token.as_ref(), &shutdown).await;
+        if ended.is_err() || shutdown.is_cancelled() {
+            break ended;
+        }
+    };
+    run_dir::remove_pid(&config.node.run_dir);
+    outcome
+}
+
+async fn serve(config: &Config, token: Option<&Token>, shutdown: &CancellationToken) -> Result<()> {
+    // The cluster's settings determine which addresses are used.
+    let certificates = Certificates {
+        directory: config.node.pki_dir(),
+        node: config.node.node_name()?,
+        addresses: config.node.node_ip.clone(),
+    };
+    let Some(member) = shutdown.run_until_cancelled(join(config, token, &certificates)).await else {
+        return Ok(());
+    };
+    let (member, assumed) = member?;
+    let node = Node {
+        name: certificates.node.clone(),
+        addresses: member.certificates.addresses.clone(),
+        kubelet: config.node.components.kubelet()?,
+        pki: certificates.directory.clone(),
+    };
+    // Also cancelled when the cluster's settings or the machine change.
+    let end = shutdown.child_token();
+    let mut components = Supervisor::default();
+    let informers = Informers::new(end.clone());
+    let clients = member.clients(&informers);
+    let follower = (member.clone(), clients.kubelet.clone(), clients.kube_proxy.clone(), end.clone());
+    let mut settings = config.node_with(&member.cluster.lock().settings)?;
+    settings.assumed = Some(assumed.clone());
+    addresses::follow(&settings, assumed, &member, &end)?;
+    let ready = node::start(&mut components, &settings, node, clients)?;
+    progress::answers();
+    node::report_ready(&settings, ready, certificates.node.clone());
+    let (data_dir, first) = (config.node.data_dir.clone(), server_url(&config.server)?);
+    components.keep_running("cluster", move |shutdown| {
+        let ((member, node, reader, end), data_dir, first) =
+            (follower.clone(), data_dir.clone(), first.clone());
+        async move { member.follow(&node, &reader, &data_dir, &first, &end, shutdown).await }
+    });
+    tokio::spawn(end.clone().run_until_cancelled_owned(warn_of_skew(member.node.kube())));
+    tokio::spawn(end.clone().run_until_cancelled_owned(replaced::watch(member.node.kube(), end.clone())));
+    if let Some(token) = token {
+        tokio::spawn(end.clone().run_until_cancelled_owned(use_later(
+            member.clone(),
+            token.clone(),
+            end.clone(),
+        )));
+    }
+    let (renewing, token) = (member.clone(), token.cloned());
+    components.keep_running("certificates", move |shutdown| {
+        let (member, token) = (renewing.clone(), token.clone());
+        async move { member.keep_certificates(token.as_ref(), shutdown).await }
+    });
+    tokio::spawn(heap::release_when_idle(end.clone()));
+    let logs =
+        vec![config.node.data_dir.join("isopod.log"), config.node.data_dir.join("containerd/containerd.log")];
+    tokio::spawn(log_files::rotate_periodically(logs, end.clone()));
+    end.cancelled().await;
+    tracing::info!("stopping");
+    if shutdown.is_cancelled() {
+        progress::stopping();
+    }
+    components.stop().await;
+    informers.shutdown(Duration::from_secs(5)).await;
+    Ok(())
+}
+
+/// A node that has started without a server does not know yet whether it needs its new token. If it does, `end` restarts it.
+async fn use_later(member: Arc<Member>, token: Token, end: CancellationToken) {
+    let (certificates, mut delays) = (&member.certificates, RETRY.delays());
+    while rejoin::is_new(&token, certificates) {
+        tokio::time::sleep(delays.next_delay()).await;
+        let servers = member.cluster.lock().servers.clone();
+        let has_rejoined =
+            match tokio::time::timeout(SERVER_ANSWERS_WITHIN, settings(&member.node.kube())).await {
+                Ok(Ok(_)) => rejoin::remember(&token, certificates).map(|()| false),
+                _ => rejoin::if_distrusted(&servers, &token, certificates).await,
+            };
+        match has_rejoined {
+            Ok(true) => return end.cancel(),
+            Ok(false) => {}
+            Err(error) => {
+                tracing::warn!("failed to rejoin the cluster with the new token: {error:#}; trying again")
+            }
+        }
+    }
+}
+
+async fn warn_of_skew(client: kube::Client) {
+    let own = concat!("+isopod.", env!("CARGO_PKG_VERSION"));
+    if let Ok(server) = client.apiserver_version().await
+        && let Some(problem) = membership::version::skew_of_node(own, &server.git_version)
+    {
+        tracing::warn!("unsupported version skew: {problem}");
+    }
+}
+
+/// Joins the cluster unless already a member. Retries until success or a permanent failure.
+async fn join(
+    config: &Config,
+    token: Option<&Token>,
+    certificates: &Certificates,
+) -> Result<(Arc<Member>, Assumptions)> {
+    let server = server_url(&config.server)?;
+    // Kept between attempts, so that the next goes to a server that is ready.
+    let choice = Arc::default();
+    let mut delays = RETRY.delays();
+    loop {
+        let failure = match try_join(config, &server, token, certificates, &choice).await {
+            Ok((member, assumed)) => return Ok((Arc::new(member), assumed)),
+            Err(Failure::Refused(why)) => bail!("{why}"),
+            Err(Failure::Unavailable(error)) => error,
+        };
+        tracing::warn!(server, "failed to join the cluster: {failure:#}; trying again");
+        tokio::time::sleep(delays.next_delay()).await;
+    }
+}
+
+async fn try_join(
+    config: &Config,
+    server: &str,
+    token: Option<&Token>,
+    certificates: &Certificates,
+    choice: &Arc<Choice>,
+) -> Result<(Member, Assumptions), Failure> {
+    // Discard the state of the cluster that this machine leaves.
+    let moves = token.is_some_and(|token| !token.is_for(&certificates.authorities()));
+    let known = Cluster::load(&config.node.data_dir).filter(|_| !moves);
+    let mut servers = vec![server.to_owned()];
+    servers.extend(known.iter().flat_map(|k| k.servers.iter().filter(|s| *s != server).cloned()));
+    if moves || certificates.stored(Identity::Node).is_none() {
+        bootstrap(&servers, token, certificates).await?;
+    }
+    let node = Connection::open(certificates, Identity::Node, &servers, choice).await;
+    let node = node.map_err(Failure::Unavailable)?;
+    let client = node.kube();
+    let mut answer = tokio::time::timeout(SERVER_ANSWERS_WITHIN, settings(&client)).await;
+
+    if let Ok(Err(error)) = &answer
+        && let Some(why) = replaced::explain(error)
+    {
+        // A token that has stayed in the flags would take the name back whenever the other machine is off.
+        if !token.is_some_and(|token| rejoin::is_new(token, certificates)) {
+            return Err(Failure::Refused(why));
+        }
+        bootstrap(&servers, token, certificates).await?;
+        node.reload(&servers).await.map_err(Failure::Unavailable)?;
+        answer = tokio::time::timeout(SERVER_ANSWERS_WITHIN, settings(&client)).await;
+    }
+
+    if let Some(token) = token {
+        if !matches!(answer, Ok(Ok(_)))
+            && rejoin::if_distrusted(&servers, token, certificates).await.map_err(Failure::Unavailable)?
+        {
+            node.reload(&servers).await.map_err(Failure::Unavailable)?;
+            answer = tokio::time::timeout(SERVER_ANSWERS_WITHIN, settings(&client)).await;
+        }
+        if matches!(answer, Ok(Ok(_))) {
+            rejoin::remember(token, certificates).map_err(Failure::Unavailable)?;
+        }
+    }
+    let settings = match (answer, known) {
+        (Ok(Ok(settings)), _) => settings,
+        (outcome, Some(known)) => {
+            let why = outcome.map_or_else(
+                |_| "no answer".into(),
+                |o| o.err().map(|e| format!("{e:#}")).unwrap_or_default(),
+            );
+            tracing::warn!(
+                server,
+                "the server is not responding ({why}); starting from the saved cluster state"
+            );
+            known.settings
+        }
+        (Ok(Err(error)), None) => return Err(Failure::Unavailable(error)),
+        (Err(_), None) => return Err(Failure::Unavailable(anyhow::anyhow!("the server is not responding"))),
+    };
+    let needs = addresses::config(&config.node_with(&settings).map_err(Failure::Unavailable)?);
+    let mut assumed = machine::assume(&needs).map_err(Failure::Unavailable)?;
+    // The lease that the agent has waited for may have renamed the host.
+    assumed.node_name = config.node.node_name.is_none().then(|| certificates.node.clone());
+    if !has_joined(&config.node.data_dir) && !assumed.conflicts.is_empty() {
+        return Err(Failure::Refused(assumed.conflicts.join("; ")));
+    }
+    let certificates = &Certificates { addresses: assumed.ips(), ..certificates.clone() };
+    let cluster = Cluster { servers, settings };
+    cluster.save(&config.node.data_dir).map_err(Failure::Unavailable)?;
+    for identity in Identity::ALL {
+        if certificates.stored(identity).is_none() {
+            certificates.renew(&client, identity).await.map_err(denied)?;
+        }
+    }
+    let member = Member::open(certificates, cluster, choice).await.map_err(Failure::Unavailable)?;
+    Ok((member, assumed))
+}
+
+/// Obtains the node's client certificate with the token, at the first of `servers` that is available.
+async fn bootstrap(
+    servers: &[String],
+    token: Option<&Token>,
+    certificates: &Certificates,
+) -> Result<(), Failure> {
+    let mut outcome = Err(Failure::Refused("no server is known".into()));
+    for server in servers {
+        outcome = bootstrap_at(server, token, certificates).await;
+        if !matches!(outcome, Err(Failure::Unavailable(_))) {
+            break;
+        }
+    }
+    outcome
+}
+
+async fn bootstrap_at(
+    server: &str,
+    token: Option<&Token>,
+    certificates: &Certificates,
+) -> Result<(), Failure> {
+    // A token for another cluster moves this machine out of its current one.
+    let same_cluster = token.is_none_or(|token| token.is_for(&certificates.authorities()));
+    let Some(token) = token else {
+        return Err(Failure::Refused(format!(
+            "node {} has no valid certificate and no token to get one with. Create a token on a server (isopod token create) \
+             and pass it with --token, unless this machine's clock is wrong: it shows {:.0}",
+            certificates.node,
+            jiff::Timestamp::now()
+        )));
+    };
+    let authorities = discovery::authorities(server, token).await?;
+    let unavailable = |error: anyhow::Error| Failure::Unavailable(error);
+    certificates.prepare(same_cluster).map_err(unavailable)?;
+    certificates::write_authorities(&certificates.directory, &authorities).map_err(unavailable)?;
+    let client = discovery::bootstrap_client(server, &authorities, token).map_err(unavailable)?;
+    certificates.renew(&client, Identity::Node).await.map_err(denied)?;
+    tracing::info!(server, node = certificates.node, "joined the cluster");
+    Ok(())
+}
+
+/// Whether the failure is a permanent denial rather than a transient error.
+fn denied(error: anyhow::Error) -> Failure {
+    let refused = error.chain().any(|cause| {
+        cause.is::<certificates::Denied>()
+            || matches!(cause.downcast_ref(), Some(kube::Error::Api(status)) if matches!(status.code, 401 | 403))
+    });
+    if refused { Failure::Refused(format!("{error:#}")) } else { Failure::Unavailable(error) }
+}
+
+async fn settings(client: &kube::Client) -> Result<BTreeMap<String, String>> {
+    let maps = kube::Api::<ConfigMap>::namespaced(client.clone(), "kube-system");
+    let map = maps.get(published::SETTINGS).await.context("read the cluster's settings")?;
+    Ok(published::shared_flags(map))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_trash_retention_is_saved_where_earlier_releases_do_not_read_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let stored = r#"{"servers":[],"settings":{},"trashRetention":"5h0m0s"}"#;
+        std::fs::write(Cluster::file(dir.path()), stored).unwrap();
+        let cluster = Cluster::load(dir.path()).unwrap();
+        assert_eq!(cluster.settings["trash-retention"], "5h0m0s");
+
+        cluster.save(dir.path()).unwrap();
+        let saved = std::fs::read_to_string(Cluster::file(dir.path())).unwrap();
+        assert_eq!(saved.split_whitespace().collect::<String>(), stored);
+    }
+}

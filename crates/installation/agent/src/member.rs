@@ -1,0 +1,233 @@
+//! A node that has joined a cluster: it tracks the cluster's servers and CAs, and renews its own certificates.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Result, bail};
+use client::{Client, Informers, RemoteSource, Selection};
+use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use membership::discovery;
+use membership::join_token::Token;
+use node::Clients;
+use node::edge::Access;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::certificates::{self, Certificates, Identity};
+use super::connection::Connection;
+use super::failover::Choice;
+use super::published::{AUTHORITIES_ANNOTATION, SETTINGS, parse_settings, shared_flags};
+use super::{Cluster, bootstrap};
+
+/// How many servers are remembered after they have left; more than a cluster has.
+const ABSENT_MAX: usize = 9;
+
+/// The node's certificates, and its connections under each identity.
+pub struct Member {
+    pub certificates: Certificates,
+    pub cluster: Mutex<Cluster>,
+    pub node: Connection,
+    pub kube_proxy: Connection,
+    pub flannel: Connection,
+    pub cluster_dns: Connection,
+    pub network_policy: Connection,
+}
+
+impl Member {
+    pub async fn open(certificates: &Certificates, cluster: Cluster, choice: &Arc<Choice>) -> Result<Member> {
+        let open = |identity| Connection::open(certificates, identity, &cluster.servers, choice);
+        let (node, kube_proxy, flannel, cluster_dns, network_policy) = tokio::try_join!(
+            open(Identity::Node),
+            open(Identity::KubeProxy),
+            open(Identity::Flannel),
+            open(Identity::ClusterDns),
+            open(Identity::NetworkPolicy)
+        )?;
+        let certificates = certificates.clone();
+        let cluster = Mutex::new(cluster);
+        Ok(Member { certificates, cluster, node, kube_proxy, flannel, cluster_dns, network_policy })
+    }
+
+    /// The components' clients. Each reads as itself; flannel writes as the node, which may change its own Node object and no other.
+    pub fn clients(&self, informers: &Informers) -> Clients {
+        Clients {
+            kubelet: self.node.client(&self.node, "kubelet", informers),
+            kube_proxy: self.kube_proxy.client(&self.kube_proxy, "kube-proxy", informers),
+            flannel: self.node.client(&self.flannel, "flannel", informers),
+            cluster_dns: Access {
+                client: self.cluster_dns.client(&self.cluster_dns, "cluster-dns", informers),
+                source: Arc::new(RemoteSource::new(self.cluster_dns.kube())),
+            },
+            network_policy: self.network_policy.client(&self.network_policy, "network-policy", informers),
+            ingress: None,
+            tunnels: Some(self.node.servers()),
+        }
+    }
+
+    /// Tracks the cluster's servers and CAs until `shutdown`, and cancels `end` when the cluster's settings differ from
+    /// those this node runs with. `first` is the server that the user configured.
+    pub async fn follow(
+        &self,
+        node: &Client,
+        reader: &Client,
+        data_dir: &Path,
+        first: &str,
+        end: &CancellationToken,
+        shutdown: CancellationToken,
+    ) -> Result<()> {
+        let selection = Selection::namespace("kube-public").with_fields("metadata.name=cluster-info");
+        let info = node.informer_selected::<ConfigMap>(selection);
+        let selection = Selection::namespace("kube-system").with_fields(format!("metadata.name={SETTINGS}"));
+        let settings = node.informer_selected::<ConfigMap>(selection);
+        let slices = reader.informer::<EndpointSlice>();
+        let changed = Arc::new(Notify::new());
+        let notify = changed.clone();
+        info.subscribe(move |_| notify.notify_one());
+        let notify = changed.clone();
+        settings.subscribe(move |_| notify.notify_one());
+        let notify = changed.clone();
+        slices.subscribe(move |delta| {
+            if delta.key() == "default/kubernetes" {
+                notify.notify_one();
+            }
+        });
+        while shutdown.run_until_cancelled(changed.notified()).await.is_some() {
+            let now = settings.get_typed("kube-system", SETTINGS).map(shared_flags);
+            if let Some(now) = now.filter(|now| *now != self.cluster.lock().settings) {
+                // Keep the previous settings if the node could not start with the new ones.
+                if let Err(error) = parse_settings(&now) {
+                    tracing::warn!(
+                        "the cluster settings in the ConfigMap kube-system/{SETTINGS} are invalid, so this node keeps the \
+                         previous settings: {error:#}"
+                    );
+                } else {
+                    tracing::info!("the cluster's settings have changed; restarting this node's components");
+                    end.cancel();
+                    shutdown.cancelled().await;
+                    return Ok(());
+                }
+            }
+            let authorities = announced(
+                settings.get_typed("kube-system", SETTINGS),
+                info.get_typed("kube-public", "cluster-info"),
+            );
+            let new_authorities = match authorities {
+                Some(bundle) => certificates::write_authorities(&self.certificates.directory, &bundle)?,
+                None => false,
+            };
+            let known = self.cluster.lock().servers.clone();
+            let live = slices.get_typed("default", "kubernetes").map(|slice| servers(&slice, first, &known));
+            let servers = live.unwrap_or(known);
+            if !new_authorities && self.cluster.lock().servers == servers {
+                continue;
+            }
+            tracing::info!(?servers, new_authorities, "the cluster's servers or CAs have changed");
+            for connection in
+                [&self.node, &self.kube_proxy, &self.flannel, &self.cluster_dns, &self.network_policy]
+            {
+                connection.reload(&servers).await?;
+            }
+            self.cluster.lock().servers = servers;
+            let cluster = self.cluster.lock().clone();
+            cluster.save(data_dir)?;
+        }
+        Ok(())
+    }
+
+    /// Renews certificates until `shutdown`. With a token, the node recovers even from an expired certificate.
+    pub async fn keep_certificates(&self, token: Option<&Token>, shutdown: CancellationToken) -> Result<()> {
+        let client = self.node.kube();
+        loop {
+            let premature = self.certificates.premature(&client).await;
+            let (renewed, next) = self.certificates.renew_due(&client, &premature).await;
+            for identity in &renewed {
+                self.reload(*identity).await;
+            }
+            let is_refused = premature.contains(&Identity::Node) && !renewed.contains(&Identity::Node);
+            if is_refused || self.certificates.stored(Identity::Node).is_none() {
+                let servers = self.cluster.lock().servers.clone();
+                if let Err(error) = bootstrap(&servers, token, &self.certificates).await {
+                    bail!("the node has no valid certificate: {error}");
+                }
+                self.reload(Identity::Node).await;
+            }
+            if shutdown.run_until_cancelled(tokio::time::sleep(next)).await.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn reload(&self, identity: Identity) {
+        let connection = match identity {
+            Identity::Node => &self.node,
+            Identity::KubeProxy => &self.kube_proxy,
+            Identity::Flannel => &self.flannel,
+            Identity::ClusterDns => &self.cluster_dns,
+            Identity::NetworkPolicy => &self.network_policy,
+            // The kubelet's server reloads the file itself.
+            Identity::Serving => return,
+        };
+        let servers = self.cluster.lock().servers.clone();
+        if let Err(error) = connection.reload(&servers).await {
+            tracing::warn!(
+                certificate = identity.file(),
+                "failed to load a renewed certificate, so this node still uses the old one: {error:#}"
+            );
+        }
+    }
+}
+
+/// The cluster's CAs. Only where a server of an earlier release leads are they taken from the public `info`.
+fn announced(settings: Option<ConfigMap>, info: Option<ConfigMap>) -> Option<String> {
+    let own = settings?.metadata.annotations.unwrap_or_default().remove(AUTHORITIES_ANNOTATION);
+    own.or_else(|| discovery::authorities_of(info?.data?.get("kubeconfig")?).ok())
+}
+
+/// URLs of the API servers behind the `kubernetes` Service. The configured server comes first: a load balancer or DNS
+/// name is preferable to any one server's address. `known` ones that are absent come last: they may be the first to return.
+fn servers(slice: &EndpointSlice, first: &str, known: &[String]) -> Vec<String> {
+    let port = slice.ports.iter().flatten().find_map(|p| p.port).unwrap_or(6443);
+    let mut servers = vec![first.to_owned()];
+    for address in slice.endpoints.iter().flatten().flat_map(|e| &e.addresses) {
+        let host = if address.contains(':') { format!("[{address}]") } else { address.clone() };
+        let server = format!("https://{host}:{port}");
+        if !servers.contains(&server) {
+            servers.push(server);
+        }
+    }
+    let absent: Vec<String> =
+        known.iter().filter(|known| !servers.contains(known)).take(ABSENT_MAX).cloned().collect();
+    servers.extend(absent);
+    servers
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn the_configured_server_is_listed_first_and_absent_ones_last() {
+        let slice = json!({"addressType": "IPv4", "ports": [{"name": "https", "port": 6443}],
+            "endpoints": [{"addresses": ["192.0.2.1"]}, {"addresses": ["192.0.2.2"]}]});
+        let slice: EndpointSlice = serde_json::from_value(slice).unwrap();
+        let (one, two) = ("https://192.0.2.1:6443", "https://192.0.2.2:6443");
+        assert_eq!(servers(&slice, two, &[]), [two, one]);
+        assert_eq!(servers(&slice, two, &["https://down".into(), one.into()]), [two, one, "https://down"]);
+        assert_eq!(servers(&slice, "https://api:6443", &[]), ["https://api:6443", one, two]);
+    }
+
+    #[test]
+    fn whoever_writes_the_public_cluster_info_does_not_choose_a_nodes_cas() {
+        let map = |object: serde_json::Value| Some(serde_json::from_value::<ConfigMap>(object).unwrap());
+        let pair = pki::Pair { certificate: "c".into(), key: "k".into() };
+        let kubeconfig = pki::kubeconfig("https://192.0.2.1", "public", "user", &pair);
+        let info = || map(json!({"metadata": {}, "data": {"kubeconfig": kubeconfig}}));
+        let settings = map(json!({"metadata": {"annotations": {AUTHORITIES_ANNOTATION: "own"}}}));
+        assert_eq!(announced(settings, info()).as_deref(), Some("own"));
+        assert_eq!(announced(None, info()), None);
+        assert_eq!(announced(map(json!({"metadata": {}})), info()).as_deref(), Some("public"));
+    }
+}

@@ -1,0 +1,89 @@
+//! What servers publish for their agents.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::str::FromStr;
+
+use anyhow::{Result, anyhow};
+use k8s_openapi::api::core::v1::ConfigMap;
+use node::ClusterConfig;
+
+/// The identities of a node's components. Their writes use the node's identity.
+pub const KUBE_PROXY: &str = "system:kube-proxy";
+pub const FLANNEL: &str = "system:flannel";
+pub const CLUSTER_DNS: &str = "system:cluster-dns";
+pub const NETWORK_POLICY: &str = "system:network-policy";
+
+/// The config map, in `kube-system`, with the flags of the server that its nodes must share.
+pub const SETTINGS: &str = "isopod-cluster";
+/// Its annotation with the cluster's CAs. Agents follow this copy, so that the right to write in `kube-public` does not
+/// control them.
+pub const AUTHORITIES_ANNOTATION: &str = "isopod.io/certificate-authorities";
+/// Its annotation with the URL for join commands, for the same reason.
+pub const SERVER_ANNOTATION: &str = "isopod.io/server";
+/// Its annotation with `--trash-retention`. Agents of earlier releases refuse unknown flags in the map's data.
+pub const TRASH_RETENTION_ANNOTATION: &str = "isopod.io/trash-retention";
+pub const TRASH_RETENTION: &str = "trash-retention";
+
+/// The flags in the config map [`SETTINGS`], by their names.
+pub fn shared_flags(map: ConfigMap) -> BTreeMap<String, String> {
+    let mut flags = map.data.unwrap_or_default();
+    if let Some(retention) = map.metadata.annotations.unwrap_or_default().remove(TRASH_RETENTION_ANNOTATION) {
+        flags.insert(TRASH_RETENTION.to_owned(), retention);
+    }
+    flags
+}
+
+/// Reads the result of [`shared_flags`]. A setting of a later release is an error, because this node would not follow it.
+pub fn parse_settings(settings: &BTreeMap<String, String>) -> Result<ClusterConfig> {
+    let mut cluster = ClusterConfig::default();
+    for (name, value) in settings {
+        set(&mut cluster, name, value)
+            .map_err(|why| anyhow!("the cluster's setting {name}={value:?}: {why}"))?;
+    }
+    Ok(cluster)
+}
+
+fn set(cluster: &mut ClusterConfig, name: &str, value: &str) -> Result<(), String> {
+    match name {
+        "cluster-cidr" => cluster.cluster_cidr = list(value)?,
+        "service-cidr" => cluster.service_cidr = list(value)?,
+        "cluster-dns" => cluster.cluster_dns = list(value)?,
+        "cluster-domain" => cluster.cluster_domain = value.into(),
+        "flannel-backend" => cluster.flannel_backend = value.into(),
+        "load-balancer-pool" => cluster.load_balancer_pool = list(value)?,
+        "load-balancer-mode" => cluster.load_balancer_mode = Some(one(value)?),
+        "default-local-storage-path" if value.is_empty() => return Err("expected a directory".into()),
+        "default-local-storage-path" => cluster.default_local_storage_path = Some(value.into()),
+        TRASH_RETENTION => cluster.trash_retention = node::config::trash_retention(value)?,
+        "disable" => {
+            let parts = value.split(',').map(|part| clap::ValueEnum::from_str(part, false));
+            cluster.disable = parts.collect::<Result<_, _>>()?;
+        }
+        _ => return Err("this release does not know it".into()),
+    }
+    Ok(())
+}
+
+fn one<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
+    T::from_str(text).map_err(|error| error.to_string())
+}
+
+fn list<T: FromStr<Err: Display>>(text: &str) -> Result<Vec<T>, String> {
+    text.split(',').map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_setting_that_the_node_cannot_follow_is_named() {
+        for (name, value) in
+            [("of-a-later-release", "1"), ("cluster-cidr", "10.0.0.1"), ("disable", "no-such")]
+        {
+            let error = parse_settings(&[(name.into(), value.into())].into()).unwrap_err();
+            assert!(error.to_string().contains(name), "{error}");
+        }
+    }
+}

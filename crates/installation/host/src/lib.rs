@@ -1,0 +1,27 @@
+//! The machine and this process on it: directories, locks, systemd, kernel settings, memory and arguments.
+
+pub mod forwarding;
+pub mod go_flags;
+pub mod heap;
+pub mod isolation;
+pub mod limits;
+pub mod log_files;
+pub mod namespaces;
+pub mod node_cleanup;
+pub mod node_lock;
+pub mod panics;
+pub mod process;
+pub mod progress;
+pub mod purge;
+#[cfg(test)]
+mod rerun;
+pub mod restart;
+pub mod run_dir;
+pub mod unit;
+pub mod unit_variables;
+pub mod watchdog;
+pub mod witness;
+
+/// The directories of the cluster without a name.
+pub const DATA_DIR: &str = "/var/lib/isopod";
+pub const RUN_DIR: &str = "/run/isopod";

@@ -1,0 +1,218 @@
+//! The systemd units of the package: which one a server belongs to, and starting and stopping them.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use terminal::print_line;
+use tokio::process::Command;
+
+use crate::{DATA_DIR, RUN_DIR};
+
+pub const SERVER: &str = "isopod.service";
+pub const AGENT: &str = "isopod-agent.service";
+/// Stores the flags passed to `isopod up` for later starts of the unit.
+pub const FLAGS: &str = "/etc/isopod/config.yaml.d/up.yaml";
+/// A start waits for the network to be online, which by default may take two minutes.
+const STARTS_WITHIN: Duration = Duration::from_secs(300);
+const QUIET: Duration = Duration::from_secs(5);
+
+/// The service that a process belongs to, by its control group.
+pub fn of_process(pid: i32) -> Option<String> {
+    service(&std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?)
+}
+
+fn service(cgroups: &str) -> Option<String> {
+    // Version 2, or systemd's own hierarchy beside those of version 1.
+    let paths = cgroups
+        .lines()
+        .filter_map(|line| line.strip_prefix("0::").or(line.split_once(":name=systemd:").map(|l| l.1)));
+    let mut names = paths.filter_map(|path| path.rsplit('/').next());
+    names.find(|name| name.ends_with(".service")).map(str::to_owned)
+}
+
+pub(crate) fn systemd_runs() -> bool {
+    Path::new("/run/systemd/system").exists() && nix::unistd::geteuid().is_root()
+}
+
+async fn systemctl(arguments: &[&str]) -> Result<String> {
+    let output = Command::new("systemctl")
+        .args(arguments)
+        .stdin(Stdio::null())
+        .output()
+        .await
+        .context("run systemctl")?;
+    if !output.status.success() {
+        bail!("systemctl {}: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim());
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+async fn properties(unit: &str, names: &str) -> BTreeMap<String, String> {
+    parse_properties(&systemctl(&["show", unit, "--property", names]).await.unwrap_or_default())
+}
+
+fn parse_properties(text: &str) -> BTreeMap<String, String> {
+    text.lines().filter_map(|line| line.split_once('=')).map(|(k, v)| (k.to_owned(), v.to_owned())).collect()
+}
+
+/// Whether the installed unit runs this program for the cluster in these directories.
+pub async fn serves(data_dir: &Path, run_dir: &Path) -> bool {
+    if data_dir != Path::new(DATA_DIR) || run_dir != Path::new(RUN_DIR) || !systemd_runs() {
+        return false;
+    }
+    let command = properties(SERVER, "ExecStart").await.remove("ExecStart").unwrap_or_default();
+    let this = std::env::current_exe().ok();
+    program(&command)
+        .is_some_and(|program| this.is_some_and(|this| program.canonicalize().is_ok_and(|p| p == this)))
+}
+
+/// Extracts the program from a value such as `{ path=/usr/bin/isopod ; argv[]=/usr/bin/isopod server ; … }`.
+fn program(command: &str) -> Option<PathBuf> {
+    Some(command.split_once("path=")?.1.split(" ;").next()?.into())
+}
+
+/// Enables and starts the unit. Returns the server's PID.
+pub async fn start() -> Result<i32> {
+    systemctl(&["daemon-reload"]).await?;
+    systemctl(&["enable", "--quiet", SERVER]).await?;
+    // systemd does not sync the link that starts the unit at boot.
+    kubelet::files::sync_file_system("/etc/systemd/system".into()).await?;
+    systemctl(&["start", "--no-block", SERVER]).await?;
+
+    let began = Instant::now();
+    let mut has_explained = false;
+    while began.elapsed() < STARTS_WITHIN {
+        match Start::of(&properties(SERVER, "MainPID,ActiveState,SubState,Job").await) {
+            Start::Running(pid) => return Ok(pid),
+            Start::Failed => {
+                let log = log_tail().await;
+                // Otherwise systemd would keep restarting it.
+                stop(Path::new(RUN_DIR), None).await?;
+                bail!("systemd failed to start {SERVER}:\n{log}");
+            }
+            Start::Waiting if !has_explained && began.elapsed() > QUIET => {
+                print_line!(
+                    "waiting for systemd to start {SERVER}; systemctl list-jobs shows what comes first"
+                );
+                has_explained = true;
+            }
+            Start::Waiting => tokio::time::sleep(Duration::from_millis(100)).await,
+        }
+    }
+
+    // The caller takes its flags back, and the server must not start later without them.
+    systemctl(&["disable", "--quiet", "--now", SERVER]).await?;
+    bail!(
+        "systemd has not begun to run {SERVER} after {} s, so the start was cancelled. See systemctl list-jobs",
+        STARTS_WITHIN.as_secs()
+    )
+}
+
+/// How far systemd has come with a start.
+#[derive(Debug, PartialEq, Eq)]
+enum Start {
+    Waiting,
+    Running(i32),
+    Failed,
+}
+
+impl Start {
+    fn of(properties: &BTreeMap<String, String>) -> Start {
+        let value = |name: &str| properties.get(name).map_or("", String::as_str);
+        // Until a queued job runs, the unit keeps the state of its last run.
+        let has_job = !matches!(value("Job"), "" | "0");
+        let has_ended =
+            matches!(value("ActiveState"), "failed" | "inactive") || value("SubState") == "auto-restart";
+
+        match value("MainPID").parse() {
+            Ok(pid @ 1..) => Start::Running(pid),
+            _ if has_ended && !has_job => Start::Failed,
+            _ => Start::Waiting,
+        }
+    }
+}
+
+/// The last lines that the unit logged.
+pub async fn log_tail() -> String {
+    let output =
+        Command::new("journalctl").args(["-u", SERVER, "-n", "15", "-o", "cat", "--no-pager"]).output().await;
+    output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+}
+
+/// Stops and disables the units that run a server with this run directory. If only the process were killed, systemd
+/// would restart it.
+pub async fn stop(run_dir: &Path, server: Option<i32>) -> Result<()> {
+    if !systemd_runs() {
+        return Ok(());
+    }
+    let mut units = Vec::new();
+    if let Some(unit) = server.and_then(of_process)
+        && properties(&unit, "MainPID").await.get("MainPID").and_then(|pid| pid.parse().ok()) == server
+    {
+        units.push(unit);
+    }
+    if run_dir == Path::new(RUN_DIR) {
+        // A unit that is waiting to restart has no process.
+        units.extend([SERVER, AGENT].map(str::to_owned));
+    }
+    units.sort();
+    units.dedup();
+    for unit in units {
+        let state = properties(&unit, "ActiveState,UnitFileState").await;
+        let is = |name: &str, values: &[&str]| {
+            state.get(name).is_some_and(|value| values.contains(&value.as_str()))
+        };
+        if is("ActiveState", &["active", "activating", "reloading", "deactivating"]) {
+            print_line!("stopping {unit}");
+            systemctl(&["stop", &unit]).await?;
+        }
+        if is("UnitFileState", &["enabled"]) {
+            systemctl(&["disable", "--quiet", &unit]).await?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_unit_is_derived_from_the_cgroup() {
+        for (cgroups, want) in [
+            ("0::/system.slice/isopod.service\n", Some("isopod.service")),
+            ("5:cpu:/\n1:name=systemd:/system.slice/isopod.service\n0::/\n", Some("isopod.service")),
+            ("0::/user.slice/user-0.slice/session-1.scope\n", None),
+            ("0::/\n", None),
+            ("", None),
+        ] {
+            assert_eq!(service(cgroups).as_deref(), want, "{cgroups}");
+        }
+    }
+
+    #[test]
+    fn the_program_of_a_unit_is_read() {
+        let command = "{ path=/usr/bin/isopod ; argv[]=/usr/bin/isopod server ; ignore_errors=no }";
+        assert_eq!(program(command), Some("/usr/bin/isopod".into()));
+        assert_eq!(program(""), None);
+    }
+
+    #[test]
+    fn a_unit_without_a_process_has_failed_only_if_systemd_says_so() {
+        for (shown, want) in [
+            ("MainPID=7 ActiveState=activating SubState=start Job=3", Start::Running(7)),
+            ("MainPID=0 ActiveState=inactive SubState=dead Job=3", Start::Waiting),
+            ("MainPID=0 ActiveState=failed SubState=failed Job=3", Start::Waiting),
+            ("MainPID=0 ActiveState=activating SubState=start-pre Job=3", Start::Waiting),
+            ("MainPID=0 ActiveState=activating SubState=auto-restart Job=", Start::Failed),
+            ("MainPID=0 ActiveState=failed SubState=failed Job=", Start::Failed),
+            ("MainPID=0 ActiveState=inactive SubState=dead Job=", Start::Failed),
+            ("", Start::Waiting),
+        ] {
+            assert_eq!(Start::of(&parse_properties(&shown.replace(' ', "\n"))), want, "{shown}");
+        }
+    }
+}

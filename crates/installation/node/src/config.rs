@@ -1,0 +1,247 @@
+//! The settings of a node, which are the same for that of a server and that of an agent.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use host::run_dir::NodeRecord;
+use ipnet::IpNet;
+
+use crate::flags::NodeFlags;
+
+/// What `--disable` leaves out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Part {
+    /// NetworkPolicy enforcement
+    NetworkPolicy,
+    /// Addresses for services of type LoadBalancer
+    Servicelb,
+    /// The Ingress controller on ports 80 and 443
+    #[value(alias = "traefik")]
+    Ingress,
+    /// The storage class local-path and its provisioner
+    LocalStorage,
+    /// The pod network; nodes then wait for another network plugin
+    Flannel,
+    /// Cluster IPs, node ports and load balancer addresses of services
+    KubeProxy,
+    /// The cluster DNS server
+    #[value(alias = "coredns")]
+    ClusterDns,
+    /// The API metrics.k8s.io, for kubectl top and autoscaling
+    MetricsServer,
+    /// The controller that installs k3s' HelmChart objects
+    HelmController,
+}
+
+/// What all nodes of a cluster have in common. The fields mean what the server's flags of their names mean.
+#[derive(Clone, Debug)]
+pub struct ClusterConfig {
+    pub cluster_cidr: Vec<IpNet>,
+    pub service_cidr: Vec<IpNet>,
+    pub cluster_dns: Vec<IpAddr>,
+    pub cluster_domain: String,
+    pub flannel_backend: String,
+    pub load_balancer_pool: Vec<service_lb::Pool>,
+    pub load_balancer_mode: Option<service_lb::Mode>,
+    pub default_local_storage_path: Option<PathBuf>,
+    pub trash_retention: Duration,
+    pub disable: Vec<Part>,
+}
+
+impl Default for ClusterConfig {
+    fn default() -> ClusterConfig {
+        ClusterConfig {
+            cluster_cidr: vec![IpNet::new_assert(Ipv4Addr::new(10, 244, 0, 0).into(), 16)],
+            service_cidr: vec![IpNet::new_assert(Ipv4Addr::new(10, 96, 0, 0).into(), 16)],
+            cluster_dns: Vec::new(),
+            cluster_domain: "cluster.local".into(),
+            flannel_backend: "vxlan".into(),
+            load_balancer_pool: Vec::new(),
+            load_balancer_mode: None,
+            default_local_storage_path: None,
+            trash_retention: kubelet::Config::TRASH_RETENTION,
+            disable: Vec::new(),
+        }
+    }
+}
+
+/// One node. The fields mean what the flags of their names mean.
+#[derive(Clone, Debug, Default)]
+pub struct Config {
+    pub cluster: ClusterConfig,
+    pub data_dir: PathBuf,
+    pub run_dir: PathBuf,
+    pub node_name: Option<String>,
+    pub node_ip: Vec<IpAddr>,
+    pub container_runtime_endpoint: Option<String>,
+    pub pod_infra_container_image: Option<String>,
+    pub pod_manifest_path: Option<PathBuf>,
+    pub cgroup_root: String,
+    pub components: NodeFlags,
+    /// What the running server or agent assumes of its machine; `None` before its start.
+    pub assumed: Option<machine::Assumptions>,
+}
+
+impl Config {
+    pub fn has(&self, part: Part) -> bool {
+        !self.cluster.disable.contains(&part)
+    }
+
+    pub fn node_name(&self) -> Result<String> {
+        let assumed = self.assumed.as_ref().and_then(|assumed| assumed.node_name.as_ref());
+        match self.node_name.as_ref().or(assumed) {
+            Some(name) => Ok(name.clone()),
+            None => machine::default_node_name(&self.machine_file()),
+        }
+    }
+
+    pub fn machine_file(&self) -> PathBuf {
+        self.data_dir.join(data_dir::MACHINE)
+    }
+
+    pub fn pki_dir(&self) -> PathBuf {
+        self.data_dir.join("pki")
+    }
+
+    /// The service addresses of the cluster's DNS, one of each family that services have.
+    pub fn cluster_dns(&self) -> Result<Vec<IpAddr>> {
+        if !self.cluster.cluster_dns.is_empty() {
+            return Ok(self.cluster.cluster_dns.clone());
+        }
+        self.cluster.service_cidr.iter().map(|range| nth_address(range, 10)).collect()
+    }
+
+    /// Fails if a component would reject its flags.
+    pub fn check_flags(&self) -> Result<()> {
+        self.components.kubelet()?;
+        self.components.kube_proxy(&self.cluster, "node").map(drop)
+    }
+
+    /// What to record in the run directory before the node starts.
+    pub fn record(&self) -> Result<NodeRecord> {
+        Ok(NodeRecord::before_start(
+            &self.run_dir,
+            self.node_name()?,
+            self.container_runtime_endpoint.clone(),
+            &self.cgroup_root,
+        ))
+    }
+
+    /// What the node needs of its machine's addresses. A server adds its own needs.
+    pub fn machine_config(&self, role: machine::Role, has_cluster: bool) -> machine::Config {
+        machine::Config {
+            file: self.machine_file(),
+            role,
+            has_node: true,
+            is_new: false,
+            has_node_name: self.node_name.is_some(),
+            node_ips: self.node_ip.clone(),
+            may_have_mapped_ip: has_cluster && !self.pod_network_needs_node_ip(),
+            interface: self.components.flannel_iface.clone(),
+            advertise_address: None,
+            bind_address: None,
+            floating_address: None,
+            pod_ranges: self.cluster.cluster_cidr.clone(),
+            service_ranges: self.cluster.service_cidr.clone(),
+            enables_ipv6_forwarding: false,
+        }
+    }
+
+    /// Flannel's configuration for this node.
+    pub fn flannel_config(&self) -> Result<flannel::Config> {
+        let mut config = flannel::Config::of(self.node_name()?, self.cluster.cluster_cidr.clone());
+        config.backend = match self.cluster.flannel_backend.as_str() {
+            "vxlan" => flannel::Backend::default(),
+            "host-gw" => flannel::Backend::HostGw,
+            // The second is k3s' name for it.
+            "wireguard" | "wireguard-native" => {
+                // Routers forget an idle UDP flow after as little as 30 s.
+                let settings = flannel::WireguardSettings { keepalive_seconds: 25, ..Default::default() };
+                flannel::Backend::Wireguard(settings)
+            }
+            "none" => bail!("--flannel-backend none: use --disable flannel for another network plugin"),
+            other => bail!("--flannel-backend {other}: choose vxlan, host-gw or wireguard"),
+        };
+        self.attach_flannel(&mut config);
+        place_flannel(&mut config, &self.data_dir, &self.run_dir);
+        Ok(config)
+    }
+
+    fn pod_network_needs_node_ip(&self) -> bool {
+        self.has(Part::Flannel) && self.components.flannel_iface.is_none()
+    }
+
+    /// Gives flannel the interface of the node's address, so that it makes no choice of its own.
+    fn attach_flannel(&self, config: &mut flannel::Config) {
+        config.iface =
+            self.components.flannel_iface.clone().or_else(|| self.node_ip.first().map(IpAddr::to_string));
+
+        let Some(addresses) = self.assumed.as_ref().map(|assumed| &assumed.addresses) else { return };
+        // Routers keep their address on the loopback interface, over which no other node is reached.
+        let Some(primary) = addresses.first().filter(|primary| primary.interface != "lo") else { return };
+        let has_own_network =
+            self.components.flannel_iface.as_ref().is_some_and(|name| *name != primary.interface);
+        if primary.is_stand_in() || !has_own_network {
+            config.iface = Some(primary.ip.to_string());
+            config.is_offline = primary.is_stand_in();
+            config.tuning.mtu = addresses.iter().map(|address| address.mtu).min();
+        }
+    }
+}
+
+/// Formats the values of a multi-valued flag.
+pub fn join<T: ToString>(values: &[T]) -> String {
+    values.iter().map(T::to_string).collect::<Vec<_>>().join(",")
+}
+
+fn place_flannel(config: &mut flannel::Config, data_dir: &Path, run_dir: &Path) {
+    config.cni_bin_dir = data_dir.join("cni/bin");
+    config.cni_conf_dir = data_dir.join("cni/net.d");
+    config.cni_state_dir = data_dir.join("cni");
+    config.subnet_env = run_dir.join("flannel/subnet.env");
+}
+
+/// The part of flannel's configuration that cleanup needs.
+pub fn flannel_files(node: &str, data_dir: &Path, run_dir: &Path) -> flannel::Config {
+    let mut config = flannel::Config::of(node, vec![]);
+    place_flannel(&mut config, data_dir, run_dir);
+    config
+}
+
+/// Parses `--trash-retention`.
+pub fn trash_retention(text: &str) -> Result<Duration, String> {
+    let duration = terminal::duration::parse(text)?;
+    // Nodes get the value as one of Go's durations, which count nanoseconds.
+    i64::try_from(duration.as_nanos()).map(|_| duration).map_err(|_| "expected at most 292 years".into())
+}
+
+pub fn nth_address(range: &IpNet, n: u32) -> Result<IpAddr> {
+    let address = match range.network() {
+        IpAddr::V4(base) => IpAddr::V4((u32::from(base) + n).into()),
+        IpAddr::V6(base) => IpAddr::V6((u128::from(base) + u128::from(n)).into()),
+    };
+    if !range.contains(&address) {
+        bail!("{range} is too small for a service range");
+    }
+    Ok(address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nth_address_stays_within_the_cidr() {
+        for (range, n, want) in [
+            ("10.96.0.0/16", 1, Some("10.96.0.1")),
+            ("10.96.0.0/16", 10, Some("10.96.0.10")),
+            ("10.96.0.0/30", 10, None),
+            ("fd00::/108", 1, Some("fd00::1")),
+        ] {
+            let got = nth_address(&range.parse().unwrap(), n).ok().map(|a| a.to_string());
+            assert_eq!(got.as_deref(), want, "{range} {n}");
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! The node's components: kubelet with its runtime, kube-proxy, flannel, cluster DNS.
+
+pub mod addons;
+mod archives;
+pub mod compose_init;
+pub mod config;
+pub mod dns_endpoints;
+mod dns_policies;
+pub mod edge;
+pub mod flags;
+pub mod images;
+mod leaked_addresses;
+mod lost_links;
+pub mod network;
+pub mod pause;
+pub mod requirements;
+mod resolvers;
+mod runtime_classes;
+pub mod runtime_flags;
+mod tunnels;
+pub mod usual_paths;
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use client::Client;
+use component::Supervisor;
+use host::progress;
+use kubelet::runtime::containerd::{PodHelper, Shim};
+use pki::{Pki, Subject};
+use tokio::sync::watch;
+
+pub use crate::config::{ClusterConfig, Config, Part};
+use crate::edge::{Access, Edge};
+use crate::usual_paths::{CNI_CONF_DIR, UsualPaths};
+
+/// The machine as a node of its cluster.
+#[derive(Clone, Debug)]
+pub struct Node {
+    pub name: String,
+    /// At most one per IP family; the first is the primary node IP.
+    pub addresses: Vec<IpAddr>,
+    /// Additional kubelet settings, such as labels.
+    pub kubelet: kubelet::Flags,
+    /// Where `ca.crt`, `kubelet.crt` and `kubelet.key` are.
+    pub pki: PathBuf,
+}
+
+/// How the components reach the API, each under its own identity.
+pub struct Clients {
+    pub kubelet: Client,
+    pub kube_proxy: Client,
+    pub flannel: Client,
+    pub cluster_dns: Access,
+    pub network_policy: Client,
+    /// `None` if this node serves no Ingresses: that requires reading all secrets, which joined nodes may not do.
+    pub ingress: Option<Access>,
+    /// The servers to which an agent opens tunnels; `None` on a server.
+    pub tunnels: Option<watch::Receiver<tunnel::Servers>>,
+}
+
+/// Reports startup as complete once the node is Ready or only lacks a user-installed network plugin.
+pub fn report_ready(settings: &Config, mut ready: watch::Receiver<bool>, name: String) {
+    let configured = |mut files: std::fs::ReadDir| files.next().is_some();
+    if !settings.has(Part::Flannel) && !std::fs::read_dir(CNI_CONF_DIR).is_ok_and(configured) {
+        progress::step(format!("node {name} waits for a network plugin, as flannel is disabled"));
+        progress::ready();
+        return;
+    }
+    tokio::spawn(async move {
+        // Fails only when the kubelet's configuration is dropped, which means that the process is exiting.
+        if ready.wait_for(|ready| *ready).await.is_ok() {
+            progress::step(format!("node {name} is Ready"));
+            progress::ready();
+        }
+    });
+}
+
+/// Issues the kubelet's serving certificate if it is missing or due for renewal.
+pub fn kubelet_certificate(pki: &Pki, node_name: &str, node_ips: &[IpAddr]) -> Result<()> {
+    let names = [node_name.to_owned()];
+    let addresses: Vec<IpAddr> = node_ips.iter().copied().chain([IpAddr::from([127, 0, 0, 1])]).collect();
+    let subject = Subject {
+        common_name: &format!("system:node:{node_name}"),
+        organizations: &["system:nodes"],
+        dns_names: &names,
+        addresses: &addresses,
+        server: true,
+        ..Subject::default()
+    };
+    pki.leaf("kubelet", &subject).map(drop)
+}
+
+/// Points flannel at the CNI directories that an external runtime searches.
+pub async fn place_for_runtime(config: &mut flannel::Config, endpoint: &str) -> Result<()> {
+    let directories = kubelet::cri::Cri::new(endpoint).cni_directories().await;
+    let directories = directories.context("find the container runtime's CNI plugin directory")?;
+    (config.cni_bin_dir, config.cni_conf_dir) = (directories.programs, directories.configuration);
+    Ok(())
+}
+
+/// Installs the shim and CNI program. Pods that were started with it need it even if the flags no longer select it.
+fn install_pod_helper(settings: &Config) -> std::io::Result<PathBuf> {
+    // Earlier releases purge these directories too.
+    let directories =
+        [&settings.data_dir, &settings.run_dir].map(|directory| directory.join("containerd/bin"));
+    embedded_helper::install(&directories)
+        .inspect(|program| tracing::debug!(program = %program.display(), "installed the pod helper"))
+        .inspect_err(
+            |error| tracing::warn!(%error, "failed to install Isopod's shim and CNI binary, so pods start more slowly"),
+        )
+}
+
+/// Starts the components. The returned value becomes true once this run has reported the node Ready to the API.
+pub fn start(
+    components: &mut Supervisor,
+    settings: &Config,
+    node: Node,
+    clients: Clients,
+) -> Result<watch::Receiver<bool>> {
+    let mut config = kubelet::Config::new(&node.name, &settings.data_dir, &settings.run_dir);
+    config.heartbeat = host::watchdog::KUBELET.clone();
+    config.node_ips = node.addresses.clone();
+    config.node_ips_are_detected = settings.node_ip.is_empty();
+    config.external_ips = settings.components.node_external_ip.clone();
+    if let Some(directory) = &settings.cluster.default_local_storage_path {
+        config.local_volumes_dir = directory.clone();
+    }
+    config.trash_retention = settings.cluster.trash_retention;
+    config.container_runtime_endpoint = settings.container_runtime_endpoint.clone();
+    if let Some(image) = &settings.pod_infra_container_image {
+        config.containerd.sandbox_image = image.clone();
+    }
+    config.containerd.selinux = settings.components.selinux;
+    if settings.components.selinux && !Path::new("/sys/fs/selinux/enforce").exists() {
+        tracing::warn!("--selinux has no effect, as SELinux is not enabled on this host");
+    }
+    config.cluster_dns = settings.cluster_dns()?;
+    config.cluster_domain = settings.cluster.cluster_domain.clone();
+    config.cgroup_root = settings.cgroup_root.clone();
+    if settings.has(Part::ClusterDns) {
+        config.labels.insert(dns_endpoints::LABEL.into(), "true".into());
+    }
+    config.manifest_path = settings.pod_manifest_path.clone();
+    config.client_ca_file = Some(node.pki.join("ca.crt"));
+    config.tls = Some((node.pki.join("kubelet.crt"), node.pki.join("kubelet.key")));
+    // This process renews the node's certificates itself.
+    config.rotate_certificates = true;
+    node.kubelet.apply(&mut config)?;
+    config.flag_values = settings.components.kubelet_values();
+    let pod_helper = install_pod_helper(settings);
+    config.containerd.shim = match &pod_helper {
+        Ok(program) => Shim::Isopod(program.clone()),
+        Err(error) => Shim::Unavailable(error.to_string()),
+    };
+    config.containerd.pod_helper = pod_helper
+        .as_ref()
+        .ok()
+        .map(|path| PodHelper { path: path.clone(), content: embedded_helper::PROGRAM });
+    settings.components.runtime.apply(&mut config)?;
+    UsualPaths::new(&settings.data_dir, &settings.run_dir).take(&mut config, settings.has(Part::Flannel));
+    let endpoint = config.container_runtime_endpoint.clone().unwrap_or_else(|| config.containerd.endpoint());
+    if settings.container_runtime_endpoint.is_none() {
+        // Import the sandbox image and the user's images before the first pod needs them.
+        let pause = settings.pod_infra_container_image.is_none().then(pause::importer);
+        let (data_dir, socket) = (settings.data_dir.clone(), images::socket(settings));
+        let (archives, archives_socket) = (data_dir.clone(), socket.clone());
+        let import: kubelet::RuntimeReady = Arc::new(move |endpoint: String| {
+            let (pause, data_dir, socket) = (pause.clone(), data_dir.clone(), socket.clone());
+            Box::pin(async move {
+                if let Some(pause) = pause {
+                    pause(endpoint).await?;
+                }
+                archives::import_new(&data_dir, &socket).await;
+                Ok(())
+            })
+        });
+        config.on_runtime_ready = Some(import);
+        compose_init::import_on_demand(components, &clients.kubelet, &node.name, images::socket(settings));
+        components.keep_running("images", move |shutdown| {
+            archives::run(archives.clone(), archives_socket.clone(), shutdown)
+        });
+    }
+    let resolv_conf = config.resolv_conf.clone();
+    if let Some(servers) = clients.tunnels {
+        tunnels::start(components, &config, servers);
+    }
+    let loaded =
+        image_transfer::Node::new(image_transfer::Config::for_kubelet(&config), clients.kubelet.kube());
+    config.image_source = Some(Arc::new(loaded));
+    let ready = config.ready.subscribe();
+    let client = clients.kubelet;
+    components
+        .keep_running("kubelet", move |shutdown| kubelet::run(config.clone(), client.clone(), shutdown));
+
+    let load_balancers = clients.kube_proxy.clone();
+    if settings.has(Part::KubeProxy) {
+        let client = clients.kube_proxy;
+        let config = settings.components.kube_proxy(&settings.cluster, &node.name)?;
+        components.keep_running("kube-proxy", move |shutdown| {
+            kube_proxy::run(config.clone(), client.clone(), shutdown)
+        });
+    } else {
+        network::keep_removed(components, "kube-proxy", kube_proxy::cleanup);
+    }
+
+    let config = flannel::Config { plugin_binary: pod_helper.ok(), ..settings.flannel_config()? };
+    if settings.has(Part::Flannel) {
+        // A user who can open the lock of the address leases can keep pods from starting.
+        kubelet::files::make_private(&config.cni_state_dir).context("create the CNI directory")?;
+        let state_dir = config.cni_state_dir.clone();
+        components.keep_running("pod-links", {
+            let state_dir = state_dir.clone();
+            let endpoint = endpoint.clone();
+            move |shutdown| lost_links::run(state_dir.clone(), endpoint.clone(), shutdown)
+        });
+        components.keep_running("pod-addresses", move |shutdown| {
+            leaked_addresses::run(state_dir.clone(), endpoint.clone(), shutdown)
+        });
+        let (client, runtime) = (clients.flannel, settings.container_runtime_endpoint.clone());
+        components.keep_running("flannel", move |shutdown| {
+            let (mut config, client, runtime) = (config.clone(), client.clone(), runtime.clone());
+            async move {
+                if let Some(endpoint) = runtime {
+                    place_for_runtime(&mut config, &endpoint).await?;
+                }
+                flannel::run(config, client, shutdown).await
+            }
+        });
+    } else if flannel::is_set_up(&config) {
+        network::keep_removed(components, "flannel", move || {
+            let config = config.clone();
+            async move { tokio::task::spawn_blocking(move || flannel::cleanup(&config)).await? }
+        });
+    }
+
+    let network_clients =
+        network::Clients { network_policy: clients.network_policy, load_balancers, ingress: clients.ingress };
+    network::start_on_node(components, settings, network_clients, &node)?;
+
+    if !settings.has(Part::ClusterDns) {
+        Edge::Dns.keep_stopped(components, &settings.run_dir);
+        return Ok(ready);
+    }
+    let listen = node.addresses.iter().map(|address| SocketAddr::new(*address, addons::DNS_PORT));
+    let mut config = cluster_dns::Config::new(listen.collect());
+    config.cluster_domain = settings.cluster.cluster_domain.clone();
+    config.resolv_conf =
+        resolvers::share(components, &settings.run_dir, resolv_conf, settings.cluster_dns()?);
+    config.allow_from = network::dns_clients(settings);
+    let ports = [addons::DNS_PORT];
+    Edge::Dns.keep_running(
+        components,
+        &settings.run_dir,
+        &node.name,
+        &config,
+        &ports,
+        clients.cluster_dns,
+    )?;
+    Ok(ready)
+}
