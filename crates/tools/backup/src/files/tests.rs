@@ -483,7 +483,7 @@ fn the_backups_of_every_released_format_restore() {
         );
         assert_eq!(found, "rows\nrows\nend\n70 71 4750 2 1700000000.25");
     }
-    assert_eq!(formats, [1]);
+    assert_eq!(formats, [1, 2]);
 }
 
 fn listing_of(paths: impl IntoIterator<Item = String>, length: u64) -> Listing {
