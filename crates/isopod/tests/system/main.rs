@@ -20,6 +20,7 @@ mod credentials;
 mod devices;
 mod dual_stack;
 mod edge;
+mod every_command;
 mod example;
 mod faults;
 mod hardening;
@@ -58,6 +59,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 
 use cluster::Cluster;
+use every_command::Kind;
 use sandbox::Sandbox;
 use sandbox::runner::{self, Test};
 
@@ -114,6 +116,13 @@ const WITHOUT_SERVER: &[Scenario] = &[
         "down_is_graceful_and_up_brings_the_same_node_back",
         stopping::down_is_graceful_and_up_brings_the_same_node_back,
     ),
+    ("every_command_has_a_row", every_command::has_a_row),
+    ("every_command_acts_on_the_default_cluster", |cluster| every_command::acts_on(cluster, Kind::Default)),
+    ("every_command_acts_on_a_named_cluster", |cluster| every_command::acts_on(cluster, Kind::Named)),
+    ("every_command_acts_on_a_cluster_of_several_nodes", |cluster| {
+        every_command::acts_on(cluster, Kind::Nodes)
+    }),
+    ("every_command_acts_on_a_remote_cluster", |cluster| every_command::acts_on(cluster, Kind::Remote)),
     ("commands_take_their_flags_from_everywhere", commands::take_their_flags_from_everywhere),
     ("commands_print_to_whom_listens", commands::print_to_whom_listens),
 ];

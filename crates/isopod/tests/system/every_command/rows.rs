@@ -1,0 +1,229 @@
+//! What each command needs, and what it must do. The rows run in order, and later ones use what earlier ones made.
+
+use self::Effect::{Changes, Lists, Plans, Reads};
+use self::Needs::{Api, Nothing, RootOnServer};
+use super::setting::{Kind, User};
+
+/// These start a component, or work on files that their arguments name. They choose no cluster.
+pub const NOT_RUN: &[&str] = &[
+    "agent",
+    "cluster-dns",
+    "etcd defrag",
+    "etcd hashkv",
+    "etcd snapshot restore",
+    "etcd snapshot save",
+    "etcd snapshot status",
+    "flannel",
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-proxy",
+    "kube-scheduler",
+    "kubelet",
+];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Needs {
+    Nothing,
+    Api,
+    RootOnServer,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    Reads,
+    /// It has `-o json`.
+    Lists,
+    /// It changes something, but nothing is lost by that.
+    Changes,
+    /// It deletes or replaces, so it has `--dry-run` and `--yes`.
+    Plans,
+}
+
+pub struct Row {
+    pub needs: Needs,
+    pub effect: Effect,
+    pub command: &'static str,
+    /// A shell expands them.
+    pub arguments: &'static str,
+    pub prints: &'static str,
+    /// A shell line that makes what the command acts on.
+    pub before: Option<&'static str>,
+    /// A shell line that succeeds once the command has had its effect.
+    pub then: Option<&'static str>,
+    /// Why the command fails even with all that it needs.
+    fails: Option<&'static str>,
+    /// Its refusal for a cluster on another machine.
+    from_afar: &'static str,
+}
+
+fn row(
+    needs: Needs,
+    effect: Effect,
+    command: &'static str,
+    arguments: &'static str,
+    prints: &'static str,
+) -> Row {
+    let from_afar = "only on a machine of the cluster";
+    Row { needs, effect, command, arguments, prints, before: None, then: None, fails: None, from_afar }
+}
+
+impl Row {
+    fn before(self, line: &'static str) -> Row {
+        Row { before: Some(line), ..self }
+    }
+
+    fn then(self, line: &'static str) -> Row {
+        Row { then: Some(line), ..self }
+    }
+
+    fn fails(self, reason: &'static str) -> Row {
+        Row { fails: Some(reason), ..self }
+    }
+
+    fn without_kubeconfig_flag(self) -> Row {
+        Row { from_afar: "-kubeconfig", ..self }
+    }
+
+    /// Words of the expected error.
+    pub fn refusal(&self, kind: Kind, user: User) -> Option<&'static str> {
+        match (self.needs, kind, user) {
+            (RootOnServer, Kind::Remote, _) => Some(self.from_afar),
+            (RootOnServer, _, User::Ordinary) => Some("sudo"),
+            _ => self.fails,
+        }
+    }
+}
+
+pub fn all(kind: Kind) -> Vec<Row> {
+    [inspection(kind), applications(kind), copies(), deletions(), credentials(), life_cycle()]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+fn inspection(kind: Kind) -> Vec<Row> {
+    // Without a selector it means this machine's cluster, which the user's current context need not be.
+    let kubectl = if matches!(kind, Kind::Named | Kind::Remote) { Api } else { RootOnServer };
+    vec![
+        row(Nothing, Reads, "version", "", "Kubernetes"),
+        row(Nothing, Reads, "completions", "fish", "complete -c isopod"),
+        row(Nothing, Changes, "envtest", "--bin-dir assets", "assets"),
+        row(Api, Lists, "status", "", "node-1"),
+        row(Api, Lists, "why", "node/node-1", "node-1"),
+        row(Api, Reads, "logs", "", "node-1"),
+        row(kubectl, Reads, "kubectl", "get nodes", "node-1"),
+        row(
+            Api,
+            Reads,
+            "console",
+            "--no-browser >link & until grep http link; do kill -0 $! || exit; sleep 0.1; done; kill $!",
+            "127.0.0.1",
+        ),
+        row(Api, Changes, "private-ca", "", "BEGIN CERTIFICATE"),
+        row(RootOnServer, Changes, "log-level", "--reset", "info"),
+        row(RootOnServer, Reads, "report", "report.tar.gz", "report.tar.gz"),
+        row(RootOnServer, Reads, "config check", "", "valid").without_kubeconfig_flag(),
+        row(RootOnServer, Reads, "ctr", "images list", "pause").without_kubeconfig_flag(),
+        row(RootOnServer, Reads, "crictl", "pods", "containerd.sock").without_kubeconfig_flag(),
+    ]
+}
+
+fn applications(kind: Kind) -> Vec<Row> {
+    let moving = row(Api, Plans, "volume move", "-n shop a b --to node-2", "node-2");
+    vec![
+        row(Api, Changes, "images import", "../busybox.tar", "busybox:1"),
+        row(Api, Changes, "images load", "isopod.local/examples/busybox:1 --tag spare:1", "spare:1"),
+        row(Api, Lists, "images list", "", "spare:1"),
+        row(Api, Plans, "images delete", "spare:1", "spare:1")
+            .then("! isopod images list $SELECTOR | grep spare"),
+        row(Api, Reads, "compose convert", "", "StatefulSet"),
+        row(Api, Plans, "compose up", "--node node-1 --wait-timeout 2m", "web: created"),
+        row(Api, Lists, "compose ps", "", "running"),
+        row(Api, Reads, "compose logs", "", "hello"),
+        row(Api, Reads, "compose exec", "web cat /a/file", "hello"),
+        row(Api, Reads, "policy explain", "-n shop web-0", "on node node-1"),
+        row(Api, Lists, "volume list", "", "shop"),
+        if kind == Kind::Nodes { moving } else { moving.fails("no node node-2") },
+        row(Api, Changes, "enable-helm-charts", "", "HelmChart")
+            .then("$KUBECTL get crd helmcharts.helm.cattle.io"),
+    ]
+}
+
+const SNAPSHOT: &str = "$(isopod snapshot list $SELECTOR | grep -o 'on-demand[^ ]*' | tail -n 1)";
+
+fn copies() -> Vec<Row> {
+    vec![
+        row(Api, Changes, "snapshot create", "", "on-demand"),
+        row(Api, Lists, "snapshot list", "", "on-demand"),
+        row(RootOnServer, Reads, "snapshot verify", SNAPSHOT, "revision"),
+        row(RootOnServer, Plans, "snapshot prune", "on-demand --etcd-snapshot-retention 1", "deleted"),
+        row(RootOnServer, Plans, "snapshot delete", SNAPSHOT, "deleted")
+            .before("isopod snapshot create $SELECTOR"),
+        row(Api, Changes, "backup create", "", "shop/a"),
+        row(Api, Lists, "backup list", "latest", "shop"),
+        row(RootOnServer, Reads, "backup verify", "", "is intact"),
+        row(RootOnServer, Plans, "backup restore", "latest -n shop --claim a --to-dir restored", "restored")
+            .then("grep -r hello restored"),
+        row(
+            RootOnServer,
+            Plans,
+            "backup delete",
+            "$(isopod backup list $SELECTOR | awk 'NR == 2 { print $1 }')",
+            "deleted",
+        ),
+    ]
+}
+
+fn deletions() -> Vec<Row> {
+    let trashed = "$(isopod trash list $SELECTOR | grep -o 'pvc-[^ ]*' | head -n 1)";
+    vec![
+        row(Api, Plans, "undo", "configmap/menu", "menu")
+            .before("$KUBECTL create configmap menu; $KUBECTL delete configmap menu")
+            .then("$KUBECTL get configmap menu"),
+        row(Api, Lists, "history", "configmap/menu", "menu"),
+        row(Api, Plans, "compose down", "--volumes", "removing the volume a")
+            .then("! $KUBECTL get pv | grep shop"),
+        row(Api, Lists, "trash list", "", "shop"),
+        row(Api, Lists, "volume trash list", "", "shop"),
+        row(Api, Plans, "trash restore", trashed, "restored"),
+        row(Api, Plans, "volume trash restore", "absent", "").fails("no volume absent"),
+        row(Api, Plans, "trash delete", "absent", "").fails("no volume absent"),
+        row(Api, Plans, "volume trash delete", "", "erased")
+            .then("! isopod trash list $SELECTOR | grep shop"),
+    ]
+}
+
+fn credentials() -> Vec<Row> {
+    vec![
+        row(Api, Changes, "token create", "abcdef.0123456789abcdef --ttl 1.5h", "abcdef"),
+        row(Api, Lists, "token list", "", "abcdef"),
+        row(Api, Plans, "token delete", "abcdef", "deleted").then("! $KUBECTL get secrets -A | grep abcdef"),
+        row(RootOnServer, Plans, "token rotate", "", "replaced"),
+        row(RootOnServer, Reads, "kubeconfig", "", "client-key-data"),
+        row(RootOnServer, Reads, "kubeconfig export", "", "client-key-data"),
+        row(Nothing, Changes, "kubeconfig merge", "../kubeconfig", "isopod-"),
+        row(RootOnServer, Changes, "kubeconfig create", "alice --role view --ttl 1w", "client-key-data"),
+        row(RootOnServer, Lists, "kubeconfig list", "", "alice"),
+        row(RootOnServer, Plans, "kubeconfig revoke", "alice", "alice"),
+        row(RootOnServer, Plans, "secrets-encrypt enable", "", "encrypted"),
+        row(RootOnServer, Plans, "secrets-encrypt rotate-keys", "", "encrypted"),
+        row(RootOnServer, Lists, "secrets-encrypt status", "", "key"),
+        row(RootOnServer, Lists, "certificates check", "", "kubelet"),
+        row(RootOnServer, Plans, "certificates rotate", "", "reissued"),
+        row(RootOnServer, Plans, "certificates revoke", "--admin", "revoked").then("! $KUBECTL get nodes"),
+    ]
+}
+
+/// Other scenarios have the further servers and the k3s cluster with which the first three succeed.
+fn life_cycle() -> Vec<Row> {
+    vec![
+        row(Api, Plans, "server delete", "absent", "").fails("absent"),
+        row(RootOnServer, Plans, "server rejoin", "", "").fails("multi-server").without_kubeconfig_flag(),
+        row(Nothing, Plans, "adopt", "--revert", "").fails("isopod: the"),
+        row(RootOnServer, Plans, "down", "--force", "the cluster is down"),
+        row(RootOnServer, Plans, "snapshot restore", SNAPSHOT, "restored"),
+        row(RootOnServer, Changes, "up", "", "kubeconfig").without_kubeconfig_flag(),
+        row(RootOnServer, Plans, "down", "--purge --force", "deleted the volume")
+            .then("! find $DATA -name ca.key | grep ."),
+    ]
+}
