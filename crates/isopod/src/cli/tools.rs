@@ -40,6 +40,7 @@ pub fn kubectl(installation: &Installation, tool: &Tool) -> Result<()> {
             command.args(["--context", &local.merged_context()]);
         }
         Err(_) if std::env::var_os("KUBECONFIG").is_some() => {}
+        Err(_) if tool.arguments.iter().any(|word| word.to_string_lossy().starts_with("--kubeconfig")) => {}
         Err(error) => {
             return Err(error).with_context(|| {
                 format!(

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, civil};
-pub use terminal::printable;
+use terminal::printable;
 
 use crate::client::{Client, Error};
 use crate::entry::{Action, Entry};

@@ -69,7 +69,7 @@ pub struct S3Flags {
     #[arg(long, alias = "s3-insecure")]
     pub etcd_s3_insecure: bool,
     /// Time limit of each S3 request, such as 90s [default: 5m]
-    #[arg(long, alias = "s3-timeout", value_name = "DURATION", value_parser = timeout)]
+    #[arg(long, alias = "s3-timeout", value_name = "DURATION", value_parser = terminal::duration::positive)]
     pub etcd_s3_timeout: Option<Duration>,
     /// Secret in kube-system with the other S3 flags as keys; not read if --etcd-s3-bucket is set
     #[arg(long, alias = "s3-config-secret", value_name = "NAME")]
@@ -144,16 +144,13 @@ impl S3Flags {
             "retention" => self.etcd_s3_retention = Some(value.parse()?),
             "proxy" => self.etcd_s3_proxy = text,
             "insecure" => self.etcd_s3_insecure = value.parse()?,
-            "timeout" => self.etcd_s3_timeout = Some(timeout(value).map_err(anyhow::Error::msg)?),
+            "timeout" => {
+                self.etcd_s3_timeout = Some(terminal::duration::positive(value).map_err(anyhow::Error::msg)?)
+            }
             _ => bail!("this key is not supported"),
         }
         Ok(())
     }
-}
-
-fn timeout(text: &str) -> Result<Duration, String> {
-    let duration = apimachinery::duration::parse(text).filter(|duration| !duration.is_zero());
-    duration.ok_or_else(|| "expected a duration such as 90s or 5m".into())
 }
 
 #[cfg(test)]
