@@ -69,7 +69,7 @@ fn main() -> ExitCode {
                 if let Some(relay) = relay {
                     relay.start()?;
                 }
-                Box::pin(cli::dispatch(invocation)).await
+                Box::pin(cli::dispatch(invocation)).await.map_err(cli::suggest_sudo)
             });
             runtime.shutdown_timeout(THREADS_END_WITHIN);
             outcome

@@ -326,6 +326,19 @@ pub fn completions(shell: clap_complete::Shell) {
     terminal::write(format_args!("{}", String::from_utf8_lossy(&script)));
 }
 
+/// Adds the remedy to an error that comes of a file or socket which only root may use.
+pub fn suggest_sudo(error: anyhow::Error) -> anyhow::Error {
+    let cause = error.root_cause().downcast_ref::<std::io::Error>();
+    let is_denied = cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::PermissionDenied);
+    let text = format!("{error:#}");
+
+    if is_denied && !nix::unistd::geteuid().is_root() && !text.contains("sudo") {
+        anyhow::anyhow!("{text}. Use sudo")
+    } else {
+        error
+    }
+}
+
 /// Writes a manual page for every command.
 pub fn manual(directory: &std::path::Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(directory)?;

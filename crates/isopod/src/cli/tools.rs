@@ -54,8 +54,22 @@ pub fn kubectl(installation: &Installation, tool: &Tool) -> Result<()> {
     run(command)
 }
 
-pub fn ctr(installation: &Installation, tool: &Tool) -> Result<()> {
+/// Fails at once where the tool would only report a timeout.
+fn runtime_socket(installation: &Installation, tool: &Tool) -> Result<std::path::PathBuf> {
     let socket = installation.local()?.first().runtime_socket();
+    // A leading option may ask for help, or name another socket.
+    let is_needed = tool.arguments.first().is_some_and(|word| !word.to_string_lossy().starts_with('-'));
+
+    match std::os::unix::net::UnixStream::connect(&socket) {
+        Err(error) if is_needed && error.kind() == std::io::ErrorKind::PermissionDenied => {
+            bail!("you may not connect to the container runtime at {}. Use sudo", socket.display())
+        }
+        _ => Ok(socket),
+    }
+}
+
+pub fn ctr(installation: &Installation, tool: &Tool) -> Result<()> {
+    let socket = runtime_socket(installation, tool)?;
     let mut command = program("ctr", "containerd")?;
     // Not by flags, which cannot be given twice: the user may want another namespace.
     command.env("CONTAINERD_ADDRESS", socket);
@@ -64,7 +78,7 @@ pub fn ctr(installation: &Installation, tool: &Tool) -> Result<()> {
 }
 
 pub fn crictl(installation: &Installation, tool: &Tool) -> Result<()> {
-    let endpoint = format!("unix://{}", installation.local()?.first().runtime_socket().display());
+    let endpoint = format!("unix://{}", runtime_socket(installation, tool)?.display());
     let mut command = program("crictl", "cri-tools")?;
     command.env("CONTAINER_RUNTIME_ENDPOINT", &endpoint).env("IMAGE_SERVICE_ENDPOINT", &endpoint);
     command.args(&tool.arguments);

@@ -95,15 +95,18 @@ impl Row {
 }
 
 pub fn all(kind: Kind) -> Vec<Row> {
-    [inspection(kind), applications(kind), copies(), deletions(), credentials(), life_cycle()]
+    [inspection(kind), applications(kind), copies(), deletions(), credentials(), life_cycle(kind)]
         .into_iter()
         .flatten()
         .collect()
 }
 
+/// For a command that does not follow the current context of `~/.kube/config`.
+fn api_if_selected(kind: Kind) -> Needs {
+    if matches!(kind, Kind::Named | Kind::Remote) { Api } else { RootOnServer }
+}
+
 fn inspection(kind: Kind) -> Vec<Row> {
-    // Without a selector it means this machine's cluster, which the user's current context need not be.
-    let kubectl = if matches!(kind, Kind::Named | Kind::Remote) { Api } else { RootOnServer };
     vec![
         row(Nothing, Reads, "version", "", "Kubernetes"),
         row(Nothing, Reads, "completions", "fish", "complete -c isopod"),
@@ -111,7 +114,7 @@ fn inspection(kind: Kind) -> Vec<Row> {
         row(Api, Lists, "status", "", "node-1"),
         row(Api, Lists, "why", "node/node-1", "node-1"),
         row(Api, Reads, "logs", "", "node-1"),
-        row(kubectl, Reads, "kubectl", "get nodes", "node-1"),
+        row(api_if_selected(kind), Reads, "kubectl", "get nodes", "node-1"),
         row(
             Api,
             Reads,
@@ -119,9 +122,17 @@ fn inspection(kind: Kind) -> Vec<Row> {
             "--no-browser >link & until grep http link; do kill -0 $! || exit; sleep 0.1; done; kill $!",
             "127.0.0.1",
         ),
-        row(Api, Changes, "private-ca", "", "BEGIN CERTIFICATE"),
+        row(Api, Changes, "private-ca", "", "BEGIN CERTIFICATE").before(
+            "$KUBECTL annotate --overwrite ingressclass --all ingress.isopod.local/private-domains=lan",
+        ),
         row(RootOnServer, Changes, "log-level", "--reset", "info"),
-        row(RootOnServer, Reads, "report", "report.tar.gz", "report.tar.gz"),
+        row(
+            if kind == Kind::Remote { RootOnServer } else { Api },
+            Reads,
+            "report",
+            "report.tar.gz",
+            "report.tar.gz",
+        ),
         row(RootOnServer, Reads, "config check", "", "valid").without_kubeconfig_flag(),
         row(RootOnServer, Reads, "ctr", "images list", "pause").without_kubeconfig_flag(),
         row(RootOnServer, Reads, "crictl", "pods", "containerd.sock").without_kubeconfig_flag(),
@@ -144,6 +155,7 @@ fn applications(kind: Kind) -> Vec<Row> {
         row(Api, Reads, "policy explain", "-n shop web-0", "on node node-1"),
         row(Api, Lists, "volume list", "", "shop"),
         if kind == Kind::Nodes { moving } else { moving.fails("no node node-2") },
+        row(api_if_selected(kind), Plans, "server delete", "absent", "").fails("absent"),
         row(Api, Changes, "enable-helm-charts", "", "HelmChart")
             .then("$KUBECTL get crd helmcharts.helm.cattle.io"),
     ]
@@ -214,12 +226,16 @@ fn credentials() -> Vec<Row> {
     ]
 }
 
-/// Other scenarios have the further servers and the k3s cluster with which the first three succeed.
-fn life_cycle() -> Vec<Row> {
+/// Other scenarios have the further servers and the k3s cluster with which the first two succeed.
+fn life_cycle(kind: Kind) -> Vec<Row> {
+    let adoption = row(Api, Plans, "adopt", "--revert", "").without_kubeconfig_flag();
     vec![
-        row(Api, Plans, "server delete", "absent", "").fails("absent"),
         row(RootOnServer, Plans, "server rejoin", "", "").fails("multi-server").without_kubeconfig_flag(),
-        row(Nothing, Plans, "adopt", "--revert", "").fails("isopod: the"),
+        if kind == Kind::Named {
+            adoption.fails("--name")
+        } else {
+            Row { needs: RootOnServer, ..adoption }.fails("nothing to revert")
+        },
         row(RootOnServer, Plans, "down", "--force", "the cluster is down"),
         row(RootOnServer, Plans, "snapshot restore", SNAPSHOT, "restored"),
         row(RootOnServer, Changes, "up", "", "kubeconfig").without_kubeconfig_flag(),
