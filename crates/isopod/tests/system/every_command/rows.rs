@@ -95,7 +95,7 @@ impl Row {
 }
 
 pub fn all(kind: Kind) -> Vec<Row> {
-    [inspection(kind), applications(kind), copies(), deletions(), credentials(), life_cycle(kind)]
+    [inspection(kind), applications(kind), copies(), deletions(), credentials(kind), life_cycle(kind)]
         .into_iter()
         .flatten()
         .collect()
@@ -113,7 +113,7 @@ fn inspection(kind: Kind) -> Vec<Row> {
         row(Nothing, Changes, "envtest", "--bin-dir assets", "assets"),
         row(Api, Lists, "status", "", "node-1"),
         row(Api, Lists, "why", "node/node-1", "node-1"),
-        row(Api, Reads, "logs", "", "node-1"),
+        row(Api, Reads, "logs", "", ":6443"),
         row(api_if_selected(kind), Reads, "kubectl", "get nodes", "node-1"),
         row(
             Api,
@@ -205,14 +205,15 @@ fn deletions() -> Vec<Row> {
     ]
 }
 
-fn credentials() -> Vec<Row> {
+fn credentials(kind: Kind) -> Vec<Row> {
+    let export = row(RootOnServer, Reads, "kubeconfig export", "", "client-key-data");
     vec![
         row(Api, Changes, "token create", "abcdef.0123456789abcdef --ttl 1.5h", "abcdef"),
         row(Api, Lists, "token list", "", "abcdef"),
         row(Api, Plans, "token delete", "abcdef", "deleted").then("! $KUBECTL get secrets -A | grep abcdef"),
         row(RootOnServer, Plans, "token rotate", "", "replaced"),
         row(RootOnServer, Reads, "kubeconfig", "", "client-key-data"),
-        row(RootOnServer, Reads, "kubeconfig export", "", "client-key-data"),
+        if kind == Kind::Nodes { export.fails("--publish") } else { export },
         row(Nothing, Changes, "kubeconfig merge", "../kubeconfig", "isopod-"),
         row(RootOnServer, Changes, "kubeconfig create", "alice --role view --ttl 1w", "client-key-data"),
         row(RootOnServer, Lists, "kubeconfig list", "", "alice"),
@@ -237,8 +238,14 @@ fn life_cycle(kind: Kind) -> Vec<Row> {
             Row { needs: RootOnServer, ..adoption }.fails("nothing to revert")
         },
         row(RootOnServer, Plans, "down", "--force", "the cluster is down"),
-        row(RootOnServer, Plans, "snapshot restore", SNAPSHOT, "restored"),
-        row(RootOnServer, Changes, "up", "", "kubeconfig").without_kubeconfig_flag(),
+        row(
+            RootOnServer,
+            Plans,
+            "snapshot restore",
+            "--force $(isopod snapshot list $SELECTOR | grep -om 1 'on-demand[^ ]*')",
+            "restored",
+        ),
+        row(RootOnServer, Changes, "up", "", "node-1 is Ready").without_kubeconfig_flag(),
         row(RootOnServer, Plans, "down", "--purge --force", "deleted the volume")
             .then("! find $DATA -name ca.key | grep ."),
     ]

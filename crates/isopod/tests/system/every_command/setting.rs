@@ -35,15 +35,20 @@ case "$*" in
 esac
 "#;
 
+const CRICTL: &str = r#"#!/bin/sh
+[ "$1" = pods ] || { echo "flag provided but not defined: $1"; exit 1; }
+echo "$CONTAINER_RUNTIME_ENDPOINT"
+"#;
+
 /// Prints what commands can change, and what stays the same without them.
 const STATE: &str = r#"
-cat $RUN/isopod.pid $RUN/nodes/*/isopod.pid
 for data in $DATA $DATA/nodes/*; do
   cksum $data/pki/* $data/*token
   ls -di $data/etcd $data/snapshots/on-demand* $data/volumes/* $data/volumes/.trash/*
 done
 ls $DATA.backups/snapshots
-kubectl get -A nodes,crd,pvc,statefulsets,secrets,configmaps -o name | grep -E '^(node|custom|persistent|stateful)|token|/menu'
+cat $RUN/isopod.pid $RUN/nodes/*/isopod.pid | grep . || exit 0
+kubectl --request-timeout 20s get -A nodes,crd,pvc,statefulsets,secrets,configmaps -o name | grep -E '^(node|custom|persistent|stateful)|token|/menu'
 true
 "#;
 
@@ -130,11 +135,13 @@ impl Setting<'_> {
         setting.shell(User::Root, &other).unwrap();
 
         let nodes = if kind == Kind::Nodes { "--nodes 2" } else { "--node-name node-1" };
+        let verb = if kind == Kind::Nodes { "" } else { "export" };
         let start = format!(
             "set -e
             isopod up {flags} {nodes} --cgroup-root {} --backup-schedule-cron none \
               --backup-repository /var/lib/{directory}.backups --backup-password-file /run/test/password
-            isopod kubeconfig export {flags} --context-name isopod-{} >../kubeconfig
+            isopod kubeconfig {verb} {flags} >../kubeconfig
+            $KUBECTL config rename-context $($KUBECTL config current-context) isopod-{}
             cp ../kubeconfig ../Ordinary/.kube/config
             chown -R 65534:65534 ../kubeconfig ../Ordinary",
             cluster.cgroup_root,
@@ -190,9 +197,7 @@ fn prepare_files(cluster: &Cluster) {
     prepare.env("ISOPOD", env!("CARGO_BIN_EXE_isopod")).env("DIRECTORY", &cluster.directory);
     output(prepare.env("IMAGE", cluster.image("busybox.tar")).args(["-ec", PREPARE]));
 
-    for (name, script) in
-        [("docker", DOCKER), ("crictl", "#!/bin/sh\necho \"$CONTAINER_RUNTIME_ENDPOINT\" \"$@\"\n")]
-    {
+    for (name, script) in [("docker", DOCKER), ("crictl", CRICTL)] {
         let path = format!("/run/test/bin/{name}");
         std::fs::write(&path, script).unwrap();
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
