@@ -23,6 +23,12 @@ pub async fn by_name(installation: &Installation, files: &[PathBuf], consent: Co
 
 pub async fn surplus(installation: &Installation, prefix: &str, consent: Consent) -> Result<()> {
     let config = config_for_changes(installation.server_flags()?)?;
+    ensure!(
+        config.data_dir.try_exists()? || config.directory().try_exists()?,
+        "there is no server in {}. Run the command on the server that saved the snapshots",
+        config.data_dir.display()
+    );
+
     let series = Series::of(&config, prefix)?;
     let bucket = Bucket::configured(&config).await?;
 
