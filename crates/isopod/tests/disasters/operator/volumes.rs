@@ -183,6 +183,11 @@ impl Operator<'_> {
             .start(&format!("kubectl -n shop exec {pod} -- find /data -type f -exec md5sum {{}} +"))
             .finish()?;
         let mut lines: Vec<&str> = printed.lines().collect();
+        // On a busy machine, kubectl may warn that it has discarded a message.
+        if lines.iter().any(|line| !line.contains("  /data/")) {
+            return Err(printed);
+        }
+
         lines.sort_unstable();
         Ok(lines.join("\n"))
     }
