@@ -33,6 +33,8 @@ pub const MACHINE: &str = "machine.json";
 
 /// The flags that `up` was given, where no unit keeps them.
 pub const UP_FLAGS: &str = "up.yaml";
+/// The images of a restored backup, which the node imports.
+pub const RESTORED_IMAGES: &str = "images/from-backup.tar";
 
 /// What Isopod writes into a data directory.
 pub const ENTRIES: &[&str] = &[

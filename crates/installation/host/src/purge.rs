@@ -45,7 +45,7 @@ pub fn runtime_state(data_dir: &Path) -> Option<PathBuf> {
 /// Deletes Isopod's entries, then the directory if it is empty. Returns the foreign entries.
 pub fn delete(data_dir: &Path) -> Result<Vec<PathBuf>> {
     check_own(data_dir)?;
-    let restored_images = data_dir.join(backup::restore::RESTORED_IMAGES);
+    let restored_images = data_dir.join(data_dir::RESTORED_IMAGES);
     if restored_images.is_file() {
         delete_tree(&restored_images)?;
     }

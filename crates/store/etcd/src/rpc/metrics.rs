@@ -344,45 +344,12 @@ fn write_calls(writer: &mut FamilyWriter<'_>, path: &str, code: Option<&str>, co
 
 /// Process metrics, with the names that Prometheus' client uses.
 fn process(o: &mut String) {
-    /// Clock ticks of /proc in a second (proc_pid_stat(5)).
-    const TICKS: f64 = 100.0;
-    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-    let stat = read("/proc/self/stat");
-    // From the third field on: the second may hold spaces.
-    let fields: Vec<u64> =
-        stat.rsplit(')').next().unwrap_or("").split_whitespace().map(|f| f.parse().unwrap_or(0)).collect();
-    let field = |number: usize| fields.get(number - 3).copied().unwrap_or(0);
-    one(
-        o,
-        "process_cpu_seconds_total",
-        "counter",
-        "User plus system CPU time in seconds.",
-        (field(14) + field(15)) as f64 / TICKS,
-    );
-    one(o, "process_virtual_memory_bytes", "gauge", "Virtual memory.", field(23));
-    let booted =
-        read("/proc/stat").lines().find_map(|l| l.strip_prefix("btime ")?.trim().parse::<f64>().ok());
-    if let Some(booted) = booted {
-        one(
-            o,
-            "process_start_time_seconds",
-            "gauge",
-            "Process start time as a Unix timestamp.",
-            booted + field(22) as f64 / TICKS,
-        );
-    }
-    let status = read("/proc/self/status");
-    let resident = status
-        .lines()
-        .find_map(|l| l.strip_prefix("VmRSS:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    if let Some(kib) = resident {
-        one(o, "process_resident_memory_bytes", "gauge", "Resident memory.", kib << 10);
-    }
+    metrics::Process::default().render(o);
+
+    // etcd also has names of its own for these.
     let open = std::fs::read_dir("/proc/self/fd").map(Iterator::count).unwrap_or_default();
     let limit = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE)
         .map_or(0, |(soft, _)| soft);
-    one(o, "process_open_fds", "gauge", "Open file descriptors.", open);
-    one(o, "process_max_fds", "gauge", "Limit on open file descriptors.", limit);
     one(o, "os_fd_used", "gauge", "Open file descriptors.", open);
     one(o, "os_fd_limit", "gauge", "Limit on open file descriptors.", limit);
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use api::value::Read as _;
+use data_dir::RESTORED_IMAGES;
 use serde_json::Value;
 use terminal::size;
 use terminal::{Consent, Steps};
@@ -25,8 +26,6 @@ use crate::rebind;
 use crate::settings::{self, Settings};
 use crate::status::Status;
 
-/// In the data directory, from where the node imports it.
-pub const RESTORED_IMAGES: &str = "images/from-backup.tar";
 /// How long a node has to answer. An agent that lost its server pauses for up to 15 s between its attempts to connect.
 const NODE_PATIENCE: Duration = Duration::from_secs(40);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);

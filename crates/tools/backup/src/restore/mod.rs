@@ -20,7 +20,7 @@ mod source;
 mod survey;
 
 use anyhow::{Result, ensure};
-pub use cluster::{Machine, RESTORED_IMAGES};
+pub use cluster::Machine;
 pub use options::Options;
 
 use crate::api::VOLUMES;
