@@ -64,7 +64,7 @@ impl VolumeType for Persistent<'_, HostPathVolumeSource> {
         check_not_awaited(setup.deps.awaited_paths_dir.clone(), self.source.path.clone()).await?;
         if is_local_path {
             // Whatever the type says: earlier releases provisioned `DirectoryOrCreate`.
-            let path = local_path::locate(&setup.deps.volume_roots, &self.source.path).await?;
+            let path = local_path::locate_own(&setup.deps.volume_roots, &self.source.path).await?;
             return Ok(Mounted { must_exist: true, ..set_up(path, "Directory").await? });
         }
         set_up(PathBuf::from(&self.source.path), self.source.type_.as_deref().unwrap_or_default()).await

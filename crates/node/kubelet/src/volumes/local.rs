@@ -116,7 +116,7 @@ async fn set_up(
     let root = &deps.paths.root;
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let mut from = if local_path::is_provisioned(volume) {
-        local_path::locate(&deps.volume_roots, &source.path).await?
+        local_path::locate_own(&deps.volume_roots, &source.path).await?
     } else {
         PathBuf::from(&source.path)
     };

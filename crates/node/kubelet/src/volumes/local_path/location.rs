@@ -25,6 +25,20 @@ pub async fn locate(roots: &Arc<Roots>, recorded: &str) -> Result<PathBuf, Error
     bounded::call(Path::new(recorded), move |recorded| locate_blocking(&roots, recorded.to_owned())).await
 }
 
+/// As [`locate`], for a volume that a pod of this node mounts. Only that shows that the directory around it is this
+/// node's: nodes that share a file system also find each other's volumes.
+pub async fn locate_own(roots: &Arc<Roots>, recorded: &str) -> Result<PathBuf, Error> {
+    let path = locate(roots, recorded).await?;
+
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    if name.starts_with(PROVISIONED_PREFIX)
+        && let Some(Err(error)) = path.parent().map(|root| roots.remember(root))
+    {
+        tracing::warn!(volume = %name, %error, "failed to record the directory that holds a volume");
+    }
+    Ok(path)
+}
+
 fn locate_blocking(roots: &Roots, recorded: PathBuf) -> Result<PathBuf, Error> {
     let name = recorded.file_name().unwrap_or_default().to_string_lossy().into_owned();
     // Another program's provisioner may have chosen a name that is not unique.
@@ -38,12 +52,7 @@ fn locate_blocking(roots: &Roots, recorded: PathBuf) -> Result<PathBuf, Error> {
             Err(Error::Duplicate { original: recorded, copy: current })
         }
         (_, true) => Ok(current),
-        (true, false) => {
-            if is_unique && let Some(Err(error)) = recorded.parent().map(|root| roots.remember(root)) {
-                tracing::warn!(volume = name, %error, "failed to record the directory that holds a volume");
-            }
-            Ok(recorded)
-        }
+        (true, false) => Ok(recorded),
         (false, false) => {
             for trash in roots.all() {
                 if trash.entries()?.iter().any(|entry| entry.name == name) {
@@ -72,7 +81,7 @@ mod tests {
 
         fs::create_dir_all(&old).unwrap();
         assert_eq!(locate().unwrap(), old);
-        assert!(roots.holding("pvc-1").unwrap().is_some());
+        assert!(roots.holding("pvc-1").unwrap().is_none());
 
         fs::create_dir_all(&new).unwrap();
         assert!(matches!(locate(), Err(Error::Duplicate { .. })));

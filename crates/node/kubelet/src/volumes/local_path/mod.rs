@@ -11,5 +11,5 @@ pub mod trash;
 pub use self::deletion::check as check_deletion;
 pub use self::directories::{create, directory};
 pub use self::error::Error;
-pub use self::location::{is_provisioned, locate};
+pub use self::location::{is_provisioned, locate, locate_own};
 pub use self::roots::Roots;
