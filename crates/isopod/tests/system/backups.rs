@@ -147,7 +147,9 @@ pub fn databases_outlive_all_their_machines(cluster: &Cluster) {
     );
 
     // The S3 service is reached only at the address that the lost server had.
-    let without_permission = format!("rm -r album/*; ISOPOD_NODE_NAME=e isopod backup restore latest {S3}");
+    let without_permission = format!(
+        "rm -r album/*; ISOPOD_NODE_NAME=e isopod backup restore latest --host-paths=/elsewhere {S3}"
+    );
     m.assert_refused("a", &without_permission, "is written only with --host-paths");
     m.assert_served("a", "shop", &committed);
     m.eventually("a", "kubectl get events | grep 'its pods wait for them'");

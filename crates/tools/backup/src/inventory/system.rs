@@ -52,6 +52,19 @@ pub fn is_system(path: &str) -> bool {
         || SYSTEM_DIRECTORIES.iter().any(|directory| Path::new(path) == Path::new(directory))
 }
 
+/// Whether files there can let someone log in or run commands as a user of the machine, as `~/.ssh` and crontabs do.
+pub fn controls_accounts(path: &str) -> bool {
+    let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
+    match parts[..] {
+        ["home"] | ["home", _] | ["var", "home"] | ["var", "home", _] | ["var", "spool", ..] => true,
+        ["root", entry, ..]
+        | ["home", _, entry, ..]
+        | ["var", "roothome", entry, ..]
+        | ["var", "home", _, entry, ..] => entry.starts_with('.') || entry == "bin",
+        _ => false,
+    }
+}
+
 /// Whether a user who has named `chosen` has asked for `path`.
 pub fn is_chosen_by(path: &str, chosen: &Path) -> bool {
     Path::new(path) == chosen

@@ -48,6 +48,8 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
     let unfinished = cluster::unfinished(config)?.map(|unfinished| unfinished.backup);
 
     if options.namespace.is_none() && (!machine.is_running() || unfinished.is_some()) {
+        let options =
+            &Options { whole_cluster_in: Some(std::path::absolute(&config.data_dir)?), ..options.clone() };
         let starts_anew = options.force && !machine.is_running();
         let unfinished = unfinished.filter(|_| !starts_anew);
         let name = unfinished.as_deref().unwrap_or(&options.backup);

@@ -3,7 +3,7 @@
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use crate::inventory::system::is_chosen_by;
+use crate::inventory::system::{controls_accounts, is_chosen_by, is_system};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(group = clap::ArgGroup::new("files").multiple(true).requires("namespace").conflicts_with_all(["into", "to", "keep_node", "force"]))]
@@ -25,10 +25,14 @@ pub struct Options {
     /// Write those files to this directory on this machine instead
     #[arg(long, requires = "files", conflicts_with = "host_paths", value_name = "DIR")]
     pub to_dir: Option<PathBuf>,
-    /// Allow writing to host paths: all except system directories, or those in these directories
+    /// Allow writing to host paths: all except system directories, or those in these directories [default: those of
+    /// applications when restoring a whole cluster, otherwise none]
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "/", value_delimiter = ',')]
     #[arg(conflicts_with = "into", value_name = "DIR", value_parser = absolute_path)]
     pub host_paths: Vec<PathBuf>,
+    /// The server's data directory, if the restore is of a whole cluster.
+    #[arg(skip)]
+    pub whole_cluster_in: Option<PathBuf>,
     /// Restore that namespace under this name, with volumes of its own
     #[arg(long, requires = "namespace", value_name = "NAMESPACE", value_parser = namespace)]
     pub into: Option<String>,
@@ -87,7 +91,17 @@ impl Options {
     /// Whether the restore may write to this host path. Nothing in the cluster or the backup can grant that.
     pub(super) fn allows(&self, path: &str) -> bool {
         let is_plain = path != "/" && !Path::new(path).components().any(|part| part == Component::ParentDir);
-        is_plain && self.host_paths.iter().any(|chosen| is_chosen_by(path, chosen))
+        let is_allowed = match &self.whole_cluster_in {
+            // A lost agent's files go to the server, and must not give that agent control of it.
+            Some(data_dir) if self.host_paths.is_empty() => {
+                path.starts_with('/')
+                    && !is_system(path)
+                    && !controls_accounts(path)
+                    && !Path::new(path).starts_with(data_dir)
+            }
+            _ => self.host_paths.iter().any(|chosen| is_chosen_by(path, chosen)),
+        };
+        is_plain && is_allowed
     }
 
     /// With `--partial`, turns a failure into a warning and `None`.

@@ -90,7 +90,7 @@ pub fn of_server(contents: &Contents, nodes: &[String], data_dir: &Path, options
     for saved in &contents.paths {
         steps.push(match options.allows(&saved.place.path) {
             true => format!("write {} if it is missing or empty: {}", saved.place, saved.describe()),
-            false => format!("leave out {}; to restore it, add --host-paths", saved.place),
+            false => format!("leave out {}; to restore it, name it in --host-paths", saved.place),
         });
     }
     steps.extend(

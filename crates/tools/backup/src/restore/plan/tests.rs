@@ -121,6 +121,34 @@ fn a_host_path_is_written_only_if_it_has_no_files_and_the_user_allows_it() {
 }
 
 #[test]
+fn a_whole_cluster_gets_the_host_paths_of_its_applications_by_default() {
+    let whole = Options { whole_cluster_in: Some("/srv/isopod".into()), ..Options::default() };
+    let limited = Options { host_paths: vec!["/mnt".into()], ..whole.clone() };
+    let written = |path: &str, exists: bool, options: &Options| {
+        let mut facts = cluster();
+        facts.paths.insert(host("a", path), HostPathState { exists, ..HostPathState::default() });
+        decide(&with_path(host("gone", path)), &facts, None, options).unwrap().paths.len()
+    };
+
+    for path in ["/srv/data", "/root/notes/data", "/home/ann/notes/.env"] {
+        assert_eq!(written(path, false, &whole), 1, "{path}");
+        assert_eq!(written(path, true, &whole), 0, "{path}");
+        assert_eq!(written(path, false, &limited), 0, "{path}");
+        assert_eq!(written(path, false, &Options::default()), 0, "{path}");
+    }
+    for path in [
+        "/etc/cron.d",
+        "/root/.ssh",
+        "/home/ann",
+        "/home/ann/bin/ls",
+        "/var/spool/cron",
+        "/srv/isopod/manifests",
+    ] {
+        assert_eq!(written(path, false, &whole), 0, "{path}");
+    }
+}
+
+#[test]
 fn only_the_paths_of_applications_are_expected() {
     let objects = [("StatefulSet", "/srv/data"), ("Job", "/run/lock"), ("DaemonSet", "/var/lib/agent")]
         .map(|(kind, path)| object(kind, "a", json!({"template": pod(path, false)})));
