@@ -16,6 +16,8 @@ use crate::volumes::short_hash;
 pub const LATEST: &str = "latest";
 /// A tag of an index.
 pub const MANUAL: &str = "manual=true";
+/// The tag of an index with the number of its failures that are places which it did not try to save.
+pub const UNCOVERED: &str = "uncovered";
 /// A rollback leaves backups that nothing descends from. Once they are this much older, they no longer compete for [`LATEST`].
 const ABANDONED_AFTER: jiff::SignedDuration = jiff::SignedDuration::from_hours(7 * 24);
 /// A smaller volume is read in less time than the additional calls of restic take.
@@ -121,10 +123,19 @@ impl Backup {
     }
 
     pub fn state(&self) -> State {
+        self.state_despite(0)
+    }
+
+    /// Its state without the places that make every backup of a cluster partial, such as a claim on NFS.
+    pub fn state_of_covered(&self) -> State {
+        self.state_despite(self.count(UNCOVERED).unwrap_or(0))
+    }
+
+    fn state_despite(&self, failures: u64) -> State {
         let has_all_files = self.count("files").is_some_and(|files| self.snapshots.len() as u64 > files);
         if self.find(index::FILE).is_none() {
             State::Unfinished
-        } else if self.count("failures") != Some(0) || !has_all_files {
+        } else if self.count("failures") != Some(failures) || !has_all_files {
             State::Partial
         } else if self.count("inconsistent") != Some(0) {
             State::NotConsistent
@@ -248,7 +259,7 @@ impl Catalog {
     /// unfinished or flawed backup there is none, because its snapshots may be truncated or torn.
     pub fn reusable(&self, cluster: &str, file: &str) -> Option<(u64, &Snapshot)> {
         let newest = self.0.iter().rfind(|backup| backup.lineage.cluster == cluster)?;
-        let snapshot = newest.find(file).filter(|_| newest.state() == State::Complete)?;
+        let snapshot = newest.find(file).filter(|_| newest.state_of_covered() == State::Complete)?;
         let bytes: u64 = snapshot.tag("bytes")?.parse().ok()?;
         (bytes >= REUSE_BYTES_MIN && !snapshot.is_rewritten())
             .then_some((snapshot.tag(FINGERPRINT)?.parse().ok()?, snapshot))
@@ -324,6 +335,7 @@ pub mod tests {
             ("a", Some(""), Some(7)),
             ("b", Some(""), None),
             ("a", None, None),
+            ("a", Some("failures=1 uncovered=1"), Some(7)),
             ("a", Some("failures=1"), None),
         ] {
             let catalog = Catalog::of(stored(cluster, 1, "bytes=1000000000 content=7", index));

@@ -11,7 +11,7 @@ use volume_copy::Images;
 use volume_copy::client::{self, Download, exists};
 
 use crate::api::{Api, NODES, VOLUMES, is_ready, name};
-use crate::catalog::{Backup, Catalog, MANUAL};
+use crate::catalog::{Backup, Catalog, MANUAL, UNCOVERED};
 use crate::config::Config;
 use crate::index::{self, Index, SavedImages, SavedPath, SavedVolume};
 use crate::inventory::admission::{self, Admission};
@@ -67,6 +67,7 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
         index: Index { format: index::FORMAT, ..Index::default() },
         own_images: Images::default(),
         inherited: BTreeMap::new(),
+        uncovered: 0,
     };
     let saved = run.save(server, &lock, &status, options);
     let saved_to = saved.is_ok().then(|| run.restic.location());
@@ -124,6 +125,8 @@ struct Run<'a> {
     /// This server's images, once they are saved.
     own_images: Images,
     inherited: BTreeMap<String, usize>,
+    /// How many of the index's failures are places that the backup does not try to save.
+    uncovered: usize,
 }
 
 impl Run<'_> {
@@ -156,6 +159,7 @@ impl Run<'_> {
         }
 
         let mut tags = self.backup.index_tags(&self.index);
+        tags.push(format!("{UNCOVERED}={}", self.uncovered));
         tags.extend((!options.if_due).then(|| MANUAL.to_owned()));
         self.restic.save_whole(index::FILE, &tags, &serde_json::to_vec_pretty(&self.index)?)
     }
@@ -353,6 +357,7 @@ impl Run<'_> {
                     self.index.not_covered.push(format!("{}: {why}", place.label));
                 }
                 let entry = place.entry(state);
+                self.uncovered += usize::from(entry.problem().is_some());
                 self.index.failures.extend(entry.problem());
                 self.index.inventory.push(entry);
                 return Ok(());

@@ -37,9 +37,10 @@ pub fn expired<'a>(catalog: &'a Catalog, cluster: &str, policy: Policy, now: Tim
 
     // A backup gives way only to one that is at least as good.
     let ranking = [State::Complete, State::NotConsistent, State::Partial];
-    for worst in 0..ranking.len() {
+    let measures: [fn(&Backup) -> State; 2] = [Backup::state, Backup::state_of_covered];
+    for (worst, state) in (0..ranking.len()).flat_map(|worst| measures.map(|state| (worst, state))) {
         let series: Vec<&Backup> =
-            own.iter().copied().filter(|backup| ranking[..=worst].contains(&backup.state())).collect();
+            own.iter().copied().filter(|backup| ranking[..=worst].contains(&state(backup))).collect();
         for (count, period) in [(policy.daily, "%F"), (policy.weekly, "%G-%V"), (policy.monthly, "%Y-%m")] {
             let mut periods = BTreeSet::new();
             let lasts = series
@@ -134,6 +135,16 @@ mod tests {
         for worse in [None, Some("failures=1"), Some("inconsistent=1"), Some("files=2")] {
             let left = left(200, |night| stored("a", night, "", if night < 3 { Some("") } else { worse }));
             assert!(left.starts_with(&[0, 1, 2]) && left.len() < 12, "{worse:?}: {left:?}");
+        }
+    }
+
+    #[test]
+    fn sound_copies_stay_although_an_uncovered_place_makes_every_backup_partial() {
+        for worse in ["failures=2 uncovered=1", "failures=1 uncovered=1 inconsistent=1"] {
+            let left = left(200, |night| {
+                stored("a", night, "", Some(if night < 3 { "failures=1 uncovered=1" } else { worse }))
+            });
+            assert!(left.starts_with(&[0, 1, 2]) && left.len() < 12, "{worse}: {left:?}");
         }
     }
 
