@@ -78,9 +78,17 @@ impl Layers {
     }
 
     async fn unpack(&self, image_id: &str) -> Result<()> {
+        // containerd 1.6 keeps no record under the ID of an image that was imported over an existing name.
+        let mut names = vec![image_id.to_owned()];
+        if let Some(image) = self.cri.image_status(image_id).await? {
+            names.extend(image.repo_digests);
+            names.extend(image.repo_tags);
+        }
+
         let records = self.cri.image_records().await?;
-        let record = records.into_iter().find(|record| record.name == image_id);
-        let manifest = record.and_then(|record| record.target).context("the image has been removed")?;
+        let record = names.iter().find_map(|name| records.iter().find(|record| record.name == *name));
+        let manifest =
+            record.and_then(|record| record.target.as_ref()).context("the image has been removed")?;
 
         tracing::info!(image = image_id, "unpacking an image again");
         let mut ctr = tokio::process::Command::from(super::ctr::command(self.cri.socket()));
