@@ -9,10 +9,10 @@ use host::run_dir::{self, NodeRecord, Record};
 use host::{forwarding, node_cleanup, node_lock, process, purge, unit};
 use kubelet::runtime::drain::{Progress, drain};
 use node::usual_paths::UsualPaths;
-use terminal::{Consent, print_line};
+use terminal::{Consent, note, print_line};
 
 use crate::cli::down_plan::Teardown;
-use crate::cli::installation::Installation;
+use crate::cli::installation::{Installation, Outage};
 use crate::cli::{local_cluster, rehearsal};
 use crate::settings::ServerFlags;
 
@@ -69,6 +69,16 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
         teardown.volumes.iter().for_each(|volume| print_line!("deleted the volume {}", volume.display()));
         print_line!("the cluster is down");
     }
+    Ok(())
+}
+
+/// Scripts purge a name before they start its cluster and again when they clean up, so it need not exist.
+pub fn without_cluster(outage: Outage, options: Options) -> Result<()> {
+    if outage.cause != "no-cluster" || !options.purge || options.consent.dry_run {
+        return Err(outage.into());
+    }
+
+    note!("isopod: warning: nothing was deleted. {outage}");
     Ok(())
 }
 
@@ -269,6 +279,18 @@ fn delete(data_dir: &Path, run_dir: &Path, kubeconfig: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_purge_succeeds_without_its_cluster() {
+        let succeeds = |cause: &'static str, purge: bool| {
+            let options = Options { purge, force: false, consent: Consent::YES };
+            without_cluster(Outage::new(cause, "", ""), options).is_ok()
+        };
+
+        assert!(succeeds("no-cluster", true));
+        assert!(!succeeds("no-cluster", false));
+        assert!(!succeeds("contradicting-selectors", true));
+    }
 
     #[tokio::test]
     async fn a_purge_that_names_another_node_is_refused() {

@@ -411,7 +411,10 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
         Command::Server { command: None } => {
             Box::pin(crate::server::run(server()?, flag_values, settings()?)).await
         }
-        Command::Down { options } => down::run(&cluster()?, options).await,
+        Command::Down { options } => match Installation::resolve(settings()?.clone(), need) {
+            Ok(installation) => down::run(&installation, options).await,
+            Err(outage) => down::without_cluster(outage, options),
+        },
     }
 }
 
