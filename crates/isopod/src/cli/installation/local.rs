@@ -9,7 +9,7 @@ use pki::certificate::blocks;
 
 use super::choice::Choice;
 use crate::cli::local_cluster::Plan;
-use crate::settings::{ClusterPaths, Settings, Unread};
+use crate::settings::{ClusterPaths, Origin, Settings, Unread};
 
 /// A cluster of this machine, which need not run or exist.
 #[derive(Clone, Debug)]
@@ -86,8 +86,11 @@ impl Local {
         local.plan = local.note(Plan::read(&local.run_dir));
         let recorded =
             local.plan.as_ref().map(|plan| &plan.data_dir).or(record.as_ref().map(|record| &record.data_dir));
-        let is_chosen =
-            settings.is_given("data-dir") || (settings.is_given("name") && settings.is_given("run-dir"));
+        let is_in_named_file =
+            settings.is_given("config") && matches!(settings.origin("data-dir"), Some(Origin::File(_)));
+        let is_chosen = settings.is_given("data-dir")
+            || is_in_named_file
+            || (settings.is_given("name") && settings.is_given("run-dir"));
         match recorded.cloned() {
             Some(other) if is_chosen && !is_same_path(&other, &local.data_dir) => {
                 local.run_dir_owner = Some(other);

@@ -163,6 +163,18 @@ fn a_flag_of_up_that_seems_to_choose_a_node_or_server_is_refused() {
 }
 
 #[test]
+fn the_data_directory_in_a_named_configuration_is_not_exchanged_for_the_running_clusters() {
+    let home = Home::new();
+    let root = home.0.path();
+    let text = "data-dir: ~/elsewhere\nrun-dir: ~/.local/state/isopod\nwrite-kubeconfig: ~/remote\n";
+    fs::write(root.join("green.yaml"), text.replace('~', root.to_str().unwrap())).unwrap();
+
+    let green = home.resolve(Scope::Server, "config=~/green.yaml", "").unwrap();
+    assert_eq!(green.data_dir().unwrap(), root.join("elsewhere"));
+    assert!(green.local().is_err(), "the processes are another cluster's");
+}
+
+#[test]
 fn a_file_that_cannot_be_read_is_named() {
     for file in ["state/isopod/isopod.json", "state/isopod/nodes.json", "share/isopod/up.yaml"] {
         let home = Home::new();
