@@ -88,4 +88,4 @@ down:
 	$(ROOT) "$(ISOPOD)" down --yes
 
 purge:
-	$(ROOT) "$(ISOPOD)" down --purge
+	$(ROOT) env -u KUBECONFIG "$(ISOPOD)" down --purge

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use host::run_dir::{self, NodeRecord, Record};
 use host::{forwarding, node_cleanup, node_lock, process, purge, unit};
 use kubelet::runtime::drain::{Progress, drain};
@@ -12,7 +12,7 @@ use node::usual_paths::UsualPaths;
 use terminal::{Consent, note, print_line};
 
 use crate::cli::down_plan::Teardown;
-use crate::cli::installation::{Installation, Outage};
+use crate::cli::installation::{Installation, Outage, Scope};
 use crate::cli::{local_cluster, rehearsal};
 use crate::settings::ServerFlags;
 
@@ -34,6 +34,17 @@ pub struct Options {
 
 pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     let local = installation.local()?;
+    if options.purge
+        && let Some(other) = installation.other_in(Scope::Server).filter(Installation::is_local)
+    {
+        bail!(
+            "your kubeconfig leads to the cluster {other}, but isopod down does not follow KUBECONFIG, so nothing was \
+             deleted. To delete that cluster, pass {}. To delete the cluster {installation}, pass {}",
+            other.readable_local()?.selector(),
+            local.selector()
+        );
+    }
+
     let given = &installation.settings().given();
     let mut flags = installation.server_flags()?;
     if rehearsal::is_marked(&flags.data_dir) {

@@ -166,6 +166,14 @@ impl Local {
         self.name.as_ref().map_or_else(|| "isopod".to_owned(), |name| format!("isopod-{name}"))
     }
 
+    /// The flag that selects this cluster whatever `KUBECONFIG` says.
+    pub fn selector(&self) -> String {
+        match &self.name {
+            Some(name) => format!("--name {name}"),
+            None => format!("--data-dir {}", self.data_dir.display()),
+        }
+    }
+
     pub(super) fn has_data(&self) -> bool {
         holds_cluster(&self.data_dir)
     }

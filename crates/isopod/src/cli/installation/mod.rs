@@ -117,6 +117,20 @@ impl Installation {
         own.authorities().iter().all(|authority| !authorities.contains(authority)).then_some(own)
     }
 
+    /// The cluster that commands of `scope` mean, if that is another one and the user has not selected this one.
+    pub fn other_in(&self, scope: Scope) -> Option<Installation> {
+        self.other_for(scope, &UserFiles::from_environment())
+    }
+
+    fn other_for(&self, scope: Scope, user: &UserFiles) -> Option<Installation> {
+        if resolve::LOCAL_SELECTORS.iter().any(|flag| self.settings.is_given(flag)) {
+            return None;
+        }
+
+        let other = resolve::resolve(self.settings.clone(), Need { scope, may_be_new: false }, user).ok()?;
+        (!other.is_local() || other.local.data_dir != self.local.data_dir).then_some(other)
+    }
+
     /// A client of an API server that has just answered and accepted its credentials.
     pub async fn client(&self) -> Result<kube::Client, Outage> {
         let choice = self.choice.as_ref().map_err(Outage::clone)?;

@@ -14,7 +14,7 @@ use host::run_dir::{self, Record};
 use host::witness;
 
 /// The flags that choose among the clusters of this machine.
-const LOCAL_SELECTORS: [&str; 4] = ["name", "data-dir", "run-dir", "config"];
+pub(super) const LOCAL_SELECTORS: [&str; 4] = ["name", "data-dir", "run-dir", "config"];
 
 pub fn resolve(settings: Settings, need: Need, user: &UserFiles) -> Result<Installation, Outage> {
     let local = Local::find(&settings);

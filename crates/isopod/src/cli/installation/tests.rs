@@ -76,6 +76,21 @@ impl Home {
 }
 
 #[test]
+fn another_cluster_in_kubeconfig_is_noticed_unless_a_flag_selects() {
+    let home = Home::new();
+    let root = home.0.path();
+    let other = |flags: &str, file: &str| {
+        let user = UserFiles { listed: vec![root.join(file)], system: root.join("system"), home: None };
+        let installation = home.resolve(Scope::Machine, flags, "").unwrap();
+        installation.other_for(Scope::Server, &user).map(|other| other.name())
+    };
+
+    assert_eq!(other("", "blue").as_deref(), Some(BLUE));
+    assert_eq!(other("", "default"), None);
+    assert_eq!(other("name=blue", "default"), None);
+}
+
+#[test]
 fn flags_select_the_same_cluster_for_every_command() {
     let home = Home::new();
     for scope in [Scope::Machine, Scope::Server, Scope::Admin, Scope::Api] {
