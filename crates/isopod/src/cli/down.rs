@@ -68,6 +68,13 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     };
 
     let teardown = Teardown::survey(local, options.purge, options.force)?;
+    let exists = local.exists() || record.is_some() || !teardown.is_harmless();
+    if !exists && let Some(other) = installation.other_in(Scope::Admin) {
+        note!(
+            "isopod: warning: the cluster {other} is untouched, because isopod down does not follow your context"
+        );
+    }
+
     // What a stopped cluster has left behind is cleaned up without a question.
     let consent = Consent { yes: options.consent.yes || teardown.is_harmless(), ..options.consent };
     let act = async || match &local.plan {
@@ -78,7 +85,11 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
 
     if consent.carry_out(&installation.name_for_plan(), &teardown, act, check).await?.is_some() {
         teardown.volumes.iter().for_each(|volume| print_line!("deleted the volume {}", volume.display()));
-        print_line!("the cluster is down");
+        if exists {
+            print_line!("the cluster is down");
+        } else {
+            print_line!("this machine has no cluster in {}, so none was stopped", local.data_dir.display());
+        }
     }
     Ok(())
 }

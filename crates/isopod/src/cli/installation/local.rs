@@ -179,7 +179,7 @@ impl Local {
     }
 
     /// Whether a server or agent has been started here, even if it failed.
-    pub(super) fn exists(&self) -> bool {
+    pub fn exists(&self) -> bool {
         self.has_data() || self.first().record.is_some() || self.data_dir.join("isopod.log").exists()
     }
 
