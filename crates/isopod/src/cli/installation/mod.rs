@@ -259,6 +259,6 @@ fn other_data_dir(local: &Local, recorded: &Path) -> Outage {
         recorded.display(),
         local.data_dir.display()
     );
-    let fix = "Omit --data-dir, or pass the run directory of the cluster you mean with --run-dir.";
+    let fix = "Pass only the --name of the cluster you mean, or both its --data-dir and its --run-dir.";
     Outage::new("contradicting-selectors", text, fix)
 }
