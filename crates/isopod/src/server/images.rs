@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use apimachinery::status::Status;
 use client::Informers;
 use futures::FutureExt as _;
 use image_transfer::{CATALOG_PATH, Catalog};
 use kube_apiserver::Handle;
+use kube_apiserver::interfaces::RequestInfo;
 use kube_apiserver::server::Asked;
 use tokio_util::sync::CancellationToken;
 
@@ -20,7 +22,11 @@ pub fn serve(handle: &Handle, store: Arc<dyn storage::Store>, shutdown: Cancella
     let served = catalog.clone();
     let answer = move |asked: Asked| {
         let catalog = served.clone();
-        async move { catalog.answer(&asked.method, &asked.query, &asked.body).await }.boxed()
+        async move {
+            check_caller(&asked).await?;
+            catalog.answer(&asked.method, &asked.query, &asked.body).await
+        }
+        .boxed()
     };
     handle.add_reader(CATALOG_PATH, Box::new(answer));
 
@@ -28,4 +34,15 @@ pub fn serve(handle: &Handle, store: Arc<dyn storage::Store>, shutdown: Cancella
         shutdown.cancelled().await;
         catalog.close();
     });
+}
+
+/// A role that may read all non-resource URLs must not give away the images' layers.
+async fn check_caller(asked: &Asked) -> Result<(), Status> {
+    let load =
+        RequestInfo { verb: "post".to_owned(), path: CATALOG_PATH.to_owned(), ..RequestInfo::default() };
+    if asked.method == http::Method::POST || asked.user.in_group("system:nodes") || asked.allows(&load).await
+    {
+        return Ok(());
+    }
+    Err(Status::forbidden("", "", "", "only nodes and those who may load images may read them"))
 }

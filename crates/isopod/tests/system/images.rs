@@ -116,6 +116,10 @@ pub fn reach_every_node_from_a_laptop(cluster: &Cluster) {
 
 fn only_administrators_name_images(m: &Nodes<'_>) {
     m.run("a", "kubectl create clusterrolebinding editor --clusterrole admin --user editor");
+    m.run("a", "kubectl create clusterrole urls --verb get --non-resource-url '*'");
+    m.run("a", "kubectl create clusterrolebinding urls --clusterrole urls --user editor");
+    m.machines.assert_refused("a", "kubectl get --raw /isopod/v1/images --as editor", "Forbidden");
+
     for user in ["editor", "system:node:b --as-group system:nodes"] {
         for (path, body) in [("/isopod/v1/images", "nothing"), ("/api/v1/nodes/a/proxy/loadedImages", "list")]
         {
