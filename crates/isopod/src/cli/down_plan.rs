@@ -95,6 +95,10 @@ impl terminal::Plan for Teardown {
         steps.iter().map(|step| format!("  - {step}")).collect()
     }
 
+    fn asks_when_redirected(&self) -> bool {
+        !self.data_dirs.is_empty()
+    }
+
     fn question(&self) -> String {
         if self.data_dirs.is_empty() {
             return "Stop the cluster? Its objects and volumes stay.".into();

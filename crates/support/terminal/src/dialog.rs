@@ -12,6 +12,10 @@ pub trait Terminal: Sync {
     fn note(&self, line: &str);
     /// Whether a person can type an answer.
     fn is_interactive(&self) -> bool;
+    /// Whether a person would see a question.
+    fn shows_questions(&self) -> bool {
+        true
+    }
     /// Asks a question, and returns whether the answer is yes. The end of the input means no.
     fn confirm(&self, question: &str) -> io::Result<bool>;
 }
@@ -29,6 +33,10 @@ impl Terminal for StandardStreams {
 
     fn is_interactive(&self) -> bool {
         io::stdin().is_terminal()
+    }
+
+    fn shows_questions(&self) -> bool {
+        io::stderr().is_terminal()
     }
 
     fn confirm(&self, question: &str) -> io::Result<bool> {

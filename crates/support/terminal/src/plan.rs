@@ -38,6 +38,11 @@ pub trait Plan: Serialize {
         None
     }
 
+    /// Whether a person must answer even if standard error, which has the question, is redirected.
+    fn asks_when_redirected(&self) -> bool {
+        self.without_terminal() != WithoutTerminal::Proceed
+    }
+
     fn without_terminal(&self) -> WithoutTerminal {
         WithoutTerminal::Proceed
     }
@@ -173,7 +178,9 @@ impl Consent {
             return Ok(false);
         }
 
-        self.ask(terminal, &plan.question(), plan.without_terminal())?;
+        if terminal.shows_questions() || plan.asks_when_redirected() {
+            self.ask(terminal, &plan.question(), plan.without_terminal())?;
+        }
         Ok(true)
     }
 
