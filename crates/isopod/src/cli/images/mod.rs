@@ -84,7 +84,16 @@ async fn load<T>(
 
     let archives =
         sources.iter().map(|source| open(source, flags.tag.as_deref())).collect::<Result<Vec<_>>>()?;
-    Box::pin(cluster.load(&archives, flags.keep.map(NonZeroUsize::get))).await
+    let is_only_this_machine = cluster.is_only_this_machine();
+    Box::pin(cluster.load(&archives, flags.keep.map(NonZeroUsize::get))).await?;
+
+    if is_only_this_machine {
+        note!(
+            "warning: the image is only on this machine, and other machines will not fetch it. To reach all nodes, load \
+             it again through a running API server, with an administrator's kubeconfig"
+        );
+    }
+    Ok(())
 }
 
 /// Reaches all nodes through the API, or else those of this machine. The user then reads "only this machine `effect`".

@@ -64,6 +64,10 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    pub fn is_only_this_machine(&self) -> bool {
+        self.api.is_none()
+    }
+
     /// Uses the `sockets` of nodes that the API server does not reach. Fails unless at least one node answers.
     pub async fn through_api(
         name: String,
