@@ -78,6 +78,10 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settin
 
     let config = membership_config(flags)?;
     if flags.cluster_reset {
+        terminal::note!("Cluster: {} on this machine", flags.data_dir.display());
+        terminal::note!("  - Remove all other servers from the cluster.");
+        terminal::note!("  - Keep this server's objects. Changes that only the others have are lost.");
+
         let revision = membership::reset(&config).await?;
         print_line!(
             "this server is the only one now, at revision {revision}. Start it without --cluster-reset, then run isopod \
