@@ -50,7 +50,8 @@ impl Search<'_> {
 
         let has_flag = self.has_local_flag() || self.settings.is_on_command_line("write-kubeconfig");
         match &self.user.listed[..] {
-            _ if has_flag || self.need.scope == Scope::Machine => self.here(),
+            _ if has_flag => self.here(),
+            _ if self.need.scope == Scope::Machine => self.by_default(),
             [] => self.by_default(),
             [path] if is_same_path(path, &self.local.kubeconfig) => self.here(),
             listed => self.by_kubeconfig_variable(listed),
