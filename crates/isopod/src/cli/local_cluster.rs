@@ -268,8 +268,12 @@ pub async fn up(flags: &ServerFlags, plan: Option<Plan>, given: &Flags) -> Resul
     let progress = |what: &str| print_line!("  {:>6.2} s  {what}", started.elapsed().as_secs_f64());
     let plan = match (plan, flags.nodes) {
         (Some(plan), Some(nodes)) if nodes < plan.nodes => bail!(
-            "the cluster has {} nodes. To make it smaller, remove it first: isopod down --purge",
-            plan.nodes
+            "the cluster has {} nodes. To make it smaller, remove it first: isopod down --purge --data-dir {} \
+             --run-dir {} --write-kubeconfig {}",
+            plan.nodes,
+            plan.data_dir.display(),
+            plan.run_dir.display(),
+            flags.write_kubeconfig.display()
         ),
         (Some(plan), nodes) => Plan { nodes: nodes.unwrap_or(plan.nodes), ..plan },
         (None, nodes) if flags.data_dir.join("etcd").exists() => bail!(

@@ -162,7 +162,7 @@ async fn warn_about_new_flags(flags: &ServerFlags, given: &BTreeMap<String, Vec<
     if !new.is_empty() {
         eprintln!(
             "isopod: warning: the server is already running, so these flags were not applied: {}. \
-             To apply them, run isopod down and repeat this command",
+             To apply them, run isopod down, with the same --name or directories, and repeat this command",
             new.join(", ")
         );
     }

@@ -103,7 +103,9 @@ fn check_stopped(installation: &Installation, flags: &ServerFlags, options: Rest
         "a live server (process {pid}) uses {}. {OWN_PATHS}",
         flags.run_dir.display()
     );
-    bail!("the server is running (process {pid}). Stop it first: isopod down")
+    bail!(
+        "the server is running (process {pid}). Stop it first: isopod down, with the same --name or directories"
+    )
 }
 
 /// The file of a snapshot, and the directory that it was downloaded to. A name that is no file here means the bucket's
