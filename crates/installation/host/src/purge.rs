@@ -10,13 +10,26 @@ pub fn check_own(data_dir: &Path) -> Result<()> {
     if !data_dir.exists() || data_dir.join(MARKER).is_file() || made_before_the_marker(data_dir) {
         return Ok(());
     }
-    if std::fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_none()) {
+    if is_purged(data_dir) {
         return Ok(());
     }
     bail!(
         "{} is not a data directory of Isopod: it has neither {MARKER} nor a cluster's keys. Nothing was deleted",
         data_dir.display()
     )
+}
+
+/// Whether the directory has at most what a purge keeps, also for the machines of `--nodes`.
+fn is_purged(data_dir: &Path) -> bool {
+    has_only(data_dir, |path| {
+        USER_DIRECTORIES.iter().any(|name| path.ends_with(name))
+            || (path.ends_with("nodes") && has_only(path, is_purged))
+    })
+}
+
+fn has_only(directory: &Path, is_expected: fn(&Path) -> bool) -> bool {
+    std::fs::read_dir(directory)
+        .is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(|entry| is_expected(&entry.path()))))
 }
 
 /// Recognizes directories from releases without the marker by their CA or containerd configuration.
@@ -45,6 +58,10 @@ pub fn runtime_state(data_dir: &Path) -> Option<PathBuf> {
 /// Deletes Isopod's entries, then the directory if it is empty. Returns the foreign entries.
 pub fn delete(data_dir: &Path) -> Result<Vec<PathBuf>> {
     check_own(data_dir)?;
+    if is_purged(data_dir) {
+        return delete_entries(data_dir, |_| false);
+    }
+
     let restored_images = data_dir.join(data_dir::RESTORED_IMAGES);
     if restored_images.is_file() {
         delete_tree(&restored_images)?;
@@ -210,6 +227,7 @@ mod tests {
         let data = directory.path().join("data");
         files(&data, &[MARKER, "snapshots/daily"]);
         let left = delete(&data).unwrap();
+        assert_eq!(delete(&data).unwrap(), left, "it may be repeated");
         let shown = data.display();
         assert_eq!(
             describe_kept(&left[0]),
