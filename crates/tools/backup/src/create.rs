@@ -385,7 +385,7 @@ impl Run<'_> {
             let mut present = Vec::new();
             let mut shapes = Vec::new();
             for root in group {
-                match stalled.attempt(root.node(), || self.find(&root)) {
+                match stalled.attempt(root.node(), || self.find(&root, earlier)) {
                     Ok(shape) => {
                         present.push(root);
                         shapes.push(shape);
@@ -404,7 +404,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn find(&self, root: &Root) -> Result<Shape> {
+    fn find(&self, root: &Root, earlier: &Catalog) -> Result<Shape> {
         let connection = self.api.connect(root.node())?;
         let path = Path::new(root.path());
         if matches!(root, Root::Volume(_)) {
@@ -414,7 +414,26 @@ impl Run<'_> {
 
         let found = client::find_host_path(connection, path)?;
         ensure!(found.exists, "it is missing");
+        ensure!(
+            !(found.is_empty && self.had_files(root, earlier)?),
+            "it is empty, but had files. Mount its disk, or restore it with --host-paths. If it is meant to be empty, \
+             put any file into it"
+        );
         Ok(if found.is_file { Shape::File } else { Shape::Directory })
+    }
+
+    /// Whether the newest copy of a host path has files.
+    fn had_files(&self, root: &Root, earlier: &Catalog) -> Result<bool> {
+        let key = root.key();
+        let past = earlier.finished().rev().filter(|backup| backup.is_past_of(&self.backup.lineage));
+
+        for backup in past.filter(|backup| backup.volumes().contains_key(&*key)) {
+            let paths = backup.index(&self.restic)?.paths;
+            if let Some(saved) = paths.iter().find(|saved| saved.host.key() == key) {
+                return Ok(saved.content.tree.as_ref().is_none_or(|tree| tree.files > 0));
+            }
+        }
+        Ok(false)
     }
 
     /// Saves all or none: half of a group would be restored beside older copies of the other half.
