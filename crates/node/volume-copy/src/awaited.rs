@@ -94,14 +94,13 @@ pub fn check(records: &Path, path: &Path) -> io::Result<()> {
             continue;
         }
 
-        let is_empty = || fs::read_dir(&awaited).is_ok_and(|mut entries| entries.next().is_none());
         if hold == Hold::UntilReleased {
             return Err(io::Error::other(format!(
                 "the files in {} are being restored. If isopod backup restore was interrupted, repeat it",
                 awaited.display()
             )));
         }
-        if !awaited.try_exists()? || hold == Hold::UntilFilled && is_empty() {
+        if !awaited.try_exists()? || hold == Hold::UntilFilled && is_empty(&awaited).unwrap_or(false) {
             return Err(io::Error::other(explain(&awaited)));
         }
 
@@ -109,6 +108,11 @@ pub fn check(records: &Path, path: &Path) -> io::Result<()> {
         let _ = fs::remove_file(file);
     }
     Ok(())
+}
+
+/// Whether a directory has no more than a new file system has.
+pub fn is_empty(directory: &Path) -> io::Result<bool> {
+    Ok(fs::read_dir(directory)?.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")))
 }
 
 pub fn explain(awaited: &Path) -> String {
@@ -122,6 +126,16 @@ pub fn explain(awaited: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_file_system_is_empty() {
+        let disk = tempfile::tempdir().unwrap();
+        fs::create_dir(disk.path().join("lost+found")).unwrap();
+        assert!(is_empty(disk.path()).unwrap());
+
+        fs::write(disk.path().join("photo"), "").unwrap();
+        assert!(!is_empty(disk.path()).unwrap());
+    }
 
     #[test]
     fn each_hold_ends_at_its_own_condition() {

@@ -98,7 +98,7 @@ pub(crate) fn examine(path: &Path) -> io::Result<HostPathState> {
         is_special: !metadata.is_file() && !metadata.is_dir(),
         is_network: NETWORK_FILE_SYSTEMS.contains(&file_system)
             || (file_system == FUSE && is_remote_fuse(&metadata)?),
-        is_empty: metadata.is_dir() && fs::read_dir(path)?.next().is_none(),
+        is_empty: metadata.is_dir() && crate::awaited::is_empty(path)?,
         ..missing
     })
 }
