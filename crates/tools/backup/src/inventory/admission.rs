@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use volume_copy::HostPathState;
 
-use super::system::is_system;
+use super::places::NEEDS_MOUNT;
+use super::system::{controls_accounts, is_system};
 use super::{EXCLUDE, Place, Rule, State};
 
 #[derive(Debug, PartialEq)]
@@ -32,6 +33,7 @@ pub fn admit(place: &Place, found: &HostPathState, was_saved: bool, own: &[PathB
             "an agent sends only what one of its pods mounts. Mount it, or list it in the namespace's annotation {EXCLUDE}"
         ))),
         None if place.rule == Rule::Requested => Admission::Save,
+        None if place.rule == Rule::SaveIfPresent && !is_ordinary_file(found, own) => skip(NEEDS_MOUNT),
         None if found.is_network => skip("it is on a network mount"),
         None if is_system(&found.real_path.to_string_lossy()) => skip("it leads to a system directory"),
         None if own.iter().any(|directory| Path::starts_with(directory, &found.real_path)) => {
@@ -39,6 +41,16 @@ pub fn admit(place: &Place, found: &HostPathState, was_saved: bool, own: &[PathB
         }
         None => Admission::Save,
     }
+}
+
+/// Whether a namespace's annotation alone may have it saved.
+fn is_ordinary_file(found: &HostPathState, own: &[PathBuf]) -> bool {
+    let real = found.real_path.to_string_lossy();
+    found.is_file
+        && !found.is_network
+        && !is_system(&real)
+        && !controls_accounts(&real)
+        && !own.iter().any(|directory| found.real_path.starts_with(directory))
 }
 
 #[cfg(test)]

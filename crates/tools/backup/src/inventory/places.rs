@@ -6,7 +6,7 @@ use std::path::Path;
 use api::value::Read as _;
 use serde_json::Value;
 
-use super::system::{is_chosen_by, is_interface, is_system};
+use super::system::{controls_accounts, is_chosen_by, is_interface, is_system};
 use super::{Entry, Objects, Place, Rule};
 use crate::api::{controller, name, namespace, uid};
 use crate::projects::{self, Project};
@@ -21,6 +21,7 @@ pub const INCLUDE: &str = "isopod.io/backup-include";
 /// Likewise, for those that are not.
 pub const EXCLUDE: &str = "isopod.io/backup-exclude";
 const EXCLUDED: &str = "its owner excludes it";
+pub(super) const NEEDS_MOUNT: &str = "such a project file can be included only if a pod mounts it";
 const SYSTEM: &str = "it is in a system directory";
 
 pub fn find(objects: &Objects, earlier: &[Entry]) -> Vec<Place> {
@@ -201,10 +202,9 @@ impl Finder<'_> {
         for file in files.iter().filter(|file| Path::new(file).is_absolute()) {
             let rule = if is_excluded(&[scope], file) {
                 Rule::Exclude(EXCLUDED.into())
-            } else if is_included(&[scope], file) {
-                Rule::Requested
-            } else if is_system(file) {
-                Rule::Uncovered(SYSTEM.into())
+            } else if is_system(file) || controls_accounts(file) {
+                // Admission control checks what a pod mounts, but not what an annotation names.
+                Rule::Uncovered(NEEDS_MOUNT.into())
             } else {
                 Rule::SaveIfPresent
             };

@@ -34,6 +34,17 @@ fn verdicts(objects: &Objects, earlier: &[Entry]) -> Vec<String> {
 }
 
 #[test]
+fn annotations_alone_save_no_file_of_the_system_or_of_an_account() {
+    for file in ["/etc/shadow", "/root/.ssh/id_rsa"] {
+        let settings = json!({"node": "n", "files": [file]}).to_string();
+        let namespaces = shop(json!({"compose.isopod.io/settings": settings, INCLUDE: file}));
+
+        let objects = Objects { namespaces, ..Objects::default() };
+        assert_eq!(verdicts(&objects, &[]), [format!("problem n:{file}")]);
+    }
+}
+
+#[test]
 fn every_volume_is_saved_excluded_or_a_problem() {
     let mut volumes = ["db", "retained", "cache", "velero", "nfs", "static"].map(volume);
     volumes[4]["metadata"]["annotations"].take();
