@@ -307,6 +307,13 @@ impl Run<'_> {
             };
             tracing::debug!(place = place.label, rule = ?place.rule, ?admission, "decided whether to save a place");
 
+            // Restores take an earlier copy only of what is listed as missing.
+            if let (Admission::Skip(State::Problem(_)), Some(Root::Host(host))) = (&admission, &place.root)
+                && saved_before.contains(&*place.key)
+            {
+                self.index.missing_paths.push(host.clone());
+            }
+
             wanted.extend((admission == Admission::Save).then_some(place));
             self.enter(place, admission)?;
         }
@@ -357,7 +364,9 @@ impl Run<'_> {
                     self.index.not_covered.push(format!("{}: {why}", place.label));
                 }
                 let entry = place.entry(state);
-                self.uncovered += usize::from(entry.problem().is_some());
+                let is_missed =
+                    entry.host.as_ref().is_some_and(|host| self.index.missing_paths.contains(host));
+                self.uncovered += usize::from(entry.problem().is_some() && !is_missed);
                 self.index.failures.extend(entry.problem());
                 self.index.inventory.push(entry);
                 return Ok(());
