@@ -13,7 +13,7 @@ use volume_copy::awaited::Hold;
 use super::{Contents, Planner, Saved, Stored};
 use crate::api::{controller, name};
 use crate::inventory::system::is_interface;
-use crate::inventory::{Objects, writes_to};
+use crate::inventory::{Objects, State, writes_to};
 use crate::projects::Project;
 use crate::roots::{HostPath, Root};
 use crate::volumes::{Volume, host_mounts, is_running, normalized, pod_spec};
@@ -171,11 +171,24 @@ impl Planner<'_> {
         for (host, found) in states().filter(|(_, found)| !found.is_held) {
             self.plan.holds.extend(hold_for(contents, path, found).map(|hold| (host.clone(), hold)));
         }
-        if !is_saved {
-            self.plan.notes.push(match states().any(|(_, found)| found.exists) {
-                true => format!("{path} is not in the backup; its pods get the files that are there now"),
-                false => format!("{path} is not in the backup, and its pods wait for it. Move your own copy there, or create it"),
-            });
+        if is_saved {
+            return;
         }
+        if states().any(|(_, found)| found.exists) {
+            self.plan
+                .notes
+                .push(format!("{path} is not in the backup; its pods get the files that are there now"));
+            return;
+        }
+
+        let is_excluded = contents.inventory.iter().any(|entry| {
+            matches!(entry.state, State::Excluded(_))
+                && entry.host.as_ref().is_some_and(|host| host.path == path)
+        });
+        let may_be_kept = facts.kept_nodes.iter().any(|node| facts.silent.contains_key(node));
+        let list = if is_excluded || may_be_kept { &mut self.plan.notes } else { &mut self.plan.unresolved };
+        list.push(format!(
+            "{path} is not in the backup, and its pods wait for it. Move your own copy there, or create it"
+        ));
     }
 }

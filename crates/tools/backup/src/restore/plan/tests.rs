@@ -55,6 +55,20 @@ fn with_path(host: HostPath) -> Contents {
 }
 
 #[test]
+fn a_needed_path_that_is_absent_and_unsaved_is_a_gap_unless_it_was_excluded() {
+    for (state, gaps) in [(State::Problem("uncovered".into()), 1), (State::Excluded("a cache".into()), 0)] {
+        let mut contents = with_path(host("a", "/srv"));
+        contents.paths.clear();
+        contents.inventory[0].state = state;
+        let mut facts = cluster();
+        facts.live.pods.push(pod("/srv", false));
+        facts.paths.insert(host("a", "/srv"), HostPathState::default());
+
+        assert_eq!(decide(&contents, &facts, None, &Options::default()).unwrap().gaps().len(), gaps);
+    }
+}
+
+#[test]
 fn whatever_a_node_has_of_a_lost_volume_comes_before_the_backup() {
     let (contents, mut facts) = with_lost_volume();
     let steps =
