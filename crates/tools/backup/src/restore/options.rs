@@ -99,6 +99,9 @@ impl Options {
                     && !controls_accounts(path)
                     && !Path::new(path).starts_with(data_dir)
             }
+            _ if controls_accounts(path) => {
+                self.host_paths.iter().any(|chosen| chosen.as_path() == Path::new(path))
+            }
             _ => self.host_paths.iter().any(|chosen| is_chosen_by(path, chosen)),
         };
         is_plain && is_allowed

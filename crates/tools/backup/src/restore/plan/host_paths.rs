@@ -145,7 +145,7 @@ impl Planner<'_> {
         } else if is_needed {
             self.plan.withheld.push(path.clone());
         } else {
-            self.plan.notes.push(format!("{target} is missing. To restore it, add --host-paths"));
+            self.plan.notes.push(format!("{target} is missing. To restore it, add --host-paths={path}"));
         }
         Ok(())
     }

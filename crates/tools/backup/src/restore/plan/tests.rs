@@ -117,6 +117,9 @@ fn a_host_path_is_written_only_if_it_has_no_files_and_the_user_allows_it() {
         ("/srv/data", "/", true, true, [1, 1, 0]),
         ("/srv/data", "/", true, false, [0, 0, 0]),
         ("/srv/data", "/srv/dat", true, true, [0, 1, 1]),
+        ("/root/.ssh", "/", false, false, [0, 1, 1]),
+        ("/var/spool/cron", "/", false, false, [0, 1, 1]),
+        ("/root/.ssh", "/root/.ssh", false, false, [1, 1, 0]),
         ("/etc/cron.d", "/", false, false, [0, 1, 1]),
         ("/etc/cron.d", "/etc/cron.d", false, false, [1, 1, 0]),
     ] {
