@@ -49,6 +49,8 @@ pub struct Capture<'a> {
     work_dir: Option<PathBuf>,
     makes_copies: bool,
     owes_post_hooks: bool,
+    /// Why a file that changed before the pre hooks has no copy. The post hooks need not wait for such a file.
+    uncopied_before_hooks: Option<String>,
 }
 
 impl<'a> Capture<'a> {
@@ -74,6 +76,7 @@ impl<'a> Capture<'a> {
             work_dir,
             makes_copies: false,
             owes_post_hooks: false,
+            uncopied_before_hooks: None,
         })
     }
 
@@ -102,6 +105,7 @@ impl<'a> Capture<'a> {
     pub fn capture(&mut self, makes_copies: bool, receiver: Receiver<'_>) -> io::Result<Report> {
         self.makes_copies = makes_copies;
         self.catch_up(receiver)?;
+        self.uncopied_before_hooks = self.uncopied();
         self.roots.iter_mut().for_each(|root| root.uncopied = None);
 
         let mut report = Report { in_use: !self.users.cgroups()?.is_empty(), ..Report::default() };
@@ -132,7 +136,7 @@ impl<'a> Capture<'a> {
             self.catch_up(receiver)?;
         }
         // A post hook may delete the dump that a pre hook has made, so it waits for the upload unless that has a copy.
-        if self.uncopied().is_none() {
+        if self.roots.iter().all(|root| root.uncopied.is_none()) {
             self.release(&mut report)?;
         }
         Ok(report)
@@ -140,7 +144,10 @@ impl<'a> Capture<'a> {
 
     /// Why a file that changed has no copy.
     pub fn uncopied(&self) -> Option<String> {
-        self.roots.iter().find_map(|root| root.uncopied.clone())
+        self.roots
+            .iter()
+            .find_map(|root| root.uncopied.clone())
+            .or_else(|| self.uncopied_before_hooks.clone())
     }
 
     /// Runs the post hooks, if they have not run yet.

@@ -301,11 +301,12 @@ fn a_file_that_changes_after_the_freeze_leads_to_a_later_instant_or_a_marked_cop
     setup.restore(&saved, "later", &[], false).unwrap();
     assert_eq!(setup.describe("later"), setup.describe("v"));
 
-    // This file fits neither on the disk nor into memory.
+    // This file fits neither on the disk nor into memory. Before the last round, it rests until it counts as unchanged.
     setup.shell("truncate -s 33M v/large");
-    *setup.node.scripts.lock() = vec!["rm v/large", "echo >>v/large", "echo >>v/large"];
+    *setup.node.scripts.lock() = vec!["rm v/large", "echo >>v/large; sleep 3", "echo >>v/large"];
     let saved = setup.save();
-    assert!(saved.1.report.inconsistent.as_ref().unwrap().contains("not enough space"));
+    let why = saved.1.report.inconsistent.as_ref().unwrap();
+    assert!(why.contains("not enough space"), "{why}");
     setup.restore(&saved, "marked", &[], false).unwrap();
     assert_eq!(setup.shell("ls marked"), "a\nc\nd");
 }
