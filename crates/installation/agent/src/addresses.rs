@@ -22,7 +22,7 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(
 pub fn config(node: &node::Config) -> machine::Config {
     machine::Config {
         enables_ipv6_forwarding: Record::enables_forwarding(&node.run_dir, forwarding::IPV6),
-        ..node.machine_config(Role::Agent, super::has_joined(&node.data_dir))
+        ..node.machine_config(Role::Agent, super::cluster::has_joined(&node.data_dir))
     }
 }
 

@@ -5,7 +5,9 @@
 //! the node also starts while no server is reachable.
 
 mod addresses;
+mod bootstrap;
 pub mod certificates;
+mod cluster;
 mod connection;
 mod failover;
 mod member;
@@ -14,7 +16,7 @@ mod rejoin;
 mod replaced;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,11 +32,14 @@ use host::{heap, log_files, node_lock, process, progress};
 use k8s_openapi::api::core::v1::ConfigMap;
 use machine::Assumptions;
 use member::Member;
-use membership::discovery::{self, Failure, server_url};
+use membership::discovery::{Failure, server_url};
 use membership::join_token::Token;
 use node::{Node, requirements};
-use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
+
+use crate::bootstrap::{bootstrap, denied};
+use crate::cluster::Cluster;
+pub use crate::cluster::has_joined;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
 /// How long a joined agent waits for a server before starting from its saved state.
@@ -53,50 +58,6 @@ pub struct Config {
     pub trash_retention: Option<Duration>,
     /// The agent replaces its cluster-wide part with what the servers publish.
     pub node: node::Config,
-}
-
-/// The cluster state that a node persists.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Cluster {
-    servers: Vec<String>,
-    /// Flags that all nodes share with the server, by their names.
-    settings: BTreeMap<String, String>,
-}
-
-/// The file of a [`Cluster`]. After a downgrade, an agent would refuse an unknown flag among the settings.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct SavedCluster {
-    #[serde(flatten)]
-    cluster: Cluster,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    trash_retention: Option<String>,
-}
-
-impl Cluster {
-    fn file(data_dir: &Path) -> PathBuf {
-        data_dir.join("cluster.json")
-    }
-
-    fn load(data_dir: &Path) -> Option<Cluster> {
-        let json = std::fs::read(Cluster::file(data_dir)).ok()?;
-        let SavedCluster { mut cluster, trash_retention } = serde_json::from_slice(&json).ok()?;
-        cluster.settings.extend(trash_retention.map(|value| (published::TRASH_RETENTION.to_owned(), value)));
-        Some(cluster)
-    }
-
-    fn save(&self, data_dir: &Path) -> Result<()> {
-        let mut cluster = self.clone();
-        let trash_retention = cluster.settings.remove(published::TRASH_RETENTION);
-        let saved = SavedCluster { cluster, trash_retention };
-        pki::write_private(&Cluster::file(data_dir), &serde_json::to_string_pretty(&saved)?)
-    }
-}
-
-/// Whether a data directory is that of an agent.
-pub fn has_joined(data_dir: &Path) -> bool {
-    Cluster::file(data_dir).exists() && !data_dir.join("pki/ca.key").exists()
 }
 
 impl Config {
@@ -337,56 +298,6 @@ async fn try_join(
     }
     let member = Member::open(certificates, cluster, choice).await.map_err(Failure::Unavailable)?;
     Ok((member, assumed))
-}
-
-/// Obtains the node's client certificate with the token, at the first of `servers` that is available.
-async fn bootstrap(
-    servers: &[String],
-    token: Option<&Token>,
-    certificates: &Certificates,
-) -> Result<(), Failure> {
-    let mut outcome = Err(Failure::Refused("no server is known".into()));
-    for server in servers {
-        outcome = bootstrap_at(server, token, certificates).await;
-        if !matches!(outcome, Err(Failure::Unavailable(_))) {
-            break;
-        }
-    }
-    outcome
-}
-
-async fn bootstrap_at(
-    server: &str,
-    token: Option<&Token>,
-    certificates: &Certificates,
-) -> Result<(), Failure> {
-    // A token for another cluster moves this machine out of its current one.
-    let same_cluster = token.is_none_or(|token| token.is_for(&certificates.authorities()));
-    let Some(token) = token else {
-        return Err(Failure::Refused(format!(
-            "node {} has no valid certificate and no token to get one with. Create a token on a server (isopod token create) \
-             and pass it with --token, unless this machine's clock is wrong: it shows {:.0}",
-            certificates.node,
-            jiff::Timestamp::now()
-        )));
-    };
-    let authorities = discovery::authorities(server, token).await?;
-    let unavailable = |error: anyhow::Error| Failure::Unavailable(error);
-    certificates.prepare(same_cluster).map_err(unavailable)?;
-    certificates::write_authorities(&certificates.directory, &authorities).map_err(unavailable)?;
-    let client = discovery::bootstrap_client(server, &authorities, token).map_err(unavailable)?;
-    certificates.renew(&client, Identity::Node).await.map_err(denied)?;
-    tracing::info!(server, node = certificates.node, "joined the cluster");
-    Ok(())
-}
-
-/// Whether the failure is a permanent denial rather than a transient error.
-fn denied(error: anyhow::Error) -> Failure {
-    let refused = error.chain().any(|cause| {
-        cause.is::<certificates::Denied>()
-            || matches!(cause.downcast_ref(), Some(kube::Error::Api(status)) if matches!(status.code, 401 | 403))
-    });
-    if refused { Failure::Refused(format!("{error:#}")) } else { Failure::Unavailable(error) }
 }
 
 async fn settings(client: &kube::Client) -> Result<BTreeMap<String, String>> {

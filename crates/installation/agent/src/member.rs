@@ -15,11 +15,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::bootstrap::bootstrap;
 use super::certificates::{self, Certificates, Identity};
+use super::cluster::Cluster;
 use super::connection::Connection;
 use super::failover::Choice;
 use super::published::{AUTHORITIES_ANNOTATION, SETTINGS, parse_settings, shared_flags};
-use super::{Cluster, bootstrap};
 
 /// How many servers are remembered after they have left; more than a cluster has.
 const ABSENT_MAX: usize = 9;

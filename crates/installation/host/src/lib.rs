@@ -9,6 +9,7 @@ pub mod log_files;
 pub mod namespaces;
 pub mod node_cleanup;
 pub mod node_lock;
+mod notification;
 pub mod panics;
 pub mod process;
 pub mod progress;

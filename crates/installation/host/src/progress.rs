@@ -1,10 +1,7 @@
 //! Reports startup progress: to `isopod up` through the run directory, and to a service manager over its socket.
 
 use std::fmt::Write;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -16,10 +13,10 @@ use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
+use crate::notification::notify;
+pub use crate::notification::{has_service_manager, service_manager};
 use crate::run_dir::{Progress, Step};
 
-/// The service manager's notification socket, from the environment.
-static MANAGER: OnceLock<String> = OnceLock::new();
 static START: Mutex<Option<Start>> = Mutex::new(None);
 
 struct Start {
@@ -33,15 +30,6 @@ impl Start {
         // Errors are ignored: only `isopod up` reads the progress, and it has a timeout.
         let _ = self.progress.write(&self.run_dir);
     }
-}
-
-/// Programs that the server starts must not report to its manager, so the variable is taken out of the environment first.
-pub fn service_manager(socket: String) {
-    let _ = MANAGER.set(socket);
-}
-
-pub fn has_service_manager() -> bool {
-    MANAGER.get().is_some()
 }
 
 pub fn begin(run_dir: &Path) {
@@ -91,20 +79,6 @@ pub fn stopping() {
     notify("STOPPING=1");
 }
 
-/// Sends one message of the protocol of sd_notify(3).
-fn notify(message: &str) {
-    let Some(socket) = MANAGER.get() else { return };
-    let address = match socket.strip_prefix('@') {
-        Some(name) => SocketAddr::from_abstract_name(name),
-        None => SocketAddr::from_pathname(socket),
-    };
-    let sent =
-        address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address));
-    if let Err(error) = sent {
-        tracing::debug!(%error, socket, "notify the service manager");
-    }
-}
-
 /// Records the latest warning during startup for `isopod up`.
 pub fn warnings<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
     let filter = logging::Filter::from(LevelFilter::WARN);
@@ -146,6 +120,8 @@ impl Visit for Text {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::net::UnixDatagram;
+
     use tracing_subscriber::prelude::*;
 
     use super::*;

@@ -225,7 +225,7 @@ impl Record {
     /// The record of what this server or agent is about to create on the machine.
     pub fn of_this_process(data_dir: &Path, kubeconfig: &Path, node: Option<NodeRecord>) -> Record {
         let unit = crate::unit::of_process(std::process::id() as i32)
-            .filter(|_| crate::progress::has_service_manager());
+            .filter(|_| crate::notification::has_service_manager());
         Record { data_dir: data_dir.to_owned(), kubeconfig: kubeconfig.to_owned(), unit, node, api_vip: None }
     }
 

@@ -11,7 +11,7 @@ use host::{heap, process, run_dir};
 use privsep::{Directory, Gate, Keeper, Role};
 use serde::Serialize;
 
-use crate::network::keep_removed;
+use crate::disabled::keep_removed;
 
 /// How a confined process is given what it needs of the API.
 pub struct Access {

@@ -6,7 +6,7 @@ use anyhow::{Result, anyhow, bail};
 use clap::{ArgMatches, Args, Command, FromArgMatches as _};
 use host::go_flags;
 
-use crate::config::{ClusterConfig, join};
+use crate::cluster_config::{ClusterConfig, join};
 use crate::runtime_flags::RuntimeFlags;
 
 /// Flags of the components on a node.

@@ -2,8 +2,10 @@
 
 pub mod addons;
 mod archives;
+mod cluster_config;
 pub mod compose_init;
 pub mod config;
+mod disabled;
 pub mod dns_endpoints;
 mod dns_policies;
 pub mod edge;
@@ -32,21 +34,9 @@ use kubelet::runtime::containerd::{PodHelper, Shim};
 use pki::{Pki, Subject};
 use tokio::sync::watch;
 
-pub use crate::config::{ClusterConfig, Config, Part};
+pub use crate::config::{ClusterConfig, Config, Node, Part};
 use crate::edge::{Access, Edge};
 use crate::usual_paths::{CNI_CONF_DIR, UsualPaths};
-
-/// The machine as a node of its cluster.
-#[derive(Clone, Debug)]
-pub struct Node {
-    pub name: String,
-    /// At most one per IP family; the first is the primary node IP.
-    pub addresses: Vec<IpAddr>,
-    /// Additional kubelet settings, such as labels.
-    pub kubelet: kubelet::Flags,
-    /// Where `ca.crt`, `kubelet.crt` and `kubelet.key` are.
-    pub pki: PathBuf,
-}
 
 /// How the components reach the API, each under its own identity.
 pub struct Clients {
@@ -203,7 +193,7 @@ pub fn start(
             kube_proxy::run(config.clone(), client.clone(), shutdown)
         });
     } else {
-        network::keep_removed(components, "kube-proxy", kube_proxy::cleanup);
+        disabled::keep_removed(components, "kube-proxy", kube_proxy::cleanup);
     }
 
     let config = flannel::Config { plugin_binary: pod_helper.ok(), ..settings.flannel_config()? };
@@ -230,7 +220,7 @@ pub fn start(
             }
         });
     } else if flannel::is_set_up(&config) {
-        network::keep_removed(components, "flannel", move || {
+        disabled::keep_removed(components, "flannel", move || {
             let config = config.clone();
             async move { tokio::task::spawn_blocking(move || flannel::cleanup(&config)).await? }
         });

@@ -7,6 +7,7 @@ use ipnet::IpNet;
 
 use crate::Node;
 use crate::addons;
+use crate::disabled::keep_removed;
 use crate::edge::{Access, Edge};
 use crate::{Config, Part};
 
@@ -46,22 +47,6 @@ pub struct Clients {
     pub load_balancers: Client,
     /// `None` if Ingress is disabled.
     pub ingress: Option<Access>,
-}
-
-/// Runs instead of a disabled component, and removes the kernel state that an earlier run left.
-pub fn keep_removed<F, W>(components: &mut Supervisor, name: &'static str, cleanup: F)
-where
-    F: Fn() -> W + Send + Sync + 'static,
-    W: Future<Output = Result<()>> + Send + 'static,
-{
-    components.keep_running(name, move |shutdown| {
-        let cleaned = cleanup();
-        async move {
-            cleaned.await?;
-            shutdown.cancelled().await;
-            Ok(())
-        }
-    });
 }
 
 /// Starts the components that run on every node.

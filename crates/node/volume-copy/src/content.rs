@@ -6,11 +6,9 @@ use std::os::unix::fs::MetadataExt;
 
 use ring::digest;
 
+pub use crate::listing::Checksum;
 use crate::tree::{self, CHUNK_BYTES};
 use crate::wire::{invalid, read_number, read_tag, write_bytes, write_number};
-
-/// SHA-256.
-pub type Checksum = [u8; 32];
 
 pub(crate) static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 

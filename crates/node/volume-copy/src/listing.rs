@@ -8,9 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::io::{self, Read, Write};
 
 pub use crate::archive::{Entry, Kind};
-use crate::content::Checksum;
-use crate::protocol::printable;
-use crate::wire::{invalid, read_bytes, read_number, read_tag, write_bytes, write_number};
+use crate::wire::{invalid, printable, read_bytes, read_number, read_tag, write_bytes, write_number};
 
 pub const ROOT: &[u8] = b".";
 const PATH_BYTES_MAX: usize = 4096;
@@ -18,6 +16,9 @@ const XATTRS_BYTES_MAX: usize = 16 << 20;
 const NOTES_MAX: usize = 10;
 /// Small enough that the lengths of all files can be added up.
 const TOTAL_BYTES_MAX: u64 = 1 << 60;
+
+/// SHA-256.
+pub type Checksum = [u8; 32];
 
 /// One name in a tree. Every name of a file with several is a [`Kind::File`].
 #[derive(Clone, Debug, PartialEq)]

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::listing::{Listing, Record};
 use crate::tree::CHUNK_BYTES;
+use crate::wire::printable;
 
 /// The value of the `Upgrade` header that opens a connection.
 pub const PROTOCOL: &str = "isopod-volume-copy/1";
@@ -418,11 +419,6 @@ impl Connection {
             _ => error,
         })
     }
-}
-
-/// An administrator's terminal shows what a node says.
-pub fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
 }
 
 pub fn unexpected() -> io::Error {

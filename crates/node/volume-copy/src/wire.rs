@@ -53,3 +53,8 @@ pub fn read_bytes(input: &mut impl Read) -> io::Result<Vec<u8>> {
 pub fn invalid(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the description of a file has an invalid {what}"))
 }
+
+/// An administrator's terminal shows what a node says.
+pub fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}

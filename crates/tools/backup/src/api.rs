@@ -16,6 +16,8 @@ use tokio::io::AsyncReadExt as _;
 use tokio::runtime::Handle;
 pub use undo::object::{controller, is_terminating, name, namespace, uid};
 
+pub const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(120);
+
 pub const NODES: &str = "/api/v1/nodes";
 pub const NAMESPACES: &str = "/api/v1/namespaces";
 pub const PODS: &str = "/api/v1/pods";

@@ -101,7 +101,7 @@ pub fn repin(api: &Api, namespace: &str, node: &str) -> Result<()> {
     }
 
     // A StatefulSet does not replace a pod that has never become ready.
-    crate::api::wait_until("the project's pods are replaced", crate::rebind::CONTROLLER_TIMEOUT, || {
+    crate::api::wait_until("the project's pods are replaced", crate::api::CONTROLLER_TIMEOUT, || {
         let mut stale = api.list(&format!("{path}/pods"))?;
         stale.retain(|pod| {
             is_service(pod)

@@ -17,15 +17,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::api::{
-    Api, PODS, SYSTEM_CONFIG_MAPS, VOLUMES, claim_path, controller, is_terminating, name, namespace, uid,
-    wait_until,
+    Api, CONTROLLER_TIMEOUT, PODS, SYSTEM_CONFIG_MAPS, VOLUMES, claim_path, controller, is_terminating, name,
+    namespace, uid, wait_until,
 };
 use crate::lock::Lock;
 use crate::output::say;
 use crate::volumes::Volume;
 
 pub const JOURNAL: &str = "isopod-volume-move";
-pub const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Journal {

@@ -1,0 +1,53 @@
+//! What an agent remembers of its cluster, so that it can start without a server.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+
+use crate::published;
+
+/// The cluster state that a node persists.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Cluster {
+    pub servers: Vec<String>,
+    /// Flags that all nodes share with the server, by their names.
+    pub settings: BTreeMap<String, String>,
+}
+
+/// The file of a [`Cluster`]. After a downgrade, an agent would refuse an unknown flag among the settings.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct SavedCluster {
+    #[serde(flatten)]
+    cluster: Cluster,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    trash_retention: Option<String>,
+}
+
+impl Cluster {
+    pub fn file(data_dir: &Path) -> PathBuf {
+        data_dir.join("cluster.json")
+    }
+
+    pub fn load(data_dir: &Path) -> Option<Cluster> {
+        let json = std::fs::read(Cluster::file(data_dir)).ok()?;
+        let SavedCluster { mut cluster, trash_retention } = serde_json::from_slice(&json).ok()?;
+        cluster.settings.extend(trash_retention.map(|value| (published::TRASH_RETENTION.to_owned(), value)));
+        Some(cluster)
+    }
+
+    pub fn save(&self, data_dir: &Path) -> Result<()> {
+        let mut cluster = self.clone();
+        let trash_retention = cluster.settings.remove(published::TRASH_RETENTION);
+        let saved = SavedCluster { cluster, trash_retention };
+        pki::write_private(&Cluster::file(data_dir), &serde_json::to_string_pretty(&saved)?)
+    }
+}
+
+/// Whether a data directory is that of an agent.
+pub fn has_joined(data_dir: &Path) -> bool {
+    Cluster::file(data_dir).exists() && !data_dir.join("pki/ca.key").exists()
+}
