@@ -1,5 +1,6 @@
 //! The machine and this process on it: directories, locks, systemd, kernel settings, memory and arguments.
 
+mod backtrace;
 pub mod departure;
 pub mod forwarding;
 pub mod go_flags;
