@@ -17,6 +17,8 @@ enum Cli {
     Workload(Box<workload::Flags>),
     /// Create and delete applications for hours, and print how the server's memory, metrics and store develop
     Soak(Box<workload::soak::Flags>),
+    /// Run simulated nodes and pod webhooks until interrupted
+    Simulate(Box<workload::simulate::Flags>),
     /// Print how long pods of a cluster take to become Ready
     Pods(Box<pods::Flags>),
     /// Print how soon pods are bound, on a control plane without nodes of its own
@@ -27,30 +29,20 @@ enum Cli {
     Load(Box<load::Flags>),
 }
 
+fn on_one_thread(work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work)
+}
+
 fn main() -> anyhow::Result<()> {
     match Cli::parse() {
         Cli::ExampleImages { directory } => example_images::build(&directory),
         Cli::Substitute { manifests } => example_images::print_substituted(&manifests),
-        Cli::Workload(flags) => {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(workload::run(*flags))
-        }
-        Cli::Soak(flags) => {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(workload::soak::run(*flags))
-        }
-        Cli::Pods(flags) => {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(pods::run(*flags))
-        }
-        Cli::Schedule(flags) => {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(schedule::run(*flags))
-        }
-        Cli::Custom(flags) => {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(custom::run(flags))
-        }
+        Cli::Workload(flags) => on_one_thread(workload::run(*flags)),
+        Cli::Soak(flags) => on_one_thread(workload::soak::run(*flags)),
+        Cli::Simulate(flags) => on_one_thread(workload::simulate::run(*flags)),
+        Cli::Pods(flags) => on_one_thread(pods::run(*flags)),
+        Cli::Schedule(flags) => on_one_thread(schedule::run(*flags)),
+        Cli::Custom(flags) => on_one_thread(custom::run(flags)),
         Cli::Load(flags) => {
             let runtime =
                 tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;

@@ -5,6 +5,7 @@
 mod api;
 mod nodes;
 mod objects;
+pub mod simulate;
 pub mod soak;
 mod webhook;
 
