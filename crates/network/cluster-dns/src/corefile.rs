@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::resolver::TLS_PREFIX;
+
 /// The nesting of a server block, a plugin and its options.
 const DEPTH_MAX: usize = 3;
 
@@ -128,15 +130,7 @@ impl Custom {
             ["errors" | "cache" | "loadbalance" | "loop" | "reload", ..] => {}
             ["forward", _, "/etc/resolv.conf"] if plugin.block.is_empty() => {}
             ["forward", from, resolvers @ ..] if !resolvers.is_empty() => {
-                let resolvers: Vec<String> =
-                    resolvers.iter().map(|to| to.trim_start_matches("dns://").into()).collect();
-                for zone in zones {
-                    let domain = if is_within(zone, from) { zone } else { from };
-                    if is_within(domain, zone) {
-                        self.forwards.push((domain.to_string(), resolvers.clone()));
-                    }
-                }
-                plugin.block.iter().for_each(|option| self.leave_out(&option.words));
+                self.add_forward(from, resolvers, &plugin.block, zones)
             }
             ["hosts", ..] => self.add_hosts(plugin, zones, files),
             ["rewrite", "stop", rule @ ..] | ["rewrite", rule @ ..] => match rule {
@@ -150,6 +144,27 @@ impl Custom {
                 _ => self.leave_out(&plugin.words),
             },
             words => self.leave_out(words),
+        }
+    }
+
+    fn add_forward(&mut self, from: &str, resolvers: &[&str], options: &[Directive<'_>], zones: &[&str]) {
+        let mut tls_name = None;
+        for option in options {
+            match option.words.as_slice() {
+                ["tls_servername", name] => tls_name = Some(name),
+                words => self.leave_out(words),
+            }
+        }
+
+        let resolvers = Vec::from_iter(resolvers.iter().map(|to| match tls_name {
+            Some(name) if to.starts_with(TLS_PREFIX) => format!("{to}#{name}"),
+            _ => to.trim_start_matches("dns://").to_owned(),
+        }));
+        for &zone in zones {
+            let domain = if is_within(zone, from) { zone } else { from };
+            if is_within(domain, zone) {
+                self.forwards.push((domain.to_owned(), resolvers.clone()));
+            }
         }
     }
 
@@ -205,7 +220,7 @@ mod tests {
             ("a.override", "rewrite name a.cluster.local b", "within the cluster's domain"),
             ("a.override", "forward a 192.0.2.1 { force_tcp }", "force_tcp"),
             ("a.override", "hosts /srv/hosts", "/srv/hosts is not in this ConfigMap"),
-            ("a.server", "a { forward . tls://192.0.2.1 }", "tls://192.0.2.1 is no IP address"),
+            ("a.server", "a { forward . tls://ns.a }", "tls://ns.a is no IP address"),
             ("a.server", "a:5353 { forward . 192.0.2.1 }", "a:5353"),
             ("a.server", "a {", "braces"),
             ("a.server", "}", "braces"),

@@ -12,11 +12,13 @@ use hashbrown::HashMap;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use crate::relayed;
+use crate::resolver::Resolver;
+use crate::tls::TlsClient;
 
 const TRY_FOR: Duration = Duration::from_secs(2);
 const TRIES: usize = 3;
@@ -29,6 +31,7 @@ const CACHE_RECORDS_MAX: usize = 40;
 const TTL_MAX_S: u32 = 30;
 pub const PAYLOAD: u16 = 1232;
 const RELOAD_EVERY: Duration = Duration::from_secs(5);
+const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// Where the resolvers are listed.
 #[derive(Clone, Debug)]
@@ -70,6 +73,8 @@ pub struct Forwarder {
     /// The resolvers that are being probed, and whether they have missed a probe.
     suspects: Arc<Mutex<HashMap<SocketAddr, bool>>>,
     random: RandomState,
+    tls: TlsClient,
+    last_tls_warning: Mutex<Option<Instant>>,
 }
 
 impl Forwarder {
@@ -81,6 +86,8 @@ impl Forwarder {
             cache: Mutex::default(),
             suspects: Arc::default(),
             random: RandomState::new(),
+            tls: TlsClient::new(outbound::Trust::System),
+            last_tls_warning: Mutex::default(),
         }
     }
 
@@ -108,7 +115,7 @@ impl Forwarder {
     pub async fn resolve(
         &self,
         query: &Query,
-        resolvers: Option<Arc<[SocketAddr]>>,
+        resolvers: Option<Arc<[Resolver]>>,
         dnssec: Dnssec,
         tcp: bool,
     ) -> Result<Message, ResponseCode> {
@@ -116,10 +123,13 @@ impl Forwarder {
             return Ok(reply);
         }
 
-        let mut upstreams = resolvers.unwrap_or_else(|| self.addresses()).to_vec();
-        upstreams.sort_by_cached_key(|upstream| self.suspects.lock().get(upstream) == Some(&true));
+        let mut upstreams = match resolvers {
+            Some(resolvers) => resolvers.to_vec(),
+            None => self.addresses().iter().copied().map(Resolver::plain).collect(),
+        };
+        upstreams.sort_by_cached_key(|upstream| self.suspects.lock().get(&upstream.address) == Some(&true));
         for attempt in 0..TRIES.max(upstreams.len()).min(2 * upstreams.len()) {
-            let at = attempt % upstreams.len();
+            let upstream = &upstreams[attempt % upstreams.len()];
             let mut question = Message::new(self.random_id(), MessageType::Query, OpCode::Query);
             question.metadata.recursion_desired = true;
             // Always set, so that the cached response also serves clients that ask for this bit.
@@ -131,12 +141,19 @@ impl Forwarder {
             edns.set_dnssec_ok(dnssec.wants_signatures);
             question.set_edns(edns);
 
-            let mut reply = match ask(upstreams[at], question, tcp).await {
+            let outcome = match &upstream.tls_name {
+                // Boxed, so that plain queries do not pay for the size of a TLS session.
+                Some(name) => timeout(TRY_FOR, Box::pin(self.tls.query(upstream.address, name, &question)))
+                    .await
+                    .unwrap_or_else(|elapsed| Err(elapsed.into())),
+                None => ask(upstream.address, question, tcp).await,
+            };
+            let mut reply = match outcome {
                 Ok(reply) => reply,
                 Err(error) => {
-                    tracing::debug!(upstream = %upstreams[at], %error, "a resolver failed");
+                    self.log_failure(upstream, &error);
                     if error.kind() == io::ErrorKind::TimedOut && upstreams.len() > 1 {
-                        self.probe(upstreams[at]);
+                        self.probe(upstream);
                     }
                     continue;
                 }
@@ -158,8 +175,21 @@ impl Forwarder {
         Err(ResponseCode::ServFail)
     }
 
+    /// Clients see only SERVFAIL, so a wrong certificate or a blocked port has to show in the log.
+    fn log_failure(&self, resolver: &Resolver, error: &io::Error) {
+        let mut last = self.last_tls_warning.lock();
+        if resolver.tls_name.is_some() && last.is_none_or(|last| last.elapsed() >= WARN_EVERY) {
+            *last = Some(Instant::now());
+            tracing::warn!(upstream = %resolver.address, %error, "failed to ask a resolver over TLS");
+        } else {
+            tracing::debug!(upstream = %resolver.address, %error, "a resolver failed");
+        }
+    }
+
     /// Finds out whether a resolver is down, or only one domain is slow. While it is down, it is asked last.
-    fn probe(&self, upstream: SocketAddr) {
+    fn probe(&self, resolver: &Resolver) {
+        let upstream = resolver.address;
+        let uses_tls = resolver.tls_name.is_some();
         if self.suspects.lock().try_insert(upstream, false).is_err() {
             return;
         }
@@ -170,7 +200,11 @@ impl Forwarder {
         let suspects = self.suspects.clone();
         tokio::spawn(async move {
             for _ in 0..PROBES_MAX {
-                if timeout(PROBE_EVERY, query_udp(upstream, &question)).await.is_ok() {
+                let reacts = match uses_tls {
+                    true => timeout(PROBE_EVERY, TcpStream::connect(upstream)).await.is_ok(),
+                    false => timeout(PROBE_EVERY, query_udp(upstream, &question)).await.is_ok(),
+                };
+                if reacts {
                     break;
                 }
                 suspects.lock().insert(upstream, true);
@@ -318,11 +352,19 @@ async fn query_udp(upstream: SocketAddr, question: &Message) -> io::Result<Messa
 }
 
 async fn query_tcp(upstream: SocketAddr, question: &Message) -> io::Result<Message> {
+    query_stream(&mut TcpStream::connect(upstream).await?, question).await
+}
+
+pub async fn query_stream(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    question: &Message,
+) -> io::Result<Message> {
     let bytes = question.to_vec().map_err(io::Error::other)?;
-    let mut stream = TcpStream::connect(upstream).await?;
     let mut framed = (bytes.len() as u16).to_be_bytes().to_vec();
     framed.extend(bytes);
     stream.write_all(&framed).await?;
+    stream.flush().await?;
+
     let mut reply = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut reply).await?;
     relayed::decode(&reply).filter(|reply| answers(reply, question)).ok_or(io::ErrorKind::InvalidData.into())

@@ -18,10 +18,12 @@ mod index;
 pub mod names;
 mod networks;
 mod relayed;
+mod resolver;
 mod server;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod udp;
 mod zone;
 

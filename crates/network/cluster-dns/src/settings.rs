@@ -8,6 +8,7 @@ use hickory_proto::rr::Name;
 
 use crate::corefile::Custom;
 use crate::hosts::{self, Hosts};
+use crate::resolver::{Resolver, TLS_PREFIX};
 use crate::zone::Zone;
 
 pub const NAMESPACE: &str = "kube-system";
@@ -28,7 +29,7 @@ pub fn coredns_custom_problems(data: &BTreeMap<String, String>, cluster_domain: 
 pub struct Settings {
     pub hosts: Hosts,
     /// Resolvers by domain; the root stands for all other names. Without any, the domain's names fail.
-    resolvers: Vec<(Name, Arc<[SocketAddr]>)>,
+    resolvers: Vec<(Name, Arc<[Resolver]>)>,
     /// The entries that were left out.
     pub problems: Vec<String>,
     /// The same for `coredns-custom`.
@@ -82,8 +83,11 @@ impl Settings {
             }
 
             self.add_resolvers(domain, resolvers, own);
-            // Resolvers that only CoreDNS can use must not cut the cluster off from all outside names.
-            self.resolvers.pop_if(|(domain, addresses)| domain.is_root() && addresses.is_empty());
+            // Resolvers that only CoreDNS can use must not cut the cluster off from all outside names. But queries that
+            // were meant to be encrypted must not go to the node's resolvers.
+            if !resolvers.iter().any(|resolver| resolver.starts_with(TLS_PREFIX)) {
+                self.resolvers.pop_if(|(domain, addresses)| domain.is_root() && addresses.is_empty());
+            }
         }
         for (from, to) in &custom.rewrites {
             match (self.name(from, zone, false), hosts::name(to)) {
@@ -97,7 +101,7 @@ impl Settings {
     }
 
     /// The resolvers of the longest domain that has `name`.
-    pub fn resolvers(&self, name: &Name) -> Option<Arc<[SocketAddr]>> {
+    pub fn resolvers(&self, name: &Name) -> Option<Arc<[Resolver]>> {
         let within = self.resolvers.iter().filter(|(domain, _)| domain.zone_of(name));
         within.max_by_key(|(domain, _)| domain.num_labels()).map(|(_, resolvers)| resolvers.clone())
     }
@@ -130,12 +134,12 @@ impl Settings {
     fn add_resolvers(&mut self, domain: Name, resolvers: &[String], own: &[SocketAddr]) {
         let mut addresses = vec![];
         for text in resolvers {
-            match text.parse::<SocketAddr>().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 53))) {
-                Ok(address) if own.contains(&address) => {
+            match Resolver::parse(text) {
+                Some(resolver) if own.contains(&resolver.address) => {
                     self.problems.push(format!("{text} is the cluster's DNS"))
                 }
-                Ok(address) => addresses.push(address),
-                Err(_) => self.problems.push(format!("{text} is no IP address")),
+                Some(resolver) => addresses.push(resolver),
+                None => self.problems.push(format!("{text} is no IP address")),
             }
         }
         self.resolvers.push((domain, addresses.into()));
@@ -191,7 +195,8 @@ mod tests {
             ("notcorp.test.", "[192.0.2.9:53]"),
             ("secret.bad.test.", "[]"),
         ] {
-            assert_eq!(format!("{:?}", settings.resolvers(&Name::from_ascii(name).unwrap()).unwrap()), want);
+            let resolvers = settings.resolvers(&Name::from_ascii(name).unwrap()).unwrap();
+            assert_eq!(format!("{:?}", Vec::from_iter(resolvers.iter().map(|to| to.address))), want);
         }
         assert!(read(&[("upstreamNameservers", "[]")]).resolvers(&Name::from_ascii("a.").unwrap()).is_none());
     }
@@ -212,6 +217,23 @@ mod tests {
         ] {
             let problems = read(&[(key, text)]).problems;
             assert!(problems.len() == 1 && problems[0].contains(want), "{text}: {problems:?}");
+        }
+    }
+
+    #[test]
+    fn names_that_are_forwarded_over_tls_never_go_to_the_nodes_resolvers() {
+        for (text, want) in [
+            ("forward . tls://192.0.2.1 { tls_servername dns.test }", "192.0.2.1:853 dns.test"),
+            ("forward . tls://192.0.2.1:8853", "192.0.2.1:8853 192.0.2.1"),
+            ("forward . tls://dns.test", ""),
+        ] {
+            let mut settings = Settings::default();
+            let data = [("a.override".to_owned(), text.to_owned())].into();
+            settings.add_custom(&data, &Zone::new("cluster.local").unwrap(), &[]);
+
+            let resolvers = settings.resolvers(&Name::from_ascii("a.test.").unwrap()).unwrap();
+            let show = |to: &Resolver| format!("{} {}", to.address, to.tls_name.as_ref().unwrap().to_str());
+            assert_eq!(resolvers.first().map(show).unwrap_or_default(), want);
         }
     }
 }
