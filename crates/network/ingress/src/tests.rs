@@ -441,6 +441,7 @@ fn ingresses_belong_to_the_controller_of_their_class() {
     };
     let ours = [class("isopod", CONTROLLER, "true"), class("nginx", "k8s.io/ingress-nginx", "false")];
     let theirs = [class("isopod", CONTROLLER, "false"), class("nginx", "k8s.io/ingress-nginx", "true")];
+    let taken_over = [class("isopod", CONTROLLER, "true"), class("nginx", CONTROLLER, "false")];
     for (class, annotation, classes, want) in [
         (json!("isopod"), None, &ours, true),
         (json!("nginx"), None, &ours, false),
@@ -449,6 +450,7 @@ fn ingresses_belong_to_the_controller_of_their_class() {
         (Value::Null, None, &theirs, false),
         (Value::Null, Some("isopod"), &theirs, true),
         (Value::Null, Some("nginx"), &ours, false),
+        (Value::Null, Some("nginx"), &taken_over, true),
     ] {
         let mut ingress = ingress("a", json!({"ingressClassName": class}));
         let annotations =

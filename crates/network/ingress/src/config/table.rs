@@ -38,11 +38,11 @@ pub fn settings(classes: &[IngressClass]) -> Settings {
 pub fn is_ours(ingress: &Ingress, classes: &[IngressClass]) -> bool {
     let class = ingress.spec.as_ref().and_then(|s| s.ingress_class_name.as_deref());
     let annotation = ingress.metadata.annotations.as_ref().and_then(|a| a.get(CLASS_ANNOTATION));
+    let is_our_name =
+        |name: &str| classes.iter().any(|c| is_our_class(c) && c.metadata.name.as_deref() == Some(name));
     match (class, annotation) {
-        (Some(name), _) => {
-            classes.iter().any(|c| is_our_class(c) && c.metadata.name.as_deref() == Some(name))
-        }
-        (None, Some(name)) => name == CLASS,
+        (Some(name), _) => is_our_name(name),
+        (None, Some(name)) => name == CLASS || is_our_name(name),
         // The Ingress was created before a default class existed.
         (None, None) => classes.iter().any(|c| {
             let annotations = c.metadata.annotations.as_ref();
