@@ -9,6 +9,7 @@ use k8s_openapi::api::networking::v1::Ingress;
 
 use crate::config::annotations::{self, boolean};
 use crate::config::settings::Settings;
+use crate::config::snippet::syntax;
 
 pub const LABEL: &str = "app.kubernetes.io/name";
 pub const LABEL_VALUES: [&str; 2] = ["ingress-nginx", "rke2-ingress-nginx"];
@@ -24,6 +25,29 @@ const SETTING: &str = "the IngressClass's annotation ingress.isopod.local/nginx-
 const ALLOW_LISTS: [&str; 2] = ["whitelist-source-range", "allowlist-source-range"];
 /// Keys that make ingress-nginx see other client addresses than those of its connections.
 const BEHIND_PROXY: [&str; 3] = ["use-forwarded-headers", "use-proxy-protocol", "enable-real-ip"];
+/// Directives that neither refuse nor divert a request, and hide nothing from a backend or a client.
+const HARMLESS_DIRECTIVES: &[&str] = &[
+    "access_log",
+    "add_header",
+    "charset",
+    "client_body_buffer_size",
+    "client_header_buffer_size",
+    "error_log",
+    "geo",
+    "keepalive_requests",
+    "keepalive_timeout",
+    "large_client_header_buffers",
+    "limit_conn_zone",
+    "limit_req_zone",
+    "log_format",
+    "map",
+    "proxy_buffer_size",
+    "proxy_buffering",
+    "proxy_buffers",
+    "proxy_busy_buffers_size",
+    "proxy_cache_path",
+    "server_tokens",
+];
 
 /// What a key of the ConfigMap is.
 #[derive(Clone, Copy, PartialEq)]
@@ -38,7 +62,7 @@ enum Key {
 }
 
 impl Key {
-    fn of(key: &str) -> Key {
+    fn of(key: &str, value: &str) -> Key {
         match key {
             _ if ALLOW_LISTS.contains(&key) => Key::Default,
             "denylist-source-range"
@@ -50,11 +74,27 @@ impl Key {
             "enable-modsecurity" | "enable-owasp-modsecurity-crs" | "plugins" => Key::Unenforceable,
             // These do not act on HTTP requests by themselves.
             "main-snippet" | "stream-snippet" | "modsecurity-snippet" => Key::Other,
+            "http-snippet" | "server-snippet" | "location-snippet" if is_harmless(value) => Key::Other,
             _ if key.ends_with("-snippet") || key.starts_with("block-") => Key::Unenforceable,
             _ if key.starts_with("global-auth-") => Key::Login,
             _ => Key::Other,
         }
     }
+}
+
+/// Whether a snippet surely restricts nothing.
+fn is_harmless(snippet: &str) -> bool {
+    let Some(directives) = syntax::parse(snippet) else { return false };
+    directives.iter().all(|directive| match directive.words().as_slice() {
+        // Without a value, it removes the header.
+        ["more_set_headers", header] => {
+            header.split_once(':').is_some_and(|(_, value)| !value.trim().is_empty())
+        }
+        [name, ..] => {
+            HARMLESS_DIRECTIVES.contains(name) || name.starts_with("gzip") || name.starts_with("brotli")
+        }
+        [] => false,
+    })
 }
 
 /// Whether a ConfigMap looks like one of ingress-nginx. `label` is the value of its [`LABEL`].
@@ -72,7 +112,7 @@ fn data(map: &ConfigMap) -> Data<'_> {
 }
 
 fn keys(data: &Data<'_>, is_wanted: impl Fn(Key) -> bool) -> String {
-    data.keys().copied().filter(|key| is_wanted(Key::of(key))).collect::<Vec<_>>().join(", ")
+    data.keys().copied().filter(|key| is_wanted(Key::of(key, data[key]))).collect::<Vec<_>>().join(", ")
 }
 
 /// Restricts `ingresses` by the one of `maps` that applies, and notes in `settings` what their owners have to know.
@@ -87,7 +127,8 @@ pub fn apply(maps: &[ConfigMap], settings: &mut Settings, ingresses: &mut [Ingre
     }
 
     // The load balancer's own address may be within the allowed ranges.
-    let has_ranges = data.keys().any(|key| key.ends_with("-source-range") || Key::of(key) == Key::Blocked);
+    let has_ranges =
+        data.keys().any(|key| key.ends_with("-source-range") || Key::of(key, data[key]) == Key::Blocked);
     if let Some(key) = BEHIND_PROXY.into_iter().find(|key| data.contains_key(key))
         && has_ranges
         && settings.trusted_proxies.is_empty()
@@ -120,13 +161,16 @@ fn choose<'a>(maps: &'a [ConfigMap], settings: &mut Settings) -> Option<(String,
         let id = format!("{namespace}/{name}");
         let data = data(map);
 
-        let restricts = data.keys().any(|key| Key::of(key) != Key::Other);
-        let is_found =
-            named.is_empty() && restricts && is_of_nginx(namespace, name, label.map(String::as_str));
-        if named.contains(&id) || is_found && TRUSTED_NAMESPACES.contains(&namespace) {
+        let restricts = data.iter().any(|(key, value)| Key::of(key, value) != Key::Other);
+        let is_found = named.is_empty() && is_of_nginx(namespace, name, label.map(String::as_str));
+        let is_trusted = is_found && TRUSTED_NAMESPACES.contains(&namespace);
+        if named.contains(&id) || is_trusted && restricts {
             chosen.insert(id, data);
-        } else if is_found {
+        } else if is_found && restricts {
             untrusted.insert(id, data);
+        } else if is_trusted && data.keys().any(|key| key.ends_with("-snippet")) {
+            // They may set security headers, which must not vanish unnoticed.
+            settings.notices.push(format!("The snippets of ingress-nginx's ConfigMap {id} have no effect"));
         }
     }
 
@@ -173,7 +217,7 @@ fn annotate(annotations: &mut BTreeMap<String, String>, data: &Data<'_>) {
     for (&key, &value) in data {
         let has_own_list =
             ALLOW_LISTS.contains(&key) && ALLOW_LISTS.into_iter().any(|name| own(name).is_some());
-        match Key::of(key) {
+        match Key::of(key, value) {
             Key::Default if own(key).is_none() && !has_own_list => {
                 annotations.insert(format!("{NGINX}/{key}"), value.to_owned());
             }

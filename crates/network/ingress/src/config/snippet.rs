@@ -1,7 +1,7 @@
 //! The part of nginx's language that charts put into snippets: rewrites, fixed answers, denied paths and response
 //! headers. A snippet is understood as a whole or refused. Pure.
 
-mod syntax;
+pub(super) mod syntax;
 
 use std::net::IpAddr;
 

@@ -60,3 +60,19 @@ async fn only_a_config_map_of_the_administrator_applies() {
         assert_eq!(visit(&maps, named, &[]).await, want, "{namespaces:?} {named:?}");
     }
 }
+
+#[tokio::test]
+async fn a_global_snippet_closes_ingresses_only_if_it_may_restrict_access() {
+    for (snippet, want) in [
+        ("proxy_cache_path /tmp keys_zone=a:1m; map $status $logged { default 1; } gzip on;", "200"),
+        ("more_set_headers 'X-Frame-Options: DENY';", "200 GlobalRestrictions"),
+        ("more_set_headers 'X-Internal:';", "503"),
+        ("gzip on; deny all;", "503"),
+        ("if ($http_x) { return 403; }", "503"),
+        ("proxy_set_header X-User '';", "503"),
+        ("gzip on", "503"),
+    ] {
+        let outcome = visit(&[config_map("ingress-nginx", &[("http-snippet", snippet)])], None, &[]).await;
+        assert!(outcome.starts_with(want), "{snippet}: {outcome}");
+    }
+}
