@@ -96,6 +96,9 @@ pub fn three_servers_share_and_renew_certificates(cluster: &Cluster) {
     until("the report", || events("all").contains("CertificateIssued").then_some(()));
     until("the CA's reason", || events("elsewhere").contains("connection refused").then_some(()));
     until("the delay", || events("elsewhere").contains("CertificateDelayed").then_some(()));
+    m.run("b", "kubectl annotate ingress elsewhere isopod.io/acme-retry=1");
+    let orders = || m.run("b", "kubectl -n kube-system get configmap isopod-acme -o jsonpath='{.data}'");
+    until("the retry", || orders().contains("retry").then_some(()));
     until("the refusal", || events("api").contains("a name of the API server").then_some(()));
     let holders = m.run("b", "kubectl -n kube-system get configmap isopod-acme-hosts -o jsonpath='{.data}'");
     assert!(holders.contains(r#""c.test":"default""#) && !holders.contains("elsewhere"), "{holders}");

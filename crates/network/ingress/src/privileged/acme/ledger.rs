@@ -48,6 +48,9 @@ struct Order {
     /// Whether it was such a renewal. These do not count against the limits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     renewal: bool,
+    /// A hash of the user's request for a retry, as it was at the time of the order.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    retry: Option<u32>,
 }
 
 /// Oldest first.
@@ -64,7 +67,9 @@ fn hashes(hosts: &[String]) -> Vec<u32> {
 
 impl Ledger {
     /// The earliest time for an order of `hosts`, which are sorted.
-    pub fn next(&self, namespace: &str, hosts: &[String]) -> i64 {
+    ///
+    /// A `retry` that differs from the last order's skips the delay after a failure, but no limit.
+    pub fn next(&self, namespace: &str, hosts: &[String], retry: Option<&str>) -> i64 {
         let (namespace, hosts) = (hash(namespace), hashes(hosts));
         let same = || self.0.iter().filter(|order| order.hosts == hosts);
         let renewable = same().filter(|order| order.namespace == namespace);
@@ -86,6 +91,9 @@ impl Ledger {
         });
         let failures = same().rev().take_while(|order| !order.issued).count() as u32;
         let after_failure = same().next_back().filter(|last| !last.issued).map(|last| {
+            if retry.is_some() && retry.map(hash) != last.retry {
+                return last.not_before;
+            }
             let delay = MINUTE.saturating_mul(4i64.saturating_pow(failures - 1)).min(delay_max);
             (last.at + delay).max(last.not_before)
         });
@@ -106,11 +114,19 @@ impl Ledger {
             not_before: 0,
             renew_at: None,
             renewal: false,
+            retry: None,
         });
         while self.0.iter().map(|order| order.hosts.len()).sum::<usize>() > HOSTS_MAX {
             // Failures cost nothing, and must not push out the certificates that count for a week.
             let failure = self.0.iter().position(|order| !order.issued && order.at + HOUR <= now);
             self.0.remove(failure.unwrap_or(0));
+        }
+    }
+
+    /// Notes that the order under way has used up this request for a retry.
+    pub fn note_retry(&mut self, retry: Option<&str>) {
+        if let Some(last) = self.0.last_mut() {
+            last.retry = retry.map(hash);
         }
     }
 
@@ -151,7 +167,7 @@ mod tests {
         let (mut ledger, mut now) = (Ledger::default(), 0);
         let place = |number: usize| {
             let namespace = number.to_string();
-            now = ledger.next(&namespace, &hosts(number)).max(now);
+            now = ledger.next(&namespace, &hosts(number), None).max(now);
             ledger.begin(&namespace, &hosts(number), now);
             ledger.end(issued, wait, now);
             // As after a restart.
@@ -175,7 +191,7 @@ mod tests {
     fn an_interrupted_order_counts_as_a_failure_of_its_own_hosts() {
         let mut ledger = Ledger::default();
         ledger.begin("ns", &["a".to_owned()], 1000);
-        assert_eq!(["a", "b"].map(|host| ledger.next("ns", &[host.to_owned()])), [1000 + MINUTE, 0]);
+        assert_eq!(["a", "b"].map(|host| ledger.next("ns", &[host.to_owned()], None)), [1000 + MINUTE, 0]);
     }
 
     #[test]
@@ -183,7 +199,7 @@ mod tests {
         let (mut ledger, mut now, new) = (Ledger::default(), 0, ["new".to_owned()]);
         for number in 0..25 {
             let hosts = [number.to_string()];
-            now = ledger.next("ns", &hosts).max(now);
+            now = ledger.next("ns", &hosts, None).max(now);
             assert_eq!(now, if number < 15 { 0 } else { HOUR }, "{number}");
             ledger.begin("ns", &hosts, now);
             ledger.end(true, 0, now);
@@ -191,18 +207,21 @@ mod tests {
         // More failures than the ledger has room for.
         let many: Vec<String> = (100..200).map(|number: u32| number.to_string()).collect();
         (2..100).for_each(|hour| ledger.begin("failing", &many, hour * HOUR));
-        assert_eq!(["ns", "other"].map(|namespace| ledger.next(namespace, &new) == WEEK), [true, false]);
+        assert_eq!(
+            ["ns", "other"].map(|namespace| ledger.next(namespace, &new, None) == WEEK),
+            [true, false]
+        );
     }
 
     #[test]
     fn orders_without_a_namespace_are_read() {
         let text = json!([{"at": 1000, "hosts": [hash("a")], "issued": false, "notBefore": 0}]);
         let ledger: Ledger = serde_json::from_value(text).unwrap();
-        assert_eq!(ledger.next("ns", &["a".to_owned()]), 1000 + MINUTE);
+        assert_eq!(ledger.next("ns", &["a".to_owned()], None), 1000 + MINUTE);
     }
 
     fn issue(ledger: &mut Ledger, hosts: &[String], now: i64, renew_at: i64) {
-        assert!(ledger.next("ns", hosts) <= now, "{hosts:?} is delayed at {now}");
+        assert!(ledger.next("ns", hosts, None) <= now, "{hosts:?} is delayed at {now}");
         ledger.begin("ns", hosts, now);
         ledger.allow_renewal(renew_at);
         ledger.end(true, 0, now);
@@ -226,7 +245,7 @@ mod tests {
         for (renew_at, want) in [(8 * WEEK, WEEK), (16 * HOUR, 16 * HOUR), (-1, WEEK)] {
             let mut ledger = Ledger::default();
             (0..5).for_each(|_| issue(&mut ledger, &hosts, 0, renew_at));
-            assert_eq!(ledger.next("ns", &hosts), want);
+            assert_eq!(ledger.next("ns", &hosts, None), want);
         }
     }
 
@@ -240,8 +259,28 @@ mod tests {
         let mut now = 16 * HOUR;
         for _ in 0..10 {
             ledger.begin("ns", &hosts, now);
-            now = ledger.next("ns", &hosts);
+            now = ledger.next("ns", &hosts, None);
         }
         assert!(now < 24 * HOUR, "{now}");
+    }
+
+    #[test]
+    fn a_new_request_for_a_retry_skips_the_delay_once_but_no_limit() {
+        let hosts = ["a".to_owned()];
+        let stored =
+            json!([{"at": 0, "hosts": [hash("a")], "issued": false, "notBefore": 9, "retry": hash("1")}]);
+        let mut ledger: Ledger = serde_json::from_value(stored).unwrap();
+        assert_eq!(
+            [None, Some("1"), Some("2")].map(|retry| ledger.next("ns", &hosts, retry)),
+            [MINUTE, MINUTE, 9]
+        );
+
+        for retry in ["2", "3", "4"].map(Some) {
+            assert!(ledger.next("ns", &hosts, retry) <= 9);
+            ledger.begin("ns", &hosts, 9);
+            ledger.note_retry(retry);
+            assert!(ledger.next("ns", &hosts, retry) > MINUTE);
+        }
+        assert_eq!(ledger.next("ns", &hosts, Some("5")), HOUR);
     }
 }

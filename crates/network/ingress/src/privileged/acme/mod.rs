@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::certificates::Certificate;
 use crate::config::claims::record::Record;
 use crate::config::table;
-use crate::privileged::issuing::wanted::{self, Wanted};
+use crate::privileged::issuing::wanted::{self, RETRY, Wanted};
 use crate::privileged::issuing::{self, GATHER, Reporter};
 use crate::watch::gateways::Watched;
 use crate::watch::record::WatchedRecord;
@@ -234,9 +234,14 @@ impl Issuer {
     async fn attempt(&mut self, wanted: &Wanted<'_>) -> Result<Outcome> {
         let (mut ledger, hosts) =
             (self.ledger().await.context("read the earlier orders")?, wanted.hosts.join(", "));
-        let allowed = ledger.next(wanted.namespace, &wanted.hosts);
+        let retry = wanted.retry();
+        let allowed = ledger.next(wanted.namespace, &wanted.hosts, retry.as_deref());
         if allowed > now() {
-            let message = format!("The next order for {hosts} is at {}", time(allowed));
+            let mut message = format!("The next order for {hosts} is at {}", time(allowed));
+            let another_retry = format!("{} again", retry.unwrap_or_default());
+            if ledger.next(wanted.namespace, &wanted.hosts, Some(&another_retry)) < allowed {
+                message += &format!(". To retry sooner, set the Ingress's annotation {RETRY} to a new value");
+            }
             self.events.tell_once(wanted, EventType::Normal, "CertificateDelayed", &message);
             return Ok(Outcome::NotBefore(allowed));
         }
@@ -258,6 +263,7 @@ impl Issuer {
         issuing::write(&self.client, wanted, &trial, true).await.context("it cannot be written")?;
 
         ledger.begin(wanted.namespace, &wanted.hosts, now());
+        ledger.note_retry(retry.as_deref());
         self.save(&ledger).await.context("record the order")?;
         self.events.tell(
             wanted,

@@ -11,6 +11,8 @@ use x509_parser::extensions::GeneralName;
 const DIRECTORY: &str = "ingress.isopod.local/acme-directory";
 /// The hash of `tls.crt` as it was issued. With another certificate the secret is its user's.
 const ISSUED: &str = "ingress.isopod.local/acme-certificate";
+/// On an Ingress. Each new value asks to repeat a failed order at once.
+pub const RETRY: &str = "isopod.io/acme-retry";
 const TLS_ACME: &str = "kubernetes.io/tls-acme";
 const OTHER_ISSUERS: [&str; 3] =
     ["cert-manager.io/issuer", "cert-manager.io/cluster-issuer", "cert.gardener.cloud/purpose"];
@@ -89,6 +91,14 @@ impl Wanted<'_> {
     /// Whether cert-manager, if it is installed, would issue it.
     pub fn asks_default_issuer(&self) -> bool {
         self.ingresses.iter().any(|ingress| annotation(ingress, TLS_ACME) == Some("true"))
+    }
+
+    /// The Ingresses' values of [`RETRY`], if any has one.
+    pub fn retry(&self) -> Option<String> {
+        let mut values =
+            Vec::from_iter(self.ingresses.iter().filter_map(|ingress| annotation(ingress, RETRY)));
+        values.sort_unstable();
+        (!values.is_empty()).then(|| values.join(","))
     }
 
     /// When to order, in seconds since 1970; never if the secret is somebody else's.
