@@ -17,6 +17,8 @@ pub const RECORD: &str = "isopod.json";
 const PROGRESS: &str = "progress.json";
 pub(crate) const LEAVING: &str = "leaving";
 pub const SILENT_NODES: &str = "silent-nodes.json";
+/// The prober derives this name from the one above.
+const LOST_PODS: &str = "silent-nodes.pods.json";
 const CONFINED: &str = "confined";
 pub const INGRESS_PROCESS: &str = "isopod-ingress";
 
@@ -28,6 +30,7 @@ pub const ENTRIES: &[&str] = &[
     PROGRESS,
     LEAVING,
     SILENT_NODES,
+    LOST_PODS,
     CONFINED,
     logging::control::SOCKET,
     "containerd",

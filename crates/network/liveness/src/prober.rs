@@ -1,5 +1,6 @@
 //! Runs the detector's rounds on a node, and publishes the result.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
-use crate::detector::{Detector, ROUND, Standing};
+use crate::detector::{Detector, LostPods, ROUND, Standing};
 use crate::sockets::Sockets;
 use crate::targets::{self, NodeAddresses};
 use crate::verdicts::{Names, Verdicts};
@@ -32,7 +33,7 @@ pub async fn probe(config: Config, client: Client, shutdown: CancellationToken) 
 
 async fn run(config: &Config, client: &Client, mut beating: watch::Receiver<Names>) {
     // This comes before any wait, so that the Services' first rules avoid these nodes too.
-    let mut remembered = memory::read(&config.memory_file);
+    let mut remembered: BTreeSet<String> = memory::read(&config.memory_file);
     config.verdicts.publish(Names::new(remembered.clone()));
 
     let changed = Arc::new(Notify::new());
@@ -48,7 +49,10 @@ async fn run(config: &Config, client: &Client, mut beating: watch::Receiver<Name
 
     let endpoints =
         client.informer::<EndpointSlice>().project(|slice| Some(targets::ready_endpoints(slice)), wake);
-    let publisher = Publisher::new(config);
+    // Lost pods are recognized by their addresses.
+    client.informer::<EndpointSlice>().synced().await;
+
+    let mut publisher = Publisher::new(config);
     let mut detector = Detector::new(rand::random(), config.dns_port);
     let mut sockets = Sockets::new(&config.metrics);
     loop {
@@ -56,7 +60,9 @@ async fn run(config: &Config, client: &Client, mut beating: watch::Receiver<Name
         let targets = targets::of_peers(&config.node_name, config.has_flannel, &nodes.values(), endpoints);
         tracing::debug!(nodes = targets.len(), "updating the addresses to probe");
         detector.set_targets(targets);
-        std::mem::take(&mut remembered).iter().for_each(|node| detector.resume_silence(node));
+        for node in std::mem::take(&mut remembered) {
+            detector.resume_silence(&node, publisher.lost_pods.get(&node));
+        }
 
         if detector.is_alone() {
             publisher.publish(&detector);
@@ -86,6 +92,8 @@ async fn run(config: &Config, client: &Client, mut beating: watch::Receiver<Name
 struct Publisher {
     verdicts: Verdicts,
     memory_file: PathBuf,
+    /// As in their file.
+    lost_pods: BTreeMap<String, LostPods>,
     peers: Arc<Family>,
     peer_silent: Arc<Family>,
     silences: Arc<Family>,
@@ -104,6 +112,7 @@ impl Publisher {
 
         Publisher {
             memory_file: memory_file.clone(),
+            lost_pods: memory::read(&memory::pods_file(memory_file)),
             verdicts: verdicts.clone(),
             peers: metrics.gauge("isopod_liveness_peers", "The nodes that this node probes.", &["state"]),
             peer_silent,
@@ -111,13 +120,19 @@ impl Publisher {
         }
     }
 
-    fn publish(&self, detector: &Detector) {
+    fn publish(&mut self, detector: &Detector) {
         for (state, standing) in [
             ("unproven", Standing::Unproven),
             ("answering", Standing::Answering),
             ("silent", Standing::Silent),
         ] {
             self.peers.set(&[state], detector.nodes(standing).count() as f64);
+        }
+
+        let lost_pods = detector.lost_pods();
+        if lost_pods != self.lost_pods {
+            memory::write(&memory::pods_file(&self.memory_file), &lost_pods);
+            self.lost_pods = lost_pods;
         }
 
         let before = self.verdicts.subscribe().current();
@@ -136,6 +151,6 @@ impl Publisher {
             self.peer_silent.forget(|labels| labels.contains(node));
         }
         self.verdicts.publish(silent.clone());
-        memory::write(&self.memory_file, &silent);
+        memory::write(&self.memory_file, &*silent);
     }
 }

@@ -13,6 +13,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use self::hang::Hang;
 pub use self::hang::{Program, Reaction};
 use crate::targets::Target;
@@ -74,6 +76,14 @@ pub enum Standing {
     Unproven,
     Answering,
     Silent,
+}
+
+/// The pods of a silent node that used to answer. The next process cannot find this out by itself.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LostPods {
+    addresses: Vec<IpAddr>,
+    pod_network_worked: bool,
 }
 
 #[derive(Default)]
@@ -300,10 +310,27 @@ impl Detector {
         Some(&mut self.peers[index].history)
     }
 
+    /// What [`Detector::resume_silence`] needs after a restart, by node.
+    pub fn lost_pods(&self) -> BTreeMap<String, LostPods> {
+        let mut lost = BTreeMap::new();
+        for Peer { name, target, history } in &self.peers {
+            if history.standing == Standing::Silent && history.has_proven_pods {
+                let pod_network_worked = history.pod_network_worked;
+                lost.insert(name.clone(), LostPods { addresses: target.pods.clone(), pod_network_worked });
+            }
+        }
+        lost
+    }
+
     /// Takes over the verdict of the previous process.
-    pub fn resume_silence(&mut self, node: &str) {
-        if let Some(history) = self.history(node) {
-            history.standing = Standing::Silent;
+    pub fn resume_silence(&mut self, node: &str, lost: Option<&LostPods>) {
+        let Some(peer) = self.peers.iter_mut().find(|peer| peer.name == node) else { return };
+        peer.history.standing = Standing::Silent;
+
+        if let Some(lost) = lost.filter(|lost| lost.addresses.iter().any(|ip| peer.target.pods.contains(ip)))
+        {
+            peer.history.has_proven_pods = true;
+            peer.history.pod_network_worked = lost.pod_network_worked;
         }
     }
 

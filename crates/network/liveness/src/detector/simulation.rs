@@ -363,7 +363,7 @@ fn a_node_that_was_silent_before_a_restart_stays_so_until_it_answers() {
     let mut cluster = Cluster::new(3, 0.0, 0);
     cluster.set(1, NOTHING);
     for node in ["1", "2", "removed"] {
-        cluster.detector.resume_silence(node);
+        cluster.detector.resume_silence(node, None);
     }
     assert_eq!(cluster.silent_after(1.0), [1]);
     assert_eq!(cluster.silent_after(60.0), [1]);
@@ -380,5 +380,26 @@ fn heartbeats_end_the_silence_of_a_node_unless_its_pods_have_become_unreachable(
 
         cluster.detector.note_heartbeats("1");
         assert_eq!(cluster.silent_after(60.0).is_empty(), pods == 0);
+    }
+}
+
+#[test]
+fn a_ready_node_stays_silent_through_a_restart_while_it_has_its_unreachable_pods() {
+    for (answers, pods) in [(NOTHING, 2), (ONLY_MACHINE, 2), (NOTHING, 0), (ONLY_MACHINE, 0)] {
+        let mut cluster = Cluster::new(3, 0.0, 0);
+        cluster.accuses_nobody_for(10);
+        cluster.set(1, answers);
+        assert_eq!(cluster.silent_after(10.0), [1]);
+
+        let lost = cluster.detector.lost_pods();
+        cluster.detector = Detector::new(0, DNS_PORT);
+        cluster.detector.set_targets(targets(3, pods));
+        cluster.detector.resume_silence("1", lost.get("1"));
+        cluster.silent_after(90.0);
+        cluster.detector.note_heartbeats("1");
+        assert_eq!(cluster.silent_after(60.0).is_empty(), pods == 0);
+
+        cluster.set(1, ALL);
+        assert!(cluster.silent_after(7.0).is_empty());
     }
 }
