@@ -92,4 +92,15 @@ mod tests {
             assert!(error.to_string().contains(name), "{error}");
         }
     }
+
+    #[test]
+    fn the_stored_failover_annotation_reaches_the_node() {
+        for (stored, is_fast) in [
+            (r#"{"metadata": {"annotations": {"isopod.io/failover": "upstream"}}}"#, false),
+            (r#"{"metadata": {}}"#, true),
+        ] {
+            let flags = shared_flags(serde_json::from_str(stored).unwrap());
+            assert_eq!(parse_settings(&flags).unwrap().failover.is_fast(), is_fast, "{stored}");
+        }
+    }
 }
