@@ -16,13 +16,14 @@ use tokio_util::sync::CancellationToken;
 use crate::claim::{HAND_OVER_WITHIN, Place};
 use crate::controller::load_balancers;
 use crate::frames::Mac;
+use crate::hand_over::{self, HandOvers};
 use crate::interfaces::{Interface, interfaces, leading_to, peer};
 use crate::links::Wiring;
-use crate::plan::{Mode, Serving, addresses_now, affinity_s, is_local, key, targets};
+use crate::plan::{Mode, Serving, addresses_now, affinity_s, hash, is_local, key, targets};
 use crate::pool::Pool;
 use crate::responder::Responder;
-use crate::rules::{Balancer, Family, Target};
-use crate::spread::{Spreader, cleanup};
+use crate::rules::{Balancer, Family, Peer, Target};
+use crate::spread::{Spreader, cleanup, remove_tables};
 use crate::survey::Survey;
 
 const BATCH_PERIOD: Duration = Duration::from_millis(50);
@@ -52,6 +53,7 @@ struct Announcer {
     nodes: Arc<Projection<Option<Serving>>>,
     events: EventRecorder,
     responder: Responder,
+    hand_overs: HandOvers,
     spreader: Option<Spreader>,
     /// Until then, the rules of the previous process stay.
     has_decided: bool,
@@ -85,9 +87,8 @@ pub async fn run(
 
     let in_use = |family: &Family| config.pools.iter().any(|pool| Family::of(pool.first()) == *family);
     let spreader = (config.mode == Mode::Spread).then(|| Spreader::new(in_use));
-    if spreader.is_none()
-        && let Err(error) = cleanup().await
-    {
+    let removed = if spreader.is_some() { remove_tables(hand_over::TABLE).await } else { cleanup().await };
+    if let Err(error) = removed {
         tracing::warn!(%error, "failed to remove old nftables rules of load balancers");
     }
 
@@ -98,6 +99,7 @@ pub async fn run(
         slices,
         nodes: serving,
         responder: Responder::start()?,
+        hand_overs: HandOvers::default(),
         spreader,
         has_decided: false,
         is_leaving: false,
@@ -118,6 +120,7 @@ pub async fn run(
     if announcer.holds_any() && announcer.has_successors() && is_leaving.await {
         tokio::time::timeout(HAND_OVER_WITHIN * 2, announcer.hand_over()).await??;
     }
+    announcer.pass_back(vec![]).await;
     announcer.responder.stop().await;
     Ok(())
 }
@@ -148,6 +151,7 @@ impl Announcer {
 
         let mut views = vec![];
         let mut balancers = vec![];
+        let mut predecessors = vec![];
         let mut conflicts = vec![];
         for service in &services {
             let slices = self.slices.by_index_typed(SERVICE_INDEX, &key(service));
@@ -158,15 +162,21 @@ impl Announcer {
                     .extend(status.and_then(|status| status.conflict).map(|mac| (service, address, mac)));
 
                 let mut view = survey.view(address, service, &slices);
+                view.is_prepared = status.is_some_and(|status| status.place == Place::Here);
                 if *mode == Mode::Spread && is_local(service) {
                     let affinity_s = affinity_s(service);
                     let mut balancer = Balancer { address, affinity_s, interfaces: vec![], targets: vec![] };
-                    view.is_prepared = status.is_some_and(|status| status.place == Place::Here);
                     if view.is_prepared {
                         let targets = targets(address, &nodes, &slices, &silent);
                         add_targets(&mut balancer, &targets, &self.config, &interfaces);
                     }
                     balancers.push(balancer);
+                } else if let Some(predecessor) = status.and_then(|status| status.predecessor)
+                    && let Some(node) = nodes.iter().find(|node| hash(&node.name) == predecessor)
+                    && !silent.contains(&node.name)
+                {
+                    predecessors
+                        .extend(peer(address, &node.all_addresses, &interfaces).map(|peer| (address, peer)));
                 }
                 views.push(view);
             }
@@ -180,6 +190,7 @@ impl Announcer {
 
         // The rules come first, so that they are in place when an announcement draws traffic.
         self.spread(&balancers).await;
+        self.pass_back(predecessors).await;
         self.responder.update(views, wiring);
         self.report(&conflicts);
         Ok(!addresses.is_empty())
@@ -193,6 +204,12 @@ impl Announcer {
                 %error,
                 "failed to apply the rules that spread load balancer connections over nodes; will retry"
             );
+        }
+    }
+
+    async fn pass_back(&mut self, predecessors: Vec<(IpAddr, Peer)>) {
+        if let Err(error) = self.hand_overs.sync(predecessors).await {
+            tracing::warn!(%error, "failed to update the rules that keep connections open while an address moves");
         }
     }
 

@@ -37,6 +37,10 @@ const PROBE_AGAIN: Duration = Duration::from_secs(2);
 pub const HAND_OVER_WITHIN: Duration = Duration::from_secs(3);
 /// The node controller's grace period, so that a slow restart breaks connections no sooner than with upstream's timing.
 const RESTART_WITHIN: Duration = Duration::from_secs(50);
+/// How long open connections stay with a cordoned holder: the default grace period of the pods that a drain evicts.
+const FINISH_WITHIN: Duration = Duration::from_secs(30);
+/// The same for any other holder. It may be about to stop, and then a reset serves clients better than no answer.
+const FINISH_QUICKLY_WITHIN: Duration = Duration::from_secs(3);
 const DOUBTED_FOR: Duration = Duration::from_secs(10);
 /// Only so many candidates react to a message, however large the cluster is.
 const DEPUTIES: u32 = 3;
@@ -123,6 +127,8 @@ pub struct Claim {
     heard: Option<(Duration, Standing)>,
     /// The holder whose restart is awaited, and until when.
     paused: Option<(u64, Duration)>,
+    /// The working holder that this node relieves, and until when it keeps its connections.
+    predecessor: Option<(u64, Duration)>,
     doubted_until: Duration,
     stranger: Option<Stranger>,
 }
@@ -136,6 +142,7 @@ impl Claim {
             highest_term: 0,
             heard: None,
             paused: None,
+            predecessor: None,
             doubted_until: now,
             stranger: None,
         }
@@ -160,6 +167,11 @@ impl Claim {
     /// Whether this node answers with the hardware address of a holder that is restarting.
     pub fn stands_in(&self) -> bool {
         self.paused.is_some() && self.is_deputy()
+    }
+
+    /// The node to which packets of unknown connections belong.
+    pub fn predecessor(&self) -> Option<u64> {
+        self.predecessor.map(|(node, _)| node).filter(|_| !matches!(self.state, State::Waiting { .. }))
     }
 
     pub fn place(&self) -> Place {
@@ -214,6 +226,11 @@ impl Claim {
         self.heard = Some((now, other.standing));
         self.paused = None;
         self.stranger = None;
+
+        let Standing { is_eligible, reaches_endpoints, is_connected, is_trusted, .. } = other.standing;
+        let period = if is_eligible && is_trusted { FINISH_WITHIN } else { FINISH_QUICKLY_WITHIN };
+        let is_relieved = other.standing < standing && reaches_endpoints && is_connected;
+        self.predecessor = is_relieved.then_some((other.node, now + period));
 
         match &mut self.state {
             State::Holding(hold)
@@ -305,11 +322,16 @@ impl Claim {
             State::Preparing { until } => Some(until),
             State::Holding(hold) => self.has_to_speak(&hold).then_some(hold.next_heartbeat),
         };
-        of_state.into_iter().chain(self.paused.map(|(_, until)| until)).min()
+        of_state
+            .into_iter()
+            .chain(self.paused.into_iter().chain(self.predecessor).map(|(_, until)| until))
+            .min()
     }
 
     /// Ends what no longer applies.
     fn expire(&mut self, now: Duration) {
+        self.predecessor.take_if(|(_, until)| *until <= now);
+
         let candidates = &self.view.candidates;
         if self.paused.take_if(|(node, until)| *until <= now || !candidates.contains(node)).is_some() {
             self.wait_until(now);

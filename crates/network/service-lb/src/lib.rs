@@ -12,6 +12,7 @@ mod claim;
 mod controller;
 mod floating;
 mod frames;
+mod hand_over;
 mod interfaces;
 mod links;
 mod message;

@@ -26,6 +26,7 @@ const STOPS_WITHIN: Duration = Duration::from_secs(2);
 pub struct Status {
     pub place: Place,
     pub conflict: Option<Mac>,
+    pub predecessor: Option<u64>,
 }
 
 type Statuses = BTreeMap<IpAddr, Status>;
@@ -205,7 +206,11 @@ impl Worker {
     }
 
     fn statuses(&self) -> Statuses {
-        let status = |claim: &Claim| Status { place: claim.place(), conflict: claim.conflict() };
+        let status = |claim: &Claim| Status {
+            place: claim.place(),
+            conflict: claim.conflict(),
+            predecessor: claim.predecessor(),
+        };
         self.claims.iter().map(|(address, claim)| (*address, status(claim))).collect()
     }
 
@@ -255,7 +260,11 @@ mod tests {
     }
 
     async fn until(responder: &mut Responder, place: Place) {
-        let reached = responder.statuses.wait_for(|all| all.values().any(|status| status.place == place));
+        until_status(responder, |status| status.place == place).await;
+    }
+
+    async fn until_status(responder: &mut Responder, is_reached: impl Fn(&Status) -> bool) {
+        let reached = responder.statuses.wait_for(|all| all.values().any(&is_reached));
         tokio::time::timeout(Duration::from_secs(20), reached).await.unwrap().unwrap();
     }
 
@@ -296,8 +305,10 @@ mod tests {
             until(&mut first, Place::Here).await;
 
             compete(&first, 1, address, false);
+            until_status(&mut second, |status| status.predecessor == Some(1)).await;
             until(&mut first, Place::NotHere).await;
             assert_eq!(look_up(address), Some(2));
+            until_status(&mut second, |status| status.predecessor.is_none()).await;
         }
     }
 }

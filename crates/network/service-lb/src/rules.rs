@@ -115,7 +115,7 @@ impl Peer {
 
     /// Unlike policy routing, `dup` needs no marks, routes or forwarding rules of the host's firewall. It does
     /// set IPv4's "don't fragment" flag.
-    fn send_copy(self) -> String {
+    pub fn send_copy(self) -> String {
         format!("dup to {} device {}", self.address, self.interface)
     }
 

@@ -15,10 +15,15 @@ const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
 /// Removes all rules. Safe to repeat.
 pub async fn cleanup() -> anyhow::Result<()> {
+    remove_tables(TABLE).await?;
+    remove_tables(crate::hand_over::TABLE).await
+}
+
+pub async fn remove_tables(name: &str) -> anyhow::Result<()> {
     for Family { ip, .. } in FAMILIES {
         // Most nodes never had the tables, and a transaction would wake every firewall watcher.
-        if nftables::exists(ip, TABLE).await {
-            nftables::apply(&format!("delete table {ip} {TABLE}\n")).await?;
+        if nftables::exists(ip, name).await {
+            nftables::apply(&format!("delete table {ip} {name}\n")).await?;
         }
     }
     Ok(())
