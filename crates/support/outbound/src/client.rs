@@ -158,7 +158,7 @@ fn address_request(head: &mut Parts, proxy: Option<&Intercept>) -> Result<(), Er
         head.headers.insert(HOST, HeaderValue::from_str(host).map_err(Error::invalid)?);
     }
 
-    match proxy.filter(|_| !is_https(&head.uri)) {
+    match proxy.filter(|proxy| !dial::tunnels(proxy, &head.uri)) {
         Some(proxy) => {
             head.headers.extend(proxy.basic_auth().map(|value| (PROXY_AUTHORIZATION, value.clone())))
         }

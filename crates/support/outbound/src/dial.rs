@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt as _, TryFutureExt as _};
 use http::Uri;
-use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
 use hyper_util::client::proxy::matcher::Intercept;
 use hyper_util::rt::TokioIo;
 use socket2::{SockRef, TcpKeepalive};
@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tower::Service as _;
 
+use crate::proxy::is_socks5;
 use crate::url::{host_of, is_https};
 use crate::{Error, Timeouts};
 
@@ -39,9 +40,12 @@ pub enum Addresses {
 
 impl Addresses {
     pub(crate) fn of(url: &Uri) -> Addresses {
-        let default_port = if is_https(url) { 443 } else { 80 };
-        Addresses::Lookup(host_of(url).to_owned(), url.port_u16().unwrap_or(default_port))
+        Addresses::Lookup(host_of(url).to_owned(), port_of(url))
     }
+}
+
+fn port_of(url: &Uri) -> u16 {
+    url.port_u16().unwrap_or(if is_https(url) { 443 } else { 80 })
 }
 
 /// Connects to the first address that answers.
@@ -56,23 +60,46 @@ pub(crate) async fn direct(addresses: &Addresses, timeouts: Timeouts) -> Result<
     first_to_answer(addresses, move |address| connect(address, timeouts)).await
 }
 
-/// Connects to the proxy, and for an `https` URL has it open a tunnel.
+/// Whether the proxy passes bytes on, rather than requests.
+pub(crate) fn tunnels(proxy: &Intercept, url: &Uri) -> bool {
+    is_https(url) || is_socks5(proxy)
+}
+
+/// Connects to the proxy, and has it open a tunnel if it [`tunnels`].
 pub(crate) async fn through(proxy: &Intercept, url: &Uri, timeouts: Timeouts) -> Result<TcpStream, Error> {
-    let stream = direct(&Addresses::of(proxy.uri()), timeouts).await;
+    let port = proxy.uri().port_u16().unwrap_or(if is_socks5(proxy) { 1080 } else { 80 });
+    let stream = direct(&Addresses::Lookup(host_of(proxy.uri()).to_owned(), port), timeouts).await;
     let stream = stream.map_err(|error| Error::Proxy(error.to_string()))?;
-    if !is_https(url) {
+    if !tunnels(proxy, url) {
         return Ok(stream);
     }
 
     let mut stream = Some(TokioIo::new(stream));
     let connected =
         tower::service_fn(move |_: Uri| std::future::ready(stream.take().ok_or(Error::NoAddress)));
+    if is_socks5(proxy) {
+        let mut socks = SocksV5::new(proxy.uri().clone(), connected);
+        if let Some((user, password)) = proxy.raw_auth() {
+            socks = socks.with_auth(user.to_owned(), password.to_owned());
+        }
+        // Without a port, the connector assumes 443 whatever the scheme is.
+        let target = format!("{}:{}", url.host().unwrap_or_default(), port_of(url));
+        let target = Uri::try_from(target).map_err(Error::invalid)?;
+        return await_tunnel(socks.call(target), timeouts).await;
+    }
+
     let mut tunnel = Tunnel::new(proxy.uri().clone(), connected);
     if let Some(credentials) = proxy.basic_auth() {
         tunnel = tunnel.with_auth(credentials.clone());
     }
+    await_tunnel(tunnel.call(url.clone()), timeouts).await
+}
 
-    match timeout(timeouts.handshake, tunnel.call(url.clone())).await {
+async fn await_tunnel<E: std::fmt::Display>(
+    handshake: impl Future<Output = Result<TokioIo<TcpStream>, E>>,
+    timeouts: Timeouts,
+) -> Result<TcpStream, Error> {
+    match timeout(timeouts.handshake, handshake).await {
         Ok(Ok(stream)) => Ok(stream.into_inner()),
         Ok(Err(error)) => Err(Error::Proxy(error.to_string())),
         Err(_) => Err(Error::Proxy("i/o timeout".to_owned())),

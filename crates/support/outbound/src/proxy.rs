@@ -1,4 +1,4 @@
-//! Which requests go through an HTTP proxy.
+//! Which requests go through an HTTP or SOCKS5 proxy.
 
 use std::net::IpAddr;
 use std::sync::{LazyLock, Once};
@@ -56,14 +56,22 @@ impl Proxy {
             WARNING.call_once(|| {
                 tracing::warn!(
                     destination = host,
-                    "ignoring the proxy in the environment and connecting directly: only http:// proxies \
-                     are supported"
+                    "ignoring the proxy in the environment and connecting directly: webhooks and token \
+                     issuers use only an http:// proxy"
                 )
             });
             return Ok(None);
         }
-        Err(Error::invalid("only http:// proxies are supported"))
+        if proxy.as_ref().is_some_and(is_socks5) {
+            return Ok(proxy);
+        }
+        Err(Error::invalid("only http:// and socks5:// proxies are supported"))
     }
+}
+
+/// With either scheme the proxy resolves names, as it does for containerd.
+pub(crate) fn is_socks5(proxy: &Intercept) -> bool {
+    matches!(proxy.uri().scheme_str(), Some("socks5" | "socks5h"))
 }
 
 fn is_loopback(host: &str) -> bool {

@@ -182,3 +182,31 @@ async fn a_proxy_gets_its_credentials_and_tunnels_https() {
     let head = proxy.await.unwrap();
     assert!(head.starts_with(&format!("CONNECT {address} ")) && head.contains("Basic YTpi"), "{head}");
 }
+
+#[tokio::test]
+async fn a_socks_proxy_gets_its_credentials_and_the_name_and_port_of_the_destination() {
+    let (listener, url) = listen().await;
+    let proxy = tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let dialogue: [(&[u8], &[u8]); 3] = [
+            (&[5, 1, 2], &[5, 2]),
+            (&[1, 1, b'a', 1, b'b'], &[1, 0]),
+            (b"\x05\x01\x00\x03\x07s3.test\x00\x50", &[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]),
+        ];
+        for (expected, reply) in dialogue {
+            let mut message = vec![0; expected.len()];
+            stream.read_exact(&mut message).await.unwrap();
+            assert_eq!(message, expected);
+            stream.write_all(reply).await.unwrap();
+        }
+
+        let head = read_head(&mut stream).await;
+        stream.write_all(OK).await.unwrap();
+        head
+    });
+
+    let config = Config { proxy: Proxy::Url(url.replace("http://", "socks5://a:b@")), ..Config::default() };
+    let client = Clients::new(config).get(&Trust::Bundle(Vec::new()), None).unwrap();
+    get(&client, "http://s3.test/bucket").await.unwrap();
+    assert_eq!(proxy.await.unwrap(), "GET /bucket HTTP/1.1\r\nhost: s3.test\r\n\r\n");
+}

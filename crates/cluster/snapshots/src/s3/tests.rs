@@ -29,7 +29,7 @@ fn the_flags_give_the_folders_url() {
         ("--s3-bucket b --s3-endpoint http://s3.test", "set --etcd-s3-insecure"),
         ("--s3-bucket b --s3-endpoint 127.0.0.1 --s3-bucket-lookup-type dns", "lookup-type path"),
         ("--s3-bucket b --s3-endpoint-ca /nonexistent", "/nonexistent"),
-        ("--s3-bucket b --s3-proxy socks5://127.0.0.1:1", "only http:// proxies"),
+        ("--s3-bucket b --s3-proxy socks4://127.0.0.1:1", "only http:// and socks5://"),
     ] {
         match bucket(line) {
             Ok(bucket) => assert_eq!(bucket.url(), want),
