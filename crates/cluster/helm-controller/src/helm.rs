@@ -170,7 +170,8 @@ impl Helm {
     }
 
     fn values_options(&self, inputs: &Inputs) -> Result<Vec<String>> {
-        let mut options = inputs.spec.set_options()?;
+        let mut options =
+            inputs.spec.set_options(|index, text| self.workspace.write(&format!("set.{index}"), text))?;
         for (index, file) in inputs.values.iter().enumerate() {
             let path = self.workspace.write(&format!("{}.{index}", file.origin), &file.content)?;
             options.push(format!("--values={path}"));

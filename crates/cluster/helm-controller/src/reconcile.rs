@@ -436,7 +436,7 @@ fn check_same_chart(wanted: &Value, recorded: &Value) -> Result<()> {
 
 /// In k3s, a spec without values keeps those of the release. Here it would reset them.
 fn check_has_values(chart: &Chart, inputs: &Inputs, recorded: &Value) -> Result<()> {
-    let has_values = !inputs.values.is_empty() || !inputs.spec.set_options()?.is_empty();
+    let has_values = !inputs.values.is_empty() || !inputs.spec.set.is_empty();
     ensure!(
         has_values || recorded.entries("config").next().is_none(),
         "the release is unchanged, because it has values and the spec has none. Set valuesContent to \"{{}}\" to drop them, \

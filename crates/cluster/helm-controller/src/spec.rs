@@ -106,17 +106,37 @@ impl Spec {
     }
 
     /// Helm's options for `set`. Each is a single word, so that no text can become another option.
-    pub fn set_options(&self) -> Result<Vec<String>> {
+    ///
+    /// Every user of the machine can read a command line, so text goes to `save`, which returns the path of a file.
+    pub fn set_options(&self, save: impl Fn(usize, String) -> Result<String>) -> Result<Vec<String>> {
         let is_keyword =
             |text: &str| ["true", "false", "null"].iter().any(|word| word.eq_ignore_ascii_case(text));
-        let option = |(key, value): (&String, &Value)| match value {
+        let option = |(index, (key, value)): (usize, (&String, &Value))| match value {
             Value::String(text) if is_keyword(text) => Ok(format!("--set={key}={text}")),
+            Value::String(text) if fits_in_file(key, text) => {
+                Ok(format!("--set-file={key}={}", escape_commas(&save(index, unescape(text))?)))
+            }
             Value::String(text) => Ok(format!("--set-string={key}={}", escape_commas(text))),
             Value::Array(_) | Value::Object(_) => bail!("spec.set.{key} must be text or a number"),
             scalar => Ok(format!("--set={key}={scalar}")),
         };
-        self.set.iter().map(option).collect()
+        self.set.iter().enumerate().map(option).collect()
     }
+}
+
+/// Helm reads braces as a list. An `=` or a final backslash in the key would change which file Helm reads.
+fn fits_in_file(key: &str, text: &str) -> bool {
+    !text.starts_with('{') && !key.contains('=') && !key.ends_with('\\')
+}
+
+/// Resolves backslashes, as Helm does on its command line but not in a file.
+fn unescape(text: &str) -> String {
+    let mut plain = String::new();
+    let mut characters = text.chars();
+    while let Some(character) = characters.next() {
+        plain.extend(if character == '\\' { characters.next() } else { Some(character) });
+    }
+    plain
 }
 
 /// Escapes the commas that the user has not escaped, at which Helm would begin another key.
@@ -143,14 +163,26 @@ mod tests {
     fn set_keeps_types_and_never_becomes_another_option_or_key() {
         for (set, want) in [
             (json!({"a": 1}), "--set=a=1"),
-            (json!({"a": "1"}), "--set-string=a=1"),
+            (json!({"a": "1"}), "--set-file=a=/0"),
             (json!({"a": "True"}), "--set=a=True"),
-            (json!({"a": ""}), "--set-string=a="),
-            (json!({"a": r"x,b=y\,z\\,"}), r"--set-string=a=x\,b=y\,z\\\,"),
-            (json!({"--set-file": "a --debug"}), "--set-string=--set-file=a --debug"),
+            (json!({"a": ""}), "--set-file=a=/0"),
+            (json!({"a": r"{x,b=y\,z\\,}"}), r"--set-string=a={x\,b=y\,z\\\,}"),
+            (json!({"a=/file,b": "c"}), "--set-string=a=/file,b=c"),
+            (json!({"--set-file": "a --debug"}), "--set-file=--set-file=/0"),
         ] {
-            assert_eq!(read::<Spec>(&json!({"set": set})).unwrap().set_options().unwrap(), [want]);
+            let spec: Spec = read(&json!({"set": set})).unwrap();
+            assert_eq!(spec.set_options(|index, _| Ok(format!("/{index}"))).unwrap(), [want]);
         }
+    }
+
+    #[test]
+    fn text_in_set_reaches_helm_through_files_with_its_escapes_resolved() {
+        let spec: Spec = read(&json!({"set": {"a": "secret", "b": r"x,y\,z\\w\"}})).unwrap();
+        let options = spec.set_options(|index, text| {
+            assert_eq!(text, ["secret", r"x,y,z\w"][index]);
+            Ok(format!("/{index}"))
+        });
+        assert_eq!(options.unwrap(), ["--set-file=a=/0", "--set-file=b=/1"]);
     }
 
     #[test]
