@@ -55,13 +55,23 @@ pub struct Loaded {
     pki: Pki,
     certificates: Certificates,
     password: Option<String>,
+    /// The contents of the user's own certificates and keys.
+    supplied: Vec<Option<Vec<u8>>>,
 }
 
 impl Loaded {
     /// Reissues the certificates that are due.
     pub fn open(api: &ApiConfig, pki: Pki) -> Result<Loaded> {
         let certificates = Certificates::open(api, &pki)?;
-        Ok(Loaded { password: membership::token::password(&api.data_dir, &pki)?, pki, certificates })
+        let files = api.overrides.as_ref().map(kube_apiserver::Flags::certificate_files).transpose()?;
+        // A file that cannot be read is reported when the configuration is built.
+        let supplied = files.into_iter().flatten().map(|file| std::fs::read(file).ok()).collect();
+        Ok(Loaded {
+            password: membership::token::password(&api.data_dir, &pki)?,
+            pki,
+            certificates,
+            supplied,
+        })
     }
 }
 
@@ -157,4 +167,29 @@ pub async fn run(reloader: Arc<Reloader>, shutdown: CancellationToken) -> Result
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_renewed_certificate_of_the_user_counts_as_a_change_of_keys() {
+        let directory = tempfile::tempdir().unwrap();
+        let line = format!(
+            "--node-name a --data-dir {0} --kube-apiserver-arg tls-cert-file={0}/a.crt \
+             --kube-apiserver-arg tls-private-key-file={0}/a.key \
+             --kube-apiserver-arg tls-sni-cert-key={0}/b.crt,{0}/b.key:b.test",
+            directory.path().display()
+        );
+        let api = Config::of(&line).unwrap().api;
+        let load = || Loaded::open(&api, Pki::open(&api.pki_dir()).unwrap()).unwrap();
+
+        for file in ["a.crt", "a.key", "b.crt", "b.key"] {
+            let before = load();
+            assert!(load() == before);
+            std::fs::write(directory.path().join(file), "renewed").unwrap();
+            assert!(load() != before, "{file}");
+        }
+    }
 }

@@ -1,5 +1,6 @@
 //! Applies flags to a configuration: either all of them, or only those set on the command line, on top of an existing configuration.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
@@ -171,6 +172,22 @@ impl Flags {
         }
         port_range(&self.service_node_port_range)?;
         self.admission.apply(&mut Security::default())
+    }
+
+    /// The files of the certificates that a server with these flags presents, and of their keys.
+    pub fn certificate_files(matches: &ArgMatches) -> anyhow::Result<Vec<PathBuf>> {
+        let flags = Flags::from_arg_matches(matches)?;
+        let unnamed = [
+            flags.tls_cert_file,
+            flags.tls_private_key_file,
+            flags.kubelet_client_certificate,
+            flags.kubelet_client_key,
+            flags.proxy_client_cert_file,
+            flags.proxy_client_key_file,
+        ];
+        let pairs = flags.connections.tls_sni_cert_key.iter().filter_map(|value| value.split(':').next());
+        let named = pairs.flat_map(|pair| pair.split(',')).map(|path| PathBuf::from(path.trim()));
+        Ok(unnamed.into_iter().flatten().chain(named).collect())
     }
 
     /// Applies only the flags that the command line sets.
