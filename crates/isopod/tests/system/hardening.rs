@@ -17,7 +17,12 @@ fn install(directory: &Path) -> PathBuf {
         }
         std::fs::write(directory.join(file.file_name()), text).unwrap();
     }
-    directory.join("config.yaml")
+
+    let config = directory.join("config.yaml");
+    std::fs::create_dir(directory.join("config.yaml.d")).unwrap();
+    std::fs::rename(&config, directory.join("config.yaml.d/zz-hardened.yaml")).unwrap();
+    std::fs::write(&config, "kubelet-arg: [max-pods=77]").unwrap();
+    config
 }
 
 /// The files below `directory` that contain `text`.
@@ -32,6 +37,8 @@ pub fn the_hardened_example_meets_the_cis_benchmark(cluster: &Cluster) {
     let (config, static_pods) = (install(&server.directory), server.directory.join("static"));
     std::fs::create_dir(&static_pods).unwrap();
     server.up(&["--config", config.to_str().unwrap(), "--pod-manifest-path", static_pods.to_str().unwrap()]);
+    let max_pods = server.kubectl("get nodes -o jsonpath={.items[0].status.capacity.pods}");
+    assert_eq!(max_pods, "77", "the user's own settings stay");
     files_are_private(&server);
     ports_refuse_strangers(&server);
     admission_protects(&server);
