@@ -142,7 +142,7 @@ install_release() {
 
 start_server() { # FLAG...
   if [ -n "$*$server$token" ] && systemctl is-active --quiet isopod.service 2>/dev/null; then
-    warn "the running server keeps its flags. To change them, run systemctl stop isopod, then isopod up with the new flags"
+    warn "the running server keeps its flags. To change them, run isopod up --restart with the new flags"
   fi
   "$isopod" up "$@"
 }

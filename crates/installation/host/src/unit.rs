@@ -118,6 +118,11 @@ pub async fn start() -> Result<i32> {
     )
 }
 
+/// Stops the server's unit, and leaves it enabled.
+pub async fn stop_for_restart() -> Result<()> {
+    systemctl(&["stop", SERVER]).await.map(drop)
+}
+
 /// How far systemd has come with a start.
 #[derive(Debug, PartialEq, Eq)]
 enum Start {

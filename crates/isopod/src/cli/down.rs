@@ -16,7 +16,7 @@ use crate::cli::installation::{Installation, Outage, Scope};
 use crate::cli::{local_cluster, rehearsal};
 use crate::settings::ServerFlags;
 
-const SERVER_ENDS_WITHIN: Duration = Duration::from_secs(40);
+pub const SERVER_ENDS_WITHIN: Duration = Duration::from_secs(40);
 
 /// The flags of `down` alone. Only the command line sets them.
 #[derive(Clone, Copy, Debug, clap::Args)]

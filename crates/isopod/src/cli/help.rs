@@ -30,6 +30,7 @@ const FIRST_STEPS: [(&str, &str); 4] = [
 /// Each appears in the help of its command.
 const EXAMPLES: &[(&str, &str)] = &[
     ("sudo isopod up", "Make this machine a cluster"),
+    ("sudo isopod up --restart --tls-san example.org", "Change a setting of a running server"),
     ("sudo isopod up --name dev --nodes 3", "Start three nodes for development"),
     ("isopod up --disable-agent", "Start only the control plane, without root"),
     ("sudo isopod down", "Stop the cluster and keep its data"),

@@ -37,6 +37,7 @@ mod rehearsal;
 mod rejoin;
 mod remote;
 mod report;
+mod restart;
 mod scope;
 mod secrets_encrypt;
 mod server;
@@ -80,7 +81,11 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Start a cluster in the background and wait until its node is Ready
-    Up,
+    Up {
+        /// Restart a running server, to apply new flags and edited files. Its pods keep running
+        #[arg(long)]
+        restart: bool,
+    },
     /// Stop the cluster on this machine: server, pods, container runtime and network
     Down {
         #[command(flatten)]
@@ -216,7 +221,7 @@ impl Command {
     pub fn starts_node(&self) -> bool {
         matches!(
             self,
-            Command::Up
+            Command::Up { .. }
                 | Command::Server { .. }
                 | Command::Agent
                 | Command::Component(components::Component::Kubelet { .. })
@@ -260,7 +265,7 @@ impl Invocation {
         };
 
         match (&self.cli.command, &mut self.server) {
-            (Command::Up, Some(flags)) => rehearsal::prepare_start(flags).map(|()| None),
+            (Command::Up { .. }, Some(flags)) => rehearsal::prepare_start(flags).map(|()| None),
             (_, Some(flags)) => rehearsal::isolate_server(flags).map(Some),
             (Command::Server { .. }, None) => rehearsal::refuse("managing servers", &data_dir),
             (Command::Agent, None) => rehearsal::refuse("isopod agent", &data_dir),
@@ -322,7 +327,7 @@ pub fn parse() -> anyhow::Result<Invocation> {
         invocation.cli.log.log_level = level;
     }
 
-    if matches!(invocation.cli.command, Command::Up | Command::Server { command: None, .. }) {
+    if matches!(invocation.cli.command, Command::Up { .. } | Command::Server { command: None, .. }) {
         let (flags, flag_values) = settings.complete()?;
         invocation.server = Some(Box::new(flags));
         invocation.flag_values = flag_values;
@@ -386,7 +391,8 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
     };
 
     match cli.command {
-        Command::Up => up::run(server()?, settings()?).await,
+        Command::Up { restart: true } => Box::pin(restart::run(server()?, settings()?)).await,
+        Command::Up { restart: false } => up::run(server()?, settings()?).await,
         Command::Adopt(flags) => Box::pin(adopt::run(*flags, settings()?)).await,
         Command::Status(flags) => status::run(&cluster()?, flags).await,
         Command::Notify { command: notifications::Command::Test } => notifications::test(&cluster()?).await,

@@ -33,7 +33,7 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     let plan = local.plan.clone();
     let has_unit = plan.is_none() && flags.nodes.is_none() && flags.has_unit().await;
     if local.first().process().is_some() {
-        warn_about_new_flags(flags, given).await;
+        warn_about_new_flags(flags, given, plan.is_some()).await;
         warn_about_edits(settings, &local.first().run_dir);
     }
     if !has_unit {
@@ -65,21 +65,12 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         }
         return answers(flags, pid).await;
     }
-    if flags.cluster_reset {
-        // The unit would keep the flag, and never start again.
-        bail!(
-            "--cluster-reset does not start a server. Run isopod server --cluster-reset, and then isopod up"
-        );
-    }
+    check_given(flags, given)?;
     membership::life::resume(&flags.data_dir)?;
     super::server::preflight::check(flags)?;
     // If another Isopod node has the ports, the server says so itself.
     if !flags.disable_agent && host::node_lock::take()?.is_some() {
         node::requirements::kubelet_ports_are_free(&flags.node_config())?;
-    }
-    if given.keys().any(|flag| flag.starts_with("backup-")) {
-        // Only when they are set: a lost password file must not keep a cluster down.
-        backup::check(&super::server::backup_config(flags)?)?;
     }
     if !flags.disable_agent {
         warn(node::requirements::warnings(&flags.node_config()));
@@ -130,6 +121,21 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     finish(&as_joined(flags, settings)?).await
 }
 
+/// Refuses flags that `isopod server` would take, but that must not be saved.
+pub fn check_given(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>) -> Result<()> {
+    if flags.cluster_reset {
+        // The unit would keep the flag, and never start again.
+        bail!(
+            "--cluster-reset does not start a server. Run isopod server --cluster-reset, and then isopod up"
+        );
+    }
+    if given.keys().any(|flag| flag.starts_with("backup-")) {
+        // Only when they are set: a lost password file must not keep a cluster down.
+        backup::check(&super::server::backup_config(flags)?)?;
+    }
+    Ok(())
+}
+
 /// The flags with those that a join has brought.
 fn as_joined(flags: &ServerFlags, settings: &Settings) -> Result<ServerFlags> {
     if flags.server.is_none() {
@@ -176,7 +182,7 @@ fn warn_about_edits(settings: &Settings, run_dir: &Path) {
 }
 
 /// A running server reads no new flags, and one of them might be meant to protect the cluster.
-async fn warn_about_new_flags(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>) {
+async fn warn_about_new_flags(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, has_nodes: bool) {
     let saved = match flags.has_unit().await {
         true => unit::FLAGS.into(),
         false => flags.data_dir.join(data_dir::UP_FLAGS),
@@ -184,9 +190,13 @@ async fn warn_about_new_flags(flags: &ServerFlags, given: &BTreeMap<String, Vec<
 
     let new = new_flags(given, &saved);
     if !new.is_empty() {
+        let remedy = match has_nodes {
+            true => "run isopod down, with the same --name or directories, and repeat this command",
+            false => "repeat this command with --restart",
+        };
         eprintln!(
             "isopod: warning: the server is already running, so these flags were not applied: {}. \
-             To apply them, run isopod down, with the same --name or directories, and repeat this command",
+             To apply them, {remedy}",
             new.join(", ")
         );
     }

@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::cluster::{Cluster, until};
-use crate::machine::output;
+use crate::machine::{output, try_output};
 
 pub fn up_leaves_a_ready_node_and_a_private_kubeconfig(cluster: &Cluster) {
     let nodes = cluster.kubectl("get nodes");
@@ -38,6 +38,26 @@ fn containers(cluster: &Cluster) -> String {
 fn page(cluster: &Cluster) -> String {
     let url = format!("http://{}:30080/", cluster.machine.address);
     output(Command::new("curl").args(["-sS", "-m", "10", &url]))
+}
+
+pub fn up_restart_applies_flags_and_leaves_pods_alone(cluster: &Cluster) {
+    let restart = |flag: &str| try_output(cluster.isopod("up", &[]).args(["--restart", flag]));
+    let before = containers(cluster);
+    let pid = cluster.server_pid();
+
+    // The kubelet has that port.
+    for flag in ["--kubelet-arg=max-pods=many", "--bind-address=203.0.113.9", "--https-listen-port=10250"] {
+        let refusal = restart(flag).unwrap_err();
+        assert!(refusal.contains("was not restarted"), "{refusal}");
+        assert_eq!(cluster.server_pid(), pid);
+    }
+
+    restart("--kubelet-arg=max-pods=93").unwrap();
+    until("the new limit", || {
+        (cluster.kubectl("get node node-1 -o jsonpath={.status.capacity.pods}") == "93").then_some(())
+    });
+    assert_eq!(containers(cluster), before);
+    assert!(page(cluster).contains("Welcome to nginx"));
 }
 
 pub fn killed_server_leaves_pods_and_traffic_alone(cluster: &Cluster) {

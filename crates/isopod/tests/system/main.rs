@@ -248,6 +248,10 @@ const WITH_NGINX: &[Scenario] = &[
 const WITH_EXAMPLE: &[Scenario] = &[
     ("example_is_reached_by_name_address_and_port", example::is_reached_by_name_address_and_port),
     ("killed_server_leaves_pods_and_traffic_alone", lifecycle::killed_server_leaves_pods_and_traffic_alone),
+    (
+        "up_restart_applies_flags_and_leaves_pods_alone",
+        lifecycle::up_restart_applies_flags_and_leaves_pods_alone,
+    ),
     ("down_keeps_state_for_the_next_up", lifecycle::down_keeps_state_for_the_next_up),
     ("down_leaves_nothing_behind", lifecycle::down_leaves_nothing_behind),
 ];

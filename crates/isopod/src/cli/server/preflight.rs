@@ -62,14 +62,7 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
     for check in [kubeconfig_is_free, previous_cluster_is_gone] {
         problems.extend(check(flags).err().map(|error| format!("{error:#}")));
     }
-    let address = SocketAddr::new(flags.bind_address, flags.https_listen_port);
-    if let Err(error) = transport::socket::listen(address) {
-        let remedy = match error.kind() {
-            ErrorKind::AddrNotAvailable => "Give the machine that address, or change --bind-address",
-            _ => "Stop the process using the port, or choose another with --https-listen-port",
-        };
-        problems.push(format!("cannot listen on {address}: {error}. {remedy}"));
-    }
+    problems.extend(can_listen(flags, flags.https_listen_port).err().map(|error| format!("{error:#}")));
     if flags.is_replicated()
         && let Ok(node) = flags.node_ip()
     {
@@ -100,6 +93,27 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
         Err(error) => problems.push(format!("{error:#}")),
     }
     report(problems)
+}
+
+/// The checks that are possible while the server that is to be replaced still runs, on `present_port` if that is known.
+pub fn check_restart(flags: &ServerFlags, present_port: Option<u16>) -> Result<()> {
+    check_configuration(flags)?;
+    kubeconfig_is_free(flags)?;
+
+    let is_new_port = present_port.is_some_and(|port| port != flags.https_listen_port);
+    can_listen(flags, if is_new_port { flags.https_listen_port } else { 0 })
+}
+
+fn can_listen(flags: &ServerFlags, port: u16) -> Result<()> {
+    let address = SocketAddr::new(flags.bind_address, port);
+    if let Err(error) = transport::socket::listen(address) {
+        let remedy = match error.kind() {
+            ErrorKind::AddrNotAvailable => "Give the machine that address, or change --bind-address",
+            _ => "Stop the process using the port, or choose another with --https-listen-port",
+        };
+        bail!("cannot listen on {address}: {error}. {remedy}");
+    }
+    Ok(())
 }
 
 /// Checks for flags that are valid individually but conflict.

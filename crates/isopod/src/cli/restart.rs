@@ -1,0 +1,56 @@
+//! `isopod up --restart`: replaces a running server with one that has the present settings, and leaves its pods alone.
+
+use anyhow::{Context, Result, bail, ensure};
+use host::{process, run_dir, unit};
+use terminal::print_line;
+
+use super::down::SERVER_ENDS_WITHIN;
+use super::installation::Installation;
+use super::server::preflight;
+use super::up;
+use crate::settings::{ServerFlags, Settings};
+
+pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
+    let local = Installation::to_start(settings)?;
+    let Some(pid) = local.first().process() else { return up::run(flags, settings).await };
+    ensure!(
+        local.plan.is_none() && flags.nodes.is_none(),
+        "--restart does not work with --nodes. Run isopod down, and then isopod up"
+    );
+
+    // Any other process may have flags that are saved nowhere, and a supervisor that would start it again.
+    let is_unit = flags.has_unit().await && unit::of_process(pid).as_deref() == Some(unit::SERVER);
+    if !is_unit && !writes_to_log_file(flags, pid) {
+        bail!("isopod up did not start process {pid}. Restart it in the way that it was started");
+    }
+    preflight::check_restart(flags, present_port(flags))
+        .and_then(|()| up::check_given(flags, &settings.given()))
+        .context("the server was not restarted")?;
+
+    print_line!("stopping the server (process {pid}); its pods keep running");
+    if is_unit {
+        unit::stop_for_restart().await?;
+    } else {
+        process::end(pid, SERVER_ENDS_WITHIN, || run_dir::server(&flags.run_dir) == Some(pid)).await?;
+    }
+
+    let outcome = up::run(flags, settings).await;
+    if run_dir::server(&flags.run_dir).is_none() {
+        return outcome.context("the server is stopped. To start it, run isopod up without the new settings");
+    }
+    outcome
+}
+
+/// The port in the kubeconfig that the running server has written.
+fn present_port(flags: &ServerFlags) -> Option<u16> {
+    let record = run_dir::Record::read(&flags.run_dir).ok()??;
+    let kubeconfig = client::kubeconfig::read(&record.kubeconfig).ok()?;
+    let url = kubeconfig.clusters.first()?.cluster.as_ref()?.server.as_ref()?;
+    url.rsplit_once(':')?.1.parse().ok()
+}
+
+/// Whether a process has the output that `up` gives to a server in the background.
+fn writes_to_log_file(flags: &ServerFlags, pid: i32) -> bool {
+    let Ok(output) = std::fs::read_link(format!("/proc/{pid}/fd/2")) else { return false };
+    flags.log_file().canonicalize().is_ok_and(|log| log == output)
+}
