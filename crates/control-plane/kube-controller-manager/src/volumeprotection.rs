@@ -1,6 +1,7 @@
 //! persistentvolumeclaim-protection-controller, persistentvolume-protection-controller and
 //! volumeattributesclass-protection-controller: delay the deletion of claims, volumes and classes that are in use.
 
+pub(crate) mod borrowed;
 mod unused;
 
 use std::sync::Arc;
@@ -51,6 +52,17 @@ async fn is_used(ctx: &Context, cache: &Informer<Pod>, claim: &PersistentVolumeC
     if pods::that_may_claim(cache, namespace, name).iter().any(|pod| uses(pod, claim)) {
         return Ok(true);
     }
+
+    // The cache suffices for other namespaces, because a kubelet deletes no directory that a pod has mounted.
+    if cache
+        .list(None)
+        .iter()
+        .filter_map(|pod| borrowed::candidate(pod))
+        .any(|pod| borrowed::borrows(&pod, namespace, name))
+    {
+        return Ok(true);
+    }
+
     // The cache may lack a pod that has just started.
     let live = ctx.client.namespaced::<Pod>(namespace).list(&ListParams::default()).await?;
     Ok(live.items.iter().any(|pod| uses(pod, claim)))
@@ -81,7 +93,14 @@ pub(crate) async fn run_claims(ctx: Context) -> anyhow::Result<()> {
             old.uid() != pod.uid()
                 || old.attributes.field("status.phase") != pod.attributes.field("status.phase")
         });
-        if !(ended || began_or_finished) || known.is_empty() || !pods::has_claims(pod) {
+        if !(ended || began_or_finished) || known.is_empty() {
+            return;
+        }
+
+        for claim in borrowed::candidate(delta.old().unwrap_or(pod)).iter().flat_map(borrowed::claim_keys) {
+            q.add(claim);
+        }
+        if !pods::has_claims(pod) {
             return;
         }
         for claim in decoder.decode(pod).iter().flat_map(pods::claims_of) {
@@ -289,6 +308,39 @@ mod tests {
         api.apply("persistentvolumeclaims", &deleted_claim("data"));
         api.next(LIST).await.answer(200, &json!({"metadata": {}, "items": []})).await;
         api.next("PUT /api/v1/namespaces/default/persistentvolumeclaims/data").await;
+    }
+
+    #[tokio::test]
+    async fn a_pod_of_another_compose_project_keeps_a_claim_until_it_ends() {
+        let mut pod = user("guest", "n", "Running", None);
+        pod["metadata"]["namespace"] = "blog".into();
+        pod["spec"]["volumes"] =
+            json!([{"name": "a", "hostPath": {"path": compose_pod::claim_path("default", "data")}}]);
+
+        // The release of a later claim shows that the first has been synced.
+        let mut later = deleted_claim("data");
+        later["metadata"]["namespace"] = "later".into();
+        let api = FakeApi::with(vec![
+            ("persistentvolumeclaims", deleted_claim("data")),
+            ("persistentvolumeclaims", later),
+            ("pods", pod.clone()),
+        ])
+        .await;
+        tokio::spawn(run_claims(api.ctx.clone()));
+
+        let await_release = async |namespace: &str| {
+            let list = api.next(&format!("GET /api/v1/namespaces/{namespace}/pods")).await;
+            list.answer(200, &json!({"metadata": {}, "items": []})).await;
+            api.next(&format!("PUT /api/v1/namespaces/{namespace}/persistentvolumeclaims/data"))
+                .await
+                .accept()
+                .await;
+        };
+        await_release("later").await;
+
+        pod["status"]["phase"] = "Succeeded".into();
+        api.apply("pods", &pod);
+        await_release("default").await;
     }
 
     #[tokio::test]

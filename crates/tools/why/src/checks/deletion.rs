@@ -1,7 +1,7 @@
 //! What holds an object that is being deleted.
 
 use apimachinery::object::typed;
-use kube_controller_manager::decisions::keeps_claim;
+use kube_controller_manager::decisions::{borrows_claim, keeps_claim};
 use serde_json::Value;
 
 use super::{admission, node, progress};
@@ -98,6 +98,9 @@ fn claim_users(chain: &mut Chain<'_>, claim: &Value) -> Flow {
     let named = pods.filter(|pod| super::pod::claims(pod).any(|name| name == claim.name()));
     let users: Vec<&Value> =
         named.filter(|pod| typed(pod).is_ok_and(|pod| keeps_claim(&pod, &decoded))).collect();
+    if users.is_empty() {
+        return claim_borrowers(chain, claim);
+    }
     if users.iter().all(|pod| pod.is_deleting()) {
         return noting(chain.worst(users, check), &format!("{} is deleted after it.", claim.id()));
     }
@@ -107,6 +110,20 @@ fn claim_users(chain: &mut Chain<'_>, claim: &Value) -> Flow {
         list(users.iter().map(|pod| pod.id()))
     );
     broken("claim-in-use", claim.id(), text).fix("Delete these pods, or scale down their workload.").end()
+}
+
+fn claim_borrowers(chain: &Chain<'_>, claim: &Value) -> Flow {
+    let borrows =
+        |pod: &&Value| typed(pod).is_ok_and(|pod| borrows_claim(&pod, claim.namespace(), claim.name()));
+    let Some(pod) = chain.facts.list_widely(POD, claim.namespace())?.iter().find(borrows) else {
+        return Ok(());
+    };
+
+    let text =
+        format!("{} is not deleted while the Compose project {} uses it.", claim.id(), pod.namespace());
+    broken("claim-in-use", claim.id(), text)
+        .fix("Stop that project. To keep the files, then undo the deletion with isopod undo.")
+        .end()
 }
 
 fn dependents(chain: &mut Chain<'_>, owner: &Value) -> Flow {
