@@ -67,6 +67,16 @@ pub fn secrets_are_encrypted_and_rotated_on_all_servers(cluster: &Cluster) {
     let contains = |text: &str| unpacked.windows(text.len()).any(|window| window == text.as_bytes());
     assert!(contains(&new) && !contains(&old) && !contains(VALUE.1));
     let restored = Server::new(cluster, 5);
+
+    // Earlier releases sometimes left the file of --encryption-provider-config out of a snapshot.
+    let released =
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../cluster/snapshots/tests/released/joined-server.tar.gz");
+    let remove_keys = r#"gzip -dc "$0" | tar --delete pki/encryption.yaml | gzip >"$1.keyless""#;
+    let arguments = ["-o", "pipefail", "-c", remove_keys, released, snapshot];
+    assert!(Command::new("bash").args(arguments).status().unwrap().success());
+    let plan = restored.isopod(&format!("snapshot restore --dry-run {snapshot}.keyless"));
+    assert!(plan.contains("lacks the keys"), "{plan}");
+
     restored.isopod(&format!("snapshot restore {snapshot}"));
     restored.up("");
     assert!(reads(&restored));

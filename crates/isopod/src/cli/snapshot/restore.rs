@@ -38,7 +38,18 @@ pub async fn run(
     }
 
     let is_foreign = snapshots::has_other_authority(&path, data_dir);
-    let plan = plan(file, data_dir, life::has_cluster(data_dir), is_foreign, options);
+    let mut steps = steps(file, data_dir, life::has_cluster(data_dir), is_foreign, options);
+    // A pipe can be read only once. Missing keys do not stop a restore: the rest of a cluster is better than none.
+    if path.is_file()
+        && let Err(error) = snapshots::verify(&path, &config).await
+    {
+        steps.push(format!(
+            "WARNING: a trial restore in {} (TMPDIR) failed: {error:#}",
+            std::env::temp_dir().display()
+        ));
+    }
+
+    let plan = Steps::new("Restore the snapshot?", steps);
     let act = || {
         // The user may have taken long to answer.
         check_stopped(installation, &flags, options)?;
@@ -71,7 +82,13 @@ pub async fn run(
     Ok(())
 }
 
-fn plan(file: &Path, data_dir: &Path, has_cluster: bool, is_foreign: bool, options: RestoreOptions) -> Steps {
+fn steps(
+    file: &Path,
+    data_dir: &Path,
+    has_cluster: bool,
+    is_foreign: bool,
+    options: RestoreOptions,
+) -> Vec<String> {
     let mut steps = vec![format!("Unpack and check {}.", file.display())];
     if is_foreign {
         steps.push(
@@ -95,7 +112,7 @@ fn plan(file: &Path, data_dir: &Path, has_cluster: bool, is_foreign: bool, optio
             "Mark the copy as a rehearsal, which runs no pods and cannot reach the live cluster.".into(),
         );
     }
-    Steps::new("Restore the snapshot?", steps)
+    steps
 }
 
 fn check_stopped(installation: &Installation, flags: &ServerFlags, options: RestoreOptions) -> Result<()> {
