@@ -5,11 +5,16 @@ use anyhow::{Result, anyhow, bail};
 use backup::{CreateOptions, ListOptions, MoveOptions};
 use terminal::{Consent, Format, Output};
 
-use crate::cli::backup::{Command, move_here, run_here};
+use crate::cli::backup::{Command, complete_interrupted, move_here, run_here};
 use crate::cli::installation::Installation;
 use crate::cli::{status, tools};
+use crate::server::admin_commands::COMPLETE_INTERRUPTED;
 
 pub async fn run(installation: &Installation, uri: &str) -> Result<()> {
+    if uri == COMPLETE_INTERRUPTED {
+        return complete_interrupted(installation).await;
+    }
+
     let output = |is_json| Output { output: if is_json { Format::Json } else { Format::Text } };
 
     match Request::from_uri(uri).map_err(|status| anyhow!("{uri} is no valid request: {}", status.message))? {

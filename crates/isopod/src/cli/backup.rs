@@ -96,6 +96,13 @@ pub async fn move_here(installation: &Installation, options: MoveOptions) -> Res
     tokio::task::spawn_blocking(move || backup::move_volumes(&config, &server.connect()?, &options)).await?
 }
 
+pub async fn complete_interrupted(installation: &Installation) -> Result<()> {
+    let server = ThisServer::find(installation)?;
+    check_live(&server.flags.data_dir)?;
+    let config = backup_config(&server.flags)?;
+    tokio::task::spawn_blocking(move || backup::interrupted::complete(&config, &server.connect()?)).await?
+}
+
 /// The lines of `isopod status`.
 pub async fn summary(config: kube::Config) -> Result<Vec<String>> {
     Ok(match tokio::task::spawn_blocking(|| backup::status::describe(&Api::new(config)?)).await? {

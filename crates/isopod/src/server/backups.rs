@@ -1,4 +1,4 @@
-//! A server's part in backups: their schedule and their metrics.
+//! A server's part in backups: their schedule, their metrics, and completing interrupted moves.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use futures::FutureExt as _;
 use kube_apiserver::Handle;
 use tokio::sync::watch;
 
-use super::admin_commands::OwnCommands;
+use super::admin_commands::{COMPLETE_INTERRUPTED, OwnCommands};
 use super::shared_settings::{Current, SharedSettings};
 
 const OPEN_AGAIN: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(15 * 60));
@@ -29,6 +29,18 @@ pub fn start(
     add_metrics(api, settings.subscribe());
 
     let backups = Backups { settings: settings.clone(), commands: commands.clone(), admin: admin.clone() };
+    let for_moves = backups.clone();
+    components.keep_running("volume-moves", move |shutdown| {
+        let backups = for_moves.clone();
+        async move {
+            let command = || backups.command(&["admin-worker", COMPLETE_INTERRUPTED]);
+            shutdown
+                .run_until_cancelled(backup::interrupted::watch(&backups.admin, command))
+                .await
+                .unwrap_or(Ok(()))
+        }
+    });
+
     settings.keep_started(components, "backup", move |parts, current| {
         let context = (backups.clone(), current.backups.clone());
         parts.keep_running("backups", move |shutdown| {

@@ -91,6 +91,7 @@ pub fn a_laptop_manages_the_cluster_without_root(cluster: &Cluster) {
     get_a_kubeconfig(&site);
     others_are_refused(&site);
     save_and_list(&site);
+    a_pod_returns_after_an_interrupted_move(&site);
     move_and_erase_a_volume(&site);
     read_the_status(&site);
     requests_are_in_the_audit_log(&site);
@@ -179,6 +180,22 @@ fn save_and_list(site: &Site<'_>) {
     assert_eq!(site.count("backup list"), 1);
     assert!(site.on_laptop("isopod backup list latest").contains("default/notes"));
     site.assert_refused("backup list no-such-backup", "server a: the command failed");
+}
+
+fn a_pod_returns_after_an_interrupted_move(site: &Site<'_>) {
+    // The finalizer keeps the move waiting for the pod's end.
+    site.on_server(
+        r#"kubectl patch pod notes --type merge -p '{"metadata": {"finalizers": ["example.com/hold"]}}'
+        isopod volume move notes --to b >move.log 2>&1 &
+        kubectl wait pod/notes --for 'jsonpath={.metadata.deletionTimestamp}' --timeout 120s
+        kill -9 $!"#,
+    );
+    let release = r#"kubectl patch pod notes --type merge -p '{"metadata": {"finalizers": null}}'"#;
+    site.on_server(release);
+
+    site.eventually("! kubectl -n kube-system get configmap isopod-volume-move");
+    assert_eq!(site.eventually("kubectl exec notes -- cat /data/note"), "kept\n");
+    site.on_server(release);
 }
 
 fn move_and_erase_a_volume(site: &Site<'_>) {

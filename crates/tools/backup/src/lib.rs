@@ -15,6 +15,7 @@ mod files;
 mod images;
 mod index;
 mod inspect;
+pub mod interrupted;
 mod inventory;
 mod lineage;
 mod lock;

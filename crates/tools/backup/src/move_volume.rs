@@ -115,7 +115,9 @@ pub fn move_volumes(config: &Config, api: &Api, options: &MoveOptions) -> Result
         (Ok(()), completed) => completed?,
         (Err(error), Ok(())) => return Err(error.context("the move failed, and the pods start again")),
         (Err(error), Err(also)) => {
-            bail!("{error:#}. Also: {also:#}. The pods stay stopped until you repeat the command")
+            bail!(
+                "{error:#}. Also: {also:#}. The pods are stopped, and the servers keep trying to start them"
+            )
         }
     }
 

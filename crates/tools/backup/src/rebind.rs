@@ -44,6 +44,11 @@ pub struct Journal {
 }
 
 impl Journal {
+    pub fn load(api: &Api, lock: &Lock) -> Result<Option<Journal>> {
+        let stored = api.get(&format!("{SYSTEM_CONFIG_MAPS}/{JOURNAL}"))?;
+        stored.map(|stored| Journal::verified(&stored, &lock.journal_key).with_context(failed)).transpose()
+    }
+
     pub fn save(&self, api: &Api, lock: &Lock) -> Result<()> {
         lock.check()?;
         let config_map = api.store(JOURNAL, json!({}))?;
@@ -113,7 +118,7 @@ pub fn stop_pods(api: &Api, lock: &Lock, journal: &mut Journal) -> Result<()> {
     journal.save(api, lock)?;
 
     for pod in &pods {
-        say!("stopping the pod {}. If this command is interrupted, repeat it", name(pod));
+        say!("stopping the pod {}", name(pod));
         // Without a grace period, the object would go before its containers have stopped.
         api.delete_pod(pod, (pod["spec"]["terminationGracePeriodSeconds"] == 0).then_some(1))?;
     }
@@ -122,17 +127,18 @@ pub fn stop_pods(api: &Api, lock: &Lock, journal: &mut Journal) -> Result<()> {
 
 /// Makes the cluster match the saved journal, if there is one, and deletes that.
 pub fn complete(api: &Api, lock: &Lock) -> Result<()> {
-    let path = format!("{SYSTEM_CONFIG_MAPS}/{JOURNAL}");
-    let Some(stored) = api.get(&path)? else { return Ok(()) };
-    let failed = || format!("cannot complete the change of volumes in the ConfigMap kube-system/{JOURNAL}");
-    let mut journal = Journal::verified(&stored, &lock.journal_key).with_context(failed)?;
+    let Some(mut journal) = Journal::load(api, lock)? else { return Ok(()) };
     journal.adapt(|volume| {
         volume_copy::client::exists(api.connect(volume.node()).ok()?, Path::new(volume.path())).ok()
     });
 
     lock.check()?;
     apply(api, journal).with_context(failed)?;
-    api.delete(&path)
+    api.delete(&format!("{SYSTEM_CONFIG_MAPS}/{JOURNAL}"))
+}
+
+fn failed() -> String {
+    format!("cannot complete the change of volumes in the ConfigMap kube-system/{JOURNAL}")
 }
 
 fn apply(api: &Api, journal: Journal) -> Result<()> {

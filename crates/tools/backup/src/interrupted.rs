@@ -1,0 +1,74 @@
+//! Starts the pods again that a move or a restore has stopped, if that command was interrupted.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use backoff::Backoff;
+use client::{Client, Selection};
+use k8s_openapi::api::core::v1::ConfigMap;
+use tokio::sync::Notify;
+
+use crate::api::Api;
+use crate::config::Config;
+use crate::lock::Lock;
+use crate::rebind::{self, JOURNAL, Journal};
+
+/// Most commands have completed their journal before the first delay ends.
+const DELAYS: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(5 * 60));
+
+/// Runs within each server until it is dropped. `command` calls [`complete`] in a process of its own, which may block.
+pub async fn watch(client: &Client, command: impl Fn() -> Command) -> Result<()> {
+    let selection = Selection::namespace("kube-system").with_fields(format!("metadata.name={JOURNAL}"));
+    let journals = client.informer_selected::<ConfigMap>(selection);
+    let changed = Arc::new(Notify::new());
+    let notify = changed.clone();
+    journals.subscribe(move |_| notify.notify_one());
+
+    loop {
+        changed.notified().await;
+
+        let mut delays = DELAYS.delays();
+        while !journals.is_empty() {
+            tokio::time::sleep(delays.next_delay()).await;
+            if !journals.is_empty()
+                && let Err(error) = run(command()).await
+            {
+                tracing::warn!(
+                    "failed to start the pods of an interrupted move or restore, and will retry: {error:#}"
+                );
+            }
+        }
+    }
+}
+
+async fn run(command: Command) -> Result<()> {
+    let mut command = tokio::process::Command::from(command);
+    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await.context("start isopod")?;
+
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{}", errors.trim().trim_start_matches("isopod: "));
+    Ok(())
+}
+
+/// Waits until no command holds the lock, and completes the journal if one is left. A move then ends on the old node,
+/// unless all files had arrived.
+pub fn complete(config: &Config, api: &Api) -> Result<()> {
+    ensure!(!config.restore_marker().exists(), "the restore of this cluster is unfinished");
+    let lock = Lock::take(api, config)?;
+    let Some(journal) = Journal::load(api, &lock)? else { return Ok(()) };
+
+    // A restored snapshot can bring back an outdated journal, and only the nodes know where the files are by now.
+    for volume in &journal.volumes {
+        let connection = api.connect(volume.node()).with_context(|| format!("look for {volume}"))?;
+        let is_there = volume_copy::client::exists(connection, Path::new(volume.path()))?;
+        ensure!(
+            is_there,
+            "the files of {volume} are not on {}. Repeat the interrupted command",
+            volume.node()
+        );
+    }
+    rebind::complete(api, &lock)
+}
