@@ -1,4 +1,4 @@
-//! Keeps the copy of a namespace away from the original's host paths and static volumes. Pure.
+//! Keeps the copy of a namespace away from the original's host paths, static volumes and shared volumes. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,8 @@ use super::plan::Contents;
 use crate::api::{controller, namespace};
 use crate::inventory::inner_disks::is_below;
 use crate::volumes::{
-    POD_SPECS, host_mounts, is_claim, normalized, pod_spec, short_hash, writable_without_claim,
+    POD_SPECS, Volume, host_mounts, is_claim, is_pod, normalized, pod_spec, short_hash,
+    writable_without_claim,
 };
 
 const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
@@ -25,6 +26,7 @@ pub fn separate(
 ) -> Vec<String> {
     let saved: BTreeMap<&str, String> =
         contents.paths_in(original).map(|saved| (saved.place.path.as_str(), saved.place.key())).collect();
+    let borrowed = borrowed_volumes(objects, original, contents);
     let mut claims = BTreeMap::new();
     let mut notes = BTreeSet::new();
 
@@ -42,8 +44,10 @@ pub fn separate(
         let namespace = namespace(object).to_owned();
         for volume in pod_volumes(object) {
             let path = normalized(volume.text("hostPath.path"));
-            let Some(key) = saved.get(path.as_str()).filter(|key| contents.volume(key).is_some()) else {
-                continue;
+            let (origin, spec) = match (borrowed.get(&path), saved.get(path.as_str())) {
+                (Some(shared), _) => (shared.to_string(), claim_spec_like(shared)),
+                (None, Some(key)) if contents.volume(key).is_some() => (path.clone(), claim_spec(key)),
+                _ => continue,
             };
             let name = claim_name(&path);
             for inner in saved.keys().filter(|inner| is_below(inner, &path)) {
@@ -51,9 +55,9 @@ pub fn separate(
             }
 
             *volume = json!({"name": volume["name"], "persistentVolumeClaim": {"claimName": name}});
-            notes.insert(format!("the copy has the files of {path} in the claim {name}"));
+            notes.insert(format!("the copy has the files of {origin} in the claim {name}"));
             let metadata = json!({"namespace": namespace, "name": name});
-            claims.insert(name, json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": claim_spec(key)}));
+            claims.insert(name, json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}));
         }
     }
 
@@ -79,6 +83,25 @@ pub fn separate(
     notes.into_iter().collect()
 }
 
+/// The saved volumes of other Compose projects, by the `hostPath` that stands for each. Only pods count, because a
+/// template can name any claim without passing admission control.
+pub fn borrowed_volumes<'a>(
+    objects: &[Value],
+    original: &str,
+    contents: &'a Contents,
+) -> BTreeMap<String, &'a Volume> {
+    let mounts = objects.iter().filter(|object| is_pod(object)).flat_map(|pod| host_mounts(&pod["spec"]));
+    mounts
+        .filter_map(|mount| {
+            let claim = compose_pod::claim_at(&mount.path).filter(|(owner, _)| *owner != original)?;
+            let mut volumes = contents.volumes.iter().map(|saved| &saved.place);
+            let volume = volumes
+                .find(|volume| volume.claim() == claim && volume.0["status"]["phase"] != "Released")?;
+            Some((mount.path, volume))
+        })
+        .collect()
+}
+
 /// The claim in which a copy has the files of a host path.
 pub fn claim_name(path: &str) -> String {
     format!("host-path-{}", &short_hash(&[path])[..8])
@@ -87,6 +110,13 @@ pub fn claim_name(path: &str) -> String {
 fn claim_spec(volume: &str) -> Value {
     json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "local-path", "volumeName": volume,
         "resources": {"requests": {"storage": "1Gi"}}})
+}
+
+/// A claim binds only to a volume that has its class, access modes and size.
+fn claim_spec_like(volume: &Volume) -> Value {
+    let spec = &volume.0["spec"];
+    json!({"accessModes": spec["accessModes"], "storageClassName": spec["storageClassName"], "volumeName": volume.name(),
+        "resources": {"requests": spec["capacity"]}})
 }
 
 fn pod_volumes(object: &mut Value) -> &mut [Value] {

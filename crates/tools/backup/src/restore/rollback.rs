@@ -17,7 +17,7 @@ use crate::files::{Changes, Destination, Files, Selection};
 use crate::inventory::{Inventory, Objects};
 use crate::roots::{HostPath, Root};
 use crate::status::Status;
-use crate::volumes::{is_claim, normalized};
+use crate::volumes::{is_claim, is_pod, normalized};
 
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -257,9 +257,17 @@ fn files_of_claim<'a>(source: &'a Source<'a>, options: &Options, claim: &str) ->
     let scope = options.namespace.as_deref().unwrap_or_default();
     let stored =
         source.objects(|object| is_claim(object) && namespace(object) == scope && name(object) == claim)?;
-    let volume = stored.first().map_or("", |claim| claim.text("spec.volumeName"));
+    let mut volume = stored.first().map_or("", |claim| claim.text("spec.volumeName"));
 
     let contents = survey::contents(source);
+    if stored.is_empty() && options.is_copy() {
+        let pods = source.objects(|object| is_pod(object) && namespace(object) == scope)?;
+        let mut borrowed = own_storage::borrowed_volumes(&pods, scope, &contents).into_iter();
+        volume = borrowed
+            .find(|(path, _)| own_storage::claim_name(path) == claim)
+            .map_or("", |(_, shared)| shared.name());
+    }
+
     let on_host = contents
         .path_of(volume)
         .and_then(|saved| source.paths.iter().find(|copy| copy.saved.host == saved.place));

@@ -246,3 +246,21 @@ fn a_pod_is_suspected_of_using_a_lost_directory_unless_its_status_is_from_the_ba
         assert_eq!(decide(&contents, &facts, None, &options).unwrap().stale_pods.len(), suspects);
     }
 }
+
+#[test]
+fn a_copy_gets_its_own_volume_for_another_projects_but_only_if_a_pod_had_it() {
+    let (mut contents, _) = with_lost_volume();
+    contents.volumes[0].place.0["spec"]["claimRef"]["namespace"] = "wiki".into();
+    let options = Options { namespace: Some("shop".into()), into: Some("copy".into()), ..Options::default() };
+    let borrower = pod(&compose_pod::claim_path("wiki", "data"), false);
+    let template = object("Deployment", "app", json!({"template": borrower}));
+
+    for (workload, copies) in [(borrower, 1), (template, 0)] {
+        let stored = Stored::new(vec![workload], "shop", &contents, &options).unwrap();
+        let plan = decide(&contents, &cluster(), Some(&stored), &options).unwrap();
+
+        assert_eq!([stored.pods.len(), plan.new_volumes.len()], [copies; 2]);
+        assert!(plan.new_volumes.iter().all(|new| new.volume.claim().0 == "copy"));
+        assert!(!json!(plan.objects).to_string().contains("hostPath"));
+    }
+}
