@@ -80,7 +80,7 @@ pub struct Plan {
     pub warnings: Vec<String>,
 }
 
-/// How a loss begins that concerns a volume.
+/// How a loss begins for which `--partial` gives a claim a new, empty volume.
 pub const LOST_FILES: &str = "the files of";
 
 /// A deletion cannot be called off, so it has to finish before the object can return.
@@ -168,7 +168,7 @@ impl Plan {
                 self.objects.push(volume);
             }
             Recovery::Postponed(why) => self.losses.push(format!(
-                "the files of {id} yet: {why}. With --partial, the claim waits until you run this command again"
+                "{id} with its files yet: {why}. With --partial, the claim waits until you run this command again"
             )),
             Recovery::Lost(why) => {
                 self.losses.push(format!("{LOST_FILES} {id}: {why}"));

@@ -203,3 +203,18 @@ fn a_release_returns_as_it_was_before_helm_began_to_uninstall_it() {
 
     assert_eq!(releases::before_uninstall(&record("uninstalling"), entries.into()), Some(record("deployed")));
 }
+
+#[test]
+fn the_files_on_a_node_that_does_not_answer_are_not_reported_as_lost() {
+    let volume = VolumeFacts {
+        stored: Some(local_volume()),
+        node_error: Some("it is down".into()),
+        ..VolumeFacts::default()
+    };
+    let volumes = [("v".to_owned(), volume)].into();
+    let plan = Plan::new(Facts { deleted: vec![(claim("v"), Present::Absent)], volumes, ..Facts::default() })
+        .unwrap();
+
+    assert!(!plan.losses[0].starts_with(LOST_FILES), "{:?}", plan.losses);
+    assert_eq!(plan.objects[0]["spec"]["volumeName"], "v");
+}
