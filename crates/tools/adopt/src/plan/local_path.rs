@@ -15,7 +15,10 @@ const OTHER_NODES: &str = "DEFAULT_PATH_FOR_NON_LISTED_NODES";
 const REMEDY: &str = "Choose one directory with --set default-local-storage-path=DIRECTORY, or keep k3s' provisioner \
     with --set disable=local-storage";
 /// How the lines of k3s' own scripts begin, in all its versions.
-const USUAL_LINES: &str = "#|set -|mkdir -m 0777 |chmod 70|rm -rf |while getopts |do|case |p)|s)|m)|;;|esac|absolutePath=|sizeInBytes=|volMode=";
+const USUAL_LINES: &str =
+    "#|set -|mkdir -m 0777 |chmod 70|rm -rf |while getopts |case |absolutePath=|sizeInBytes=|volMode=";
+/// The lines of those scripts that are a single word. Commands such as `docker` begin like them.
+const USUAL_WORDS: [&str; 7] = ["do", "done", "p)", "s)", "m)", ";;", "esac"];
 
 impl Plan<'_> {
     pub fn keep_volume_directory(&mut self, cluster: &import::Cluster, survey: &import::Survey) {
@@ -103,7 +106,8 @@ fn node_path(class: &Value) -> &str {
 }
 
 fn is_edited(script: &str) -> bool {
-    let mut lines = script.lines().map(str::trim).filter(|line| !line.is_empty());
+    let mut lines =
+        script.lines().map(str::trim).filter(|line| !line.is_empty() && !USUAL_WORDS.contains(line));
     lines.any(|line| !USUAL_LINES.split('|').any(|usual| line.starts_with(usual)))
 }
 
@@ -143,5 +147,7 @@ mod tests {
     fn a_script_with_further_commands_is_recognized() {
         assert!(!is_edited("#!/bin/sh\nset -eu\n\nrm -rf \"$VOL_DIR\""));
         assert!(is_edited("#!/bin/sh\nmv \"$VOL_DIR\" /archive"));
+        assert!(!is_edited("while getopts \"m:s:p:\" opt\ndo\n case $opt in\n p)\n ;;\n esac\ndone"));
+        assert!(is_edited("docker run archiver"));
     }
 }
