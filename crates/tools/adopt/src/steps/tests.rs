@@ -161,3 +161,31 @@ async fn a_revert_that_is_killed_at_any_step_resumes_and_cannot_turn_around() {
         }
     }
 }
+
+#[test]
+fn the_released_record_of_a_replaced_encryption_is_read() {
+    let stored = include_str!("journal-1.json").replace(
+        r#""proxies""#,
+        r#""replacedEncryption": "/k3s/server/cred/encryption-config.json", "proxies""#,
+    );
+    let journal: Journal = serde_json::from_str(&stored).unwrap();
+    assert_eq!(journal.facts.replaced_encryption, Some("/k3s/server/cred/encryption-config.json".into()));
+}
+
+#[test]
+fn the_released_list_of_pulled_images_is_read() {
+    let trial = Trial::new();
+    let stored = "sha256:01 hub.test/web:1\nsha256:01 hub.test/web@sha256:02";
+    std::fs::write(trial.config.work_dir().join("pulled-images.txt"), stored).unwrap();
+    images::record_pulls(&trial.context()).unwrap();
+
+    let records =
+        kubelet::ImageAccess::open(&trial.config.data_dir.join("kubelet"), Default::default()).unwrap();
+    for (id, name, is_imported) in
+        [("sha256:01", "hub.test/web:1", false), ("sha256:03", "hub.test/own:1", true)]
+    {
+        let image =
+            kubelet::cri::api::Image { id: id.into(), repo_tags: vec![name.into()], ..Default::default() };
+        assert_eq!(records.is_imported_as(name, &image), is_imported, "{name}");
+    }
+}
