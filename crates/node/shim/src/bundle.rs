@@ -24,6 +24,7 @@ const OPTIONS: &str = "options.json";
 pub struct Spec {
     annotations: Option<Annotations>,
     linux: Option<Linux>,
+    hooks: Option<serde::de::IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -62,6 +63,10 @@ impl Spec {
 
     pub fn is_sandbox(&self) -> bool {
         self.annotations.as_ref().is_some_and(|annotations| annotations.kind.as_deref() == Some("sandbox"))
+    }
+
+    pub fn has_hooks(&self) -> bool {
+        self.hooks.is_some()
     }
 
     /// If so, the kernel ends all processes of the container with the first.

@@ -12,6 +12,7 @@ mod cleanup;
 mod deadline;
 mod error;
 mod events;
+mod exec_fifo;
 mod executor;
 mod exits;
 mod flags;

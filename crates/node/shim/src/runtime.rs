@@ -13,6 +13,7 @@ use crate::bundle::{self, TempPath};
 use crate::children::{self, Adoption, Capture, Child};
 use crate::deadline::Deadline;
 use crate::error::{Context, Error, Result};
+use crate::exec_fifo::{self, ExecFifo};
 use crate::log;
 use crate::messages::CheckpointOptions;
 use crate::options::Options;
@@ -71,6 +72,14 @@ impl Runtime {
         call.command.arg("--detach");
         call.option("--process", spec);
         call.launch(ends, &pid_file.0).await
+    }
+
+    /// Starts a created container. Hooks may be due at this point, which only the runtime can run.
+    pub async fn start(&self, first: &Child, has_hooks: bool, deadline: &Deadline) -> Result<()> {
+        match ExecFifo::find(&self.root().join(&self.id)).filter(|_| self.is_native() && !has_hooks) {
+            Some(fifo) => deadline.limit(exec_fifo::FAILURE, fifo.release(first)).await?,
+            None => self.run("start", deadline).await,
+        }
     }
 
     /// Runs a command that takes only the container: `start`, `pause` or `resume`.
@@ -142,11 +151,16 @@ impl Runtime {
         if chosen.is_empty() { self.bundle.join("work") } else { chosen.into() }
     }
 
-    fn call<'a>(&'a self, verb: &'static str, deadline: &'a Deadline) -> Call<'a> {
+    /// Where the runtime keeps the state of this namespace's containers.
+    fn root(&self) -> PathBuf {
         let root = if self.options.root.is_empty() { DEFAULT_ROOT } else { &self.options.root };
+        Path::new(root).join(&self.namespace)
+    }
+
+    fn call<'a>(&'a self, verb: &'static str, deadline: &'a Deadline) -> Call<'a> {
         let log = TempPath::new(&self.bundle, "log");
         let mut command = Command::new(self.options.binary());
-        command.current_dir(&self.bundle).arg("--root").arg(Path::new(root).join(&self.namespace));
+        command.current_dir(&self.bundle).arg("--root").arg(self.root());
         command.arg("--log").arg(&log.0).args(["--log-format", "json"]);
         // containerd may be tuned to collect garbage early, which only slows a short run of runc.
         command.env("GOGC", "400");

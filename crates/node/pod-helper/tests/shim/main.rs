@@ -387,3 +387,34 @@ fn a_paused_container_dies_although_its_runtime_does_not_thaw_it() {
         collect_exit_code pod"#;
     check(script, &["137"]);
 }
+
+#[test]
+fn runc_is_called_for_a_start_only_if_the_container_has_hooks() {
+    let script = r#"
+        printf '#!/bin/sh\necho "$*" >>/run/test/calls; exec %s "$@"' "$(command -v runc)" >bin/runc
+        chmod +x bin/runc
+        RUNTIME=runc run pod 'sleep 999' -d
+        runc --root "/run/containerd/runc/$CONTAINERD_NAMESPACE" state pod | grep -o running
+        remove pod
+
+        ctr container info --spec pod | python3 -c 'import json, sys
+spec = json.load(sys.stdin)
+spec["root"]["path"] = "/run/test/layer"
+spec["hooks"] = {"poststart": [{"path": "/usr/bin/touch", "args": ["touch", "/run/test/hook"]}]}
+json.dump(spec, sys.stdout)' >spec.json
+        ctr run -d --config spec.json hooked
+        ls hook
+        grep -o 'start .*' calls
+        remove hooked"#;
+    check(script, &["running", "hook", "start hooked"]);
+}
+
+#[test]
+fn a_container_that_dies_before_its_start_fails_to_start() {
+    let script = r#"
+        printf '#!/bin/sh\n%s "$@" || exit; case "$*" in *" create "*) kill -9 $(cat init.pid); esac' \
+            "$(command -v runc)" >bin/runc
+        chmod +x bin/runc
+        RUNTIME=runc status run job 'echo ran' --rm"#;
+    check(script, &["1"]);
+}

@@ -138,6 +138,13 @@ fn mount_with_program(program: &str, kind: &str, mount: &Mount, target: &Path) -
     }
 }
 
+/// Takes a root out of the host's mount table, which runc copies and reads several times for each new container. A
+/// process must have the root mounted in its own namespace: then nothing is synced, and the server can call this itself.
+pub fn detach(bundle: &Path) -> Result<()> {
+    umount2(&bundle.join(ROOTFS), MntFlags::UMOUNT_NOFOLLOW | MntFlags::MNT_DETACH)
+        .context("failed to detach the root file system")
+}
+
 /// Succeeds if nothing is mounted.
 pub fn unmount(bundle: &Path) -> Result<()> {
     for path in [ROOTFS, MAPPED_LAYERS].map(|name| bundle.join(name)) {

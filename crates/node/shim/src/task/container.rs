@@ -39,6 +39,7 @@ pub struct Container {
     is_own_pause: Cell<bool>,
     checkpoint: Option<Checkpoint>,
     cgroup: OnceCell<Cgroup>,
+    has_hooks: bool,
     has_mounts: bool,
     has_own_pid_namespace: bool,
     is_sandbox: bool,
@@ -74,6 +75,7 @@ impl Container {
             checkpoint: (!checkpoint.is_empty())
                 .then(|| Checkpoint { image: checkpoint.clone(), parent: request.parent_checkpoint }),
             cgroup: OnceCell::new(),
+            has_hooks: spec.has_hooks(),
             has_mounts: !rootfs.is_empty(),
             has_own_pid_namespace: spec.has_own_pid_namespace(),
             is_sandbox: spec.is_sandbox(),
@@ -128,6 +130,9 @@ impl Container {
         {
             Outcome::Started(pid) => {
                 self.is_own_pause.set(true);
+                if self.has_mounts {
+                    log::tolerate(self.id(), rootfs::detach(bundle));
+                }
                 bundle::write(&bundle.join(bundle::INIT_PID), pid.to_string().as_bytes())?;
                 return Ok(Some(Child::watch(pid)));
             }
@@ -241,7 +246,8 @@ impl Container {
             let restore = async |ends| self.runtime.restore(checkpoint, ends, deadline).await;
             self.supervise(self.init.launch(&self.runtime, deadline, restore).await?);
         } else if !self.is_own_pause.get() {
-            self.runtime.run("start", deadline).await?;
+            let first = self.init.child.get().ok_or_else(children::already_finished)?;
+            self.runtime.start(first, self.has_hooks, deadline).await?;
         }
 
         let pid = self.init.pid();
