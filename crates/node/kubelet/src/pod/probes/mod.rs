@@ -3,13 +3,14 @@
 mod grpc;
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, ExecAction, ObjectReference, Pod, Probe};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::Dependencies;
@@ -190,6 +191,13 @@ fn seconds(value: Option<i32>, default: u64) -> Duration {
     Duration::from_secs(value.and_then(|v| u64::try_from(v).ok()).filter(|v| *v > 0).unwrap_or(default))
 }
 
+/// The last of the node's ticks, which are a second apart, up to `due`. Waking the kubelet costs more than a request does,
+/// so probes that pass share these ticks. That shortens one period; those between failures keep their full length.
+fn shared_tick(due: Instant) -> Instant {
+    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
+    due - Duration::new(0, due.duration_since(*FIRST).subsec_nanos())
+}
+
 /// An exec probe's command. Only variables that the spec states are expanded, so no secret reaches an event.
 fn command(exec: &ExecAction, container: &Container) -> Result<Vec<String>, crate::model::env::Error> {
     crate::model::env::expand_all(exec.command.iter().flatten(), |name| {
@@ -293,6 +301,8 @@ impl Task {
             match (self.kind, verdict) {
                 // A startup result is final, and an unhealthy container will be killed.
                 (Kind::Startup, _) | (Kind::Liveness, false) => return,
+                // Commands are too costly to run at the same time.
+                (_, true) if self.probe.exec.is_none() => timer.reset_at(shared_tick(started_at + period)),
                 _ => {}
             }
         }
@@ -420,6 +430,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn probes_that_are_due_in_the_same_second_share_a_tick_and_then_keep_their_period() {
+        let tick = shared_tick(Instant::now() + Duration::from_secs(86_400));
+        for (due, expected) in [(0, 0), (1, 0), (999, 0), (1000, 1), (10_020, 10)] {
+            assert_eq!(shared_tick(tick + Duration::from_millis(due)) - tick, Duration::from_secs(expected));
+        }
+    }
 
     #[test]
     fn an_exec_probe_sees_the_variables_of_the_spec() {
