@@ -1,9 +1,11 @@
 //! Translates Docker's resolver and the services' fixed addresses, inside each pod that may know them.
 
-use std::collections::BTreeMap;
+use std::fs;
 use std::net::IpAddr;
+use std::path::Path;
 
 use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use super::neighbours::{self, Neighbour, in_network, spec_of};
@@ -11,18 +13,35 @@ use super::rules::{self, FixedAddress, INTERFACE};
 use crate::model::{compose, spec};
 use crate::pod::Dependencies;
 use crate::pod::operations::PodContext;
+use crate::volumes::pod_dir;
 
-/// By sandbox: a container in it, and the script that it has. The lock keeps an older script from replacing a newer one.
-static APPLIED: Mutex<BTreeMap<String, (String, String)>> = Mutex::const_new(BTreeMap::new());
+/// The file in a pod's directory that holds [`Applied`].
+const RECORD: &str = "compose-addresses.json";
+
+/// Keeps an older script from replacing a newer one.
+static UPDATING: Mutex<()> = Mutex::const_new(());
+
+/// The rules that a sandbox has. The record is not synced: without it, they are only applied once more.
+#[derive(Deserialize, Serialize)]
+struct Applied {
+    sandbox: String,
+    /// A container in the sandbox, which the kubelet may not have observed yet.
+    container: String,
+    script: String,
+}
+
+impl Applied {
+    fn read(record: &Path, sandbox: &str) -> Option<Applied> {
+        let applied: Applied = serde_json::from_slice(&fs::read(record).ok()?).ok()?;
+        (applied.sandbox == sandbox).then_some(applied)
+    }
+}
 
 /// Sets up the pod whose container `id` is about to start, and updates the pods for which that changes something.
 pub async fn update(context: &PodContext, id: &str) -> Result<()> {
     let deps = &context.deps;
-    let mut applied = APPLIED.lock().await;
+    let _updating = UPDATING.lock().await;
     let all = neighbours::list(&deps.pods);
-    applied.retain(|id, _| {
-        all.iter().any(|pod| pod.observed.current().is_some_and(|sandbox| sandbox.id == *id))
-    });
 
     let resolver = deps.config.cluster_dns.iter().copied().find(IpAddr::is_ipv4);
     for member in all.iter().filter(|member| member.extras.network_of.is_none()) {
@@ -31,15 +50,16 @@ pub async fn update(context: &PodContext, id: &str) -> Result<()> {
         let addresses = seen_by(deps, member, &all);
         let script = rules::translation(resolver, &addresses);
 
-        let container = match (applied.get(&sandbox.id), member.container()) {
+        let record = pod_dir(&deps.config.root_dir, spec::uid(&member.pod)).join(RECORD);
+        let container = match (Applied::read(&record, &sandbox.id), member.container()) {
             _ if is_starting => id.to_owned(),
-            (Some((_, known)), _) if *known == script => continue,
-            (Some((container, _)), _) => container.clone(),
+            (Some(applied), _) if applied.script == script => continue,
+            (Some(applied), _) => applied.container,
             (None, Some(container)) => container.id.clone(),
             (None, None) => continue,
         };
-        match apply(deps, &container, script.clone()).await {
-            Ok(()) => drop(applied.insert(sandbox.id.clone(), (container, script))),
+        match apply(deps, Applied { sandbox: sandbox.id.clone(), container, script }, &record).await {
+            Ok(()) => {}
             Err(error) if is_starting && !addresses.is_empty() => {
                 return Err(error).context("set up the fixed addresses of the container's networks");
             }
@@ -84,10 +104,37 @@ fn seen_by(deps: &Dependencies, member: &Neighbour, all: &[Neighbour]) -> Vec<Fi
     found
 }
 
-async fn apply(deps: &Dependencies, container: &str, script: String) -> Result<()> {
+async fn apply(deps: &Dependencies, wanted: Applied, record: &Path) -> Result<()> {
+    // If this is interrupted, the sandbox may have either script.
+    let _ = fs::remove_file(record);
+
+    let script = wanted.script.clone();
     let work = move || {
         cni::nft::apply(&script)?;
-        std::fs::write(format!("/proc/sys/net/ipv4/conf/{INTERFACE}/route_localnet"), "1")
+        fs::write(format!("/proc/sys/net/ipv4/conf/{INTERFACE}/route_localnet"), "1")
     };
-    in_network(&spec_of(&deps.cri, container).await?, work).await
+    in_network(&spec_of(&deps.cri, &wanted.container).await?, work).await?;
+
+    if let Err(error) = fs::write(record, serde_json::to_vec(&wanted)?) {
+        tracing::debug!(path = %record.display(), %error, "failed to record a pod's fixed addresses");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_counts_only_if_it_is_whole_and_of_the_current_sandbox() {
+        const STORED: &str = r#"{"sandbox":"a","container":"c","script":"rules"}"#;
+        let record = tempfile::NamedTempFile::new().unwrap();
+        for (text, sandbox, expected) in
+            [(STORED, "a", Some("rules")), (STORED, "b", None), (&STORED[..20], "a", None)]
+        {
+            fs::write(&record, text).unwrap();
+            let script = Applied::read(record.path(), sandbox).map(|applied| applied.script);
+            assert_eq!(script.as_deref(), expected, "{sandbox}: {text}");
+        }
+    }
 }
