@@ -147,6 +147,7 @@ async fn run_with(
         name: version.runtime_name,
         version: version.runtime_version,
         image_dir: image_dir(&cri, &config).await,
+        layer_sizes: Default::default(),
     };
     let cgroups = cgroups.counted(metrics.cgroup_calls());
     let events = client.recorder("kubelet", config.node_name.clone());

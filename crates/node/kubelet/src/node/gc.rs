@@ -15,7 +15,7 @@ use crate::model::observed::Instance;
 use crate::model::pods::PodHandle;
 use crate::runtime::cri::api::{Container, Image};
 use crate::runtime::images::normalize;
-use crate::runtime::pod_logs;
+use crate::runtime::{layer_sizes, pod_logs, stats};
 
 const IMAGE_PERIOD: Duration = Duration::from_secs(300);
 
@@ -71,8 +71,15 @@ pub async fn free_images(deps: &ReclaimDependencies, all: bool) -> u64 {
 pub async fn free_dead_containers(deps: &ReclaimDependencies) -> u64 {
     // Removing smaller ones would cost their logs and gain little.
     const WORTHWHILE: (u64, u64) = (1 << 20, 1000);
+    let mut exited = stats::usage_with_exited(&deps.cri).await.unwrap_or_default();
+    exited.retain(|usage| {
+        let observed = deps.pods.get(&usage.uid).map(|handle| handle.observed());
+        observed.is_some_and(|observed| observed.by_id(&usage.id).is_some_and(|instance| instance.exited()))
+    });
+    deps.runtime.layer_sizes.update(&deps.cri, &mut exited, layer_sizes::LONG_WAIT).await;
+
     let mut freed = 0;
-    for usage in crate::runtime::stats::usage_with_exited(&deps.cri).await.unwrap_or_default() {
+    for usage in exited {
         let Some(handle) = deps.pods.get(&usage.uid) else { continue };
         let observed = handle.observed();
         // Until its successor starts, a container may have the only copy of data that belongs in a volume.

@@ -7,6 +7,7 @@ pub mod ctr;
 pub mod drain;
 pub(crate) mod exits;
 pub(crate) mod images;
+pub(crate) mod layer_sizes;
 pub(crate) mod layers;
 pub(crate) mod lifecycle;
 pub(crate) mod log_links;
@@ -20,7 +21,7 @@ pub(crate) mod trial;
 
 use self::cri::Cri;
 
-/// What the runtime reported when the kubelet started.
+/// What the kubelet has learned from the runtime.
 #[derive(Default)]
 pub(crate) struct RuntimeInfo {
     /// The prefix of container IDs, such as `containerd` or `cri-o`.
@@ -28,6 +29,7 @@ pub(crate) struct RuntimeInfo {
     pub version: String,
     /// Where it keeps images: often on another disk than the kubelet's own files.
     pub image_dir: std::path::PathBuf,
+    pub layer_sizes: layer_sizes::LayerSizes,
 }
 
 /// Kills and removes the pods with the chosen UIDs. Fails if listing fails; a failure to stop one is only logged.

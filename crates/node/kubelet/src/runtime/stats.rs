@@ -5,6 +5,7 @@ use jiff::Timestamp;
 use super::cri::{self, Cri, api};
 use crate::model::pods::Pods;
 
+#[derive(Default)]
 pub struct Usage {
     pub namespace: String,
     pub pod: String,
@@ -14,6 +15,7 @@ pub struct Usage {
     pub at: Timestamp,
     pub cpu_nanos: u64,
     pub memory: api::MemoryUsage,
+    /// The bytes in the writable layer. This and `inodes` can be minutes old until `LayerSizes` updates them.
     pub layer: u64,
     pub inodes: u64,
 }

@@ -19,7 +19,7 @@ const CPU_USAGE: &str = "container_cpu_usage_seconds_total";
 const WORKING_SET: &str = "container_memory_working_set_bytes";
 
 pub async fn metrics(deps: &Dependencies) -> Result<String, Response<Body>> {
-    let usage = stats::usage(deps).await?;
+    let usage = stats::usage_with_layers(deps).await?;
     let m = &deps.machine;
     let mut samples = Samples::default();
     samples.add("machine_cpu_cores", "gauge", &[], m.cpus as f64);

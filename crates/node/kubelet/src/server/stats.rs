@@ -8,6 +8,7 @@ use super::{Body, Dependencies, text};
 use crate::host::machine::memory_info;
 use crate::model::pods::PodHandle;
 use crate::model::spec;
+use crate::runtime::layer_sizes::SHORT_WAIT;
 use crate::runtime::stats::Usage;
 use crate::volumes::usage;
 
@@ -17,6 +18,13 @@ pub type Outcome<T> = Result<T, Response<Body>>;
 pub async fn usage(deps: &Dependencies) -> Outcome<Vec<Usage>> {
     let usage = crate::runtime::stats::usage(&deps.cri, &deps.pods).await;
     usage.map_err(|e| text(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
+}
+
+/// As [`usage`], with the current sizes of the writable layers.
+pub async fn usage_with_layers(deps: &Dependencies) -> Outcome<Vec<Usage>> {
+    let mut usage = usage(deps).await?;
+    deps.runtime.layer_sizes.update(&deps.cri, &mut usage, SHORT_WAIT).await;
+    Ok(usage)
 }
 
 /// Processor time since boot, all processors together.

@@ -34,8 +34,10 @@ struct Summary {
 }
 
 pub async fn get(deps: &Arc<Dependencies>, only_cpu_and_memory: bool) -> Outcome<Value> {
+    let all =
+        if only_cpu_and_memory { stats::usage(deps).await? } else { stats::usage_with_layers(deps).await? };
     let mut by_pod: BTreeMap<String, Vec<Usage>> = BTreeMap::new();
-    for usage in stats::usage(deps).await? {
+    for usage in all {
         by_pod.entry(usage.uid.clone()).or_default().push(usage);
     }
     let mut pods = Vec::new();

@@ -12,6 +12,7 @@ use super::{Cause, empty_dirs, evict, hosts_file, may_evict, runs_on, same_disk}
 use crate::model::pods::PodHandle;
 use crate::model::{quantity, spec};
 use crate::node::ReclaimDependencies;
+use crate::runtime::layer_sizes::SHORT_WAIT;
 use crate::runtime::stats::{self, Usage};
 use crate::volumes::usage::files;
 
@@ -31,7 +32,7 @@ pub async fn enforce(deps: &ReclaimDependencies) -> Vec<Arc<PodHandle>> {
         }
         // Decoding is expensive, and most pods have no storage limits.
         let body = handle.encoded();
-        let containers_limited = memchr_contains(&body.body, b"\"ephemeral-storage\"");
+        let containers_limited = may_limit_containers(&handle);
         if !containers_limited && !memchr_contains(&body.body, b"\"sizeLimit\"") {
             continue;
         }
@@ -39,7 +40,7 @@ pub async fn enforce(deps: &ReclaimDependencies) -> Vec<Arc<PodHandle>> {
         let (mut containers, mut layers) = (Used::new(), Used::new());
         if containers_limited {
             if usage.is_none() {
-                usage = stats::usage(&deps.cri, &deps.pods).await.ok();
+                usage = limited_containers(deps).await;
             }
             let logs = crate::pod::sandbox::log_dir(&deps.config, &pod);
             for instance in handle.observed().running() {
@@ -62,6 +63,18 @@ pub async fn enforce(deps: &ReclaimDependencies) -> Vec<Arc<PodHandle>> {
         }
     }
     evicted
+}
+
+fn may_limit_containers(handle: &PodHandle) -> bool {
+    memchr_contains(&handle.encoded().body, b"\"ephemeral-storage\"")
+}
+
+/// The usage of the containers whose layers may count towards a limit.
+async fn limited_containers(deps: &ReclaimDependencies) -> Option<Vec<Usage>> {
+    let mut usage = stats::usage(&deps.cri, &deps.pods).await.ok()?;
+    usage.retain(|container| deps.pods.get(&container.uid).is_some_and(|pod| may_limit_containers(&pod)));
+    deps.runtime.layer_sizes.update(&deps.cri, &mut usage, SHORT_WAIT).await;
+    Some(usage)
 }
 
 /// Adds the writable layers to the usage. On a separate imagefs they count only towards the pod's total, as volumes do.

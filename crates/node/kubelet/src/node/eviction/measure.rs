@@ -14,6 +14,7 @@ use crate::node::ReclaimDependencies;
 use crate::pod::resize_admission;
 use crate::resources::cgroup_stats;
 use crate::runtime::cri;
+use crate::runtime::layer_sizes::LONG_WAIT;
 use crate::runtime::stats::{self, Usage, value};
 use crate::volumes::usage::files;
 
@@ -40,6 +41,12 @@ impl Measure {
             Err(error) if super::is_of_disk(self.signal) => return Err(error),
             usage => usage.unwrap_or_default(),
         };
+        if super::is_of_disk(self.signal)
+            && !deps.runtime.layer_sizes.update(&deps.cri, &mut usage, LONG_WAIT).await
+        {
+            return Err(cri::CriError::Failed("the containers' files are still being counted".into()));
+        }
+
         // A container's name stands for its latest sample.
         usage.sort_by_key(|usage| std::cmp::Reverse(usage.at));
         let measure = Measure { ..*self };

@@ -35,7 +35,7 @@ const NEEDS_ROOM_AFTER: Duration = Duration::from_secs(3);
 /// The disk space that the runtime needs to record a container's exit.
 const ROOM: u64 = 1 << 20;
 
-/// The runtime measures layers this often, and frees their space a moment after it has removed them.
+/// A layer's size can be this old, and the runtime frees its space a moment after it has removed it.
 const LAYERS_SETTLE: Duration = Duration::from_secs(10);
 
 fn observe(deps: &ReclaimDependencies) -> Observations {

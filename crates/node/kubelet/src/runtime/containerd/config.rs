@@ -13,6 +13,7 @@ use super::registries::Registries;
 use super::runtimes::{self, Installed, RUNC_SHIM, RUNTIMES, Runtime};
 use super::{Containerd, GOGC_WITH_RUNC, find_program, has_sys_resource};
 use crate::host::files;
+use crate::runtime::layer_sizes;
 use crate::runtime::snapshotter::OVERLAYFS;
 
 /// The one CRI plugin of the configuration's version 2; in version 3 it keeps only the streaming server.
@@ -345,6 +346,8 @@ impl Containerd {
                 json!({"containerd": {"snapshotter": snapshotter}, "sandbox_image": self.sandbox_image, "registry": registry}),
             );
         }
+        let images = if self.additions.needs_containerd_2() { CRI_IMAGES } else { CRI };
+        plugins[images]["stats_collect_period"] = layer_sizes::RUNTIME_PERIOD.as_secs().into();
         // containerd 2 imports and pulls through this plugin, which otherwise unpacks for overlayfs alone.
         if snapshotter != OVERLAYFS {
             let platform = format!("linux/{}", crate::host::machine::architecture());

@@ -492,6 +492,11 @@ impl Cri {
         })
     }
 
+    /// Whether this is a containerd that Isopod has configured, for this node or another on the machine.
+    pub(crate) fn is_managed(&self) -> bool {
+        self.socket.with_file_name("snapshotter").exists()
+    }
+
     /// The managed containerd's is named in a file beside its socket.
     fn snapshotter(&self) -> String {
         let named = std::fs::read_to_string(self.socket.with_file_name("snapshotter"));

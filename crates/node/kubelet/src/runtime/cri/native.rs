@@ -1,27 +1,43 @@
 //! Calls of containerd's own API, for what the CRI does not offer. Other runtimes answer `Unimplemented`.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
 
 use super::api::*;
-use super::{Cri, CriError, Result};
+use super::{Cri, CriError, Result, SNAPSHOTS};
 
 const CONTAINERS: &str = "containerd.services.containers.v1.Containers";
 const CONTENT: &str = "containerd.services.content.v1.Content";
 const LEASES: &str = "containerd.services.leases.v1.Leases";
 
+/// The layer that takes longest is the likeliest cause of a full disk. Without its size, other pods would be evicted.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(600);
+
 impl Cri {
-    /// A container's OCI spec, as JSON.
-    pub(crate) async fn oci_spec(&self, id: &str) -> Result<Any> {
+    async fn stored_container(&self, id: &str) -> Result<StoredContainer> {
         let response: GetContainerResponse =
             self.call(CONTAINERS, "Get", IdRequest { id: id.into() }, Some(self.timeout)).await?;
-        let spec = response.container.and_then(|container| container.spec);
+        response.container.ok_or_else(|| CriError::NotFound(format!("container {id} is not stored")))
+    }
+
+    /// Has the container's snapshotter measure its writable layer now.
+    pub(crate) async fn measure_layer(&self, id: &str) -> Result<SnapshotUsage> {
+        let container = self.stored_container(id).await?;
+        let request = SnapshotRequest { snapshotter: container.snapshotter, key: container.snapshot_key };
+        self.call(SNAPSHOTS, "Usage", request, Some(MEASURE_TIMEOUT)).await
+    }
+
+    /// A container's OCI spec, as JSON.
+    pub(crate) async fn oci_spec(&self, id: &str) -> Result<Any> {
+        let spec = self.stored_container(id).await?.spec;
         spec.ok_or_else(|| CriError::NotFound(format!("container {id} has no spec")))
     }
 
     /// Takes effect if the container has not started yet.
     pub(crate) async fn replace_oci_spec(&self, id: &str, spec: Any) -> Result<()> {
         let request = UpdateContainerRequest {
-            container: Some(StoredContainer { id: id.into(), spec: Some(spec) }),
+            container: Some(StoredContainer { id: id.into(), spec: Some(spec), ..Default::default() }),
             update_mask: Some(FieldMask { paths: vec!["spec".into()] }),
         };
         self.call::<_, Empty>(CONTAINERS, "Update", request, Some(self.timeout)).await.map(drop)
