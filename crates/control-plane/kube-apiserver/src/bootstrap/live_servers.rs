@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use serde_json::json;
 use storage::{Change, Error, Expect, KeyRange, LeaseId, RangeRequest, Store, WriteRequest};
 use tokio::sync::watch;
@@ -94,7 +94,9 @@ impl LiveServers {
         let range = KeyRange::prefix(KEYS);
         let response =
             self.store.range(RangeRequest { keys_only: true, ..RangeRequest::new(range.clone()) }).await?;
-        let mut changes = self.store.watch(range, response.revision + 1).await?;
+        let batches = self.store.watch(range, response.revision + 1).await?;
+        // The store reports each write of any other key with an empty batch.
+        let mut changes = batches.try_filter(|batch| std::future::ready(!batch.events.is_empty()));
         self.publish(response.kvs.iter().map(|kv| &kv.key[..]));
         tokio::select! {
             () = &mut renew => Ok(()),
@@ -134,5 +136,32 @@ mod tests {
         let got: Vec<String> =
             addresses(keys.iter().map(String::as_bytes)).iter().map(IpAddr::to_string).collect();
         assert_eq!(got, ["192.0.2.10", "192.0.2.2", "2001:db8::1"]);
+    }
+
+    #[tokio::test]
+    async fn only_a_change_of_the_servers_starts_another_round() {
+        let (registry, _data) = crate::registry::testing::lagging_registry();
+        let servers = LiveServers::new(registry.store.clone(), [192, 0, 2, 1].into());
+        let put = async |key: String| {
+            let change = Change::Put { value: "{}".into(), lease: 0 };
+            servers
+                .store
+                .write(WriteRequest { key: key.into(), expect: Expect::Anything, change })
+                .await
+                .unwrap();
+        };
+        put(servers.key()).await;
+        let mut live = servers.subscribe();
+        let mut round = std::pin::pin!(servers.follow());
+        tokio::select! {
+            _ = &mut round => panic!("the round ended without a change"),
+            _ = live.changed() => {}
+        }
+
+        put("/other".into()).await;
+        assert!(tokio::time::timeout(Duration::from_millis(100), &mut round).await.is_err());
+
+        put(format!("{KEYS}192.0.2.2")).await;
+        tokio::time::timeout(RENEW_EVERY / 2, round).await.unwrap().unwrap();
     }
 }

@@ -22,7 +22,7 @@ mod redefinition;
 pub mod selection;
 pub mod subresource;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 mod uninterrupted;
 mod unsafe_delete;
 pub mod verbs;
