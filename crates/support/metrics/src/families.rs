@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use crate::Histogram;
+use crate::native::NativeGate;
 use crate::text::{FamilyWriter, Label};
 
 /// The maximum number of label sets per family; further ones are dropped.
@@ -35,16 +36,17 @@ const SHARDS: usize = 4;
 /// A handle to one histogram of durations; recording takes no label lookup.
 pub struct Timer {
     bounds: Bounds,
+    native: NativeGate,
     shards: [Mutex<Histogram>; SHARDS],
 }
 
 impl Timer {
-    fn new(bounds: Bounds) -> Timer {
-        Timer { bounds, shards: Default::default() }
+    fn new(bounds: Bounds, native: &NativeGate) -> Timer {
+        Timer { bounds, native: native.clone(), shards: Default::default() }
     }
 
     pub fn took(&self, time: Duration) {
-        self.shards[shard()].lock().observe(self.bounds, time.as_secs_f64());
+        self.shards[shard()].lock().observe(self.bounds, time.as_secs_f64(), self.native.records());
     }
 
     fn reset(&self) {
@@ -71,6 +73,7 @@ pub struct Family {
     help: &'static str,
     labels: &'static [&'static str],
     kind: Kind,
+    native: NativeGate,
     series: Mutex<BTreeMap<Vec<String>, Series>>,
     /// Counters that are updated without a label lookup.
     cells: Mutex<BTreeMap<Vec<String>, Arc<AtomicU64>>>,
@@ -106,8 +109,8 @@ impl Family {
 
     /// Returns a handle to a histogram, for updates without a label lookup. It is exported after its first observation.
     pub fn timer(&self, values: &[&str]) -> Arc<Timer> {
-        let Kind::Histogram(bounds) = self.kind else { return Arc::new(Timer::new(&[])) };
-        let new = || Arc::new(Timer::new(bounds));
+        let Kind::Histogram(bounds) = self.kind else { return Arc::new(Timer::new(&[], &self.native)) };
+        let new = || Arc::new(Timer::new(bounds, &self.native));
         find_or_insert(&mut self.timers.lock(), values, &new).cloned().unwrap_or_else(new)
     }
 
@@ -131,7 +134,7 @@ impl Family {
 
     pub fn observe(&self, values: &[&str], value: f64) {
         let Kind::Histogram(bounds) = self.kind else { return };
-        self.change(values, |s| s.observed.observe(bounds, value));
+        self.change(values, |s| s.observed.observe(bounds, value, self.native.records()));
     }
 
     pub fn took(&self, values: &[&str], time: Duration) {
@@ -203,7 +206,7 @@ impl Family {
 #[derive(Clone, Default)]
 pub struct Families {
     all: Arc<Mutex<Vec<Arc<Family>>>>,
-    native_histograms: Arc<AtomicBool>,
+    native: NativeGate,
 }
 
 impl std::fmt::Debug for Families {
@@ -229,6 +232,7 @@ impl Families {
             help,
             labels,
             kind,
+            native: self.native.clone(),
             series: Mutex::default(),
             cells: Mutex::default(),
             timers: Mutex::default(),
@@ -286,12 +290,17 @@ impl Families {
         }
     }
 
+    /// Only the first call counts, because buckets that were not recorded cannot be shown later.
     pub fn show_native_histograms(&self, shown: bool) {
-        self.native_histograms.store(shown, Ordering::Relaxed);
+        self.native.decide(shown);
     }
 
     pub fn shows_native_histograms(&self) -> bool {
-        self.native_histograms.load(Ordering::Relaxed)
+        self.native.shows()
+    }
+
+    pub fn records_native_histograms(&self) -> bool {
+        self.native.records()
     }
 
     pub fn render(&self, out: &mut String) {
@@ -319,7 +328,7 @@ mod tests {
 
     #[test]
     fn a_timers_sum_holds_a_thousand_years() {
-        let timer = Timer::new(&[1.0]);
+        let timer = Timer::new(&[1.0], &NativeGate::default());
         (0..1000).for_each(|_| timer.took(Duration::from_secs(31_536_000)));
         assert_eq!(timer.observed().sum, 31_536_000_000.0);
     }
@@ -395,5 +404,19 @@ mod tests {
         let mut out = String::new();
         families.render(&mut out);
         assert_eq!(out, "# HELP b_total Bs.\n# TYPE b_total counter\nb_total{name=\"gone\"} 1\n");
+    }
+
+    #[test]
+    fn native_buckets_are_recorded_until_the_gate_is_known_to_be_off() {
+        for (is_on, want) in [(true, "3 0:2"), (false, "3 0:1")] {
+            let families = Families::default();
+            let timer = families.histogram("a_seconds", "As.", &[], &[1.0]).timer(&[]);
+            timer.took(Duration::from_secs(1));
+            families.show_native_histograms(is_on);
+            timer.took(Duration::from_secs(1));
+
+            assert_eq!(timer.observed().count, 2);
+            assert_eq!(timer.observed().native.to_string(), want);
+        }
     }
 }

@@ -12,11 +12,13 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// `bounds` must be the same in every call.
-    pub fn observe(&mut self, bounds: &[f64], value: f64) {
+    /// `bounds` must be the same in every call. The native buckets are complete only if `native` is always set.
+    pub fn observe(&mut self, bounds: &[f64], value: f64, native: bool) {
         self.count += 1;
         self.sum += value;
-        self.native.observe(value);
+        if native {
+            self.native.observe(value);
+        }
 
         self.buckets.resize(bounds.len(), 0);
         if let Some(bucket) = bounds.iter().position(|bound| value <= *bound) {

@@ -196,7 +196,8 @@ impl Drop for Answering {
         let request_labels = self.request_labels();
         let took = self.started.elapsed();
         let answer = requests::Answer { code: self.code, took, waited: self.waited, size: self.size };
-        self.server.metrics.requests.answered(request_labels, &answer);
+        let native = self.server.metrics.families.records_native_histograms();
+        self.server.metrics.requests.answered(request_labels, &answer, native);
         if self.lasts {
             self.server.metrics.lasting(&request_labels, -1.0);
         }

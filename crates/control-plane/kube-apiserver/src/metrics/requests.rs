@@ -194,7 +194,7 @@ pub struct Answer {
 pub struct Requests(Mutex<HashMap<Key, Series>>);
 
 impl Requests {
-    pub fn answered(&self, request_labels: RequestLabels<'_>, answer: &Answer) {
+    pub fn answered(&self, request_labels: RequestLabels<'_>, answer: &Answer, native: bool) {
         let mut requests = self.0.lock();
         let mut wanted = Wanted(request_labels, answer.code);
         if requests.len() >= SERIES_MAX && !requests.contains_key(&wanted) {
@@ -207,13 +207,13 @@ impl Requests {
             };
         }
         let series = requests.entry_ref(&wanted).or_default();
-        series.took.observe(&BOUNDS, answer.took.as_secs_f64());
+        series.took.observe(&BOUNDS, answer.took.as_secs_f64(), native);
         if request_labels.dry_run.is_empty() {
             let own = answer.took.saturating_sub(answer.waited);
-            series.own.observe(LEVEL_BOUNDS, own.as_secs_f64());
+            series.own.observe(LEVEL_BOUNDS, own.as_secs_f64(), native);
         }
         if let Some(size) = answer.size.filter(|_| matches!(request_labels.verb, "GET" | "LIST")) {
-            series.sizes.observe(&SIZES, size as f64);
+            series.sizes.observe(&SIZES, size as f64, native);
         }
     }
 
@@ -358,8 +358,8 @@ mod tests {
         assert_eq!(request_labels.dry_run, "All");
         let (took, waited) = (Duration::from_millis(300), Duration::from_millis(100));
         let answer = |code| Answer { code, took, waited, size: Some(2000) };
-        requests.answered(request_labels, &answer(200));
-        requests.answered(RequestLabels { dry_run: "", ..request_labels }, &answer(500));
+        requests.answered(request_labels, &answer(200), true);
+        requests.answered(RequestLabels { dry_run: "", ..request_labels }, &answer(500), true);
         let mut out = String::new();
         requests.render(&mut out, false);
         let labels = "component=\"apiserver\",group=\"\",resource=\"nodes\",scope=\"cluster\",subresource=\"\",verb=\"LIST\",version=\"v1\"";
