@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use apimachinery::clock::Clock;
+use apimachinery::object::Encoded;
 use client::{ApiError, JsonApi, Resource};
 use serde_json::{Value, json};
 
 use super::{Error, conditions};
 use crate::Context;
 
+const MARK: &str = "StorageMigrating";
 /// The time for all API servers to learn of a storage version that has just been changed.
 const PROPAGATION: Duration = Duration::from_secs(5);
 
@@ -19,15 +21,38 @@ pub(super) struct Definition {
     at_start: Value,
 }
 
+pub(super) fn definitions() -> Resource {
+    Resource::new("apiextensions.k8s.io", "v1", "customresourcedefinitions")
+}
+
+/// Answers without decoding, because CRDs are large. Any other mention of the word only costs a request.
+pub(super) fn may_be_marked(definition: &Encoded) -> bool {
+    memchr::memmem::find(&definition.body, MARK.as_bytes()).is_some()
+}
+
 impl Definition {
+    async fn find(ctx: &Context, name: &str) -> Result<Option<Definition>, ApiError> {
+        let api = JsonApi::new(ctx.client.kube());
+        let path = definitions().object_path(None, name)?;
+        let found = api.find(&path).await?;
+        Ok(found.map(|at_start| Definition { api, clock: ctx.clock.clone(), path, at_start }))
+    }
+
+    /// Removes the mark that an interrupted attempt has left. No attempt may be running.
+    pub(super) async fn remove_stale_mark(ctx: &Context, name: &str) -> Result<(), ApiError> {
+        match Definition::find(ctx, name).await? {
+            Some(found) if conditions::holds(&found.at_start, MARK) => {
+                found.write_failure(found.at_start.clone()).await
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Marks the resource's CRD as being migrated. `None` if the resource has none.
     pub(super) async fn begin(ctx: &Context, resource: &Resource) -> Result<Option<Definition>, ApiError> {
-        let api = JsonApi::new(ctx.client.kube());
-        let definitions = Resource::new("apiextensions.k8s.io", "v1", "customresourcedefinitions");
-        let path = definitions.object_path(None, &resource.to_string())?;
-        let Some(at_start) = api.find(&path).await? else { return Ok(None) };
+        let Some(definition) = Definition::find(ctx, &resource.to_string()).await? else { return Ok(None) };
 
-        let definition = Definition { api, clock: ctx.clock.clone(), path, at_start: at_start.clone() };
+        let at_start = definition.at_start.clone();
         definition.write(at_start, true, "MigrationRunning", "The objects are being stored again").await?;
         tokio::time::sleep(PROPAGATION).await;
         Ok(Some(definition))
@@ -41,7 +66,7 @@ impl Definition {
             .iter()
             .all(|field| current["metadata"][field] == self.at_start["metadata"][field]);
         if !is_complete || !is_same {
-            self.write(current, false, "MigrationFailed", "Objects may remain in earlier versions").await?;
+            self.write_failure(current).await?;
             return if is_same { Ok(()) } else { Err(Error::DefinitionChanged) };
         }
 
@@ -53,6 +78,10 @@ impl Definition {
         Ok(self.write(current, false, "MigrationSucceeded", "All objects are in the storage version").await?)
     }
 
+    async fn write_failure(&self, object: Value) -> Result<(), ApiError> {
+        self.write(object, false, "MigrationFailed", "Objects may remain in earlier versions").await
+    }
+
     async fn write(
         &self,
         mut object: Value,
@@ -60,7 +89,7 @@ impl Definition {
         reason: &str,
         message: &str,
     ) -> Result<(), ApiError> {
-        conditions::set(&mut object, "StorageMigrating", is_migrating, reason, message, self.clock.now());
+        conditions::set(&mut object, MARK, is_migrating, reason, message, self.clock.now());
         let patch = json!({
             "metadata": {"resourceVersion": object["metadata"]["resourceVersion"]},
             "status": object["status"],

@@ -26,6 +26,9 @@ const METADATA_LIST: &str =
 const DISCOVERY_GRACE: SignedDuration = SignedDuration::from_mins(1);
 const DISCOVERY_RETRY: Duration = Duration::from_secs(5);
 const REPORT_EVERY: Duration = Duration::from_secs(10);
+/// Begins the queue's keys for CRDs. The other keys are the names of migrations.
+const DEFINITION_PREFIX: &str = "crd/";
+const CONFLICT_RETRIES: usize = 5;
 const PATCH_RETRIES: usize = 3;
 const PATCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
 
@@ -61,6 +64,11 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         return Ok(());
     };
 
+    follow(ctx, resource).await;
+    Ok(())
+}
+
+async fn follow(ctx: Context, resource: Resource) {
     let migrations = ctx.client.raw_informer(resource, Selection::all());
     let queue = ctx.queue::<String>("storage_version_migrator");
     let created = queue.clone();
@@ -72,30 +80,37 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     migrations.synced().await;
 
-    // With one worker, no two migrations write the status of a CRD at once.
-    run_workers(queue, 1, ctx.shutdown.clone(), move |name| {
+    let marked = queue.clone();
+    ctx.subscribe(&ctx.client.raw_informer(definition::definitions(), Selection::all()), move |delta| {
+        if definition::may_be_marked(delta.object()) {
+            marked.add(format!("{DEFINITION_PREFIX}{}", delta.key()));
+        }
+    });
+
+    // With one worker, no two migrations write the status of a CRD at once, and a mark that it finds is stale.
+    run_workers(queue, 1, ctx.shutdown.clone(), move |name: String| {
         let (ctx, migrations) = (ctx.clone(), migrations.clone());
         async move {
+            if let Some(name) = name.strip_prefix(DEFINITION_PREFIX) {
+                Definition::remove_stale_mark(&ctx, name).await?;
+                return Ok(None);
+            }
+
             let Some(object) = migrations.get("", &name) else { return Ok(None) };
-            let migration = Migration {
-                api: JsonApi::new(ctx.client.kube()),
-                status_path: format!("{}/status", migrations.resource().object_path(None, &name)?),
-                object: object.to_value()?,
-                ctx,
-            };
-            migration.sync().await
+            let path = migrations.resource().object_path(None, &name)?;
+            Migration::new(ctx, path, object.to_value()?).sync().await
         }
     })
     .await;
-    Ok(())
 }
 
 struct Migration {
     ctx: Context,
     api: JsonApi,
-    status_path: String,
-    /// As it was last read or written.
+    path: String,
     object: Value,
+    /// As it was last read or written.
+    stored_status: Value,
 }
 
 fn text(value: &Value) -> &str {
@@ -103,6 +118,16 @@ fn text(value: &Value) -> &str {
 }
 
 impl Migration {
+    fn new(ctx: Context, path: String, object: Value) -> Migration {
+        Migration {
+            api: JsonApi::new(ctx.client.kube()),
+            stored_status: object["status"].clone(),
+            ctx,
+            path,
+            object,
+        }
+    }
+
     async fn sync(mut self) -> anyhow::Result<Option<Duration>> {
         if conditions::holds(&self.object, "Succeeded") || conditions::holds(&self.object, "Failed") {
             return Ok(None);
@@ -208,8 +233,7 @@ impl Migration {
 
     async fn report(&mut self, message: &str) -> Result<(), ApiError> {
         conditions::set(&mut self.object, "Running", true, "MigrationRunning", message, self.ctx.clock.now());
-        self.object = self.api.put(&self.status_path, &self.object).await?;
-        Ok(())
+        self.write_status().await
     }
 
     async fn finish(&mut self, outcome: &str, message: &str) -> Result<(), ApiError> {
@@ -230,6 +254,74 @@ impl Migration {
             message,
             now,
         );
-        self.api.put(&self.status_path, &self.object).await.map(drop)
+        self.write_status().await
+    }
+
+    /// An edit of the metadata is no reason to start again. Another writer of the status is, and so is a new migration
+    /// of the same name.
+    async fn write_status(&mut self) -> Result<(), ApiError> {
+        let mut retries = 0;
+        loop {
+            let conflict = match self.api.put(&format!("{}/status", self.path), &self.object).await {
+                Ok(written) => {
+                    self.stored_status = written["status"].clone();
+                    self.object = written;
+                    return Ok(());
+                }
+                Err(error) if error.code() == Some(409) && retries < CONFLICT_RETRIES => error,
+                Err(error) => return Err(error),
+            };
+
+            let current = self.api.get(&self.path).await?;
+            if current["metadata"]["uid"] != self.object["metadata"]["uid"]
+                || current["status"] != self.stored_status
+            {
+                return Err(conflict);
+            }
+            self.object["metadata"] = current["metadata"].clone();
+            retries += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::support::fake_api::FakeApi;
+
+    #[tokio::test]
+    async fn a_migration_continues_after_an_edit_but_not_after_its_replacement() {
+        for (uid, status, continues) in
+            [("a", json!({}), true), ("b", json!({}), false), ("a", json!({"resourceVersion": "9"}), false)]
+        {
+            let server = FakeApi::with(vec![]).await;
+            let object = json!({"metadata": {"uid": "a", "resourceVersion": "1"}, "status": {}});
+            let mut migration = Migration::new(server.ctx.clone(), "/m".into(), object);
+            let reported = tokio::spawn(async move { migration.report("half").await });
+
+            let edited = json!({"metadata": {"uid": uid, "resourceVersion": "2"}, "status": status});
+            server.next("PUT /m/status").await.fail(409, "Conflict").await;
+            server.next("GET /m").await.answer(200, &edited).await;
+            if continues {
+                let written = server.next("PUT /m/status").await.accept().await;
+                assert_eq!(written["metadata"], edited["metadata"]);
+                assert!(conditions::holds(&written, "Running"));
+            }
+            assert_eq!(reported.await.unwrap().is_ok(), continues);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_mark_without_a_migration_is_removed_and_the_stored_versions_stay() {
+        let crd = json!({"metadata": {"name": "a.b"}, "status": {"storedVersions": ["v1", "v2"],
+            "conditions": [{"type": "StorageMigrating", "status": "True"}]}});
+        let server = FakeApi::with(vec![("customresourcedefinitions", crd.clone())]).await;
+        tokio::spawn(follow(server.ctx.clone(), Resource::of::<StorageVersionMigration>()));
+
+        let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/a.b";
+        server.next(&format!("GET {path}")).await.answer(200, &crd).await;
+        let patch = server.next(&format!("PATCH {path}/status")).await.accept().await;
+        assert_eq!(patch["status"]["conditions"][0]["status"], "False");
+        assert_eq!(patch["status"]["storedVersions"], json!(["v1", "v2"]));
     }
 }
