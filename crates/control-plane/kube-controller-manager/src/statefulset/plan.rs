@@ -93,7 +93,7 @@ pub(super) fn claims(set: &StatefulSet, pod: &Pod) -> Vec<PersistentVolumeClaim>
 }
 
 fn new_pod(set: &StatefulSet, owner: &Owner, from: &Revision<'_>, ordinal: i32) -> Pod {
-    let spec = set.spec.clone();
+    let spec = &set.spec;
     let name = format!("{}-{ordinal}", owner.name);
     let meta = from.template.metadata.clone().unwrap_or_default();
     let mut labels = meta.labels.unwrap_or_default();
@@ -116,7 +116,7 @@ fn new_pod(set: &StatefulSet, owner: &Owner, from: &Revision<'_>, ordinal: i32) 
     if let Some(pod_spec) = &mut pod.spec {
         pod_spec.hostname = Some(name.clone());
         pod_spec.subdomain = spec.service_name.clone().filter(|s| !s.is_empty());
-        let templates = spec.volume_claim_templates.unwrap_or_default();
+        let templates = spec.volume_claim_templates.as_deref().unwrap_or_default();
         let own: BTreeMap<String, Volume> = templates
             .iter()
             .map(|t| {
@@ -150,7 +150,7 @@ pub(super) fn plan(
     now: Timestamp,
 ) -> Plan {
     let owner = Owner::of(set);
-    let spec = set.spec.clone();
+    let spec = &set.spec;
     let wanted = spec.replicas.unwrap_or(1).max(0);
     let start = spec.ordinals.as_ref().and_then(|o| o.start).unwrap_or(0);
     let rolling = spec.update_strategy.as_ref().and_then(|s| s.rolling_update.as_ref());
@@ -185,8 +185,7 @@ pub(super) fn plan(
             let n = start.saturating_add(i);
             new_pod(set, &owner, revision_of(n), n)
         };
-        let view =
-            View { spec: &spec, now, ordered: spec.pod_management_policy.as_deref() != Some("Parallel") };
+        let view = View { spec, now, ordered: spec.pod_management_policy.as_deref() != Some("Parallel") };
         let room = pods::room_to_wait(pods_all).min(BURST);
         shrinks = !view.fill(&replicas, pod_at, room, &mut steps);
         let blocked = !shrinks || view.shrink(&replicas, &condemned, &mut steps);
@@ -364,7 +363,7 @@ fn status(
     collisions: Option<i32>,
     now: Timestamp,
 ) -> StatefulSetStatus {
-    let spec = set.spec.clone();
+    let spec = &set.spec;
     let min_ready = spec.min_ready_seconds.unwrap_or(0);
     let of_revision = |name: &str| {
         let counts = |p: &&Pod| !pods::is_deleting(p) && revision(p) == name;
