@@ -345,18 +345,32 @@ impl Encoded {
     /// an object, and few updates read them.
     pub fn to_value_and_managed_fields(&self) -> Result<(Value, Option<String>), serde_json::Error> {
         let json = self.to_json();
-        let splice = self.splice as usize;
-        let Some(begin) = member(&json, splice, b"managedFields").filter(|_| splice > 0) else {
+        let Some((rest, managed)) = self.split_managed_fields(&json) else {
             return Ok((read(&json)?, None));
         };
-        let end = end_of_value(&json, begin);
-        // A member of that name that is null takes no more than a few bytes, and may be left as it is.
-        let rest = [&json[..begin], b"null", &json[end..]].concat();
         let mut value: Value = read(&rest)?;
         if let Some(metadata) = value["metadata"].as_object_mut() {
             metadata.remove("managedFields");
         }
-        Ok((value, Some(String::from_utf8_lossy(&json[begin..end]).into_owned())))
+        Ok((value, Some(String::from_utf8_lossy(managed).into_owned())))
+    }
+
+    /// As [`Encoded::decode`], without the managed fields, which can cost more than all the rest. The object can still
+    /// be written back: an update without managed fields keeps the stored ones.
+    pub fn decode_without_managed_fields<T: DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
+        let json = self.to_json();
+        match self.split_managed_fields(&json) {
+            Some((rest, _)) => read(&rest),
+            None => read(&json),
+        }
+    }
+
+    /// The result of [`Encoded::to_json`] with `null` in place of the managed fields, and those.
+    fn split_managed_fields<'a>(&self, json: &'a [u8]) -> Option<(Vec<u8>, &'a [u8])> {
+        let splice = self.splice as usize;
+        let begin = member(json, splice, b"managedFields").filter(|_| splice > 0)?;
+        let end = end_of_value(json, begin);
+        Some(([&json[..begin], b"null", &json[end..]].concat(), &json[begin..end]))
     }
 
     /// The generic object, with its resource version.
@@ -586,5 +600,20 @@ mod tests {
             let e = Encoded::new(Bytes::from(body.to_owned()), 7, |_| vec![]).unwrap();
             assert_eq!(String::from_utf8(e.to_json()).unwrap(), want);
         }
+    }
+
+    #[test]
+    fn only_the_objects_own_managed_fields_are_left_out() {
+        let decoded = |json: &'static str| -> Value {
+            Encoded::new(json.into(), 7, |_| vec![]).unwrap().decode_without_managed_fields().unwrap()
+        };
+
+        let own = decoded(r#"{"metadata":{"managedFields":[{"manager":"]"}],"name":"a"}}"#);
+        assert_eq!(
+            own["metadata"],
+            serde_json::json!({"managedFields": null, "name": "a", "resourceVersion": "7"})
+        );
+        let of_template = decoded(r#"{"metadata":{},"template":{"metadata":{"managedFields":[{}]}}}"#);
+        assert!(of_template["template"]["metadata"]["managedFields"].is_array());
     }
 }

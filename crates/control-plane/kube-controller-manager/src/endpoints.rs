@@ -9,16 +9,15 @@ use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::PostParams;
 use parking_lot::Mutex;
 
 use crate::Context;
-use crate::support::deletion;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
 use crate::support::expectations::{OwnWrites, revision};
 use crate::support::pacing;
 use crate::support::pod_view::{PodView, views};
-use crate::support::services::{ServiceSelectors, has_address, selector};
+use crate::support::services::{ServiceSelectors, find_service, has_address, selector};
+use crate::support::{decoding, deletion};
 
 const MANAGED_BY: (&str, &str) = ("endpoints.kubernetes.io/managed-by", "endpoint-controller");
 const HEADLESS: &str = "service.kubernetes.io/headless";
@@ -91,12 +90,14 @@ impl Controller {
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let (namespace, name) = key.split_once('/').unwrap_or_default();
         let api = self.ctx.client.namespaced::<Endpoints>(namespace);
-        let present = self.endpoints.get_key_typed(key);
+        let present = self.endpoints.get_key(key);
         // The pods may be back in the state that an old copy shows, and then nothing would undo the last write.
-        if present.as_ref().is_some_and(|present| self.written.is_stale(key, &present.metadata)) {
+        if present.as_ref().is_some_and(|present| self.written.is_after(key, present.resource_version)) {
             return Ok(Some(CACHE_LAG));
         }
-        let Some(service) = self.services.get_key_typed(key) else {
+
+        let present = present.and_then(|present| self.endpoints.decode_without_managed_fields(&present));
+        let Some(service) = find_service(&self.services, key) else {
             self.written.forget(key);
             // Users' Endpoints go with their Service too. Newer ones may be meant for the next of that name.
             let deleted_at = self.deleted.lock().get(key).copied();
@@ -114,11 +115,7 @@ impl Controller {
         let pods = views(&self.pods, &self.pods.select(namespace, &selector));
         self.queue.rest(key.to_owned(), pacing::pause(pods.len()));
         let Some(wanted) = plan(&service, &pods, present.as_ref()) else { return Ok(None) };
-        let result = match present {
-            Some(_) => api.replace(name, &PostParams::default(), &wanted).await,
-            None => api.create(&PostParams::default(), &wanted).await,
-        };
-        match result {
+        match decoding::save(&self.ctx.client.kube(), &wanted).await {
             Err(error) if error.is_namespace_terminating() => Ok(None),
             Err(error) => {
                 if present.is_some() {
@@ -135,7 +132,7 @@ impl Controller {
                 Err(error.into())
             }
             Ok(written) => {
-                self.written.record(key, &written.metadata);
+                self.written.record(key, &written);
                 Ok(None)
             }
         }
@@ -159,16 +156,13 @@ fn plan(service: &Service, pods: &[Arc<PodView>], present: Option<&Endpoints>) -
     labels.insert(MANAGED_BY.0.to_owned(), MANAGED_BY.1.to_owned());
     let mut subsets = subsets(service, pods);
     let truncated = truncate(&mut subsets);
-    let mut wanted = present.cloned().unwrap_or_else(|| Endpoints {
-        metadata: ObjectMeta {
-            name: service.metadata.name.clone(),
-            namespace: service.metadata.namespace.clone(),
-            ..ObjectMeta::default()
-        },
-        subsets: None,
+    let metadata = present.map(|present| present.metadata.clone()).unwrap_or_else(|| ObjectMeta {
+        name: service.metadata.name.clone(),
+        namespace: service.metadata.namespace.clone(),
+        ..ObjectMeta::default()
     });
+    let mut wanted = Endpoints { metadata, subsets: Some(subsets).filter(|s| !s.is_empty()) };
     wanted.metadata.labels = Some(labels);
-    wanted.subsets = Some(subsets).filter(|s| !s.is_empty());
     let annotations = wanted.metadata.annotations.get_or_insert_default();
     match truncated {
         true => annotations.insert(OVER_CAPACITY.to_owned(), "truncated".to_owned()),
@@ -178,12 +172,12 @@ fn plan(service: &Service, pods: &[Arc<PodView>], present: Option<&Endpoints>) -
         wanted.metadata.annotations = None;
     }
     if let Some(present) = present {
-        let bare = |e: &Endpoints| {
-            let subsets = e.subsets.clone().filter(|s| !s.is_empty());
-            let annotations = e.metadata.annotations.clone().filter(|a| !a.is_empty());
-            (subsets, e.metadata.labels.clone(), annotations)
-        };
-        if bare(present) == bare(&wanted) {
+        let subsets = present.subsets.as_ref().filter(|subsets| !subsets.is_empty());
+        let annotations = present.metadata.annotations.as_ref().filter(|annotations| !annotations.is_empty());
+        if subsets == wanted.subsets.as_ref()
+            && annotations == wanted.metadata.annotations.as_ref()
+            && present.metadata.labels == wanted.metadata.labels
+        {
             return None;
         }
     }

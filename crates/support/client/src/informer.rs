@@ -365,7 +365,8 @@ impl RawInformer {
     }
 
     /// A few fields of an object, decoded once for each revision and shared by all readers. A view stays in memory for
-    /// as long as its revision is the current one, so it should be small. An object that does not decode is logged.
+    /// as long as its revision is the current one, so it should be small, and it has no managed fields. An object
+    /// that does not decode is logged.
     pub fn view<T: DeserializeOwned + Send + Sync + 'static>(&self, object: &Arc<Encoded>) -> Option<Arc<T>> {
         let (address, kind) = (Arc::as_ptr(object).addr(), TypeId::of::<T>());
         if let Some((_, views)) = self.shared.views.lock().get(&address)
@@ -373,7 +374,7 @@ impl RawInformer {
         {
             return view.clone().downcast().ok();
         }
-        let view: Arc<T> = Arc::new(self.decode_or_log(object)?);
+        let view: Arc<T> = Arc::new(self.decode_part(object)?);
         let mut views = self.shared.views.lock();
         // Nothing would remove the view of a revision that has been replaced already.
         if self.get(object.namespace(), object.name()).is_some_and(|current| Arc::ptr_eq(&current, object)) {
@@ -387,8 +388,8 @@ impl RawInformer {
         self.shared.views.lock().remove(&Arc::as_ptr(object).addr());
     }
 
-    fn decode_or_log<T: DeserializeOwned>(&self, object: &Encoded) -> Option<T> {
-        object.decode().inspect_err(|error| self.log_undecodable(object, error)).ok()
+    fn decode_part<T: DeserializeOwned>(&self, object: &Encoded) -> Option<T> {
+        object.decode_without_managed_fields().inspect_err(|error| self.log_undecodable(object, error)).ok()
     }
 
     fn log_undecodable(&self, object: &Encoded, error: &serde_json::Error) {
@@ -526,7 +527,12 @@ impl<K: DeserializeOwned> Informer<K> {
     /// Decodes an object of this informer. One that does not decode is logged and skipped: it must not stop work
     /// on the others.
     pub fn decode(&self, object: &Encoded) -> Option<K> {
-        self.raw.decode_or_log(object)
+        object.decode().inspect_err(|error| self.raw.log_undecodable(object, error)).ok()
+    }
+
+    /// As [`Informer::decode`], with [`Encoded::decode_without_managed_fields`].
+    pub fn decode_without_managed_fields(&self, object: &Encoded) -> Option<K> {
+        self.raw.decode_part(object)
     }
 
     /// As [`Informer::decode`], for subscribers: however many read a change, it is decoded once.

@@ -25,7 +25,7 @@ impl<T: Clone> Projection<T> {
     }
 }
 
-impl<K: DeserializeOwned + 'static> Informer<K> {
+impl<K: DeserializeOwned + Send + Sync + 'static> Informer<K> {
     /// Caches the result of `extract` for each object; `None` omits the object. Calls `changed` in the informer's task
     /// when a value is added, removed or modified.
     pub fn project<T: PartialEq + Send + 'static>(
@@ -38,7 +38,7 @@ impl<K: DeserializeOwned + 'static> Informer<K> {
         self.subscribe(move |delta| {
             let new = match delta {
                 Delta::Deleted(_) => None,
-                _ => informer.decode(delta.object()).and_then(|object| extract(&object)),
+                _ => informer.decode_shared(delta.object()).and_then(|object| extract(&object)),
             };
             let mut all = kept.0.lock();
             let differs = all.get(&delta.key()) != new.as_ref();

@@ -18,7 +18,6 @@ use super::replica_sets::{
 };
 use super::template;
 use crate::Context;
-use crate::support::decoding::without_managed_fields;
 use crate::support::deletion;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
 use crate::support::expectations::{OwnWrites, RECHECK};
@@ -134,7 +133,7 @@ impl Controller {
         {
             return Ok(Some(RECHECK));
         }
-        let Some(mut deployment) = without_managed_fields(&self.deployments, &object) else {
+        let Some(mut deployment) = self.deployments.decode_without_managed_fields(&object) else {
             return Ok(None);
         };
         let selector = selector(&deployment);
@@ -156,7 +155,7 @@ impl Controller {
         )
         .await?;
         let owned: Vec<ReplicaSet> =
-            owned.iter().filter_map(|s| without_managed_fields(&self.sets, s)).collect();
+            owned.iter().filter_map(|s| self.sets.decode_without_managed_fields(s)).collect();
         let mut sets = split_new_and_old(&deployment, owned);
         if owner.deleting {
             return self.write_status(deployment, &sets).await;

@@ -7,20 +7,23 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use apimachinery::object::Encoded;
 use client::{Api, Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::api::{DeleteParams, PostParams};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::api::DeleteParams;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::Context;
+use crate::support::decoding;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
 use crate::support::expectations::revision;
 use crate::support::pacing;
 use crate::support::pod_view::views;
 use crate::support::pods;
-use crate::support::services::{ServiceSelectors, selector};
+use crate::support::services::{ServiceSelectors, find_service, selector};
 use topology::Capacities;
 
 pub(crate) const MANAGER: &str = "endpointslice-controller.k8s.io";
@@ -115,11 +118,11 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
 
 impl Controller {
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
-        let Some(service) = self.services.get_key_typed(key) else { return Ok(None) };
+        let Some(service) = find_service(&self.services, key) else { return Ok(None) };
         let Some(selector) = service.spec.as_ref().and_then(selector) else { return Ok(None) };
 
         let (namespace, _) = key.split_once('/').unwrap_or_default();
-        let mut slices: Vec<EndpointSlice> = self.slices.by_index_typed(SERVICE_INDEX, key);
+        let mut slices = self.slices.by_index(SERVICE_INDEX, key);
         if !self.written.observed(key, &mut slices) {
             // Informer events requeue the key; the timer only covers writes whose events never arrive.
             return Ok(Some(Duration::from_secs(5)));
@@ -143,7 +146,9 @@ impl Controller {
             self.balanced.lock().remove(key);
         }
         // Those that a finalizer keeps can be neither reused nor deleted again.
-        slices.retain(|slice| slice.metadata.deletion_timestamp.is_none());
+        slices.retain(|slice| !slice.attributes.deleting);
+        let slices: Vec<EndpointSlice> =
+            slices.iter().filter_map(|slice| self.slices.decode_without_managed_fields(slice)).collect();
         let plan = plan::plan(&service, &pods, &slices, max, &shares, zone);
         tracing::debug!(
             selected_pods = pods.len(),
@@ -156,19 +161,18 @@ impl Controller {
         );
 
         for why in &plan.unbalanced {
-            self.recorder.warning(&reference(&service), "TopologyAwareHintsDisabled", why);
+            self.recorder.warning(&reference(&*service), "TopologyAwareHintsDisabled", why);
         }
         let api: Api<EndpointSlice> = self.ctx.client.namespaced(namespace);
         for slice in &plan.create {
-            match api.create(&PostParams::default(), slice).await {
+            match decoding::save(&self.ctx.client.kube(), slice).await {
                 Ok(made) => self.written.wrote(key, &made),
                 Err(error) if error.is_namespace_terminating() => return Ok(None),
                 Err(error) => return Err(self.failed(&service, "FailedToUpdateEndpointSlices", error)),
             }
         }
         for slice in &plan.update {
-            let name = slice.metadata.name.as_deref().unwrap_or_default();
-            match api.replace(name, &PostParams::default(), slice).await {
+            match decoding::save(&self.ctx.client.kube(), slice).await {
                 Ok(made) => self.written.wrote(key, &made),
                 Err(error) if error.is_not_found() => {}
                 Err(error) => return Err(self.failed(&service, "FailedToUpdateEndpointSlices", error)),
@@ -209,11 +213,11 @@ struct Writes {
 }
 
 impl Written {
-    fn wrote(&self, service: &str, slice: &EndpointSlice) {
-        let name = slice.metadata.name.clone().unwrap_or_default();
+    fn wrote(&self, service: &str, slice: &ObjectMeta) {
+        let name = slice.name.clone().unwrap_or_default();
         let mut all = self.by_service.lock();
         let writes = all.entry(service.to_owned()).or_default();
-        writes.revisions.insert(name, (revision(&slice.metadata), Instant::now()));
+        writes.revisions.insert(name, (revision(slice), Instant::now()));
     }
 
     fn deleted(&self, service: &str, slice: &str) {
@@ -226,15 +230,13 @@ impl Written {
     }
 
     /// Whether `slices` include all our writes. Removes those we deleted.
-    fn observed(&self, service: &str, slices: &mut Vec<EndpointSlice>) -> bool {
+    fn observed(&self, service: &str, slices: &mut Vec<Arc<Encoded>>) -> bool {
         let mut all = self.by_service.lock();
         let Some(writes) = all.get_mut(service) else { return true };
-        let present: HashMap<String, u64> = slices
-            .iter()
-            .map(|s| (s.metadata.name.clone().unwrap_or_default(), revision(&s.metadata)))
-            .collect();
+        let present: HashMap<String, u64> =
+            slices.iter().map(|s| (s.name().to_owned(), s.resource_version)).collect();
         writes.deleted.retain(|name| present.contains_key(name));
-        slices.retain(|s| !s.metadata.name.as_ref().is_some_and(|n| writes.deleted.contains(n)));
+        slices.retain(|s| !writes.deleted.contains(s.name()));
         writes.revisions.retain(|name, (wrote, at)| {
             let fresh = present.get(name).is_some_and(|observed| observed >= wrote);
             // Created and deleted again before this sync.

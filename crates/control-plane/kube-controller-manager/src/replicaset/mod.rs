@@ -24,7 +24,7 @@ use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slo
 use crate::support::pod_view::PodView;
 use crate::support::rejections::Rejections;
 use crate::support::status::update_status_with_retry;
-use crate::support::{decoding, pacing, selectors};
+use crate::support::{pacing, selectors};
 use kind::Replicated;
 
 pub(crate) async fn run_replica_sets(ctx: Context) -> anyhow::Result<()> {
@@ -114,8 +114,7 @@ impl<K: Replicated> Controller<K> {
     }
 
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
-        let Some(set) =
-            self.sets.get_key(key).and_then(|set| decoding::without_managed_fields(&self.sets, &set))
+        let Some(set) = self.sets.get_key(key).and_then(|set| self.sets.decode_without_managed_fields(&set))
         else {
             self.expectations.forget(key);
             self.rejections.forget(key);

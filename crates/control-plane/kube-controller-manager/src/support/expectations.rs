@@ -136,12 +136,7 @@ impl OwnWrites {
         self.0.lock().insert(key.to_owned(), (revision(written), Instant::now()));
     }
 
-    /// Whether `cached` is older than the last write.
-    pub(crate) fn is_stale(&self, key: &str, cached: &ObjectMeta) -> bool {
-        self.is_after(key, revision(cached))
-    }
-
-    /// As [`OwnWrites::is_stale`], for an object whose old copy would create or delete pods. At the timeout the API
+    /// As [`OwnWrites::is_after`], for an object whose old copy would create or delete pods. At the timeout the API
     /// server decides: either the cache still lags, or a restore has undone the write.
     pub(crate) async fn lags<K>(&self, ctx: &Context, key: &str, cached: &K) -> kube::Result<bool>
     where

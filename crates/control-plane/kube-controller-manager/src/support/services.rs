@@ -1,5 +1,6 @@
 //! Shared by the endpoints controllers: finds the Services that select a pod.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::selector::LabelSelector;
@@ -15,7 +16,7 @@ pub(crate) struct ServiceSelectors(PodSelectors);
 
 impl ServiceSelectors {
     pub(crate) fn observe(&self, services: &Informer<Service>, delta: &Delta) {
-        self.0.observe(delta, |service| selector(services.decode_shared(service)?.spec.as_ref()?));
+        self.0.observe(delta, |service| selector(services.view::<Service>(service)?.spec.as_ref()?));
     }
 
     /// Enqueues the Services affected by a pod change, with a delay to batch further changes.
@@ -39,6 +40,11 @@ impl ServiceSelectors {
         }
         services.into_iter().for_each(|key| queue.add_after(key, delay));
     }
+}
+
+/// A Service, decoded once for each revision: both controllers read it at every change of one of its pods.
+pub(crate) fn find_service(services: &Informer<Service>, key: &str) -> Option<Arc<Service>> {
+    services.view(&services.get_key(key)?)
 }
 
 /// The service's pod selector, if it has one.
