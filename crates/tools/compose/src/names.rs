@@ -10,6 +10,8 @@ pub const NETWORK_LABEL_PREFIX: &str = "network.compose.isopod.io/";
 pub const REVISION: &str = "compose.isopod.io/revision";
 /// On a workload: the workloads that it depends on, separated by commas.
 pub const DEPENDS_ON: &str = "compose.isopod.io/depends-on";
+/// On a workload: its service's `depends_on` as JSON, for commands that run without the file.
+pub const CONDITIONS: &str = "compose.isopod.io/conditions";
 /// On a stopped workload: the number of replicas to start again.
 pub const STOPPED: &str = "compose.isopod.io/stopped";
 /// A label on the objects of `run`: the [`object_name`] of the service that was copied.

@@ -11,7 +11,7 @@ use crate::cluster::namespace::{Namespace, WORKLOADS};
 use crate::cluster::rollout::{Change, Member, Rollout};
 use crate::cluster::{down, exec, files, power, state};
 use crate::machine::Machine;
-use crate::names::{DEPENDS_ON, annotation, is_one_off, name_of, service_of};
+use crate::names::{CONDITIONS, DEPENDS_ON, annotation, is_one_off, name_of, service_of};
 use crate::selection::{self, Services};
 use crate::source::Source;
 
@@ -150,10 +150,14 @@ impl Deployed {
 fn outline(workloads: &[Value]) -> Value {
     let mut services = json!({});
     for workload in workloads {
+        // The workloads of releases before 0.4 have only the names of their dependencies.
+        let recorded: Value = serde_json::from_str(annotation(workload, CONDITIONS)).unwrap_or_default();
         let mut dependencies = json!({});
         for other in workloads {
             if annotation(workload, DEPENDS_ON).split(',').any(|name| name == name_of(other)) {
-                dependencies[service_of(other)] = json!({"condition": "service_healthy"});
+                let entry = recorded.get(service_of(other)).cloned();
+                dependencies[service_of(other)] =
+                    entry.unwrap_or_else(|| json!({"condition": "service_healthy"}));
             }
         }
         services[service_of(workload)] = json!({"depends_on": dependencies});
@@ -265,5 +269,36 @@ impl Remove {
 
         let consent = Consent { yes: self.consent.yes || self.force, ..self.consent };
         down::run(&namespace, &scope, &machine.cluster_name(), consent).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::names::SERVICE_LABEL;
+
+    #[test]
+    fn without_the_file_a_service_waits_for_its_migration_but_not_for_the_end_of_other_jobs() {
+        let depends_on = json!({"db_migrate": {"condition": "service_completed_successfully"},
+            "db": {"condition": "service_started"}});
+        let project = json!({"name": "shop", "services": {"db_migrate": {"image": "a"},
+            "db": {"image": "a", "restart": "no"}, "web": {"image": "a", "depends_on": depends_on}}});
+        let plan = crate::convert::convert(&project, &crate::model::Facts::default());
+        let workloads: Vec<Value> = plan.units.into_iter().map(|unit| unit.workload).collect();
+
+        assert_eq!(outline(&workloads)["services"]["web"]["depends_on"], depends_on);
+    }
+
+    #[test]
+    fn stored_dependencies_are_read_with_and_without_their_conditions() {
+        let db = json!({"metadata": {"name": "db", "annotations": {SERVICE_LABEL: "db"}}});
+        for (stored, want) in [
+            (Some(r#"{"db":{"condition":"service_started"}}"#), "service_started"),
+            (None, "service_healthy"),
+        ] {
+            let web = json!({"metadata": {"name": "web", "annotations": {SERVICE_LABEL: "web",
+                "compose.isopod.io/depends-on": "db", "compose.isopod.io/conditions": stored}}});
+            assert_eq!(outline(&[db.clone(), web]).text("services.web.depends_on.db.condition"), want);
+        }
     }
 }

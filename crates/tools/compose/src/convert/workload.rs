@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::draft::{Draft, push};
 use super::process::health_timeout;
 use crate::model::{Unit, texts};
-use crate::names::{DEPENDS_ON, REVISION, SERVICE_LABEL, digest, object_name};
+use crate::names::{CONDITIONS, DEPENDS_ON, REVISION, SERVICE_LABEL, digest, object_name};
 use crate::pins;
 
 /// The commands of base images. What they run is up to their arguments.
@@ -72,6 +72,7 @@ pub fn finish(mut draft: Draft<'_>) {
         draft.service.entries("depends_on").map(|(name, _)| object_name(name)).collect();
     if !dependencies.is_empty() {
         workload["metadata"]["annotations"][DEPENDS_ON] = json!(dependencies.join(","));
+        workload["metadata"]["annotations"][CONDITIONS] = json!(draft.service["depends_on"].to_string());
     }
 
     let unit = Unit {
