@@ -45,6 +45,14 @@ pub fn with_dependents(project: &Value, chosen: Services, counts: impl Fn(&Value
     })
 }
 
+/// Adds the services that mount the volumes of these through `volumes_from`.
+pub fn with_volume_borrowers(project: &Value, chosen: Services) -> Services {
+    closure(project, chosen, |name, other| {
+        let mut lenders = project["services"][other].list("volumes_from").iter().filter_map(Value::as_str);
+        lenders.any(|lender| lender.split(':').next() == Some(name))
+    })
+}
+
 /// The project without its other services.
 pub fn part(project: &Value, chosen: &Services) -> Value {
     let mut part = project.clone();

@@ -12,7 +12,7 @@ use crate::names::{
     EXTERNAL, ONE_OFF, SERVICE_LABEL, annotation, claim_name, id, is_one_off, label, name_of, object_name,
     owner_of_anonymous,
 };
-use crate::selection::{Services, mounts_claim};
+use crate::selection::{Services, mounts_claim, with_volume_borrowers};
 
 /// What to remove. Unrelated files can have the same project name, so the project's label is not enough.
 #[derive(Default)]
@@ -43,6 +43,21 @@ impl Scope {
     fn has_workload(&self, workload: &Value) -> bool {
         let is_idle = state::is_stopped(workload) || state::has_finished(workload);
         self.has_service(owner(workload, name_of(workload))) && (is_idle || !self.spares_running)
+    }
+
+    /// Whether the file gives a volume to the named services alone. Their workloads may be gone already.
+    fn is_only_for_named(&self, claim: &str) -> bool {
+        let Some(file) = &self.file else { return false };
+        let volume =
+            file.entries("volumes").find(|(_, volume)| claim_name(file, volume.text("name")) == claim);
+        let uses_it = |name: &str, service: &Value| match volume {
+            Some((key, _)) => service.list("volumes").iter().any(|mount| mount["source"] == *key),
+            None => owner_of_anonymous(claim).is_some_and(|owner| owner == object_name(name)),
+        };
+
+        let users = file.entries("services").filter(|(name, service)| uses_it(name, service));
+        let users = with_volume_borrowers(file, users.map(|(name, _)| name.clone()).collect());
+        !users.is_empty() && users.is_subset(&self.only)
     }
 
     /// `orphans` are the workloads that stay.
@@ -94,7 +109,9 @@ impl Removal {
             .partition(|workload| scope.has_workload(workload));
         let is_chosen = |claim: &Value| {
             let mut users = workloads.iter().filter(|workload| mounts_claim(workload, name_of(claim)));
-            scope.only.is_empty() || users.any(|user| scope.only.contains(crate::names::service_of(user)))
+            scope.only.is_empty()
+                || users.any(|user| scope.only.contains(crate::names::service_of(user)))
+                || scope.is_only_for_named(name_of(claim))
         };
         let (claims, kept_claims) = objects
             .extract_if(.., |object| object["kind"] == CLAIM)
@@ -257,6 +274,24 @@ mod tests {
             ("media", false),
         ] {
             assert_eq!(scope.has_claim(&json!({"metadata": {"name": name}}), &orphans), want, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_service_that_is_down_already_loses_the_volumes_that_are_its_alone() {
+        let file = json!({"name": "shop", "volumes": {"own": {"name": "shop_own"}, "shared": {"name": "shop_shared"}},
+            "services": {"web": {"volumes": [{"source": "own"}, {"source": "shared"}]},
+                "db": {"volumes": [{"source": "shared"}]}, "dump": {"volumes_from": ["db:ro"]}}});
+        let claims = ["own", "shared", "unused", "web-0123456789", "db-0123456789"]
+            .map(|name| json!({"kind": CLAIM, "metadata": {"name": name}}));
+
+        for (service, with_volumes, want) in
+            [("web", true, "own web-0123456789"), ("web", false, ""), ("db", true, "")]
+        {
+            let only = Services::from([service.into()]);
+            let scope = Scope { file: Some(file.clone()), only, with_volumes, ..Scope::default() };
+            let removal = Removal::new("shop", &scope, claims.to_vec());
+            assert_eq!(removal.removed().map(name_of).collect::<Vec<_>>().join(" "), want, "{service}");
         }
     }
 }
