@@ -1,5 +1,6 @@
 //! The steps of `up`, which `run` takes too.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -111,6 +112,23 @@ impl UpFlags {
         }
         up.finish().await
     }
+}
+
+/// `None` if a profile cannot be read, so that any image may still be in use.
+fn images_of_all_profiles(
+    project: &Value,
+    all_services: &[String],
+    read_whole: impl FnOnce() -> Result<Value>,
+) -> Result<Option<BTreeSet<String>>> {
+    let is_complete = |project: &Value| all_services.iter().all(|name| project["services"][name].is_object());
+    let mut references = images::references(project);
+    if is_complete(project) {
+        return Ok(Some(references));
+    }
+
+    let whole = read_whole()?;
+    references.extend(images::references(&whole));
+    Ok(is_complete(&whole).then_some(references))
 }
 
 /// What to bring up.
@@ -242,14 +260,12 @@ impl Request<'_> {
         all_services: &[String],
         facts: &mut Facts,
     ) -> Result<()> {
-        // The services of other profiles keep their images too.
-        let mut in_file = images::references(self.project);
-        if self.one_off.is_some() {
-            in_file.extend(facts.settings.images.keys().cloned());
-        } else if all_services.iter().any(|name| self.project["services"][name].is_null()) {
-            in_file.extend(images::references(&self.source.whole_project()?));
+        if self.one_off.is_none()
+            && let Some(in_file) =
+                images_of_all_profiles(self.project, all_services, || self.source.whole_project())?
+        {
+            pins::retire_others(&mut facts.settings, &in_file);
         }
-        pins::retire_others(&mut facts.settings, &in_file);
 
         let Some(runtime) = runtime else {
             let is_plain =
@@ -338,5 +354,21 @@ impl Request<'_> {
             }
         }
         findings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_image_counts_as_unused_while_a_profile_cannot_be_read() {
+        let active = json!({"services": {"web": {"image": "a"}}});
+        let whole = json!({"services": {"web": {"image": "a"}, "tool": {"image": "b"}}});
+        let all = ["web", "tool"].map(String::from);
+        let used = |read: &Value| images_of_all_profiles(&active, &all, || Ok(read.clone())).unwrap();
+
+        assert_eq!(used(&whole), Some(["a", "b"].map(String::from).into()));
+        assert_eq!(used(&active), None);
     }
 }
