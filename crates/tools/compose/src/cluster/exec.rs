@@ -41,7 +41,14 @@ pub struct Exec {
 
 /// The running pods of a service, or the one with this index. There is at least one.
 pub async fn running_pods(namespace: &Namespace, service: &str, index: Option<usize>) -> Result<Vec<Value>> {
-    let mut pods = namespace.pods(&[]).await?;
+    let mut pods = replicas(namespace.pods(&[]).await?, service, index)?;
+    pods.retain(is_running);
+    ensure!(!pods.is_empty(), "the service {service} is not running");
+    Ok(pods)
+}
+
+/// The pods of a service in any state, or the one with this index.
+pub fn replicas(mut pods: Vec<Value>, service: &str, index: Option<usize>) -> Result<Vec<Value>> {
     pods.retain(|pod| label(pod, SERVICE_LABEL) == object_name(service));
     pods.sort_by_key(|pod| {
         (pod.has("metadata.deletionTimestamp"), name_of(pod).len(), name_of(pod).to_owned())
@@ -53,9 +60,6 @@ pub async fn running_pods(namespace: &Namespace, service: &str, index: Option<us
                 .with_context(|| format!("the service {service} has no replica {index}"))?,
         ];
     }
-
-    pods.retain(is_running);
-    ensure!(!pods.is_empty(), "the service {service} is not running");
     Ok(pods)
 }
 

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::LogParams;
 use serde_json::Value;
 
-use super::exec::running_pods;
+use super::exec::replicas;
 use super::namespace::{Namespace, POLL_INTERVAL, WORKLOADS};
 use super::state::{container_status, is_stopped};
 use crate::names::{SERVICE_LABEL, annotation, label, name_of, service_of};
@@ -60,11 +60,18 @@ fn time(text: &str) -> Result<Timestamp> {
     }
 }
 
+/// A container that has crashed or finished still has its log.
+fn replica_with_log(pods: Vec<Value>, service: &str, index: Option<usize>) -> Result<Value> {
+    let mut pods = replicas(pods, service, index)?.into_iter();
+    pods.find(|pod| !container_status(pod).text("containerID").is_empty())
+        .with_context(|| format!("this replica of the service {service} has not run yet"))
+}
+
 impl Logs {
     pub async fn run(&self, namespace: &Namespace) -> Result<()> {
         if self.index.is_some() {
             ensure!(self.services.len() == 1, "--index needs exactly one service");
-            let pod = running_pods(namespace, &self.services[0], self.index).await?.remove(0);
+            let pod = replica_with_log(namespace.pods(&[]).await?, &self.services[0], self.index)?;
             return self.copy(namespace, pod).await;
         }
 
@@ -134,5 +141,24 @@ impl Logs {
             line.clear();
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_crashed_replica_has_a_log_and_one_that_never_ran_has_none() {
+        let pods = [("web-1", None), ("web-0", Some("containerd://a"))].map(|(name, id)| {
+            json!({"metadata": {"name": name, "labels": {SERVICE_LABEL: "web"}},
+                "status": {"containerStatuses": [{"name": "web", "containerID": id, "state": {"waiting": {}}}]}})
+});
+        let replica = |index| replica_with_log(pods.to_vec(), "web", Some(index));
+
+        assert_eq!(name_of(&replica(1).unwrap()), "web-0");
+        assert!(replica(2).is_err() && replica(3).is_err());
     }
 }
