@@ -62,7 +62,7 @@ pub struct S3Flags {
     /// Number of this server's scheduled snapshots to keep in the bucket; 0 keeps all [default: --etcd-snapshot-retention]
     #[arg(long, alias = "s3-retention", value_name = "N")]
     pub etcd_s3_retention: Option<usize>,
-    /// HTTP proxy for S3 [default: HTTPS_PROXY or HTTP_PROXY, unless NO_PROXY has the endpoint]
+    /// HTTP or SOCKS5 proxy for S3 [default: HTTPS_PROXY or HTTP_PROXY, unless NO_PROXY has the endpoint]
     #[arg(long, alias = "s3-proxy", hide_env_values = true, value_name = "URL")]
     pub etcd_s3_proxy: Option<String>,
     /// Use plain HTTP for S3, although snapshots hold the cluster's keys
