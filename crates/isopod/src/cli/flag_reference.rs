@@ -4,9 +4,28 @@ use clap::{Arg, Command};
 
 const HEAD: &str = "# Commands and flags
 
-Generated from the command line's definition; `isopod COMMAND --help` has longer explanations. A flag that several commands share is
-described under the first of them. [configuration.md](../guides/configuration.md) shows how to set flags in variables and files.
+This page lists all commands, and the settings of [servers](#isopod-up), [agents](#isopod-agent) and standalone components. For the
+flags of another command, and for longer explanations, run `isopod COMMAND --help`. [Configuration](../guides/configuration.md) shows
+how to set flags in variables and files. The page is generated from the command line's definition.
+
+| command | purpose |
+| --- | --- |
 ";
+
+/// The commands whose flags are settings. A flag that several of them share is described under the first.
+const WITH_SETTINGS: &[&str] = &[
+    "up",
+    "server",
+    "agent",
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-scheduler",
+    "kubelet",
+    "kube-proxy",
+    "flannel",
+    "cluster-dns",
+    "etcd",
+];
 
 /// A flag's name, and its row of the table.
 type Row = (String, String);
@@ -49,13 +68,23 @@ fn row(flag: &Arg) -> Row {
     (name, format!("| {} | {} |\n", cell(&format!("`{usage}`")), cell(&help.join(" "))))
 }
 
-/// Appends a command and its subcommands. `described` holds the rows of each earlier command.
-fn describe(page: &mut String, path: &str, command: &Command, described: &mut Vec<(String, Vec<Row>)>) {
-    let level = if path.split(' ').count() > 2 { "###" } else { "##" };
-    page.push_str(&format!("\n{level} {path}\n"));
-    if let Some(about) = command.get_about() {
-        page.push_str(&format!("\n{}.\n", cell(about.to_string().trim_end_matches('.'))));
+/// Appends a row of the table of commands for each command below `parent`.
+fn list_commands(page: &mut String, path: &str, parent: &Command) {
+    let mut commands: Vec<&Command> =
+        parent.get_subcommands().filter(|command| !command.is_hide_set()).collect();
+    commands.sort_by_key(|command| command.get_name().to_owned());
+
+    for command in commands {
+        let path = format!("{path} {}", command.get_name());
+        let about = command.get_about().map(|about| about.to_string()).unwrap_or_default();
+        page.push_str(&format!("| `{}` | {} |\n", path.trim_start(), cell(&about)));
+        list_commands(page, &path, command);
     }
+}
+
+/// Appends a command's flags. `described` holds the rows of each earlier command.
+fn describe(page: &mut String, path: &str, command: &Command, described: &mut Vec<(String, Vec<Row>)>) {
+    page.push_str(&format!("\n## {path}\n"));
 
     let mut rows: Vec<Row> = command.get_arguments().filter(|flag| !flag.is_hide_set()).map(row).collect();
     for (earlier, theirs) in described.iter() {
@@ -74,17 +103,22 @@ fn describe(page: &mut String, path: &str, command: &Command, described: &mut Ve
         page.extend(rows.iter().map(|(_, line)| line.as_str()));
     }
     described.push((path.to_owned(), rows));
-
-    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
-        describe(page, &format!("{path} {}", subcommand.get_name()), subcommand, described);
-    }
 }
 
 #[test]
 fn the_page_in_the_docs_is_current() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/flags.md");
     let mut current = HEAD.to_owned();
-    describe(&mut current, "isopod", &super::definition(), &mut Vec::new());
+    let isopod = super::definition();
+    list_commands(&mut current, "", &isopod);
+
+    let mut described = Vec::new();
+    describe(&mut current, "isopod", &isopod, &mut described);
+    for &name in WITH_SETTINGS {
+        let command = isopod.find_subcommand(name).unwrap();
+        describe(&mut current, &format!("isopod {name}"), command, &mut described);
+    }
+
     if std::env::var_os("ISOPOD_WRITE_DOCS").is_some() {
         return std::fs::write(path, current).unwrap();
     }
