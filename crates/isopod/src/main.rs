@@ -1,5 +1,30 @@
 //! Isopod: Kubernetes in one binary. This crate alone knows all components; it wires them and gives them a command
 //! line.
+//!
+//! `ServerFlags` ends in `cli/server`, which checks it and builds a `server::Config`. `server` gives each part its
+//! share of that. `settings/layers` merges flags, variables and files, and knows the origin of each value.
+//! `cli/installation` decides from them which cluster is meant, with the command's row in `cli/scope.rs`.
+//!
+//! Controllers, scheduler and the parts of `server/cluster_tasks.rs` run on one server at a time, by leader
+//! election. The holder of a lease has the address of `--api-vip` (`server/api_vip.rs`).
+//!
+//! # Component identities
+//!
+//! `server/local.rs` creates in-process clients that carry a user instead of a certificate.
+//!
+//! - The scheduler is `system:kube-scheduler`, kube-proxy is `system:kube-proxy`, and the kubelet is
+//!   `system:node:<name>` in the group `system:nodes`. Flannel is a service account of `kube-system`.
+//! - The controller manager is `system:kube-controller-manager`. Each controller acts as its own service account in
+//!   `kube-system`, so it may do only what its bootstrap role allows, and audit and managed fields name it.
+//! - The server's own tasks (add-ons, `manifests/`, ACME, tokens and credentials, the approver) act as
+//!   `system:isopod`, in `system:masters`.
+//! - The confined processes have no identity. Their events are recorded as the accounts `ingress` and
+//!   `cluster-dns`.
+//!
+//! On agents, each component has a certificate from a CSR that `server/approver` approved. All are read-only except
+//! the kubelet and flannel, which write as the node. The approver records the key of each join
+//! (`server/node_holders.rs`), and the API server then refuses the node's earlier certificates
+//! (`authentication/node_holder.rs`).
 
 mod allocator;
 mod cli;

@@ -1,6 +1,24 @@
 //! The built-in groups, a module each: defaults, create and update strategy, validation, printer columns and
 //! conversions between versions. Objects are JSON values in the version they are stored in. Pure: nothing here does
 //! I/O or reads a clock.
+//!
+//! `value::Read` reads the fields of JSON objects. Their names are strings, so `path_tests` checks every field that
+//! this crate, the API server, `why` or `undo` names against the schema tables.
+//!
+//! # Add a built-in resource
+//!
+//! 1. Add a row to `tables/resources.tsv` in the crate `apimachinery`: group, version, plural, kind, `N`
+//!    (namespaced) or `C`, singular, short names, categories, verbs. Subresources follow as rows that begin with
+//!    `/`: name, kind, the kind's group and version where they differ, verbs.
+//! 2. Add its types to `types.tsv` there; `build/types.rs` describes the columns. Values of enums and defaults for
+//!    OpenAPI documents go into `openapi.tsv`.
+//! 3. Add its `Rules` to the module of its group here, with what differs from `DEFAULT`: defaults, validation, how
+//!    updates are prepared, fields for selectors. List a new group in `groups.rs`.
+//! 4. Add its printer columns in `table`, as an arm of `find` in the file of its group.
+//! 5. Test it with a table of cases in the group's module.
+//!
+//! The API server serves it without further code: discovery, OpenAPI, storage, watch, patches and server-side apply
+//! read the tables.
 
 #![forbid(unsafe_code)]
 

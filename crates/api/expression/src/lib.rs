@@ -3,6 +3,12 @@
 //!
 //! Pure: no I/O, no clock. JSON data is accessed in place. Expressions are bounded in length and depth, evaluation in
 //! cost, and in the depth and size of the values that it builds.
+//!
+//! An expression passes `parser`, `checker` (types, with cel-go's messages), `cost` (the estimate before
+//! evaluation) and `eval`. `library` has Kubernetes' functions, and `rules` runs `x-kubernetes-validations`.
+//!
+//! The language is implemented here because the library that was tried had no type checker. It could reproduce
+//! neither cel-go's compile errors nor upstream's cost estimates, and both appear in API responses.
 
 #![forbid(unsafe_code)]
 

@@ -1,5 +1,9 @@
 //! A pod's node requirements, as shared by scheduler, kubelet and controllers: resources, host ports, quality of
 //! service, tolerations, node selectors, affinity and ResourceClaims. Pure.
+//!
+//! `tests/rules.rs` has the table tests. The sum over containers and sidecars (`peak`) and what a container counts
+//! during a resize (`during_resize`) are in `apimachinery::pod_resources`, because quotas and defaults use them
+//! too.
 
 #![forbid(unsafe_code)]
 

@@ -2,6 +2,10 @@
 //!
 //! A [`Call`] posts a [`Request`]. The server's [`Service`] starts the [`Work`] for it, and answers with a line of JSON
 //! for each event: its own name, what the work prints, and the outcome. An answer without an outcome is a failure.
+//!
+//! The work is `isopod admin-worker`, which calls the same functions as the local commands. The binary's
+//! `cli/remote.rs` chooses between the two ways. A request is all in its URL, and a change does not depend on its
+//! caller.
 
 mod call;
 mod event;

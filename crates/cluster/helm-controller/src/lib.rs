@@ -3,6 +3,8 @@
 //! [`guard`] reserves these objects for administrators. [`inputs`] collects what a chart is installed from, [`release`]
 //! reads Helm's records, and [`plan`] decides (pure). [`reconcile`] acts through [`helm`], which runs in a [`workspace`].
 //! [`records`] keeps the users of a namespace from steering Helm, and [`claims`] keeps an upgrade from deleting data.
+//!
+//! Helm runs unprivileged. Until the kind exists, the controller is one watch.
 
 mod chart;
 mod claims;

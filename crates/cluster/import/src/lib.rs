@@ -4,6 +4,9 @@
 //! [`Cluster::survey`] describes it, [`Cluster::edit`] retires the add-ons that Isopod replaces, and [`Cluster::write`]
 //! makes Isopod's store of it. An object that is neither edited nor converted keeps its bytes, and no file of the old
 //! cluster is changed.
+//!
+//! `source` reads k3s' SQLite store or etcd, and `decode` and `unknown_fields` try every object. `keys` makes
+//! Isopod's key directory, and `later_writes` lists what a revert would lose.
 
 #![forbid(unsafe_code)]
 

@@ -4,6 +4,10 @@
 //! cluster's keys and store membership from a running server ([`members`]), and is an equal peer from then on.
 //! [`life`] has the stages that a server goes through. Servers and agents alike verify the cluster that they join
 //! by [`discovery`].
+//!
+//! Each stage can be resumed. A join is a request to another server's API server, at a path that Isopod adds to it.
+//! `agreement` keeps the flags that all servers must share in the store, and `claims` the names and manifests of
+//! each. Through the store's peer connections, servers report their version and `health` to each other.
 
 pub mod about;
 pub mod agreement;

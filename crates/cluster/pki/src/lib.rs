@@ -1,6 +1,9 @@
 //! The cluster's keys and certificates, generated once in the data directory: ECDSA P-256 throughout, files 0600.
 //!
 //! The keys of authorities are created only for a new cluster. A server's own certificates are reissued whenever needed.
+//!
+//! `keyring` takes each change of the keys to all servers. It passes through the store only sealed to each server's
+//! own key.
 
 pub mod authority;
 pub mod certificate;

@@ -2,6 +2,9 @@
 //!
 //! A running server's [`Saver`] writes them to a directory, on a schedule and on request, and copies them to a
 //! [`Bucket`]. A [`Series`] decides which old ones are deleted. [`restore()`] makes one the state of a stopped server.
+//!
+//! Retention spares old snapshots if `inventory` shows that the cluster was emptied. `s3` sends and retries the
+//! requests that `rusty-s3` signs.
 
 #![forbid(unsafe_code)]
 

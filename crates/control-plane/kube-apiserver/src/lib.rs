@@ -2,6 +2,55 @@
 //!
 //! A request passes through these modules in order: `http` (socket, filters), `authentication`, `authorization`,
 //! `registry` (with `admission` and `allocators` for writes), `resource`, `cache`, and the store beneath.
+//!
+//! A request can be dropped at any `await`. Steps that must finish run through `registry/uninterrupted.rs`.
+//!
+//! # Modules
+//!
+//! - `resource` defines the served resources. The trait `Resource` has one implementation for built-in resources
+//!   and one for custom ones, so the registry knows no resource by name. `resource/stored` converts and defaults
+//!   what upstream or an earlier release stored. `resource/origin.rs` detects that a CRD has changed: its watches
+//!   then end, and other requests start over.
+//! - `registry/compaction.rs` expires the history of the store and the watch caches, and `discovery/leftovers.rs`
+//!   the metric series of what was deleted.
+//! - `allocators` reserves cluster IPs and node ports in the store, because other servers also write to it.
+//! - `bootstrap` creates the default objects, and `bootstrap/keep.rs` restores them.
+//! - `security` builds authentication, authorization and admission from the configuration, and `reload` takes new
+//!   certificates and CAs while the server runs.
+//! - `flow_control` is API Priority and Fairness, `audit` records requests, and `encryption` wraps the store.
+//! - `proxy` forwards to kubelets, through a node's tunnel if it has one. `resource_metrics` serves
+//!   `metrics.k8s.io` from their statistics.
+//! - `outbound` calls token issuers and the webhooks that kubeconfigs configure. `service_reference` finds the
+//!   endpoints of webhooks and extension servers.
+//!
+//! # Shortcuts
+//!
+//! A subresource may declare fields that its updates do not read (`Rules::partial_updates`).
+//! `registry/partial_update.rs` copies them as text, and in debug builds a lookup of one panics. The other
+//! shortcuts are in `apimachinery`: `patch/plain.rs`, and `created.rs` and `status.rs` in `managed_fields`. A
+//! webhook or policy whose rules may match the request always gets whole objects.
+//!
+//! # Add an admission plugin
+//!
+//! 1. Write a function `fn(&Context, &mut AdmissionRequest) -> Result<(), Status>` in `admission`. It reads a
+//!    namespace only through `namespaces::of`, for which a missing one is an error.
+//! 2. Add its row to `MUTATING` or `VALIDATING` in `admission/mod.rs`, in upstream's order, its name to
+//!    `admission/plugins.rs`, and any settings to `configuration_file.rs`.
+//!
+//! # Terms
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | encoded object | an object's stored JSON, with the labels, owners and fields that selectors need |
+//! | entry | a served resource in one version: names, rules, strategy and cache |
+//! | rules | what distinguishes one resource from the others, as data |
+//! | strategy | how the objects of a resource are read, written and shown: the trait `Resource` |
+//! | schema | the types and fields of an object, from `types.tsv` or a CRD |
+//! | working form | the version in which a write handles an object before it is stored |
+//! | presented version | the version in which a webhook or policy gets an object |
+//! | watch cache | the objects and last events of one resource, which answer lists and watches |
+//! | attributes | what the watch cache knows of an object without decoding it |
+//! | policy | a request's authentication, authorization and admission; the server's own writes have none |
 
 #![forbid(unsafe_code)]
 

@@ -1,5 +1,22 @@
 //! kube-controller-manager: one module per controller. Each computes a plan from the informer caches; a thin layer
 //! around it reads keys from a work queue and executes the plan.
+//!
+//! The layers are `config`, `context` (what a controller is given), `support`, the controllers, and `manager`,
+//! which supervises them. `support::deletion` gives deletions their preconditions, and `support::pacing` spaces the
+//! syncs that visit many objects by their number. `podautoscaler::replicas` and `behavior` are the autoscaler's
+//! arithmetic, and `local_path` is the provisioner of the default storage class.
+//!
+//! # Add a controller
+//!
+//! 1. Write a module with `pub(crate) async fn run(ctx: Context) -> anyhow::Result<()>`. Subscribe to informers
+//!    with `ctx.subscribe`, which ends with the controller, add keys to a `WorkQueue`, and let `run_workers`
+//!    reconcile each key. `ttlafterfinished.rs` is a short example.
+//! 2. Keep the decision in a function from the informer caches to a plan, and test that. Kinds come from
+//!    `k8s-openapi`; one that it lacks is a struct with serde's traits and `kube::Resource`.
+//! 3. Add a line to `CONTROLLERS` in `manager.rs`, by upstream's name. After an error or a panic `run` is called
+//!    again; after `Ok` it is not.
+//! 4. Define the role of its service account in the API server's `bootstrap/rbac.txt`. Roles that allow updates
+//!    allow patches too, because some controllers here send patches.
 
 #![forbid(unsafe_code)]
 

@@ -2,6 +2,20 @@
 //!
 //! [`schedule::schedule`] selects a node, and [`preemption::preempt`] selects victims if no node is feasible; both are
 //! pure. [`queue`] orders the pending pods; [`scheduler`] does the I/O.
+//!
+//! `pod` is what the scheduler reads of a pod, `cache` is what it knows of the cluster, and `plugins` filter and
+//! score. `groups` decides the outcome for a pod group (pure), and `scheduler/group_attempt` applies it. The writes
+//! for one pending pod are sent in order (`scheduler/writes`).
+//!
+//! # Cached results
+//!
+//! Pods with equal requests, tolerations and affinity have one *shape*. `cache/snapshot` holds each node in a
+//! stable *slot*, with a log of what changed. A *row* is a node's filter result and scores for one shape.
+//! `plugins/rows` and `plugins/relations` keep these results, and recompute only what changed since.
+//! `plugins/ranking` orders the nodes, so that a pod without inter-pod constraints is scheduled without visiting
+//! all of them, and required constraints are checked on the best nodes first.
+//!
+//! `tests/decisions.rs` compares cached results with fresh ones, and `tests/upstream` with upstream's.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,7 @@
 //! What must hold some time after the last fault: everything is as its spec asks, and statuses tell the truth.
+//!
+//! Endpoints match the ready pods, no IPAddress outlives its Service, and no custom resource outlives its CRD. A
+//! StatefulSet's foreground deletion may still be waiting for the claim of an orphaned pod.
 
 use std::sync::Arc;
 

@@ -4,6 +4,8 @@
 //! `scenario` is the course of a run. `users`, `kubelet`, `operator` and `provisioner` act through `network`, which injects the
 //! `faults`, as `informers` and `store` do. The store shows every write to the `world`, which checks the `invariants`;
 //! `desired` says what must hold in the end. `os` makes it all follow from the seed.
+//!
+//! It does not cover leader election, autoscaling, quotas or preemption. It counts Events, but does not store them.
 
 mod api_servers;
 mod chance;

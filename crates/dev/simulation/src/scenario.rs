@@ -1,4 +1,7 @@
 //! The course of a run: users act while things go wrong, the faults stop, and the cluster must come to rest.
+//!
+//! It must converge within a simulated hour, and then stay idle for five and a half minutes. In that time only node
+//! leases may be written, and only the work queues that monitor nodes and API discovery may run.
 
 use std::fmt::Write as _;
 use std::sync::Arc;

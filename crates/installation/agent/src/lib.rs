@@ -3,6 +3,8 @@
 //! The agent uses its token to verify the server ([`discovery`]), obtains the node's certificates ([`certificates`])
 //! and the cluster's settings, and runs the node's components. Later starts need no token. This state is persisted, so
 //! the node also starts while no server is reachable.
+//!
+//! `published` is the format in which it gets the cluster's settings.
 
 mod addresses;
 mod bootstrap;

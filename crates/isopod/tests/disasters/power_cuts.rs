@@ -1,5 +1,8 @@
 //! A single server with the owner's applications loses its power again and again. After each cut it gets only
 //! `isopod up`, and a command that was cut short is repeated.
+//!
+//! The first cuts come during its first start, and while the applications are installed. Further ones come at
+//! random points of a boot, a pull, a rollout, a backup, a key rotation, or steady writes.
 
 use std::collections::BTreeMap;
 use std::path::Path;

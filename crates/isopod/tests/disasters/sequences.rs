@@ -1,4 +1,9 @@
 //! Three servers and a worker, which runs the owner's applications, go through the steps of a seed.
+//!
+//! The worker has no Ingress proxy, so the client uses node ports. The verdict follows each step, unless the worker
+//! is still stopped or cut off. At the end, the cluster must have three healthy servers and all its volumes, and
+//! must start a pod. It must have every acknowledged write that no restore has undone, and must never have reused a
+//! revision.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -1,4 +1,12 @@
 //! The sequence that a seed stands for.
+//!
+//! - Six disasters or operations, such as a power cut, join, restore, key rotation, partition, full disk or damaged
+//!   file. In a third of these steps, each command is killed halfway, or its machine loses power.
+//! - One backup, backup restore, undo or volume move.
+//! - One change of a node's address.
+//!
+//! To add a fault, name it here and carry it out in `operator`. Any four consecutive seeds that begin at a multiple
+//! of four reach every kind of step, and a test checks that the default seeds do.
 
 use std::ops::RangeInclusive;
 

@@ -3,6 +3,8 @@
 //! [`index`] caches services and endpoints, [`zone`] answers from it (pure), [`server`] implements the protocol,
 //! [`forward`] queries the node's resolvers, [`clients`] decides who gets answers. [`following`] watches the nodes and the
 //! ConfigMaps, from which [`hosts`] and [`settings`] are made (both pure).
+//!
+//! `relayed` keeps the records of forwarded answers intact.
 
 #![forbid(unsafe_code)]
 

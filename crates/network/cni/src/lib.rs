@@ -1,4 +1,7 @@
 //! The CNI plugins: the pod helper or `isopod`, started under a plugin's name with `CNI_COMMAND` set.
+//!
+//! Each plugin is a module. `flannel` calls the others in its own process, `portmap` and `bandwidth` through
+//! `capabilities`. `leaks` frees the addresses of lost pods.
 
 #![forbid(unsafe_code)]
 

@@ -1,5 +1,9 @@
 //! Flannel: a subnet lease per node through the Kubernetes API, VXLAN and host-gw between nodes, and the
 //! installation of the CNI plugins that connect pods.
+//!
+//! `wireguard` is the encrypted backend, and `sites` chooses the way to nodes behind NAT (pure). `launchers` and
+//! `conflist` install the plugins in directories that other programs share, which `usual_paths` in the crate `node`
+//! chooses. `forwarding` polls, because its sysctls have no events.
 
 #![forbid(unsafe_code)]
 

@@ -2,6 +2,31 @@
 //!
 //! `confined` is the proxy, and `privileged` what runs as root. Neither imports the other. Both follow API objects
 //! through `watch`, and turn them into rules with `config`.
+//!
+//! # Rules
+//!
+//! `table` builds routes and certificates from API objects, and `routes` finds a request's rule (both pure). For
+//! the Gateway API, `attach` computes rules and statuses (pure), and `balancers` gives each Gateway a Service with
+//! an address of its own, by which the proxy identifies it. An Ingress' `annotations` become a rule's `access` and
+//! `options`, and those of the IngressClass the `settings`. `global` turns ingress-nginx's ConfigMap into
+//! annotations, and `snippet` reads a part of nginx's language. `claims` gives hosts to namespaces, and `budget`
+//! bounds objects.
+//!
+//! # Traffic
+//!
+//! `proxy` forwards a request to an endpoint, on the thread that `workers` chose for its connection. `spool` holds
+//! uploads until their length is known. `handshake` picks the connections that `streams` passes on whole, and
+//! `datagrams` serves UDP. `external` judges where a user's host name may lead, and `limits` bounds clients.
+//! `config/failures` holds each route's recent failures, and `confined/failure_events` publishes them as events,
+//! which `why` reads.
+//!
+//! # As root
+//!
+//! `gate` decides which Secrets the proxy sees (pure). A new kind of reference needs a line in `gate/names.rs`.
+//!
+//! `status` and the issuers of certificates, `acme` and `private_ca`, run in the server. So does `host_recorder`,
+//! the one writer of `claims/record`, from which proxies, Gateway statuses, issuers and `explain` learn who owns a
+//! host. It also reports to service-lb whether sites need ports 80 and 443.
 
 #![forbid(unsafe_code)]
 

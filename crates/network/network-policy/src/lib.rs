@@ -3,6 +3,8 @@
 //! [`model`] decodes policies, pods and namespaces; [`ruleset`] derives rules as data, object by object (both
 //! pure), using [`tiers`] for cluster-wide policies; [`controller`] watches and applies; [`explain`] reports which
 //! policy allows which traffic. [`port_rules`] (pure) and [`port_filter`] tie addresses to the pods that have them.
+//!
+//! The CNI plugins name the pods' bridge ports by `netlink::pod_ports`.
 
 #![forbid(unsafe_code)]
 

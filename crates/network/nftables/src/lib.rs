@@ -1,5 +1,7 @@
 //! nftables for components that derive rules from objects: each object's desired rules are data, and only
 //! differences are sent to the kernel. A [`Driver`] sends them, and restores a table that another program changes.
+//!
+//! It replaces the whole table at first, after a failure, and after such a change.
 
 #![forbid(unsafe_code)]
 

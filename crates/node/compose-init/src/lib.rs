@@ -12,6 +12,8 @@
 //! | `stop SIGNAL LOWEST_PID` | signals the container's main process, and waits for its end |
 //! | `idle` | waits for SIGTERM |
 //! | `gate PRELOAD PROGRAM ARGUMENT…` | waits for one byte of input, and becomes the program, with that `LD_PRELOAD` |
+//!
+//! It is a part of the pod helper. A node imports its image when a pod first needs it.
 
 #![forbid(unsafe_code)]
 

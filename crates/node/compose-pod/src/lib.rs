@@ -1,6 +1,9 @@
 //! What the objects of `isopod compose` ask of the kubelet and of cluster DNS, beyond Kubernetes' API. Pure.
 //!
 //! Stored objects hold these names and formats, so they must never change.
+//!
+//! They ask for devices, another pod's network, or another project's volume. The kubelet's `pod/compose` and
+//! cluster DNS's `networks` act on them.
 
 #![forbid(unsafe_code)]
 

@@ -13,6 +13,29 @@
 //!   something happens: a pod update from the API or a manifest, a runtime event, a probe result, or a timer.
 //! - `node`: the Node object, eviction, garbage collection and shutdown
 //! - `server`: the kubelet API
+//!
+//! # Pods
+//!
+//! A worker's `plan`, `state` and `status` are pure. It acts on the pod with its allocated resources; those of a
+//! resized spec replace them once `pod::resize_admission` accepts them. `pod::starts` completes the calls that must
+//! not be cancelled. No container starts while the pod's cgroup has one that the runtime has lost
+//! (`pod::forgotten`).
+//!
+//! # The runtime
+//!
+//! Unless it is given an endpoint, the kubelet starts its own containerd. `containerd/config` configures it from
+//! the runtimes that it finds, drop-in files and `registries.yaml`, and `containerd/choice` checks the shim and the
+//! OCI runtime by a `trial` pod. `exits` corrects lost exit codes from the shim's records. `runtime/layers` syncs
+//! unpacked image layers and labels them. After a boot it discards those without the label, to be unpacked again.
+//!
+//! # Volumes
+//!
+//! Each kind of volume has a `VolumeType`, listed in `types`, and mounts through the handle `Mounter`. `local_path`
+//! has the directories of the default class, the checks before their deletion, and their `trash`.
+//!
+//! `host::bounded` makes the calls that a dead mount could block. `plugins::host_view` keeps the links that the
+//! host sees in `/var/lib/kubelet`. `runtime::anonymous_volumes` takes an image's `VOLUME` out of a container's OCI
+//! spec where it would hide a volume, and saves what older containers have there.
 
 pub mod config;
 mod host;

@@ -2,6 +2,10 @@
 //!
 //! [`assume`] compares the machine with the stored [`Assumptions`] and returns those to run with. [`prepare`] makes the
 //! machine fit them, and [`changed`] completes when the components have to start again with others.
+//!
+//! `facts` reads the kernel, and `choice` and `decision` make the comparison (both pure). `preparation` adds a
+//! stand-in address where there is no network, and `watch` repeats the comparison on the kernel's events. After a
+//! change, an agent restarts its components, and a server its process.
 
 mod assumptions;
 mod choice;

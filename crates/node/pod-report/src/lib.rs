@@ -2,6 +2,9 @@
 //!
 //! Whoever may read the pod's log may ask, so a report holds no value of a variable, no command line and no content of
 //! a volume. Apart from the worker's [`Progress`], everything is read when it is asked for.
+//!
+//! The kubelet sends it through `pods/log`. `files` resolves every path inside the container, on a thread that
+//! `bounded` can leave behind.
 
 #![forbid(unsafe_code)]
 

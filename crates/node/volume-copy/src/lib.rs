@@ -6,6 +6,11 @@
 //!
 //! Pods control what is in a volume, and another node may have written an archive. So every path is resolved by
 //! `tree::Tree`, which follows no symbolic link and crosses no mount point.
+//!
+//! A connection is an upgraded request for the kubelet's `/volumeCopies`, which `service` checks. A source holds
+//! the `listing`, which `capture` brings to one instant under the `freezer`, while `watch` finds the changes and
+//! `staging` copies them. Two files of the same version have the same content. A target writes by a `plan` (pure).
+//! Older releases exchange tar archives. `awaited` shows the kubelet which paths wait for a restore.
 
 mod archive;
 pub mod archived;

@@ -27,6 +27,18 @@
 //!
 //! `<file>` is a running number that is never used again; all numbers are hexadecimal. Frames carry checksums, and so
 //! does every value, which is checked when it is read from disk.
+//!
+//! # Layers
+//!
+//! In the engine, `log` is one thread with group commit, and the `cleaner` copies live values out of old files.
+//! With several members, `log/replicated` writes the format of `raft_log`, through the handles of `replica`.
+//!
+//! Above the engine is etcd's v3 API: `rpc` (a file for each service), `api` (its messages), `auth`, `tls`,
+//! `server` (sockets, JSON gateway, health), and `backup` and `bolt` (snapshots in etcd's format). `remote`
+//! implements the store's trait on an external etcd.
+//!
+//! Raft is not taken from openraft, which owns its tasks and the shape of its storage. That would have meant a
+//! second log.
 
 #![forbid(unsafe_code)]
 

@@ -2,6 +2,8 @@
 //!
 //! The new contents go to `.NAME.tmp` beside the file. That name is fixed, so that the next write removes what a
 //! killed one left, and hidden, so that programs that watch the directory ignore it.
+//!
+//! The store's engine does not use this crate, because it reaches its disk through a handle.
 
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};

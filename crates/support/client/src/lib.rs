@@ -3,6 +3,14 @@
 //!
 //! Components know nothing of the transport: in one process the informers are fed the API server's own bytes, over
 //! the network the same informers run on list and watch.
+//!
+//! Informers hold encoded bytes. A consumer that needs a few fields of many objects at each change keeps a
+//! *projection* of them, which is its own, or reads a `view`, which is decoded once for each revision and shared.
+//! Subscribers that need the typed object can share one copy for each change (`decode_shared`). `select` finds
+//! objects by a label selector, and `SelectorIndex` finds selectors by labels, both without a scan.
+//!
+//! `run_workers` runs each reconciliation in a span and logs its writes, Events and retries, so a controller logs
+//! only its decisions.
 
 #![forbid(unsafe_code)]
 

@@ -2,6 +2,9 @@
 //!
 //! A [`Client`] has one immutable [`Config`] and its own pool, so a connection is never used under another CA bundle or
 //! client certificate than it was made with. Redirects are not followed. The caller limits the time of a whole call.
+//!
+//! A connection is reused only while its endpoint is listed, and an empty pool has no timer. gRPC, the runtime's
+//! streams and the Ingress' backends have connections of their own.
 
 mod body;
 mod client;

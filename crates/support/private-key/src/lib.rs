@@ -1,4 +1,6 @@
 //! Reads the keys that sign certificates and tokens, in PKCS #8, PKCS #1 (as kubeadm writes them) or SEC 1 (as k3s does).
+//!
+//! TLS keys are read by rustls, which takes the same forms.
 
 #![forbid(unsafe_code)]
 

@@ -7,6 +7,9 @@
 //! In the parent, `keeper` adopts, starts and replaces the child, and `session` answers it. In the child, `confine` drops
 //! the privileges, `seccomp` limits the system calls, and `child` is the other end of the session.
 //! `directory` is what both see of the file system.
+//!
+//! A child of another release is only asked for its sockets. A system call that is new to a child needs a line in
+//! `seccomp.rs`.
 
 mod child;
 mod confine;

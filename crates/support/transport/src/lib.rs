@@ -1,4 +1,7 @@
 //! Connection handling around hyper, shared by the HTTP/2 servers.
+//!
+//! It coalesces writes, runs calls on their connection's task, drains request bodies, and detects dead peers.
+//! `relay` joins upgraded connections and TCP streams, and drains them before it closes them.
 
 #![forbid(unsafe_code)]
 

@@ -2,6 +2,8 @@
 //!
 //! Whatever approves, signs, admits or authenticates reads identities here, so that no two of them can disagree. Pure: no
 //! I/O, no clock.
+//!
+//! `keys` generates the keys of pod certificates.
 
 #![forbid(unsafe_code)]
 

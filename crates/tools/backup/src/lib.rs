@@ -1,9 +1,17 @@
 //! Backups of a cluster and its pods' files in a restic repository, their restore, and moving volumes between
 //! nodes.
 //!
-//! All of it runs as a command on a server, and blocks; only [`schedule`] and [`status`] run within the server's process.
+//! All of it runs as a command on a server, and blocks; only [`schedule`], [`status`] and `interrupted` run in the server.
 //! Nodes exchange files with that command through the API server, and never learn of the repository. Errors are
 //! sentences for the user.
+//!
+//! `restic` calls that program, and `files` shows it a node's listing through FUSE and reads files back by
+//! checksum. `catalog` groups its snapshots into backups, `lineage` distinguishes a restored cluster from its
+//! original, and `retention` picks the expired backups (pure). `inventory` lists the places where pods keep files,
+//! for all that report on backups.
+//!
+//! A restore gathers facts in `survey`, decides in `plan` (pure), and acts in `execute`. `rebind` replaces
+//! PersistentVolumes by a journal. If the command is killed, the next one or `interrupted` completes it.
 
 mod api;
 mod catalog;

@@ -2,6 +2,10 @@
 //!
 //! `source` has Compose itself resolve the files. `images` and `cluster::survey` collect the other `model::Facts`.
 //! `convert` makes objects of both (pure), and `cluster` checks, applies, awaits and removes them.
+//!
+//! `convert/keys.rs` reports the keys that have no effect, and `command/unsupported.rs` such commands and flags.
+//! `pins` names images by their content, so that only `up` changes them, and `cluster/collection.rs` removes
+//! replaced ones. `container` does on the node what the API cannot, such as `exec -u`.
 
 #![forbid(unsafe_code)]
 

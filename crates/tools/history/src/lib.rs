@@ -3,6 +3,8 @@
 //! In a server, [`History`] takes each stored write: `select` decides what of it is kept, `writer` packs `record`s into
 //! `block`s, and `log` keeps those in files. `copying` fetches the blocks of the other servers, so that each has all.
 //! `search` answers a [`Query`] with what the caller may read. [`Client`] asks for that, and `command` prints it.
+//!
+//! The API server reports the writes in `registry/committed.rs`.
 
 #![forbid(unsafe_code)]
 

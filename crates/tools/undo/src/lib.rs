@@ -3,6 +3,8 @@
 //! It runs in the client, with the user's rights. `records` reads the history, `timeline` finds the state to return to,
 //! and `survey` reads the present. `plan` decides from those facts, and `execute` carries that out, for the most part
 //! through [`recreate`]. Only [`secrets`] runs in a server: it keeps the values that the history leaves out.
+//!
+//! An unfinished object is marked by its field manager, so a repeated command needs no other state.
 
 #![forbid(unsafe_code)]
 

@@ -4,6 +4,13 @@
 //! need. `fetch` gets that with the caller's credentials, and they run again until nothing is missing. So RBAC alone
 //! decides what an answer can hold. `overview` checks every object and groups the results, `changes` adds who last
 //! changed what is broken, and `text` prints it.
+//!
+//! The checks call the components' own decisions, such as the scheduler's filters. Only the `browser` goes past the
+//! API server: it requests URLs, without credentials.
+//!
+//! `checks/causes` holds the rules about a container's `inputs` and its node's `reports`. Each says how far its
+//! evidence goes, and a log line alone makes a cause only possible. `changes` names a change only between the last
+//! healthy pod and the first failure. `tests/cases.txt` is the table of broken clusters and their healthy twins.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,7 @@
 //! Nothing with a living owner is collected, and no volume is released while its claim exists.
+//!
+//! The exception is a deletion that is already under way when a user switches from foreground deletion to
+//! orphaning.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

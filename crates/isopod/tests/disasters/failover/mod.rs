@@ -1,4 +1,8 @@
 //! Three servers and an agent, all with pods, go through failures and maintenance while visitors keep coming.
+//!
+//! Each of the `events` says what must answer while the fault lasts, and what must do so while the Node is still
+//! Ready. In all of them, each address has one holder, the database's pod stays, and no acknowledged write is lost.
+//! `isopod status --check` names the fault within a minute, and nothing after the repair.
 
 mod addresses;
 mod benchmark;

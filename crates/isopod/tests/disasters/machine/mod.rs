@@ -1,4 +1,7 @@
 //! A machine with its own disk and namespaces, and what can be done to it from outside.
+//!
+//! The disk holds `/var/lib`, `/var/log`, `/srv`, `/etc/isopod` and the CNI directories. A power cut loses all that
+//! has not reached it, but the disk itself never tears or reorders a write.
 
 mod boot;
 mod disk;

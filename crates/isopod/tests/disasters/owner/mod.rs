@@ -1,4 +1,7 @@
 //! The owner of a cluster installs applications, uses them from outside, and judges the cluster only by them.
+//!
+//! They are a site, PostgreSQL, a claim with many files, a Compose project with a bind mount, a Helm release, a
+//! CronJob, and `examples/two-services`.
 
 pub mod door;
 pub mod record;

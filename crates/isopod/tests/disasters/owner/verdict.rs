@@ -1,4 +1,9 @@
 //! What must hold for the owner after a fault. Nothing here mends anything.
+//!
+//! - Every application answers, in its latest version. The CronJob runs again, though a sequence waits for that
+//!   only at its end.
+//! - Every acknowledged row and file is there.
+//! - No volume had two writers at once.
 
 use jiff::Timestamp;
 use serde_json::Value;

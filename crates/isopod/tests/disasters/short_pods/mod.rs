@@ -1,4 +1,11 @@
 //! A single server runs short pods while their shims, containerd and Isopod are killed at random.
+//!
+//! For every 30 pods, it kills up to six shims, containerd twice, and Isopod once. The test fails in these cases:
+//!
+//! - A container ran twice, or is reported as successful although it failed or did not finish.
+//! - A container that started has a wrong exit code, although its shim was not killed.
+//! - A pod that no kill affected has an incomplete log.
+//! - A process, mount or cgroup remains after the pods are deleted.
 
 mod node;
 mod pod;

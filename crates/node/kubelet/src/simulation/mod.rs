@@ -1,6 +1,16 @@
 //! A whole kubelet on one thread with paused time, between a fake API server (`api`) and a fake containerd (`runtime`,
 //! reached through `calls`). `rules` says what must never happen and where all must end. `seeds` draws pods and
 //! faults; `cases` are written by hand.
+//!
+//! The kubelet is killed, the machine reboots with a wrong clock, or calls to the runtime hang. These invariants
+//! hold:
+//!
+//! - No container runs twice at once, runs again after its final run, or starts before its init containers.
+//! - No container is stopped without a reason, or without its preStop hook and grace period.
+//! - The API server accepts every status update.
+//! - A pod is reported as finished only when nothing in it still runs.
+//! - After the faults stop, every pod runs its latest spec or has finished, and its status is correct.
+//! - A deleted pod leaves no container, sandbox, mount, cgroup or file behind.
 
 mod api;
 mod calls;
