@@ -132,7 +132,7 @@ fn measure(before: &Sample, now: &Sample) -> Measured {
 async fn scrape(registry: &Registry, kubelets: &Kubelets, node: &str) -> Result<Sample, Status> {
     let requested = async {
         let mut request = Request::new(Body::Empty);
-        *request.uri_mut() = http::Uri::from_static("/stats/summary");
+        *request.uri_mut() = http::Uri::from_static("/stats/summary?only_cpu_and_memory=true");
         let answer = kubelets.ask(registry, node, request).await?;
         let status = answer.status();
         let body = Body::Incoming(answer.into_body()).collect(SUMMARY_BYTES_MAX).await?;
