@@ -182,6 +182,7 @@ const WITH_BUSYBOX: &[Scenario] = &[
     ("pods_deleted_by_force_end_at_once", pods::deleted_by_force_end_at_once),
     ("static_pods_have_mirrors", pods::static_pods_have_mirrors),
     ("pods_are_limited_by_cgroups", pods::are_limited_by_cgroups),
+    ("pods_have_their_layers_measured_and_limited", pods::have_their_layers_measured_and_limited),
     ("resizes_wait_for_room_and_free_it", resizing::resizes_wait_for_room_and_free_it),
     ("unschedulable_pods_say_why", pods::unschedulable_pods_say_why),
     ("volumes_an_images_volume_hides_no_claim", volumes::an_images_volume_hides_no_claim),

@@ -367,3 +367,24 @@ spec: {{nodeSelector: {{disk: ssd}}, terminationGracePeriodSeconds: 1, container
     n.wait("condition=Ready", "pod/unmatched-selector");
     cluster.kubectl("label node node-1 disk-");
 }
+
+pub fn have_their_layers_measured_and_limited(cluster: &Cluster) {
+    let namespace = cluster.namespace("layers");
+    let pod = serde_json::json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "writer"}, "spec": {
+        "containers": [{"name": "writer", "image": BUSYBOX, "command": ["sleep", "1000"],
+            "resources": {"limits": {"ephemeral-storage": "20M"}}}]}});
+    namespace.apply(&pod.to_string());
+    namespace.wait("condition=Ready", "pod/writer");
+
+    namespace.exec("writer", "head -c 9000000 /dev/urandom >/first");
+    let node = namespace.field("pod/writer", "{.spec.nodeName}");
+    until("the file in the summary", || {
+        let summary = cluster.kubectl(&format!("get --raw /api/v1/nodes/{node}/proxy/stats/summary"));
+        let summary: serde_json::Value = serde_json::from_str(&summary).ok()?;
+        let pod = summary["pods"].as_array()?.iter().find(|pod| pod["podRef"]["namespace"] == "layers")?;
+        pod["containers"][0]["rootfs"]["usedBytes"].as_u64().filter(|bytes| *bytes >= 9_000_000)
+    });
+
+    namespace.exec("writer", "head -c 12000000 /dev/urandom >/second");
+    until("the eviction", || (namespace.field("pod/writer", "{.status.reason}") == "Evicted").then_some(()));
+}
