@@ -18,6 +18,12 @@ const STREAMS: [&str; 8] = [
 ];
 const FORMS: [&str; 2] = ["multipart/form-data", "application/x-www-form-urlencoded"];
 
+/// Whether a response is from a server that may take a whole chunked body and give its application an empty one.
+pub fn may_discard_chunks(response: &HeaderMap) -> bool {
+    let server = response.get(header::SERVER).and_then(|server| server.to_str().ok());
+    matches!(server.and_then(|server| server.split(['/', ' ']).next()), Some("Apache" | "WSGIServer"))
+}
+
 /// The bodies that a rule buffers.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub enum Buffering {

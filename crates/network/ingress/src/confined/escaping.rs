@@ -5,15 +5,21 @@
 //! connection alone, so that it never changes a body. Refusing malformed requests remains hyper's job.
 
 use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use memchr::{memchr, memchr3};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::confined::socket::Stream;
+
+/// Enough for the headers of most requests.
+const AHEAD_BYTES: usize = 4 << 10;
 /// Enough of a line to tell what it says about the body.
 const START_MAX: usize = 64;
 
@@ -104,21 +110,53 @@ impl Scanner {
 }
 
 /// A client's connection.
-pub struct Escaping<S> {
+pub struct Escaping {
     /// Shared with the connection's task, which drains it once hyper has dropped its reference.
-    stream: Arc<Mutex<S>>,
+    stream: Arc<Mutex<Box<dyn Stream>>>,
     scanner: Scanner,
     /// Read and escaped, but not yet taken.
     unread: Bytes,
+    is_flushed: Arc<AtomicBool>,
 }
 
-impl<S> Escaping<S> {
-    pub fn new(stream: Arc<Mutex<S>>) -> Escaping<S> {
-        Escaping { stream, scanner: Scanner::default(), unread: Bytes::new() }
+impl Escaping {
+    pub fn new(stream: Arc<Mutex<Box<dyn Stream>>>) -> Escaping {
+        Escaping {
+            stream,
+            scanner: Scanner::default(),
+            unread: Bytes::new(),
+            is_flushed: Arc::new(true.into()),
+        }
+    }
+
+    /// A flag that shows whether the writer has completed a flush since it last tried to write.
+    pub fn is_flushed(&self) -> Arc<AtomicBool> {
+        self.is_flushed.clone()
+    }
+
+    pub fn unread(&self) -> &[u8] {
+        &self.unread
+    }
+
+    /// Has the last bytes that were taken read again.
+    pub fn put_back(&mut self, taken: &[u8]) {
+        self.unread = [taken, &self.unread].concat().into();
+    }
+
+    /// Adds to the unread bytes, and needs no buffer while it waits. Returns 0 at the end of the stream.
+    pub fn poll_read_ahead(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let mut space = [MaybeUninit::uninit(); AHEAD_BYTES];
+        let mut buffer = ReadBuf::uninit(&mut space);
+        ready!(Pin::new(&mut *self.stream.lock()).poll_read(context, &mut buffer))?;
+
+        let changed = self.scanner.scan(buffer.filled());
+        let new = changed.as_deref().unwrap_or(buffer.filled());
+        self.unread = [&self.unread, new].concat().into();
+        Poll::Ready(Ok(new.len()))
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
+impl AsyncRead for Escaping {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -134,14 +172,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
             self.unread = changed.into();
         }
         let length = self.unread.len().min(buffer.remaining());
-        buffer.put_slice(&self.unread[..length]);
-        self.unread.advance(length);
+        buffer.put_slice(&self.unread.split_to(length));
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Escaping<S> {
+impl AsyncWrite for Escaping {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.is_flushed.store(false, Ordering::Relaxed);
         Pin::new(&mut *self.stream.lock()).poll_write(context, bytes)
     }
 
@@ -150,6 +188,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Escaping<S> {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.is_flushed.store(false, Ordering::Relaxed);
         Pin::new(&mut *self.stream.lock()).poll_write_vectored(context, parts)
     }
 
@@ -158,7 +197,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Escaping<S> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.stream.lock()).poll_flush(context)
+        ready!(Pin::new(&mut *self.stream.lock()).poll_flush(context))?;
+        self.is_flushed.store(true, Ordering::Relaxed);
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -1,6 +1,6 @@
 //! Sets endpoints aside that are dead or hang, so that not every request waits for them.
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +61,7 @@ enum Verdict {
 
 #[derive(Default)]
 pub struct Health {
-    records: Mutex<HashMap<SocketAddr, Record>>,
+    records: Mutex<BTreeMap<SocketAddr, Record>>,
     silent: SilentEndpoints,
 }
 

@@ -20,6 +20,7 @@ use tokio::time::{Sleep, sleep};
 
 use crate::confined::connecting;
 use crate::confined::health::Health;
+use crate::confined::socket::poll_send;
 
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 /// With nine probes, the kernel ends an idle connection to a dead machine after 28 seconds.
@@ -141,7 +142,7 @@ impl AsyncWrite for Monitored {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.before_write(context)?;
-        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+        poll_send(&mut self.stream, context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -1,9 +1,10 @@
 //! A pool of idle connections to endpoints.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
@@ -17,7 +18,6 @@ use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
@@ -27,7 +27,9 @@ use crate::confined::connecting;
 use crate::confined::early_response::ReadFirst;
 use crate::confined::health::{Health, SilentEndpoints};
 use crate::confined::limits::{HANDSHAKE_WITHIN, HEADER_BYTES_MAX, HEADERS_MAX};
+use crate::confined::link::Link;
 use crate::confined::monitored::Monitored;
+use crate::confined::socket::Stream;
 use crate::confined::upload::Upload;
 
 /// Idle connections kept to one endpoint.
@@ -58,14 +60,16 @@ impl Way<'_> {
     }
 }
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
-
 /// A request body: buffered, or streamed from the client.
 pub type Outgoing = Either<Full<Bytes>, Upload>;
-type Sender1 = http1::SendRequest<Outgoing>;
 type Sender2 = http2::SendRequest<Outgoing>;
+
+/// An HTTP/1 connection, which serves one request at a time.
+struct Exclusive {
+    sender: http1::SendRequest<Outgoing>,
+    link: Arc<Link>,
+    key: Key,
+}
 
 /// An HTTP/2 connection. Each of its open streams holds a clone of the `Arc`.
 type Shared = (Sender2, Arc<Streams>);
@@ -79,8 +83,8 @@ struct Streams {
 
 #[derive(Default)]
 pub struct Pool {
-    idle: Mutex<HashMap<Key, Vec<(Sender1, Instant)>>>,
-    shared: Mutex<HashMap<Key, Vec<Shared>>>,
+    idle: Mutex<BTreeMap<Key, Vec<(Box<Exclusive>, Instant)>>>,
+    shared: Mutex<BTreeMap<Key, Vec<Shared>>>,
     pub tasks: TaskTracker,
     pub health: Arc<Health>,
 }
@@ -101,7 +105,7 @@ impl Pool {
     pub fn prune(&self, wanted: impl Fn(&SocketAddr) -> bool) {
         self.health.keep(&wanted);
         self.idle.lock().retain(|(address, _), idle| {
-            idle.retain(|(sender, since)| !sender.is_closed() && since.elapsed() < IDLE_FOR);
+            idle.retain(|(connection, since)| !connection.sender.is_closed() && since.elapsed() < IDLE_FOR);
             wanted(address) && !idle.is_empty()
         });
         self.shared.lock().retain(|(address, _), all| {
@@ -116,7 +120,7 @@ impl Pool {
     pub async fn send(
         self: &Arc<Pool>,
         way: &Way<'_>,
-        request: Request<Outgoing>,
+        request: Box<Request<Outgoing>>,
     ) -> Result<Response<Returning>, Failure> {
         // A request that fails to connect can go elsewhere, but one that is sent on an old connection is at risk.
         if way.is_hurried && self.health.is_dead(way.address) {
@@ -125,33 +129,42 @@ impl Pool {
         }
 
         self.health.asked(way.address);
-        let outcome =
-            if way.http2 { Box::pin(self.send2(way, request)).await } else { self.send1(way, request).await };
+        let outcome = if way.http2 {
+            Box::pin(self.send2(way, *request)).await
+        } else {
+            self.send1(way, request).await
+        };
         outcome.inspect(|_| self.health.responded(way.address))
     }
 
     async fn send1(
         self: &Arc<Pool>,
         way: &Way<'_>,
-        mut request: Request<Outgoing>,
+        mut request: Box<Request<Outgoing>>,
     ) -> Result<Response<Returning>, Failure> {
         let idle_max = if request.method().is_safe() { IDLE_FOR } else { SURELY_OPEN_FOR };
         loop {
-            let (mut sender, reused) = match self.take(way.key(), idle_max).await {
-                Some(sender) => (sender, true),
+            let (mut connection, reused) = match self.take(way.key(), idle_max).await {
+                Some(connection) => (connection, true),
                 None => match Box::pin(self.connect1(way)).await {
-                    Ok(sender) => (sender, false),
-                    Err(error) => return Err(Failure::Unsent(Box::new(request), error)),
+                    Ok(connection) => (connection, false),
+                    Err(error) => return Err(Failure::Unsent(request, error)),
                 },
             };
-            match sender.try_send_request(request).await {
+
+            let outcome = {
+                let driving = connection.link.take_over();
+                let mut response = pin!(connection.sender.try_send_request(*request));
+                poll_fn(|context| driving.poll_response(response.as_mut(), context)).await
+            };
+            match outcome {
                 Ok(response) => {
-                    let home = Some((self.clone(), way.key(), sender));
+                    let home = Some((self.clone(), connection));
                     return Ok(response.map(|body| Returning::new(body, home, None)));
                 }
                 Err(mut error) => match error.take_message() {
                     // It was closed while idle.
-                    Some(unsent) if reused => request = unsent,
+                    Some(unsent) if reused => request = Box::new(unsent),
                     Some(unsent) => {
                         let error = io::Error::other(error.into_error());
                         return Err(Failure::Unsent(Box::new(unsent), error));
@@ -162,31 +175,31 @@ impl Pool {
         }
     }
 
-    async fn take(&self, key: Key, idle_max: Duration) -> Option<Sender1> {
+    async fn take(&self, key: Key, idle_max: Duration) -> Option<Box<Exclusive>> {
         loop {
-            let (mut sender, since) = self.idle.lock().get_mut(&key)?.pop()?;
+            let (mut connection, since) = self.idle.lock().get_mut(&key)?.pop()?;
             // The others have been idle for even longer.
             if since.elapsed() >= idle_max {
                 return None;
             }
-            if sender.ready().await.is_ok() {
-                return Some(sender);
+            if connection.sender.ready().await.is_ok() {
+                return Some(connection);
             }
         }
     }
 
-    fn give_back(&self, key: Key, sender: Sender1) {
-        if sender.is_closed() {
+    fn give_back(&self, connection: Box<Exclusive>) {
+        if connection.sender.is_closed() {
             return;
         }
         let mut idle = self.idle.lock();
-        let idle = idle.entry(key).or_default();
+        let idle = idle.entry(connection.key).or_default();
         if idle.len() < IDLE_MAX {
-            idle.push((sender, Instant::now()));
+            idle.push((connection, Instant::now()));
         }
     }
 
-    async fn connect1(&self, way: &Way<'_>) -> io::Result<Sender1> {
+    async fn connect1(&self, way: &Way<'_>) -> io::Result<Box<Exclusive>> {
         let stream = ReadFirst::new(self.open(way).await?);
         let (sender, connection) = http1::Builder::new()
             .max_headers(HEADERS_MAX)
@@ -195,10 +208,10 @@ impl Pool {
             .handshake(TokioIo::new(stream))
             .await
             .map_err(io::Error::other)?;
-        self.tasks.spawn(async move {
-            let _ = connection.with_upgrades().await;
-        });
-        Ok(sender)
+
+        let link = Link::new(Box::pin(connection.with_upgrades()));
+        self.tasks.spawn(link.clone().run());
+        Ok(Box::new(Exclusive { sender, link, key: way.key() }))
     }
 
     async fn send2(
@@ -274,26 +287,28 @@ impl Pool {
 /// A response's body; when it was read to its end, its connection goes back to the pool.
 pub struct Returning {
     body: Incoming,
-    home: Option<(Arc<Pool>, Key, Sender1)>,
+    home: Option<(Arc<Pool>, Box<Exclusive>)>,
     _stream: Option<Arc<Streams>>,
+    /// Reported a turn late, so that the client gets what came before it.
+    failure: Option<hyper::Error>,
 }
 
 impl Returning {
     fn new(
         body: Incoming,
-        home: Option<(Arc<Pool>, Key, Sender1)>,
+        home: Option<(Arc<Pool>, Box<Exclusive>)>,
         stream: Option<Arc<Streams>>,
     ) -> Returning {
-        let mut returning = Returning { body, home, _stream: stream };
+        let mut returning = Returning { body, home, _stream: stream, failure: None };
         returning.return_at_end();
         returning
     }
 
     fn return_at_end(&mut self) {
         if self.body.is_end_stream()
-            && let Some((pool, key, sender)) = self.home.take()
+            && let Some((pool, connection)) = self.home.take()
         {
-            pool.give_back(key, sender);
+            pool.give_back(connection);
         }
     }
 }
@@ -306,13 +321,28 @@ impl Body for Returning {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        match &frame {
-            Some(Err(_)) => self.home = None,
+        if let Some(error) = self.failure.take() {
+            return Poll::Ready(Some(Err(error)));
+        }
+
+        let Returning { body, home, .. } = &mut *self;
+        let mut poll = |context: &mut Context<'_>| Pin::new(&mut *body).poll_frame(context);
+        let frame = ready!(match home {
+            Some((_, connection)) => connection.link.take_over().poll_frame(poll, context),
+            None => poll(context),
+        });
+
+        match frame {
+            Some(Err(error)) => {
+                self.home = None;
+                self.failure = Some(error);
+                context.waker().wake_by_ref();
+                return Poll::Pending;
+            }
             Some(Ok(_)) => self.return_at_end(),
             None => {
-                if let Some((pool, key, sender)) = self.home.take() {
-                    pool.give_back(key, sender);
+                if let Some((pool, connection)) = self.home.take() {
+                    pool.give_back(connection);
                 }
             }
         }
@@ -320,7 +350,7 @@ impl Body for Returning {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.failure.is_none() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -94,7 +94,11 @@ impl Record {
 }
 
 impl Proxy {
-    pub async fn handle(self: Arc<Proxy>, request: Request<Incoming>, entry: Arc<Entry>) -> Response<Body> {
+    pub async fn handle(
+        self: Arc<Proxy>,
+        request: Box<Request<Incoming>>,
+        entry: Arc<Entry>,
+    ) -> Response<Body> {
         let (began, settings) = (Instant::now(), self.tables.settings.load());
         let entry = entry.forwarded(request.headers(), &settings.trusted_proxies).map_or(entry, Arc::new);
         if within(&settings.metrics_clients, entry.address) && request.uri().path() == METRICS_PATH {
@@ -114,7 +118,7 @@ impl Proxy {
 
     async fn route(
         &self,
-        mut request: Request<Incoming>,
+        mut request: Box<Request<Incoming>>,
         entry: &Entry,
         record: &mut Record,
     ) -> Response<Body> {
@@ -163,7 +167,7 @@ impl Proxy {
             }
             drop(routes);
             // Box the rare path; otherwise every request's future would be as large as the largest.
-            return Box::pin(self.follow(request, seen, rule, target)).await;
+            return Box::pin(self.follow(*request, seen, rule, target)).await;
         }
         if own.is_some() {
             return not_found();
@@ -213,9 +217,10 @@ impl Proxy {
             *request.uri_mut() = uri;
         }
         let Some(backend) = rule.backend.as_ref().filter(|_| rule.is_plain()) else {
-            return Box::pin(self.serve_rule(request, seen, &rule)).await;
+            return Box::pin(self.serve_rule(*request, seen, &rule)).await;
         };
-        let (request, tunnel) = outgoing(request, seen.host, entry);
+        let (request, tunnel) = outgoing(*request, seen.host, entry);
+        let request = Box::new(request);
         let sending = Sending::to(backend, request.headers());
         let outcome = self.send(request, tunnel, sending).await;
         note_outcome(&rule.meter.failures, backend, &outcome);

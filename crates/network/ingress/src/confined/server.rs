@@ -4,13 +4,10 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
 use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -22,15 +19,14 @@ use transport::relay::drain_and_close;
 use crate::config::client_certificates::Presented;
 use crate::config::entry::Entry;
 use crate::config::settings::within;
-use crate::confined::connections::{Activity, Counted};
+use crate::confined::connections::Activity;
 use crate::confined::escaping::Escaping;
 use crate::confined::handshake::{self, Plan};
-use crate::confined::header_timer::HeaderTimer;
-use crate::confined::limits::{
-    self, HANDSHAKE_WITHIN, HEADER_BYTES_MAX, HEADERS_MAX, HEADERS_WITHIN, STALLED_MAX,
-};
+use crate::confined::limits::{self, HANDSHAKE_WITHIN, STALLED_MAX};
+use crate::confined::protocols::{End, Visitor};
 use crate::confined::proxy::{Proxy, client_ip};
 use crate::confined::proxy_protocol;
+use crate::confined::socket::{Socket, Stream};
 use crate::confined::streams::splice;
 use crate::confined::workers::Workers;
 
@@ -123,7 +119,7 @@ async fn entry(
 }
 
 pub async fn connection(
-    mut stream: TcpStream,
+    stream: TcpStream,
     mut entry: Entry,
     tls: Option<TlsAcceptor>,
     proxy: Arc<Proxy>,
@@ -132,18 +128,33 @@ pub async fn connection(
 ) -> io::Result<()> {
     entry.socket = Some(stream.as_raw_fd());
 
+    // Boxed, so that an idle connection does not keep the memory of its handshake.
+    if let Some(stream) = Box::pin(open(stream, &mut entry, tls, &proxy, &activity)).await? {
+        requests(stream, Arc::new(entry), proxy, activity, shutdown).await;
+    }
+    Ok(())
+}
+
+/// Returns the stream if it carries requests for this proxy. Any other is passed on until it ends.
+async fn open(
+    mut stream: TcpStream,
+    entry: &mut Entry,
+    tls: Option<TlsAcceptor>,
+    proxy: &Proxy,
+    activity: &Arc<Activity>,
+) -> io::Result<Option<Box<dyn Stream>>> {
     // A connection that is passed on counts as a request under way, and is not closed to make room.
-    let busy = || Activity::begin_request(&Arc::downgrade(&activity));
+    let busy = || Activity::begin_request(&Arc::downgrade(activity));
     let Some(tls) = tls else {
-        match handshake::plan_plain(&proxy.tables, &entry) {
-            Plan::Requests(_) => requests(stream, Arc::new(entry), proxy, activity, shutdown).await,
+        match handshake::plan_plain(&proxy.tables, entry) {
+            Plan::Requests(_) => return Ok(Some(Box::new(Socket::new(stream)))),
             Plan::Pass(backend, _) => {
                 let _busy = busy();
-                Box::pin(splice(&proxy, stream, &[], &backend, backend.tls.as_ref())).await?;
+                Box::pin(splice(proxy, stream, &[], &backend, backend.tls.as_ref())).await?;
             }
             Plan::Terminate(_) | Plan::Close => {}
         }
-        return Ok(());
+        return Ok(None);
     };
     let deadline = tokio::time::Instant::now() + HANDSHAKE_WITHIN;
     let (hello, read) = tokio::time::timeout_at(deadline, Box::pin(handshake::hello(&mut stream))).await??;
@@ -152,30 +163,30 @@ pub async fn connection(
     let finish = |stream, config| {
         tokio::time::timeout_at(
             deadline,
-            Box::pin(StartHandshake::from_parts(hello, stream).into_stream(config)),
+            Box::pin(StartHandshake::from_parts(hello, Socket::new(stream)).into_stream(config)),
         )
     };
-    match handshake::plan_tls(&proxy.tables, &entry, &host) {
+    match handshake::plan_tls(&proxy.tables, entry, &host) {
         Plan::Requests(hints) => {
             drop(read);
             let asking = hints.as_ref().map(|hints| handshake::asking(tls.config(), hints)).transpose()?;
             let stream = finish(stream, asking.unwrap_or_else(|| tls.config().clone())).await??;
             let chain = || stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
             entry.presented = hints.map(|_| Arc::new(Presented::new(host, chain())));
-            requests(stream, Arc::new(entry), proxy, activity, shutdown).await;
+            return Ok(Some(Box::new(stream)));
         }
         Plan::Pass(backend, _slot) => {
             let _busy = busy();
-            Box::pin(splice(&proxy, stream, &read, &backend, None)).await?;
+            Box::pin(splice(proxy, stream, &read, &backend, None)).await?;
         }
         Plan::Terminate(backend) => {
             let stream = finish(stream, handshake::without_http(tls.config())).await??;
             let _busy = busy();
-            Box::pin(splice(&proxy, stream, &[], &backend, backend.tls.as_ref())).await?;
+            Box::pin(splice(proxy, stream, &[], &backend, backend.tls.as_ref())).await?;
         }
         Plan::Close => {}
     }
-    Ok(())
+    Ok(None)
 }
 
 /// The connection's original destination, before kube-proxy's DNAT.
@@ -185,56 +196,25 @@ fn original_destination(stream: &TcpStream, client: IpAddr) -> Option<SocketAddr
     original.ok()?.as_socket()
 }
 
-/// Whether hyper ended the connection with a response of its own, such as 431.
-fn is_refusal(error: &(dyn std::error::Error + 'static)) -> bool {
-    error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_parse)
-}
-
-pub async fn requests<S>(
-    stream: S,
+pub async fn requests(
+    stream: Box<dyn Stream>,
     entry: Arc<Entry>,
     proxy: Arc<Proxy>,
     activity: Arc<Activity>,
     shutdown: CancellationToken,
-) where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder.http1().timer(HeaderTimer::default()).header_read_timeout(HEADERS_WITHIN);
-    builder
-        .http1()
-        .max_headers(HEADERS_MAX)
-        .max_buf_size(HEADER_BYTES_MAX as usize)
-        .preserve_header_case(true);
-    builder.http2().timer(TokioTimer::new()).adaptive_window(true).max_header_list_size(HEADER_BYTES_MAX);
-    let of_requests = Arc::downgrade(&activity);
-    let ending = shutdown.clone();
-    let service = service_fn(move |request: http::Request<_>| {
-        let is_last = request.version() <= http::Version::HTTP_11 && ending.is_cancelled();
-        // Boxed, as the connection moves it several times.
-        let handling = Box::pin(proxy.clone().handle(request, entry.clone()));
-        let under_way = Activity::begin_request(&of_requests);
-        async move {
-            let mut response = handling.await;
-            if is_last && response.status() != http::StatusCode::SWITCHING_PROTOCOLS {
-                response
-                    .headers_mut()
-                    .insert(http::header::CONNECTION, http::HeaderValue::from_static("close"));
-            }
-            Ok::<_, std::convert::Infallible>(response.map(|body| Counted::new(body, under_way)))
-        }
-    });
-
+) {
+    let visitor =
+        Visitor { proxy, entry, activity: Arc::downgrade(&activity), shutdown, is_closing: false.into() };
+    let shutdown = &visitor.shutdown;
     let stream = Arc::new(parking_lot::Mutex::new(stream));
-    let io = TokioIo::new(Escaping::new(stream.clone()));
-    let mut serving = Box::pin(builder.serve_connection_with_upgrades(io, service));
+    let mut serving = Box::pin(visitor.serve(Escaping::new(stream.clone())));
     tokio::select! {
         biased;
-        needs_drain = async { serving.as_mut().await.err().is_none_or(|error| is_refusal(&*error)) } => {
-            drop(serving);
+        end = &mut serving => {
             // The stream is still shared if the connection was upgraded.
-            if needs_drain && let Some(stream) = Arc::into_inner(stream) {
-                shutdown.run_until_cancelled(drain_and_close(stream.into_inner(), REFUSED_UPLOAD_TIMEOUT)).await;
+            if end == End::Orderly && let Some(stream) = Arc::into_inner(stream) {
+                let draining = drain_and_close(stream.into_inner(), REFUSED_UPLOAD_TIMEOUT);
+                Box::pin(shutdown.run_until_cancelled(draining)).await;
             }
             return;
         }
@@ -244,7 +224,8 @@ pub async fn requests<S>(
             return;
         }
     }
-    serving.as_mut().graceful_shutdown();
+
+    visitor.is_closing.store(true, Ordering::Relaxed);
     // A client need not answer the farewell of HTTP/2.
     tokio::select! {
         _ = serving => {}

@@ -296,7 +296,7 @@ async fn silent_connections_are_closed() {
         let entry = Arc::new(Entry::new([127, 0, 0, 1].into(), false, 80, None, 443));
         let proxy = Arc::new(Proxy { tables: Arc::default(), pool: Arc::default() });
         Connections::default().admit(1, |activity| {
-            tokio::spawn(server::requests(stream, entry, proxy, activity, CancellationToken::new()))
+            tokio::spawn(server::requests(Box::new(stream), entry, proxy, activity, CancellationToken::new()))
                 .abort_handle()
         });
         client.write_all(sent).await.unwrap();

@@ -164,7 +164,7 @@ pub async fn ask(proxy: &Arc<Proxy>, request: &str) -> String {
     crate::confined::connections::Connections::default().admit(1, |activity| {
         serving
             .insert(tokio::spawn(server::requests(
-                stream,
+                Box::new(stream),
                 entry,
                 proxy.clone(),
                 activity,

@@ -69,6 +69,19 @@ async fn a_slow_file_is_awaited_and_an_unread_stream_is_no_success() {
 }
 
 #[tokio::test]
+async fn a_trickling_post_is_awaited_for_a_server_that_would_discard_it() {
+    let (running, mut api) = with_backend().await;
+    let (apache, mut heads) = scripted(|_| empty_response("200", "Server: Apache/2.4\r\n")).await;
+    api.serve("one", Value::Null, &[apache]);
+    running.annotate(&api, &[]);
+
+    let post = begin(&running, "POST", "").await;
+    assert!(heads.recv().await.unwrap().starts_with("OPTIONS * "));
+    assert_eq!(status(&exchange(post, "1\r\nc\r\n0\r\n\r\n").await), "200");
+    assert_eq!(header(&heads.recv().await.unwrap(), "content-length"), "3");
+}
+
+#[tokio::test]
 async fn a_post_does_not_risk_a_connection_that_the_backend_may_be_closing() {
     let (running, mut api) = with_backend().await;
     let closing = listen(async |mut stream| {

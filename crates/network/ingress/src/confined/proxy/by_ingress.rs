@@ -146,7 +146,7 @@ impl Proxy {
         };
         let outcome = tokio::select! {
             biased;
-            outcome = self.send(request, tunnel, sending) => outcome,
+            outcome = self.send(Box::new(request), tunnel, sending) => outcome,
             () = overdue => Err(Problem::TimedOut),
         };
         if outcome.is_err() && progress.is_some_and(|progress| progress.is_too_large()) {

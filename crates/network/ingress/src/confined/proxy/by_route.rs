@@ -113,7 +113,7 @@ impl Proxy {
                 buffering: Buffering::FilesAndForms,
                 ..Sending::to(backend, request.headers())
             };
-            let sending = self.send(request, tunnel.take(), how);
+            let sending = self.send(Box::new(request), tunnel.take(), how);
             let outcome = match action.backend_timeout {
                 None => sending.await,
                 Some(limit) => timeout(limit, sending).await.unwrap_or(Err(Problem::TimedOut)),
@@ -149,7 +149,7 @@ impl Proxy {
             let _permit = permit;
             let how = Sending { repeat: false, ..Sending::to(&backend, request.headers()) };
             let sending = async {
-                if let Ok(response) = proxy.send(request, None, how).await {
+                if let Ok(response) = proxy.send(Box::new(request), None, how).await {
                     let mut body = response.into_body();
                     while let Some(Ok(_)) = body.frame().await {}
                 }

@@ -160,7 +160,7 @@ impl Proxy {
                 let sending = Sending::to(backend, &HeaderMap::new());
                 let is_usual_port =
                     backend.external.as_ref().is_some_and(|external| matches!(external.port, 80 | 443));
-                match self.send(request(), None, sending).await {
+                match self.send(Box::new(request()), None, sending).await {
                     // By way of the network, the request would come from the node's address.
                     Err(Problem::Forbidden { is_node: true }) if is_usual_port => {
                         self.ask_own_rule(request(), parse_host(host.clone()).as_ref(), seen, guarded).await?

@@ -72,9 +72,11 @@ impl<'a> Sending<'a> {
 
 impl Proxy {
     /// Sends a request to a reachable endpoint.
+    ///
+    /// The request is boxed because each future on its way would otherwise hold two copies of it.
     pub(super) async fn send(
         &self,
-        request: Request<Outgoing>,
+        request: Box<Request<Outgoing>>,
         tunnel: Option<Tunnel>,
         sending: Sending<'_>,
     ) -> Result<Response<Body>, Problem> {
@@ -91,7 +93,7 @@ impl Proxy {
 
     pub(super) async fn send_as_is(
         &self,
-        mut request: Request<Outgoing>,
+        mut request: Box<Request<Outgoing>>,
         tunnel: Option<Tunnel>,
         sending: Sending<'_>,
     ) -> Result<Response<Body>, Problem> {
@@ -116,7 +118,7 @@ impl Proxy {
         if http2 {
             make_http2(&mut request, tls.is_some());
         }
-        let mut again = if repeat && is_harmless(&request) { copy(&request) } else { None };
+        let mut again = if repeat && is_harmless(&request) { copy(&request).map(Box::new) } else { None };
         let mut problem = None;
 
         let is_sticky = choice != Choice::InTurn;
@@ -136,7 +138,7 @@ impl Proxy {
                     Err(Failure::Unsent(intact, error)) => {
                         problem =
                             Some((Problem::of_connecting(&error, tls.is_some()), address, error.to_string()));
-                        request = *intact;
+                        request = intact;
                         if is_unfinished(&error) {
                             turns.postpone(address);
                         }
