@@ -11,6 +11,7 @@ pub struct Heap;
 /// The alignment that C's `malloc` guarantees for objects of at least this size.
 const WORD: usize = std::mem::align_of::<usize>();
 
+#[inline]
 fn is_plain(layout: Layout) -> bool {
     layout.align() <= WORD && layout.size() >= layout.align()
 }
@@ -18,6 +19,7 @@ fn is_plain(layout: Layout) -> bool {
 // SAFETY: mimalloc's functions return memory as `malloc`, `calloc`, `realloc` and `aligned_alloc` do, and any of them may be freed by
 // `mi_free` and grown by `mi_realloc`.
 unsafe impl GlobalAlloc for Heap {
+    #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let memory = match is_plain(layout) {
             // SAFETY: may be called with any size.
@@ -28,6 +30,7 @@ unsafe impl GlobalAlloc for Heap {
         memory.cast()
     }
 
+    #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         let memory = match is_plain(layout) {
             // SAFETY: as above.
@@ -38,11 +41,13 @@ unsafe impl GlobalAlloc for Heap {
         memory.cast()
     }
 
+    #[inline]
     unsafe fn dealloc(&self, memory: *mut u8, _: Layout) {
         // SAFETY: the pointer came from this allocator.
         unsafe { mi::mi_free(memory.cast::<c_void>()) }
     }
 
+    #[inline]
     unsafe fn realloc(&self, memory: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         let memory = memory.cast::<c_void>();
         let moved = match layout.align() <= WORD && size >= layout.align() {
