@@ -13,10 +13,9 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use memchr::{memchr, memchr3};
-use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::confined::socket::Stream;
+use crate::confined::batching::Batched;
 
 /// Enough for the headers of most requests.
 const AHEAD_BYTES: usize = 4 << 10;
@@ -112,7 +111,7 @@ impl Scanner {
 /// A client's connection.
 pub struct Escaping {
     /// Shared with the connection's task, which drains it once hyper has dropped its reference.
-    stream: Arc<Mutex<Box<dyn Stream>>>,
+    stream: Batched,
     scanner: Scanner,
     /// Read and escaped, but not yet taken.
     unread: Bytes,
@@ -120,7 +119,7 @@ pub struct Escaping {
 }
 
 impl Escaping {
-    pub fn new(stream: Arc<Mutex<Box<dyn Stream>>>) -> Escaping {
+    pub fn new(stream: Batched) -> Escaping {
         Escaping {
             stream,
             scanner: Scanner::default(),
@@ -147,7 +146,7 @@ impl Escaping {
     pub fn poll_read_ahead(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let mut space = [MaybeUninit::uninit(); AHEAD_BYTES];
         let mut buffer = ReadBuf::uninit(&mut space);
-        ready!(Pin::new(&mut *self.stream.lock()).poll_read(context, &mut buffer))?;
+        ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
 
         let changed = self.scanner.scan(buffer.filled());
         let new = changed.as_deref().unwrap_or(buffer.filled());
@@ -164,7 +163,7 @@ impl AsyncRead for Escaping {
     ) -> Poll<io::Result<()>> {
         if self.unread.is_empty() {
             let before = buffer.filled().len();
-            ready!(Pin::new(&mut *self.stream.lock()).poll_read(context, buffer))?;
+            ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
             let Some(changed) = self.scanner.scan(&buffer.filled()[before..]) else {
                 return Poll::Ready(Ok(()));
             };
@@ -178,32 +177,36 @@ impl AsyncRead for Escaping {
 }
 
 impl AsyncWrite for Escaping {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.is_flushed.store(false, Ordering::Relaxed);
-        Pin::new(&mut *self.stream.lock()).poll_write(context, bytes)
+        Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.is_flushed.store(false, Ordering::Relaxed);
-        Pin::new(&mut *self.stream.lock()).poll_write_vectored(context, parts)
+        Pin::new(&mut self.stream).poll_write_vectored(context, parts)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.lock().is_write_vectored()
+        self.stream.is_write_vectored()
     }
 
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(Pin::new(&mut *self.stream.lock()).poll_flush(context))?;
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
         self.is_flushed.store(true, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.stream.lock()).poll_shutdown(context)
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
 

@@ -5,6 +5,7 @@
 //! as they are. [`datagrams`] does so for UDP.
 
 pub mod access_log;
+pub mod batching;
 pub mod connecting;
 pub mod connections;
 pub mod controller;
@@ -17,7 +18,6 @@ pub mod handshake;
 pub mod header_timer;
 pub mod health;
 pub mod limits;
-pub mod link;
 pub mod monitored;
 pub mod pool;
 pub mod protocols;

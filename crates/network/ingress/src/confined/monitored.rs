@@ -20,7 +20,6 @@ use tokio::time::{Sleep, sleep};
 
 use crate::confined::connecting;
 use crate::confined::health::Health;
-use crate::confined::socket::poll_send;
 
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 /// With nine probes, the kernel ends an idle connection to a dead machine after 28 seconds.
@@ -142,7 +141,7 @@ impl AsyncWrite for Monitored {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.before_write(context)?;
-        poll_send(&mut self.stream, context, slices)
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {

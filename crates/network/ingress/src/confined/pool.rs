@@ -1,10 +1,9 @@
 //! A pool of idle connections to endpoints.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
@@ -23,11 +22,11 @@ use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
 use crate::config::backend_tls::BackendTls;
+use crate::confined::batching::Batch;
 use crate::confined::connecting;
 use crate::confined::early_response::ReadFirst;
 use crate::confined::health::{Health, SilentEndpoints};
 use crate::confined::limits::{HANDSHAKE_WITHIN, HEADER_BYTES_MAX, HEADERS_MAX};
-use crate::confined::link::Link;
 use crate::confined::monitored::Monitored;
 use crate::confined::socket::Stream;
 use crate::confined::upload::Upload;
@@ -62,14 +61,8 @@ impl Way<'_> {
 
 /// A request body: buffered, or streamed from the client.
 pub type Outgoing = Either<Full<Bytes>, Upload>;
+type Sender1 = http1::SendRequest<Outgoing>;
 type Sender2 = http2::SendRequest<Outgoing>;
-
-/// An HTTP/1 connection, which serves one request at a time.
-struct Exclusive {
-    sender: http1::SendRequest<Outgoing>,
-    link: Arc<Link>,
-    key: Key,
-}
 
 /// An HTTP/2 connection. Each of its open streams holds a clone of the `Arc`.
 type Shared = (Sender2, Arc<Streams>);
@@ -83,8 +76,10 @@ struct Streams {
 
 #[derive(Default)]
 pub struct Pool {
-    idle: Mutex<BTreeMap<Key, Vec<(Box<Exclusive>, Instant)>>>,
+    idle: Mutex<BTreeMap<Key, Vec<(Sender1, Instant)>>>,
     shared: Mutex<BTreeMap<Key, Vec<Shared>>>,
+    /// Has the thread's connections of clients too.
+    pub batch: Arc<Batch>,
     pub tasks: TaskTracker,
     pub health: Arc<Health>,
 }
@@ -105,7 +100,7 @@ impl Pool {
     pub fn prune(&self, wanted: impl Fn(&SocketAddr) -> bool) {
         self.health.keep(&wanted);
         self.idle.lock().retain(|(address, _), idle| {
-            idle.retain(|(connection, since)| !connection.sender.is_closed() && since.elapsed() < IDLE_FOR);
+            idle.retain(|(sender, since)| !sender.is_closed() && since.elapsed() < IDLE_FOR);
             wanted(address) && !idle.is_empty()
         });
         self.shared.lock().retain(|(address, _), all| {
@@ -129,11 +124,8 @@ impl Pool {
         }
 
         self.health.asked(way.address);
-        let outcome = if way.http2 {
-            Box::pin(self.send2(way, *request)).await
-        } else {
-            self.send1(way, request).await
-        };
+        let outcome =
+            if way.http2 { Box::pin(self.send2(way, request)).await } else { self.send1(way, request).await };
         outcome.inspect(|_| self.health.responded(way.address))
     }
 
@@ -144,22 +136,16 @@ impl Pool {
     ) -> Result<Response<Returning>, Failure> {
         let idle_max = if request.method().is_safe() { IDLE_FOR } else { SURELY_OPEN_FOR };
         loop {
-            let (mut connection, reused) = match self.take(way.key(), idle_max).await {
-                Some(connection) => (connection, true),
+            let (mut sender, reused) = match self.take(way.key(), idle_max).await {
+                Some(sender) => (sender, true),
                 None => match Box::pin(self.connect1(way)).await {
-                    Ok(connection) => (connection, false),
+                    Ok(sender) => (sender, false),
                     Err(error) => return Err(Failure::Unsent(request, error)),
                 },
             };
-
-            let outcome = {
-                let driving = connection.link.take_over();
-                let mut response = pin!(connection.sender.try_send_request(*request));
-                poll_fn(|context| driving.poll_response(response.as_mut(), context)).await
-            };
-            match outcome {
+            match sender.try_send_request(*request).await {
                 Ok(response) => {
-                    let home = Some((self.clone(), connection));
+                    let home = Some(Box::new(Home { pool: self.clone(), key: way.key(), sender }));
                     return Ok(response.map(|body| Returning::new(body, home, None)));
                 }
                 Err(mut error) => match error.take_message() {
@@ -175,49 +161,50 @@ impl Pool {
         }
     }
 
-    async fn take(&self, key: Key, idle_max: Duration) -> Option<Box<Exclusive>> {
+    async fn take(&self, key: Key, idle_max: Duration) -> Option<Sender1> {
         loop {
-            let (mut connection, since) = self.idle.lock().get_mut(&key)?.pop()?;
+            let (mut sender, since) = self.idle.lock().get_mut(&key)?.pop()?;
             // The others have been idle for even longer.
             if since.elapsed() >= idle_max {
                 return None;
             }
-            if connection.sender.ready().await.is_ok() {
-                return Some(connection);
+            if sender.ready().await.is_ok() {
+                return Some(sender);
             }
         }
     }
 
-    fn give_back(&self, connection: Box<Exclusive>) {
-        if connection.sender.is_closed() {
+    fn give_back(&self, key: Key, sender: Sender1) {
+        if sender.is_closed() {
             return;
         }
         let mut idle = self.idle.lock();
-        let idle = idle.entry(connection.key).or_default();
+        let idle = idle.entry(key).or_default();
         if idle.len() < IDLE_MAX {
-            idle.push((connection, Instant::now()));
+            idle.push((sender, Instant::now()));
         }
     }
 
-    async fn connect1(&self, way: &Way<'_>) -> io::Result<Box<Exclusive>> {
-        let stream = ReadFirst::new(self.open(way).await?);
+    async fn connect1(&self, way: &Way<'_>) -> io::Result<Sender1> {
+        let stream = self.batch.join(self.open(way).await?);
         let (sender, connection) = http1::Builder::new()
             .max_headers(HEADERS_MAX)
             .preserve_header_case(true)
             .title_case_headers(true)
-            .handshake(TokioIo::new(stream))
+            .handshake(TokioIo::new(ReadFirst::new(stream.clone())))
             .await
             .map_err(io::Error::other)?;
-
-        let link = Link::new(Box::pin(connection.with_upgrades()));
-        self.tasks.spawn(link.clone().run());
-        Ok(Box::new(Exclusive { sender, link, key: way.key() }))
+        self.tasks.spawn(async move {
+            let _ = connection.with_upgrades().await;
+            stream.stop_deferring();
+        });
+        Ok(sender)
     }
 
     async fn send2(
         self: &Arc<Pool>,
         way: &Way<'_>,
-        request: Request<Outgoing>,
+        request: Box<Request<Outgoing>>,
     ) -> Result<Response<Returning>, Failure> {
         let has_room = |(sender, streams): &&Shared| {
             !sender.is_closed() && Arc::strong_count(streams) <= streams.limit.load(Ordering::Relaxed)
@@ -227,10 +214,10 @@ impl Pool {
             Some(sender) => sender,
             None => match self.connect2(way).await {
                 Ok(sender) => sender,
-                Err(error) => return Err(Failure::Unsent(Box::new(request), error)),
+                Err(error) => return Err(Failure::Unsent(request, error)),
             },
         };
-        match sender.try_send_request(request).await {
+        match sender.try_send_request(*request).await {
             Ok(response) => {
                 stream.update.notify_one();
                 Ok(response.map(|body| Returning::new(body, None, Some(stream))))
@@ -284,31 +271,32 @@ impl Pool {
     }
 }
 
+/// A connection in use, and its place in the pool.
+struct Home {
+    pool: Arc<Pool>,
+    key: Key,
+    sender: Sender1,
+}
+
 /// A response's body; when it was read to its end, its connection goes back to the pool.
 pub struct Returning {
     body: Incoming,
-    home: Option<(Arc<Pool>, Box<Exclusive>)>,
+    home: Option<Box<Home>>,
     _stream: Option<Arc<Streams>>,
-    /// Reported a turn late, so that the client gets what came before it.
-    failure: Option<hyper::Error>,
 }
 
 impl Returning {
-    fn new(
-        body: Incoming,
-        home: Option<(Arc<Pool>, Box<Exclusive>)>,
-        stream: Option<Arc<Streams>>,
-    ) -> Returning {
-        let mut returning = Returning { body, home, _stream: stream, failure: None };
+    fn new(body: Incoming, home: Option<Box<Home>>, stream: Option<Arc<Streams>>) -> Returning {
+        let mut returning = Returning { body, home, _stream: stream };
         returning.return_at_end();
         returning
     }
 
     fn return_at_end(&mut self) {
         if self.body.is_end_stream()
-            && let Some((pool, connection)) = self.home.take()
+            && let Some(home) = self.home.take()
         {
-            pool.give_back(connection);
+            home.pool.give_back(home.key, home.sender);
         }
     }
 }
@@ -321,28 +309,13 @@ impl Body for Returning {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        if let Some(error) = self.failure.take() {
-            return Poll::Ready(Some(Err(error)));
-        }
-
-        let Returning { body, home, .. } = &mut *self;
-        let mut poll = |context: &mut Context<'_>| Pin::new(&mut *body).poll_frame(context);
-        let frame = ready!(match home {
-            Some((_, connection)) => connection.link.take_over().poll_frame(poll, context),
-            None => poll(context),
-        });
-
-        match frame {
-            Some(Err(error)) => {
-                self.home = None;
-                self.failure = Some(error);
-                context.waker().wake_by_ref();
-                return Poll::Pending;
-            }
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        match &frame {
+            Some(Err(_)) => self.home = None,
             Some(Ok(_)) => self.return_at_end(),
             None => {
-                if let Some((pool, connection)) = self.home.take() {
-                    pool.give_back(connection);
+                if let Some(home) = self.home.take() {
+                    home.pool.give_back(home.key, home.sender);
                 }
             }
         }
@@ -350,7 +323,7 @@ impl Body for Returning {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.failure.is_none() && self.body.is_end_stream()
+        self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -19,6 +19,7 @@ use transport::relay::drain_and_close;
 use crate::config::client_certificates::Presented;
 use crate::config::entry::Entry;
 use crate::config::settings::within;
+use crate::confined::batching::Batched;
 use crate::confined::connections::Activity;
 use crate::confined::escaping::Escaping;
 use crate::confined::handshake::{self, Plan};
@@ -196,6 +197,12 @@ fn original_destination(stream: &TcpStream, client: IpAddr) -> Option<SocketAddr
     original.ok()?.as_socket()
 }
 
+async fn close(stream: Batched, end: End, shutdown: &CancellationToken) {
+    if matches!(timeout(STALLED_MAX, stream.sent()).await, Ok(Ok(()))) && end == End::Orderly {
+        shutdown.run_until_cancelled(drain_and_close(stream, REFUSED_UPLOAD_TIMEOUT)).await;
+    }
+}
+
 pub async fn requests(
     stream: Box<dyn Stream>,
     entry: Arc<Entry>,
@@ -206,15 +213,18 @@ pub async fn requests(
     let visitor =
         Visitor { proxy, entry, activity: Arc::downgrade(&activity), shutdown, is_closing: false.into() };
     let shutdown = &visitor.shutdown;
-    let stream = Arc::new(parking_lot::Mutex::new(stream));
-    let mut serving = Box::pin(visitor.serve(Escaping::new(stream.clone())));
+    let stream = visitor.proxy.pool.batch.join(stream);
+    let mut serving = Box::pin(async {
+        let end = visitor.serve(Escaping::new(stream.clone())).await;
+        stream.stop_deferring();
+        end
+    });
     tokio::select! {
         biased;
         end = &mut serving => {
             // The stream is still shared if the connection was upgraded.
-            if end == End::Orderly && let Some(stream) = Arc::into_inner(stream) {
-                let draining = drain_and_close(stream.into_inner(), REFUSED_UPLOAD_TIMEOUT);
-                Box::pin(shutdown.run_until_cancelled(draining)).await;
+            if !stream.has_clones() {
+                Box::pin(close(stream.clone(), end, shutdown)).await;
             }
             return;
         }

@@ -1,7 +1,6 @@
 //! A client's socket, with fewer and cheaper system calls than hyper and rustls would make.
 
 use std::io::{self, IoSlice};
-use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
@@ -12,7 +11,6 @@ use tokio::net::TcpStream;
 
 /// rustls would read an upload in pieces of 4 KiB.
 const AHEAD_BYTES: usize = 64 << 10;
-const JOINED_BYTES_MAX: usize = 4 << 10;
 
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -74,7 +72,12 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        poll_send(&mut self.get_mut().stream, context, slices)
+        let stream = Pin::new(&mut self.get_mut().stream);
+        match slices {
+            // Unlike `writev`, `send` takes no detour through the kernel's checks for files.
+            [bytes] => stream.poll_write(context, bytes),
+            _ => stream.poll_write_vectored(context, slices),
+        }
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -94,27 +97,4 @@ impl AsRawFd for Socket {
     fn as_raw_fd(&self) -> RawFd {
         self.stream.as_raw_fd()
     }
-}
-
-/// Writes short messages without `writev`, which takes a detour through the kernel's checks for files.
-pub fn poll_send(
-    stream: &mut TcpStream,
-    context: &mut Context<'_>,
-    slices: &[IoSlice<'_>],
-) -> Poll<io::Result<usize>> {
-    if let [bytes] = slices {
-        return Pin::new(stream).poll_write(context, bytes);
-    }
-
-    let length: usize = slices.iter().map(|slice| slice.len()).sum();
-    if length > JOINED_BYTES_MAX {
-        return Pin::new(stream).poll_write_vectored(context, slices);
-    }
-
-    let mut space = [MaybeUninit::uninit(); JOINED_BYTES_MAX];
-    let mut joined = ReadBuf::uninit(&mut space);
-    for slice in slices {
-        joined.put_slice(slice);
-    }
-    Pin::new(stream).poll_write(context, joined.filled())
 }

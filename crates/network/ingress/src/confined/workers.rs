@@ -12,6 +12,9 @@ use crate::confined::connections::Connections;
 use crate::confined::pool::Pool;
 use crate::confined::proxy::{Proxy, Tables};
 
+/// How many tasks run before the sockets are polled again. Tokio's 61 would cut the batches of a busy thread short.
+const TASKS_PER_TURN: u32 = 255;
+
 /// A thread for each core, started with the first connection. A connection stays on one thread, and so do the connections
 /// to endpoints that its requests take: to wake another thread for a request costs about as much as the request.
 pub struct Workers {
@@ -54,7 +57,7 @@ impl Workers {
     }
 
     fn start_one(&self) -> io::Result<Worker> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let runtime = Builder::new_current_thread().enable_all().event_interval(TASKS_PER_TURN).build()?;
         let handle = runtime.handle().clone();
         let stopped = self.stopped.clone();
         thread::Builder::new()
