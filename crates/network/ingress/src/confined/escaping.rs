@@ -206,6 +206,8 @@ impl AsyncWrite for Escaping {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // A connection that is closing after a refused request must not be taken for a quiet one.
+        self.is_flushed.store(false, Ordering::Relaxed);
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

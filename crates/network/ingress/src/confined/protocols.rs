@@ -154,11 +154,15 @@ impl Visitor {
 
         let mut is_closing = false;
         poll_fn(|context| {
-            if self.is_closing() && !std::mem::replace(&mut is_closing, true) {
-                Pin::new(&mut connection).graceful_shutdown();
-            }
             match Pin::new(&mut connection).poll(context) {
                 Poll::Ready(outcome) => Poll::Ready(Err(End::of(outcome))),
+                // Only after a poll does hyper know whether a request has begun.
+                Poll::Pending if self.is_closing() && !is_closing => {
+                    is_closing = true;
+                    Pin::new(&mut connection).graceful_shutdown();
+                    context.waker().wake_by_ref();
+                    Poll::Pending
+                }
                 Poll::Pending if timer.is_quiet() && is_flushed.load(Ordering::Relaxed) => {
                     Poll::Ready(Ok(()))
                 }
