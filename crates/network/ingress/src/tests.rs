@@ -240,7 +240,7 @@ async fn requests_reach_the_service_of_their_host_and_path() {
     let (one, two) = (backend("one").await, backend("two").await);
     let mut api = Api::default();
     // An endpoint that refuses connections causes no failed requests.
-    let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let (gone, _socket) = refusing();
     api.serve("one", Value::Null, &[one, gone]);
     api.serve("two", Value::Null, &[two]);
     api.serve("none", Value::Null, &[]);
