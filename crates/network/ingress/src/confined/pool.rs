@@ -136,7 +136,7 @@ impl Pool {
     ) -> Result<Response<Returning>, Failure> {
         let idle_max = if request.method().is_safe() { IDLE_FOR } else { SURELY_OPEN_FOR };
         loop {
-            let (mut sender, reused) = match self.take(way.key(), idle_max).await {
+            let (mut sender, reused) = match self.take(way.key(), idle_max) {
                 Some(sender) => (sender, true),
                 None => match Box::pin(self.connect1(way)).await {
                     Ok(sender) => (sender, false),
@@ -161,14 +161,15 @@ impl Pool {
         }
     }
 
-    async fn take(&self, key: Key, idle_max: Duration) -> Option<Sender1> {
+    fn take(&self, key: Key, idle_max: Duration) -> Option<Sender1> {
         loop {
-            let (mut sender, since) = self.idle.lock().get_mut(&key)?.pop()?;
+            let (sender, since) = self.idle.lock().get_mut(&key)?.pop()?;
             // The others have been idle for even longer.
             if since.elapsed() >= idle_max {
                 return None;
             }
-            if sender.ready().await.is_ok() {
+            // After an early response it may still carry an upload, which no other request must wait for.
+            if sender.is_ready() {
                 return Some(sender);
             }
         }

@@ -101,3 +101,27 @@ async fn an_endpoints_connection_is_closed_when_either_side_leaves() {
         assert_eq!(exchange(endpoint, "").await, "");
     }
 }
+
+#[tokio::test]
+async fn an_endpoints_connection_is_used_again_after_every_kind_of_body() {
+    let (running, mut api) = with_backend().await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    api.serve("one", Value::Null, &[listener.local_addr().unwrap()]);
+    running.annotate(&api, &[]);
+
+    let request = b"GET / HTTP/1.1\r\nHost: a.test\r\n\r\n";
+    let mut client = TcpStream::connect(running.http).await.unwrap();
+    client.write_all(request).await.unwrap();
+    let (mut endpoint, _) = timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
+    read_head(&mut endpoint).await;
+
+    for rest in [
+        "Content-Length: 0\r\n\r\n",
+        "Content-Length: 1\r\n\r\na",
+        "Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n",
+    ] {
+        endpoint.write_all(format!("HTTP/1.1 200 OK\r\n{rest}").as_bytes()).await.unwrap();
+        client.write_all(request).await.unwrap();
+        assert!(timeout(PATIENCE, read_head(&mut endpoint)).await.unwrap().starts_with("GET"), "{rest}");
+    }
+}

@@ -128,3 +128,19 @@ async fn the_client_learns_why_a_backend_hung_up_on_its_upload() {
         assert_eq!(status(&send(&running, &request).await), "401");
     }
 }
+
+#[tokio::test]
+async fn no_request_waits_for_an_upload_that_was_answered_early() {
+    let (running, mut api) = with_backend().await;
+    let (hasty, _heads) = scripted(|_| "HTTP/1.1 204 No Content\r\n\r\n".into()).await;
+    api.serve("one", Value::Null, &[hasty]);
+    running.annotate(&api, &[("proxy-request-buffering", "off")]);
+
+    // With more uploads than threads, two of them share a pool.
+    let mut unfinished = vec![];
+    for _ in 0..=std::thread::available_parallelism().unwrap().get() {
+        let mut stream = begin(&running, "PUT", "").await;
+        assert_eq!(status(&tokio::time::timeout(PATIENCE, read_head(&mut stream)).await.unwrap()), "204");
+        unfinished.push(stream);
+    }
+}
