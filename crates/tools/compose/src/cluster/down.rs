@@ -19,6 +19,8 @@ use crate::selection::{Services, mounts_claim, with_volume_borrowers};
 pub struct Scope {
     /// `None` if the project was chosen by its name alone, which selects all of it.
     pub file: Option<Value>,
+    /// Services that `file` lacks because their profiles cannot be read. They stay, and may use any volume.
+    pub unread: Vec<String>,
     pub with_orphans: bool,
     pub with_volumes: bool,
     /// Unless it is empty, the file's other services stay, and the volumes that none of these mounts.
@@ -33,10 +35,14 @@ impl Scope {
         self.file.as_ref().is_none_or(names_it)
     }
 
+    fn is_orphan(&self, service: &str) -> bool {
+        !self.is_in_file(service) && !self.unread.iter().any(|name| object_name(name) == service)
+    }
+
     fn has_service(&self, service: &str) -> bool {
         match self.is_in_file(service) {
             true => self.only.is_empty() || self.only.iter().any(|name| object_name(name) == service),
-            false => self.with_orphans,
+            false => self.with_orphans && self.is_orphan(service),
         }
     }
 
@@ -57,7 +63,7 @@ impl Scope {
 
         let users = file.entries("services").filter(|(name, service)| uses_it(name, service));
         let users = with_volume_borrowers(file, users.map(|(name, _)| name.clone()).collect());
-        !users.is_empty() && users.is_subset(&self.only)
+        self.unread.is_empty() && !users.is_empty() && users.is_subset(&self.only)
     }
 
     /// `orphans` are the workloads that stay.
@@ -186,9 +192,16 @@ pub async fn run(namespace: &Namespace, scope: &Scope, cluster: &str, consent: C
         .await?;
 
     if !consent.is_json() {
-        for orphan in plan.kept_workloads.iter().filter(|kept| !scope.is_in_file(owner(kept, name_of(kept))))
-        {
-            print_line!("keeping {}, which the file does not name. --remove-orphans removes it", id(orphan));
+        for kept in &plan.kept_workloads {
+            let service = owner(kept, name_of(kept));
+            if scope.is_orphan(service) {
+                print_line!(
+                    "keeping {}, which the file does not name. --remove-orphans removes it",
+                    id(kept)
+                );
+            } else if !scope.is_in_file(service) {
+                print_line!("keeping {}, because a profile of the file cannot be read", id(kept));
+            }
         }
         for claim in plan.kept_claims.iter().map(name_of) {
             let reason = lent.get(claim).map(|project| format!(", which the project {project} uses"));
@@ -275,6 +288,26 @@ mod tests {
         ] {
             assert_eq!(scope.has_claim(&json!({"metadata": {"name": name}}), &orphans), want, "{name}");
         }
+    }
+
+    #[test]
+    fn a_service_of_an_unreadable_profile_is_no_orphan_and_keeps_its_volumes() {
+        let file = json!({"name": "shop", "volumes": {"data": {"name": "shop_data"}},
+            "services": {"web": {"volumes": [{"source": "data"}]}}});
+        let scope = Scope {
+            file: Some(file),
+            unread: vec!["dump".into()],
+            only: Services::from(["web".into()]),
+            with_orphans: true,
+            with_volumes: true,
+            ..Scope::default()
+        };
+        let objects =
+            [("Deployment", "dump"), ("Deployment", "old"), (CLAIM, "data"), (CLAIM, "dump-0123456789")]
+                .map(|(kind, name)| json!({"kind": kind, "metadata": {"name": name}}));
+
+        let removal = Removal::new("shop", &scope, objects.to_vec());
+        assert_eq!(removal.removed().map(name_of).collect::<Vec<_>>(), ["old"]);
     }
 
     #[test]

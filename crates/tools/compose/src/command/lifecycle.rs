@@ -253,6 +253,11 @@ impl Down {
         scope.with_volumes = self.volumes;
         scope.grace_seconds = self.stop.timeout;
 
+        if let Some(file) = scope.file.as_ref().filter(|_| self.remove_orphans || self.volumes) {
+            scope.unread = source.all_services(file)?;
+            scope.unread.retain(|service| !file["services"][service].is_object());
+        }
+
         if !self.stop.services.is_empty() {
             let project = project_of(&namespace, &scope).await?;
             scope.only = selection::named(&project, &self.stop.services)?;
