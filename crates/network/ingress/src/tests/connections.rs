@@ -85,7 +85,8 @@ async fn an_endpoints_connection_is_closed_when_either_side_leaves() {
     api.serve("one", Value::Null, &[listener.local_addr().unwrap()]);
     running.annotate(&api, &[]);
 
-    for is_answered in [false, true] {
+    // The abandoned request comes last, as the proxy may then connect just to check the endpoint.
+    for is_answered in [true, false] {
         let mut client = TcpStream::connect(running.http).await.unwrap();
         client.write_all(HEAD).await.unwrap();
         let (mut endpoint, _) = timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
