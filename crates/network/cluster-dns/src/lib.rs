@@ -25,7 +25,6 @@ mod server;
 mod settings;
 #[cfg(test)]
 mod tests;
-mod tls;
 mod udp;
 mod zone;
 

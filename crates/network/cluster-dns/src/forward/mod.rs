@@ -1,5 +1,7 @@
 //! Forwards queries for names outside the cluster to the node's resolvers and caches the responses briefly.
 
+mod tls;
+
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
 use std::io;
@@ -18,7 +20,7 @@ use tokio::time::timeout;
 
 use crate::relayed;
 use crate::resolver::Resolver;
-use crate::tls::TlsClient;
+use tls::TlsClient;
 
 const TRY_FOR: Duration = Duration::from_secs(2);
 const TRIES: usize = 3;
@@ -355,7 +357,7 @@ async fn query_tcp(upstream: SocketAddr, question: &Message) -> io::Result<Messa
     query_stream(&mut TcpStream::connect(upstream).await?, question).await
 }
 
-pub async fn query_stream(
+async fn query_stream(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     question: &Message,
 ) -> io::Result<Message> {

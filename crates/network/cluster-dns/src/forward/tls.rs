@@ -14,7 +14,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use crate::forward::query_stream;
+use super::query_stream;
 
 const IDLE_CONNECTIONS_MAX: usize = 16;
 /// A router may forget an older connection without closing it.
