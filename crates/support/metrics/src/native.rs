@@ -1,21 +1,11 @@
 //! The buckets of a native histogram. They grow exponentially, and exist only where a value was observed.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 /// Each power of two is divided into 2³ buckets, so that a bucket ends 9 % above the one before.
 const FINEST_SCHEMA: i32 = 3;
-/// Where those buckets begin between 1 and 2.
-const STEPS: [f64; 1 << FINEST_SCHEMA] = [
-    1.0,
-    1.0905077326652577,
-    1.189207115002721,
-    1.2968395546510096,
-    std::f64::consts::SQRT_2,
-    1.5422108254079407,
-    1.681792830507429,
-    1.8340080864093424,
-];
 /// With more buckets than this, neighbours are merged.
 const BUCKETS_MAX: usize = 160;
 /// Values up to 2⁻¹²⁸ count as zero. The histograms hold durations and sizes, so none is negative.
@@ -39,32 +29,24 @@ impl NativeGate {
     }
 }
 
-/// The bucket of a positive value in the finest schema. It is read from the bits, because a logarithm is slow.
-fn finest_index(value: f64) -> i32 {
-    const FRACTION_BITS: u32 = f64::MANTISSA_DIGITS - 1;
-    let bits = value.to_bits();
-    let exponent = (bits >> FRACTION_BITS) as i32 - (f64::MAX_EXP - 1);
-    let mantissa = f64::from_bits((bits & ((1 << FRACTION_BITS) - 1)) | 1f64.to_bits());
-    (exponent << FINEST_SCHEMA) + STEPS.partition_point(|step| *step < mantissa) as i32
-}
-
 #[derive(Clone, Debug, PartialEq)]
 pub struct NativeBuckets {
     pub(crate) schema: i32,
-    /// Pairs of index and count, in order. Bucket `i` ends at 2^(i / 2^schema).
-    pub(crate) counts: Vec<(i32, u64)>,
+    /// Bucket `i` ends at 2^(i / 2^schema).
+    pub(crate) counts: BTreeMap<i32, u64>,
 }
 
 impl Default for NativeBuckets {
     fn default() -> NativeBuckets {
-        NativeBuckets { schema: FINEST_SCHEMA, counts: Vec::new() }
+        NativeBuckets { schema: FINEST_SCHEMA, counts: BTreeMap::new() }
     }
 }
 
 impl NativeBuckets {
     pub fn observe(&mut self, value: f64) {
         if value > ZERO_THRESHOLD {
-            self.add_finer(&[(finest_index(value), 1)], FINEST_SCHEMA);
+            let index = (value.min(f64::MAX).log2() * 2f64.powi(self.schema)).ceil();
+            *self.counts.entry(index as i32).or_default() += 1;
             self.limit_to(self.schema);
         }
     }
@@ -75,13 +57,9 @@ impl NativeBuckets {
         self.limit_to(self.schema);
     }
 
-    fn add_finer(&mut self, counts: &[(i32, u64)], schema: i32) {
+    fn add_finer(&mut self, counts: &BTreeMap<i32, u64>, schema: i32) {
         for (index, count) in counts {
-            let index = ((index - 1) >> (schema - self.schema)) + 1;
-            match self.counts.binary_search_by_key(&index, |(index, _)| *index) {
-                Ok(position) => self.counts[position].1 += count,
-                Err(position) => self.counts.insert(position, (index, *count)),
-            }
+            *self.counts.entry(((index - 1) >> (schema - self.schema)) + 1).or_default() += count;
         }
     }
 
@@ -135,13 +113,6 @@ mod tests {
         sum.add(&observed(wide()));
 
         assert_eq!(sum, observed(wide().chain([0.3])));
-        assert_eq!((sum.schema, sum.counts.iter().map(|(_, count)| count).sum::<u64>()), (1, 401));
-    }
-
-    #[test]
-    fn a_bucket_is_that_of_the_logarithm() {
-        for value in (-2000..2000).map(|power| 1.013f64.powi(power)) {
-            assert_eq!(finest_index(value), (value.log2() * 8.0).ceil() as i32, "{value}");
-        }
+        assert_eq!((sum.schema, sum.counts.values().sum::<u64>()), (1, 401));
     }
 }

@@ -178,10 +178,10 @@ impl Histogram {
     fn set_native(&mut self, native: &NativeBuckets) {
         self.schema = Some(native.schema);
         self.zero_threshold = ZERO_THRESHOLD;
-        self.zero_count = self.count.saturating_sub(native.counts.iter().map(|(_, count)| count).sum());
+        self.zero_count = self.count.saturating_sub(native.counts.values().sum());
 
         let (mut next_index, mut last_count) = (0, 0);
-        for &(index, count) in &native.counts {
+        for (&index, &count) in &native.counts {
             match self.spans.last_mut() {
                 Some(span) if index == next_index => span.length += 1,
                 _ => self.spans.push(Span { offset: index - next_index, length: 1 }),
