@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use api::value::Read;
 use serde_json::Value;
 
+use crate::child_input::allow_unread;
 use crate::model::{scalar, texts};
 use crate::names::image_of;
 use crate::source::Source;
@@ -68,7 +69,7 @@ impl Engine {
         command.args(["--", build.text("context")]).stdin(Stdio::piped()).stdout(std::io::stderr());
         let mut child = command.spawn().context(self.0)?;
         if let Some(mut stdin) = child.stdin.take() {
-            stdin.write_all(build.text("dockerfile_inline").as_bytes())?;
+            allow_unread(stdin.write_all(build.text("dockerfile_inline").as_bytes()))?;
         }
         ensure!(child.wait()?.success(), "{} build failed", self.0);
         Ok(())

@@ -9,6 +9,7 @@
 
 #![forbid(unsafe_code)]
 
+mod child_input;
 mod cluster;
 mod command;
 mod container;

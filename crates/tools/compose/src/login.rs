@@ -12,6 +12,8 @@ use nix::unistd::{Uid, User};
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 
+use crate::child_input::allow_unread;
+
 /// Docker Hub's name in these files.
 const HUB: &str = "https://index.docker.io/v1/";
 /// A helper may ask for a passphrase.
@@ -117,7 +119,7 @@ async fn ask(helper: &str, registry: &str, owner: Option<User>) -> Result<Option
     }
 
     let mut child = command.spawn()?;
-    child.stdin.take().context("it has no input")?.write_all(registry.as_bytes()).await?;
+    allow_unread(child.stdin.take().context("it has no input")?.write_all(registry.as_bytes()).await)?;
     let output = tokio::time::timeout(HELPER_TIMEOUT, child.wait_with_output()).await??;
     if !output.status.success() {
         let message = String::from_utf8_lossy(&output.stdout);

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use api::value::Read;
 use serde_json::{Value, json};
 
+use crate::child_input::allow_unread;
 use crate::includes::Search;
 use crate::model::{Facts, File};
 
@@ -74,6 +75,19 @@ fn find_compose() -> Result<Command> {
     )
 }
 
+fn output_of(mut compose: Command, input: Option<&Value>) -> Result<String> {
+    compose.stdin(if input.is_some() { Stdio::piped() } else { Stdio::inherit() }).stdout(Stdio::piped());
+
+    let mut child = compose.spawn().context("run Compose")?;
+    if let (Some(mut stdin), Some(input)) = (child.stdin.take(), input) {
+        allow_unread(stdin.write_all(input.to_string().as_bytes())).context("pass a file to Compose")?;
+    }
+
+    let output = child.wait_with_output()?;
+    ensure!(output.status.success(), "Compose could not read the project");
+    Ok(String::from_utf8(output.stdout)?)
+}
+
 /// Returns Compose's exit code.
 pub fn print_version(arguments: &[String]) -> Result<i32> {
     let status = find_compose()?.arg("version").args(arguments).status();
@@ -115,16 +129,7 @@ impl Source {
     }
 
     fn config(&self, arguments: &[&str], input: Option<&Value>) -> Result<String> {
-        let mut command = self.config_command(arguments)?;
-        command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::inherit() });
-
-        let mut child = command.spawn().context("run Compose")?;
-        if let (Some(mut stdin), Some(input)) = (child.stdin.take(), input) {
-            stdin.write_all(input.to_string().as_bytes())?;
-        }
-        let output = child.wait_with_output()?;
-        ensure!(output.status.success(), "Compose could not read the project");
-        Ok(String::from_utf8(output.stdout)?)
+        output_of(self.config_command(arguments)?, input)
     }
 
     pub fn project(&self) -> Result<Value> {
@@ -385,6 +390,19 @@ pub fn read_small_file(path: &Path) -> Result<Option<File>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_compose_that_ends_without_reading_is_judged_by_its_exit_code() {
+        let more_than_a_pipe_holds = json!("x".repeat(2 << 20));
+        let run = |script: &str| {
+            let mut command = Command::new("sh");
+            command.args(["-c", script]);
+            output_of(command, Some(&more_than_a_pipe_holds))
+        };
+
+        assert_eq!(run("echo done").unwrap(), "done\n");
+        assert_eq!(run("exit 1").unwrap_err().to_string(), "Compose could not read the project");
+    }
 
     #[test]
     fn files_of_variables_are_found_in_both_notations() {
