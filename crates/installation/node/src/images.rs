@@ -132,9 +132,14 @@ pub async fn ensure(socket: &Path, name: &str, archive: impl FnOnce() -> Result<
         .stderr(Stdio::piped())
         .spawn()
         .context("run ctr")?;
-    if let Some(mut stdin) = child.stdin.take() {
-        stdin.write_all(&archive()?).await.context("pipe the image to ctr")?;
+    let written = child.stdin.take().context("ctr has no input")?.write_all(&archive()?).await;
+    // If ctr ends early, its complaint says more than the failed write.
+    if let Err(error) = written
+        && error.kind() != std::io::ErrorKind::BrokenPipe
+    {
+        return Err(error).context("pipe the image to ctr");
     }
+
     let output = child.wait_with_output().await?;
     let complaint = String::from_utf8_lossy(&output.stderr);
     // Another command may have imported the same image meanwhile.

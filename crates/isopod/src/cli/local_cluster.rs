@@ -508,12 +508,14 @@ fn nft(rules: &str) -> Result<()> {
     let program = process::find_program("nft").context("nft is missing")?;
     let mut child =
         Command::new(program).args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    child.stdin.take().context("nft's input")?.write_all(rules.as_bytes())?;
+    let written = child.stdin.take().context("nft's input")?.write_all(rules.as_bytes());
+
+    // If nft ends early, its complaint says more than the failed write.
     let output = child.wait_with_output()?;
     if !output.status.success() {
         bail!("nft: {}", String::from_utf8_lossy(&output.stderr).trim());
     }
-    Ok(())
+    written.context("pass the rules to nft")
 }
 
 fn connect(plan: &Plan, number: u8, switch: &Machine, machine: &Machine) -> Result<()> {

@@ -33,12 +33,12 @@ fn feed(arguments: &[&str], script: &str) -> io::Result<()> {
         .stderr(Stdio::piped())
         .spawn()
         .map_err(|e| io::Error::new(e.kind(), format!("failed to execute nft: {e}")))?;
-    if let Some(mut stdin) = child.stdin.take() {
-        stdin.write_all(script.as_bytes())?;
-    }
+    let written = child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(script.as_bytes()));
+
+    // If nft ends early, its complaint says more than the failed write.
     let output = child.wait_with_output()?;
     if output.status.success() {
-        return Ok(());
+        return written;
     }
     Err(io::Error::other(format!("nft: {}", String::from_utf8_lossy(&output.stderr).trim())))
 }

@@ -68,12 +68,15 @@ fn start() -> io::Result<Child> {
 }
 
 async fn finish(mut process: Child, script: &str) -> io::Result<()> {
-    if let Some(mut stdin) = process.stdin.take() {
-        stdin.write_all(script.as_bytes()).await?;
-    }
+    let written = match process.stdin.take() {
+        Some(mut stdin) => stdin.write_all(script.as_bytes()).await,
+        None => Ok(()),
+    };
+
+    // If nft ends early, its complaint says more than the failed write.
     let output = process.wait_with_output().await?;
     match output.status.success() {
-        true => Ok(()),
+        true => written,
         false => Err(failed(&output.stderr)),
     }
 }
@@ -156,6 +159,21 @@ mod tests {
         nft.apply("delete table ip first").await.unwrap();
         assert!(!exists("ip", "first").await);
         assert!(exists("ip", "second").await && exists("ip", "third").await);
+    }
+
+    #[tokio::test]
+    async fn an_unread_script_fails_with_the_complaint_of_nft() {
+        let more_than_a_pipe_holds = "#".repeat(2 << 20);
+        for (program, kind, message) in [
+            ("echo no netlink >&2; exit 3", io::ErrorKind::Other, "nft: no netlink"),
+            ("exit 0", io::ErrorKind::BrokenPipe, ""),
+        ] {
+            let mut command = Command::new("sh");
+            let process = command.args(["-c", program]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
+
+            let error = finish(process.unwrap(), &more_than_a_pipe_holds).await.unwrap_err();
+            assert!(error.kind() == kind && error.to_string().contains(message), "{error}");
+        }
     }
 
     #[test]
