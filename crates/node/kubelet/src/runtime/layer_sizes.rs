@@ -20,21 +20,31 @@ pub const RUNTIME_PERIOD: Duration = Duration::from_secs(600);
 pub const SHORT_WAIT: Duration = Duration::from_secs(2);
 /// For callers that choose what to remove from a full disk.
 pub const LONG_WAIT: Duration = Duration::from_secs(15);
+/// After this time, the runtime's older figure stands in for a layer's first measurement, because the disk keeps filling.
+const FIRST_MEASURED_WITHIN: Duration = Duration::from_secs(45);
 
 /// Shorter than the period of the eviction loop, so that each of its rounds measures anew.
 const FRESH_FOR: Duration = Duration::from_secs(5);
 const KEPT_FOR: Duration = Duration::from_secs(180);
 const CONCURRENT_MAX: usize = 4;
 
-#[derive(Default)]
 struct Layer {
     size: Option<SnapshotUsage>,
+    first_asked_at: Instant,
     /// When the last attempt to measure it ended.
     tried_at: Option<Instant>,
     is_measuring: bool,
 }
 
 impl Layer {
+    fn new() -> Layer {
+        Layer { size: None, first_asked_at: Instant::now(), tried_at: None, is_measuring: false }
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.tried_at.is_none() && self.first_asked_at.elapsed() < FIRST_MEASURED_WITHIN
+    }
+
     fn is_newer_than(&self, age: Duration) -> bool {
         self.is_measuring || self.tried_at.is_some_and(|at| at.elapsed() < age)
     }
@@ -57,7 +67,7 @@ impl Default for LayerSizes {
 
 impl LayerSizes {
     /// Brings the layers' sizes in `usage` up to date. A measurement that outlasts `wait` goes on for later callers, and
-    /// the previous one stands in for it. Returns false if there is no previous one.
+    /// the previous one stands in for it. Returns false if a first measurement is still worth waiting for.
     pub async fn update(&self, cri: &Cri, usage: &mut [Usage], wait: Duration) -> bool {
         if !cri.is_managed() {
             return true;
@@ -88,7 +98,7 @@ impl LayerSizes {
         let mut is_complete = true;
         for container in usage {
             let Some(layer) = layers.get(&container.id) else { continue };
-            is_complete &= layer.tried_at.is_some();
+            is_complete &= !layer.is_awaited();
             if let Some(size) = &layer.size {
                 container.layer = u64::try_from(size.bytes).unwrap_or(0);
                 container.inodes = u64::try_from(size.inodes).unwrap_or(0);
@@ -103,7 +113,7 @@ impl LayerSizes {
         self.by_container.send_modify(|layers| {
             layers.retain(|_, layer| layer.is_newer_than(KEPT_FOR));
             for container in usage {
-                let layer = layers.entry(container.id.clone()).or_default();
+                let layer = layers.entry(container.id.clone()).or_insert_with(Layer::new);
                 if !layer.is_newer_than(FRESH_FOR) {
                     layer.is_measuring = true;
                     outdated.push(container.id.clone());
@@ -123,9 +133,10 @@ impl LayerSizes {
         }
 
         self.by_container.send_modify(|layers| {
-            let layer = layers.entry(id).or_default();
-            *layer =
-                Layer { size: size.ok().or(layer.size), tried_at: Some(Instant::now()), is_measuring: false };
+            let layer = layers.entry(id).or_insert_with(Layer::new);
+            layer.size = size.ok().or(layer.size);
+            layer.tried_at = Some(Instant::now());
+            layer.is_measuring = false;
         });
     }
 }
@@ -170,6 +181,15 @@ mod tests {
 
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert_eq!(ask(&sizes, 30, Some(300)).await, (100, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_endless_first_measurement_holds_up_eviction_for_a_limited_time() {
+        let sizes = LayerSizes::default();
+        assert_eq!(ask(&sizes, 600, Some(100)).await, (RUNTIMES_FIGURE, false));
+
+        tokio::time::sleep(FIRST_MEASURED_WITHIN).await;
+        assert_eq!(ask(&sizes, 0, Some(200)).await, (RUNTIMES_FIGURE, true));
     }
 
     #[tokio::test(start_paused = true)]
