@@ -15,7 +15,8 @@ use tokio::time::Instant;
 use crate::Addresses;
 use crate::body::Boxed;
 
-pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Shorter than the time after which API servers close a connection, so that no request crosses their close.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Past this number, the connection that was used longest ago leaves the pool.
 const CONNECTIONS_MAX: usize = 128;
 

@@ -32,7 +32,8 @@ use super::respond;
 use crate::server::Server;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// This also closes idle HTTP/1 connections, which clients expect upstream to keep for 90 seconds.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(90);
 const CONNECTIONS_MAX: usize = 20_000;
 const H2_STREAM_WINDOW: u32 = 256 << 10;
 const H2_CONNECTION_WINDOW: u32 = 1 << 20;
