@@ -41,8 +41,8 @@ impl Layer {
         Layer { size: None, first_asked_at: Instant::now(), tried_at: None, is_measuring: false }
     }
 
-    fn is_awaited(&self) -> bool {
-        self.tried_at.is_none() && self.first_asked_at.elapsed() < FIRST_MEASURED_WITHIN
+    fn is_overdue(&self) -> bool {
+        self.tried_at.is_none() && self.first_asked_at.elapsed() >= FIRST_MEASURED_WITHIN
     }
 
     fn is_newer_than(&self, age: Duration) -> bool {
@@ -98,13 +98,15 @@ impl LayerSizes {
         let mut is_complete = true;
         for container in usage {
             let Some(layer) = layers.get(&container.id) else { continue };
-            is_complete &= !layer.is_awaited();
+            is_complete &= layer.tried_at.is_some();
             if let Some(size) = &layer.size {
                 container.layer = u64::try_from(size.bytes).unwrap_or(0);
                 container.inodes = u64::try_from(size.inodes).unwrap_or(0);
             }
         }
-        is_complete
+
+        // New containers may queue behind an overdue layer, and must not each prolong the wait.
+        is_complete || layers.values().any(Layer::is_overdue)
     }
 
     /// Returns the containers whose layers the caller has to measure.
@@ -190,6 +192,9 @@ mod tests {
 
         tokio::time::sleep(FIRST_MEASURED_WITHIN).await;
         assert_eq!(ask(&sizes, 0, Some(200)).await, (RUNTIMES_FIGURE, true));
+
+        let mut newcomer = [Usage { id: "new".into(), ..Usage::default() }];
+        assert!(sizes.update_with(|_| std::future::pending(), &mut newcomer, SHORT_WAIT).await);
     }
 
     #[tokio::test(start_paused = true)]
