@@ -24,7 +24,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - run: rustup component add clippy rustfmt
-      # Installs Helm and Compose for the system and disaster tests.
+      # Installs kubectl, Helm and Compose for the system and disaster tests.
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run
       - if: ${{ !cancelled() }}
