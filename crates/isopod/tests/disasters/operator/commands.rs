@@ -10,6 +10,8 @@ use crate::waiting::until;
 
 /// Of a command that has not run yet.
 const USUAL_DURATION: Duration = Duration::from_millis(700);
+/// How often a rejoin may find the store unavailable because the machine is busy.
+const BUSY_ATTEMPTS: u32 = 5;
 
 impl Operator<'_> {
     pub(super) fn run(&mut self, at: usize, line: &str) -> String {
@@ -65,8 +67,12 @@ impl Operator<'_> {
     }
 
     pub(super) fn again(&self, at: usize, line: &str) -> Result<String, String> {
+        let mut attempts = 0;
         let again = until("a command that is not too early", || {
+            attempts += 1;
             match self.cluster.finish(self.cluster.start(at, line)) {
+                // A store that lacks this server's vote stays unavailable, unlike one that is only busy.
+                Err(why) if attempts > BUSY_ATTEMPTS && self.has_rejoined(at, line, &why) => Ok(Err(why)),
                 // The server that the first one started had not taken its lock yet.
                 Err(why) if why.contains("another isopod (process") || is_unavailable(&why) => Err(why),
                 outcome => Ok(outcome),
