@@ -117,7 +117,7 @@ impl Engine {
         let mut recovered = recovery::recover(&*disk, &files)?;
         let state = std::mem::take(&mut recovered.state);
         let (applied_sender, applied) = watch::channel(state.revision());
-        let (swept_sender, swept) = watch::channel(0);
+        let (swept_sender, swept) = watch::channel(state.swept_to());
         let (messages, receiver) = mpsc::channel(options.queue_max);
         let (mut timers, now) = (Timers::default(), Instant::now());
         for (id, lease) in state.leases() {
@@ -148,6 +148,7 @@ impl Engine {
             disk,
             applied,
             swept,
+            wake_log: waker(messages.downgrade()),
             failed: Mutex::new(None),
             has_failed: CancellationToken::new(),
             timers: Mutex::new(timers),
@@ -233,10 +234,11 @@ impl Engine {
             state.readable(revision)?;
         }
         let mut scan = Scan::new(query);
-        let mut done = scan.step(&state, SCAN_KEYS);
+        let done = scan.step(&state, SCAN_KEYS);
         drop(state);
-        while !done {
-            done = scan.step(&self.shared.state.read(), SCAN_KEYS);
+        if !done {
+            while !scan.step(&self.shared.state.read(), SCAN_KEYS) {}
+            self.shared.resume_sweeping();
         }
         Ok(scan.finish())
     }
@@ -455,18 +457,25 @@ impl Engine {
     }
 
     /// Compacts history below `revision`. `physical` also waits until the unreachable versions are dropped from memory,
-    /// so that their space on disk can be reused.
+    /// so that their space on disk can be reused. That includes waiting for the snapshots that still need them.
     pub async fn compact_to(&self, revision: Revision, physical: bool) -> Result<(), Error> {
         self.propose(Command::Compact { revision }).await?;
         if physical {
-            let mut swept = self.shared.swept.clone();
-            swept.wait_for(|upto| *upto >= revision).await.map_err(|_| self.stopped())?;
+            self.wait_until_swept(revision).await?;
         }
         Ok(())
     }
 
-    /// Rewrites all files without the values that were compacted. Writes continue meanwhile.
+    async fn wait_until_swept(&self, revision: Revision) -> Result<(), Error> {
+        let mut swept = self.shared.swept.clone();
+        swept.wait_for(|upto| *upto >= revision).await.map(drop).map_err(|_| self.stopped())
+    }
+
+    /// Rewrites all files without the values that were compacted, once no snapshot needs those. Writes continue
+    /// meanwhile.
     pub async fn defragment(&self) -> Result<(), Error> {
+        self.wait_until_swept(self.compacted()).await?;
+
         let (reply, answer) = oneshot::channel();
         self.messages.send(Message::Defragment(reply)).await.map_err(|_| self.stopped())?;
         answer.await.map_err(|_| self.stopped())?
@@ -655,6 +664,16 @@ impl Engine {
         let state = self.shared.state.read();
         (state.live_keys(), state.history_len())
     }
+}
+
+/// The sender is weak because the log thread, which shares it, ends when the last strong one is gone.
+fn waker(messages: mpsc::WeakSender<Message>) -> Box<dyn Fn() + Send + Sync> {
+    Box::new(move || {
+        if let Some(messages) = messages.upgrade() {
+            // If the queue is full, the log thread is awake already.
+            let _ = messages.try_send(Message::Unpinned);
+        }
+    })
 }
 
 fn unexpected(applied: &Applied) -> Error {

@@ -70,6 +70,8 @@ pub(crate) struct Proposal {
 pub(crate) enum Message {
     Propose(Proposal),
     Defragment(oneshot::Sender<Result<(), Error>>),
+    /// A reader has released versions that can now be swept.
+    Unpinned,
     Checkpointed(io::Result<u64>),
     Cleaned(Result<Cleaned, Error>),
     /// Start replication from the current state.
@@ -348,7 +350,8 @@ impl Log {
             Message::Propose(proposal) => batch.push(proposal),
             Message::Replicate(begin, reply) => drop(reply.send(self.replicate(*begin))),
             Message::Read(reply) => drop(reply.send(Ok(()))),
-            Message::Tick
+            Message::Unpinned
+            | Message::Tick
             | Message::Raft(_)
             | Message::Reconfigure(_)
             | Message::Transfer(_)
@@ -537,12 +540,9 @@ impl Log {
             };
             self.shared.files.forget(&gone);
         }
-        let state = self.shared.state.read();
-        if state.is_swept() {
-            let compacted = state.compacted();
-            drop(state);
-            self.swept.send_if_modified(|upto| std::mem::replace(upto, compacted) != compacted);
-        }
+
+        let swept_to = self.shared.state.read().swept_to();
+        self.swept.send_if_modified(|upto| std::mem::replace(upto, swept_to) != swept_to);
     }
 
     /// Compacts when history has outgrown its bound, with some slack so that this does not happen for every write.

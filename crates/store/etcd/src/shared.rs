@@ -27,6 +27,8 @@ pub(crate) struct Shared {
     pub applied: watch::Receiver<Revision>,
     /// The revision up to which compacted versions have been dropped.
     pub swept: watch::Receiver<Revision>,
+    /// Makes an idle log thread do its maintenance.
+    pub wake_log: Box<dyn Fn() + Send + Sync>,
     /// Set once: the fatal error that stopped all writes.
     pub failed: Mutex<Option<Error>>,
     /// Cancelled once `failed` is set.
@@ -96,6 +98,13 @@ impl Shared {
         let why =
             panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
         self.fail(Error::Unavailable(format!("it has crashed: {}", why.unwrap_or("no reason given"))));
+    }
+
+    /// To be called after a reader has released its pin: an idle log thread would not notice.
+    pub fn resume_sweeping(&self) {
+        if !self.state.read().is_swept() {
+            (self.wake_log)();
+        }
     }
 
     /// Copies the state fields that are read without the lock.

@@ -142,6 +142,7 @@ impl Snapshot {
 impl Drop for Snapshot {
     fn drop(&mut self) {
         self.shared.state.read().unpin(self.header.compacted);
+        self.shared.resume_sweeping();
     }
 }
 

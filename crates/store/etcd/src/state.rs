@@ -525,10 +525,15 @@ impl State {
         (self.revision, self.compacted) = (revision, revision);
     }
 
-    /// Whether [`State::sweep`] has nothing left to do.
+    /// Whether [`State::sweep`] has nothing left to do, given the present pins.
     pub fn is_swept(&self) -> bool {
         let upto = self.sweepable();
         self.events.front().is_none_or(|e| e.mod_revision > upto)
+    }
+
+    /// The revision up to which compacted versions have been dropped. A pin holds it back, even if [`State::is_swept`].
+    pub fn swept_to(&self) -> Revision {
+        self.events.front().map_or(self.compacted, |oldest| self.compacted.min(oldest.mod_revision - 1))
     }
 
     fn sweepable(&self) -> Revision {

@@ -4,16 +4,20 @@
 
 mod support;
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use etcd::{
-    Alarm, AlarmKind, Compare, CompareOp, CompareTarget, DeleteRange, EventsMax, Op, OpOutcome, Options, Put,
-    Query, Sort, SortTarget, Txn, restore,
+    Alarm, AlarmKind, Compare, CompareOp, CompareTarget, DeleteRange, Engine, EventsMax, Op, OpOutcome,
+    Options, Put, Query, Sort, SortTarget, Txn, restore,
 };
 use futures::StreamExt;
 use storage::{Error, Event, KeyRange};
 use support::{FakeDisk, dump, open, put, small};
+use tokio::time::timeout;
+
+const LIMIT: Duration = Duration::from_secs(60);
 
 fn everything() -> KeyRange {
     KeyRange { start: Bytes::new(), end: None }
@@ -177,6 +181,47 @@ async fn the_quota_stops_puts_until_space_is_freed_and_the_alarm_disarmed() {
     assert_eq!(put(&engine, "/k", "x").await, Err(Error::NoSpace), "until it is disarmed");
     assert!(engine.set_alarm(alarm, false).await.unwrap());
     put(&engine, "/k", "x").await.unwrap();
+}
+
+/// Checks that `work` stays pending for many more turns of the log thread than it needs when nothing holds it up.
+async fn assert_waits(engine: &Engine, work: &mut (impl Future + Unpin)) {
+    for _ in 0..1000 {
+        assert!(futures::poll!(&mut *work).is_pending(), "it ended while a snapshot held the old versions");
+        engine.meta_write(None, vec![("turn".into(), None)]).await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_physical_compaction_ends_only_when_a_snapshot_has_released_the_space() {
+    let engine = open(&FakeDisk::default(), &Options::default()).unwrap();
+    put(&engine, "/k", &"v".repeat(10_000)).await.unwrap();
+    let revision = put(&engine, "/k", "x").await.unwrap();
+    let snapshot = engine.snapshot();
+
+    let mut compaction = pin!(engine.compact_to(revision, true));
+    assert_waits(&engine, &mut compaction).await;
+
+    // Nothing else happens that would wake the log thread.
+    drop(snapshot);
+    timeout(LIMIT, compaction).await.unwrap().unwrap();
+    assert!(engine.size().bytes_in_use < 10_000);
+}
+
+#[tokio::test]
+async fn defragmentation_during_a_snapshot_leaves_no_compacted_value_on_the_disk() {
+    let disk = FakeDisk::default();
+    let engine = open(&disk, &Options::default()).unwrap();
+    put(&engine, "/k", "secret").await.unwrap();
+    let revision = put(&engine, "/k", "sealed").await.unwrap();
+    let snapshot = engine.snapshot();
+    engine.compact_to(revision, false).await.unwrap();
+
+    let mut defragmentation = pin!(engine.defragment());
+    assert_waits(&engine, &mut defragmentation).await;
+
+    drop(snapshot);
+    timeout(LIMIT, defragmentation).await.unwrap().unwrap();
+    assert!(!disk.names().iter().any(|name| disk.bytes(name).windows(6).any(|bytes| bytes == b"secret")));
 }
 
 #[tokio::test]

@@ -114,9 +114,11 @@ fn a_pin_keeps_what_compaction_has_passed() {
     s.state.pin(2);
     s.compact(4);
     assert_eq!(s.state.versions(b"/a").count(), 3);
+    assert_eq!(s.state.swept_to(), 2);
     s.state.unpin(2);
     assert!(!s.state.is_swept());
     assert_eq!(s.state.sweep(100).len(), 2);
+    assert_eq!(s.state.swept_to(), 4);
     assert_eq!(s.state.versions(b"/a").count(), 1);
 }
 
