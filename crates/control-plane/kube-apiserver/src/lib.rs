@@ -134,7 +134,7 @@ pub use crate::http::streaming::{StreamingHandler, StreamingRequest};
 pub use crate::registry::access::{SourceEvent, Wanted};
 pub use crate::registry::committed::Committed;
 pub use crate::registry::component_status::Component;
-pub use crate::renewable::Certificate;
+pub use crate::renewable::{Certificate, NamedCertificate};
 
 use crate::bootstrap::live_servers::LiveServers;
 use crate::http::connection::Admitting;
@@ -142,7 +142,7 @@ use crate::http::filters::{self, Caller};
 use crate::metrics::Metrics;
 use crate::registry::Registry;
 use crate::registry::access::Access;
-use crate::renewable::Renewable;
+use crate::renewable::{ByName, Renewable};
 use crate::security::keys::Keys;
 use crate::server::Server;
 use crate::tasks::Tasks;
@@ -202,6 +202,13 @@ impl Handle {
             Certificate::ProxyClient => self.server.aggregator.identity(),
         };
         renewable.context("the server was started without this certificate")?.renew(chain, key)
+    }
+
+    /// Replaces all the certificates that SNI selects, for new connections.
+    pub fn renew_named(&self, named: Vec<NamedCertificate>) {
+        let certificates = Arc::new(ByName { named, others: self.serving.clone() });
+        self.admitting
+            .send_modify(|admitting| Arc::make_mut(&mut admitting.tls).cert_resolver = certificates);
     }
 
     /// Takes the certificates, CAs, service account keys and static tokens from `config`, and ignores the rest of it.

@@ -185,9 +185,7 @@ impl Flags {
             flags.proxy_client_cert_file,
             flags.proxy_client_key_file,
         ];
-        let pairs = flags.connections.tls_sni_cert_key.iter().filter_map(|value| value.split(':').next());
-        let named = pairs.flat_map(|pair| pair.split(',')).map(|path| PathBuf::from(path.trim()));
-        Ok(unnamed.into_iter().flatten().chain(named).collect())
+        Ok(unnamed.into_iter().flatten().chain(flags.connections.named_certificate_files()).collect())
     }
 
     /// Applies only the flags that the command line sets.

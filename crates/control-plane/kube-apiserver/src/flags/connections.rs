@@ -69,7 +69,14 @@ impl ConnectionFlags {
         Ok(chance)
     }
 
-    pub(super) fn named_certificates(&self) -> anyhow::Result<Vec<NamedCertificate>> {
+    /// The files of the certificates that SNI selects, and of their keys.
+    pub fn named_certificate_files(&self) -> Vec<PathBuf> {
+        let pairs = self.tls_sni_cert_key.iter().filter_map(|value| value.split(':').next());
+        pairs.flat_map(|pair| pair.split(',')).map(|path| PathBuf::from(path.trim())).collect()
+    }
+
+    /// Reads the certificates that SNI selects.
+    pub fn named_certificates(&self) -> anyhow::Result<Vec<NamedCertificate>> {
         let read = |value: &String| {
             let (files, names) = match value.split_once(':') {
                 Some((files, names)) => (files, Some(names)),

@@ -1,25 +1,26 @@
 //! `isopod kube-apiserver`: the API server alone, with an external etcd.
 
+mod renewal;
+
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use etcd::remote::{self, Remote};
 use host::heap;
-use kube_apiserver::{Certificate, Flags, Handle};
+use kube_apiserver::Flags;
 use tokio_util::sync::CancellationToken;
 
+use self::renewal::Renewals;
 use crate::settings;
 use crate::settings::FlagValues;
-
-/// How often the certificate files are checked for changes.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Serves until `shutdown`.
 pub async fn run(flags: &Flags, flag_values: FlagValues, shutdown: CancellationToken) -> Result<()> {
     flags.validate()?;
+    // Before the files are read, so that a renewal during the start is not missed.
+    let renewals = Renewals::of(flags);
     let options = remote::Options {
         endpoints: flags.etcd_servers.clone(),
         ca: read(flags.etcd_cafile.as_deref())?,
@@ -44,49 +45,8 @@ pub async fn run(flags: &Flags, flag_values: FlagValues, shutdown: CancellationT
     config.flags = flag_values;
     let (handle, prepared) = kube_apiserver::prepare(config).await?;
     tokio::spawn(heap::release_freed(handle.freed(), shutdown.clone()));
-    tokio::spawn(follow_certificates(handle, flags.clone(), shutdown.clone()));
+    tokio::spawn(renewals.follow(handle, shutdown.clone()));
     prepared.run(shutdown).await
-}
-
-/// Reloads the certificates when their files change.
-async fn follow_certificates(handle: Handle, flags: Flags, shutdown: CancellationToken) {
-    let files = [
-        (Certificate::Serving, flags.tls_cert_file, flags.tls_private_key_file),
-        (Certificate::KubeletClient, flags.kubelet_client_certificate, flags.kubelet_client_key),
-        (Certificate::ProxyClient, flags.proxy_client_cert_file, flags.proxy_client_key_file),
-    ];
-    let mut followed: Vec<_> = files
-        .into_iter()
-        .filter_map(|(certificate, chain, key)| {
-            let files = [chain?, key?];
-            let changed = changed(&files);
-            Some((certificate, files, changed))
-        })
-        .collect();
-    while shutdown.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
-        for (certificate, files, before) in &mut followed {
-            let now = changed(files);
-            if now == *before {
-                continue;
-            }
-            let renewed = || handle.renew(*certificate, &file(&files[0])?, &file(&files[1])?);
-            match renewed() {
-                Ok(()) => {
-                    tracing::info!(file = %files[0].display(), "using a renewed certificate");
-                    *before = now;
-                }
-                // Certificate and key mismatch between their two writes.
-                Err(error) => tracing::warn!(
-                    file = %files[0].display(),
-                    "failed to reload a certificate of the API server, so the old certificate stays in use: {error:#}"
-                ),
-            }
-        }
-    }
-}
-
-fn changed(files: &[PathBuf; 2]) -> [Option<SystemTime>; 2] {
-    [0, 1].map(|i| std::fs::metadata(&files[i]).and_then(|m| m.modified()).ok())
 }
 
 /// The advertise address, if the flags specify one. Host-local addresses are ignored.
