@@ -41,6 +41,7 @@ use k8s_openapi::api::core::v1::{Namespace, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
+use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -177,6 +178,23 @@ fn shared(config: &Config, index: Arc<RwLock<Index>>) -> anyhow::Result<Shared> 
     })
 }
 
+/// Binds one port for both UDP and TCP.
+async fn bind(wanted: SocketAddr) -> anyhow::Result<(SocketAddr, udp::Socket, TcpListener)> {
+    // The port that the kernel chooses for UDP may be in use for TCP.
+    let mut retries = if wanted.port() == 0 { 20 } else { 0 };
+    loop {
+        let socket =
+            udp::Socket::bind(wanted).await.with_context(|| format!("listening on {wanted} (UDP)"))?;
+        let address = socket.local_address().unwrap_or(wanted);
+
+        match privsep::listen_tcp(address).await {
+            Ok(listener) => return Ok((address, socket, listener)),
+            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse && retries > 0 => retries -= 1,
+            Err(error) => return Err(error).with_context(|| format!("listening on {address} (TCP)")),
+        }
+    }
+}
+
 /// Binds and serves; returns the bound addresses.
 async fn serve(
     listen: &[SocketAddr],
@@ -186,11 +204,7 @@ async fn serve(
 ) -> anyhow::Result<Vec<SocketAddr>> {
     let mut bound = vec![];
     for address in listen {
-        let socket =
-            udp::Socket::bind(*address).await.with_context(|| format!("listening on {address} (UDP)"))?;
-        let address = socket.local_address().unwrap_or(*address);
-        let listener =
-            privsep::listen_tcp(address).await.with_context(|| format!("listening on {address} (TCP)"))?;
+        let (address, socket, listener) = bind(*address).await?;
         tracing::info!(%address, "answering DNS");
         tasks.spawn(server::serve_udp(socket, shared.clone(), shutdown.clone()));
         tasks.spawn(server::serve_tcp(listener, shared.clone(), shutdown.clone()));

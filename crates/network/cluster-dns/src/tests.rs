@@ -192,6 +192,20 @@ async fn start(config: Config) -> (SocketAddr, Arc<Shared>, JoinSet<()>) {
 }
 
 #[tokio::test]
+async fn port_zero_chooses_a_port_that_is_free_for_tcp_too() {
+    // An address of its own, so that other tests keep their ports.
+    let any_port: SocketAddr = "127.53.0.1:0".parse().unwrap();
+    let _taken: Vec<_> = (0..600).map(|_| std::net::TcpListener::bind(any_port).unwrap()).collect();
+    let shared = Arc::new(shared(&Config::new(vec![]), Arc::new(RwLock::new(index(1)))).unwrap());
+
+    for _ in 0..600 {
+        let mut tasks = JoinSet::new();
+        serve(&[any_port], shared.clone(), &mut tasks, &CancellationToken::new()).await.unwrap();
+        tasks.shutdown().await;
+    }
+}
+
+#[tokio::test]
 async fn only_pods_nodes_and_this_machine_are_answered() {
     let allow_from = vec!["127.1.0.0/16".parse().unwrap()];
     let (server, shared, _tasks) = start(Config { allow_from, ..Config::new(vec![]) }).await;
