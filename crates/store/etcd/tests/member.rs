@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+#[path = "support/ports.rs"]
+mod ports;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -275,7 +278,7 @@ async fn snapshots_are_interchangeable_with_etcds() {
         .output()
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let port = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let port = || std::net::SocketAddr::from(([127, 0, 0, 1], ports::reserve()));
     let (client, peer) = (port(), port());
     let mut theirs = Command::new("etcd")
         .args(["--data-dir", restored.to_str().unwrap(), "--listen-peer-urls", &format!("http://{peer}")])

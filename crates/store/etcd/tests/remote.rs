@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+#[path = "support/ports.rs"]
+mod ports;
+
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -162,8 +165,8 @@ async fn remote_store_works_against_upstream_etcd() {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
-    let port = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let (url, peer) = (format!("http://127.0.0.1:{}", port()), format!("http://127.0.0.1:{}", port()));
+    let (url, peer) =
+        (format!("http://127.0.0.1:{}", ports::reserve()), format!("http://127.0.0.1:{}", ports::reserve()));
     let process = Command::new("etcd")
         .arg("--data-dir")
         .arg(directory.path().join("b"))
@@ -180,9 +183,13 @@ async fn remote_store_works_against_upstream_etcd() {
 
 /// Three members of the distribution's etcd; `None` where it is not installed.
 fn cluster(directory: &std::path::Path) -> Vec<(String, Ended)> {
-    let port = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let urls: Vec<(String, String)> = (0..3)
-        .map(|_| (format!("http://127.0.0.1:{}", port()), format!("http://127.0.0.1:{}", port())))
+        .map(|_| {
+            (
+                format!("http://127.0.0.1:{}", ports::reserve()),
+                format!("http://127.0.0.1:{}", ports::reserve()),
+            )
+        })
         .collect();
     let all: Vec<String> = urls.iter().enumerate().map(|(i, (_, peer))| format!("m{i}={peer}")).collect();
     let mut members = Vec::new();
@@ -277,8 +284,8 @@ async fn a_user_limited_to_the_prefix_reads_consistently() {
         std::fs::write(file(&format!("{name}.crt")), params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
         std::fs::write(file(&format!("{name}.key")), key.serialize_pem()).unwrap();
     }
-    let port = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let (url, peer) = (format!("https://127.0.0.1:{}", port()), format!("http://127.0.0.1:{}", port()));
+    let (url, peer) =
+        (format!("https://127.0.0.1:{}", ports::reserve()), format!("http://127.0.0.1:{}", ports::reserve()));
     let process = Command::new("etcd")
         .args([
             "--data-dir",

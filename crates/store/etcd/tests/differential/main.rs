@@ -4,6 +4,8 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod peer;
+#[path = "../support/ports.rs"]
+mod ports;
 mod table;
 mod watches;
 

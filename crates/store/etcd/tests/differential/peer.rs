@@ -1,6 +1,6 @@
 //! The two servers under comparison: the distribution's etcd as a process, and ours in this one.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -70,10 +70,6 @@ impl Drop for Process {
     }
 }
 
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
-
 async fn connect(address: &str) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     let begun = Instant::now();
@@ -88,7 +84,7 @@ async fn connect(address: &str) -> Channel {
 
 /// The distribution's etcd.
 pub async fn theirs(directory: &Path) -> Peer {
-    let (client, peer) = (free_port(), free_port());
+    let (client, peer) = (crate::ports::reserve(), crate::ports::reserve());
     let url = |port: u16| format!("http://127.0.0.1:{port}");
     let log = std::fs::File::create(directory.join("etcd.log")).unwrap();
     let process = Command::new("etcd")
