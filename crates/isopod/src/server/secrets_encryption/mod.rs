@@ -23,7 +23,8 @@ use keys::{Key, Keys};
 /// In the directory `pki`.
 pub const FILE: &str = pki::SECRETS_ENCRYPTION;
 /// In this server's own directory: the name of the key after whose rotation the store's files were rewritten.
-const ERASED: &str = "secrets-erased";
+/// The file `secrets-erased` of earlier releases is not trusted: their rewrite could miss what a snapshot was reading.
+const ERASED: &str = "secrets-erased-2";
 const SECRETS: &str = "/registry/secrets/";
 /// How long `--secrets-encryption` waits for servers that are starting, this one included.
 const STARTED_WITHIN: Duration = Duration::from_secs(20);
@@ -57,6 +58,19 @@ pub fn has_settled_key(data_dir: &Path) -> Result<bool> {
 /// The API server's configuration, unless the user has one. Without a key it stores secrets as they are.
 pub fn config(data_dir: &Path) -> Result<encryption::Config> {
     Ok(encryption::Config { text: read_keys(data_dir)?.text().into_bytes(), follow: None })
+}
+
+/// Rewrites the store's files, once for each key. The rotation has compacted the older versions of all secrets.
+async fn erase_once(engine: &Engine, data_dir: &Path, key: &Key) -> Result<()> {
+    let directory = data_dir.join(keyring::DIRECTORY);
+    if files::read(&directory.join(ERASED))?.is_some_and(|name| name == key.name) {
+        return Ok(());
+    }
+
+    engine.linearize().await?;
+    engine.defragment().await.context("remove earlier versions of secrets from the store's files")?;
+    pki::make_directory(&directory)?;
+    pki::write_private(&directory.join(ERASED), &key.name)
 }
 
 /// The encryption of a running server.
@@ -106,18 +120,10 @@ impl Secrets {
         }
     }
 
-    /// Rewrites the store's files, once for each key. The rotation has compacted the older versions of all secrets.
     async fn erase_before(&self, key: &Key) -> Result<()> {
         let Some(engine) = &self.engine else { return Ok(()) };
         let _one = self.erasing.lock().await;
-        let directory = self.data_dir.join(keyring::DIRECTORY);
-        if files::read(&directory.join(ERASED))?.is_some_and(|name| name == key.name) {
-            return Ok(());
-        }
-        engine.linearize().await?;
-        engine.defragment().await.context("remove earlier versions of secrets from the store's files")?;
-        pki::make_directory(&directory)?;
-        pki::write_private(&directory.join(ERASED), &key.name)
+        erase_once(engine, &self.data_dir, key).await
     }
 
     /// Returns what to print.
@@ -253,6 +259,36 @@ fn all_readable(census: Census) -> Result<Census> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn what_an_earlier_release_failed_to_erase_is_erased_once() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let store = data_dir.path().join("etcd");
+        let disk = Arc::new(etcd::Directory::open(&store).unwrap());
+        let engine = Engine::open(disk, etcd::Options::default()).unwrap();
+        let leave_compacted_secret = async || {
+            for value in ["password", "sealed"] {
+                engine.put(etcd::Put::new("/secret".into(), value.into())).await.unwrap();
+            }
+            engine.compact_to(engine.current_revision(), true).await.unwrap();
+        };
+        let has_secret = || {
+            let mut files = std::fs::read_dir(&store).unwrap().map(|entry| entry.unwrap().path());
+            files.any(|path| String::from_utf8_lossy(&std::fs::read(path).unwrap()).contains("password"))
+        };
+
+        let key = Key::generate();
+        let own = data_dir.path().join(keyring::DIRECTORY);
+        pki::make_directory(&own).unwrap();
+        pki::write_private(&own.join("secrets-erased"), &key.name).unwrap();
+        leave_compacted_secret().await;
+        erase_once(&engine, data_dir.path(), &key).await.unwrap();
+        assert!(!has_secret());
+
+        leave_compacted_secret().await;
+        erase_once(&engine, data_dir.path(), &key).await.unwrap();
+        assert!(has_secret(), "a later start rewrote the files again");
+    }
 
     #[test]
     fn a_start_waits_for_servers_that_are_starting_too() {
