@@ -15,7 +15,7 @@
 //! `plugins/ranking` orders the nodes, so that a pod without inter-pod constraints is scheduled without visiting
 //! all of them, and required constraints are checked on the best nodes first.
 //!
-//! `tests/decisions.rs` compares cached results with fresh ones, and `tests/upstream` with upstream's.
+//! In `tests/integration`, `decisions` compares cached results with fresh ones, and `upstream` with upstream's.
 
 #![forbid(unsafe_code)]
 

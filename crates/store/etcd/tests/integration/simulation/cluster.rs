@@ -1,0 +1,409 @@
+//! The members of a simulated cluster, and what happens to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use etcd::cluster::members::Record;
+use etcd::cluster::{Begin, Change, Owner};
+use etcd::{Engine, EventsMax, Options};
+use parking_lot::Mutex;
+use storage::{Error, Event, KeyRange};
+use tokio::task::AbortHandle;
+
+use super::history::plain;
+use super::network::{Dice, Life, Port, Wires};
+use crate::support::{FakeDisk, small};
+
+pub const TICK: Duration = Duration::from_millis(20);
+const ELECTION_TICKS: usize = 10;
+const FIRST: [u64; 3] = [1, 2, 3];
+/// How long clients and changes of the members wait.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An injected fault.
+#[derive(Clone, Copy, Debug)]
+pub enum Fault {
+    /// Cuts a member off from all others.
+    Isolate {
+        both_ways: bool,
+    },
+    /// Cuts one connection in one direction.
+    Cut,
+    Lose,
+    Heal,
+    Crash,
+    /// The process stands still, and its clock with it.
+    Pause,
+    /// The clock runs ahead by so many ticks at once.
+    Jump,
+    SlowDisk,
+    FullDisk,
+    Members,
+}
+
+impl Fault {
+    pub fn draw(dice: &Dice) -> Fault {
+        let all = [
+            Fault::Isolate { both_ways: true },
+            Fault::Isolate { both_ways: false },
+            Fault::Cut,
+            Fault::Lose,
+            Fault::Heal,
+            Fault::Heal,
+            Fault::Crash,
+            Fault::Crash,
+            Fault::Pause,
+            Fault::Jump,
+            Fault::SlowDisk,
+            Fault::FullDisk,
+            Fault::Members,
+        ];
+        dice.pick(&all).unwrap_or(Fault::Heal)
+    }
+}
+
+struct Member {
+    disk: FakeDisk,
+    /// Gone while the member is down.
+    engine: Option<Engine>,
+    life: Life,
+    tasks: Vec<AbortHandle>,
+}
+
+#[derive(Clone)]
+pub struct Cluster {
+    wires: Wires,
+    dice: Dice,
+    members: Arc<Mutex<BTreeMap<u64, Member>>>,
+    next: Arc<Mutex<u64>>,
+    /// Members that had a first start, which is the only one with an empty disk.
+    begun: Arc<Mutex<BTreeSet<u64>>>,
+}
+
+fn record(id: u64) -> Record {
+    Record { id, name: format!("m{id}"), peer_urls: vec![format!("http://m{id}:2380")], ..Record::default() }
+}
+
+async fn succeeds(change: impl Future<Output = Result<(), Error>>) -> bool {
+    matches!(tokio::time::timeout(CALL_TIMEOUT, change).await, Ok(Ok(())))
+}
+
+fn options() -> Options {
+    Options { tasks: true, read_timeout: CALL_TIMEOUT, ..small() }
+}
+
+impl Cluster {
+    pub async fn start(wires: Wires, dice: Dice) -> Cluster {
+        let begun = Arc::new(Mutex::new(FIRST.into()));
+        let cluster = Cluster { wires, dice, members: Arc::default(), next: Arc::new(Mutex::new(4)), begun };
+        for id in FIRST {
+            cluster.begin(id, FakeDisk::default(), &FIRST).await;
+        }
+        cluster
+    }
+
+    /// Starts a member on a disk. A new member bootstraps with the members in `first`, or starts empty to be added later.
+    async fn begin(&self, id: u64, disk: FakeDisk, first: &[u64]) {
+        let engine = Engine::open(Arc::new(disk.clone()), options()).expect("a disk opens after a crash");
+        if engine.owner().is_none() && !first.is_empty() {
+            let records = first.iter().map(|id| record(*id).change()).collect();
+            engine.meta_write(None, records).await.unwrap().unwrap();
+        }
+        let alive = Arc::new(AtomicBool::new(true));
+        let life = Life {
+            engine: engine.downgrade(),
+            alive: alive.clone(),
+            gate: Arc::default(),
+            slow: Arc::default(),
+        };
+        let begin = Begin {
+            owner: Owner { member: id, cluster: 7 },
+            network: Arc::new(Port { wires: self.wires.clone(), from: id, alive }),
+            tick: TICK,
+            election_ticks: ELECTION_TICKS,
+            seed: self.dice.below(u64::MAX >> 12),
+            force_new: false,
+            strict: false,
+        };
+        engine.replicate(begin).await.expect("a member begins");
+        self.wires.connect(id, life.clone());
+        let ticking = {
+            let (life, dice) = (life.clone(), self.dice.clone());
+            tokio::spawn(async move {
+                // No two clocks are the same.
+                let tick = TICK.mul_f64(0.9 + dice.below(20) as f64 / 100.0);
+                loop {
+                    tokio::time::sleep(tick).await;
+                    if life.wake().await.is_none() {
+                        return;
+                    }
+                    let Some(engine) = life.engine.upgrade() else { return };
+                    engine.tick();
+                }
+            })
+        };
+        let leases = {
+            let life = life.clone();
+            tokio::spawn(async move {
+                while life.wake().await.is_some() {
+                    let Some(engine) = life.engine.upgrade() else { return };
+                    engine.run_leases(life.gate.until(true)).await;
+                }
+            })
+        };
+        let tasks = vec![ticking.abort_handle(), leases.abort_handle()];
+        let member = Member { disk, engine: Some(engine), life, tasks };
+        self.members.lock().insert(id, member);
+    }
+
+    /// Crashes a member and returns the surviving disk content.
+    pub fn crash(&self, id: u64) -> Option<FakeDisk> {
+        let mut members = self.members.lock();
+        let member = members.get_mut(&id)?;
+        member.engine.take()?;
+        member.life.alive.store(false, Ordering::Relaxed);
+        member.tasks.iter().for_each(AbortHandle::abort);
+        // Unblock tasks that are waiting for this member.
+        member.life.gate.set_shut(false);
+        let dice = self.dice.clone();
+        let left = member.disk.after_power_loss(|unsynced| dice.below(unsynced as u64 + 1) as usize);
+        member.disk = left.clone();
+        Some(left)
+    }
+
+    fn running(&self) -> Vec<u64> {
+        let members = self.members.lock();
+        members.iter().filter(|(_, member)| member.engine.is_some()).map(|(id, _)| *id).collect()
+    }
+
+    fn all(&self) -> Vec<u64> {
+        self.members.lock().keys().copied().collect()
+    }
+
+    /// A member for a client to call, and its current incarnation.
+    pub fn any(&self) -> Option<(Engine, Life)> {
+        let id = self.dice.pick(&self.running())?;
+        let members = self.members.lock();
+        let member = members.get(&id)?;
+        Some((member.engine.clone()?, member.life.clone()))
+    }
+
+    /// A member's engine, unless it is down.
+    pub fn engine(&self, id: u64) -> Option<Engine> {
+        self.members.lock().get(&id)?.engine.clone()
+    }
+
+    pub fn dice(&self) -> &Dice {
+        &self.dice
+    }
+
+    pub async fn inflict(&self, fault: Fault) {
+        let Some(id) = self.dice.pick(&self.running()) else { return self.restart().await };
+        let others: Vec<u64> = self.all().into_iter().filter(|other| *other != id).collect();
+        match fault {
+            Fault::Isolate { both_ways } => {
+                for other in others {
+                    self.wires.cut(id, other);
+                    if both_ways {
+                        self.wires.cut(other, id);
+                    }
+                }
+            }
+            Fault::Cut => {
+                if let Some(other) = self.dice.pick(&others) {
+                    self.wires.cut(id, other);
+                }
+            }
+            Fault::Lose => self.wires.lose(2 + self.dice.below(20)),
+            Fault::Heal => {
+                self.wires.heal();
+                self.restart().await;
+            }
+            Fault::Crash => {
+                self.crash(id);
+                if self.dice.one_in(2) {
+                    self.restart().await;
+                }
+            }
+            Fault::Pause => {
+                let members = self.members.lock();
+                if let Some(member) = members.get(&id) {
+                    member.life.gate.set_shut(!member.life.gate.is_shut());
+                }
+            }
+            Fault::Jump => {
+                if let Some(engine) = self.engine(id) {
+                    (0..self.dice.below(3 * ELECTION_TICKS as u64)).for_each(|_| engine.tick());
+                }
+            }
+            Fault::SlowDisk => {
+                let members = self.members.lock();
+                if let Some(member) = members.get(&id) {
+                    let millis = if self.dice.one_in(2) { 0 } else { self.dice.below(100) };
+                    *member.life.slow.lock() = Duration::from_millis(millis);
+                }
+            }
+            Fault::FullDisk => {
+                let members = self.members.lock();
+                if let Some(member) = members.get(&id) {
+                    let mut files = member.disk.0.lock();
+                    files.capacity = match files.capacity {
+                        Some(_) => None,
+                        None => Some(self.dice.below(2000) as usize),
+                    };
+                }
+            }
+            Fault::Members => {
+                let cluster = self.clone();
+                // Takes as long as the cluster needs, while other things go wrong.
+                tokio::spawn(async move { cluster.change_members().await });
+            }
+        }
+    }
+
+    /// Starts a member that was added, unless that was done: an empty disk would lose its votes and acknowledged entries.
+    async fn begin_first(&self, id: u64) {
+        let first = self.begun.lock().insert(id);
+        if first {
+            self.begin(id, FakeDisk::default(), &[]).await;
+        }
+    }
+
+    /// Adds a member, or removes one where there are more than three.
+    async fn change_members(&self) {
+        let Some((engine, life)) = self.any() else { return };
+        let there: Vec<u64> = engine.members().iter().map(|record| record.id).collect();
+        if life.wake().await.is_none() {
+            return;
+        }
+        if there.len() > 3 {
+            let Some(id) = self.dice.pick(&there) else { return };
+            if succeeds(engine.reconfigure(Change::Remove, id, None)).await {
+                self.crash(id);
+                self.members.lock().remove(&id);
+            }
+            return;
+        }
+        let id = {
+            let mut next = self.next.lock();
+            *next += 1;
+            *next
+        };
+        let learner = Record { learner: true, ..record(id) };
+        if !succeeds(engine.reconfigure(Change::AddLearner, id, Some(learner))).await {
+            return;
+        }
+        self.begin_first(id).await;
+        for _ in 0..20 {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            let Some((engine, _)) = self.any() else { continue };
+            if succeeds(engine.reconfigure(Change::AddVoter, id, Some(record(id)))).await {
+                return;
+            }
+        }
+    }
+
+    /// Restarts crashed members.
+    async fn restart(&self) {
+        let down: Vec<(u64, FakeDisk)> = {
+            let members = self.members.lock();
+            let down = members.iter().filter(|(_, member)| member.engine.is_none());
+            down.map(|(id, member)| (*id, member.disk.clone())).collect()
+        };
+        for (id, disk) in down {
+            self.begin(id, disk, &[]).await;
+        }
+    }
+
+    /// Stops all injected faults.
+    pub async fn heal(&self) {
+        self.wires.heal();
+        for member in self.members.lock().values() {
+            member.life.gate.set_shut(false);
+            *member.life.slow.lock() = Duration::ZERO;
+            member.disk.0.lock().capacity = None;
+        }
+        self.restart().await;
+    }
+
+    /// The complete event history, once all members have it.
+    pub async fn agreed(&self) -> Vec<Event> {
+        let all = [KeyRange { start: Default::default(), end: None }];
+        let max = EventsMax { events: usize::MAX, bytes: usize::MAX };
+        loop {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            let engines: Vec<(u64, Engine)> = {
+                let members = self.members.lock();
+                members.iter().filter_map(|(id, member)| Some((*id, member.engine.clone()?))).collect()
+            };
+            // A removed member cannot confirm the present revision.
+            let mut current = None;
+            for (_, engine) in &engines {
+                if current.is_none() && engine.linearize().await.is_ok() {
+                    current = Some(engine);
+                }
+            }
+            let Some(first) = current else { continue };
+            let (voting, revision) = (first.members(), first.current_revision());
+            let missing = voting.iter().find(|record| !engines.iter().any(|(id, _)| *id == record.id));
+            if let Some(record) = missing {
+                // The member that requested it never got the answer.
+                self.begin_first(record.id).await;
+                continue;
+            }
+            let mut histories = Vec::new();
+            for (id, engine) in &engines {
+                if !voting.iter().any(|record| record.id == *id) {
+                    // The member was removed but never learned of it.
+                    continue;
+                }
+                if engine.linearize().await.is_err() || engine.current_revision() != revision {
+                    break;
+                }
+                let mut events = Vec::new();
+                let mut from = 2;
+                while from <= revision {
+                    let batch = engine.events(&all, from, max, false).await.expect("nothing was compacted");
+                    from = batch.revision + 1;
+                    events.extend(batch.events);
+                }
+                histories.push((*id, events));
+            }
+            if histories.len() < voting.len() {
+                continue;
+            }
+            let (first, expected) = histories.swap_remove(0);
+            for (id, events) in histories {
+                let same = events.iter().map(plain).eq(expected.iter().map(plain));
+                assert!(same, "members {id} and {first} disagree:\n{events:?}\n{expected:?}");
+            }
+            return expected;
+        }
+    }
+
+    /// Describes each member's state, for debugging a failure.
+    pub fn describe(&self) -> String {
+        let members = self.members.lock();
+        let lines = members.iter().map(|(id, member)| match &member.engine {
+            None => format!("member {id} is down\n"),
+            Some(engine) => {
+                let known: Vec<u64> = engine.members().iter().map(|record| record.id).collect();
+                let (lead, index) = (engine.lead(), engine.applied_index());
+                format!(
+                    "member {id}: {lead:?}, applied {index}, members {known:?}, lost {:?}, trouble {:?}\n",
+                    engine.lost(),
+                    engine.trouble()
+                )
+            }
+        });
+        lines.collect()
+    }
+
+    pub fn stop(&self) {
+        for id in self.running() {
+            self.crash(id);
+        }
+    }
+}
