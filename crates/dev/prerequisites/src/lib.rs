@@ -1,5 +1,5 @@
-//! What a test needs of its machine. A test whose prerequisite is missing fails, unless `ISOPOD_SYSTEM_TESTS=off`
-//! allows it to be skipped:
+//! What a test needs of its machine. A test whose prerequisite is missing is skipped with a notice, which
+//! `scripts/test-report` counts. With `ISOPOD_SYSTEM_TESTS=required`, as in CI, it fails instead.
 //!
 //! ```no_run
 //! if !(prerequisites::root() && prerequisites::program("nft")) {
@@ -12,48 +12,80 @@
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 
-/// Whether the developer has opted out of the tests that need more than a compiler.
+const CAP_NET_ADMIN: u64 = 1 << 12;
+const CAP_SYS_ADMIN: u64 = 1 << 21;
+
+/// Whether the developer has opted out of the tests with real containers.
 pub fn opted_out() -> bool {
-    std::env::var("ISOPOD_SYSTEM_TESTS").is_ok_and(|value| value == "off")
+    mode_is("off")
 }
 
-/// Whether the test runs as root.
+fn mode_is(mode: &str) -> bool {
+    std::env::var("ISOPOD_SYSTEM_TESTS").is_ok_and(|value| value == mode)
+}
+
+/// Whether the test runs as a root user who may make mounts, namespaces and networks.
 #[must_use]
 #[track_caller]
 pub fn root() -> bool {
     let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
-    if !is_root {
-        missing("root");
-    }
-    is_root
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    // Capabilities do not show every restriction, so `scripts/run-tests` tries the operations, once for all tests.
+    let tried = std::env::var("ISOPOD_MACHINE_LACKS").unwrap_or_default();
+
+    let lack = if !is_root {
+        "root"
+    } else if !tried.is_empty() {
+        &tried
+    } else if !is_privileged(&status) {
+        "the capabilities CAP_SYS_ADMIN and CAP_NET_ADMIN"
+    } else {
+        return true;
+    };
+
+    missing(lack);
+    false
+}
+
+/// Judges the text of `/proc/PID/status`.
+fn is_privileged(status: &str) -> bool {
+    let needed = CAP_NET_ADMIN | CAP_SYS_ADMIN;
+    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    effective
+        .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
+        .is_some_and(|mask| mask & needed == needed)
 }
 
 /// Whether a program is installed.
 #[must_use]
 #[track_caller]
 pub fn program(name: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut directories = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
-    let found = directories.any(|directory| directory.join(name).is_file());
+    let found = is_installed(name);
     if !found {
-        missing(&format!("the program {name}, which scripts/install-dependencies installs"));
+        missing(&format!("the program {name}"));
     }
     found
 }
 
-/// Fails the test for the lack of something. Returns if the developer has opted out; the test must then end.
+fn is_installed(name: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut directories = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
+    directories.any(|directory| directory.join(name).is_file())
+}
+
+/// Reports that the test is skipped for the lack of something; the test must then end. Panics if all tests are required.
 #[track_caller]
 pub fn missing(what: &str) {
-    fail_or_skip(what, opted_out());
+    fail_or_skip(what, !mode_is("required"));
 }
 
 #[track_caller]
 fn fail_or_skip(what: &str, may_skip: bool) {
-    assert!(may_skip, "this test needs {what}; ISOPOD_SYSTEM_TESTS=off skips it");
+    assert!(may_skip, "this test needs {what}, and ISOPOD_SYSTEM_TESTS=required forbids skipping it");
     report(&format!("it needs {what}"));
 }
 
-/// Reports that a test leaves out what this kernel cannot do. That is no failure, since no package would help.
+/// Reports that a test leaves out what this kernel cannot do. That is never a failure, since no package would help.
 pub fn kernel_lacks(feature: &str) {
     report(&format!("this kernel lacks {feature}"));
 }
@@ -69,15 +101,23 @@ mod tests {
     use super::*;
 
     #[test]
-    #[should_panic(expected = "this test needs a unicorn; ISOPOD_SYSTEM_TESTS=off skips it")]
-    fn a_missing_prerequisite_fails_the_test() {
+    #[should_panic(expected = "this test needs a unicorn")]
+    fn a_missing_prerequisite_fails_a_required_test() {
         fail_or_skip("a unicorn", false);
     }
 
     #[test]
     fn programs_are_looked_up_in_the_path() {
-        assert!(program("sh"));
-        let absent = std::panic::catch_unwind(|| program("no-such-program")).ok();
-        assert_eq!(absent, opted_out().then_some(false));
+        assert!(is_installed("sh"));
+        assert!(!is_installed("no-such-program"));
+    }
+
+    #[test]
+    fn root_in_an_ordinary_container_is_not_privileged() {
+        assert!(is_privileged("CapEff:\t000001ffffffffff\n"));
+        // Docker's default set, and that set with only one of the two capabilities.
+        for mask in ["00000000a80425fb", "00000000a80435fb", "00000000a82425fb"] {
+            assert!(!is_privileged(&format!("CapPrm:\t000001ffffffffff\nCapEff:\t{mask}\n")), "{mask}");
+        }
     }
 }

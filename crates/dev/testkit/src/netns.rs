@@ -20,14 +20,10 @@ pub struct Namespace {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Whether a test can make and configure network namespaces. If not, it fails: see [`prerequisites`].
+/// Whether a test can make and configure network namespaces. If not, it must end: see [`prerequisites`].
 #[track_caller]
-pub fn privileged(test: &str) -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        prerequisites::missing(&format!("root, to make the network namespaces of {test}"));
-    }
-    root && prerequisites::program("ip") && prerequisites::program("nft")
+pub fn privileged() -> bool {
+    prerequisites::root() && prerequisites::program("ip") && prerequisites::program("nft")
 }
 
 impl Namespace {

@@ -9,7 +9,8 @@ use clap::Parser;
 
 use super::Sandbox;
 
-const PROGRAMS: [&str; 6] = ["containerd", "runc", "nft", "ip", "kubectl", "curl"];
+/// apt-get downloads the packages of which the images are made.
+const PROGRAMS: [&str; 7] = ["containerd", "runc", "nft", "ip", "kubectl", "curl", "apt-get"];
 
 pub struct Test {
     pub name: String,
@@ -31,8 +32,6 @@ impl Test {
     }
 
     fn passes(&self) -> bool {
-        assert!(prerequisites::root() && PROGRAMS.into_iter().all(prerequisites::program));
-
         let images = super::images();
         fs::create_dir_all(&images).expect("make the directory of images");
         let lock = File::open(&images).expect("open the directory of images");
@@ -108,6 +107,12 @@ fn run_each(tests: &[Test], runs_ignored: bool) -> bool {
     for test in tests {
         if let Some(why) = test.why_ignored().filter(|_| !runs_ignored) {
             println!("test {} ... ignored, {why}", test.name);
+            ignored += 1;
+            continue;
+        }
+
+        if !(prerequisites::root() && PROGRAMS.into_iter().all(prerequisites::program)) {
+            println!("test {} ... ignored, this machine cannot run it", test.name);
             ignored += 1;
             continue;
         }

@@ -83,7 +83,7 @@ fn flannel_config(dir: &Path) -> Value {
 /// Also CVE-2020-8558 (pods reach the node's loopback addresses) and CVE-2020-10749 (they advertise routes to it).
 #[test]
 fn pods_talk_and_host_ports_reach_them() {
-    if !privileged("pods_talk_and_host_ports_reach_them") {
+    if !privileged() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -176,7 +176,7 @@ fn send(from: &Namespace, to: &Namespace, address: &'static str, bytes: usize) -
 
 #[test]
 fn bandwidth_limits_apply_to_ingress_and_egress() {
-    if !privileged("bandwidth_limits_apply_to_ingress_and_egress") {
+    if !privileged() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -209,7 +209,7 @@ fn bandwidth_limits_apply_to_ingress_and_egress() {
 
 #[test]
 fn bridge_plugin_masquerades_per_attachment() {
-    if !privileged("bridge_plugin_masquerades_per_attachment") {
+    if !privileged() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -237,7 +237,7 @@ fn bridge_plugin_masquerades_per_attachment() {
 
 #[test]
 fn loopback_comes_up() {
-    if !privileged("loopback_comes_up") {
+    if !privileged() {
         return;
     }
     let (node, pod) = (Namespace::new(), Namespace::new());
@@ -264,7 +264,7 @@ fn succeeds(namespace: &Namespace, script: &str) -> bool {
 
 #[test]
 fn one_call_and_a_chain_set_up_and_delete_the_same() {
-    if !privileged("one_call_and_a_chain_set_up_and_delete_the_same") {
+    if !privileged() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -307,7 +307,7 @@ fn one_call_and_a_chain_set_up_and_delete_the_same() {
 
 #[test]
 fn only_addresses_without_a_sandbox_and_a_link_are_freed() {
-    if !privileged("only_addresses_without_a_sandbox_and_a_link_are_freed") {
+    if !privileged() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -344,7 +344,7 @@ fn only_addresses_without_a_sandbox_and_a_link_are_freed() {
 
 #[test]
 fn a_deletion_without_the_data_directory_frees_the_address() {
-    if !privileged("a_deletion_without_the_data_directory_frees_the_address") {
+    if !privileged() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -390,7 +390,7 @@ fn a_pod_whose_records_a_power_cut_damaged_can_be_deleted() {
 
 #[test]
 fn a_vlan_separates_pods_or_is_refused() {
-    if !privileged("a_vlan_separates_pods_or_is_refused") {
+    if !privileged() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

@@ -539,7 +539,7 @@ mod tests {
 
     #[test]
     fn a_link_too_small_for_the_tunnel_serves_a_lone_node() {
-        if !privileged("a_link_too_small_for_the_tunnel_serves_a_lone_node") {
+        if !privileged() {
             return;
         }
         let [a, b] = [1, 2].map(TestNode::new);
@@ -568,7 +568,7 @@ mod tests {
 
     #[test]
     fn a_node_behind_nat_stays_reachable_when_its_server_restarts_or_stops_relaying() {
-        if !privileged("a_node_behind_nat_stays_reachable") || !kernel_has_wireguard() {
+        if !privileged() || !kernel_has_wireguard() {
             return;
         }
         let backend = Backend::Wireguard(Default::default());
@@ -592,7 +592,7 @@ mod tests {
 
     #[test]
     fn nodes_reach_each_others_pods() {
-        if !privileged("nodes_reach_each_others_pods") {
+        if !privileged() {
             return;
         }
         let wireguard = Backend::Wireguard(Default::default());
@@ -636,7 +636,7 @@ mod tests {
 
     #[test]
     fn the_administrators_routes_into_the_clusters_range_stay() {
-        if !privileged("the_administrators_routes_into_the_clusters_range_stay") {
+        if !privileged() {
             return;
         }
         let node = TestNode::new(1);
@@ -658,7 +658,7 @@ mod tests {
 
     #[test]
     fn deleted_routes_are_restored() {
-        if !privileged("deleted_routes_are_restored") {
+        if !privileged() {
             return;
         }
         let direct = Tuning { direct_routing: true, ..Tuning::default() };
@@ -704,7 +704,7 @@ mod tests {
 
     #[test]
     fn cleaning_up_removes_links_and_rules() {
-        if !privileged("cleaning_up_removes_links_and_rules") {
+        if !privileged() {
             return;
         }
         let (a, b) = (TestNode::new(1), TestNode::new(2));

@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn links_of_other_programs_stay() {
-        if !privileged("links_of_other_programs_stay") {
+        if !privileged() {
             return;
         }
         Namespace::new().run(|| {

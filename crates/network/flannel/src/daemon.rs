@@ -377,7 +377,7 @@ mod tests {
 
     #[test]
     fn acquires_its_lease_and_tracks_other_nodes() {
-        if !privileged("acquires_its_lease_and_tracks_other_nodes") {
+        if !privileged() {
             return;
         }
         let (node, dir) = (Namespace::new(), tempfile::tempdir().unwrap());

@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn settings_that_were_turned_off_are_restored() {
-        if !privileged("settings_that_were_turned_off_are_restored") {
+        if !privileged() {
             return;
         }
         Namespace::new().run(|| {

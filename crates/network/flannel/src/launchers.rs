@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn plugins_run_from_a_directory_that_is_mounted_noexec() {
-        if !testkit::netns::privileged("plugins_run_from_a_directory_that_is_mounted_noexec") {
+        if !testkit::netns::privileged() {
             return;
         }
         let dir = tempfile::tempdir().unwrap();

@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn a_pod_answers_again_after_its_bridge_was_broken() {
-        if !privileged("a_pod_answers_again_after_its_bridge_was_broken") {
+        if !privileged() {
             return;
         }
         let [node, pod] = [(); 2].map(|()| Namespace::new());

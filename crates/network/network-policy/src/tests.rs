@@ -46,8 +46,8 @@ struct Node {
 }
 
 /// Pods x/a, x/b, y/a of node n1 on its bridge, and a machine outside.
-fn node(test: &str) -> Option<Node> {
-    if !privileged(test) {
+fn node() -> Option<Node> {
+    if !privileged() {
         return None;
     }
     let node = Namespace::new();
@@ -150,7 +150,7 @@ const ALL: &str = "00 01 02 10 11 12 20 21 22";
 
 #[test]
 fn policies_allow_matching_traffic_and_deny_the_rest() {
-    let Some(mut n) = node("policies_allow_matching_traffic_and_deny_the_rest") else { return };
+    let Some(mut n) = node() else { return };
     assert_eq!(n.reached(80), ALL);
     let from =
         |peers: Value| json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{"from": peers}]});
@@ -253,7 +253,7 @@ fn policies_allow_matching_traffic_and_deny_the_rest() {
 
 #[test]
 fn changes_of_pods_and_namespaces_count_at_once() {
-    let Some(mut n) = node("changes_of_pods_and_namespaces_count_at_once") else { return };
+    let Some(mut n) = node() else { return };
     let y = json!({"matchLabels": {"team": "y"}});
     n.set("p", "x", json!({"podSelector": {"matchLabels": {"pod": "a"}},
         "ingress": [{"from": [{"namespaceSelector": y}]}, {"from": [{"podSelector": {"matchLabels": {"ok": "1"}}}]}]}));
@@ -275,7 +275,7 @@ fn changes_of_pods_and_namespaces_count_at_once() {
 
 #[test]
 fn a_pod_whose_address_is_not_known_passes_no_traffic_while_policies_exist() {
-    let Some(mut n) = node("a_pod_whose_address_is_not_known_passes_no_traffic_while_policies_exist") else {
+    let Some(mut n) = node() else {
         return;
     };
     n.cluster.set_pod("x/b", None);
@@ -296,7 +296,7 @@ fn a_pod_whose_address_is_not_known_passes_no_traffic_while_policies_exist() {
 
 #[test]
 fn link_local_and_broadcast_addresses_do_not_get_around_a_policy() {
-    let Some(mut n) = node("link_local_and_broadcast_addresses_do_not_get_around_a_policy") else { return };
+    let Some(mut n) = node() else { return };
     n.pod(0).sh("ip addr add fe80::2/64 dev eth0 nodad");
     n.pod(2).sh("ip addr add fe80::4/64 dev eth0 nodad");
     let link =
@@ -322,7 +322,7 @@ fn link_local_and_broadcast_addresses_do_not_get_around_a_policy() {
 
 #[test]
 fn a_policy_that_admits_a_node_admits_its_tunnel() {
-    let Some(mut n) = node("a_policy_that_admits_a_node_admits_its_tunnel") else { return };
+    let Some(mut n) = node() else { return };
     // The machine outside plays the tunnel of another node.
     let other = json!({"spec": {"podCIDRs": ["fd00:1::/64", "192.0.2.2/31"]},
         "status": {"addresses": [{"type": "InternalIP", "address": "198.51.100.7"}]}});
@@ -338,7 +338,7 @@ fn a_policy_that_admits_a_node_admits_its_tunnel() {
 
 #[test]
 fn connections_outlive_a_denial_and_what_is_denied_is_counted() {
-    let Some(mut n) = node("connections_outlive_a_denial_and_what_is_denied_is_counted") else { return };
+    let Some(mut n) = node() else { return };
     n.pod(1).run(|| {
         let listener = std::net::TcpListener::bind("0.0.0.0:90").unwrap();
         std::thread::spawn(move || {
@@ -408,7 +408,7 @@ Egress: only what these policies allow
 
 #[test]
 fn cluster_wide_policies_decide_before_and_after_those_of_namespaces() {
-    let Some(mut n) = node("cluster_wide_policies_decide_before_and_after_those_of_namespaces") else {
+    let Some(mut n) = node() else {
         return;
     };
     let x = json!({"namespaces": {"matchLabels": {"ns": "x"}}});
@@ -518,7 +518,7 @@ fn cluster_wide_policies_decide_before_and_after_those_of_namespaces() {
 
 #[test]
 fn nodes_can_be_named_by_cluster_wide_policies() {
-    let Some(mut n) = node("nodes_can_be_named_by_cluster_wide_policies") else { return };
+    let Some(mut n) = node() else { return };
     // The machine outside plays another node.
     let other = json!({"metadata": {"name": "n2", "labels": {"zone": "b"}}, "status": {"addresses": [
         {"type": "InternalIP", "address": "192.0.2.2"}, {"type": "Hostname", "address": "n2"}]}});
@@ -578,7 +578,7 @@ Egress: everything but for what the cluster's baseline decides
 
 #[test]
 fn an_annotation_limits_the_ports_that_pods_reach_on_their_own_node() {
-    let Some(mut n) = node("an_annotation_limits_the_ports_that_pods_reach_on_their_own_node") else {
+    let Some(mut n) = node() else {
         return;
     };
     for port in [53, 80, 6443] {

@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn processes_started_ahead_apply_transactions_once() {
-        if !testkit::netns::privileged("processes_started_ahead_apply_transactions_once") {
+        if !testkit::netns::privileged() {
             return;
         }
         testkit::netns::Namespace::new().run(|| {

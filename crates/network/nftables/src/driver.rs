@@ -225,8 +225,8 @@ mod tests {
         assert!(delays.schedule(now) < now + 2 * RESTORE.first);
     }
 
-    fn in_namespace(name: &str, test: impl AsyncFnOnce(Driver) + Send + 'static) {
-        if !testkit::netns::privileged(name) {
+    fn in_namespace(test: impl AsyncFnOnce(Driver) + Send + 'static) {
+        if !testkit::netns::privileged() {
             return;
         }
         testkit::netns::Namespace::new().run(move || {
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn a_table_is_replaced_at_first_and_after_failures() {
-        in_namespace("a_table_is_replaced_at_first_and_after_failures", async |mut driver| {
+        in_namespace(async |mut driver| {
             for (difference, applied) in [
                 ("add chain ip ours a", Applied::Whole),
                 ("", Applied::Nothing),
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn the_tables_of_all_families_are_restored() {
-        in_namespace("the_tables_of_all_families_are_restored", async |mut driver| {
+        in_namespace(async |mut driver| {
             // At the start, then with damage that is noticed while idle, then only by the next sync.
             for (damage, waits) in [(false, false), (true, true), (true, false)] {
                 if damage {

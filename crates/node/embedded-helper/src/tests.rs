@@ -34,8 +34,7 @@ fn only_a_different_file_is_replaced_and_its_processes_go_on() {
 
 #[test]
 fn a_directory_that_is_mounted_noexec_is_passed_over() {
-    if !nix::unistd::geteuid().is_root() {
-        prerequisites::missing("root, to mount a file system");
+    if !prerequisites::root() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

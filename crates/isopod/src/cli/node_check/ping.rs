@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn answers_are_told_from_drops_rejects_and_the_own_firewall() {
-        if !privileged("answers_are_told_from_drops_rejects_and_the_own_firewall") {
+        if !privileged() {
             return;
         }
         let host = Namespace::new();

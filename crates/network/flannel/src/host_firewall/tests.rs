@@ -88,7 +88,7 @@ fn applied(node: &Namespace) -> String {
 
 #[test]
 fn pods_pass_a_firewalls_default_but_not_its_explicit_drops() {
-    if !privileged("pods_pass_a_firewalls_default_but_not_its_explicit_drops") {
+    if !privileged() {
         return;
     }
     let [node, pod, outside] = [(); 3].map(|()| Namespace::new());
@@ -120,7 +120,7 @@ fn pods_pass_a_firewalls_default_but_not_its_explicit_drops() {
 
 #[test]
 fn accept_rules_above_a_drop_are_moved_or_removed() {
-    if !privileged("accept_rules_above_a_drop_are_moved_or_removed") {
+    if !privileged() {
         return;
     }
     let node = Namespace::new();
@@ -138,7 +138,7 @@ fn accept_rules_above_a_drop_are_moved_or_removed() {
 
 #[test]
 fn the_rules_for_probes_are_written_once_and_removed_again() {
-    if !privileged("the_rules_for_probes_are_written_once_and_removed_again") {
+    if !privileged() {
         return;
     }
     let node = Namespace::new();
@@ -173,7 +173,7 @@ fn knows_its_rules_after_iptables_rewrote_them() {
 
 #[test]
 fn the_rules_for_a_link_come_and_go_beside_those_for_pods() {
-    if !privileged("the_rules_for_a_link_come_and_go_beside_those_for_pods") {
+    if !privileged() {
         return;
     }
     Namespace::new().run(|| {

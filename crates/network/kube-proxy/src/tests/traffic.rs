@@ -24,8 +24,8 @@ struct Cluster {
     outside: Namespace,
 }
 
-fn cluster(test: &str) -> Option<Cluster> {
-    if !privileged(test) {
+fn cluster() -> Option<Cluster> {
+    if !privileged() {
         return None;
     }
     let c = Cluster {
@@ -65,7 +65,7 @@ fn set<const N: usize>(names: [&str; N]) -> BTreeSet<String> {
 
 #[test]
 fn service_traffic_reaches_endpoints() {
-    let Some(c) = cluster("service_traffic_reaches_endpoints") else { return };
+    let Some(c) = cluster() else { return };
     let mut table = Table::new(base(Family::V4));
     c.node.nft(table.full().concat());
     // A cluster IP alone is the plain case, with rules of its own.
@@ -146,7 +146,7 @@ fn service_traffic_reaches_endpoints() {
 
 #[test]
 fn session_affinity_and_source_ranges_are_enforced() {
-    let Some(c) = cluster("session_affinity_and_source_ranges_are_enforced") else { return };
+    let Some(c) = cluster() else { return };
     let mut table = Table::new(base(Family::V4));
     let mut spec = json!({"type": "LoadBalancer", "sessionAffinity": "ClientIP",
         "loadBalancerSourceRanges": ["198.51.100.0/24"]});
@@ -174,7 +174,7 @@ fn session_affinity_and_source_ranges_are_enforced() {
 
 #[test]
 fn stale_udp_flows_move_to_new_endpoints() {
-    let Some(c) = cluster("stale_udp_flows_move_to_new_endpoints") else { return };
+    let Some(c) = cluster() else { return };
     let mut table = Table::new(base(Family::V4));
     c.node.nft(table.full().concat());
     let svc = service(json!({"ports": [{"name": "p80", "protocol": "UDP", "port": 80}]}), json!([]));
@@ -208,7 +208,7 @@ fn stale_udp_flows_move_to_new_endpoints() {
 /// The whole proxy, fed by a stand-in for the API.
 #[test]
 fn the_proxy_follows_the_api() {
-    let Some(c) = cluster("the_proxy_follows_the_api") else { return };
+    let Some(c) = cluster() else { return };
     let api = std::sync::Arc::new(FakeApi::default());
     let object = |name: &str, ip: &str, extra: Value| {
         let mut object = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "ns", "name": name},
@@ -315,7 +315,7 @@ fn the_proxy_follows_the_api() {
 /// CVE-2020-8558.
 #[test]
 fn neighbours_never_reach_the_loopback_addresses() {
-    let Some(c) = cluster("neighbours_never_reach_the_loopback_addresses") else { return };
+    let Some(c) = cluster() else { return };
     c.node.serve(9000, "node");
     c.outside.sh("ip addr flush dev lo; echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet
         ip route add 127.0.0.0/8 via 192.0.2.1");
@@ -334,7 +334,7 @@ fn neighbours_never_reach_the_loopback_addresses() {
 
 #[test]
 fn cleanup_leaves_the_table_of_another_kube_proxy() {
-    if !privileged("cleanup_leaves_the_table_of_another_kube_proxy") {
+    if !privileged() {
         return;
     }
     let node = Namespace::new();
@@ -353,7 +353,7 @@ fn cleanup_leaves_the_table_of_another_kube_proxy() {
 
 #[test]
 fn a_service_of_all_ports_forwards_undeclared_ones() {
-    let Some(c) = cluster("a_service_of_all_ports_forwards_undeclared_ones") else { return };
+    let Some(c) = cluster() else { return };
     let mut table = Table::new(base(Family::V4));
     c.node.nft(table.full().concat());
     let ports = json!([{"name": "p80", "port": 80, "appProtocol": "isopod.io/all-ports"}]);

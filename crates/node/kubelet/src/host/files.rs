@@ -175,10 +175,10 @@ pub fn is_listed(path: &Path) -> bool {
 pub(crate) mod tests {
     use super::*;
 
-    /// Fails the test, unless the developer has opted out.
+    /// For a test whose mount was refused.
     #[track_caller]
     pub(crate) fn report_skipped() {
-        prerequisites::missing("root, to mount");
+        prerequisites::missing("the right to mount file systems");
     }
 
     /// Wraps the directory's content in `depth` more directories.

@@ -145,8 +145,8 @@ mod tests {
     #[test]
     fn an_image_with_many_layers_is_mounted_whole() {
         const LAYERS: usize = 127;
-        if !nix::unistd::geteuid().is_root() {
-            return crate::host::files::tests::report_skipped();
+        if !prerequisites::root() {
+            return;
         }
         let (mounter, directory) = (Mounter::default(), tempfile::tempdir().unwrap());
         let layer = |n: usize| {

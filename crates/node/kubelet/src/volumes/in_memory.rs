@@ -56,7 +56,6 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::host::files::tests::report_skipped;
     use crate::volumes::volume_dir;
 
     fn on_disk(root: &Path, uid: &str, plugin: &str) -> std::path::PathBuf {
@@ -71,8 +70,8 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let (mounter, volume) = (Mounter::default(), on_disk(root.path(), "u", "secret"));
         assert!(!ensure(&mounter, &volume, true).unwrap() && volume.join("key").exists());
-        if !nix::unistd::geteuid().is_root() {
-            return report_skipped();
+        if !prerequisites::root() {
+            return;
         }
         let (first, second) = (ensure(&mounter, &volume, false), ensure(&mounter, &volume, false));
         mounter.detach(&volume, false).unwrap();
