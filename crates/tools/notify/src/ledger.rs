@@ -14,6 +14,7 @@ const NAMESPACE_ENTRIES_MAX: usize = 50;
 /// The entries that are kept free for nodes, servers and their disks.
 const RESERVED_ENTRIES: usize = 100;
 const TEXT_BYTES_MAX: usize = 400;
+const REMIND_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -24,6 +25,8 @@ struct Entry {
     stage: Stage,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     absent_since: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    reminded_at: Option<Timestamp>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -42,6 +45,7 @@ pub struct News {
     pub key: String,
     pub text: String,
     pub has_ended: bool,
+    pub is_reminder: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -91,12 +95,37 @@ impl Ledger {
             }
         }
         self.0.retain(|_, entry| entry.stage != Stage::New || !entry.has_ended(now, delay));
+        self.remind(&notices, now, delay);
 
         for (key, text) in notices.problems {
             if self.has_room_for(&key) {
-                let entry =
-                    Entry { text: shortened(&text), since: now, stage: Stage::New, absent_since: None };
+                let entry = Entry {
+                    text: shortened(&text),
+                    since: now,
+                    stage: Stage::New,
+                    absent_since: None,
+                    reminded_at: None,
+                };
                 self.0.entry(key).or_insert(entry);
+            }
+        }
+    }
+
+    /// Repeats all lasting problems together, so that reminders take one message a day.
+    fn remind(&mut self, notices: &Notices, now: Timestamp, delay: Duration) {
+        let posted = self.0.iter_mut().filter(|(_, entry)| entry.stage == Stage::Posted);
+        let lasting =
+            Vec::from_iter(posted.filter_map(|(key, entry)| Some((entry, notices.problems.get(key)?))));
+        let silence = |entry: &Entry| match entry.reminded_at {
+            Some(time) => elapsed(time, now),
+            None => elapsed(entry.since, now).saturating_sub(delay),
+        };
+
+        if lasting.iter().any(|(entry, _)| silence(entry) >= REMIND_AFTER) {
+            for (entry, text) in lasting {
+                entry.stage = Stage::Due;
+                entry.text = shortened(text);
+                entry.reminded_at = Some(now);
             }
         }
     }
@@ -114,11 +143,16 @@ impl Ledger {
         for (key, entry) in &self.0 {
             let has_ended = entry.has_ended(now, delay);
             if has_ended || entry.stage == Stage::Due {
-                news.push(News { key: key.clone(), text: entry.text.clone(), has_ended });
+                news.push(News {
+                    key: key.clone(),
+                    text: entry.text.clone(),
+                    has_ended,
+                    is_reminder: entry.reminded_at.is_some(),
+                });
             }
         }
         // A message has room for few lines, and a machine's problem often explains the others.
-        news.sort_by_key(|news| (news.has_ended, namespace(&news.key).is_some()));
+        news.sort_by_key(|news| (news.has_ended, news.is_reminder, namespace(&news.key).is_some()));
         news
     }
 
@@ -203,5 +237,11 @@ mod tests {
         let news = serde_json::from_str::<Ledger>(stored).unwrap().news(Timestamp::now(), DELAY);
         let lines: Vec<_> = news.iter().map(|news| (news.text.as_str(), news.has_ended)).collect();
         assert_eq!(lines, [("Crash.", false), ("Full.", true)]);
+    }
+
+    #[test]
+    fn a_problem_that_lasts_is_posted_again_every_day() {
+        let posts = posts(&"x".repeat(3000), 0);
+        assert_eq!(Vec::from_iter(posts.match_indices('P').map(|(minute, _)| minute)), [5, 1445, 2885]);
     }
 }

@@ -35,8 +35,11 @@ impl Message {
             .map(|(number, state)| format!("{number} {state}"))
             .collect();
 
-        let line =
-            |news: &News| format!("{}: {}", if news.has_ended { "Resolved" } else { "Broken" }, news.text);
+        let line = |news: &News| match news {
+            News { has_ended: true, text, .. } => format!("Resolved: {text}"),
+            News { is_reminder: true, text, .. } => format!("Still broken: {text}"),
+            News { text, .. } => format!("Broken: {text}"),
+        };
         Message { lines: news.iter().map(line).collect(), ..Message::new(sender, &counts.join(", "), "") }
     }
 
@@ -86,6 +89,7 @@ mod tests {
                 key: String::new(),
                 text: text.clone(),
                 has_ended: false,
+                is_reminder: false,
             }));
 
             for (format, field) in [(Format::Common, "text"), (Format::Discord, "content")] {
