@@ -243,7 +243,7 @@ fn mend_the_running_cluster(m: &Nodes<'_>, backed_up: &[Committed; 2]) {
 
     m.run("b", DESTROY);
     make_a_partial_backup(m);
-    m.assert_refused("a", "isopod why >&2", "The latest backup failed");
+    m.assert_refused("a", "isopod why >&2", "The latest backup lacks");
     m.run("a", "kubectl get --raw /metrics | grep -x 'isopod_backup_failed 1'");
     m.follow("A node is lost with its volumes");
     m.assert_served("a", "shop", backed_up);

@@ -3,11 +3,13 @@
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::signal::Signal;
+use parking_lot::Mutex;
 
 /// How many of the first and of the last lines of standard error go into a message.
 const ERROR_LINES: usize = 3;
@@ -17,7 +19,9 @@ const PIPE_BYTES: i32 = 1 << 20;
 /// Killed when it is dropped, and when the thread that started it ends.
 pub struct Process {
     name: String,
-    child: Child,
+    child: Arc<Mutex<Child>>,
+    input: Option<ChildStdin>,
+    output: Option<ChildStdout>,
     errors: Option<JoinHandle<String>>,
 }
 
@@ -40,7 +44,17 @@ pub fn run_in_background(command: &mut Command) {
 }
 
 impl Process {
-    pub fn start(mut command: Command, input: Stdio) -> io::Result<Process> {
+    pub fn start(command: Command, input: Stdio) -> io::Result<Process> {
+        Process::start_watched(command, input, |_| Ok(()))
+    }
+
+    /// `watch` gets each message on standard error as it arrives. If it returns an error, the program is killed, and
+    /// reading its output fails with that error.
+    pub fn start_watched(
+        mut command: Command,
+        input: Stdio,
+        watch: impl FnMut(&str) -> Result<(), String> + Send + 'static,
+    ) -> io::Result<Process> {
         end_with_thread(&mut command);
         let mut child = command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         let pipes = [child.stdin.as_ref().map(AsFd::as_fd), child.stdout.as_ref().map(AsFd::as_fd)];
@@ -48,29 +62,40 @@ impl Process {
             let _ = fcntl(pipe, FcntlArg::F_SETPIPE_SZ(PIPE_BYTES));
         }
 
-        let errors = child.stderr.take().map(|errors| std::thread::spawn(|| summarize(errors)));
-        Ok(Process { name: command.get_program().display().to_string(), child, errors })
+        let input = child.stdin.take();
+        let output = child.stdout.take();
+        let errors = child.stderr.take();
+        let child = Arc::new(Mutex::new(child));
+
+        let watched = child.clone();
+        let give_up = move |why| {
+            let _ = watched.lock().kill();
+            why
+        };
+        let errors =
+            errors.map(|errors| std::thread::spawn(|| summarize(errors, watch).unwrap_or_else(give_up)));
+        Ok(Process { name: command.get_program().display().to_string(), child, input, output, errors })
     }
 
     pub fn id(&self) -> u32 {
-        self.child.id()
+        self.child.lock().id()
     }
 
     /// It stays open until the output is read, so that a program that is dropped never sees its end.
     pub fn input(&mut self) -> io::Result<&mut ChildStdin> {
-        Ok(self.child.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe)?)
+        Ok(self.input.as_mut().ok_or(io::ErrorKind::BrokenPipe)?)
     }
 }
 
 impl Read for Process {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.child.stdin = None;
-        let length = self.child.stdout.as_mut().ok_or(io::ErrorKind::BrokenPipe)?.read(buffer)?;
+        self.input = None;
+        let length = self.output.as_mut().ok_or(io::ErrorKind::BrokenPipe)?.read(buffer)?;
         if length > 0 || buffer.is_empty() {
             return Ok(length);
         }
 
-        let status = self.child.wait()?;
+        let status = self.child.lock().wait()?;
         if status.success() {
             return Ok(0);
         }
@@ -81,12 +106,12 @@ impl Read for Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let _ = self.child.lock().kill();
+        let _ = self.child.lock().wait();
     }
 }
 
-fn summarize(errors: impl Read) -> String {
+fn summarize(errors: impl Read, mut watch: impl FnMut(&str) -> Result<(), String>) -> Result<String, String> {
     let mut lines: Vec<String> = Vec::new();
     for line in BufReader::new(errors).split(b'\n').map_while(Result::ok) {
         // With --json, newer releases of restic report errors as JSON too.
@@ -95,13 +120,14 @@ fn summarize(errors: impl Read) -> String {
         let text = json["message"].as_str().unwrap_or(&line).trim().trim_start_matches("Fatal: ");
         // Neither an empty line nor one of a Go stack trace has several words.
         if text.contains(' ') {
+            watch(text)?;
             lines.push(format!("{:.500}", text.replace('\n', "; ")));
         }
         if lines.len() > 2 * ERROR_LINES {
             lines.remove(ERROR_LINES);
         }
     }
-    lines.join("; ")
+    Ok(lines.join("; "))
 }
 
 #[cfg(test)]

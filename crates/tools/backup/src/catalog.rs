@@ -19,6 +19,10 @@ pub const LATEST: &str = "latest";
 pub const MANUAL: &str = "manual=true";
 /// The tag of an index with the number of its failures that are places which it did not try to save.
 pub const UNCOVERED: &str = "uncovered";
+/// The tag of an index with the number of transfers from nodes that broke off.
+pub const BROKEN_UPLOADS: &str = "broken-uploads";
+/// The tag of an index with the number of its host paths that are single files.
+pub const SINGLE_FILES: &str = "single-files";
 /// A rollback leaves backups that nothing descends from. Once they are this much older, they no longer compete for [`LATEST`].
 const ABANDONED_AFTER: jiff::SignedDuration = jiff::SignedDuration::from_hours(7 * 24);
 /// A smaller volume is read in less time than the additional calls of restic take.
@@ -97,6 +101,7 @@ impl Backup {
         let summary = vec![
             format!("bytes={}", index.files().map(|(_, bytes)| bytes).sum::<u64>()),
             format!("files={}", index.files().count() + index.listings().count()),
+            format!("{SINGLE_FILES}={}", index.single_files()),
             format!("objects={}", index.objects),
             format!("failures={}", index.failures.len()),
             format!("inconsistent={}", index.inconsistent().count()),
@@ -243,6 +248,14 @@ impl Catalog {
         let (backup, listing) = own.find_map(|backup| Some((backup, backup.find(listing)?)))?;
         let id = listing.tag(TREE).filter(|_| !listing.is_rewritten())?;
         Some((listing, backup.snapshots.iter().find(|snapshot| snapshot.id.starts_with(id))?))
+    }
+
+    /// Whether the cluster's last attempt may have uploaded data that is in no snapshot.
+    pub fn has_interrupted_upload(&self, cluster: &str) -> bool {
+        let newest = self.0.iter().rfind(|backup| backup.lineage.cluster == cluster);
+        newest.is_some_and(|backup| {
+            backup.state() == State::Unfinished || backup.count(BROKEN_UPLOADS).unwrap_or(0) > 0
+        })
     }
 
     /// The turn of the read-back that follows this new backup, unless one has succeeded a few hours before.
@@ -396,6 +409,15 @@ pub mod tests {
         {
             let backup = Catalog::of(stored("a", 1, "", Some(tags))).0.remove(0);
             assert_eq!([backup.state(), backup.state_of_covered()], [State::Partial, covered]);
+        }
+    }
+
+    #[test]
+    fn only_the_clusters_last_attempt_is_continued() {
+        for (index, expected) in [(None, true), (Some("broken-uploads=1"), true), (Some("failures=1"), false)]
+        {
+            let attempts = [stored("a", 1, "", None), stored("a", 2, "", index), stored("b", 3, "", None)];
+            assert_eq!(Catalog::of(attempts.concat()).has_interrupted_upload("a"), expected, "{index:?}");
         }
     }
 }

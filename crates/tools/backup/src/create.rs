@@ -12,18 +12,18 @@ use volume_copy::Images;
 use volume_copy::client::{self, Download, exists};
 
 use crate::api::{Api, NODES, VOLUMES, is_ready, name};
-use crate::catalog::{Backup, Catalog, MANUAL, UNCOVERED};
+use crate::catalog::{BROKEN_UPLOADS, Backup, Catalog, MANUAL, UNCOVERED};
 use crate::config::Config;
 use crate::index::{self, Index, SavedImages, SavedPath, SavedVolume};
 use crate::inventory::admission::{self, Admission};
 use crate::inventory::{self, Inventory, Objects, Place, Rule, State, inner_disks};
 use crate::lineage::Lineage;
 use crate::lock::Lock;
-use crate::output::say;
-use crate::restic::{Restic, WriteFailed};
+use crate::output::{count_places, say};
+use crate::restic::{Restic, WriteFailed, is_repository_full};
 use crate::roots::{HostPath, Root};
 use crate::settings::Settings;
-use crate::status::Status;
+use crate::status::{EXPIRY_ADVICE, Faults, Status};
 use crate::{cluster_archive, files, images, rebind, retention};
 
 /// The inventory has to fit into a ConfigMap.
@@ -69,12 +69,16 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
         own_images: Images::default(),
         inherited: BTreeMap::new(),
         uncovered: 0,
+        place_failures: Vec::new(),
+        broken_uploads: 0,
+        faults: Faults::default(),
     };
     let saved = run.save(server, &lock, &status, options);
     let saved_to = saved.is_ok().then(|| run.restic.location());
     let outcome = saved.and_then(|()| run.conclude(&lock));
 
-    if outcome.as_ref().is_err_and(|error| error.is::<WriteFailed>())
+    // After any other failure, the uploaded data stays for the next attempt.
+    if outcome.as_ref().is_err_and(is_repository_full)
         && let Err(error) = lock.check().and_then(|()| run.make_room())
     {
         say!("warning: failed to free space in the backup repository: {error:#}");
@@ -85,8 +89,11 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
         if let Some(repository) = saved_to {
             status.record_backup(&run.backup, &run.index, repository);
             status.inherited = std::mem::take(&mut run.inherited);
+            status.record_attempt(Timestamp::now(), None);
+            status.record_faults(run.faults);
+        } else {
+            status.record_attempt(Timestamp::now(), failure);
         }
-        status.record_attempt(Timestamp::now(), failure);
     } else {
         status.record_elsewhere(saved_to, failure);
     }
@@ -128,6 +135,11 @@ struct Run<'a> {
     inherited: BTreeMap<String, usize>,
     /// How many of the index's failures are places that the backup does not try to save.
     uncovered: usize,
+    /// The failures that the inventory shows too. They join those of the index once all is saved.
+    place_failures: Vec<String>,
+    /// How many transfers from nodes broke off.
+    broken_uploads: usize,
+    faults: Faults,
 }
 
 impl Run<'_> {
@@ -153,6 +165,9 @@ impl Run<'_> {
         self.save_places(&earlier, status)?;
         self.save_images()?;
 
+        self.faults.parts = (!self.index.failures.is_empty()).then(|| self.index.failures.join("; "));
+        self.index.failures.append(&mut self.place_failures);
+
         // Restic does not store again what its index lists, even if the file with that data is lost.
         self.restic.check_structure()?;
         if status.damaged_repository().is_some() {
@@ -164,6 +179,7 @@ impl Run<'_> {
 
         let mut tags = self.backup.index_tags(&self.index);
         tags.push(format!("{UNCOVERED}={}", self.uncovered));
+        tags.push(format!("{BROKEN_UPLOADS}={}", self.broken_uploads));
         tags.extend((!options.if_due).then(|| MANUAL.to_owned()));
         self.restic.save_whole(index::FILE, &tags, &serde_json::to_vec_pretty(&self.index)?)
     }
@@ -176,10 +192,9 @@ impl Run<'_> {
         let read = files::read_back(&self.restic, stored, &self.index, turn);
         if !read.damaged.is_empty() {
             let advice = self.restic.repair_advice();
-            self.index.failures.push(format!(
-                "reading it back failed: {}. If the repository is damaged, {advice}",
-                read.damaged.join("; ")
-            ));
+            let damage = format!("{}. If the repository is damaged, {advice}", read.damaged.join("; "));
+            self.index.failures.push(format!("reading it back failed: {damage}"));
+            self.faults.read_back = Some(damage);
         } else if read.files > 0 {
             say!(
                 "read back {} intact: {}",
@@ -194,7 +209,13 @@ impl Run<'_> {
     fn open_repository(&self, status: &Status, options: &CreateOptions) -> Result<Catalog> {
         if let Some(snapshots) = self.restic.snapshots()? {
             self.restic.remove_stale_locks()?;
-            return Ok(Catalog::of(snapshots));
+            let catalog = Catalog::of(snapshots);
+            if catalog.has_interrupted_upload(&self.backup.lineage.cluster)
+                && let Err(error) = self.restic.index_uploaded_data()
+            {
+                say!("warning: some data of the interrupted backup may be uploaded again: {error:#}");
+            }
+            return Ok(catalog);
         }
 
         let location = self.restic.location();
@@ -299,7 +320,10 @@ impl Run<'_> {
     fn save_places(&mut self, earlier: &Catalog, status: &Status) -> Result<()> {
         let mut objects = Objects::read(self.api)?;
         objects.try_templates(self.api);
-        let mut pending = VecDeque::from(Inventory::of(&objects, &status.inventory).0);
+        let inventory = Inventory::of(&objects, &status.inventory);
+        self.index.not_covered.extend(inventory.refused_paths(&objects));
+
+        let mut pending = VecDeque::from(inventory.0);
         let past = earlier.finished().filter(|backup| backup.is_past_of(&self.backup.lineage));
         let saved_before: BTreeSet<&str> = past.flat_map(|backup| backup.volumes().into_keys()).collect();
 
@@ -424,7 +448,7 @@ impl Run<'_> {
                 let is_missed =
                     entry.host.as_ref().is_some_and(|host| self.index.missing_paths.contains(host));
                 self.uncovered += usize::from(entry.problem().is_some() && !is_missed);
-                self.index.failures.extend(entry.problem());
+                self.place_failures.extend(entry.problem());
                 self.index.inventory.push(entry);
                 return Ok(());
             }
@@ -464,6 +488,7 @@ impl Run<'_> {
                 && let Err(error) =
                     stalled.attempt(first.node(), || self.save_group(&present, &shapes, earlier))
             {
+                self.broken_uploads += 1;
                 self.miss(&present, error)?;
             }
         }
@@ -514,13 +539,13 @@ impl Run<'_> {
                 content.report.inconsistent.as_ref().map(|why| format!("its copy is not consistent: {why}"));
             let gap = missed_mount(&content.report.notes).filter(|_| matches!(root, Root::Volume(_)));
             self.uncovered += usize::from(gap.is_some());
-            self.index.failures.extend(gap.iter().map(|why| format!("{root}: {why}")));
+            self.place_failures.extend(gap.iter().map(|why| format!("{root}: {why}")));
             self.settle(root, torn.or(gap).map_or(State::Saved, State::Problem));
 
             content.is_single_file = *shape == Shape::File;
             self.index
                 .failures
-                .extend(content.report.failed_hooks.iter().map(|why| format!("{root}: {why}")));
+                .extend(content.hook_failure(&self.backup.name).map(|why| format!("{root}: {why}")));
             match root.clone() {
                 Root::Volume(volume) => {
                     let saved = SavedVolume { volume, content };
@@ -553,22 +578,27 @@ impl Run<'_> {
             return Ok(());
         }
 
-        self.fail(&roots.iter().map(Root::to_string).collect::<Vec<_>>().join(", "), error)
-    }
-
-    /// Lets the backup go on without something, unless the repository is at fault.
-    fn fail(&mut self, what: &str, error: anyhow::Error) -> Result<()> {
-        if error.is::<WriteFailed>() {
-            return Err(error);
-        }
-        self.index.failures.push(format!("{what}: {error:#}"));
+        let labels = Vec::from_iter(roots.iter().map(Root::to_string));
+        self.place_failures.push(tolerate(&labels.join(", "), error)?);
         Ok(())
     }
 
-    fn conclude(&self, lock: &Lock) -> Result<()> {
-        let name = &self.backup.name;
+    /// Records the failure of something that is not in the inventory.
+    fn fail(&mut self, what: &str, error: anyhow::Error) -> Result<()> {
+        self.index.failures.push(tolerate(what, error)?);
+        Ok(())
+    }
+
+    fn conclude(&mut self, lock: &Lock) -> Result<()> {
+        self.index.archive_notes().iter().for_each(|line| say!("{line}"));
         self.index.not_covered.iter().for_each(|line| say!("not covered: {line}"));
-        let pruned = lock.check().and_then(|()| self.delete_expired());
+
+        if let Err(error) = lock.check().and_then(|()| self.delete_expired(self.broken_uploads == 0)) {
+            say!("warning: the expired backups could not be deleted: {error:#}. {EXPIRY_ADVICE}");
+            self.faults.expiry = Some(format!("{error:#}"));
+        }
+
+        let name = &self.backup.name;
         if let Some(flaw) = self.index.flaw() {
             bail!("backup {name} is {flaw}");
         }
@@ -576,20 +606,21 @@ impl Run<'_> {
         let bytes = self.index.files().map(|(_, bytes)| bytes).sum();
         say!(
             "backup {name} is complete: {}, {} in all",
-            terminal::count(self.index.contents().count(), "volume"),
+            count_places(self.index.contents().count(), self.index.single_files()),
             terminal::size(bytes)
         );
-        pruned.with_context(|| format!("backup {name} was made, but old ones could not be deleted"))
+        Ok(())
     }
 
     /// Removes what a failed write has left, and applies the retention, which may have been lowered for that reason.
     fn make_room(&self) -> Result<()> {
         self.restic.remove_stale_locks()?;
         self.restic.prune(&["--max-repack-size", "0"])?;
-        self.delete_expired()
+        self.delete_expired(true)
     }
 
-    fn delete_expired(&self) -> Result<()> {
+    /// Pruning frees their space, but also deletes the data of interrupted uploads.
+    fn delete_expired(&self, may_prune: bool) -> Result<()> {
         let flags = &self.config.flags;
         let policy = retention::Policy {
             daily: flags.backup_keep_daily,
@@ -604,8 +635,20 @@ impl Run<'_> {
 
         crate::delete::forget(&self.restic, &expired)?;
         expired.iter().for_each(|backup| say!("deleted the expired backup {}", backup.name));
+        if !may_prune {
+            say!("note: their space is freed later, so that the interrupted upload can continue");
+            return Ok(());
+        }
         self.restic.prune(&[])
     }
+}
+
+/// Turns an error into a failure that the backup goes on with, unless the repository is at fault.
+fn tolerate(what: &str, error: anyhow::Error) -> Result<String> {
+    if error.is::<WriteFailed>() {
+        return Err(error);
+    }
+    Ok(format!("{what}: {error:#}"))
 }
 
 /// The problem of a volume with a disk mounted inside it. Nodes of all releases report that in the same note.

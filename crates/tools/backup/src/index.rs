@@ -14,6 +14,8 @@ pub const CLUSTER_FILE: &str = "cluster.tar";
 pub const IMAGES_FILE: &str = "images.tar";
 /// Raised only for a change that earlier releases would misread. Format 2 adds trees and host paths.
 pub const FORMAT: u32 = 2;
+/// Begins the note of a root that could not be saved as a tree. The reason follows.
+pub const ARCHIVE_NOTE: &str = "it is saved as one tar archive, because ";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -131,6 +133,22 @@ impl Index {
         volumes.chain(self.paths.iter().map(|saved| (saved.host.to_string(), &saved.content)))
     }
 
+    /// How many of the host paths are single files, such as a project's `.env`.
+    pub fn single_files(&self) -> usize {
+        self.paths.iter().filter(|saved| saved.content.is_single_file).count()
+    }
+
+    /// One line for each reason why roots are saved as tar archives.
+    pub fn archive_notes(&self) -> BTreeSet<String> {
+        let notes = self.contents().flat_map(|(_, content)| &content.report.notes);
+        let reasons = notes.filter_map(|note| note.strip_prefix(ARCHIVE_NOTE));
+        reasons
+            .map(|why| {
+                format!("note: a tar archive is sent whole after any change. It is used because {why}")
+            })
+            .collect()
+    }
+
     /// The names and sizes of the backup's other files and trees, without the listings.
     pub fn files(&self) -> impl Iterator<Item = (&str, u64)> {
         self.cluster_files().chain(self.contents().map(|(_, content)| (content.file.as_str(), content.bytes)))
@@ -187,13 +205,22 @@ impl SavedPath {
 }
 
 impl Content {
+    /// A failure that quotes no hook. Their output may hold secrets, and failures are stored in a ConfigMap.
+    pub fn hook_failure(&self, backup: &str) -> Option<String> {
+        let has_failed = !self.report.failed_hooks.is_empty();
+        has_failed.then(|| format!("a hook failed (isopod backup list {backup} shows why)"))
+    }
+
     fn describe(&self) -> String {
         let how = match (&self.report.inconsistent, self.report.in_use) {
             (Some(why), _) => format!("NOT CONSISTENT: {why}"),
             (None, true) => format!("frozen for {} ms", self.report.frozen_millis),
             (None, false) => "not in use".to_owned(),
         };
-        let notes: String = self.report.notes.iter().map(|note| format!("; {note}")).collect();
+
+        let notes = self.report.notes.iter().chain(&self.report.failed_hooks);
+        let notes = notes.map(|note| if note.starts_with(ARCHIVE_NOTE) { "tar archive" } else { note });
+        let notes: String = notes.map(|note| format!("; {note}")).collect();
         format!("{}, {how}{notes}", terminal::size(self.bytes))
     }
 }
@@ -253,5 +280,25 @@ mod tests {
                 Some(is_lost)
             );
         }
+    }
+
+    #[test]
+    fn a_hooks_output_is_in_the_listing_but_not_in_the_failure() {
+        let mut content = Content::default();
+        assert_eq!(content.hook_failure("b"), None);
+
+        content.report.failed_hooks.push("exit code 1 + mysqldump -pswordfish".into());
+        assert!(content.describe().contains("swordfish"));
+        assert!(!content.hook_failure("b").unwrap().contains("swordfish"));
+    }
+
+    #[test]
+    fn the_reason_for_tar_archives_is_given_once() {
+        let mut index: Index = serde_json::from_str(WITH_HOST_PATHS).unwrap();
+        index.paths[0].content.report.notes.push(format!("{ARCHIVE_NOTE}FUSE is missing"));
+        index.paths.push(index.paths[0].clone());
+
+        assert!(index.paths[0].describe().ends_with("; tar archive"));
+        assert_eq!(String::from_iter(index.archive_notes()).matches("FUSE").count(), 1);
     }
 }

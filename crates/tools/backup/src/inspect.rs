@@ -6,7 +6,7 @@ use terminal::size;
 use undo::advice;
 
 use crate::api::Api;
-use crate::catalog::{Backup, Catalog, LATEST, State};
+use crate::catalog::{Backup, Catalog, LATEST, SINGLE_FILES, State};
 use crate::config::Config;
 use crate::files::Files;
 use crate::index::{Content, Index};
@@ -57,7 +57,8 @@ fn table(catalog: &Catalog) -> String {
     for backup in catalog.finished() {
         let began = backup.began.strftime("%F %R UTC");
         let size = size(backup.count("bytes").unwrap_or_default());
-        let volumes = backup.volumes().len();
+        let single_files = backup.count(SINGLE_FILES).unwrap_or(0);
+        let volumes = backup.volumes().len().saturating_sub(single_files as usize);
         lines.push(format!(
             "{}  {began}  {:8.8}  {volumes:>7}  {size:>8}  {}",
             backup.name,
@@ -71,6 +72,7 @@ fn table(catalog: &Catalog) -> String {
 fn describe(index: &Index) -> String {
     let mut lines: Vec<String> = index.volumes.iter().map(|saved| saved.describe()).collect();
     lines.extend(index.paths.iter().map(|saved| saved.describe()));
+    lines.extend(index.archive_notes());
     lines.extend(index.images.iter().map(|saved| format!("images on {}: {:?}", saved.node, saved.names)));
     lines.extend(index.failures.iter().map(|line| format!("FAILED: {line}")));
     lines.extend(index.not_covered.iter().map(|line| format!("not covered: {line}")));

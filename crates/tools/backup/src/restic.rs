@@ -1,5 +1,7 @@
 //! Calls the program restic, 0.14 or later. Each of our restic snapshots holds one file or one tree.
 
+mod retries;
+
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
@@ -7,6 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -15,6 +18,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use volume_copy::process::Process;
 
+use self::retries::Retries;
 use crate::config::Config;
 use crate::output::say;
 use crate::scratch::Scratch;
@@ -88,6 +92,8 @@ pub struct Restic {
     environment: BTreeMap<String, String>,
     state_dir: PathBuf,
     version: OnceLock<Version>,
+    /// Whether this command has reached the repository. From then on, restic may wait for the end of an outage.
+    was_reached: AtomicBool,
     /// Lasts only for one command, since an older cache would hide damage of the repository.
     cache: OnceLock<Option<Scratch>>,
 }
@@ -117,6 +123,7 @@ impl Restic {
             environment,
             state_dir: std::path::absolute(config.data_dir.join(data_dir::BACKUP_STATE))?,
             version: OnceLock::new(),
+            was_reached: AtomicBool::new(false),
             cache: OnceLock::new(),
         })
     }
@@ -184,14 +191,23 @@ impl Restic {
     /// Our snapshots; `None` if restic finds no repository.
     pub fn snapshots(&self) -> Result<Option<Vec<Snapshot>>> {
         self.check_installed()?;
-        match self.run(&["snapshots", "--no-lock", "--json", "--tag", OWNER]) {
+
+        let command = self.command(&["snapshots", "--no-lock", "--json", "--tag", OWNER]);
+        let retries = if self.was_reached.load(Ordering::Relaxed) {
+            Retries::default()
+        } else {
+            Retries::of_first_contact()
+        };
+
+        match io::read_to_string(spawn_with(command, Stdio::null(), retries)?) {
             Ok(json) => {
+                self.was_reached.store(true, Ordering::Relaxed);
                 let snapshots: Option<_> =
                     serde_json::from_str(&json).context("read restic's list of snapshots")?;
                 Ok(Some(snapshots.unwrap_or_default()))
             }
             Err(error) if means_no_repository(&error.to_string()) => Ok(None),
-            Err(error) => Err(error.context(format!("cannot open the repository {}", self.location()))),
+            Err(error) => Err(error).context(format!("cannot open the repository {}", self.location())),
         }
     }
 
@@ -459,7 +475,15 @@ impl Restic {
         Ok(())
     }
 
-    /// Deletes the data that no snapshot needs.
+    /// Adds the data of interrupted uploads to restic's index, so that it is not sent again. Restic itself writes
+    /// that index only now and then.
+    pub fn index_uploaded_data(&self) -> Result<()> {
+        let arguments: &[&str] =
+            if self.version()? >= HAS_REPAIR { &["repair", "index"] } else { &["rebuild-index"] };
+        self.run_once(arguments).map(drop)
+    }
+
+    /// Deletes the data that no snapshot needs, which includes that of interrupted uploads.
     pub fn prune(&self, options: &[&str]) -> Result<()> {
         // Earlier releases kept their cache.
         let _ = std::fs::remove_dir_all(self.state_dir.join(CACHE));
@@ -530,7 +554,18 @@ fn boot_time() -> Result<Timestamp> {
 }
 
 fn spawn(command: Command, input: Stdio) -> Result<Process> {
-    match Process::start(command, input) {
+    spawn_with(command, input, Retries::default())
+}
+
+fn spawn_with(command: Command, input: Stdio, mut retries: Retries) -> Result<Process> {
+    let watch = move |message: &str| {
+        if let Some(cause) = retries.observe(message, Instant::now())? {
+            terminal::note!("warning: restic tries again after an error: {}", terminal::printable(cause));
+        }
+        Ok(())
+    };
+
+    match Process::start_watched(command, input, watch) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             bail!("backups need the program restic. Install it (apt-get install restic)")
         }
@@ -555,6 +590,16 @@ impl std::fmt::Display for WriteFailed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("cannot write to the repository")
     }
+}
+
+/// Whether a write has failed because the repository has no room. Restic tells that only in its back end's words.
+pub fn is_repository_full(error: &anyhow::Error) -> bool {
+    const SIGNS: [&str; 6] =
+        ["no space left", "quota", "insufficient storage", "(507)", "minimum free", "cap exceeded"];
+
+    let text = format!("{error:#}").to_lowercase();
+    let is_about_temporary_file = text.contains("restic-temp-pack");
+    error.is::<WriteFailed>() && !is_about_temporary_file && SIGNS.iter().any(|sign| text.contains(sign))
 }
 
 struct Counted<W> {
@@ -622,6 +667,7 @@ pub mod tests {
             environment: [].into(),
             state_dir: directory.into(),
             version: OnceLock::new(),
+            was_reached: AtomicBool::new(false),
             cache: OnceLock::new(),
         }
     }
@@ -695,5 +741,31 @@ pub mod tests {
         assert!(is_locked().unwrap());
         restic.remove_own_locks_before(Timestamp::MAX).unwrap();
         assert!(!is_locked().unwrap());
+    }
+
+    #[test]
+    fn a_broken_connection_is_not_taken_for_a_full_repository() {
+        for (message, is_full) in [
+            ("write /r/data/d3/d3f6-tmp-9: no space left on device", true),
+            ("unexpected HTTP response (507): 507 Insufficient Storage", true),
+            ("unable to save snapshot: connection lost", false),
+            ("write /tmp/restic-temp-pack-1: no space left on device", false),
+        ] {
+            assert_eq!(
+                is_repository_full(&anyhow::Error::msg(message).context(WriteFailed)),
+                is_full,
+                "{message}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_first_contact_that_keeps_failing_is_ended_with_its_cause() {
+        let mut command = Command::new("sh");
+        let retry = "Stat(<config/>) returned error, retrying after 1.1s: connection refused";
+        command.args(["-c", "for n in 1 2 3 4 5; do echo $0 >&2; done; exec sleep 60", retry]);
+
+        let process = spawn_with(command, Stdio::null(), Retries::of_first_contact()).unwrap();
+        assert_eq!(io::read_to_string(process).unwrap_err().to_string(), "sh: connection refused");
     }
 }

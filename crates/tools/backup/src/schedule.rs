@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::PostParams;
 use serde_json::json;
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 
 use crate::config::Config;
 use crate::restic::Restic;
@@ -68,18 +69,30 @@ pub async fn turn_off(client: &Client) -> Result<()> {
 async fn back_up(mut command: Command) -> Result<()> {
     volume_copy::process::run_in_background(&mut command);
     let mut command = tokio::process::Command::from(command);
-    let output = command
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .output()
-        .await
-        .context("start isopod backup create")?;
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut child = command.spawn().context("start isopod backup create")?;
 
-    String::from_utf8_lossy(&output.stdout)
-        .lines()
-        .for_each(|line| tracing::info!("scheduled backup: {line}"));
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{} ({})", errors.trim().trim_start_matches("isopod: "), output.status);
+    let mut errors = Vec::new();
+    tokio::try_join!(
+        follow(child.stdout.take(), |line| tracing::info!("scheduled backup: {line}")),
+        follow(child.stderr.take(), |line| errors.push(line.to_owned())),
+    )?;
+
+    let status = child.wait().await?;
+    ensure!(status.success(), "{} ({status})", errors.join("\n").trim().trim_start_matches("isopod: "));
+    Ok(())
+}
+
+/// Logs the command's warnings as they arrive, and passes its other lines to `visit`.
+async fn follow(output: Option<impl AsyncRead + Unpin>, mut visit: impl FnMut(&str)) -> Result<()> {
+    let mut lines = BufReader::new(output.context("the command's output is not piped")?).split(b'\n');
+    while let Some(line) = lines.next_segment().await? {
+        let line = String::from_utf8_lossy(&line);
+        match line.strip_prefix("warning: ") {
+            Some(warning) => tracing::warn!("scheduled backup: {warning}"),
+            None => visit(&line),
+        }
+    }
     Ok(())
 }
 

@@ -26,6 +26,50 @@ const RETRY_AFTER: SignedDuration = SignedDuration::from_hours(1);
 /// How long after its time a scheduled backup may still be running.
 const OVERDUE_AFTER: SignedDuration = SignedDuration::from_hours(12);
 const FAILURE_CHARS_MAX: usize = 2000;
+/// What to do about [`Subject::Expiry`].
+pub const EXPIRY_ADVICE: &str = "If the repository is append-only, set --backup-keep-daily, --backup-keep-weekly and \
+    --backup-keep-monthly to 0.";
+
+/// What a problem is about. Each is reported by itself, so that a small one never hides that nothing is saved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Subject {
+    /// The latest attempt made no backup, or none was made in time.
+    Saving,
+    /// A restore in place is unfinished.
+    Restore,
+    /// Saved data cannot be read.
+    Damage,
+    /// Volumes or host paths have no sound copy.
+    Coverage,
+    /// Other parts of the latest backup have failed, such as images or hooks.
+    Parts,
+    /// A backup to another repository than the servers' has failed.
+    Elsewhere,
+    /// Expired backups could not be deleted.
+    Expiry,
+}
+
+/// What went wrong in a backup that was made, apart from the problems in its inventory.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Faults {
+    pub parts: Option<String>,
+    pub read_back: Option<String>,
+    pub expiry: Option<String>,
+}
+
+/// A volume or host path without a sound copy in the latest backup.
+pub struct UnprotectedPlace<'a> {
+    /// Short, and the same from one backup to the next.
+    pub id: String,
+    pub label: &'a str,
+    /// The first of the namespaces that use it.
+    pub namespace: &'a str,
+}
+
+fn shortened(text: String) -> String {
+    text.chars().take(FAILURE_CHARS_MAX).collect()
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -33,7 +77,9 @@ pub struct Status {
     /// When backups were turned on.
     since: Option<Timestamp>,
     pub(crate) last_attempt: Option<Timestamp>,
+    /// Why that attempt made no backup.
     failure: Option<String>,
+    faults: Faults,
     /// When the latest backup began, be it a partial one.
     last_backup: Option<Timestamp>,
     /// When the latest complete backup began.
@@ -174,10 +220,22 @@ impl Status {
         self.repositories.iter().any(|known| Path::new(known) == Path::new(repository))
     }
 
+    /// After a `failure`, the faults of the latest backup still stand.
     pub(crate) fn record_attempt(&mut self, now: Timestamp, failure: Option<String>) {
+        if failure.is_none() {
+            self.faults = Faults::default();
+        }
         self.last_attempt = Some(now);
         self.failure_elsewhere = None;
-        self.failure = failure.map(|why| why.chars().take(FAILURE_CHARS_MAX).collect());
+        self.failure = failure.map(shortened);
+    }
+
+    pub(crate) fn record_faults(&mut self, faults: Faults) {
+        self.faults = Faults {
+            parts: faults.parts.map(shortened),
+            read_back: faults.read_back.map(shortened),
+            expiry: faults.expiry.map(shortened),
+        };
     }
 
     pub(crate) fn is_usual(&self, repository: &str) -> bool {
@@ -187,18 +245,20 @@ impl Status {
     /// A backup to another repository neither clears the usual one's failure nor postpones its next backup.
     pub(crate) fn record_elsewhere(&mut self, saved_to: Option<String>, failure: Option<String>) {
         self.repositories.extend(saved_to);
-        self.failure_elsewhere = failure.map(|why| why.chars().take(FAILURE_CHARS_MAX).collect());
+        self.failure_elsewhere = failure.map(shortened);
     }
 
-    fn any_failure(&self) -> Option<&String> {
-        self.failure.as_ref().or(self.failure_elsewhere.as_ref())
+    fn has_failure(&self) -> bool {
+        [&self.failure, &self.failure_elsewhere, &self.faults.parts, &self.faults.read_back]
+            .into_iter()
+            .any(Option::is_some)
     }
 
     /// Notes when the next backup is overdue, for readers that do not know the schedule.
     pub(crate) fn follow(&mut self, schedule: Option<&Schedule>, now: Timestamp) {
         let since = *self.since.get_or_insert(now);
         let next = schedule
-            .and_then(|schedule| schedule.next(self.last_success.unwrap_or(since), &TimeZone::system()));
+            .and_then(|schedule| schedule.next(self.last_backup.unwrap_or(since), &TimeZone::system()));
         self.overdue_at = next.and_then(|next| next.checked_add(OVERDUE_AFTER).ok());
     }
 
@@ -213,30 +273,56 @@ impl Status {
         Some(regular.max(next(failed)?.min(failed + RETRY_AFTER)))
     }
 
-    /// What is wrong with the backups, as the rest of a sentence after "the".
-    pub fn problem(&self, now: Timestamp) -> Option<String> {
-        if let Some(Rewrite { label, .. }) = self.rewrites.values().next() {
-            return Some(format!(
-                "restore of {label} is unfinished, and its pods wait. If that command was interrupted, repeat it"
-            ));
-        }
-        if let Some(why) = self.any_failure() {
-            return Some(format!("latest backup failed: {why}"));
-        }
-        if !self.inconsistent.is_empty() {
-            return Some(format!("latest backup is not consistent: {}", self.inconsistent.join(", ")));
-        }
-        if let Some(problem) = self.inventory.iter().find_map(Entry::problem) {
-            return Some(format!("latest backup lacks {problem}"));
-        }
-        if let Some(repository) = self.damaged_repository()
-            && self.is_on()
-        {
-            return Some(format!(
+    /// What is wrong with the backups, the worst first. Each is the rest of a sentence after "the".
+    pub fn problems(&self, now: Timestamp) -> BTreeMap<Subject, String> {
+        let explain = |what: &str, why: &Option<String>| why.as_ref().map(|why| format!("{what}: {why}"));
+        let overdue =
+            self.is_overdue(now).then(|| format!("scheduled backup is overdue; {}", self.summary()));
+        let restore = self.rewrites.values().next().map(|Rewrite { label, .. }| {
+            format!("restore of {label} is unfinished, and its pods wait. If that command was interrupted, repeat it")
+        });
+        let unverified = self.damaged_repository().filter(|_| self.is_on()).map(|repository| {
+            format!(
                 "repository {repository} has failed a verification, and counts as damaged until isopod backup verify passes"
-            ));
+            )
+        });
+
+        let problems = [
+            (Subject::Saving, explain("latest backup failed", &self.failure).or(overdue)),
+            (Subject::Restore, restore),
+            (
+                Subject::Damage,
+                explain("latest backup cannot be read back", &self.faults.read_back).or(unverified),
+            ),
+            (Subject::Coverage, self.coverage_problem()),
+            (Subject::Parts, explain("latest backup is partial", &self.faults.parts)),
+            (
+                Subject::Elsewhere,
+                explain("latest backup to another repository failed", &self.failure_elsewhere),
+            ),
+            (Subject::Expiry, explain("expired backups could not be deleted", &self.faults.expiry)),
+        ];
+        problems.into_iter().filter_map(|(subject, text)| Some((subject, text?))).collect()
+    }
+
+    fn coverage_problem(&self) -> Option<String> {
+        let places = Vec::from_iter(self.inventory.iter().filter_map(Entry::problem));
+        if !places.is_empty() {
+            return Some(shortened(format!("latest backup lacks a sound copy of {}", places.join("; "))));
         }
-        self.is_overdue(now).then(|| format!("scheduled backup is overdue; {}", self.summary()))
+
+        // A backup of the first format has no inventory.
+        (!self.inconsistent.is_empty())
+            .then(|| format!("latest backup is not consistent: {}", self.inconsistent.join(", ")))
+    }
+
+    /// The places that [`Subject::Coverage`] is about.
+    pub fn unprotected_places(&self) -> impl Iterator<Item = UnprotectedPlace<'_>> {
+        self.inventory.iter().filter(|entry| entry.problem().is_some()).map(|entry| UnprotectedPlace {
+            id: volumes::short_hash(&[&entry.key]),
+            label: &entry.label,
+            namespace: entry.namespaces.first().map_or("", String::as_str),
+        })
     }
 
     /// The usual repository, if its latest verification has failed.
@@ -326,7 +412,7 @@ impl Status {
             (
                 "failed",
                 "Whether the latest backup failed, is partial or is not consistent.",
-                (self.any_failure().is_some() || !self.inconsistent.is_empty() || problems > 0).into(),
+                (self.has_failure() || !self.inconsistent.is_empty() || problems > 0).into(),
             ),
             (
                 "overdue",
@@ -400,12 +486,12 @@ mod tests {
     #[test]
     fn old_and_failed_backups_are_problems() {
         let mut status = stored();
-        assert_eq!(status.problem(day(2)), None);
-        assert!(status.problem(day(3)).unwrap().contains("overdue"));
+        assert!(status.problems(day(2)).is_empty());
+        assert!(status.problems(day(3))[&Subject::Saving].contains("overdue"));
         assert!(status.metrics(day(3)).contains("\nisopod_backup_overdue 1\n"));
 
         status.record_attempt(day(2), Some("wrong password".into()));
-        assert_eq!(status.problem(day(2)).unwrap(), "latest backup failed: wrong password");
+        assert_eq!(status.problems(day(2))[&Subject::Saving], "latest backup failed: wrong password");
     }
 
     #[test]
@@ -415,7 +501,9 @@ mod tests {
 
         status.record_attempt(day(2), Some("the disk is full".into()));
         status.record_elsewhere(Some("/usb".into()), None);
-        assert!(status.problem(day(2)).unwrap().contains("the disk is full") && status.has_used("/usb"));
+        assert!(
+            status.problems(day(2))[&Subject::Saving].contains("the disk is full") && status.has_used("/usb")
+        );
     }
 
     #[test]
@@ -424,7 +512,7 @@ mod tests {
         status.record_attempt(day(2), Some("wrong password".into()));
 
         status.turn_off();
-        assert_eq!(status.problem(day(30)), None);
+        assert!(status.problems(day(30)).is_empty());
         assert!(!status.is_on() && status.has_used("/r"));
     }
 
@@ -435,10 +523,13 @@ mod tests {
             "rewrites":{"pvc-1":{"label":"shop/db","paths":[],"held":["/v/a"]}},
             "inventory":[{"key":"k","label":"n:/srv","host":{"node":"n","path":"/srv"},"namespaces":["shop"],
                 "state":{"problem":"it is missing"}}]}"#}}));
-        assert!(status.problem(day(1)).unwrap().starts_with("restore of shop/db is unfinished"));
+        assert!(status.problems(day(1))[&Subject::Restore].starts_with("restore of shop/db is unfinished"));
         status.rewrites.clear();
 
-        assert_eq!(status.problem(day(1)).unwrap(), "latest backup lacks n:/srv: it is missing");
+        assert_eq!(
+            status.problems(day(1))[&Subject::Coverage],
+            "latest backup lacks a sound copy of n:/srv: it is missing"
+        );
         assert!(status.metrics(day(1)).contains("\nisopod_backup_unprotected_volumes 1\n"));
         assert_eq!(status.of_host_paths(Some("shop"))[0].1.time, None);
         assert!(
@@ -450,13 +541,13 @@ mod tests {
     #[test]
     fn damage_that_verify_has_found_outlasts_a_new_backup_but_not_its_repository() {
         let mut status = Status::of(&json!({"data": {"status": "{}", "damagedRepository": "/r"}}));
-        assert_eq!(status.problem(day(2)), None, "backups are off");
+        assert!(status.problems(day(2)).is_empty(), "backups are off");
 
         status.record_backup(&Backup::begin(Lineage::original("a"), day(2)), &Index::default(), "/r".into());
-        assert!(status.problem(day(2)).unwrap().contains("counts as damaged"));
+        assert!(status.problems(day(2))[&Subject::Damage].contains("counts as damaged"));
 
         status.usual_repository = Some("/new".into());
-        assert_eq!(status.problem(day(2)), None);
+        assert!(status.problems(day(2)).is_empty());
     }
 
     #[test]
@@ -470,7 +561,34 @@ mod tests {
         status.record_backup(&Backup::begin(Lineage::original("a"), day(2)), &index, "/r".into());
         assert_eq!(index.flaw().unwrap(), "not consistent: pvc-1: no room");
         assert_eq!(status.last_success, Some(day(1)));
-        assert!(status.problem(day(2)).unwrap().contains("pvc-1"));
+        assert!(status.problems(day(2))[&Subject::Coverage].contains("pvc-1"));
         assert!(status.metrics(day(2)).contains("\nisopod_backup_failed 1\n"));
+    }
+
+    #[test]
+    fn a_failed_expiry_is_no_failed_backup_and_hides_none() {
+        let mut status = stored();
+        status.record_faults(Faults { expiry: Some("forbidden".into()), ..Faults::default() });
+        assert!(status.problems(day(2)).into_keys().eq([Subject::Expiry]));
+        assert!(status.metrics(day(2)).contains("\nisopod_backup_failed 0\n"));
+
+        status.record_attempt(day(2), Some("the disk is gone".into()));
+        assert!(status.problems(day(2)).into_keys().eq([Subject::Saving, Subject::Expiry]));
+
+        status.record_attempt(day(2), None);
+        assert!(status.problems(day(2)).is_empty());
+    }
+
+    #[test]
+    fn partial_backups_are_overdue_only_once_they_stop() {
+        let mut status = stored();
+        let index = Index { failures: vec!["a hook failed".into()], ..Index::default() };
+        status.record_backup(&Backup::begin(Lineage::original("a"), day(9)), &index, "/r".into());
+        status.record_faults(Faults { parts: index.flaw(), ..Faults::default() });
+        status.follow(Some(&Schedule::parse("0 3 * * *").unwrap()), day(9));
+
+        assert!(status.metrics(day(9)).contains("\nisopod_backup_failed 1\n"));
+        assert!(status.problems(day(9)).into_keys().eq([Subject::Parts]));
+        assert!(status.problems(day(11)).into_keys().eq([Subject::Saving, Subject::Parts]));
     }
 }

@@ -6,8 +6,9 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::api::{Api, SYSTEM_CONFIG_MAPS, is_ready, name};
-use crate::inventory::{Inventory, Objects, State};
+use crate::inventory::{Inventory, Objects, Place, Rule, State};
 use crate::lineage::Lineage;
+use crate::output::count_places;
 use crate::rebind;
 use crate::status::Status;
 use crate::volumes::Volume;
@@ -19,8 +20,8 @@ pub fn describe(api: &Api) -> Result<Vec<String>> {
     let status = Status::load(api)?;
     let objects = Objects::read(api)?;
 
-    let mut lines =
-        Vec::from_iter(status.problem(Timestamp::now()).map(|problem| format!("PROBLEM: the {problem}")));
+    let problems = status.problems(Timestamp::now());
+    let mut lines = Vec::from_iter(problems.values().map(|problem| format!("PROBLEM: the {problem}")));
     lines.extend(describe_places(&status, &Inventory::of(&objects, &status.inventory)));
     if api.get(&format!("{SYSTEM_CONFIG_MAPS}/{}", rebind::JOURNAL))?.is_some() {
         lines.push(
@@ -43,17 +44,18 @@ fn describe_places(status: &Status, inventory: &Inventory) -> Vec<String> {
     let mut excluded = Vec::new();
     for place in &inventory.0 {
         match (place.state_if_skipped(), status.state_of(&place.key)) {
-            (Some(State::Excluded(_)), _) => excluded.push(place.label.as_str()),
+            (Some(State::Excluded(_)), _) => excluded.push(place),
             (None, Some(State::Saved)) => {}
             _ if status.without_files.contains(&place.key) => {}
-            _ => unsaved.push(place.label.as_str()),
+            _ => unsaved.push(place),
         }
     }
 
-    let line = |(mut labels, what): (Vec<&str>, &str)| {
-        let count = terminal::count(labels.len(), "volume");
-        let more = if labels.len() > NAMES_SHOWN { ", …" } else { "" };
-        labels.truncate(NAMES_SHOWN);
+    let line = |(places, what): (Vec<&Place>, &str)| {
+        let files = places.iter().filter(|place| matches!(place.rule, Rule::ProjectFile { .. }));
+        let count = count_places(places.len(), files.count());
+        let more = if places.len() > NAMES_SHOWN { ", …" } else { "" };
+        let labels = Vec::from_iter(places.iter().take(NAMES_SHOWN).map(|place| place.label.as_str()));
         (!labels.is_empty()).then(|| format!("{count} {what}: {}{more}", labels.join(", ")))
     };
     [(unsaved, "without a current backup"), (excluded, "excluded")].into_iter().filter_map(line).collect()

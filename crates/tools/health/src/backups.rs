@@ -1,6 +1,6 @@
 //! Backups that have failed, lack something or are overdue, and what restores have left to do.
 
-use backup::status::{CONFIG_MAP, JOURNAL, Status, newer_files};
+use backup::status::{CONFIG_MAP, EXPIRY_ADVICE, JOURNAL, Status, Subject, UnprotectedPlace, newer_files};
 use client::JsonApi;
 use jiff::Timestamp;
 use membership::tasks::Task;
@@ -11,9 +11,9 @@ use crate::findings::Findings;
 use crate::nodes::Listings;
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
-/// The problem's own text has the output of restic and of hooks.
-const NOTICE: &str =
-    "A backup failed or is incomplete, damaged or overdue, or a restore is unfinished: see isopod why.";
+/// The key of the notice that nothing is saved. The keys of the other notices begin with `backup/`.
+const SAVING: &str = "object/ConfigMap kube-system/isopod-backup/";
+const REPEAT: &str = "Remove the cause, then run isopod backup create.";
 
 pub async fn check(api: &JsonApi, system_namespace: &Value, listings: &Listings, findings: &mut Findings) {
     check_latest(api, findings).await;
@@ -45,29 +45,85 @@ fn config_map(name: &str) -> Object {
 }
 
 async fn check_latest(api: &JsonApi, findings: &mut Findings) {
-    let object = config_map(CONFIG_MAP);
-    let key = format!("object/{object}/");
     let answer = api.find(&format!("{CONFIG_MAPS}/{CONFIG_MAP}")).await;
-    let Some(stored) = findings.read("backups", &key, answer).flatten() else { return };
+    if answer.is_err() {
+        findings.notices.undecided.push("backup/".into());
+    }
+    if let Some(stored) = findings.read("backups", SAVING, answer).flatten() {
+        judge(&Status::of(&stored), findings);
+    }
+}
 
-    let status = Status::of(&stored);
-    let problem = status.problem(Timestamp::now());
+fn judge(status: &Status, findings: &mut Findings) {
+    let problems = status.problems(Timestamp::now());
     if status.is_on() {
-        let error = problem.as_ref().map(|problem| format!("the {problem}"));
+        let worst = problems.iter().find(|(subject, _)| **subject != Subject::Expiry);
         findings.tasks.push(Task {
             name: "backup".into(),
             server: None,
             last_success: status.last_success,
-            error,
+            error: worst.map(|(_, problem)| format!("the {problem}")),
         });
     }
 
-    if let Some(problem) = problem {
-        let step = Step::broken("backup", object.clone(), format!("The {problem}.")).fix(
-            "Remove the cause, then run isopod backup create. To turn backups off, start the servers with \
-             --backup-repository none.",
-        );
-        findings.problems.push(Problem { step, affected: vec![object] });
-        findings.notices.problems.insert(key, NOTICE.into());
+    for (subject, problem) in problems {
+        let fix = match subject {
+            Subject::Saving => {
+                format!("{REPEAT} To turn backups off, start the servers with --backup-repository none.")
+            }
+            Subject::Restore => "Wait for isopod backup restore, or repeat it.".to_owned(),
+            Subject::Expiry => format!("{REPEAT} {EXPIRY_ADVICE}"),
+            _ => REPEAT.to_owned(),
+        };
+        let step = Step::broken("backup", config_map(CONFIG_MAP), format!("The {problem}.")).fix(fix);
+        findings.problems.push(Problem { step, affected: vec![config_map(CONFIG_MAP)] });
+        findings.notices.problems.extend(notices(status, subject));
+    }
+}
+
+/// The keys and texts of a problem's notices. Its own text may quote restic, and so must not leave the cluster.
+fn notices(status: &Status, subject: Subject) -> Vec<(String, String)> {
+    let (key, text) = match subject {
+        Subject::Saving => (SAVING, "Nothing was saved, because the latest backup failed or is overdue"),
+        Subject::Restore => ("backup/restore/", "A restore is unfinished"),
+        Subject::Damage => ("backup/damage/", "Data in the backup repository cannot be read"),
+        Subject::Coverage if status.unprotected_places().next().is_some() => {
+            return status.unprotected_places().map(notice_of_place).collect();
+        }
+        Subject::Coverage => ("backup/consistency/", "The latest backup is not consistent"),
+        Subject::Parts => ("backup/parts/", "A part of the latest backup failed"),
+        Subject::Elsewhere => ("backup/elsewhere/", "A backup to another repository failed"),
+        Subject::Expiry => ("backup/expiry/", "Expired backups could not be deleted"),
+    };
+    vec![(key.to_owned(), format!("{text}: see isopod why."))]
+}
+
+/// With the namespace in its key, it counts towards that namespace's limit of notifications.
+fn notice_of_place(place: UnprotectedPlace<'_>) -> (String, String) {
+    let UnprotectedPlace { id, label, namespace } = place;
+    (
+        format!("backup/volume {namespace}/{id}/"),
+        format!("The latest backup lacks a sound copy of {label}: see isopod why."),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn saving_each_volume_and_expiry_have_their_own_notices_that_quote_nothing() {
+        let place =
+            |key| json!({"key": key, "label": key, "namespaces": ["shop"], "state": {"problem": "hidden"}});
+        let status = json!({"failure": "hidden", "inventory": [place("a"), place("b")],
+            "faults": {"parts": "hidden", "readBack": "hidden", "expiry": "hidden"}});
+
+        let mut findings = Findings::default();
+        judge(&Status::of(&json!({"data": {"status": status.to_string()}})), &mut findings);
+        let report = crate::Report::from(findings);
+        assert_eq!((report.problems().count(), report.notices.problems.len()), (5, 6));
+        assert!(!format!("{:?}", report.notices).contains("hidden"));
     }
 }

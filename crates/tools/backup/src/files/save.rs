@@ -21,7 +21,7 @@ use super::snapshot::{NewSnapshot, UnusableParent};
 use super::stored_listing;
 use super::view::Mount;
 use crate::catalog::{Backup, Catalog};
-use crate::index::{Content, StoredTree};
+use crate::index::{ARCHIVE_NOTE, Content, StoredTree};
 use crate::output::say;
 use crate::restic::Restic;
 use crate::roots::Root;
@@ -66,7 +66,7 @@ impl Group<'_> {
 
         let mut contents = self.save_archives()?;
         for content in &mut contents {
-            content.report.notes.push(format!("it is saved as one tar archive, because {why}"));
+            content.report.notes.push(format!("{ARCHIVE_NOTE}{why}"));
         }
         Ok(contents)
     }

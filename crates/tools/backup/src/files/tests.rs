@@ -460,6 +460,21 @@ fn a_connection_that_breaks_leaves_no_snapshot_and_is_not_blamed_on_the_reposito
 }
 
 #[test]
+fn the_data_of_an_interrupted_upload_is_not_stored_again() {
+    let Some(setup) = Setup::with(PHOTOS) else { return };
+    let kilobytes = || setup.shell("du -sk repository/data | cut -f1").parse::<u64>().unwrap();
+    setup.shell("cp -a repository before");
+    setup.save();
+    setup.shell("rm -r repository/{index,snapshots}; mv before/{index,snapshots} repository");
+    let uploaded = kilobytes();
+
+    setup.restic.index_uploaded_data().unwrap();
+    setup.create(&setup.save(), "copy", false).unwrap();
+    assert!(kilobytes() < uploaded + 500);
+    assert_eq!(setup.describe("copy"), setup.describe("v"));
+}
+
+#[test]
 fn a_backup_waits_while_another_process_has_locked_the_repository() {
     let Some(setup) = Setup::with("echo a >a") else { return };
     // This command takes an exclusive lock, and then waits for the new password.

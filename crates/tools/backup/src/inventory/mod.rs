@@ -76,8 +76,6 @@ fn pod_with_host_paths(workload: &Value) -> Option<Value> {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
     Exclude(String),
-    /// Only a workload whose pods the cluster refuses names it.
-    Refused(String),
     /// It is not saved, and nobody has agreed to that.
     Uncovered(String),
     /// A bind mount of a project that is down, which the user may delete. Its node must know it as such.
@@ -111,9 +109,6 @@ impl Place {
     pub fn state_if_skipped(&self) -> Option<State> {
         match &self.rule {
             Rule::Exclude(why) => Some(State::Excluded(why.clone())),
-            Rule::Refused(why) => Some(State::Problem(format!(
-                "the cluster refuses the pods that would mount it ({why:.200}). Correct that, or list it in {EXCLUDE}"
-            ))),
             Rule::Uncovered(why) => Some(self.uncovered(why)),
             Rule::Dormant { .. } | Rule::ProjectFile { .. } | Rule::Save | Rule::Requested => None,
         }
@@ -175,6 +170,28 @@ impl Inventory {
     /// `earlier` are the entries of the last backup. They tell where a workload that has no pod now keeps its files.
     pub fn of(objects: &Objects, earlier: &[Entry]) -> Inventory {
         Inventory(places::find(objects, earlier))
+    }
+
+    /// A sentence for each host path that is left out of a namespace's places because its pods are refused.
+    pub fn refused_paths(&self, objects: &Objects) -> Vec<String> {
+        let mut lines = Vec::new();
+        for workload in &objects.workloads {
+            let Some(why) = objects.refusals.get(uid(workload)) else { continue };
+            let Some(template) = pod_template(workload) else { continue };
+            let scope = namespace(workload);
+
+            for mount in host_mounts(&template["spec"]) {
+                if mount.is_writable && !system::is_interface(&mount.path) && !self.covers(scope, &mount.path)
+                {
+                    lines.push(format!(
+                        "{} for {scope}/{}: its pods are refused ({why:.200})",
+                        mount.path,
+                        name(workload)
+                    ));
+                }
+            }
+        }
+        lines
     }
 
     /// Whether `path` is one of a namespace's places, or within one.

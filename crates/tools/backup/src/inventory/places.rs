@@ -22,6 +22,8 @@ pub const INCLUDE: &str = "isopod.io/backup-include";
 pub const EXCLUDE: &str = "isopod.io/backup-exclude";
 pub(super) const EXCLUDED: &str = "its owner excludes it";
 const SYSTEM: &str = "it is in a system directory";
+/// Begins the problem that Isopod 0.4.0 has stored for a path that only a refused template names.
+const REFUSED: &str = "the cluster refuses the pods";
 
 pub fn find(objects: &Objects, earlier: &[Entry]) -> Vec<Place> {
     let mut finder = Finder { objects, earlier, places: BTreeMap::new() };
@@ -31,10 +33,14 @@ pub fn find(objects: &Objects, earlier: &[Entry]) -> Vec<Place> {
         .filter(|volume| !is_being_reclaimed(volume))
         .for_each(|volume| finder.add_volume(volume));
 
+    let (refused, admitted): (Vec<&Value>, Vec<&Value>) =
+        objects.workloads.iter().partition(|workload| objects.refusals.contains_key(uid(workload)));
+
     // Pods first, because they know their nodes.
-    objects.pods.iter().chain(&objects.workloads).for_each(|workload| finder.add_mounts(workload));
+    objects.pods.iter().chain(admitted).for_each(|workload| finder.add_mounts(workload));
     objects.namespaces.iter().for_each(|scope| finder.add_project_files(scope));
     objects.namespaces.iter().for_each(|scope| finder.add_dormant_mounts(scope));
+    refused.into_iter().for_each(|workload| finder.add_mounts(workload));
 
     let mut places: Vec<Place> = finder.places.into_values().collect();
     places.sort_by(|a, b| a.label.cmp(&b.label));
@@ -152,9 +158,23 @@ impl Finder<'_> {
         hosts.map(|host| host.node.clone()).collect()
     }
 
-    fn was_saved(&self, host: &HostPath, namespace: &str) -> bool {
-        let mut saved = self.earlier.iter().filter(|entry| entry.state == State::Saved);
-        saved.any(|entry| entry.host.as_ref() == Some(host) && entry.namespaces.contains(namespace))
+    /// Whether a path stays a place of a namespace whose pods are refused now. A full quota must not end the backups of
+    /// a stopped application, but a restore gives a place's files to each of its namespaces.
+    fn outlasts_refusal(&self, host: &HostPath, namespace: &str) -> bool {
+        let earlier = self
+            .earlier
+            .iter()
+            .find(|entry| entry.host.as_ref() == Some(host) && entry.namespaces.contains(namespace));
+        let was_own = earlier.is_some_and(|entry| match &entry.state {
+            State::Saved => true,
+            State::Problem(why) => !why.starts_with(REFUSED),
+            State::Excluded(_) => false,
+        });
+
+        let belongs_to_others = self.places.get(&host.key()).is_some_and(|place| {
+            !place.namespaces.contains(namespace) && !matches!(place.rule, Rule::Exclude(_))
+        });
+        was_own && !belongs_to_others
     }
 
     fn add_mounts(&mut self, workload: &Value) {
@@ -164,6 +184,7 @@ impl Finder<'_> {
             self.objects.namespaces.iter().find(|scope| name(scope) == namespace).unwrap_or(&Value::Null);
         let project = Project::of(scope).filter(|_| projects::is_service(template));
         let owners = [template, scope];
+        let is_refused = self.objects.refusals.contains_key(uid(workload));
 
         for mount in host_mounts(&template["spec"]) {
             let Some(rule) = rule_of(&mount, owners, project.as_ref()) else { continue };
@@ -175,14 +196,9 @@ impl Finder<'_> {
             };
             for node in nodes {
                 let host = HostPath { node, path: mount.path.clone() };
-                let rule = match self.objects.refusals.get(uid(workload)) {
-                    // A full quota must not end the backups of a stopped application.
-                    Some(why) if !self.was_saved(&host, namespace) => {
-                        rule.clone().min(Rule::Refused(why.clone()))
-                    }
-                    _ => rule.clone(),
-                };
-                self.add_host_path(&host.node, &host.path, namespace, rule);
+                if !is_refused || self.outlasts_refusal(&host, namespace) {
+                    self.add_host_path(&host.node, &host.path, namespace, rule.clone());
+                }
             }
         }
 

@@ -44,8 +44,33 @@ fn the_template_of_pods_that_the_cluster_refuses_adds_no_host_path() {
     let earlier = [Inventory::of(&objects, &[]).0[0].entry(State::Saved)];
 
     objects.refusals.insert("1".into(), "it violates PodSecurity".into());
-    assert_eq!(verdicts(&objects, &[]), ["problem n:/srv"]);
+    assert!(verdicts(&objects, &[]).is_empty());
+    assert!(Inventory::of(&objects, &[]).refused_paths(&objects)[0].contains("PodSecurity"));
     assert_eq!(verdicts(&objects, &earlier), ["save n:/srv"]);
+
+    for (why, places) in [("its node is down", 1), ("the cluster refuses the pods that would mount it", 0)] {
+        let entry = Entry { state: State::Problem(why.into()), ..earlier[0].clone() };
+        assert_eq!(verdicts(&objects, &[entry]).len(), places, "{why}");
+    }
+}
+
+#[test]
+fn a_refused_template_gives_its_namespace_no_share_in_the_path_of_another() {
+    let user = pod(&["/srv"], Value::Null);
+    let workload = json!({"metadata": {"namespace": "team", "uid": "1"}, "spec": {"template": user}});
+    let mut objects = Objects {
+        namespaces: shop(json!({INCLUDE: "/srv"})),
+        pods: vec![user],
+        workloads: vec![workload],
+        ..Objects::default()
+    };
+    let shared = Inventory::of(&objects, &[]).0[0].entry(State::Saved);
+    assert!(shared.namespaces.contains("team"));
+
+    objects.refusals.insert("1".into(), "it violates PodSecurity".into());
+    for earlier in [vec![], vec![shared]] {
+        assert_eq!(Vec::from_iter(&Inventory::of(&objects, &earlier).0[0].namespaces), ["shop"]);
+    }
 }
 
 #[test]
