@@ -4,6 +4,7 @@
 
 mod authorizer_value;
 mod certificates;
+mod compose_extras;
 pub(crate) mod conditions;
 pub(crate) mod configuration;
 pub mod configuration_file;
@@ -360,6 +361,7 @@ impl Chain {
 
     async fn check(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
         authorization::escalation::check(&self.context.authorizers, request)?;
+        compose_extras::check(request)?;
         pod_certificates::check_answer(&self.context, request)?;
         resource_claims::check(&self.context, request, self.granular_claim_status)?;
         self.run(Step::Validate, VALIDATING, request).await?;
