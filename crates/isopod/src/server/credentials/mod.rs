@@ -3,6 +3,7 @@
 //! A command sends a [`Request`] to the server on its machine ([`control`]), which performs it in steps of the keyring.
 
 pub mod control;
+pub mod node_access;
 mod rotation;
 pub mod users;
 
@@ -41,6 +42,8 @@ pub enum Request {
         new: Option<String>,
     },
     AddUser(users::Wanted),
+    /// Why this user could become root on a node, as an optional [`node_access::NodeAccess`] in JSON.
+    NodeAccess(users::Wanted),
     ListUsers,
     RevokeUser {
         name: String,
@@ -84,6 +87,9 @@ impl Operator {
             Request::Revoke { keys, force } => rotation::revoke(self, keys, *force).await,
             Request::RotateToken { new } => rotation::token(self, new.as_deref()).await,
             Request::AddUser(wanted) => users::add(self, wanted).await,
+            Request::NodeAccess(wanted) => {
+                Ok(serde_json::to_string(&users::find_node_access(self, wanted).await?)?)
+            }
             Request::ListUsers => users::list(self),
             Request::RevokeUser { name } => users::revoke(self, name).await,
             Request::Secrets(command) => self.running()?.secrets.perform(&self.keyring, *command).await,

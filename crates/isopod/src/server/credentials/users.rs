@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use client::Api;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;
-use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
+use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding};
 use kube::api::{DeleteParams, PostParams};
 use pki::Pki;
 use pki::files::Locked;
@@ -16,13 +16,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::Operator;
+use super::node_access::{self, NodeAccess};
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 /// The limit of a certificate's common name.
 const NAME_MAX: usize = 64;
 const TTL_MAX: Duration = Duration::from_secs(3650 * 24 * 3600);
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Wanted {
     pub name: String,
     pub role: String,
@@ -54,18 +55,18 @@ impl Wanted {
         Ok(())
     }
 
-    /// The kind of the role: one of the namespace comes before a cluster role with the same name.
-    async fn role_kind(&self, admin: &kube::Client) -> Result<&'static str> {
+    /// The kind and the rules of the role: one of the namespace comes before a cluster role with the same name.
+    async fn find_role(&self, admin: &kube::Client) -> Result<(&'static str, Vec<PolicyRule>)> {
         let role = &self.role;
         if let Some(namespace) = &self.namespace {
             let found = Api::<Namespace>::all(admin.clone()).get_opt(namespace).await?;
             found.with_context(|| format!("there is no namespace {namespace}"))?;
-            if Api::<Role>::namespaced(admin.clone(), namespace).get_opt(role).await?.is_some() {
-                return Ok("Role");
+            if let Some(found) = Api::<Role>::namespaced(admin.clone(), namespace).get_opt(role).await? {
+                return Ok(("Role", found.rules.unwrap_or_default()));
             }
         }
         match (Api::<ClusterRole>::all(admin.clone()).get_opt(role).await?, &self.namespace) {
-            (Some(_), _) => Ok("ClusterRole"),
+            (Some(found), _) => Ok(("ClusterRole", found.rules.unwrap_or_default())),
             (None, Some(namespace)) => {
                 bail!("there is no role {role} in {namespace}, and no cluster role of that name")
             }
@@ -78,7 +79,7 @@ impl Wanted {
 pub async fn add(operator: &Operator, wanted: &Wanted) -> Result<String> {
     wanted.validate()?;
     let running = operator.running()?;
-    let kind = wanted.role_kind(&running.admin).await?;
+    let (kind, _) = wanted.find_role(&running.admin).await?;
     let user = User {
         name: wanted.name.clone(),
         credential: pki::random_text(20),
@@ -99,6 +100,17 @@ pub async fn add(operator: &Operator, wanted: &Wanted) -> Result<String> {
     unbind(&running.admin, &expired).await;
     tracing::info!(user = user.name, role = user.role, namespace = user.namespace, "issued a kubeconfig");
     kubeconfig(&Pki::open(&operator.data_dir.join("pki"))?, &running.url, &user)
+}
+
+/// Why the wanted role allows privileged pods, if it does.
+pub async fn find_node_access(operator: &Operator, wanted: &Wanted) -> Result<Option<NodeAccess>> {
+    wanted.validate()?;
+    let admin = &operator.running()?.admin;
+
+    let (_, rules) = wanted.find_role(admin).await?;
+    // A controller fills an aggregated role, such as edit, shortly after its creation.
+    ensure!(!rules.is_empty(), "the role {} has no rules yet", wanted.role);
+    node_access::find(admin, &rules, wanted.namespace.as_deref()).await
 }
 
 fn kubeconfig(pki: &Pki, url: &str, user: &User) -> Result<String> {
