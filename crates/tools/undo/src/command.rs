@@ -8,6 +8,7 @@ use terminal::{Consent, WithoutTerminal, note, print_line, printable};
 use crate::cluster::Cluster;
 use crate::error::{Error, cannot};
 use crate::execute::execute;
+use crate::object::Id;
 use crate::plan::Plan;
 use crate::records::Records;
 use crate::recreate::{Report, outcome};
@@ -125,6 +126,18 @@ impl Arguments {
         let readiness = outcome::await_readiness(cluster, &objects, self.wait_timeout).await;
         let readiness = readiness.map_err(cannot("check the workloads".into()))?;
         readiness.lines().iter().for_each(|line| print(line));
+
+        // A controller that deploys from Git may have pruned a claim during the wait.
+        for claim in &plan.claims {
+            let id = Id::of(claim);
+            let live = cluster.get(claim).await.map_err(cannot(format!("check {id}")))?;
+            if !live.is_some_and(|live| outcome::is_bound(claim, &live)) {
+                print(&format!(
+                    "{id} has lost its volume again. If Argo CD or Flux manages it, pause that first"
+                ));
+                return Err(Error::Incomplete);
+            }
+        }
 
         print(match (plan.losses.is_empty(), readiness.unready.is_empty()) {
             (false, _) => "Partly undone. What could not come back is listed above.",

@@ -6,7 +6,9 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use super::releases;
-use crate::object::{CLAIM, HELM_NAMESPACE, SECRET, annotation, kind, name, namespace};
+use crate::object::{
+    CLAIM, HELM_NAMESPACE, Id, NAMESPACE, SECRET, annotation, kind, name, namespace, owners, uid,
+};
 use crate::timeline;
 
 /// How long after a resource is gone its operator may still be cleaning up.
@@ -43,31 +45,54 @@ pub fn of_chart(chart: &Value, end: &Entry, deletions: Vec<Entry>) -> Vec<Value>
 pub struct Cleanup {
     /// The claims, Secrets and ConfigMaps that bear the resource's name.
     pub related: Vec<Value>,
-    /// The other claims that a program deleted at that time.
+    /// The other claims that a program deleted at that time, in any namespace.
     pub doubtful: Vec<Value>,
 }
 
 /// As [`of_chart`], for any other resource. Only objects that existed at `moment` count.
-pub fn of_operator(resource: &Value, end: &Entry, deletions: &[Entry], moment: Timestamp) -> Cleanup {
-    let mut cleanup = Cleanup::default();
-    for object in timeline::deleted(deletions, Some(moment)) {
-        let Some(deletion) = timeline::deletion(deletions, object.text("metadata.uid")) else { continue };
-        let delay = deletion.time.duration_since(end.time);
-        let is_beside = namespace(&object) == namespace(resource);
-        if delay > CLEANUP_DURATION || !(is_beside || namespace(resource).is_empty()) {
-            continue;
-        }
+pub fn of_operator<'a>(
+    resource: &Value,
+    end: &Entry,
+    deletions: impl IntoIterator<Item = &'a Entry>,
+    moment: Timestamp,
+) -> Cleanup {
+    let deletions: Vec<Entry> =
+        deletions.into_iter().filter(|entry| entry.time <= end.time + CLEANUP_DURATION).cloned().collect();
 
-        let is_by_operator = deletion.user.starts_with("system:serviceaccount:") && !deletion.is_automatic();
-        match (kind(&object), bears_name(&object, name(resource))) {
-            (CLAIM, true) => cleanup.related.push(object),
-            (CLAIM, false) if is_by_operator && delay <= SUSPICION_DURATION => cleanup.doubtful.push(object),
+    let mut cleanup = Cleanup::default();
+    for object in timeline::deleted(&deletions, Some(moment)) {
+        let Some(deletion) = timeline::deletion(&deletions, uid(&object)) else { continue };
+        let is_beside = namespace(&object) == namespace(resource);
+        let is_named = bears_name(&object, name(resource));
+        let is_suspect = |entry: &Entry| {
+            is_by_operator(entry)
+                && (is_named || entry.time <= end.time + SUSPICION_DURATION)
+                && takes_along(entry, &object)
+        };
+
+        match (kind(&object), is_named) {
+            // In another namespace, the same name may be that of another tenant's application.
+            (CLAIM, true) if is_beside || namespace(resource).is_empty() => cleanup.related.push(object),
+            (CLAIM, _) if deletions.iter().any(is_suspect) => cleanup.doubtful.push(object),
             // A person may have deleted a Secret to revoke access.
-            (SECRET | ("", "ConfigMap"), true) if is_by_operator && is_beside => cleanup.related.push(object),
+            (SECRET | ("", "ConfigMap"), true) if is_by_operator(deletion) && is_beside => {
+                cleanup.related.push(object)
+            }
             _ => {}
         }
     }
     cleanup
+}
+
+fn is_by_operator(entry: &Entry) -> bool {
+    entry.user.starts_with("system:serviceaccount:") && !entry.is_automatic()
+}
+
+/// Whether this is the deletion of `object`, of its owner or of its namespace.
+fn takes_along(deletion: &Entry, object: &Value) -> bool {
+    deletion.uid == uid(object)
+        || owners(object).iter().any(|owner| owner["uid"] == deletion.uid)
+        || timeline::id(deletion) == Id::new(NAMESPACE, "", namespace(object))
 }
 
 /// Whether `wanted` is the value of a label, or whole words of the object's name.
@@ -109,6 +134,36 @@ mod tests {
         let deletions = deleted.map(|object| entry(2, Action::Deleted, &object));
         let parts = of_chart(&chart, &entry(3, Action::Deleted, &chart), deletions.into());
         assert_eq!(parts.iter().map(name).collect::<Vec<_>>(), ["record", "set", "owned"]);
+    }
+
+    #[test]
+    fn a_claim_that_an_operator_removed_from_another_namespace_is_named() {
+        let mut application = object("argoproj.io/v1alpha1 Application notes", json!({}));
+        application["metadata"]["namespace"] = "argocd".into();
+        let operator = "system:serviceaccount:argocd:controller";
+        let set = object("apps/v1 StatefulSet db", json!({}));
+
+        for head in ["v1 PersistentVolumeClaim data", "v1 PersistentVolumeClaim notes"] {
+            let claim = owned_by(object(head, json!({})), &set);
+            for (deleted, user, expected) in [
+                (&claim, operator, 1),
+                (&claim, "alice", 0),
+                (&set, operator, 1),
+                (&object("v1 Namespace shop", json!({})), operator, 1),
+                (&object("v1 Namespace other", json!({})), operator, 0),
+            ] {
+                let cause = Entry { user: user.into(), ..entry(2, Action::Deleting, deleted) };
+                let deletions = [cause, entry(3, Action::Deleted, &claim)];
+
+                let cleanup =
+                    of_operator(&application, &entry(4, Action::Deleted, &application), &deletions, at(1));
+                assert_eq!(
+                    (cleanup.related.len(), cleanup.doubtful.len()),
+                    (0, expected),
+                    "{user} {deleted}"
+                );
+            }
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 pub mod companions;
 mod describe;
 mod later_writes;
+pub mod projects;
 pub mod references;
 pub mod releases;
 mod revert;

@@ -56,6 +56,20 @@ fn a_claim_returns_with_its_data_or_the_plan_names_the_loss() {
 }
 
 #[test]
+fn the_advice_for_a_recreated_claim_selects_the_old_one_by_its_time() {
+    let volume = VolumeFacts {
+        stored: Some(volume("Retain", "data", "data")),
+        claim_deleted: "2026-05-01T22:00:00Z".parse().ok(),
+        ..VolumeFacts::default()
+    };
+    let deleted = vec![(claim("v"), Present::Exists(claim("new")))];
+    let text = described(Facts { deleted, volumes: [("v".to_owned(), volume)].into(), ..Facts::default() });
+
+    let time = crate::timeline::local("2026-05-01T21:59:59.999Z".parse().unwrap());
+    assert!(text.ends_with(&format!("isopod undo -n shop persistentvolumeclaim/data --to {time}")), "{text}");
+}
+
+#[test]
 fn a_lost_claim_gets_only_a_volume_that_was_bound_to_it() {
     let mut lost = claim("v");
     lost["status"] = json!({"phase": "Lost"});

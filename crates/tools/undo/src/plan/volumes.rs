@@ -2,7 +2,7 @@
 
 use api::value::Read;
 use client::path::segment;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use super::references::pod_specs;
@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::object::{
     CLAIM, Id, STATEFUL_SET, annotation, created, has_manager, is_terminating, kind, name, namespace, uid,
 };
-use crate::recreate;
+use crate::{advice, recreate, timeline};
 
 const PROVISIONER: &str = "rancher.io/local-path";
 const PROVISIONER_FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
@@ -28,6 +28,8 @@ pub struct VolumeFacts {
     pub files: Option<String>,
     /// Why it is unknown whether the node has the directory.
     pub node_error: Option<String>,
+    /// When the deletion of its claim began. It is looked up only if a claim has that name again.
+    pub claim_deleted: Option<Timestamp>,
 }
 
 /// The directory of a `local-path` volume.
@@ -111,9 +113,14 @@ pub fn recovery(claim: &Value, live_claim: Option<&Value>, facts: &VolumeFacts) 
         (None, _) => return lost(format!("the provisioner has deleted the volume {volume_name}")),
     };
     if live_claim.is_some_and(|live| volume_of(live) != Some(volume_name)) {
+        // Without a time, the command would bring back the new claim, which is then the last one deleted.
+        let before = facts.claim_deleted.map(|time| timeline::local(time - SignedDuration::from_millis(1)));
+        let time = before.as_deref().unwrap_or("TIME");
+        let command = advice::isopod(&format!("undo -n {} {} --to {time}", namespace(claim), Id::of(claim)));
         return lost(format!(
-            "a new claim has its name. The old files are in {place}; to use them, delete the new claim and the \
-             workload that uses it, and undo the namespace with --to and a time before the first deletion"
+            "a new claim has its name. The old files are in {place}. To use them, pause whatever would create the \
+             claim again, such as Argo CD or Flux. Save what you need from the new claim, stop its pods, delete it, \
+             and run: {command}"
         ));
     }
 

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::advice;
 use crate::cluster::{Cluster, Error};
-use crate::object::{Id, JOB, POD, STATEFUL_SET, kind};
+use crate::object::{Id, JOB, POD, STATEFUL_SET, is_terminating, kind};
 use crate::recreate::select::is_finished_job;
 
 const BINDING_TIMEOUT: Duration = Duration::from_secs(120);
@@ -21,10 +21,7 @@ pub async fn await_binding(cluster: &Cluster, claims: &[Value]) -> Result<Vec<Id
     let mut unbound = Vec::new();
 
     for claim in claims {
-        let is_bound = |live: Value| {
-            live["status"]["phase"] == "Bound" && live["spec"]["volumeName"] == claim["spec"]["volumeName"]
-        };
-        while !cluster.get(claim).await?.is_some_and(is_bound) {
+        while !cluster.get(claim).await?.is_some_and(|live| is_bound(claim, &live)) {
             if began.elapsed() > BINDING_TIMEOUT {
                 unbound.push(Id::of(claim));
                 break;
@@ -33,6 +30,13 @@ pub async fn await_binding(cluster: &Cluster, claims: &[Value]) -> Result<Vec<Id
         }
     }
     Ok(unbound)
+}
+
+/// Whether `live` has the volume that `claim` names, and is not about to lose it.
+pub(crate) fn is_bound(claim: &Value, live: &Value) -> bool {
+    live["status"]["phase"] == "Bound"
+        && live["spec"]["volumeName"] == claim["spec"]["volumeName"]
+        && !is_terminating(live)
 }
 
 #[derive(Debug, Default)]
@@ -120,6 +124,16 @@ mod tests {
 
     use super::*;
     use crate::object::testing::object;
+
+    #[test]
+    fn a_claim_that_is_being_deleted_again_is_not_back() {
+        let claim = json!({"spec": {"volumeName": "v"}, "status": {"phase": "Bound"}});
+        let mut live = claim.clone();
+        assert!(is_bound(&claim, &live));
+
+        live["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
+        assert!(!is_bound(&claim, &live));
+    }
 
     #[test]
     fn pods_of_the_replaced_version_do_not_make_a_workload_ready() {

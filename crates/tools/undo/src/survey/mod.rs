@@ -18,7 +18,7 @@ use crate::object::{
     kind, namespace, uid,
 };
 use crate::plan::volumes::{self, Directory, VolumeFacts};
-use crate::plan::{Facts, Present, Revert, releases, still_terminating};
+use crate::plan::{Facts, Present, Revert, projects, releases, still_terminating};
 use crate::records::{Records, is_withheld, names_secrets};
 use crate::recreate;
 use crate::timeline::{self, Goal, REVERT_MANAGER, local};
@@ -68,6 +68,10 @@ pub async fn survey(cluster: &Cluster, records: Records, target: &Target) -> Res
     survey.note_cluster_wide_deletions(&deleted).await?;
 
     let selection = recreate::select(deleted);
+    if selection.objects.is_empty() {
+        survey.refuse_project_update(target).await?;
+    }
+
     survey.facts.skipped = selection.skipped;
     for stored in selection.objects {
         survey.read_present(stored).await?;
@@ -150,6 +154,20 @@ impl Survey<'_> {
             deleted.extend(self.deleted_in_namespace_since(&target.name, time).await?);
         }
         Ok(deleted)
+    }
+
+    /// Fails if the revert would only make the namespace of a Compose project forget an update.
+    async fn refuse_project_update(&mut self, target: &Target) -> Result<(), Error> {
+        if !self.facts.revert.as_ref().is_some_and(projects::reverts_record) {
+            return Ok(());
+        }
+
+        let mut writes = Vec::new();
+        for kind in ["Deployment", "StatefulSet"] {
+            let changes = Query { since: target.to, ..query(Category::Changes, kind, &target.name, "") };
+            writes.extend(self.records.read(changes).await?);
+        }
+        Err(projects::refusal(&target.name, writes, target.to))
     }
 
     /// A mistyped name has no changes either, and must not pass for an object that needs none.
@@ -383,7 +401,13 @@ impl Survey<'_> {
 
         // Anybody can name a volume in a claim. Only one that was bound has a right to it.
         if let Some(volume) = volumes::volume_of(&stored).filter(|_| stored["status"]["phase"] != "Pending") {
-            let facts = self.read_volume(volume).await?;
+            let mut facts = self.read_volume(volume).await?;
+            if present.live().is_some() {
+                let id = Id::of(&stored);
+                let entries =
+                    self.records.read(query(Category::Deletions, &id.kind, &id.namespace, &id.name)).await?;
+                facts.claim_deleted = timeline::deletion(&entries, uid(&stored)).map(|entry| entry.time);
+            }
             self.facts.volumes.insert(volume.to_owned(), facts);
         }
         self.facts.deleted.push((stored, present));

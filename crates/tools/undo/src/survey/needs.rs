@@ -23,13 +23,13 @@ impl Survey<'_> {
     /// Adds what the controllers of the returning custom resources deleted with them, and would make anew without its data.
     pub(super) async fn add_companions(&mut self, deleted: &mut Vec<Value>) -> Result<(), Error> {
         let resources: Vec<Value> = deleted.iter().filter(|object| is_custom(object)).cloned().collect();
-        let Some(first) = resources.first() else { return Ok(()) };
-        let is_local =
-            resources.iter().all(|other| kind(other) != HELM_CHART && namespace(other) == namespace(first));
-        let scope = if is_local { namespace(first) } else { "" };
+        if resources.is_empty() {
+            return Ok(());
+        }
 
+        // An operator may deploy into any namespace.
         let since = Some(self.moment - CLOCK_MARGIN);
-        let entries = self.records.read(Query { since, ..query(Category::Deletions, "", scope, "") }).await?;
+        let entries = self.records.read(Query { since, ..query(Category::Deletions, "", "", "") }).await?;
         let mut known: BTreeSet<Id> = deleted.iter().map(Id::of).collect();
         let others: Vec<&Entry> =
             entries.iter().filter(|entry| !known.contains(&timeline::id(entry))).collect();
@@ -39,13 +39,12 @@ impl Survey<'_> {
             let mut own = entries.iter().filter(|entry| entry.uid == uid(resource));
             let Some(start) = own.next() else { continue };
             let end = own.next_back().unwrap_or(start);
-            let later: Vec<Entry> =
-                others.iter().copied().filter(|entry| entry.revision > start.revision).cloned().collect();
+            let later = others.iter().copied().filter(|entry| entry.revision > start.revision);
 
             let found = if kind(resource) == HELM_CHART {
-                self.release_of(resource, end, later)
+                self.release_of(resource, end, later.cloned().collect())
             } else {
-                let cleanup = companions::of_operator(resource, end, &later, self.moment);
+                let cleanup = companions::of_operator(resource, end, later, self.moment);
                 doubtful.extend(cleanup.doubtful);
                 cleanup.related
             };
@@ -54,7 +53,10 @@ impl Survey<'_> {
 
         for claim in recreate::select(doubtful).objects {
             let id = Id::of(&claim);
-            if known.insert(id.clone()) && self.get(&claim).await?.is_none() {
+            let has_files = |live: Value| {
+                volumes::volume_of(&claim).is_none_or(|old| volumes::volume_of(&live) == Some(old))
+            };
+            if known.insert(id.clone()) && !self.get(&claim).await?.is_some_and(has_files) {
                 self.facts.losses.push(format!("{id} unasked: an operator deleted it at that time, and may replace it with an empty one{}", remedy(&id)));
             }
         }
