@@ -23,7 +23,10 @@ pub fn judge(overview: Overview) -> Findings {
     add_notices(&mut findings.notices, &overview);
     findings.problems = overview.problems;
     findings.unobserved = overview.unobserved;
-    findings.unread.extend(overview.unread);
+
+    // Other people's namespaces are no more a limited user's concern than the servers are.
+    (findings.forbidden, findings.unread) =
+        overview.unread.into_iter().partition(|what| what.starts_with(why::OTHER_NAMESPACES));
     findings
 }
 
@@ -87,5 +90,24 @@ mod tests {
         add_notices(&mut notices, &Overview::new(problems, vec![]));
         assert_eq!(notices.problems.len(), 3);
         assert!(!format!("{notices:?}").contains("hidden"), "{notices:?}");
+    }
+
+    #[test]
+    fn other_namespaces_can_be_skipped_but_no_gap_in_the_users_own() {
+        let others = format!("{} shop", why::OTHER_NAMESPACES);
+        for (unread, skips, is_healthy) in [
+            (vec![others.clone()], true, true),
+            (vec![others.clone()], false, false),
+            (vec![others, "pods in shop".into()], true, false),
+        ] {
+            let mut findings = judge(Overview::new(vec![], unread));
+            if skips {
+                findings.skip_forbidden();
+            }
+
+            let report = crate::Report::from(findings);
+            assert_eq!(report.is_healthy(), is_healthy, "{report}");
+            assert!(report.to_string().contains("other than shop"), "{report}");
+        }
     }
 }

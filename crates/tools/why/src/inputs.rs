@@ -183,6 +183,10 @@ impl Mount<'_> {
         self.spec.text("subPath").trim_start_matches("./").trim_end_matches('/')
     }
 
+    pub fn is_read_only(&self) -> bool {
+        self.spec.flag("readOnly") || self.volume.flag("persistentVolumeClaim.readOnly")
+    }
+
     /// Whether the kubelet makes its files from objects.
     pub fn is_projected(&self) -> bool {
         ["configMap", "secret", "projected", "downwardAPI"].iter().any(|kind| self.volume.has(kind))

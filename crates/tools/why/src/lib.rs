@@ -34,6 +34,7 @@ mod words;
 
 pub use answer::{Answer, Error, Object, Options, Overview, Problem, Question, Step, Verdict};
 pub use checks::silence::is_ignored;
+pub use overview::OTHER_NAMESPACES;
 
 use crate::chain::{Chain, needed};
 use crate::facts::{Facts, Stop};

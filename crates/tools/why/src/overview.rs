@@ -14,6 +14,9 @@ use crate::kinds::*;
 use crate::reports::NOT_OBSERVED;
 use crate::words::list;
 
+/// Begins the entry of [`Overview::unread`] for a caller who has got their own namespace instead of the cluster.
+pub const OTHER_NAMESPACES: &str = "namespaces other than";
+
 /// The results so far. An object is checked again only while it waits for facts.
 #[derive(Default)]
 pub struct Survey {
@@ -35,6 +38,17 @@ fn is_subject(object: &Value) -> bool {
     }
 }
 
+/// The CronJob of which `object` is a run. Older kubectl makes it the owner of a manual run, but not the controller.
+fn cron_job_of(facts: &Facts, object: &Object) -> Option<Object> {
+    if object.kind != JOB.name {
+        return None;
+    }
+
+    let job = facts.get(JOB, object.namespace.as_deref()?, &object.name).ok()??;
+    let owner = job.list("metadata.ownerReferences").iter().find(|owner| owner["kind"] == CRON_JOB.name)?;
+    Some(job.beside(CRON_JOB.name, owner.text("name")))
+}
+
 impl Overview {
     /// Sorts the problems, and derives the verdict.
     pub fn new(mut problems: Vec<Problem>, unread: Vec<String>) -> Overview {
@@ -50,13 +64,16 @@ impl Overview {
 }
 
 impl Survey {
-    fn add(&mut self, step: Step, subject: Object) {
+    fn add(&mut self, facts: &Facts, step: Step, subject: Object) {
         let key = match step.cause {
             // These are the same whoever uses the image.
             Some(cause) if cause.starts_with("image-") || cause.starts_with("registry-") => {
                 (step.cause, None, step.text.clone())
             }
-            Some(_) => (step.cause, Some(step.object.clone()), String::new()),
+            Some(_) => {
+                let origin = cron_job_of(facts, &step.object).unwrap_or_else(|| step.object.clone());
+                (step.cause, Some(origin), String::new())
+            }
             None => (None, Some(step.object.clone()), format!("{:?}", step.verdict)),
         };
         let problem =
@@ -68,8 +85,14 @@ impl Survey {
     /// `None` while facts are missing.
     pub fn advance(&mut self, facts: &Facts, namespace: Option<&str>, fallback: &str) -> Option<Overview> {
         let mut namespace = namespace.unwrap_or_default();
-        if namespace.is_empty() && facts.list(POD, "").optional().ok()?.is_none() {
-            self.unread.insert(format!("namespaces other than {fallback}"));
+        if namespace.is_empty()
+            && let Err(stop) = facts.list(POD, "")
+        {
+            let Stop::Unread(unread) = stop else { return None };
+            self.unread.insert(match unread.error {
+                None => format!("{OTHER_NAMESPACES} {fallback}"),
+                Some(_) => unread.what,
+            });
             namespace = fallback;
         }
         let namespaced = [POD, SERVICE, INGRESS, GATEWAY, CLAIM, AUTOSCALER].into_iter();
@@ -102,14 +125,14 @@ impl Survey {
                     continue;
                 }
                 Err(Stop::End(step)) if step.verdict <= Verdict::Stopped => {}
-                Err(Stop::End(step)) => self.add(*step, id.clone()),
+                Err(Stop::End(step)) => self.add(facts, *step, id.clone()),
                 Err(Stop::Unread(unread)) => drop(self.unread.insert(unread.what)),
                 Ok(()) | Err(Stop::Error(_)) => {
                     let gaps = chain.steps.iter().filter(|step| step.text.starts_with(NOT_OBSERVED));
                     self.unobserved.extend(gaps.map(|step| step.text.clone()));
                     if let Some(doubt) = chain.steps.into_iter().find(|step| step.verdict == Verdict::Unknown)
                     {
-                        self.add(doubt, id.clone());
+                        self.add(facts, doubt, id.clone());
                     }
                 }
             }

@@ -73,7 +73,8 @@ impl Display for Overview {
             write!(f, "{}{}", if index > 0 { "\n" } else { "" }, problem.as_step())?;
         }
         match (self.problems.is_empty(), self.unread.is_empty()) {
-            (true, true) => return writeln!(f, "ok    Nothing is broken."),
+            (true, true) if self.unobserved.is_empty() => return writeln!(f, "ok    Nothing is broken."),
+            (true, true) => return writeln!(f, "ok    Nothing is broken in what was checked."),
             (true, false) => writeln!(f, "ok    Nothing that you may read is broken.")?,
             (false, true) => return Ok(()),
             (false, false) => writeln!(f)?,

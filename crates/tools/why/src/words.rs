@@ -59,6 +59,15 @@ pub fn line(text: &str) -> String {
     line
 }
 
+/// One argument of an advised command. Any text needs this unless the API server validates it as a DNS name or a label.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
+    match !text.is_empty() && text.chars().all(is_plain) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', "'\\''")),
+    }
+}
+
 /// The option of kubectl that selects a namespace, with a space before it.
 pub fn in_namespace(namespace: &str) -> String {
     if namespace.is_empty() { String::new() } else { format!(" -n {namespace}") }

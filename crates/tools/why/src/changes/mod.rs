@@ -3,7 +3,7 @@
 mod window;
 
 use history::{Action, Category, Entry, FieldChange};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use self::window::Window;
@@ -39,6 +39,16 @@ const OF_ANY_INPUT: [&str; 15] = [
     "connects-to-localhost",
 ];
 
+const OF_PASSWORDS: [&str; 3] = ["wrong-password", "missing-password", "stored-password"];
+/// How far back a change is suspected if nothing tells when the failure began.
+const RECENT: SignedDuration = SignedDuration::from_mins(30);
+
+/// Whether a pod can be ready despite this cause, so that its readiness does not clear the changes before it.
+fn spares_readiness(cause: &str) -> bool {
+    matches!(cause, "application-error" | "not-listening" | "listens-on-localhost")
+        || OF_PASSWORDS.contains(&cause)
+}
+
 /// Parts of the paths of the fields that can bring a cause about. Other changes of the object are beside the point.
 fn fields(cause: &str) -> &'static [&'static str] {
     match cause {
@@ -73,6 +83,7 @@ fn fields(cause: &str) -> &'static [&'static str] {
         "runs-as-root" | "read-only-root" | "capability" | "file-owner" => &["securityContext", "].image"],
         "read-only-volume" | "file-mode" | "wrong-mount-path" | "mount-is-directory" => &[".volume"],
         "start-failed" | "wrong-architecture" | "no-shell" | "command-arguments" => &["ontainers["],
+        _ if OF_PASSWORDS.contains(&cause) => &["].env"],
         _ if OF_ANY_INPUT.contains(&cause) => &["ontainers", "spec.template.spec."],
         "quota" | "disruption-budget" | "ingress-policy" | "egress-policy" | "pod-security" | "listener" => {
             &["spec."]
@@ -128,7 +139,9 @@ fn blame(facts: &Facts, step: &Step) -> Flow<Option<String>> {
             let failing = pods.iter().max_by_key(|pod| {
                 (!pod.is_deleting(), !pod::is_ready(pod), pod.time("metadata.creationTimestamp"))
             });
-            if let Some(pod) = failing.filter(|_| OF_ANY_INPUT.contains(&cause)) {
+            if let Some(pod) =
+                failing.filter(|_| OF_ANY_INPUT.contains(&cause) || OF_PASSWORDS.contains(&cause))
+            {
                 suspects.extend(changes_of_inputs(facts, pod)?);
             }
             let mut window =
@@ -137,8 +150,13 @@ fn blame(facts: &Facts, step: &Step) -> Flow<Option<String>> {
             let created = facts
                 .history(object, &[Category::Changes])?
                 .into_iter()
-                .find(|entry| entry.action == Action::Created);
-            window.healthy = window.healthy.or(created.map(|entry| entry.time));
+                .find(|entry| entry.action == Action::Created)
+                .map(|entry| entry.time);
+            window.healthy = window.healthy.or(created);
+
+            if spares_readiness(cause) && !suspects.iter().any(|entry| window.contains(entry.time)) {
+                window = Window { healthy: created.max(Some(facts.now - RECENT)), failed: None };
+            }
             suspects.retain(|entry| window.contains(entry.time));
         }
         "Service" if !cause.starts_with("missing-") => {
@@ -269,9 +287,10 @@ fn field(kind: &str, change: &FieldChange) -> String {
 
 #[cfg(test)]
 mod tests {
-    use jiff::SignedDuration;
+    use serde_json::json;
 
     use super::*;
+    use crate::facts::{Reply, Request};
 
     #[test]
     fn the_change_that_is_named_bears_on_the_cause() {
@@ -318,6 +337,41 @@ mod tests {
                 field(kind, &FieldChange { path: path.into(), before: None, after: Some(value.into()) }),
                 want
             );
+        }
+    }
+
+    #[test]
+    fn a_ready_pod_that_answers_with_errors_does_not_clear_a_recent_change() {
+        for (cause, minutes, is_named) in [
+            ("application-error", 1, true),
+            ("stored-password", 1, true),
+            ("application-error", 600, false),
+            ("crash", 1, false),
+        ] {
+            let mut facts = Facts::new(crate::Options::default());
+            let time = facts.now - SignedDuration::from_mins(minutes);
+            let pod = json!({"kind": "Pod",
+                "metadata": {"namespace": "blog", "name": "web", "creationTimestamp": time},
+                "spec": {"containers": [{"envFrom": [{"secretRef": {"name": "login"}}]}]},
+                "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+            let changes =
+                vec![FieldChange { path: "data.PASSWORD".into(), before: None, after: Some("a".into()) }];
+            let entry =
+                Entry { time, action: Action::Changed, kind: "Secret".into(), changes, ..Entry::default() };
+            let page = json!(history::Page { entries: vec![entry], ..Default::default() });
+            let step = Step::broken(cause, pod.id(), "");
+
+            while matches!(blame(&facts, &step), Err(Stop::Wanted)) {
+                for request in facts.take_wanted() {
+                    let reply = match &request {
+                        Request::List(..) => Reply::List(vec![pod.clone()]),
+                        Request::Get(path) if path.contains("login") => Reply::Object(page.clone()),
+                        _ => Reply::Missing,
+                    };
+                    facts.learn(request, reply);
+                }
+            }
+            assert_eq!(blame(&facts, &step).unwrap().is_some(), is_named, "{cause} after {minutes} minutes");
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::chain::{Chain, broken, if_broken, noting, waiting};
 use crate::facts::{Flow, Optional};
 use crate::json::{Json, Read};
 use crate::kinds::{API_SERVICE, CLAIM, JOB, POD, REPLICA_SET};
-use crate::words::{between, in_namespace, list, span};
+use crate::words::{between, in_namespace, list, shell_word, span};
 
 pub fn check(chain: &mut Chain<'_>, object: &Value) -> Flow {
     let (facts, id) = (chain.facts, object.id());
@@ -76,20 +76,12 @@ pub fn check(chain: &mut Chain<'_>, object: &Value) -> Flow {
         "Start the controller that removes it. To skip its cleanup: kubectl patch {} {}{} --type=json -p \
          '[{{\"op\":\"remove\",\"path\":\"/metadata/finalizers/{index}\"}}]'",
         object.kind().to_lowercase(),
-        quoted(object.name()),
+        shell_word(object.name()),
         in_namespace(object.namespace()),
     );
     let text =
         format!("The finalizer {} has held the deletion of {id} for {}.", list(foreign), span(overdue));
     broken("finalizer", id, text).fix(fix).after(overdue).end()
-}
-
-/// A name for a shell's command line. Some kinds allow nearly any character in theirs.
-fn quoted(name: &str) -> String {
-    match name.chars().all(|c| c.is_ascii_alphanumeric() || "-.:".contains(c)) {
-        true => name.to_owned(),
-        false => format!("'{}'", name.replace('\'', "'\\''")),
-    }
 }
 
 fn claim_users(chain: &mut Chain<'_>, claim: &Value) -> Flow {

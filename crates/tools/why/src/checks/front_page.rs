@@ -44,6 +44,7 @@ pub fn check(chain: &mut Chain<'_>, service: &Value, port: &Value, endpoint: &En
         chain,
         pod,
         doubt("application-error", pod::source(facts, pod)?, format!("{text}.")),
+        Some(status),
     )?;
     if status >= 500 || step.verdict == Verdict::Broken {
         return step.end();

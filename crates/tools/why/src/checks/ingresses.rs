@@ -16,7 +16,7 @@ use crate::kinds::{
     CONFIG_MAP, GATEWAY, GATEWAY_CLASS, GRANT, INGRESS, INGRESS_CLASS, Kind, NAMESPACE, ROUTES, SECRET,
     SERVICE,
 };
-use crate::words::{count, list, span};
+use crate::words::{count, list, shell_word, span};
 
 pub fn key(object: &Value) -> String {
     format!("{}/{}", object.namespace(), object.name())
@@ -335,7 +335,11 @@ pub fn certificate(
         )
         .with(misplaced(facts, ingress.namespace(), name)?)
         .with(["Clients get a self-signed one instead."])
-        .fix(format!("kubectl create secret tls {name} -n {} --cert=FILE --key=FILE", ingress.namespace()))
+        .fix(format!(
+            "kubectl create secret tls {} -n {} --cert=FILE --key=FILE",
+            shell_word(name),
+            ingress.namespace()
+        ))
         .end();
     }
     if host.is_empty() {

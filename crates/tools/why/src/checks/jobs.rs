@@ -8,8 +8,9 @@ use jiff::tz::TimeZone;
 use serde_json::Value;
 
 use super::{admission, past, pod, workload};
+use crate::answer::Verdict;
 use crate::chain::{Chain, PATIENCE, broken, doubt, if_broken, noting, stopped, waiting};
-use crate::facts::{Facts, Flow, Optional, event_time};
+use crate::facts::{Facts, Flow, Optional, Stop, event_time};
 use crate::json::{Json, Read};
 use crate::kinds::JOB;
 use crate::words::{count, span};
@@ -152,7 +153,9 @@ pub fn cron_job(chain: &mut Chain<'_>, cron: &Value) -> Flow {
         chain.note(format!("{active} of its Jobs run at once, as its concurrencyPolicy is Allow."));
     }
     // A run that has only begun does not show that the fault is gone.
-    if let Some(previous) = jobs.get(1).filter(|job| job.condition("Failed", "True").is_some()) {
+    let is_broken = matches!(&flow, Err(Stop::End(step)) if step.verdict == Verdict::Broken);
+    if !is_broken && let Some(previous) = jobs.get(1).filter(|job| job.condition("Failed", "True").is_some())
+    {
         noting(
             if_broken(job(&mut chain.branch(), previous)),
             "That is its previous run; the latest has not ended yet.",

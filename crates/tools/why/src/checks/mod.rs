@@ -41,6 +41,7 @@ use crate::chain::{Chain, broken, if_broken, noting, unknown};
 use crate::facts::{Facts, Flow, Optional, Stop};
 use crate::json::{Json, Read};
 use crate::kinds::Kind;
+use crate::words::shell_word;
 
 fn refuse<T>(text: String) -> Flow<T> {
     Err(Stop::Error(Box::new(Error::Question(text))))
@@ -155,7 +156,10 @@ fn api_service(chain: &mut Chain<'_>, api: &Value) -> Flow {
     noting(if_broken(followed), &format!("So {id} is not available, and no namespace can be deleted."))?;
     broken("api-unavailable", id.clone(), format!("{id} is not available, so no namespace can be deleted."))
         .with([condition.text("message")])
-        .fix(format!("Repair its server. If that was uninstalled: kubectl delete apiservice {}", api.name()))
+        .fix(format!(
+            "Repair its server. If that was uninstalled: kubectl delete apiservice {}",
+            shell_word(api.name())
+        ))
         .end()
 }
 

@@ -26,7 +26,7 @@ pub fn last_lines(chain: &Chain<'_>, workload: &Value) -> Flow<Vec<String>> {
     Ok(if lines.is_empty() { gaps(&kept) } else { lines })
 }
 
-/// Puts a step about the subject's past before the others, and passes on how its chain has ended.
+/// Adds a step about the subject's past, and passes on how its chain has ended.
 pub fn add(chain: &mut Chain<'_>, subject: &Value, flow: Flow) -> Flow {
     let is_quoted = match &flow {
         _ if chain.is_brief => return flow,
@@ -44,8 +44,10 @@ pub fn add(chain: &mut Chain<'_>, subject: &Value, flow: Flow) -> Flow {
     }
 
     if !lines.is_empty() {
-        let text = format!("The nodes have records of {} from the last week", subject.id());
-        chain.steps.insert(0, step(Verdict::Ok, subject.id(), text).with(lines).with(gaps(&kept)));
+        let text = format!("For reference, the past week of {}:", subject.id());
+        // An old crash must not open a healthy answer, nor come between a fault and the steps that lead to it.
+        let position = if flow.is_ok() { chain.steps.len() } else { 0 };
+        chain.steps.insert(position, step(Verdict::Ok, subject.id(), text).with(lines).with(gaps(&kept)));
     }
     flow
 }

@@ -40,6 +40,11 @@ pub fn check(chain: &mut Chain<'_>, workload: &Value, pods: &[&Value], outdated:
 
 fn pod_names(chain: &mut Chain<'_>, set: &Value, pod: &Value) -> Flow {
     let name = set.text("spec.serviceName");
+    // Without a serviceName, it asks for no names.
+    if name.is_empty() {
+        return Ok(());
+    }
+
     let services = chain.facts.list(SERVICE, set.namespace())?;
     let is_headless = |service: &Value| service["spec"]["clusterIP"] == "None";
     match services.iter().find(|service| service.name() == name) {

@@ -529,7 +529,7 @@ fn listen(chain: &mut Chain<'_>, service: &Value, port: &Value, endpoints: &[End
                 let (text, fix) = match others.first() {
                     None => {
                         let step = broken("not-listening", source, format!("{text} No other open {protocol} port was found.")).fix("See why the program has not opened it, or correct the targetPort. A command replaces the image's own.");
-                        return causes::of_answer(chain, pod, step)?
+                        return causes::of_answer(chain, pod, step, None)?
                             .after(facts.since(pod, "status.startTime"))
                             .end();
                     }

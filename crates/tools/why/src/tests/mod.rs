@@ -5,6 +5,7 @@ mod cluster;
 mod kubelet;
 
 use cluster::{Cluster, ask, overview, until};
+use serde_json::json;
 
 use crate::{Answer, Error, Verdict};
 
@@ -240,6 +241,49 @@ async fn a_user_of_one_namespace_learns_nothing_of_another() {
     }
     let theirs = overview(alice, Some("hidden")).await;
     assert_eq!((theirs.verdict, theirs.problems.len()), (Verdict::Unknown, 0), "{theirs}");
+}
+
+#[tokio::test]
+async fn runs_of_a_cron_job_that_fail_alike_are_one_problem() {
+    let cluster = Cluster::start().await;
+    cluster.add_namespace("shop").await;
+    cluster.run("shop", "put CronJob/dump {}").await;
+    let api = client::JsonApi::new(cluster.admin.clone());
+    let cron = api.get("/apis/batch/v1/namespaces/shop/cronjobs/dump").await.unwrap();
+
+    let owner =
+        json!({"apiVersion": "batch/v1", "kind": "CronJob", "name": "dump", "uid": cron["metadata"]["uid"]});
+    let job = json!({"metadata": {"ownerReferences": [owner]},
+        "spec": {"template": {"spec": {"containers": [{"image": "crash:1"}]}}}});
+    for name in ["first", "second"] {
+        cluster.run("shop", &format!("put Job/{name} {job}\nwait Job/{name} status.failed=1")).await;
+    }
+
+    let found = overview(&cluster.admin, Some("shop")).await;
+    let affected = Vec::from_iter(found.problems.iter().map(crate::Problem::affected_text));
+    assert_eq!(affected, ["Job shop/first and Job shop/second"], "{found}");
+}
+
+#[tokio::test]
+async fn a_stateful_set_needs_no_service_name() {
+    let cluster = Cluster::start().await;
+    cluster.add_namespace("shop").await;
+    cluster.run("shop", "put Service/db {spec: {clusterIP: None}}\nput StatefulSet/db {}").await;
+
+    let answer = answer_becomes(&cluster.admin, "shop", "statefulset/db", is_sound).await.unwrap();
+    assert!(!answer.to_string().contains("serviceName"), "{answer}");
+}
+
+#[test]
+fn an_argument_of_an_advised_command_stays_one_word() {
+    for (text, want) in [
+        ("http://shop.test/a.js", "http://shop.test/a.js"),
+        ("http://shop.test/?a&b", "'http://shop.test/?a&b'"),
+        ("ada's $HOME", r"'ada'\''s $HOME'"),
+        ("", "''"),
+    ] {
+        assert_eq!(crate::words::shell_word(text), want);
+    }
 }
 
 #[test]

@@ -297,6 +297,9 @@ fn unused_volumes(subject: &Subject<'_>, found: &mut Findings) {
         .into_iter()
         .chain(settings.flat_map(|variable| paths(variable.text())))
         .collect();
+    // A server error is no sign of hidden files.
+    let lacks_page = subject.symptom == "application-error" && matches!(subject.http_status, Some(403 | 404))
+        || subject.output.says(&["statuscode: 404"]);
     let is_data = |path: &str| says(path, &["data", "/var/lib/", "/db", "upload", "storage"]);
     for mount in subject.inputs.mounts.iter().filter(|mount| !is_token(mount.volume)) {
         let path = mount.path();
@@ -335,7 +338,7 @@ fn unused_volumes(subject: &Subject<'_>, found: &mut Findings) {
                     format!("{path} is an emptyDir: its files are lost when the pod is replaced."),
                 ),
             ));
-        } else if subject.symptom == "application-error" || subject.output.says(&["statuscode: 404"]) {
+        } else if lacks_page {
             let contents = if mount.files.is_some() {
                 format!(" Its files: {}.", file_names(mount))
             } else {

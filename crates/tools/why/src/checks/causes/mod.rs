@@ -80,6 +80,8 @@ struct Subject<'a> {
     symptom: &'static str,
     /// Its command lines, and the mounted scripts that they name.
     script: String,
+    /// The status with which it has answered a request, if that is the symptom.
+    http_status: Option<u16>,
 }
 
 /// Of two findings with the same support, that of the earlier rule counts.
@@ -126,7 +128,19 @@ impl<'a> Subject<'a> {
         };
 
         let source = pod::source(chain.facts, pod)?;
-        Ok(Subject { chain, pod, spec, status, report, source, inputs, output, symptom, script })
+        Ok(Subject {
+            chain,
+            pod,
+            spec,
+            status,
+            report,
+            source,
+            inputs,
+            output,
+            symptom,
+            script,
+            http_status: None,
+        })
     }
 
     fn name(&self) -> &str {
@@ -276,11 +290,13 @@ pub fn of_failure(chain: &Chain<'_>, pod: &Value, spec: &Value, symptom: Step, m
 }
 
 /// Explains the wrong answer, or the silence, of a ready pod.
-pub fn of_answer(chain: &Chain<'_>, pod: &Value, mut symptom: Step) -> Flow<Step> {
+pub fn of_answer(chain: &Chain<'_>, pod: &Value, mut symptom: Step, http_status: Option<u16>) -> Flow<Step> {
     let cause = symptom.cause;
     for spec in pod.list("spec.containers") {
         if symptom.cause == cause {
-            symptom = of_failure(chain, pod, spec, symptom, "")?;
+            let output = Output::read(chain, pod, spec, false)?;
+            let subject = Subject::new(chain, pod, spec, cause.unwrap_or("waiting"), output)?;
+            symptom = Subject { http_status, ..subject }.explain(symptom)?;
         }
     }
     Ok(symptom)

@@ -84,8 +84,7 @@ fn contents(subject: &Subject<'_>, mount: &inputs::Mount<'_>, file: &File, found
         return;
     }
 
-    let is_meant_to_be_written =
-        !mount.spec.flag("readOnly") && !mount.volume.flag("persistentVolumeClaim.readOnly");
+    let is_meant_to_be_written = !mount.is_read_only();
     if file.is_read_only && is_meant_to_be_written && !mount.volume.has("image") {
         let text = format!("The file system of {title} is mounted read-only on the node.");
         let step = subject
@@ -127,6 +126,8 @@ fn contents(subject: &Subject<'_>, mount: &inputs::Mount<'_>, file: &File, found
                 Likely
             }
             _ if mount.volume.has("emptyDir") && !output.says(MISSING) => return,
+            // A container that has succeeded has not missed any files.
+            "" if subject.status.text("state.terminated.reason") == "Completed" => return,
             _ => Possible,
         };
         let fix = match is_host_path {

@@ -148,11 +148,9 @@ fn read_only(subject: &Subject<'_>, line: &str) -> Option<(Support, Step)> {
                 ),
             )
             .fix("Write elsewhere, or let an init container copy the files to an emptyDir."),
-        Some(mount) if mount.spec.flag("readOnly") || mount.volume.flag("persistentVolumeClaim.readOnly") => {
-            subject
-                .flaw("read-only-volume", format!("{failure}: {} has readOnly: true.", mount.title()))
-                .fix("Remove readOnly, or write elsewhere.")
-        }
+        Some(mount) if mount.is_read_only() => subject
+            .flaw("read-only-volume", format!("{failure}: {} has readOnly: true.", mount.title()))
+            .fix("Remove readOnly, or write elsewhere."),
         None if subject.spec.flag("securityContext.readOnlyRootFilesystem") => subject
             .flaw("read-only-root", format!("{failure}: it has readOnlyRootFilesystem, and no volume there."))
             .fix("Mount an emptyDir at that directory."),
@@ -244,7 +242,7 @@ fn denied(subject: &Subject<'_>, line: &str, seen: Option<&File>) -> Option<(Sup
                 "Container {name} starts as root, but its program may change to a user without access: {}",
                 ownership(file)
             );
-            let fix = "Give the files to the program's user, or set that user (often by PUID) to their owner. To be run, a file needs chmod +x.";
+            let fix = "Set the program's user (often by PUID) to the files' owner, or give it a directory of its own. To be run, a file needs chmod +x.";
             return Some((Logged, subject.flaw("file-owner", text).fix(fix)));
         }
 
@@ -267,13 +265,9 @@ fn denied(subject: &Subject<'_>, line: &str, seen: Option<&File>) -> Option<(Sup
 
 pub fn wrong_owner(subject: &Subject<'_>, user: i64, path: &str, seen: Option<&File>) -> Step {
     let (place, fix) = match subject.inputs.mount_at(path) {
-        Some(mount) if mount.volume.has("hostPath") => (
-            mount.title(),
-            format!(
-                "On the node: chown -R {user} {}. The kubelet creates a hostPath for root, and fsGroup does not apply to it.",
-                mount.volume.text("hostPath.path")
-            ),
-        ),
+        Some(mount) if mount.volume.has("hostPath") || mount.volume.has("nfs") || mount.is_read_only() => {
+            (mount.title(), access_to_shared_files(user, seen, mount.is_read_only()))
+        }
         Some(mount) => (
             mount.title(),
             format!(
@@ -291,4 +285,48 @@ pub fn wrong_owner(subject: &Subject<'_>, user: i64, path: &str, seen: Option<&F
         seen.map(ownership).unwrap_or_default()
     );
     subject.flaw("file-owner", text).fix(fix)
+}
+
+/// Advice that adapts the pod to the files. Other programs, or the system itself, may depend on who owns them.
+fn access_to_shared_files(user: i64, seen: Option<&File>, is_read_only: bool) -> String {
+    let group_bits = if is_read_only { 0o040 } else { 0o060 };
+    let setting = match seen {
+        Some(file) if i64::from(file.owner) == user => {
+            return "The user owns it already: check its mode, and those of the directories above it."
+                .to_owned();
+        }
+        Some(file) if file.mode & group_bits == group_bits => {
+            format!("Add its group, {}, to the pod's securityContext.supplementalGroups.", file.group)
+        }
+        Some(file) => format!("Set securityContext.runAsUser to its owner, {}.", file.owner),
+        None => {
+            "Set securityContext.runAsUser to its owner, or add its group to supplementalGroups.".to_owned()
+        }
+    };
+
+    if is_read_only {
+        return setting;
+    }
+    format!(
+        "{setting} Or mount a directory that only this application uses, and that user {user} owns. fsGroup does not apply to this volume."
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pod_is_adapted_to_files_that_others_may_use() {
+        for (owner, mode, is_read_only, want) in [
+            (0, 0o640, true, "Add its group, 4,"),
+            (33, 0o640, false, "runAsUser to its owner, 33."),
+            (0, 0o600, true, "runAsUser to its owner, 0."),
+            (1000, 0o400, false, "check its mode"),
+        ] {
+            let file = File { owner, group: 4, mode, ..File::default() };
+            let advice = access_to_shared_files(1000, Some(&file), is_read_only);
+            assert!(advice.contains(want), "{advice}");
+        }
+    }
 }

@@ -13,7 +13,7 @@ use crate::checks::connection;
 use crate::facts::{Flow, Optional};
 use crate::json::Json;
 use crate::kinds::SERVICE;
-use crate::words::{count, pattern};
+use crate::words::{count, pattern, shell_word};
 
 const ASSETS_MAX: usize = 8;
 
@@ -177,7 +177,7 @@ fn advice(url: &Url, target: &Target<'_>, path: &str) -> String {
         _ if target.rule.is_some_and(|rule| rule["pathType"] == "Exact") => {
             "The rule's pathType is Exact, which takes only the page itself. Make it Prefix.".to_owned()
         }
-        _ => format!("See isopod why {}", url.join(path).as_ref().unwrap_or(url)),
+        _ => format!("See isopod why {}", shell_word(&url.join(path).as_ref().unwrap_or(url).to_string())),
     }
 }
 

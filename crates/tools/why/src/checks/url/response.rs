@@ -77,13 +77,18 @@ pub fn check(
             None => "The path is passed on unchanged: serve it there, or correct the rule.".to_owned(),
         });
     }
-    with_cause_in_pod(chain, backend, step)?.end()
+    with_cause_in_pod(chain, backend, step, Some(code))?.end()
 }
 
 /// Looks for the cause of an application's answer in its log, mounts and environment.
-fn with_cause_in_pod(chain: &Chain<'_>, backend: &Backend<'_>, symptom: Step) -> Flow<Step> {
+fn with_cause_in_pod(
+    chain: &Chain<'_>,
+    backend: &Backend<'_>,
+    symptom: Step,
+    http_status: Option<u16>,
+) -> Flow<Step> {
     match service::samples(&backend.endpoints).first() {
-        Some((_, pod)) => causes::of_answer(chain, pod, symptom),
+        Some((_, pod)) => causes::of_answer(chain, pod, symptom, http_status),
         None => Ok(symptom),
     }
 }
@@ -135,7 +140,9 @@ fn of_proxy(
             traffic::explained(route, cause, format!("{start}: the backend{place} {}.", cause.description()))
                 .with(protocol.map(|protocol| format!("The Service's port has the appProtocol {protocol}.")));
         return match cause {
-            Cause::Closed | Cause::Silent | Cause::TooSlow => with_cause_in_pod(chain, backend, step)?.end(),
+            Cause::Closed | Cause::Silent | Cause::TooSlow => {
+                with_cause_in_pod(chain, backend, step, None)?.end()
+            }
             _ => step.end(),
         };
     }
@@ -257,7 +264,7 @@ pub fn none(
         Failure::NotHttp(error) => {
             expects_tls(chain.facts, url, target, backend, "")?;
             let text = format!("{place} takes the connection, but gives no HTTP/1 response.");
-            with_cause_in_pod(chain, backend, broken("not-http", id, text).with([error]))?
+            with_cause_in_pod(chain, backend, broken("not-http", id, text).with([error]), None)?
         }
         Failure::TimedOut => {
             let text = format!("The connection to {place} is made, but the application does not answer GET {} in {} seconds.", url.uri.path(), RESPONSE_TIMEOUT.as_secs());
@@ -265,7 +272,7 @@ pub fn none(
             let symptom = broken("no-response", id, text)
                 .with(limit.map(|limit| format!("Visitors get 504 after the proxy-read-timeout of {limit} seconds.")))
                 .fix("See in the application's log what it waits for.");
-            with_cause_in_pod(chain, backend, symptom)?
+            with_cause_in_pod(chain, backend, symptom, None)?
         }
     };
     step.end()
