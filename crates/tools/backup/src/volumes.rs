@@ -92,6 +92,12 @@ impl Volume {
         self.0["metadata"]["annotations"][LEFT_BEHIND].as_str()?.split_once(':')
     }
 
+    /// Whether this capacity of a `local-path` volume stands for "no size", which the API cannot express. Compose
+    /// requests 1 TiB, and the copy of a host path 1 PiB.
+    pub fn is_placeholder_capacity(bytes: u64) -> bool {
+        [1 << 40, 1 << 50].contains(&bytes)
+    }
+
     pub fn capacity(&self) -> u64 {
         Quantity::parse(self.0.text("spec.capacity.storage")).map_or(0, |size| size.value().max(0) as u64)
     }

@@ -135,12 +135,16 @@ fn rows(claims: &[Value], volumes: &[Value], reports: &Reports, backups: Option<
         };
         let size =
             claim.at(if is_bound { "status.capacity.storage" } else { "spec.resources.requests.storage" });
+        let size = file_system.map_or(amount(size), |measured| measured.int("capacityBytes") as f64);
+        let is_local = local.is_some() || claim.text("spec.storageClassName") == "local-path";
+        let has_size = !(is_local && backup::Volume::is_placeholder_capacity(size as u64));
+
         rows.push(json!({
             "key": key_of("PersistentVolumeClaim", claim),
             "phase": claim.text("status.phase"),
             "class": claim.text("spec.storageClassName"),
             "node": local.as_ref().map(backup::Volume::node),
-            "size": file_system.map_or(amount(size), |measured| measured.int("capacityBytes") as f64),
+            "size": has_size.then_some(size),
             "used": used,
             "backup": backups.zip(volume).map(|(backups, volume)| backups.of_volume(volume, claim)),
         }));
@@ -196,5 +200,20 @@ mod tests {
         assert_eq!(row(local("a"), "v"), (Some(7), true));
         assert_eq!(row(local("down"), "other"), (None, false));
         assert_eq!(row(json!({"metadata": {"name": "v"}, "spec": {"nfs": {}}}), "other"), (Some(900), false));
+    }
+
+    #[test]
+    fn the_size_that_compose_requests_is_shown_only_where_it_is_provided() {
+        for (class, size, is_shown) in
+            [("local-path", "1Ti", false), ("local-path", "2Gi", true), ("san", "1Ti", true)]
+        {
+            let claim = json!({"spec": {"storageClassName": class},
+                "status": {"phase": "Bound", "capacity": {"storage": size}}});
+            assert_eq!(
+                rows(&[claim], &[], &Reports::new(), None)[0]["size"].is_number(),
+                is_shown,
+                "{class} {size}"
+            );
+        }
     }
 }

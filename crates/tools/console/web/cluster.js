@@ -26,7 +26,7 @@ import { ask, explain, lines, repeat } from "./api.js";
  * @property {string} phase
  * @property {string} class
  * @property {string | null} node
- * @property {number} size In bytes.
+ * @property {number | null} size In bytes; null if it has no fixed size.
  * @property {number | null} used In bytes, if it is known.
  * @property {{time: string | null, remark: string | null} | null} backup Null if it is not known.
  */

@@ -37,7 +37,10 @@ function table(heads, rows) {
 
 /** @param {Volume} volume */
 function useCell({ phase, used, size }) {
-  if (phase !== "Bound") return [h("span", { class: "caution" }, phase), h("small", {}, `${byteSize(size)} requested`)];
+  if (phase !== "Bound") {
+    return [h("span", { class: "caution" }, phase), size !== null && h("small", {}, `${byteSize(size)} requested`)];
+  }
+  if (size === null) return [used === null ? "use not known" : byteSize(used), h("small", {}, "no fixed size")];
   if (used === null) return [byteSize(size), h("small", {}, "use not known")];
   return [`${byteSize(used)} of ${byteSize(size)}`, meter("", Math.round((100 * used) / size))];
 }

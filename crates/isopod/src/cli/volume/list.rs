@@ -55,12 +55,13 @@ impl Volume {
     }
 
     fn row(&self) -> [String; 7] {
+        let is_placeholder = |bytes| self.node.is_some() && backup::Volume::is_placeholder_capacity(bytes);
         let cells = [
             self.claim.clone(),
             self.node.clone(),
             self.phase.clone(),
             self.used_bytes.map(size),
-            self.capacity_bytes.map(size),
+            self.capacity_bytes.filter(|bytes| !is_placeholder(*bytes)).map(size),
             self.storage_class.clone(),
             self.volume.clone(),
         ];

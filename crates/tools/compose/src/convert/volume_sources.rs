@@ -7,7 +7,8 @@ use super::draft::Draft;
 use crate::model::{Claim, KnownVolume};
 use crate::names::{EXTERNAL, PROJECT_LABEL, VOLUME_NAME, claim_name, digest, object_name};
 
-/// Compose's volumes have no size, and `local-path` enforces this one on disks with project quotas.
+/// Compose's volumes have no size, and `local-path` enforces this one on disks with project quotas. Listings
+/// recognize it by `backup::Volume::is_placeholder_capacity`.
 const CLAIM_SIZE: &str = "1Ti";
 /// On the node's own tmpfs.
 const SHARED_MEMORY: &str = "/run/isopod-compose/tmpfs";
