@@ -48,22 +48,26 @@ pub async fn inspect_images(
     facts: &mut Facts,
     runtime: Option<&impl Runtime>,
 ) -> Result<()> {
-    let known = &mut facts.settings.images;
     if let Some(runtime) = runtime {
-        images::inspect(runtime, project, known).await?;
+        images::inspect(runtime, project, &mut facts.settings.images).await?;
     }
 
-    let unknown = project
-        .entries("services")
-        .filter(|(name, service)| !known.contains_key(&image_of(project, name, service)));
-    let unknown: Vec<&str> = unknown.map(|(name, _)| name.as_str()).collect();
+    let unknown = with_unknown_images(project, facts);
     if !unknown.is_empty() {
         eprintln!(
-            "note: VOLUME and HEALTHCHECK in the images of {} are ignored until `isopod compose up` has run as root on the node",
+            "note: VOLUME and HEALTHCHECK in the images of {} are ignored until `isopod compose up` has run as root on the node, which replaces their containers",
             unknown.join(", ")
         );
     }
     Ok(())
+}
+
+/// The services whose images no `up` has inspected.
+pub fn with_unknown_images<'a>(project: &'a Value, facts: &Facts) -> Vec<&'a str> {
+    let unknown = project
+        .entries("services")
+        .filter(|(name, service)| !facts.settings.images.contains_key(&image_of(project, name, service)));
+    unknown.map(|(name, _)| name.as_str()).collect()
 }
 
 /// Converts, and reports the findings.

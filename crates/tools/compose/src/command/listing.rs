@@ -5,14 +5,15 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 use api::value::Read;
 use serde::Serialize;
+use serde_json::Value;
 use terminal::{Output, print_line};
 
 use crate::cluster::exec;
-use crate::cluster::namespace::{Namespace, WORKLOADS};
+use crate::cluster::namespace::{CLAIM, Namespace, WORKLOADS};
 use crate::cluster::preflight::host_ports;
 use crate::cluster::ps::{self, Phase};
 use crate::machine::Machine;
-use crate::names::{SERVICE_LABEL, label, service_of};
+use crate::names::{EXTERNAL, SERVICE_LABEL, annotation, label, service_of};
 use crate::pins;
 
 #[derive(Debug, clap::Args)]
@@ -79,7 +80,7 @@ impl Containers {
 
 #[derive(Debug, clap::Args)]
 pub struct Projects {
-    /// Also list the projects that are stopped or down
+    /// Also list the projects that are stopped, or are down and still have volumes
     #[arg(long, short)]
     all: bool,
     /// Print only the names
@@ -96,6 +97,11 @@ struct Project {
     origin: String,
 }
 
+/// Whether `down --volumes` has anything left to delete. It keeps external volumes, and the namespace.
+fn has_own_volume(claims: &[Value]) -> bool {
+    claims.iter().any(|claim| annotation(claim, EXTERNAL).is_empty())
+}
+
 impl Projects {
     pub async fn run(&self, machine: &impl Machine) -> Result<()> {
         let mut projects = Vec::new();
@@ -105,7 +111,11 @@ impl Projects {
                 *counts.entry(container.state).or_default() += 1;
             }
 
-            if self.all || counts.keys().any(|state| *state != Phase::Exited) {
+            let is_listed = match self.all {
+                true => !counts.is_empty() || has_own_volume(&namespace.list(&[CLAIM]).await?),
+                false => counts.keys().any(|state| *state != Phase::Exited),
+            };
+            if is_listed {
                 let parts: Vec<String> = counts
                     .iter()
                     .map(|(state, count)| format!("{state:?}({count})").to_lowercase())
@@ -202,5 +212,19 @@ impl Port {
 
         print_line!("{}:{}", ps::host_of(&pod, port), port[outer]);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_its_own_volumes_keep_a_removed_project_listed() {
+        assert!(has_own_volume(&[json!({"metadata": {"name": "data"}})]));
+        assert!(!has_own_volume(&[json!({"metadata": {"annotations": {EXTERNAL: "true"}}})]));
+        assert!(!has_own_volume(&[]));
     }
 }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use terminal::{Consent, Steps, print_line};
 
 use super::Patience;
-use super::conversion::{Conversion, inspect_images, plan, refuse};
+use super::conversion::{Conversion, inspect_images, plan, refuse, with_unknown_images};
 use crate::cluster::namespace::{Namespace, WORKLOADS};
 use crate::cluster::survey::survey;
 use crate::cluster::up::{Manner, Up};
@@ -131,6 +131,17 @@ fn images_of_all_profiles(
     Ok(is_complete(&whole).then_some(references))
 }
 
+/// The step of the plan for a user on the project's node who has probably forgotten sudo.
+fn warning_without_root(project: &Value, facts: &Facts, has_runtime: bool) -> Option<String> {
+    let unknown = with_unknown_images(project, facts);
+    (facts.is_local && !has_runtime && !unknown.is_empty()).then(|| {
+        format!(
+            "Keep no data of {} outside the volumes that the file names. To keep the images' own volumes too, use sudo.",
+            unknown.join(", ")
+        )
+    })
+}
+
 /// What to bring up.
 pub struct Request<'a> {
     pub source: &'a Source,
@@ -207,8 +218,10 @@ impl Request<'_> {
             .retain(|finding| !["user", "group_add", "healthcheck"].contains(&finding.key.as_str()));
         draft.findings.extend(self.check_machine(&part, &facts, is_local, runtime.is_some()));
         refuse(draft.findings.iter())?;
+
+        let warning = warning_without_root(&part, &facts, runtime.is_some());
         if self.one_off.is_none()
-            && !self.approve(&machine.cluster_name(), &part, &all_services, &workloads)?
+            && !self.approve(&machine.cluster_name(), &part, &all_services, &workloads, warning)?
         {
             return Ok(None);
         }
@@ -280,13 +293,14 @@ impl Request<'_> {
         pins::update(runtime, &mut facts.settings, &images::references(part)).await
     }
 
-    /// Shows the plan before any image is replaced. It asks only if a service would be removed.
+    /// Shows the plan before any image is replaced. It asks only if a service would be removed, or with a `warning`.
     fn approve(
         &self,
         cluster: &str,
         project: &Value,
         all_services: &[String],
         workloads: &[Value],
+        warning: Option<String>,
     ) -> Result<bool> {
         let is_named =
             |workload: &Value| all_services.iter().any(|name| object_name(name) == name_of(workload));
@@ -294,6 +308,7 @@ impl Request<'_> {
         let mut steps: Vec<String> = removed
             .map(|workload| format!("Remove {}, which the file does not name.", id(workload)))
             .collect();
+        steps.extend(warning);
         let consent = Consent { yes: self.consent.yes || steps.is_empty(), ..self.consent };
 
         let services: Vec<&str> = project.entries("services").map(|(name, _)| name.as_str()).collect();
@@ -370,5 +385,16 @@ mod tests {
 
         assert_eq!(used(&whole), Some(["a", "b"].map(String::from).into()));
         assert_eq!(used(&active), None);
+    }
+
+    #[test]
+    fn a_user_without_root_is_warned_until_root_has_inspected_the_images() {
+        let project = json!({"services": {"db": {"image": "a"}}});
+        let mut facts = Facts { is_local: true, ..Facts::default() };
+        assert!(warning_without_root(&project, &facts, false).is_some());
+        assert_eq!(warning_without_root(&project, &facts, true), None);
+
+        facts.settings.images.insert("a".into(), Default::default());
+        assert_eq!(warning_without_root(&project, &facts, false), None);
     }
 }

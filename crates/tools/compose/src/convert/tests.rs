@@ -344,3 +344,23 @@ fn a_deleted_shared_volume_is_not_replaced_by_an_empty_one() {
     assert_eq!(lost_volume(&shared, &own, &facts.volumes), None);
     assert_eq!(lost_volume(&shared, &without, &[]), None);
 }
+
+#[test]
+fn password_hashes_in_labels_reach_only_secrets() {
+    let labels = json!({"traefik.enable": "true",
+        "traefik.http.routers.web.rule": "Host(`shop.test`)",
+        "traefik.http.routers.web.middlewares": "login",
+        "traefik.http.services.web.loadbalancer.server.port": "80",
+        "traefik.http.middlewares.login.basicAuth.users": "ada:$apr1$hunter2",
+        "traefik.http.middlewares.other.digestauth.users": "ada:shop:hunter2",
+        "traefik.frontend.auth.basic": "ada:$apr1$hunter2"});
+
+    for (traefik_labels, want) in [(true, vec!["Secret"]), (false, vec![])] {
+        let facts =
+            Facts { settings: Settings { traefik_labels, ..Settings::default() }, ..Facts::default() };
+        let plan = plan_with(json!({"web": {"labels": labels}}), &facts);
+
+        let holders = plan.objects().filter(|object| object.to_string().contains("hunter2"));
+        assert_eq!(Vec::from_iter(holders.map(|object| object.text("kind"))), want);
+    }
+}

@@ -13,6 +13,8 @@ use crate::pins;
 
 /// The commands of base images. What they run is up to their arguments.
 const INTERPRETERS: [&str; 6] = ["sh", "bash", "node", "bun", "python", "python3"];
+/// Parts of the labels with which Traefik, also in version 1, and Caddy take users and their password hashes.
+const LOGIN_LABELS: [&str; 5] = ["basicauth", "basic_auth", "digestauth", "auth.basic", "auth.digest"];
 
 pub fn finish(mut draft: Draft<'_>) {
     if is_awaited(&draft, "service_healthy") && !draft.container.has("readinessProbe") {
@@ -142,10 +144,24 @@ fn runs_server_of_image(draft: &Draft<'_>) -> bool {
     has_server && keeps_program && !draft.service.has("entrypoint")
 }
 
+/// Whether a label sets up a proxy's password check. Annotations are open to users who may not read Secrets.
+fn configures_login(label: &str) -> bool {
+    let label = label.to_lowercase();
+    LOGIN_LABELS.iter().any(|part| label.contains(part))
+}
+
 fn template(draft: &mut Draft<'_>) -> Value {
     let mut annotations = json!({});
     for key in ["labels", "annotations"] {
         for (name, value) in draft.service.entries(key) {
+            if key == "labels" && configures_login(name) {
+                let is_for_ingress = draft.facts.settings.traefik_labels && name.starts_with("traefik.http.");
+                if !is_for_ingress {
+                    draft.note(key, format!("{name} is left out: it may hold password hashes"));
+                }
+                continue;
+            }
+
             match qualified_name(name).is_empty() {
                 true => annotations[name] = value.clone(),
                 false => {
