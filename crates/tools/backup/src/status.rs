@@ -85,6 +85,8 @@ pub struct Status {
     /// When the latest complete backup began.
     pub last_success: Option<Timestamp>,
     overdue_at: Option<Timestamp>,
+    /// When not even a partial backup will have been made in time.
+    partial_overdue_at: Option<Timestamp>,
     /// The servers' repository. The outcomes above are of backups to this one.
     pub(crate) usual_repository: Option<String>,
     /// Why the latest attempt failed, if that was made to another repository.
@@ -257,9 +259,12 @@ impl Status {
     /// Notes when the next backup is overdue, for readers that do not know the schedule.
     pub(crate) fn follow(&mut self, schedule: Option<&Schedule>, now: Timestamp) {
         let since = *self.since.get_or_insert(now);
-        let next = schedule
-            .and_then(|schedule| schedule.next(self.last_backup.unwrap_or(since), &TimeZone::system()));
-        self.overdue_at = next.and_then(|next| next.checked_add(OVERDUE_AFTER).ok());
+        let deadline = |last: Option<Timestamp>| {
+            schedule?.next(last.unwrap_or(since), &TimeZone::system())?.checked_add(OVERDUE_AFTER).ok()
+        };
+
+        self.overdue_at = deadline(self.last_success);
+        self.partial_overdue_at = deadline(self.last_backup);
     }
 
     /// When the next backup is to start. That is in the past if one was missed.
@@ -276,8 +281,8 @@ impl Status {
     /// What is wrong with the backups, the worst first. Each is the rest of a sentence after "the".
     pub fn problems(&self, now: Timestamp) -> BTreeMap<Subject, String> {
         let explain = |what: &str, why: &Option<String>| why.as_ref().map(|why| format!("{what}: {why}"));
-        let overdue =
-            self.is_overdue(now).then(|| format!("scheduled backup is overdue; {}", self.summary()));
+        let has_stopped = self.is_overdue(now) && self.partial_overdue_at.is_none_or(|at| at < now);
+        let overdue = has_stopped.then(|| format!("scheduled backup is overdue; {}", self.summary()));
         let restore = self.rewrites.values().next().map(|Rewrite { label, .. }| {
             format!("restore of {label} is unfinished, and its pods wait. If that command was interrupted, repeat it")
         });
@@ -580,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_backups_are_overdue_only_once_they_stop() {
+    fn partial_backups_raise_the_metrics_but_count_as_saving_until_they_stop() {
         let mut status = stored();
         let index = Index { failures: vec!["a hook failed".into()], ..Index::default() };
         status.record_backup(&Backup::begin(Lineage::original("a"), day(9)), &index, "/r".into());
@@ -588,6 +593,7 @@ mod tests {
         status.follow(Some(&Schedule::parse("0 3 * * *").unwrap()), day(9));
 
         assert!(status.metrics(day(9)).contains("\nisopod_backup_failed 1\n"));
+        assert!(status.metrics(day(9)).contains("\nisopod_backup_overdue 1\n"));
         assert!(status.problems(day(9)).into_keys().eq([Subject::Parts]));
         assert!(status.problems(day(11)).into_keys().eq([Subject::Saving, Subject::Parts]));
     }
