@@ -83,8 +83,10 @@ impl Config {
 
 /// Runs until SIGTERM or SIGINT.
 pub async fn run(config: &Config) -> Result<()> {
+    host::privileges::check_for_node(&config.node.cgroup_root)?;
+
     let shutdown = process::shutdown_on_signal()?;
-    // Must come first: until the lock is held, the directories may belong to another server or agent.
+    // Must precede all changes: until the lock is held, the directories may belong to another server or agent.
     let _lock = Lock::take(&config.node.run_dir)?;
     requirements::check_node(&config.node)?;
     let _node_lock = node_lock::take()?

@@ -2,6 +2,7 @@
 
 mod backtrace;
 pub mod departure;
+pub mod dns_relay;
 pub mod forwarding;
 pub mod go_flags;
 pub mod heap;
@@ -13,6 +14,7 @@ pub mod node_cleanup;
 pub mod node_lock;
 mod notification;
 pub mod panics;
+pub mod privileges;
 pub mod process;
 pub mod progress;
 pub mod purge;

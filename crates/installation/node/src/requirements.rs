@@ -85,6 +85,7 @@ pub fn kubelet_ports_are_free(settings: &Config) -> Result<()> {
     Ok(())
 }
 
+/// Adds what the machine lacks. The caller checks [`host::privileges`] first.
 pub fn node(settings: &Config, problems: &mut Vec<String>) {
     if let Err(error) = kubelet_settings(settings) {
         problems.push(format!("kubelet: {error:#}"));
@@ -106,12 +107,6 @@ pub fn node(settings: &Config, problems: &mut Vec<String>) {
         && let Err(missing) = flannel::modules::load_wireguard()
     {
         problems.push(format!("{missing}. Choose another --flannel-backend"));
-    }
-    if !nix::unistd::geteuid().is_root() {
-        problems.push(
-            "a node needs root. Run it with sudo, or start the control plane alone with --disable-agent"
-                .into(),
-        );
     }
     if settings.container_runtime_endpoint.is_none() {
         let runtime = if find_program("crun").is_some() { "crun" } else { "runc" };

@@ -118,6 +118,7 @@ impl adopt::Host for Host {
         let kubeconfig = pki::kubeconfigs::check_replaceable(&flags.write_kubeconfig);
         problems.extend(kubeconfig.err().map(|error| format!("{error:#}")));
         if !flags.disable_agent {
+            problems.extend(preflight::check_privileges(&flags).err().map(|error| error.to_string()));
             node::requirements::node(&flags.node_config(), &mut problems);
         }
         problems

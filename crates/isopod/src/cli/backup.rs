@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process;
 
 use admin_api::Request;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use backup::restore::Machine;
 use backup::settings::Settings;
 use backup::{Api, CreateOptions, ListOptions, MoveOptions};
@@ -73,6 +73,20 @@ pub async fn run_here(installation: &Installation, command: Command) -> Result<(
     }
 
     let config = backup_config(&server.flags)?;
+    if matches!(command, Command::Create(CreateOptions { if_due: false, .. }))
+        && config.flags.repository().is_none()
+    {
+        let (first, up) = if server.is_simulated {
+            ("stop the cluster and run", "up")
+        } else {
+            ("run on the server", "up --restart")
+        };
+        bail!(
+            "no repository is set. To turn backups on, {first}:\n  {} --backup-repository DIRECTORY --backup-password-file FILE",
+            installation.local()?.command(up)
+        );
+    }
+
     let work = move || match command {
         Command::Create(options) => backup::create(&config, &server.connect()?, &server, &options),
         Command::List(options) => backup::list(&config, server.connect().ok().as_ref(), &options),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use host::run_dir::{self, NodeRecord, Record};
-use host::{departure, forwarding, node_cleanup, node_lock, process, purge, unit};
+use host::{departure, forwarding, node_cleanup, node_lock, privileges, process, purge, unit};
 use kubelet::runtime::drain::{Progress, drain};
 use node::usual_paths::UsualPaths;
 use terminal::{Consent, note, print_line};
@@ -248,8 +248,12 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: boo
             }
         }
     }
-    // Pod network and cgroup names are global, so they belong to the running node.
-    if let Some(_lock) = node_lock::take()? {
+    if nix::unistd::geteuid().is_root() && !privileges::may_configure_network() {
+        note!(
+            "isopod: warning: root may not configure the network here, so a pod network, if there is one, stays"
+        );
+    } else if let Some(_lock) = node_lock::take()? {
+        // Pod network and cgroup names are global, so they belong to the running node.
         kube_proxy::cleanup().await.context("remove kube-proxy's rules")?;
         service_lb::cleanup().await.context("remove the rules of load balancers")?;
         network_policy::cleanup().await.context("remove the rules of network policies")?;
@@ -282,7 +286,7 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: boo
 /// For a control plane without a node, which may have been without a network. Keeps an interface that a node uses.
 fn remove_stand_in(data_dir: &Path) -> Result<()> {
     if machine::has_stand_in_interface()
-        && nix::unistd::geteuid().is_root()
+        && privileges::may_configure_network()
         && !rehearsal::is_marked(data_dir)
         && let Some(_lock) = node_lock::take()?
     {

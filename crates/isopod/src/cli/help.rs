@@ -57,12 +57,26 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("sudo isopod secrets-encrypt enable", "Encrypt all secrets"),
 ];
 
+/// All that `isopod up -h` shows of the server's flags.
+const COMMON_FLAGS: [(&str, &str); 8] = [
+    ("--restart", "Apply new flags to a running server"),
+    ("--tls-san HOST", "Let other machines use this name for the API"),
+    ("--data-dir DIRECTORY", "Keep the data there, not in /var/lib/isopod"),
+    ("--disable PART", "Leave out a built-in part, such as ingress"),
+    ("--disable-agent[=false]", "Run only the control plane, without pods"),
+    ("--nodes NUMBER", "Run several nodes on this machine"),
+    ("--name NAME", "Run a further cluster on this machine"),
+    ("--config FILE", "Read flags from a YAML file"),
+];
+
 pub fn lay_out(definition: Command) -> Command {
     let definition = hide_server_flags(definition).mut_subcommands(|command| {
         let is_own = |(line, _): &(&str, &str)| words(line).nth(1) == Some(command.get_name());
         let own: Vec<_> = EXAMPLES.iter().copied().filter(is_own).collect();
         if own.is_empty() { command } else { command.after_help(examples(&own)) }
     });
+
+    let definition = definition.mut_subcommand("up", shorten);
 
     // clap has one heading for all commands.
     let template = format!(
@@ -71,6 +85,22 @@ pub fn lay_out(definition: Command) -> Command {
     );
     let end = format!("{}\nisopod help COMMAND describes a command.", examples(&FIRST_STEPS));
     definition.help_template(template).after_help(end)
+}
+
+/// Makes `up -h` fit one screen. `--help` and the manual page keep every flag.
+fn shorten(up: Command) -> Command {
+    let examples = up.get_after_help().cloned().unwrap_or_default();
+    let common = section(
+        "Common options",
+        COMMON_FLAGS.iter().map(|(flag, purpose)| [flag.to_string(), purpose.to_string()]),
+    );
+    let end = "Flags are saved for later starts. isopod up --help lists all, with examples.";
+
+    up.after_long_help(examples).after_help(format!("{common}\n{end}")).mut_args(|flag| {
+        // A manual page does not fall back on a short help that is hidden.
+        let help = flag.get_long_help().or(flag.get_help()).cloned().unwrap_or_default();
+        flag.long_help(help).hide_short_help(true)
+    })
 }
 
 fn group(definition: &Command, task: &str, names: &str) -> String {
@@ -158,6 +188,20 @@ mod tests {
                 .unwrap_or_else(|error| panic!("{line}: {error}"));
         }
         assert!(help("undo").contains("Examples:\n  isopod undo "));
+    }
+
+    #[test]
+    fn the_short_help_of_up_fits_one_screen_and_names_real_flags() {
+        let short =
+            crate::cli::definition().try_get_matches_from(["isopod", "up", "-h"]).unwrap_err().to_string();
+        let rows: usize = short.lines().map(|line| line.len().div_ceil(80).max(1)).sum();
+        assert!(rows < 24, "{short}");
+
+        let long = help("up");
+        for (usage, _) in COMMON_FLAGS {
+            let flag = usage.split([' ', '[']).next().unwrap();
+            assert!(short.contains(usage) && long.split([' ', '[', '\n']).any(|word| word == flag), "{flag}");
+        }
     }
 
     fn help(command: &str) -> String {

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use host::namespaces::{Machine, NamespaceDir, Overlay};
-use host::{process, purge, run_dir};
+use host::{dns_relay, process, purge, run_dir};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use serde::{Deserialize, Serialize};
@@ -27,6 +27,7 @@ use crate::settings;
 use crate::settings::{Flags, Part, ServerFlags, secret_flags};
 
 const FILE: &str = "nodes.json";
+const DNS_RELAY: &str = "dns-relay";
 const SWITCH: &str = "switch";
 const READY_WITHIN: Duration = Duration::from_secs(180);
 /// An agent that is not running this long after its start has exited.
@@ -248,8 +249,9 @@ fn common_flags(given: &Flags) -> Flags {
     given.clone().into_iter().filter(|(flag, _)| !OWN_FLAGS.contains(&flag.as_str())).collect()
 }
 
-/// Starts the cluster and waits until all nodes are Ready. `plan` is that of an earlier start.
-pub async fn up(flags: &ServerFlags, plan: Option<Plan>, given: &Flags) -> Result<()> {
+/// Starts the cluster and waits until all nodes are Ready. `plan` is that of an earlier start. Returns a
+/// description of the pods that do not run, if there are any.
+pub async fn up(flags: &ServerFlags, plan: Option<Plan>, given: &Flags) -> Result<Option<String>> {
     if flags.disable_agent || flags.container_runtime_endpoint.is_some() {
         bail!(
             "--nodes gives each node its own runtime: omit --disable-agent and --container-runtime-endpoint"
@@ -290,6 +292,10 @@ pub async fn up(flags: &ServerFlags, plan: Option<Plan>, given: &Flags) -> Resul
         }
     }
     make_machines(&plan, flags)?;
+    let networks: Result<Vec<_>> = plan.numbers().map(|number| Ok(machine(&plan, number)?.network)).collect();
+    dns_relay::start(&plan.run_dir.join(DNS_RELAY), &networks?)
+        .await
+        .context("start the nodes' DNS relay")?;
     if let Err(error) = flannel::accept_link(&plan.host_link()) {
         eprintln!(
             "isopod: failed to add accept rules to the host's firewall, which may cut the nodes off: {error}"
@@ -330,10 +336,7 @@ pub async fn up(flags: &ServerFlags, plan: Option<Plan>, given: &Flags) -> Resul
     let with_node = plan.numbers().skip(flags.disable_agent.into());
     let nodes = Vec::from_iter(with_node.map(|number| (plan.name(number), runtime(number).endpoint())));
     let client = super::up::client_of(&flags.write_kubeconfig).await?;
-    let not_running = super::node_check::pods::not_running(&client, &nodes).await;
-    status::print_problems(&flags.write_kubeconfig).await;
-    super::node_check::pods::print_verdict(not_running, &flags.write_kubeconfig);
-    Ok(())
+    Ok(super::node_check::pods::not_running(&client, &nodes).await)
 }
 
 fn machine(plan: &Plan, number: u8) -> Result<Machine> {
@@ -554,13 +557,6 @@ fn overlays(plan: &Plan, flags: &ServerFlags, number: u8) -> Result<Vec<Overlay>
             std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
         }
     }
-    // Machines cannot reach a resolver on the host's loopback; systemd-resolved lists its upstream servers.
-    let resolvers = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let mut servers = resolvers.lines().filter_map(|l| l.trim().strip_prefix("nameserver"));
-    let real = Path::new("/run/systemd/resolve/resolv.conf");
-    if real.exists() && servers.all(|s| s.trim().starts_with("127.")) {
-        overlays.push((std::fs::canonicalize("/etc/resolv.conf")?, real.to_owned()));
-    }
     Ok(overlays)
 }
 
@@ -588,6 +584,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: crate::cli::down::Opt
     if let Some(error) = failure {
         return Err(error);
     }
+    dns_relay::stop(&plan.run_dir.join(DNS_RELAY)).await.context("stop the nodes' DNS relay")?;
     let _ = run(ip(&["link", "delete", &plan.host_link()]));
     if let Err(error) = flannel::forget_link(&plan.host_link()) {
         eprintln!("isopod: failed to remove the nodes' accept rules from the host's firewall: {error}");

@@ -60,7 +60,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use host::isolation::Relay;
 use terminal::print_line;
 
-use self::installation::{Installation, Need, Scope};
+use self::installation::{Installation, Need, UserFiles, WorksOn};
 use crate::settings::{
     AgentFlags, FlagValues, Input, LogFlags, ServerFlags, Settings, catalogue, secret_flags,
 };
@@ -207,6 +207,9 @@ pub enum Command {
     /// Work on a request that the server on this machine has received
     #[command(hide = true)]
     AdminWorker { request: String },
+    /// Pass the DNS queries of the nodes of --nodes to the resolvers on this machine's loopback
+    #[command(hide = true)]
+    DnsRelay { directory: PathBuf, networks: Vec<PathBuf> },
     /// Write manual pages into a directory
     #[command(hide = true)]
     Manual { directory: PathBuf },
@@ -251,6 +254,7 @@ pub struct Invocation {
     /// `None` for a command that has nothing to do with an installation.
     settings: Option<Settings>,
     need: Need,
+    works_on: Option<WorksOn>,
     /// The flags of the server that the command starts.
     server: Option<Box<ServerFlags>>,
 }
@@ -289,7 +293,7 @@ impl Invocation {
 pub fn definition() -> clap::Command {
     let mut definition = Cli::command();
     // Upstream's flag names are too long for help text on the same line.
-    for name in ["up", "server", "agent", "kube-apiserver", "etcd"] {
+    for name in ["server", "agent", "kube-apiserver", "etcd"] {
         definition = definition.mut_subcommand(name, |command| command.next_line_help(true));
     }
     definition = component_line::extend_command(definition);
@@ -314,6 +318,7 @@ pub fn parse() -> anyhow::Result<Invocation> {
         flag_values: catalogue::flag_values(&definition, &matches),
         settings: None,
         need: scope::of(&matches),
+        works_on: scope::works_on(&matches),
         server: None,
     };
     let Some(reader) = matches.subcommand_name().and_then(arguments::reader) else { return Ok(invocation) };
@@ -364,20 +369,20 @@ pub fn manual(directory: &std::path::Path) -> anyhow::Result<()> {
 /// Runs the command, which has also failed if its output was lost.
 pub async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
     let need = invocation.need;
-    let settings =
-        invocation.settings.clone().filter(|_| need.scope == Scope::Server && invocation.server.is_none());
+    let subject = invocation.works_on.and_then(|works_on| Some((works_on, invocation.settings.clone()?)));
 
     Box::pin(run(invocation)).await.map_err(|error| {
-        match settings.and_then(|settings| Installation::resolve(settings, need).ok()) {
-            Some(installation) => installation.suggest_server(error),
-            None => error,
+        let Some((works_on, settings)) = subject else { return error };
+        match Installation::resolve(settings, need) {
+            Ok(installation) => installation.explain(error, works_on, &UserFiles::from_environment()),
+            Err(_) => error,
         }
     })?;
     terminal::check_written()
 }
 
 async fn run(invocation: Invocation) -> anyhow::Result<()> {
-    let Invocation { cli, flag_values, settings, need, server } = invocation;
+    let Invocation { cli, flag_values, settings, need, server, .. } = invocation;
     let settings = || settings.as_ref().context("this command has no settings");
     let server = || server.as_deref().context("this command starts no server");
     // A worker's flags are those of its server, and not of the user who reads its advice.
@@ -419,6 +424,7 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
         }
         Command::EnableHelmCharts => helm_charts::enable(&cluster()?).await,
         Command::Envtest(flags) => envtest::run(&flags),
+        Command::DnsRelay { directory, networks } => host::dns_relay::run(&directory, &networks).await,
         Command::Manual { directory } => manual(&directory),
         Command::Version => {
             version();

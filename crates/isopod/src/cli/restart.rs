@@ -11,6 +11,8 @@ use super::up;
 use crate::settings::{ServerFlags, Settings};
 
 pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
+    preflight::check_privileges(flags)?;
+
     let local = Installation::to_start(settings)?;
     let Some(pid) = local.first().process() else { return up::run(flags, settings).await };
     ensure!(

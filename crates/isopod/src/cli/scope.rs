@@ -3,7 +3,7 @@
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 
-use crate::cli::installation::{Need, Scope};
+use crate::cli::installation::{Need, Scope, WorksOn};
 
 /// For a command line whose subcommand acts on an existing cluster, or restores one.
 pub fn of(matches: &ArgMatches) -> Need {
@@ -33,5 +33,47 @@ pub fn of(matches: &ArgMatches) -> Need {
     Need {
         scope,
         may_be_new: matches!((command, verb), ("snapshot" | "backup", "restore" | "verify") | ("config", _)),
+    }
+}
+
+/// `None` for a command that can do with the API, or that checks its privileges itself.
+pub fn works_on(matches: &ArgMatches) -> Option<WorksOn> {
+    let (command, inner) = matches.subcommand()?;
+    let (verb, arguments) = inner.subcommand().unwrap_or(("", inner));
+
+    match (command, verb) {
+        ("kubeconfig", "merge") if arguments.contains_id("file") => None,
+        ("down" | "config" | "ctr" | "crictl", _)
+        | ("server", "rejoin")
+        | ("snapshot", "restore" | "verify")
+        | ("kubeconfig", "merge") => Some(WorksOn::Machine),
+        ("kubeconfig", _) => Some(WorksOn::Server),
+        ("server", "") => None,
+        ("server", _) => Some(WorksOn::ServersKubeconfig),
+        _ if of(matches).scope != Scope::Server => None,
+        ("backup", _) => Some(WorksOn::Repository),
+        _ => Some(WorksOn::Server),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_commands_that_need_files_are_said_to_need_root() {
+        let mut definition = crate::cli::definition();
+        for (line, want) in [
+            ("kubeconfig create ada --role view", Some(WorksOn::Server)),
+            ("kubeconfig merge", Some(WorksOn::Machine)),
+            ("kubeconfig merge -", None),
+            ("backup restore latest", Some(WorksOn::Repository)),
+            ("backup create", None),
+            ("server delete b", Some(WorksOn::ServersKubeconfig)),
+            ("status", None),
+        ] {
+            let matches = definition.try_get_matches_from_mut(["isopod"].into_iter().chain(line.split(' ')));
+            assert_eq!(works_on(&matches.unwrap()), want, "{line}");
+        }
     }
 }

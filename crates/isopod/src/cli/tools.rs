@@ -60,6 +60,9 @@ pub fn kubectl(installation: &Installation, tool: &Tool) -> Result<()> {
             command.args(["--context", &local.merged_context()]);
         }
         Err(_) if std::env::var_os("KUBECONFIG").is_some() => {}
+        Err(_) if installation.is_merged(&user) => {
+            command.args(["--context", &local.merged_context()]);
+        }
         Err(_)
             if !local.exists()
                 && !installation.has_local_selector()
@@ -69,14 +72,7 @@ pub fn kubectl(installation: &Installation, tool: &Tool) -> Result<()> {
                 "this machine has no cluster. For one of your kubeconfig, pass --context, or run kubectl itself"
             );
         }
-        Err(error) => {
-            return Err(error).with_context(|| {
-                format!(
-                    "read {}; is the cluster up, and are you allowed to? Use sudo, or start it with --write-kubeconfig-mode",
-                    kubeconfig.display()
-                )
-            });
-        }
+        Err(_) => return Err(local.without_kubeconfig().into()),
     }
     command.args(&tool.arguments);
     run(command)

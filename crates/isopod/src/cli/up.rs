@@ -14,9 +14,9 @@ use host::{process, unit};
 use k8s_openapi::api::core::v1::Node;
 use terminal::print_line;
 
-use crate::cli::installation::Installation;
-use crate::cli::{kubectl_version, local_cluster, node_check, status};
-use crate::settings::saved::{Trial, keep_flags};
+use crate::cli::installation::{Installation, Local, is_under_sudo, shell_word};
+use crate::cli::{kubectl_version, local_cluster, node_check, rehearsal, status};
+use crate::settings::saved::{Trial, keep_flags, keep_flags_quietly};
 use crate::settings::{Input, Part, ServerFlags, Settings, secret_flags};
 
 const READY_WITHIN: Duration = Duration::from_secs(120);
@@ -31,6 +31,10 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     let given = &settings.given();
     let local = Installation::to_start(settings)?;
     let plan = local.plan.clone();
+    if local.first().process().is_none() || plan.is_some() {
+        super::server::preflight::check_privileges(flags)?;
+    }
+
     let has_unit = plan.is_none() && flags.nodes.is_none() && flags.has_unit().await;
     if local.first().process().is_some() {
         warn_about_new_flags(flags, given, plan.is_some()).await;
@@ -46,9 +50,9 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         {
             bail!("--nodes gives each node its own address: omit --{flag}");
         }
-        local_cluster::up(flags, plan, given).await?;
-        warn_about_kubectl(flags).await;
-        return keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &lasting(given));
+        let not_running = local_cluster::up(flags, plan, given).await?;
+        keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &lasting(given))?;
+        return conclude(flags, settings, not_running).await;
     }
     if flags.publish.iter().any(|port| port.0.is_some()) {
         eprintln!(
@@ -63,7 +67,7 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         if Progress::read(&flags.run_dir).is_some_and(|progress| progress.pid == pid) {
             follow(flags, pid, Log::File(0)).await?;
         }
-        return answers(flags, pid).await;
+        return answers(flags, settings, pid).await;
     }
     check_given(flags, given)?;
     membership::life::resume(&flags.data_dir)?;
@@ -90,7 +94,7 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
             unit::stop(&flags.run_dir, None).await?;
         }
         outcome?;
-        return finish(&as_joined(flags, settings)?).await;
+        return finish(&as_joined(flags, settings)?, settings).await;
     }
     let log_path = flags.log_file();
     std::fs::create_dir_all(&flags.data_dir)
@@ -118,7 +122,7 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         remember(flags, lasting(given))?;
     }
     outcome?;
-    finish(&as_joined(flags, settings)?).await
+    finish(&as_joined(flags, settings)?, settings).await
 }
 
 /// Refuses flags that `isopod server` would take, but that must not be saved.
@@ -222,9 +226,10 @@ fn has_started(flags: &ServerFlags, pid: i32) -> bool {
 
 /// Saves flags in the data directory, with the node's name: volumes and pods are bound to that, so it outlasts a change
 /// of the host's.
-fn remember(flags: &ServerFlags, mut kept: BTreeMap<String, Vec<String>>) -> Result<()> {
-    kept.insert("node-name".into(), vec![flags.node_name()?]);
-    keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &kept)
+fn remember(flags: &ServerFlags, kept: BTreeMap<String, Vec<String>>) -> Result<()> {
+    let file = flags.data_dir.join(data_dir::UP_FLAGS);
+    keep_flags(&file, &kept)?;
+    keep_flags_quietly(&file, &[("node-name".to_owned(), vec![flags.node_name()?])].into())
 }
 
 /// The flags that later starts get too: not those that find the data directory, act once, or are secrets.
@@ -295,7 +300,7 @@ fn not_ready(warning: &str) -> String {
 }
 
 /// Waits until an already running server reports the node as Ready.
-async fn answers(flags: &ServerFlags, pid: i32) -> Result<()> {
+async fn answers(flags: &ServerFlags, settings: &Settings, pid: i32) -> Result<()> {
     let deadline = Instant::now() + READY_WITHIN;
     loop {
         let problem = match ready(flags).await {
@@ -311,7 +316,7 @@ async fn answers(flags: &ServerFlags, pid: i32) -> Result<()> {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    finish(flags).await
+    finish(flags, settings).await
 }
 
 /// A client with the kubeconfig that a server has just written.
@@ -332,7 +337,7 @@ async fn ready(flags: &ServerFlags) -> Result<Option<String>> {
 }
 
 /// Shows that the node works, and how to reach the cluster.
-async fn finish(flags: &ServerFlags) -> Result<()> {
+async fn finish(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     let assumed = machine::Assumptions::load(&flags.machine_file())?.unwrap_or_default();
     for outage in &assumed.outages {
         eprintln!("isopod: warning: {outage}");
@@ -345,7 +350,6 @@ async fn finish(flags: &ServerFlags) -> Result<()> {
 
     let mut not_running = None;
     let record = Record::read(&flags.run_dir)?;
-    let kubeconfig = record.as_ref().map_or(&flags.write_kubeconfig, |record| &record.kubeconfig).clone();
     if let Some(record) = record
         && let Some(node) = &record.node
     {
@@ -373,21 +377,42 @@ async fn finish(flags: &ServerFlags) -> Result<()> {
         }
     }
 
-    status::print_problems(&kubeconfig).await;
-    node_check::pods::print_verdict(not_running, &flags.write_kubeconfig);
-    print_next_steps(flags);
-    warn_about_kubectl(flags).await;
+    conclude(flags, settings, not_running).await
+}
+
+/// The last lines. Pods that do not run are no failure of this command: one may only have a misspelt image.
+async fn conclude(flags: &ServerFlags, settings: &Settings, not_running: Option<String>) -> Result<()> {
+    let local = Installation::to_start(settings)?;
+    status::print_problems(&local.own_kubeconfig()).await;
+    warn(kubectl_version::warning(&flags.write_kubeconfig).await);
+
+    print_line!("");
+    print_next_steps(flags, &local);
+    match not_running {
+        None => print_line!("The cluster is up. Reach it with:"),
+        Some(pods) => {
+            print_line!("The server is up, but {pods}. For the reason, run:\n  {}", local.command("why"));
+            print_line!("Reach the cluster with:");
+        }
+    }
+    for command in commands_to_reach(&local, is_under_sudo()) {
+        print_line!("  {command}");
+    }
     Ok(())
 }
 
-async fn warn_about_kubectl(flags: &ServerFlags) {
-    if let Some(warning) = kubectl_version::warning(&flags.write_kubeconfig).await {
-        eprintln!("isopod: warning: {warning}");
+/// The user who ran sudo cannot read the administrator's kubeconfig.
+fn commands_to_reach(local: &Local, is_under_sudo: bool) -> [String; 2] {
+    if is_under_sudo {
+        [local.command("kubeconfig merge"), format!("kubectl --context {} get nodes", local.merged_context())]
+    } else {
+        [format!("export KUBECONFIG={}", shell_word(&local.kubeconfig)), "kubectl get nodes".into()]
     }
 }
 
-fn print_next_steps(flags: &ServerFlags) {
+fn print_next_steps(flags: &ServerFlags, local: &Local) {
     if flags.cluster_init
+        && local.plan.is_none()
         && let Ok(node) = flags.node_ip()
     {
         print_line!(
@@ -399,10 +424,11 @@ fn print_next_steps(flags: &ServerFlags) {
             membership::token::file(&flags.data_dir).display()
         );
     }
-    if std::env::var_os("SUDO_UID").is_some() {
-        print_line!(
-            "As an ordinary user, add it to your own kubeconfig first:\n  sudo isopod kubeconfig --merge"
-        );
+
+    // The flag is saved, so the user may not have passed it this time.
+    let has_no_node = local.first().record.as_ref().is_some_and(|record| record.node.is_none());
+    if has_no_node && nix::unistd::geteuid().is_root() && !rehearsal::is_marked(&flags.data_dir) {
+        print_line!("This server runs no pods. To change that, pass --restart --disable-agent=false.");
     }
 }
 
@@ -426,6 +452,20 @@ fn log_tail(path: &Path, from: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn the_user_of_sudo_is_advised_this_very_program_and_no_file_of_roots() {
+        let installation =
+            super::Installation::of("name=blue data-dir=/nonexistent/a&b run-dir=/nonexistent/r");
+        let [merge, kubectl] = super::commands_to_reach(installation.local().unwrap(), true);
+
+        let program = super::shell_word(&std::env::current_exe().unwrap());
+        assert!(
+            merge.contains(&format!("{program} kubeconfig merge --name blue --data-dir '/nonexistent/a&b'")),
+            "{merge}"
+        );
+        assert_eq!(kubectl, "kubectl --context isopod-blue get nodes");
+    }
+
     #[test]
     fn only_flags_that_a_running_server_lacks_are_reported() {
         let flags = |pairs: &[(&str, &str)]| {

@@ -45,11 +45,19 @@ impl Drop for Trial {
     }
 }
 
-/// Adds flags to those that a file holds.
+/// Adds flags to those that a file holds, and tells the user.
 pub fn keep_flags(file: &Path, given: &BTreeMap<String, Vec<String>>) -> Result<()> {
     if given.is_empty() {
         return Ok(());
     }
+
+    keep_flags_quietly(file, given)?;
+    print_line!("saved the flags in {}", file.display());
+    Ok(())
+}
+
+/// As [`keep_flags`], for values that the user has not given.
+pub fn keep_flags_quietly(file: &Path, given: &BTreeMap<String, Vec<String>>) -> Result<()> {
     let old = if file.exists() { super::configuration::read(file, true)? } else { Vec::new() };
     let mut flags: BTreeMap<String, Vec<String>> =
         old.into_iter().map(|setting| (setting.flag, setting.values)).collect();
@@ -67,9 +75,7 @@ pub fn keep_flags(file: &Path, given: &BTreeMap<String, Vec<String>>) -> Result<
     if let Some(directory) = file.parent() {
         std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
     }
-    pki::write_private(file, &text)?;
-    print_line!("saved the flags in {}", file.display());
-    Ok(())
+    pki::write_private(file, &text)
 }
 
 #[cfg(test)]

@@ -159,7 +159,7 @@ fn others_are_refused(site: &Site<'_>) {
         "snapshot save --context ada --etcd-snapshot-dir /run/laptop/other",
         "works only on a server",
     );
-    site.assert_refused("snapshot prune", "Run the command on the server");
+    site.assert_refused("snapshot prune", "works only on a server");
     site.assert_refused("logs >/dev/full", "could not be written");
     site.assert_refused("snapshot save ../other", "not a valid snapshot name");
     assert_eq!(site.count("snapshot list"), 0);

@@ -1,5 +1,7 @@
 //! Makes the commands that a message advises act on the cluster that the user has selected.
 
+use std::path::Path;
+
 use super::{Installation, resolve};
 
 /// What a server's answers advise. A server does not know how the user selects its cluster.
@@ -24,6 +26,26 @@ impl Installation {
     pub fn complete_advice(&self, answer: &str) -> String {
         with_flags(answer, &self.selecting_flags())
     }
+}
+
+/// Whether an ordinary user has started this process through sudo.
+pub fn is_under_sudo() -> bool {
+    nix::unistd::geteuid().is_root() && std::env::var("SUDO_UID").is_ok_and(|uid| uid != "0")
+}
+
+/// This program in a command line: its name if both the shell and sudo find it by that, or else its path.
+pub(super) fn program() -> String {
+    let Ok(own) = std::env::current_exe() else { return "isopod".into() };
+    let is_installed = host::process::find_program("isopod").is_some_and(|found| {
+        ["/usr/local/bin", "/usr/bin", "/bin"].iter().any(|directory| found.starts_with(directory))
+            && kubelet::files::is_same_file(&found, &own)
+    });
+    if is_installed { "isopod".into() } else { shell_word(&own) }
+}
+
+/// A path as one word of a shell's command line.
+pub fn shell_word(path: &Path) -> String {
+    ::adopt::quote(&path.to_string_lossy())
 }
 
 fn with_flags(answer: &str, flags: &str) -> String {

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
+use super::advice::{is_under_sudo, program, shell_word};
 use super::{Local, Machine, Outage};
 use crate::settings::{ClusterPaths, DATA_DIR, RUN_DIR};
 use host::run_dir::Progress;
@@ -13,7 +14,7 @@ const LOG_BYTES_MAX: u64 = 16 * 1024;
 
 impl Local {
     /// Why the administrator's kubeconfig cannot be opened.
-    pub(super) fn without_kubeconfig(&self) -> Outage {
+    pub fn without_kubeconfig(&self) -> Outage {
         if self.is_worker() {
             let text = "This machine is a worker, and has no kubeconfig for users.";
             return Outage::new("no-kubeconfig", text, "Run the command on a server, or pass --kubeconfig.");
@@ -22,8 +23,7 @@ impl Local {
         let path = &self.kubeconfig;
         if self.has_data() && File::open(path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
         {
-            let fix =
-                format!("Use sudo, or unset KUBECONFIG and run: {}", self.command("kubeconfig --merge"));
+            let fix = format!("Use sudo, or unset KUBECONFIG and run: {}", self.command("kubeconfig merge"));
             return Outage::new("no-kubeconfig", format!("You may not read {}.", path.display()), fix);
         }
         if let Some(unread) = &self.unread {
@@ -93,18 +93,20 @@ impl Local {
         Outage::new("no-cluster", format!("This machine has no {which}."), fix)
             .with([format!("There is no data in {}.", self.data_dir.display())])
             .with(others.iter().map(|name| format!("There is the cluster of --name {name}.")))
-            .with(
-                (self.name.as_deref() == Some("default")).then(|| {
-                    format!("The default cluster has no name. Choose it with --data-dir {DATA_DIR}.")
-                }),
-            )
+            .with(self.name.as_deref().and_then(|name| match name {
+                "default" | "isopod" => Some("For the cluster isopod, omit --name.".to_owned()),
+                _ => Some(format!("For the cluster {name}, pass --name {}.", name.strip_prefix("isopod-")?)),
+            }))
     }
 
     /// A command line for this cluster. It names the directories, because sudo drops the variables that may have set them.
     pub fn command(&self, words: &str) -> String {
         let personal = std::env::home_dir().map(|home| ClusterPaths::personal(&home, self.name.as_deref()));
         let is_personal = personal.is_some_and(|paths| paths.data_dir == self.data_dir);
-        let mut line = format!("{}isopod {words}", if is_personal { "" } else { "sudo " });
+        let is_roots_shell = nix::unistd::geteuid().is_root() && !is_under_sudo();
+        let sudo = if is_personal || is_roots_shell { "" } else { "sudo " };
+
+        let mut line = format!("{sudo}{} {words}", program());
         let mut suffix = String::new();
         if let Some(name) = &self.name {
             line += &format!(" --name {name}");
@@ -115,7 +117,7 @@ impl Local {
             [("data-dir", &self.data_dir, DATA_DIR), ("run-dir", &self.run_dir, RUN_DIR)]
         {
             if !is_personal && path != Path::new(&format!("{usual}{suffix}")) {
-                line += &format!(" --{flag} {}", path.display());
+                line += &format!(" --{flag} {}", shell_word(path));
             }
         }
         line

@@ -6,6 +6,7 @@ mod diagnosis;
 mod local;
 mod outage;
 mod probe;
+mod refusal;
 mod repeated_flags;
 mod resolve;
 #[cfg(test)]
@@ -15,13 +16,16 @@ use std::fmt::{self, Display};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
+use host::privileges::NEEDS_ROOT;
 use nix::unistd::{Uid, User};
 
+pub use self::advice::{is_under_sudo, shell_word};
 pub use self::choice::UserFiles;
 use self::choice::{Choice, GET_KUBECONFIG};
 use self::local::Relation;
 pub use self::local::{Local, Machine};
 pub use self::outage::Outage;
+pub use self::refusal::WorksOn;
 use crate::settings::{ServerFlags, Settings};
 
 /// Where a command looks for its cluster if no flag selects one.
@@ -79,15 +83,15 @@ impl Installation {
         Installation { settings, local, relation, choice, is_default: false, with_same_keys: None }
     }
 
-    /// The cluster's name for people.
+    /// The cluster's name, which is that of its context, and where it is.
     pub fn name(&self) -> String {
-        match (&self.choice, &self.local.name) {
-            (Ok(choice), _) if !self.is_local() => format!("{} at {}", choice.context(), choice.server()),
-            (_, Some(name)) => format!("{name} on this machine"),
-            _ if self.local.data_dir == Path::new(crate::settings::DATA_DIR) => {
-                "default on this machine".into()
+        let own = self.local.merged_context();
+        match &self.choice {
+            Ok(choice) if !self.is_local() => format!("{} at {}", choice.context(), choice.server()),
+            _ if self.local.name.is_some() || self.local.data_dir == Path::new(crate::settings::DATA_DIR) => {
+                format!("{own} on this machine")
             }
-            _ => format!("{} on this machine", self.local.data_dir.display()),
+            _ => format!("{own} in {} on this machine", self.local.data_dir.display()),
         }
     }
 
@@ -150,22 +154,15 @@ impl Installation {
         self.is_local().then_some(&self.local).or(self.with_same_keys.as_ref())
     }
 
-    /// Adds where to run a command that needs a server's files, if this machine has none.
-    pub fn suggest_server(&self, error: anyhow::Error) -> anyhow::Error {
-        if !self.is_local() {
-            return error;
-        }
-        if self.local.is_worker() {
-            return anyhow::anyhow!("{error:#}\nThis machine is an agent. The command may need a server.");
-        }
-
-        match self.other_in(Scope::Admin).filter(|_| !self.local.exists()) {
-            Some(other) => anyhow::anyhow!(
-                "{error:#}\nThis command does not follow your context. For the cluster {other}, run it on a server of \
-                 that cluster."
-            ),
-            None => error,
-        }
+    /// Whether `~/.kube/config` has the context that `isopod kubeconfig merge` makes for this machine's default cluster.
+    pub fn is_merged(&self, user: &UserFiles) -> bool {
+        let merged = Choice::read(user.home.as_slice(), Some(&self.local.merged_context()));
+        let leads_here = |choice: Choice| match self.local.relation(&choice) {
+            Relation::Same => true,
+            Relation::Unknown => self.local.may_serve(&choice),
+            _ => false,
+        };
+        !self.has_local_selector() && merged.is_ok_and(leads_here)
     }
 
     /// Whether a flag or variable selects among the clusters of this machine.
@@ -214,10 +211,7 @@ impl Installation {
     pub fn readable_local(&self) -> Result<&Local> {
         match self.relation {
             Relation::Same => Ok(&self.local),
-            Relation::Unknown => bail!(
-                "this command needs the files of the cluster {self}, and you may not read those in {}. Use sudo on a server",
-                self.local.data_dir.display()
-            ),
+            Relation::Unknown => bail!("{NEEDS_ROOT} on a server of the cluster {self}"),
             _ => bail!(
                 "this command works only on a machine of the cluster {self}, which {} leads to, so nothing was changed. \
                  Run it there. For a cluster of this machine, unset KUBECONFIG, or pass only its --name or --data-dir",

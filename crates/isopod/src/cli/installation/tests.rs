@@ -20,8 +20,8 @@ fn local(root: &Path, name: Option<&str>) -> Local {
 const HERE: &str = "https://127.0.0.1:6443";
 const THERE: &str = "https://192.0.2.77:6443";
 const REMOTE: &str = "isopod at https://192.0.2.77:6443";
-const DEFAULT: &str = "~/.local/share/isopod on this machine";
-const BLUE: &str = "blue on this machine";
+const DEFAULT: &str = "isopod in ~/.local/share/isopod on this machine";
+const BLUE: &str = "isopod-blue on this machine";
 const REFUSED: &str = "contradicting-selectors";
 
 /// A home directory with a default cluster, one named blue, and the kubeconfigs `default`, `blue` and `remote`.
@@ -164,6 +164,36 @@ fn a_named_cluster_without_its_kubeconfig_is_reached_by_its_merged_context() {
 }
 
 #[test]
+fn a_merged_context_counts_only_if_it_leads_to_this_machines_cluster() {
+    let home = Home::new();
+    let root = home.0.path();
+    let installation = home.resolve(Scope::Machine, "", "").unwrap();
+
+    for (file, want) in [("default", true), ("blue", false), ("remote", false), ("absent", false)] {
+        let user = UserFiles { listed: Vec::new(), system: root.join("system"), home: Some(root.join(file)) };
+        assert_eq!(installation.is_merged(&user), want, "{file}");
+    }
+}
+
+#[test]
+fn on_a_laptop_a_command_for_servers_says_where_to_run_it() {
+    let home = Home::new();
+    let root = home.0.path();
+    let mut laptop = home.resolve(Scope::Server, "", "").unwrap();
+    laptop.local = local(root, None);
+    let user = UserFiles { listed: vec![root.join("remote")], system: root.join("system"), home: None };
+    let explain = |works_on| laptop.explain(anyhow::anyhow!("symptom"), works_on, &user).to_string();
+
+    for text in [WorksOn::Server, WorksOn::Repository].map(explain) {
+        assert!(
+            text.starts_with("this command works only on a server") && !text.contains("symptom"),
+            "{text}"
+        );
+    }
+    assert_eq!(explain(WorksOn::Machine), "symptom");
+}
+
+#[test]
 fn a_copied_kubeconfig_gives_no_access_to_the_local_clusters_files() {
     let home = Home::new();
     let own = ".local/share/isopod";
@@ -226,7 +256,7 @@ fn the_files_of_a_cluster_tell_how_its_server_ended() {
 
     fs::create_dir_all(root.join("data/pki")).unwrap();
     assert_eq!(outage().cause, "cluster-stopped");
-    assert!(outage().to_string().contains("isopod up --name blue --data-dir "));
+    assert!(outage().to_string().contains(" up --name blue --data-dir "));
 
     fs::create_dir(root.join("run")).unwrap();
     fs::write(root.join("run/isopod.json"), json!({"dataDir": root.join("data")}).to_string()).unwrap();

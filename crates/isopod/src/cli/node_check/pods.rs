@@ -1,7 +1,6 @@
 //! Whether the node's own pods run. After a boot their status in the API is stale, so this asks the runtime.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -10,7 +9,6 @@ use kube::ResourceExt;
 use kube::api::ListParams;
 use kubelet::cri::api::ContainerState;
 use kubelet::cri::{Cri, POD_UID_LABEL};
-use terminal::print_line;
 
 /// The wait ends when no further pod has started for this long.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -28,16 +26,6 @@ pub async fn not_running(client: &kube::Client, nodes: &[(String, String)]) -> O
             Some(logging::shorten_api_errors(&text).into_owned())
         }
     }
-}
-
-/// The last lines of `isopod up`. Pods that do not run are no failure of that command: one may only have a misspelt image.
-pub fn print_verdict(not_running: Option<String>, kubeconfig: &Path) {
-    match not_running {
-        None => print_line!("\nThe cluster is up. Reach it with:"),
-        Some(pods) => print_line!("\nThe server is up, but {pods}. Run isopod why.\nReach the cluster with:"),
-    }
-    print_line!("  export KUBECONFIG={}", kubeconfig.display());
-    print_line!("  kubectl get nodes");
 }
 
 async fn wait_for(client: &kube::Client, node: &str, endpoint: &str) -> Result<Vec<String>> {

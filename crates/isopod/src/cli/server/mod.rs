@@ -28,7 +28,9 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settin
         bail!("--nodes is only supported by isopod up");
     }
 
-    // Must come first: until the lock is held, the directories may belong to another server.
+    preflight::check_privileges(flags)?;
+
+    // Must precede all changes: until the lock is held, the directories may belong to another server.
     let _lock = Lock::take(&flags.run_dir)?;
     if let Ok(Some(earlier)) = Record::read(&flags.run_dir) {
         earlier.remove_api_vip();

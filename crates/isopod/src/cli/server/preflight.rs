@@ -6,6 +6,7 @@ use std::os::unix::net::UnixStream;
 
 use anyhow::{Result, bail};
 use data_dir::Marker;
+use host::privileges;
 use host::run_dir::Record;
 use ipnet::IpNet;
 use node::requirements::{self, kubelet_settings, report};
@@ -55,6 +56,11 @@ pub fn check_configuration(flags: &ServerFlags) -> Result<()> {
     Ok(())
 }
 
+/// Comes before the other checks, because without privileges most of those would fail too.
+pub fn check_privileges(flags: &ServerFlags) -> Result<()> {
+    if flags.disable_agent { Ok(()) } else { privileges::check_for_node(&flags.cgroup_root) }
+}
+
 /// Reports every problem that would prevent a server with these flags from starting.
 pub fn check(flags: &ServerFlags) -> Result<()> {
     adopt::check_may_start(&flags.data_dir)?;
@@ -76,8 +82,8 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
             ));
         }
     }
-    if flags.api_vip().is_some() && !nix::unistd::geteuid().is_root() {
-        problems.push("--api-vip needs root".into());
+    if flags.api_vip().is_some() && !privileges::may_configure_network() {
+        problems.push("--api-vip needs root, with CAP_NET_ADMIN".into());
     } else if let Err(error) = super::api_vip::check_free(flags) {
         problems.push(format!("{error:#}"));
     }

@@ -1,14 +1,18 @@
 //! The part of the status that sums up the list of problems.
 
 use serde::Serialize;
+use terminal::print_line;
 use why::Verdict;
 
-use super::{LOCAL_CAUSE, print_details, print_section};
+use super::LOCAL_CAUSE;
 
 const CAUSES_SHOWN: usize = 10;
 
 #[derive(Serialize)]
 pub struct Broken {
+    /// The first line of the text.
+    #[serde(skip)]
+    verdict: String,
     summary: String,
     causes: Vec<Cause>,
 }
@@ -29,26 +33,59 @@ impl Broken {
         }));
 
         let scope = if report.overview.unread.is_empty() { "" } else { " in what you may read" };
+        let is_local = report.problems().all(|problem| problem.step.cause == Some(LOCAL_CAUSE));
         let summary = match causes.len() {
             0 => format!("nothing{scope}"),
-            count if report.problems().all(|problem| problem.step.cause == Some(LOCAL_CAUSE)) => {
+            count if is_local => {
                 format!("{}{scope}, found by the checks above", terminal::count(count, "cause"))
             }
             1 => format!("1 cause{scope}; isopod why explains it"),
             count => format!("{count} causes{scope}; isopod why explains them"),
         };
-        Broken { summary, causes }
+        Broken { verdict: verdict(&causes, scope, is_local), summary, causes }
     }
 
     pub fn print(&self) {
-        print_section("broken", [&self.summary]);
+        print_line!("{}", self.verdict);
         for Cause { certain, text, affects } in self.causes.iter().take(CAUSES_SHOWN) {
             let mark = if *certain { "FAIL" } else { "?" };
-            print_details([format!("{mark:<6}{text}")]);
-            print_details((!affects.is_empty()).then(|| format!("      Affects {affects}.")));
+            print_line!("  {mark:<6}{text}");
+            if !affects.is_empty() {
+                print_line!("        Affects {affects}.");
+            }
         }
         if self.causes.len() > CAUSES_SHOWN {
-            print_details([format!("and {} more", self.causes.len() - CAUSES_SHOWN)]);
+            print_line!("  and {} more", self.causes.len() - CAUSES_SHOWN);
         }
+    }
+}
+
+/// `is_local` is true if only the checks on this machine see the problems, so that `isopod why` would not.
+fn verdict(causes: &[Cause], scope: &str, is_local: bool) -> String {
+    let advice = match causes.len() {
+        0 => return format!("The cluster is healthy{scope}."),
+        _ if is_local => "",
+        1 => "; isopod why explains it",
+        _ => "; isopod why explains them",
+    };
+
+    let verb = if causes.iter().any(|cause| cause.certain) { "has" } else { "may have" };
+    format!("The cluster {verb} {}{scope}{advice}.", terminal::count(causes.len(), "problem"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_verdict_tells_health_from_doubt_and_from_faults() {
+        let cause = |certain| Cause { certain, text: String::new(), affects: String::new() };
+
+        assert_eq!(verdict(&[], "", true), "The cluster is healthy.");
+        assert_eq!(verdict(&[cause(false)], "", true), "The cluster may have 1 problem.");
+        assert_eq!(
+            verdict(&[cause(false), cause(true)], "", false),
+            "The cluster has 2 problems; isopod why explains them."
+        );
     }
 }

@@ -30,8 +30,18 @@ impl ControlPlane {
     }
 
     pub fn print(&self) {
-        print_section("API server", [format!("{} at {}", self.version, self.url)]);
-        print_section("readyz", [&self.readyz]);
+        let is_ready = self.readyz == "ok";
+        let state = if is_ready { "ready" } else { "not ready" };
+        print_section("API server", [format!("{state}, {} at {}", self.version, self.url)]);
+        print_details((!is_ready).then_some(&self.readyz));
+
+        // Leaders and followers mean nothing to the owner of one server.
+        if let [only] = &self.members[..]
+            && only.answers
+            && only.leads
+        {
+            return print_section("store", health(only));
+        }
 
         let has_leader = self.members.iter().any(|server| server.leads);
         for server in &self.members {
@@ -75,9 +85,10 @@ fn health(server: &Server) -> Vec<String> {
         let snapshot = about.last_snapshot.map(|at| at.strftime("%F %R UTC").to_string());
         let certificate =
             about.certificate_expires.map(|at| format!(", certificate until {}", at.strftime("%F")));
+        let lag = server.lag.filter(|lag| *lag > 0).map(|lag| format!("{lag} changes behind, "));
         format!(
-            "version {version}, {} entries behind, {} MB, last snapshot {}{}",
-            server.lag.unwrap_or_default(),
+            "version {version}, {}{} MB, last snapshot {}{}",
+            lag.unwrap_or_default(),
             server.bytes.unwrap_or_default().div_ceil(1_000_000),
             snapshot.as_deref().unwrap_or("never"),
             certificate.unwrap_or_default()

@@ -7,6 +7,7 @@ mod tasks;
 mod this_machine;
 
 use std::fmt::Display;
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -23,10 +24,11 @@ use self::broken::Broken;
 use self::cluster::Cluster;
 use self::control_plane::ControlPlane;
 use self::this_machine::ThisMachine;
-use crate::cli::installation::{Installation, Outage};
+use crate::cli::installation::{Installation, Local, Outage};
 use crate::cli::node_check::Finding;
 use crate::cli::remote;
 
+const SLOW_AFTER: Duration = Duration::from_secs(5);
 const CONTROL_PLANE_TIMEOUT: Duration = Duration::from_secs(45);
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long the list of problems may delay the end of `isopod up`.
@@ -71,7 +73,7 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
         Err(error) => {
             let outage: Outage = error.downcast()?;
             let report = Report::of_outage(outage.clone().into_step());
-            return Status::default().finish(report, Err(outage.into()), flags);
+            return Status::default().finish(None, report, Err(outage.into()), flags);
         }
     }
 
@@ -84,8 +86,8 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
 /// Prints the status as this machine sees it. `kubeconfig` is the user's, unless the user is elsewhere.
 pub async fn print(installation: &Installation, flags: Flags, kubeconfig: Option<&Path>) -> Result<()> {
     let mut status = Status { kubeconfig: kubeconfig.map(Path::to_owned), ..Status::default() };
-    let (outcome, mut report) =
-        tokio::join!(status.gather(installation, !flags.output.is_json()), check_health(installation));
+    let checks = Box::pin(async { tokio::join!(status.gather(installation), check_health(installation)) });
+    let (outcome, mut report) = with_note_if_slow(checks).await;
 
     report.extend(status.local_problems(outcome.as_ref().err().filter(|_| report.is_healthy())));
 
@@ -96,7 +98,18 @@ pub async fn print(installation: &Installation, flags: Flags, kubeconfig: Option
             Err(error) => report.extend(status.local_problems(Some(&error))),
         }
     }
-    status.finish(report, outcome, flags)
+    status.finish(installation.local().ok(), report, outcome, flags)
+}
+
+/// Nothing is printed before the verdict, and a check may take long to fail.
+async fn with_note_if_slow<T>(mut checks: impl Future<Output = T> + Unpin) -> T {
+    if let Ok(outcome) = timeout(SLOW_AFTER, &mut checks).await {
+        return outcome;
+    }
+    if std::io::stderr().is_terminal() {
+        terminal::note!("still checking; a part of the cluster is slow to answer");
+    }
+    checks.await
 }
 
 async fn observed_faults(installation: &Installation) -> Result<Vec<Step>> {
@@ -159,12 +172,24 @@ impl Status {
         steps
     }
 
-    /// Prints the rest, and decides the exit code.
-    fn finish(mut self, report: Report, outcome: Result<()>, flags: Flags) -> Result<()> {
+    /// Prints the verdict and the details, and decides the exit code.
+    fn finish(
+        mut self,
+        local: Option<&Local>,
+        report: Report,
+        outcome: Result<()>,
+        flags: Flags,
+    ) -> Result<()> {
         let broken = self.broken.insert(Broken::of(&report));
         if !flags.output.is_json() {
-            tasks::print(&report.tasks);
             broken.print();
+            print_line!("");
+            if let Some((machine, local)) = self.server.as_ref().zip(local) {
+                machine.print(local);
+            }
+            self.api_server.iter().for_each(ControlPlane::print);
+            self.cluster.iter().for_each(Cluster::print);
+            tasks::print(&report.tasks);
         }
 
         let problems = report.problems().count();
@@ -184,32 +209,26 @@ impl Status {
         Ok(())
     }
 
-    /// Text is printed as soon as a part is known, because the next part may take long to fail.
-    async fn gather(&mut self, installation: &Installation, prints_text: bool) -> Result<()> {
+    /// Keeps each part as soon as it is known, because the next one may fail.
+    async fn gather(&mut self, installation: &Installation) -> Result<()> {
         let local = installation.local()?;
         let flags = installation.readable_server_flags()?;
         let machine = self.server.insert(ThisMachine::read(local.first(), flags.node_name().ok()));
-        if prints_text {
-            machine.print(local);
-        }
 
         let config = if local.is_worker() {
             read_config(&installation.kubeconfig_path()).await?
         } else {
+            if !machine.running {
+                // Its error says how the server has ended, which a refused connection does not.
+                installation.client().await?;
+            }
             installation.kube_config().await?
         };
         let reading = timeout(CONTROL_PLANE_TIMEOUT, ControlPlane::read(&config, machine.rehearsal));
         let control_plane = self.api_server.insert(reading.await.context("the API server does not answer")??);
-        if prints_text {
-            control_plane.print();
-        }
 
         let reading = timeout(CLUSTER_TIMEOUT, Box::pin(Cluster::read(local, &flags, config, control_plane)));
-        let cluster =
-            self.cluster.insert(reading.await.context("the checks of nodes and pods did not end")??);
-        if prints_text {
-            cluster.print();
-        }
+        self.cluster = Some(reading.await.context("the checks of nodes and pods did not end")??);
         Ok(())
     }
 }

@@ -59,7 +59,7 @@ impl ThisMachine {
     pub fn print(&self, local: &Local) {
         let megabytes = self.anonymous_memory_bytes.unwrap_or_default() >> 20;
         let state = match self.process {
-            Some(pid) => format!("running (process {pid}, {megabytes} MB of anonymous memory)"),
+            Some(pid) => format!("running (process {pid}, {megabytes} MB of memory)"),
             None => format!("not running (start it with {})", local.command("up")),
         };
 

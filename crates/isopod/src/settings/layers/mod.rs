@@ -227,7 +227,13 @@ impl Settings {
 
     /// Fails if a file could not be read.
     pub fn check_complete(&self) -> Result<()> {
-        self.unread.as_ref().map_or(Ok(()), |unread| Err(anyhow!("{unread}")))
+        let Some(unread) = &self.unread else { return Ok(()) };
+
+        // A file that the user has named may just have the wrong mode.
+        if unread.is_denied && !self.is_given("config") && !nix::unistd::geteuid().is_root() {
+            return Err(anyhow!(host::privileges::NEEDS_ROOT));
+        }
+        Err(anyhow!("{unread}"))
     }
 
     /// The settings that `T` has flags for, checked and typed, and as `/flagz` reports them.

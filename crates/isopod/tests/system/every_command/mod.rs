@@ -100,6 +100,7 @@ fn check(setting: &Setting<'_>, user: User, row: &Row) -> Result<()> {
             ensure!(after == before, "the dry run has changed\n{before}\ninto\n{after}");
 
             let cluster = plan["cluster"].as_str().unwrap_or_default();
+            let cluster = if cluster == "isopod on this machine" { "default" } else { cluster };
             ensure!(cluster.contains(setting.kind.name()), "the plan names another cluster: {plan}");
         }
         Effect::Reads | Effect::Changes => {}
