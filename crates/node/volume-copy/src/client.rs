@@ -83,6 +83,24 @@ pub fn guard(stream: UnixStream, path: &Path, is_guarded: bool) -> io::Result<()
     }
 }
 
+/// Fails if [`move_aside`] would. It changes nothing.
+pub fn check_move_aside(stream: UnixStream, path: &Path, bytes: u64) -> io::Result<()> {
+    match unless_unknown(request(stream, &Message::CheckMoveAside { path: path.into(), bytes })?.receive())? {
+        Some(Message::End(_)) => Ok(()),
+        Some(_) => Err(unexpected()),
+        None => Err(too_old("move files aside")),
+    }
+}
+
+/// Renames the host path with this identity, so that `bytes` of other files can take its place.
+pub fn move_aside(stream: UnixStream, path: &Path, identity: &str, bytes: u64) -> io::Result<Placed> {
+    let message = Message::MoveAside { path: path.into(), identity: identity.into(), bytes };
+    match request(stream, &message)?.receive()? {
+        Message::Placed(placed) => Ok(placed),
+        _ => Err(unexpected()),
+    }
+}
+
 pub(crate) fn too_old(task: &str) -> io::Error {
     io::Error::new(io::ErrorKind::Unsupported, format!("the node cannot {task}; upgrade Isopod there"))
 }

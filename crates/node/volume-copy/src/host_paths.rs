@@ -114,7 +114,7 @@ pub(crate) fn record_of(resolved: &Path, records: &Path) -> io::Result<PathBuf> 
 }
 
 /// What the file system says about a path.
-pub(crate) fn examine(path: &Path) -> io::Result<HostPathState> {
+pub fn examine(path: &Path) -> io::Result<HostPathState> {
     let missing = HostPathState { real_path: resolve(path)?, ..HostPathState::default() };
     let metadata = match fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(missing),
@@ -169,11 +169,11 @@ fn identity(path: &Path, metadata: &fs::Metadata) -> io::Result<String> {
     Ok(format!("{}-{origin}", metadata.ino()))
 }
 
-fn mount_table() -> io::Result<String> {
+pub(crate) fn mount_table() -> io::Result<String> {
     Ok(String::from_utf8_lossy(&fs::read("/proc/self/mountinfo")?).into_owned())
 }
 
-fn mounts_below(directory: &Path, table: &str) -> Vec<String> {
+pub(crate) fn mounts_below(directory: &Path, table: &str) -> Vec<String> {
     let below = |line: &str| {
         let kind = line.split_once(" - ")?.1.split(' ').next()?;
         let escaped = line.split(' ').nth(4)?;

@@ -14,6 +14,7 @@
 
 mod archive;
 pub mod archived;
+pub mod aside;
 pub mod awaited;
 mod capture;
 mod checksums;

@@ -10,8 +10,11 @@ use serde::Serialize;
 
 use crate::listing::{Listing, ROOT, Record, is_within, join, shown, split};
 
+const NAME_BYTES_MAX: usize = 255;
 const NAMES_KEPT: usize = 100;
 const NAMES_SHOWN: usize = 10;
+/// How SQLite names the files beside a database. With those of another moment, it loses rows or corrupts the database.
+const LOG_SUFFIXES: [&[u8]; 3] = [b"-wal", b"-shm", b"-journal"];
 
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
@@ -23,6 +26,7 @@ pub struct Selection {
 
 impl Selection {
     /// Reduces a listing to the selected paths and the directories above them. Also returns those paths in its notation.
+    /// A database and its logs are selected together. A path that the listing lacks is [`io::ErrorKind::NotFound`].
     pub fn narrow<'a>(&self, listing: &'a Listing) -> io::Result<(Cow<'a, Listing>, Vec<Vec<u8>>)> {
         if self.paths.is_empty() {
             return Ok((Cow::Borrowed(listing), vec![ROOT.to_vec()]));
@@ -34,9 +38,19 @@ impl Selection {
                 path.components().filter(|part| !matches!(part, Component::CurDir | Component::RootDir));
             let top = names.fold(ROOT.to_vec(), |above, name| join(&above, name.as_os_str().as_bytes()));
             if listing.position(&top).is_none() {
-                return Err(io::Error::other(format!("the backup has no file {}", shown(&top))));
+                let message = format!("the backup has no file {}", shown(&top));
+                return Err(io::Error::new(io::ErrorKind::NotFound, message));
             }
-            tops.push(top);
+
+            let main = database_of(listing, &top).filter(|_| has_file(listing, &top)).unwrap_or(&top);
+            if has_file(listing, main) {
+                let logs = LOG_SUFFIXES.iter().map(|suffix| [main, suffix].concat());
+                tops.extend(logs.filter(|log| {
+                    let is_possible = split(log).is_some_and(|(_, name)| name.len() <= NAME_BYTES_MAX);
+                    has_file(listing, log) || is_possible && listing.position(log).is_none()
+                }));
+            }
+            tops.push(main.to_vec());
         }
 
         let is_related = |path: &[u8]| tops.iter().any(|top| is_within(path, top) || is_within(top, path));
@@ -44,6 +58,15 @@ impl Selection {
         narrowed.records.extend(listing.records.iter().filter(|record| is_related(record.path())).cloned());
         Ok((Cow::Owned(narrowed), tops))
     }
+}
+
+fn has_file(listing: &Listing, path: &[u8]) -> bool {
+    listing.position(path).is_some_and(|position| listing.records[position].is_file())
+}
+
+/// The file in the listing whose log would have the path `log`.
+fn database_of<'a>(listing: &Listing, log: &'a [u8]) -> Option<&'a [u8]> {
+    LOG_SUFFIXES.iter().find_map(|suffix| log.strip_suffix(*suffix)).filter(|main| has_file(listing, main))
 }
 
 /// A number of files, and the names of the first hundred.
@@ -81,6 +104,7 @@ impl fmt::Display for Tally {
 
 /// What a restore does. A directory counts only if it is empty, or if its owner or permissions change.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Changes {
     pub added: Tally,
     /// Files that get another content or other metadata.
@@ -89,6 +113,11 @@ pub struct Changes {
     pub newer: Tally,
     /// What only the target has.
     pub extra: Tally,
+    /// The logs that a restored database did not have in the backup. They are deleted although extra files stay.
+    pub stale_logs: Tally,
+    /// Whether the target differs in more than times, owners and permissions.
+    #[serde(skip)]
+    pub has_other_content: bool,
     /// Those of the added and replaced files that could not be read. The target keeps what it had there.
     pub damaged: Tally,
     pub equal: u64,
@@ -156,6 +185,9 @@ impl Comparison<'_> {
         self.plan_removals(&mut plan)?;
         self.plan_files(&mut plan);
         self.plan_directories(&mut plan);
+
+        plan.changes.has_other_content = plan.changes.extra.count > 0
+            || plan.steps.iter().any(|step| !matches!(step, Step::SetMetadata(_)));
         Ok(plan)
     }
 
@@ -181,6 +213,13 @@ impl Comparison<'_> {
                         "{} is a directory in only one of the backup and the destination. Move it away first",
                         shown(path)
                     )));
+                }
+                None if !self.remove_extra
+                    && record.is_file()
+                    && database_of(self.wanted, path).is_some() =>
+                {
+                    plan.changes.stale_logs.add(path);
+                    true
                 }
                 None => {
                     if is_leaf {
@@ -316,5 +355,62 @@ impl Plan {
             return Err(io::Error::new(io::ErrorKind::StorageFull, message));
         }
         Ok(crowded)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::listing::{Entry, Kind};
+
+    /// The directory `d` with these files.
+    fn listing(names: &[&str], version: u64) -> Listing {
+        let record = |path: &str, kind| {
+            Record::of(Entry {
+                path: path.into(),
+                kind,
+                mode: 0,
+                uid: 0,
+                gid: 0,
+                modified: (0, 0),
+                xattrs: vec![],
+            })
+        };
+
+        let mut listing = Listing::default();
+        listing
+            .records
+            .extend([".", "./d"].map(|path| Record { version: 0, ..record(path, Kind::Directory) }));
+        listing.records.extend(
+            names.iter().map(|name| Record { version, ..record(&format!("./d/{name}"), Kind::File) }),
+        );
+        listing.settle().unwrap();
+        listing
+    }
+
+    #[test]
+    fn a_database_returns_with_exactly_the_logs_that_it_had() {
+        let saved = listing(&["db", "db-wal"], 1);
+        for path in ["d/db", "d/db-wal", "d"] {
+            let selection = Selection { paths: vec![path.into()], remove_extra: false };
+            let (wanted, tops) = selection.narrow(&saved).unwrap();
+            let mut present = listing(&["db", "db-journal", "db-wal", "other", "other-wal"], 2);
+            present
+                .records
+                .retain(|it| it.is_directory() || tops.iter().any(|top| is_within(it.path(), top)));
+
+            let comparison = Comparison {
+                wanted: &wanted,
+                present: &present,
+                tops: &tops,
+                remove_extra: false,
+                keeps_root: false,
+            };
+            let plan = comparison.plan().unwrap();
+
+            assert_eq!(plan.changes.replaced.names, ["d/db", "d/db-wal"], "{path}");
+            assert_eq!(plan.changes.stale_logs.names, ["d/db-journal"], "{path}");
+            assert_eq!(plan.steps.iter().filter(|step| matches!(step, Step::Remove(_))).count(), 1);
+        }
     }
 }

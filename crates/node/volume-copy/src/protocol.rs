@@ -69,6 +69,17 @@ pub enum Message {
         path: PathBuf,
         is_guarded: bool,
     },
+    /// Asks whether `MoveAside` would work. The answer is `End`.
+    CheckMoveAside {
+        path: PathBuf,
+        bytes: u64,
+    },
+    /// Renames a host path, if it still has this identity and `bytes` more fit on its disk. The answer is `Placed`.
+    MoveAside {
+        path: PathBuf,
+        identity: String,
+        bytes: u64,
+    },
     /// Like `Read`, but also for host paths.
     ReadPlaces {
         places: Vec<Place>,

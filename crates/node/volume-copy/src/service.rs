@@ -18,7 +18,7 @@ use crate::protocol::{Connection, Images, Message, Place, Placed, Report, unexpe
 use crate::room::{Reserve, Room, WorkDir};
 use crate::users::{Control, Users, answer_calls};
 use crate::worker::{self, Job};
-use crate::{awaited, freezer, guarded, host_paths, writing};
+use crate::{aside, awaited, freezer, guarded, host_paths, writing};
 
 /// Beside the volumes, because reflinks and renames work only within a file system.
 const COPIES: &str = ".copies";
@@ -136,6 +136,16 @@ impl Session<'_> {
                 )?;
                 self.connection.send(&Message::End(Report::default()))?;
             }
+            Message::CheckMoveAside { path, bytes } => {
+                self.check_move_aside(&host_paths::resolve(&path)?, bytes)?;
+                self.connection.send(&Message::End(Report::default()))?;
+            }
+            Message::MoveAside { path, identity, bytes } => {
+                let path = self.locate(&Place::Host(path))?;
+                self.check_move_aside(&path, bytes)?;
+                let path = aside::rename(&path, &identity)?;
+                self.connection.send(&Message::Placed(Placed { path, existed: false }))?;
+            }
             Message::Find { path } => {
                 self.connection.send(&Message::Found { exists: self.node.locate(&path)?.try_exists()? })?;
             }
@@ -154,6 +164,15 @@ impl Session<'_> {
                 host_paths::admit(path, &self.node.mounted_paths(), &self.node.host_path_records())
             }
         }
+    }
+
+    fn check_move_aside(&self, path: &Path, bytes: u64) -> io::Result<()> {
+        for own in [self.node.root(), &self.node.host_path_records()] {
+            if host_paths::resolve(own)?.starts_with(path) {
+                return Err(io::Error::other("it contains the node's volumes or its data directory"));
+            }
+        }
+        aside::check(path, bytes, |bytes, inodes| self.node.reserve(bytes, inodes))
     }
 
     /// Without a volume, it is in the node's usual directory of volumes: nothing is put among a user's own files.

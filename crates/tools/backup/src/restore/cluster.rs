@@ -9,7 +9,7 @@ use api::value::Read as _;
 use data_dir::RESTORED_IMAGES;
 use serde_json::Value;
 use terminal::size;
-use terminal::{Consent, Steps};
+use terminal::{Consent, Steps, WithoutTerminal};
 use undo::advice;
 use volume_copy::{HostPathState, awaited};
 
@@ -24,6 +24,7 @@ use crate::index::{CLUSTER_FILE, IMAGES_FILE, Index};
 use crate::lock::Lock;
 use crate::output::say;
 use crate::rebind;
+use crate::roots::HostPath;
 use crate::settings::{self, Settings};
 use crate::status::Status;
 
@@ -57,6 +58,9 @@ pub struct Unfinished {
     kept_nodes: Vec<String>,
     /// The machine held this very cluster before, so other nodes that do not answer are probably only stopped.
     keeps_all_nodes: bool,
+    /// The paths of this machine that have other files than the backup. Pods wait until the restore has dealt with them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    occupied_paths: Vec<String>,
 }
 
 impl Unfinished {
@@ -89,6 +93,7 @@ pub fn approve(
     machine: &dyn Machine,
     source: &Source<'_>,
     options: &Options,
+    occupied: &[String],
     resumes: bool,
 ) -> Result<bool> {
     let steps = if resumes {
@@ -97,16 +102,16 @@ pub fn approve(
             source.backup.name
         )]
     } else {
-        machine.check_restorable(options.force)?;
-        plan::of_server(&survey::contents(source), &source.index.nodes, &config.data_dir, options)
+        plan::of_server(&survey::contents(source), &source.index.nodes, occupied, &config.data_dir, options)
     };
-    options.consent.approve(&machine.name(), &Steps::new("Restore the cluster?", steps))
+
+    let rule = if occupied.is_empty() { WithoutTerminal::Proceed } else { WithoutTerminal::Refuse };
+    options.consent.approve(&machine.name(), &Steps::new("Restore the cluster?", steps).with_rule(rule))
 }
 
 /// This machine's pods start with its server, before a plan can tell its node to hold them back.
 fn await_host_paths(config: &Config, source: &Source<'_>) -> Result<()> {
     let contents = survey::contents(source);
-    let records = config.data_dir.join(awaited::RECORDS);
     let mut paths = host_paths::used_by(source.workloads()?);
     paths.extend(source.index.host_paths.iter().map(|path| crate::volumes::normalized(path)));
 
@@ -114,8 +119,24 @@ fn await_host_paths(config: &Config, source: &Source<'_>) -> Result<()> {
         let is_empty = volume_copy::host_paths::is_empty(Path::new(path)).unwrap_or(false);
         let found = HostPathState { exists: Path::new(path).exists(), is_empty, ..HostPathState::default() };
         if let Some(hold) = host_paths::hold_for(&contents, path, &found) {
-            awaited::set(&records, Path::new(path), hold)
-                .with_context(|| format!("write to {}", records.display()))?;
+            hold_here(config, path, hold)?;
+        }
+    }
+    Ok(())
+}
+
+fn hold_here(config: &Config, path: &str, hold: awaited::Hold) -> Result<()> {
+    let records = config.data_dir.join(awaited::RECORDS);
+    awaited::set(&records, Path::new(path), hold).with_context(|| format!("write to {}", records.display()))
+}
+
+/// Lets pods use the occupied paths that have kept their files after all.
+fn release_occupied_paths(config: &Config, api: &Api) -> Result<()> {
+    let rewrites = Status::load(api)?.rewrites;
+    for path in unfinished(config)?.into_iter().flat_map(|marker| marker.occupied_paths) {
+        let host = HostPath { node: config.node_name.clone(), path };
+        if !rewrites.contains_key(&host.key()) {
+            hold_here(config, &host.path, awaited::Hold::Released)?;
         }
     }
     Ok(())
@@ -126,8 +147,11 @@ pub fn restore_server(
     machine: &dyn Machine,
     source: &Source<'_>,
     options: &Options,
+    mut occupied_paths: Vec<String>,
 ) -> Result<()> {
     machine.check_restorable(options.force)?;
+    // The holds of an abandoned restore must end with this one.
+    occupied_paths.extend(unfinished(config)?.into_iter().flat_map(|earlier| earlier.occupied_paths));
 
     let existed = config.data_dir.exists();
     let state_dir = config.state_dir()?;
@@ -152,8 +176,13 @@ pub fn restore_server(
             backup: source.backup.name.clone(),
             kept_nodes: options.keep_node.clone(),
             keeps_all_nodes: authority() == earlier_authority,
+            occupied_paths,
         };
-        marker.save(config)
+        marker.save(config)?;
+        marker
+            .occupied_paths
+            .iter()
+            .try_for_each(|path| hold_here(config, path, awaited::Hold::UntilReleased))
     });
 
     let _ = fs::remove_dir_all(&unpacked);
@@ -282,15 +311,20 @@ pub fn start_and_finish(
     Ok(())
 }
 
-/// The user has agreed to the restore, and is asked again only before a node is given up.
+/// The user has agreed to the restore, and is asked again only before a node is given up or files are moved aside.
 fn plan_volumes(restore: &Restore<'_>, cluster: &str) -> Result<Plan> {
     let Restore { config, api, source, options, .. } = *restore;
     let (lost, kept_nodes) = sort_nodes(config, api, options)?;
-    let consent = if lost.is_empty() { Consent::YES } else { options.consent };
 
     let contents = survey::contents(source);
     let facts = plan::Facts { kept_nodes, ..survey::facts(restore, &contents, None, lost)? };
     let plan = plan::decide(&contents, &facts, None, options)?;
+
+    let consent = if plan.removed_nodes.is_empty() && plan.displaced.is_empty() {
+        Consent::YES
+    } else {
+        options.consent
+    };
     execute::approve(consent, cluster, &plan)?;
     Ok(plan)
 }
@@ -308,6 +342,7 @@ fn carry_out(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
     }
 
     let postponed = execute::begin(restore, plan)?;
+    release_occupied_paths(config, api)?;
     for lost in &plan.removed_nodes {
         api.delete(&format!("{NODES}/{lost}"))?;
         say!("removed node {lost}, which does not answer");

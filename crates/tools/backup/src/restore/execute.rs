@@ -2,19 +2,20 @@
 //! what it relies on.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use api::value::Read as _;
 use serde_json::{Value, json};
-use terminal::Consent;
+use terminal::{Consent, WithoutTerminal};
 use undo::recreate::outcome;
 
 use super::in_place::{self, Target};
 use super::options::Options;
 use super::plan::{Plan, Transfer};
 use super::source::{Restore, VolumeCopy};
-use super::{lost_volumes, survey};
+use super::{lost_volumes, occupied, survey};
 use crate::api::{Api, VOLUMES, block_on, name, namespace, wait_until};
 use crate::files::Selection;
 use crate::output::say;
@@ -32,6 +33,8 @@ struct Proposal<'a> {
     steps: Vec<String>,
     notes: &'a [String],
     not_restored: Vec<String>,
+    #[serde(skip)]
+    displaces: bool,
 }
 
 impl terminal::Plan for Proposal<'_> {
@@ -40,11 +43,20 @@ impl terminal::Plan for Proposal<'_> {
         let notes = self.notes.iter().map(|note| format!("note: {note}"));
         steps.chain(notes).chain(self.not_restored.iter().map(|gap| format!("warning: {gap}"))).collect()
     }
+
+    fn without_terminal(&self) -> WithoutTerminal {
+        if self.displaces { WithoutTerminal::Refuse } else { WithoutTerminal::Proceed }
+    }
 }
 
 /// Returns false after a dry run. A plan without steps needs no answer: it only completes an interrupted restore.
 pub fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
-    let proposal = Proposal { steps: plan.steps(), notes: &plan.notes, not_restored: plan.gaps() };
+    let proposal = Proposal {
+        steps: plan.steps(),
+        notes: &plan.notes,
+        not_restored: plan.gaps(),
+        displaces: !plan.displaced.is_empty(),
+    };
     Consent { yes: consent.yes || proposal.steps.is_empty(), ..consent }.approve(cluster, &proposal)
 }
 
@@ -64,14 +76,13 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
     }
 
     let mut targets = Vec::new();
-    let mut postponed = Vec::new();
+    let mut postponed: Vec<Target<'_>> = Vec::new();
     for (saved, host) in &plan.paths {
-        let copy = source
-            .paths
-            .iter()
-            .find(|copy| copy.saved.host == saved.place)
-            .context("the backup lacks a path")?;
-        let target = Target { files: copy.files(source.restic), root: Root::Host(host.clone()) };
+        let target = Target {
+            files: source.copy_at(&saved.place)?.files(source.restic),
+            root: Root::Host(host.clone()),
+            occupant: plan.displaced.get(host).cloned(),
+        };
         target.verify(&Selection::default(), options)?;
 
         target.root.admit_if_local(restore.config)?;
@@ -79,13 +90,22 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
             declare_again(restore, &saved.place)?;
         }
         let found = survey::find(api, host)?;
+        let contains_it =
+            |outer: &HostPath| outer.node == host.node && Path::new(&host.path).starts_with(&outer.path);
         ensure!(
-            !found.exists || found.is_empty || found.is_held,
+            !found.exists || found.is_empty || found.is_held || plan.displaced.keys().any(contains_it),
             "{host} has got files meanwhile. Repeat the command"
         );
-        if found.is_admitted { targets.push(target) } else { postponed.push(target) }
+
+        // It must not be written before the directory around it has been moved aside.
+        let must_wait =
+            postponed.iter().any(|outer| outer.occupant.is_some() && contains_it(&outer.root.location()));
+        if found.is_admitted && !must_wait { targets.push(target) } else { postponed.push(target) }
     }
 
+    for (saved, host) in &plan.adopted {
+        occupied::record(api, source.copy_at(saved)?, host)?;
+    }
     for (host, hold) in &plan.holds {
         in_place::hold(api, &host.node, &host.path, *hold)?;
     }
@@ -140,6 +160,14 @@ pub fn finish(restore: &Restore<'_>, plan: &Plan, mut postponed: Vec<Target<'_>>
     let what = "pods on the agents ask for their host paths";
     if let Err(error) = wait_until(what, ADMISSION_TIMEOUT, || Ok(postponed.iter().all(is_admitted))) {
         say!("warning: {error:#}");
+        // Their pods are not held back, so nothing else would show that they have the wrong files.
+        if let Some(Target { root, .. }) =
+            postponed.iter().find(|target| target.occupant.is_some() && !is_admitted(target))
+        {
+            anyhow::bail!(
+                "{root} still has other files than the backup. Start a pod that mounts it, and repeat the command"
+            );
+        }
         postponed.retain(is_admitted);
     }
     in_place::write(restore, &postponed, &Selection::default(), in_place::Stop::RunningPods)
@@ -164,6 +192,11 @@ pub fn check(restore: &Restore<'_>, plan: &Plan, workloads: &[Value]) -> Result<
     for (_, host) in &plan.paths {
         let found = survey::find(api, host)?;
         gaps.extend((!found.exists || found.is_held).then(|| format!("{host} lacks its files")));
+    }
+    for (host, _) in &plan.kept {
+        if survey::find(api, host)?.is_held {
+            gaps.push(format!("pods wait for another restore of {host}. Repeat that one"));
+        }
     }
 
     let mut claims = plan.claims.clone();

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use volume_copy::awaited::Hold;
 
+use super::occupied;
 use super::options::Options;
 use super::source::Restore;
 use crate::api::{Api, PODS, VOLUMES, controller, name, namespace, uid};
@@ -23,6 +24,8 @@ use crate::volumes::{Volume, host_mounts, is_running};
 pub struct Target<'a> {
     pub files: Files<'a>,
     pub root: Root,
+    /// The identity of the directory or file that must be moved aside first.
+    pub occupant: Option<String>,
 }
 
 impl Target<'_> {
@@ -43,11 +46,40 @@ impl Target<'_> {
         lock.check()?;
         self.check_links(restore)?;
 
+        self.move_aside(api)?;
+        // Also beforehand, so that a repeated command recognizes a half-written directory.
+        self.record(restore, selection)?;
+
         let changes = self.files.restore(&Destination::Node(api, &self.root), selection);
         let changes = changes.with_context(|| format!("cannot restore {}", self.root))?;
+        self.record(restore, selection)?;
+
         source.damaged.set(source.damaged.get() + changes.damaged.count);
         let label = self.root.to_string();
         report(&label, &label, &self.files, &changes, options)
+    }
+
+    fn move_aside(&self, api: &Api) -> Result<()> {
+        let Target { files, root, occupant: Some(identity) } = self else { return Ok(()) };
+        let connection = api.connect(root.node())?;
+        let moved =
+            volume_copy::client::move_aside(connection, root.path().as_ref(), identity, files.content.bytes)
+                .with_context(|| format!("cannot move {root} aside"))?;
+
+        say!("moved {root} to {}, where it stays until you delete it", moved.path.display());
+        Ok(())
+    }
+
+    /// A few selected files do not make a directory the saved one.
+    fn record(&self, restore: &Restore<'_>, selection: &Selection) -> Result<()> {
+        let copy =
+            restore.source.paths.iter().find(|copy| copy.saved.content.file == self.files.content.file);
+        match (&self.root, copy) {
+            (Root::Host(host), Some(copy)) if selection.paths.is_empty() => {
+                occupied::record(restore.api, copy, host)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Reads the selected files, unless the restore would go on without the damaged ones anyway.
@@ -67,7 +99,7 @@ impl Target<'_> {
 #[derive(Clone, Copy, PartialEq)]
 pub enum Stop {
     AllPods,
-    /// For a place that has no files. The other pods are waiting for it.
+    /// For a place that lacks its files. The other pods are waiting for it, unless other files are there.
     RunningPods,
 }
 
@@ -173,7 +205,8 @@ fn hold_all(api: &Api, targets: &[Target<'_>], selection: &Selection, stop: Stop
 fn stop_pods(restore: &Restore<'_>, targets: &[Target<'_>], stop: Stop) -> Result<()> {
     let api = restore.api;
     let mut pods = users(api, targets)?;
-    pods.retain(|pod| stop == Stop::AllPods || is_running(pod));
+    let displaces = targets.iter().any(|target| target.occupant.is_some());
+    pods.retain(|pod| stop == Stop::AllPods || displaces || is_running(pod));
 
     let bare = pods.iter().filter(|pod| controller(pod).is_none()).cloned().collect();
     let mut jobs = crate::projects::running_jobs(api)?;

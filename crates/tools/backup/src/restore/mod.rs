@@ -2,7 +2,8 @@
 //!
 //! `survey` gathers facts, `plan` decides, and `execute` shows the plan, asks, acts and checks. A node creates a volume
 //! only if it has none of that name, and only when all of its files have arrived. Only `rollback` replaces files that an
-//! application has. Each restore does whatever is still to be done, so that it can be repeated.
+//! application has; elsewhere `plan::occupant` decides whether they stay or are moved aside. Each restore does whatever
+//! is still to be done, so that it can be repeated.
 
 mod cluster;
 mod execute;
@@ -12,6 +13,7 @@ mod in_place;
 mod isolation;
 mod lost_volumes;
 mod namespace;
+mod occupied;
 mod options;
 mod own_storage;
 mod plan;
@@ -63,12 +65,19 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
         );
         let source = Source::open(&restic, &catalog, catalog.select(name, None)?, options)?;
         cluster::check_kept_nodes(&source.index, options)?;
-        if !cluster::approve(config, machine, &source, options, unfinished.is_some())? {
+        let occupied = match unfinished {
+            Some(_) => Vec::new(),
+            None => {
+                machine.check_restorable(options.force)?;
+                occupied::on_this_machine(&source, &config.node_name, options)?
+            }
+        };
+        if !cluster::approve(config, machine, &source, options, &occupied, unfinished.is_some())? {
             return Ok(());
         }
 
         if unfinished.is_none() {
-            cluster::restore_server(config, machine, &source, options)?;
+            cluster::restore_server(config, machine, &source, options, occupied)?;
         }
         return cluster::start_and_finish(config, machine, &source, options);
     }

@@ -14,10 +14,10 @@ use crate::volumes::{Volume, claims_of, pod_spec};
 
 pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
     let Restore { source, options, .. } = *restore;
-    let contents = survey::contents(source);
-    let objects = source.objects(|object| {
-        namespace(object) == from || namespace(object).is_empty() && name(object) == from
-    })?;
+    let objects = source.objects_of(from)?;
+    let mut contents = survey::contents(source);
+    contents.narrow(from, &objects, options);
+
     let mut stored = Stored::new(objects, from, &contents, options)?;
     if options.is_isolated() {
         let service = restore.api.get("/api/v1/namespaces/default/services/kubernetes")?.unwrap_or_default();
@@ -31,12 +31,23 @@ pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
     }
 
     let created = carry_out(restore, &plan, &stored.pods)?;
-    let extent = if execute::check(restore, &plan, &plan.objects)? { "" } else { " in part" };
-    say!(
-        "restored the namespace {}{extent}: created {created} objects, and changed none that existed",
-        stored.name
-    );
+    let is_whole = execute::check(restore, &plan, &plan.objects)?;
+    say!("{}", conclusion(&stored.name, &plan, created, is_whole));
     Ok(())
+}
+
+fn conclusion(scope: &str, plan: &Plan, created: usize, is_whole: bool) -> String {
+    if created == 0 && !plan.restores_storage() {
+        return format!(
+            "nothing was brought back to the namespace {scope}, whose objects exist. For earlier files, add --claim NAME \
+             or --bind-mount PATH, and for single ones also --path"
+        );
+    }
+
+    let extent = if is_whole { "" } else { " in part" };
+    format!(
+        "restored the namespace {scope}{extent}: created {created} objects, and changed none that existed"
+    )
 }
 
 /// Returns how many objects it has created.
@@ -119,4 +130,17 @@ fn prepare_workloads(
         hooks::run_init(restore, nodes.first().unwrap_or(&restore.config.node_name), returning)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_that_brings_nothing_back_says_so_and_names_the_option_for_files() {
+        let said = conclusion("blog", &Plan::default(), 0, true);
+
+        assert!(!said.contains("restored") && said.contains("--claim"), "{said}");
+        assert!(conclusion("blog", &Plan::default(), 1, true).starts_with("restored"));
+    }
 }

@@ -4,9 +4,10 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use crate::inventory::system::{controls_accounts, is_chosen_by, is_system};
+use crate::roots::HostPath;
 
 #[derive(Clone, Debug, Default, clap::Args)]
-#[command(group = clap::ArgGroup::new("files").multiple(true).requires("namespace").conflicts_with_all(["no_isolation", "to", "keep_node", "force"]))]
+#[command(group = clap::ArgGroup::new("files").multiple(true).requires("namespace").conflicts_with_all(["no_isolation", "to", "keep_node", "keep_path", "force"]))]
 pub struct Options {
     /// A name from isopod backup list, or latest
     pub backup: String,
@@ -19,7 +20,7 @@ pub struct Options {
     /// Like --claim, for a host path that the namespace's pods mount
     #[arg(long, group = "files", conflicts_with = "into", value_name = "[NODE:]PATH")]
     pub bind_mount: Vec<String>,
-    /// Restore only this file or directory within it, and delete nothing; may be repeated
+    /// Restore only this file or directory within it, and a database's logs with it; may be repeated
     #[arg(long, requires = "files", value_name = "PATH", value_parser = inner_path)]
     pub path: Vec<PathBuf>,
     /// Write those files to this directory on this machine instead
@@ -47,6 +48,9 @@ pub struct Options {
     /// Nodes whose files come before the backup's, even if they do not answer now
     #[arg(long, value_delimiter = ',', value_name = "NODE")]
     pub keep_node: Vec<String>,
+    /// Keep the files in this host path and in those within it, even if they are not the backup's; may be repeated
+    #[arg(long, conflicts_with = "into", value_name = "PATH", value_parser = absolute_path)]
+    pub keep_path: Vec<PathBuf>,
     /// Go on without the files, volumes and images that cannot be read or do not fit
     #[arg(long)]
     pub partial: bool,
@@ -90,14 +94,25 @@ impl Options {
         self.is_copy() && !self.no_isolation
     }
 
+    /// Whether the user prefers the files that are there to the backup's.
+    pub(super) fn keeps(&self, host: &HostPath) -> bool {
+        self.keep_node.contains(&host.node)
+            || self.keep_path.iter().any(|kept| Path::new(&host.path).starts_with(kept))
+    }
+
+    /// Whether the files in this path can give control of an account or of the server.
+    pub(super) fn controls_machine(&self, path: &str) -> bool {
+        let overlaps =
+            |directory: &PathBuf| Path::new(path).starts_with(directory) || directory.starts_with(path);
+        controls_accounts(path) || self.data_dirs.iter().any(overlaps)
+    }
+
     /// Whether the restore may write to this host path. Nothing in the cluster or the backup can grant that.
     pub(super) fn allows(&self, path: &str) -> bool {
         let is_plain = path != "/" && !Path::new(path).components().any(|part| part == Component::ParentDir);
-        let overlaps =
-            |directory: &PathBuf| Path::new(path).starts_with(directory) || directory.starts_with(path);
 
         // A lost agent's files go to the server, and must not give that agent control of it.
-        let is_allowed = if controls_accounts(path) || self.data_dirs.iter().any(overlaps) {
+        let is_allowed = if self.controls_machine(path) {
             self.host_paths.iter().any(|chosen| chosen.as_path() == Path::new(path))
         } else if self.is_whole_cluster && self.host_paths.is_empty() {
             path.starts_with('/') && !is_system(path)

@@ -1,5 +1,6 @@
 //! `--claim` and `--bind-mount`: brings back earlier files, in their place or in a directory. No object is revived.
 
+use std::io;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -17,7 +18,7 @@ use crate::files::{Changes, Destination, Files, Selection};
 use crate::inventory::{Inventory, Objects};
 use crate::roots::{HostPath, Root};
 use crate::status::Status;
-use crate::volumes::{is_claim, is_pod, normalized};
+use crate::volumes::{is_claim, normalized};
 
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -41,6 +42,7 @@ struct PlaceChanges {
 
 impl PlaceChanges {
     fn read(
+        source: &Source<'_>,
         place: String,
         files: &Files<'_>,
         destination: &Destination<'_>,
@@ -48,6 +50,7 @@ impl PlaceChanges {
     ) -> Result<PlaceChanges> {
         let changes = files
             .compare(destination, selection)
+            .map_err(|error| suggest_backup(error, source, files, destination, selection))
             .with_context(|| format!("cannot compare {place} with the backup"))?;
         Ok(PlaceChanges {
             place,
@@ -58,11 +61,50 @@ impl PlaceChanges {
     }
 }
 
+/// If the backup lacks a selected file, adds the name of the newest one that has all of them.
+fn suggest_backup(
+    error: anyhow::Error,
+    source: &Source<'_>,
+    files: &Files<'_>,
+    destination: &Destination<'_>,
+    selection: &Selection,
+) -> anyhow::Error {
+    let is_missing =
+        error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::NotFound);
+    if !is_missing || selection.paths.is_empty() {
+        return error;
+    }
+
+    terminal::note!("{error}; looking in the other backups");
+    let restic = source.restic;
+    let mut others = source
+        .catalog
+        .finished()
+        .rev()
+        .filter(|other| other.name != files.backup.name && other.is_past_of(&source.backup.lineage));
+    let newest = others.find(|backup| {
+        let Ok(index) = backup.index(restic) else { return false };
+        index.contents().any(|(_, content)| {
+            content.file == files.content.file
+                && Files { restic, backup, content }.compare(destination, selection).is_ok()
+        })
+    });
+
+    match newest {
+        Some(backup) => anyhow::anyhow!("{error}. The newest backup that has it is {}", backup.name),
+        None => error,
+    }
+}
+
 impl Plan {
     /// Whether files that exist now are replaced or deleted.
     fn destroys(&self) -> bool {
         let mut all = self.places.iter().map(|place| &place.changes);
-        all.any(|changes| changes.replaced.count > 0 || self.deletes_extra_files && changes.extra.count > 0)
+        all.any(|changes| {
+            changes.replaced.count > 0
+                || changes.stale_logs.count > 0
+                || self.deletes_extra_files && changes.extra.count > 0
+        })
     }
 
     /// Single files that are missing can return under a running application.
@@ -77,9 +119,12 @@ impl terminal::Plan for Plan {
         for PlaceChanges { place, as_of, inconsistent, changes } in &self.places {
             lines.push(format!("{place} gets the files of {}:", as_of.strftime("%F %R UTC")));
             let extra = if self.deletes_extra_files { "delete" } else { "keep" };
-            for (verb, tally) in
-                [("add", &changes.added), ("replace", &changes.replaced), (extra, &changes.extra)]
-            {
+            for (verb, tally) in [
+                ("add", &changes.added),
+                ("replace", &changes.replaced),
+                ("delete the later database logs", &changes.stale_logs),
+                (extra, &changes.extra),
+            ] {
                 lines.extend((tally.count > 0).then(|| format!("  - {verb} {tally}")));
             }
             lines.push(format!(
@@ -134,11 +179,16 @@ pub fn extract(source: &Source<'_>, cluster: &str, directory: &Path, options: &O
     let selection = Selection { paths: options.path.clone(), remove_extra: false };
 
     let plan = Plan {
-        places: vec![PlaceChanges::read(label.clone(), &files, &destination, &selection)?],
+        places: vec![PlaceChanges::read(source, label.clone(), &files, &destination, &selection)?],
         ..Plan::default()
     };
     if !options.consent.approve(cluster, &plan)? {
         return Ok(());
+    }
+
+    // A database that cannot be replaced must keep its log.
+    if plan.destroys() && !options.partial {
+        options.tolerate(files.refuse_damage(&files.check_selected(&selection)?))?;
     }
     in_place::report(&origin, &label, &files, &files.restore(&destination, &selection)?, options)
 }
@@ -150,10 +200,11 @@ pub fn run(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     let selection = Selection { paths: options.path.clone(), remove_extra: options.path.is_empty() };
 
     let mut plan = Plan { deletes_extra_files: selection.remove_extra, ..Plan::default() };
-    for Target { files, root } in &targets {
+    for Target { files, root, .. } in &targets {
         root.admit_if_local(restore.config)?;
         plan.resumes |= is_unfinished(api, &status, root, &selection)?;
         plan.places.push(PlaceChanges::read(
+            restore.source,
             root.to_string(),
             files,
             &Destination::Node(api, root),
@@ -229,7 +280,7 @@ fn targets<'a>(restore: &Restore<'a>, status: &Status) -> Result<Vec<Target<'a>>
             "the claim {scope}/{claim} is the host path {root}. To write there, add --host-paths={}",
             root.path()
         );
-        targets.push(Target { files, root });
+        targets.push(Target { files, root, occupant: None });
     }
 
     for written in &options.bind_mount {
@@ -248,21 +299,21 @@ fn targets<'a>(restore: &Restore<'a>, status: &Status) -> Result<Vec<Target<'a>>
             host.path
         );
         let root = if let [only] = present[..] { only.clone() } else { Root::Host(host.clone()) };
-        targets.push(Target { files, root });
+        targets.push(Target { files, root, occupant: None });
     }
     Ok(targets)
 }
 
 fn files_of_claim<'a>(source: &'a Source<'a>, options: &Options, claim: &str) -> Result<Files<'a>> {
     let scope = options.namespace.as_deref().unwrap_or_default();
-    let stored =
-        source.objects(|object| is_claim(object) && namespace(object) == scope && name(object) == claim)?;
-    let mut volume = stored.first().map_or("", |claim| claim.text("spec.volumeName"));
+    let objects = source.objects_of(scope)?;
+    let mut contents = survey::contents(source);
+    contents.narrow(scope, &objects, options);
 
-    let contents = survey::contents(source);
-    if stored.is_empty() && options.is_copy() {
-        let pods = source.objects(|object| is_pod(object) && namespace(object) == scope)?;
-        let mut borrowed = own_storage::borrowed_volumes(&pods, scope, &contents).into_iter();
+    let stored = objects.iter().find(|object| is_claim(object) && name(object) == claim);
+    let mut volume = stored.map_or("", |claim| claim.text("spec.volumeName"));
+    if stored.is_none() && options.is_copy() {
+        let mut borrowed = own_storage::borrowed_volumes(&objects, scope, &contents).into_iter();
         volume = borrowed
             .find(|(path, _)| own_storage::claim_name(path) == claim)
             .map_or("", |(_, shared)| shared.name());
@@ -281,6 +332,7 @@ fn files_of_claim<'a>(source: &'a Source<'a>, options: &Options, claim: &str) ->
 
     let files = source
         .copy_of(volume)
+        .filter(|_| contents.volume(volume).is_some())
         .map(|copy| copy.files(source.restic))
         .or(on_host.map(|copy| copy.files(source.restic)));
     files.with_context(|| {

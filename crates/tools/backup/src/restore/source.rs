@@ -2,14 +2,15 @@
 
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeSet;
+use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use terminal::size;
 use volume_copy::client::Upload;
 
 use super::options::Options;
-use crate::api::{Api, name};
+use crate::api::{Api, name, namespace};
 use crate::catalog::{Backup, Catalog};
 use crate::cluster_archive;
 use crate::config::Config;
@@ -18,7 +19,7 @@ use crate::index::{CLUSTER_FILE, Index, SavedImages, SavedPath, SavedVolume};
 use crate::lock::Lock;
 use crate::output::say;
 use crate::restic::Restic;
-use crate::roots::name_on_node;
+use crate::roots::{HostPath, name_on_node};
 use crate::volumes::{Volume, is_pod, pod_spec};
 
 /// On a PersistentVolume: the backup and the volume that it was made from.
@@ -26,6 +27,7 @@ pub const RESTORED_FROM: &str = "isopod.io/restored-from";
 
 pub struct Source<'a> {
     pub restic: &'a Restic,
+    pub catalog: &'a Catalog,
     pub backup: &'a Backup,
     pub index: Index,
     pub copies: Vec<VolumeCopy<'a>>,
@@ -54,6 +56,8 @@ impl VolumeCopy<'_> {
 pub struct PathCopy<'a> {
     pub backup: &'a Backup,
     pub saved: SavedPath,
+    /// What distinguishes the saved directory from another in its place.
+    pub identity: Option<String>,
 }
 
 impl PathCopy<'_> {
@@ -99,7 +103,13 @@ impl<'a> Source<'a> {
         let missed = index.missing.clone();
         let images = newest_images(restic, catalog, backup, &index)?;
         let paths = newest_paths(restic, catalog, backup, &index)?;
+        for kept in &options.keep_path {
+            let is_known = paths.iter().any(|copy| Path::new(&copy.saved.host.path).starts_with(kept));
+            ensure!(is_known, "--keep-path {}: the backup has no such host path", kept.display());
+        }
+
         let mut source = Source {
+            catalog,
             restic,
             backup,
             index,
@@ -141,10 +151,24 @@ impl<'a> Source<'a> {
         self.copies.iter().find(|copy| copy.saved.volume.name() == volume)
     }
 
+    pub fn copy_at(&self, host: &HostPath) -> Result<&PathCopy<'a>> {
+        self.paths
+            .iter()
+            .find(|copy| copy.saved.host == *host)
+            .with_context(|| format!("the backup lacks {host}"))
+    }
+
     pub fn objects(&self, wanted: impl Fn(&Value) -> bool) -> Result<Vec<Value>> {
         let objects =
             cluster_archive::read_objects(self.restic.read(self.backup.snapshot(CLUSTER_FILE)?)?, wanted);
         objects.with_context(|| format!("cannot read the objects of backup {}", self.backup.name))
+    }
+
+    /// The stored Namespace, and the objects in it.
+    pub fn objects_of(&self, scope: &str) -> Result<Vec<Value>> {
+        self.objects(|object| {
+            namespace(object) == scope || namespace(object).is_empty() && name(object) == scope
+        })
     }
 
     /// The stored pods, and the objects that make pods.
@@ -158,7 +182,8 @@ impl<'a> Source<'a> {
 
     /// Lets the copy of a namespace have each saved directory of a host as a volume, named after the path's key.
     pub fn add_paths_as_volumes(&mut self) {
-        for PathCopy { backup, saved } in self.paths.iter().filter(|copy| !copy.saved.content.is_single_file)
+        for PathCopy { backup, saved, .. } in
+            self.paths.iter().filter(|copy| !copy.saved.content.is_single_file)
         {
             let volume = Volume::for_copy(&saved.host.key(), &saved.host.node);
             let saved = SavedVolume { volume, content: saved.content.clone() };
@@ -188,16 +213,22 @@ fn newest_paths<'a>(
     backup: &'a Backup,
     index: &Index,
 ) -> Result<Vec<PathCopy<'a>>> {
-    let mut paths: Vec<_> =
-        index.paths.iter().map(|saved| PathCopy { backup, saved: saved.clone() }).collect();
+    let copy = |backup, index: &Index, saved: &SavedPath| PathCopy {
+        backup,
+        saved: saved.clone(),
+        identity: index.identities.get(&saved.host.key()).cloned(),
+    };
+
+    let mut paths: Vec<_> = index.paths.iter().map(|saved| copy(backup, index, saved)).collect();
     for host in &index.missing_paths {
         let candidates = catalog
             .finished()
             .rev()
             .filter(|other| other.is_past_of(&backup.lineage) && other.began < backup.began);
         for earlier in candidates.filter(|other| other.volumes().contains_key(&*host.key())) {
-            if let Some(saved) = earlier.index(restic)?.paths.into_iter().find(|saved| saved.host == *host) {
-                paths.push(PathCopy { backup: earlier, saved });
+            let index = earlier.index(restic)?;
+            if let Some(saved) = index.paths.iter().find(|saved| saved.host == *host) {
+                paths.push(copy(earlier, &index, saved));
                 break;
             }
         }

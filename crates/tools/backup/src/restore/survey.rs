@@ -8,6 +8,8 @@ use serde_json::Value;
 use undo::object::Id;
 use volume_copy::client::{exists, find_host_path};
 
+use super::occupied;
+use super::plan::occupant::{Occupant, Verdict, judge};
 use super::plan::{Contents, Facts, Saved, Stored, directory_for, host_paths};
 use super::source::{Restore, Source};
 use crate::api::{Api, block_on, is_ready, name};
@@ -23,7 +25,13 @@ pub fn contents(source: &Source<'_>) -> Contents {
     fn saved<T: Clone>(place: &T, backup: &Backup, content: &Content) -> Saved<T> {
         let bytes =
             if content.tree.as_ref().is_some_and(|tree| tree.files == 0) { 0 } else { content.bytes.max(1) };
-        Saved { place: place.clone(), backup: backup.name.clone(), began: backup.began, bytes }
+        Saved {
+            place: place.clone(),
+            backup: backup.name.clone(),
+            began: backup.began,
+            bytes,
+            identity: None,
+        }
     }
 
     Contents {
@@ -36,11 +44,15 @@ pub fn contents(source: &Source<'_>) -> Contents {
         paths: source
             .paths
             .iter()
-            .map(|copy| saved(&copy.saved.host, copy.backup, &copy.saved.content))
+            .map(|copy| Saved {
+                identity: copy.identity.clone(),
+                ..saved(&copy.saved.host, copy.backup, &copy.saved.content)
+            })
             .collect(),
         missing: source.index.missing.iter().map(|volume| volume.name().to_owned()).collect(),
         static_volumes: source.index.static_volumes.clone(),
         inventory: source.index.inventory.clone(),
+        notes: Vec::new(),
     }
 }
 
@@ -70,6 +82,8 @@ pub fn facts(
             Err(error) => drop(facts.silent.insert(name(node).to_owned(), format!("{error:#}"))),
         }
     }
+
+    occupied::examine(restore, contents, &mut facts)?;
 
     let has_node = |volume: &Volume| live.nodes.iter().any(|node| name(node) == volume.node());
     facts.lost.extend(wanted.into_iter().filter(|volume| !has_node(volume)).cloned());
@@ -118,7 +132,7 @@ fn ask_for_volumes(api: &Api, node: &Value, volumes: &[&Volume], facts: &mut Fac
     Ok(())
 }
 
-/// Whether a directory that no volume uses has later files of a lost volume than the backup has.
+/// Whether a directory that no volume uses is that of a lost volume, in a later state than the backup has.
 fn is_newer(
     restore: &Restore<'_>,
     contents: &Contents,
@@ -126,16 +140,17 @@ fn is_newer(
     directory: &HostPath,
 ) -> Result<bool> {
     let path = Path::new(&directory.path);
+    if judge(Occupant::Volume { wanted: volume, path: &directory.path }) != Verdict::Same {
+        return Ok(false);
+    }
+
     // A node that has the lost one's disk.
     if path.ends_with(volume.directory()) {
         return Ok(true);
     }
     let is_own_attempt =
         contents.volume(volume.name()).is_some_and(|saved| path.ends_with(directory_for(volume, saved)));
-    let copy = restore
-        .source
-        .copy_of(volume.name())
-        .filter(|_| volume.is_named_in(&directory.path) && !is_own_attempt);
+    let copy = restore.source.copy_of(volume.name()).filter(|_| !is_own_attempt);
     let Some(copy) = copy else { return Ok(false) };
 
     let root = Root::Volume(volume.placed(&restore.api.ready_node(&directory.node)?, path));

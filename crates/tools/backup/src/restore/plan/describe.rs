@@ -8,6 +8,7 @@ use super::{Contents, Origin, Plan, Saved, Transfer};
 use crate::api::name;
 use crate::inventory::Entry;
 use crate::restore::options::Options;
+use crate::roots::HostPath;
 
 impl<T> Saved<T> {
     pub fn describe(&self) -> String {
@@ -24,6 +25,11 @@ impl Plan {
         }));
         steps.extend(
             self.holds.iter().map(|(host, _)| format!("start no pod on {host} until its files are there")),
+        );
+        steps.extend(
+            self.displaced
+                .keys()
+                .map(|host| format!("stop the pods that use {host}, and {}", move_aside(&host.path))),
         );
         steps
             .extend(self.paths.iter().map(|(saved, target)| format!("write {target}: {}", saved.describe())));
@@ -57,10 +63,31 @@ impl Plan {
         steps
     }
 
+    /// Whether it gives any application files or a volume.
+    pub fn restores_storage(&self) -> bool {
+        !(self.paths.is_empty()
+            && self.new_volumes.is_empty()
+            && self.lost_volumes.is_empty()
+            && self.moved_volumes.is_empty()
+            && self.reservations.is_empty())
+    }
+
     /// A sentence for each place whose files do not come back.
     pub fn gaps(&self) -> Vec<String> {
         self.unresolved.iter().cloned().chain(self.withheld.iter().map(|path| withheld(path))).collect()
     }
+}
+
+fn move_aside(path: &str) -> String {
+    format!("move aside {path}, which has other files than the backup. To keep those, add --keep-path {path}")
+}
+
+pub fn immovable(host: &HostPath, why: &str) -> String {
+    format!(
+        "{host} has other files than the backup, and cannot be moved aside: {why}. Move the files away yourself, or \
+         keep them with --keep-path {}",
+        host.path
+    )
 }
 
 fn withheld(path: &str) -> String {
@@ -68,7 +95,13 @@ fn withheld(path: &str) -> String {
 }
 
 /// The steps of a whole cluster's restore, as far as they are known before its server runs.
-pub fn of_server(contents: &Contents, nodes: &[String], data_dir: &Path, options: &Options) -> Vec<String> {
+pub fn of_server(
+    contents: &Contents,
+    nodes: &[String],
+    occupied: &[String],
+    data_dir: &Path,
+    options: &Options,
+) -> Vec<String> {
     let is_kept = |node: &str| options.keep_node.iter().any(|kept| kept == node);
     let mut steps = Vec::from_iter(
         options.force.then(|| format!("move aside the cluster that is in {}", data_dir.display())),
@@ -87,9 +120,10 @@ pub fn of_server(contents: &Contents, nodes: &[String], data_dir: &Path, options
     for saved in &contents.volumes {
         steps.push(format!("restore {} if no node has it: {}", saved.place, saved.describe()));
     }
+    steps.extend(occupied.iter().map(|path| move_aside(path)));
     for saved in &contents.paths {
         steps.push(match options.allows(&saved.place.path) {
-            true => format!("write {} if it is missing or empty: {}", saved.place, saved.describe()),
+            true => format!("write {} unless its files are still there: {}", saved.place, saved.describe()),
             false => format!("leave out {}; to restore it, name it in --host-paths", saved.place),
         });
     }

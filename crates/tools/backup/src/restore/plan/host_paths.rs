@@ -10,8 +10,10 @@ use serde_json::Value;
 use volume_copy::HostPathState;
 use volume_copy::awaited::Hold;
 
-use super::{Contents, Planner, Saved, Stored};
+use super::occupant::Verdict;
+use super::{Contents, Planner, Saved, Stored, immovable};
 use crate::api::{controller, name, namespace};
+use crate::inventory::inner_disks::is_below;
 use crate::inventory::system::is_interface;
 use crate::inventory::{Objects, State, is_excluded, writes_to};
 use crate::projects::Project;
@@ -80,6 +82,7 @@ impl Planner<'_> {
             }
         }
         self.plan.paths.sort_by(|(_, a), (_, b)| a.cmp(b));
+        self.settle_nested_paths();
 
         for live in contents.static_volumes.iter().filter_map(|volume| facts.volume(volume.name())) {
             let volume = Volume::stored(live);
@@ -141,8 +144,25 @@ impl Planner<'_> {
             self.plan
                 .unresolved
                 .push(format!("{}: {node} needs that path for other files. Use --to", saved.place));
-        } else if !found.is_held && hold_for(contents, path, found).is_none() {
-            self.plan.notes.push(format!("{target} exists, and keeps the files that it has"));
+            return Ok(());
+        }
+
+        let verdict = facts.verdict(saved, &target, found);
+        // A hold alone may be that of a directory above.
+        let is_unfinished = found.is_held && facts.unfinished.contains(&target.key());
+        let stays = match verdict {
+            Verdict::Vacant => false,
+            Verdict::Same | Verdict::Equivalent => !is_unfinished,
+            Verdict::Foreign => options.keeps(&target),
+        };
+        tracing::debug!(%target, ?verdict, is_unfinished, stays, "judged the files in a host path");
+
+        if stays {
+            let pair = (saved.place.clone(), target.clone());
+            self.plan.adopted.extend(facts.equal.get(&pair).cloned());
+            self.plan.kept.push((target, verdict));
+        } else if verdict == Verdict::Foreign {
+            self.displace(saved, target, found, is_needed);
         } else if options.allows(path) {
             self.plan.paths.push((saved.clone(), target));
         } else if is_needed {
@@ -151,6 +171,53 @@ impl Planner<'_> {
             self.plan.notes.push(format!("{target} is missing. To restore it, add --host-paths={path}"));
         }
         Ok(())
+    }
+
+    fn displace(
+        &mut self,
+        saved: &Saved<HostPath>,
+        target: HostPath,
+        found: &HostPathState,
+        is_needed: bool,
+    ) {
+        let path = &target.path;
+        let is_allowed = self.options.allows(path);
+        let problems = if is_needed || is_allowed { &mut self.plan.unresolved } else { &mut self.plan.notes };
+
+        if let Some(why) = self.facts.immovable.get(&target) {
+            problems.push(immovable(&target, why));
+        } else if !is_allowed {
+            problems.push(format!(
+                "{target} has other files than the backup. To move them aside, add --host-paths={path}. To keep them, \
+                 add --keep-path {path}"
+            ));
+        } else {
+            self.plan.displaced.insert(target.clone(), found.identity.clone().unwrap_or_default());
+            self.plan.paths.push((saved.clone(), target));
+        }
+    }
+
+    /// A directory that is moved aside takes along all that is in it.
+    fn settle_nested_paths(&mut self) {
+        let plan = &mut self.plan;
+        for outer in plan.displaced.clone().into_keys() {
+            let is_inner = |host: &HostPath| host.node == outer.node && is_below(&host.path, &outer.path);
+            let must_stay =
+                |(host, verdict): &&(HostPath, Verdict)| is_inner(host) && *verdict != Verdict::Equivalent;
+
+            if let Some((inner, _)) = plan.kept.iter().find(must_stay) {
+                plan.unresolved.push(immovable(&outer, &format!("it contains {}, which stays", inner.path)));
+                plan.displaced.remove(&outer);
+                plan.paths.retain(|(_, target)| *target != outer);
+            } else {
+                plan.displaced.retain(|host, _| !is_inner(host));
+                plan.kept.retain(|(host, _)| !is_inner(host));
+            }
+        }
+
+        plan.notes.extend(
+            plan.kept.iter().map(|(host, _)| format!("{host} exists, and keeps the files that it has")),
+        );
     }
 
     /// A pod may start on any node, so each node that lacks the path must wait for it.

@@ -3,6 +3,7 @@
 use anyhow::Result;
 use api::value::Read as _;
 
+use super::occupant::{Occupant, Verdict, judge};
 use super::{Origin, Planner, Saved, Transfer};
 use crate::api::{name, uid};
 use crate::volumes::{Volume, has_opted_out, is_being_reclaimed, is_running, short_hash};
@@ -26,10 +27,25 @@ impl Planner<'_> {
         Ok(())
     }
 
+    /// Names the directories that another volume of an equally named claim has left.
+    fn note_namesakes(&mut self, wanted: &Volume) {
+        for (node, listing) in &self.facts.listings {
+            for path in listing.list("volumes").iter().map(|entry| entry.text("path")) {
+                if wanted.is_named_in(path) && judge(Occupant::Volume { wanted, path }) == Verdict::Foreign {
+                    self.plan.notes.push(format!(
+                        "{wanted} does not get the files in {node}:{path}, which are another volume's. They stay there"
+                    ));
+                }
+            }
+        }
+    }
+
     fn add_lost_volume(&mut self, volume: Volume) -> Result<()> {
         let Planner { contents, facts, options, .. } = *self;
         // On a node that runs, it stays beside the other volumes of its pods.
         let usual = facts.node(volume.node()).map_or_else(|| self.target(volume.node()), Ok);
+
+        self.note_namesakes(&volume);
 
         let newer = facts.newer.get(volume.name()).map_or(&[][..], Vec::as_slice);
         // Any node can make a directory of that name, and would get the claim's pods with their Secrets.

@@ -4,6 +4,8 @@ mod describe;
 pub mod host_paths;
 mod lost_volumes;
 mod namespace;
+pub mod occupant;
+mod ownership;
 #[cfg(test)]
 mod tests;
 
@@ -23,9 +25,10 @@ use crate::api::{is_ready, name};
 use crate::inventory::{Entry, Objects};
 use crate::roots::HostPath;
 use crate::volumes::Volume;
-pub use describe::of_server;
+pub use describe::{immovable, of_server};
 pub use lost_volumes::directory_for;
 pub use namespace::Stored;
+use occupant::{Occupant, Verdict};
 
 /// A volume or host path whose files a backup has.
 #[derive(Clone, Debug)]
@@ -36,6 +39,8 @@ pub struct Saved<T> {
     pub began: Timestamp,
     /// Zero only if it had no files.
     pub bytes: u64,
+    /// Of a host path: what distinguishes it from another directory in its place.
+    pub identity: Option<String>,
 }
 
 /// What the chosen backup can give.
@@ -49,6 +54,8 @@ pub struct Contents {
     pub missing: Vec<String>,
     pub static_volumes: Vec<Volume>,
     pub inventory: Vec<Entry>,
+    /// Sentences about what [`Contents::narrow`] has left out.
+    pub notes: Vec<String>,
 }
 
 impl Contents {
@@ -85,14 +92,32 @@ pub struct Facts {
     pub silent: BTreeMap<String, String>,
     /// The volumes whose node has been deleted or lacks their directory.
     pub lost: Vec<Volume>,
-    /// By the name of a lost volume: unused directories of its claim that have newer files than the backup.
+    /// By the name of a lost volume: its unused directories that have newer files than the backup.
     pub newer: BTreeMap<String, Vec<HostPath>>,
     pub paths: BTreeMap<HostPath, HostPathState>,
+    /// By the key of a host path, the [`occupant::receipt`] of its last restore.
+    pub receipts: Value,
+    /// The keys of the places that a restore has begun to write to.
+    pub unfinished: BTreeSet<String>,
+    /// Pairs of a saved path and a present one that has the same content.
+    pub equal: BTreeSet<(HostPath, HostPath)>,
+    /// Why the files in a path cannot be moved aside.
+    pub immovable: BTreeMap<HostPath, String>,
     /// The stored objects of the namespace that exist.
     pub existing: BTreeSet<Id>,
 }
 
 impl Facts {
+    /// Judges what was `found` at `target`.
+    pub fn verdict(&self, wanted: &Saved<HostPath>, target: &HostPath, found: &HostPathState) -> Verdict {
+        occupant::judge(Occupant::HostPath {
+            wanted,
+            found,
+            receipt: self.receipts[target.key()].as_str(),
+            has_saved_content: self.equal.contains(&(wanted.place.clone(), target.clone())),
+        })
+    }
+
     fn node(&self, wanted: &str) -> Option<&Value> {
         self.live.nodes.iter().find(|node| name(node) == wanted)
     }
@@ -144,6 +169,12 @@ pub struct Plan {
     pub removed_nodes: Vec<String>,
     /// Directories come before what is in them.
     pub paths: Vec<(Saved<HostPath>, HostPath)>,
+    /// Those of `paths` whose present files are moved aside first, each with the identity of what is there.
+    pub displaced: BTreeMap<HostPath, String>,
+    /// The saved host paths that keep their present files.
+    pub kept: Vec<(HostPath, Verdict)>,
+    /// Pairs of a saved path and a kept one with its content, which counts as restored from now on.
+    pub adopted: Vec<(HostPath, HostPath)>,
     /// For claims that the restore creates.
     pub new_volumes: Vec<Transfer>,
     /// For claims that exist.
@@ -183,7 +214,8 @@ pub fn decide(
     stored: Option<&Stored>,
     options: &Options,
 ) -> Result<Plan> {
-    let plan = Plan { removed_nodes: facts.removed_nodes.clone(), ..Plan::default() };
+    let plan =
+        Plan { removed_nodes: facts.removed_nodes.clone(), notes: contents.notes.clone(), ..Plan::default() };
     let mut planner = Planner { contents, facts, options, plan };
     for node in options.keep_node.iter().chain(&options.to) {
         ensure!(facts.node(node).is_some() || facts.kept_nodes.contains(node), "there is no node {node}");

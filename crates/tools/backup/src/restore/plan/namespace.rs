@@ -117,7 +117,7 @@ impl Planner<'_> {
                 name(claim)
             );
             if !facts.lost.iter().any(|lost| lost.name() == bound) {
-                self.plan.notes.push(format!("the claim {label} exists, and keeps the files that it has"));
+                self.plan.notes.push(format!("the claim {label} exists, and keeps the files that it has. For the backup's, add --claim {}", name(claim)));
             }
         } else if facts.volume(bound).is_none() {
             self.add_new_volume(claim, saved, origin)?;
@@ -162,9 +162,9 @@ impl Planner<'_> {
                 self.options.partial || !self.contents.missing.contains(&original),
                 "no backup has the files of {label}. To restore the rest, add --partial"
             );
-            self.plan
-                .unresolved
-                .push(format!("{label} waits for the PersistentVolume {original}, which no backup has"));
+            self.plan.unresolved.push(format!(
+                "{label} waits for the PersistentVolume {original}, which no backup has for this namespace"
+            ));
         }
         Ok(())
     }

@@ -4,11 +4,22 @@ use super::*;
 use crate::inventory::State;
 
 fn saved<T>(place: T) -> Saved<T> {
-    Saved { place, backup: "b".into(), began: Timestamp::UNIX_EPOCH, bytes: 1 }
+    Saved {
+        place,
+        backup: "b".into(),
+        began: Timestamp::UNIX_EPOCH,
+        bytes: 1,
+        identity: Some("saved".into()),
+    }
 }
 
 fn host(node: &str, path: &str) -> HostPath {
     HostPath { node: node.into(), path: path.into() }
+}
+
+/// A directory with files.
+fn filled(identity: &str) -> HostPathState {
+    HostPathState { exists: true, identity: Some(identity.into()), ..HostPathState::default() }
 }
 
 fn object(kind: &str, name: &str, spec: Value) -> Value {
@@ -111,11 +122,11 @@ fn only_an_excluded_claim_gets_an_empty_directory() {
 }
 
 #[test]
-fn a_host_path_is_written_only_if_it_has_no_files_and_the_user_allows_it() {
+fn a_host_path_is_written_only_if_the_user_allows_it() {
     for (path, allowed, exists, is_empty, written_held_withheld) in [
         ("/srv/data", "/srv", false, false, [1, 1, 0]),
         ("/srv/data", "/", true, true, [1, 1, 0]),
-        ("/srv/data", "/", true, false, [0, 0, 0]),
+        ("/srv/data", "/", true, false, [1, 0, 0]),
         ("/srv/data", "/srv/dat", true, true, [0, 1, 1]),
         ("/root/.ssh", "/", false, false, [0, 1, 1]),
         ("/var/spool/cron", "/", false, false, [0, 1, 1]),
@@ -150,7 +161,7 @@ fn a_whole_cluster_gets_the_host_paths_of_its_applications_by_default() {
     let limited = Options { host_paths: vec!["/mnt".into()], ..whole.clone() };
     let written = |path: &str, exists: bool, options: &Options| {
         let mut facts = cluster();
-        facts.paths.insert(host("a", path), HostPathState { exists, ..HostPathState::default() });
+        facts.paths.insert(host("a", path), HostPathState { exists, ..filled("saved") });
         decide(&with_path(host("gone", path)), &facts, None, options).unwrap().paths.len()
     };
 
@@ -262,5 +273,120 @@ fn a_copy_gets_its_own_volume_for_another_projects_but_only_if_a_pod_had_it() {
         assert_eq!([stored.pods.len(), plan.new_volumes.len()], [copies; 2]);
         assert!(plan.new_volumes.iter().all(|new| new.volume.claim().0 == "copy"));
         assert!(!json!(plan.objects).to_string().contains("hostPath"));
+    }
+}
+
+#[test]
+fn the_directory_of_an_equally_named_claim_is_not_the_lost_volume() {
+    let (_, facts) = with_lost_volume();
+    for (path, verdict) in [
+        ("/disk/pvc-1_shop_data", Verdict::Same),
+        ("/v/pvc-1-0a1b2c_shop_data", Verdict::Same),
+        ("/v/pvc-2_shop_data", Verdict::Foreign),
+        ("/v/pvc-12_shop_data", Verdict::Foreign),
+    ] {
+        assert_eq!(occupant::judge(Occupant::Volume { wanted: &facts.lost[0], path }), verdict, "{path}");
+    }
+}
+
+#[test]
+fn files_in_a_host_path_stay_only_with_proof_or_on_request_and_are_never_overwritten() {
+    let data = host("a", "/srv/data");
+    let written_displaced_gaps = |found: HostPathState, change: &dyn Fn(&mut Facts, &mut Options)| {
+        let mut facts = cluster();
+        facts.live.pods.push(pod(&data.path, false));
+        facts.paths.insert(data.clone(), found);
+        facts.receipts = json!({data.key(): "restored from saved"});
+        let mut options = Options { is_whole_cluster: true, ..Options::default() };
+        change(&mut facts, &mut options);
+
+        let plan = decide(&with_path(data.clone()), &facts, None, &options).unwrap();
+        assert!(plan.adopted.iter().eq(&facts.equal));
+        [plan.paths.len(), plan.displaced.len(), plan.gaps().len()]
+    };
+
+    for (identity, is_held, is_unfinished, expected) in [
+        ("saved", false, false, [0, 0, 0]),
+        ("restored", false, false, [0, 0, 0]),
+        ("cloned", false, false, [1, 1, 0]),
+        ("saved", true, false, [0, 0, 0]),
+        ("restored", true, true, [1, 0, 0]),
+        ("cloned", true, true, [1, 1, 0]),
+    ] {
+        let found = HostPathState { is_held, ..filled(identity) };
+        let outcome = written_displaced_gaps(found, &|facts, _| {
+            facts.unfinished.extend(is_unfinished.then(|| data.key()))
+        });
+        assert_eq!(outcome, expected, "{identity} {is_held} {is_unfinished}");
+    }
+
+    let cloned = |change: &dyn Fn(&mut Facts, &mut Options)| written_displaced_gaps(filled("cloned"), change);
+    assert_eq!(cloned(&|_, options| options.keep_path.push("/srv".into())), [0, 0, 0]);
+    assert_eq!(cloned(&|_, options| options.keep_node.push("a".into())), [0, 0, 0]);
+    assert_eq!(cloned(&|facts, _| facts.equal = [(data.clone(), data.clone())].into()), [0, 0, 0]);
+    assert_eq!(cloned(&|_, options| options.is_whole_cluster = false), [0, 0, 1]);
+    assert_eq!(cloned(&|facts, _| facts.immovable = [(data.clone(), "full".into())].into()), [0, 0, 1]);
+}
+
+#[test]
+fn a_directory_is_moved_aside_as_a_whole_but_not_with_one_that_must_stay() {
+    let mut contents = with_path(host("a", "/srv/app"));
+    let inner = with_path(host("a", "/srv/app/data"));
+    contents.paths.extend(inner.paths);
+    contents.inventory.extend(inner.inventory);
+    let options = Options { is_whole_cluster: true, ..Options::default() };
+
+    for (identity, written_displaced_gaps) in [("cloned", [2, 1, 0]), ("saved", [0, 0, 1])] {
+        let mut facts = cluster();
+        facts.paths.insert(host("a", "/srv/app"), filled("cloned"));
+        facts.paths.insert(host("a", "/srv/app/data"), filled(identity));
+
+        let plan = decide(&contents, &facts, None, &options).unwrap();
+        assert_eq!([plan.paths.len(), plan.displaced.len(), plan.gaps().len()], written_displaced_gaps);
+    }
+}
+
+/// How many volumes the namespace `shop` or its copy gets, if the backup has only this object of it.
+fn volumes_for(object: Value, mut contents: Contents, into: Option<&str>) -> usize {
+    let options =
+        Options { namespace: Some("shop".into()), into: into.map(Into::into), ..Options::default() };
+    let objects = vec![object];
+    contents.narrow("shop", &objects, &options);
+
+    let stored = Stored::new(objects, "shop", &contents, &options).unwrap();
+    decide(&contents, &cluster(), Some(&stored), &options).unwrap().new_volumes.len()
+}
+
+#[test]
+fn a_claim_gets_only_a_volume_that_was_bound_in_its_namespace() {
+    for (owner, into, volumes) in
+        [("shop", None, 1), ("shop", Some("copy"), 1), ("hr", None, 0), ("hr", Some("copy"), 0)]
+    {
+        let (mut contents, _) = with_lost_volume();
+        contents.volumes[0].place.0["spec"]["claimRef"]["namespace"] = owner.into();
+        let claim = object("PersistentVolumeClaim", "data", json!({"volumeName": "pvc-1"}));
+
+        assert_eq!(volumes_for(claim, contents, into), volumes, "{owner} {into:?}");
+    }
+}
+
+#[test]
+fn a_copy_gets_no_host_path_that_only_a_template_or_an_unbound_claim_names() {
+    let path = host("a", "/saved");
+    let claim = |volume: &str| object("PersistentVolumeClaim", "data", json!({"volumeName": volume}));
+
+    for (user, owner, volumes) in [
+        (pod("/saved", false), "hr", 1),
+        (object("Deployment", "app", json!({"template": pod("/saved", false)})), "hr", 0),
+        (claim(&path.key()), "hr", 0),
+        (claim("static"), "hr", 0),
+        (claim("static"), "shop", 1),
+    ] {
+        let mut contents = with_path(path.clone());
+        contents.volumes.push(saved(Volume::for_copy(&path.key(), "a")));
+        let spec = json!({"local": {"path": "/saved"}, "claimRef": {"namespace": owner, "name": "data"}});
+        contents.static_volumes.push(Volume(object("PersistentVolume", "static", spec)));
+
+        assert_eq!(volumes_for(user.clone(), contents, Some("copy")), volumes, "{user}");
     }
 }

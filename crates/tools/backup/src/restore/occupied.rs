@@ -1,0 +1,131 @@
+//! The facts about host paths that have files already, from which `plan::occupant` decides whether those stay.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+use volume_copy::{HostPathState, Reserve, aside, client, host_paths};
+
+use super::options::Options;
+use super::plan::occupant::{self, Occupant, Verdict};
+use super::plan::{Contents, Facts};
+use super::source::{PathCopy, Restore, Source};
+use super::survey;
+use crate::api::{Api, SYSTEM_CONFIG_MAPS};
+use crate::files::{Destination, Selection};
+use crate::roots::{HostPath, Root};
+use crate::status::Status;
+
+/// The ConfigMap in `kube-system` with a receipt for each restored host path, by its key.
+const RECEIPTS: &str = "isopod-restored-paths";
+
+/// Lets later restores recognize what is at `host` now as the successor of the saved directory.
+pub fn record(api: &Api, copy: &PathCopy<'_>, host: &HostPath) -> Result<()> {
+    if let Some(present) = survey::find(api, host)?.identity {
+        api.store(RECEIPTS, json!({host.key(): occupant::receipt(copy.identity.as_deref(), &present)}))?;
+    }
+    Ok(())
+}
+
+/// Completes `facts`, which must have the states of the paths already.
+pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) -> Result<()> {
+    let Restore { api, source, options, .. } = *restore;
+    facts.receipts = api.get(&format!("{SYSTEM_CONFIG_MAPS}/{RECEIPTS}"))?.unwrap_or_default()["data"].take();
+    facts.unfinished = Status::load(api)?.rewrites.into_keys().collect();
+
+    let requested: Vec<_> = match &options.namespace {
+        _ if options.is_copy() => Vec::new(),
+        Some(namespace) => contents.paths_in(namespace).collect(),
+        None => contents.paths.iter().collect(),
+    };
+    for saved in requested {
+        let copy = source.copy_at(&saved.place)?;
+        for (host, found) in facts.paths.iter().filter(|(host, _)| host.path == saved.place.path) {
+            let has_own_copy =
+                *host != saved.place && contents.paths.iter().any(|other| other.place == *host);
+            let is_kept = options.keeps(host) && !found.is_held;
+            if has_own_copy || is_kept || facts.verdict(saved, host, found) != Verdict::Foreign {
+                continue;
+            }
+
+            let root = Root::Host(host.clone());
+            let destination = match !found.is_admitted && host.node == facts.own_node {
+                true => Destination::Local(Path::new(&host.path)),
+                false => Destination::Node(api, &root),
+            };
+            if has_saved_content(source, copy, &destination) {
+                facts.equal.insert((saved.place.clone(), host.clone()));
+                continue;
+            }
+
+            let movable = check_dispensable(source, found, options).and_then(|()| {
+                Ok(client::check_move_aside(api.connect(&host.node)?, host.path.as_ref(), saved.bytes)?)
+            });
+            facts.immovable.extend(movable.err().map(|error| (host.clone(), format!("{error:#}"))));
+        }
+    }
+    Ok(())
+}
+
+/// The paths of this machine whose files a whole cluster's restore may move aside. It needs no server.
+pub fn on_this_machine(source: &Source<'_>, own_node: &str, options: &Options) -> Result<Vec<String>> {
+    let contents = survey::contents(source);
+    let mut occupied = Vec::new();
+
+    for wanted in &contents.paths {
+        let path = &wanted.place.path;
+        let here = HostPath { node: own_node.to_owned(), path: path.clone() };
+        if !options.allows(path)
+            || options.keeps(&wanted.place)
+            || options.keeps(&here)
+            || occupied.contains(path)
+        {
+            continue;
+        }
+
+        let found =
+            &host_paths::examine(Path::new(path)).with_context(|| format!("cannot look at {path}"))?;
+        let is_foreign = |wanted, has_saved_content| {
+            occupant::judge(Occupant::HostPath { wanted, found, receipt: None, has_saved_content })
+                == Verdict::Foreign
+        };
+        // Several nodes may have had this path, and this machine may be any of them.
+        let mut candidates = contents.paths.iter().filter(|other| other.place.path == *path);
+        let copy = source.copy_at(&wanted.place)?;
+        if !candidates.all(|other| is_foreign(other, false))
+            || !is_foreign(wanted, has_saved_content(source, copy, &Destination::Local(Path::new(path))))
+        {
+            continue;
+        }
+
+        let movable = check_dispensable(source, found, options)
+            .and_then(|()| Ok(aside::check(&found.real_path, wanted.bytes, |_, _| Reserve::default())?))
+            .map_err(|error| anyhow::anyhow!(super::plan::immovable(&here, &format!("{error:#}"))));
+        occupied.extend(options.tolerate(movable)?.map(|()| path.clone()));
+    }
+    Ok(occupied)
+}
+
+/// What cannot be compared is not equal.
+fn has_saved_content(source: &Source<'_>, copy: &PathCopy<'_>, destination: &Destination<'_>) -> bool {
+    copy.files(source.restic)
+        .compare(destination, &Selection::default())
+        .inspect_err(
+            |error| tracing::debug!(path = %copy.saved.host, %error, "cannot compare a path with the backup"),
+        )
+        .is_ok_and(|changes| !changes.has_other_content)
+}
+
+/// Fails if the machine or the restore itself may need the path while it is away.
+fn check_dispensable(source: &Source<'_>, found: &HostPathState, options: &Options) -> Result<()> {
+    let path = found.real_path.to_string_lossy();
+    ensure!(
+        !crate::inventory::system::is_system(&path) && !options.controls_machine(&path),
+        "the machine may depend on it"
+    );
+    ensure!(
+        !Path::new(&source.restic.location()).starts_with(&found.real_path),
+        "it contains the backup repository"
+    );
+    Ok(())
+}

@@ -1,0 +1,75 @@
+//! What a namespace may get of a backup. Its users can name any volume in a claim and any path in a template, so only
+//! what the cluster has granted them counts.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use super::Contents;
+use crate::projects::Project;
+use crate::restore::options::Options;
+use crate::restore::own_storage::borrowed_volumes;
+use crate::volumes::{host_mounts, is_pod};
+
+const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
+
+impl Contents {
+    /// Leaves only the volumes and host paths of a namespace. `objects` are all that the backup has of that namespace.
+    pub fn narrow(&mut self, namespace: &str, objects: &[Value], options: &Options) {
+        self.static_volumes.retain(|volume| volume.claim().0 == namespace);
+        self.narrow_inventory(namespace, objects, options);
+
+        let mut mounted: Vec<String> = Vec::new();
+        if options.is_copy() {
+            mounted.extend(self.paths_in(namespace).map(|saved| saved.place.key()));
+            let borrowed = borrowed_volumes(objects, namespace, self);
+            mounted.extend(borrowed.values().map(|volume| volume.name().to_owned()));
+        }
+
+        // An existing copy may have lost volumes of its own.
+        self.volumes.retain(|saved| {
+            let (owner, _) = saved.place.claim();
+            owner == namespace
+                || options.into.as_deref() == Some(owner)
+                || mounted.iter().any(|name| name == saved.place.name())
+        });
+    }
+
+    /// The inventory alone proves nothing, because it can list a namespace for a template whose pods were refused.
+    fn narrow_inventory(&mut self, namespace: &str, objects: &[Value], options: &Options) {
+        let is_namespace = |object: &&Value| object["apiVersion"] == "v1" && object["kind"] == "Namespace";
+        let scope = objects.iter().find(is_namespace).unwrap_or(&Value::Null);
+        let project = Project::of(scope).unwrap_or_default();
+
+        let mounts = objects.iter().filter(|object| is_pod(object)).flat_map(|pod| host_mounts(&pod["spec"]));
+        let mut granted: Vec<String> = mounts.map(|mount| mount.path).collect();
+        granted.extend(self.static_volumes.iter().map(|volume| volume.path().to_owned()));
+        granted.extend(project.mounts.into_iter().chain(project.files));
+        granted.retain(|path| path.starts_with('/'));
+
+        // Admission control still guards a path that returns to its place, but not the claim that a copy gets for it.
+        let needs_proof = options.is_copy()
+            || matches!(scope["metadata"]["labels"][POD_SECURITY].as_str(), Some("baseline" | "restricted"));
+
+        self.inventory.retain_mut(|entry| {
+            entry.volumes.retain(|name| self.static_volumes.iter().any(|own| own.name() == name));
+            let Some(saved) = self.paths.iter().find(|saved| entry.host.as_ref() == Some(&saved.place))
+            else {
+                return true;
+            };
+            if !entry.namespaces.contains(namespace) {
+                return false;
+            }
+
+            let is_own =
+                !needs_proof || granted.iter().any(|path| Path::new(&saved.place.path).starts_with(path));
+            if !is_own {
+                self.notes.push(format!(
+                    "{} is left out, because no pod of {namespace} had mounted it at the backup",
+                    saved.place
+                ));
+            }
+            is_own
+        });
+    }
+}
