@@ -22,7 +22,11 @@ pub fn up_leaves_a_ready_node_and_a_private_kubeconfig(cluster: &Cluster) {
     let again = cluster.up();
     assert!(again.contains("running already"), "{again}");
     let status = output(&mut cluster.isopod("status", &[]));
-    assert!(status.contains("API server  ready") && status.contains("node        node-1 Ready"), "{status}");
+    assert!(
+        status.starts_with("The cluster is healthy.") && status.contains("\nbroken      nothing"),
+        "{status}"
+    );
+    assert!(status.contains("readyz      ok") && status.contains("node        node-1 Ready"), "{status}");
     for said in [again, status] {
         assert!(said.contains("a pod starts, and reaches the Service"), "{said}");
     }

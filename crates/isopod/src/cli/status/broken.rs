@@ -13,7 +13,7 @@ pub struct Broken {
     /// The first line of the text.
     #[serde(skip)]
     verdict: String,
-    summary: String,
+    pub summary: String,
     causes: Vec<Cause>,
 }
 

@@ -33,7 +33,9 @@ impl ControlPlane {
         let is_ready = self.readyz == "ok";
         let state = if is_ready { "ready" } else { "not ready" };
         print_section("API server", [format!("{state}, {} at {}", self.version, self.url)]);
-        print_details((!is_ready).then_some(&self.readyz));
+        if !is_ready || super::is_read_by_script() {
+            print_section("readyz", [&self.readyz]);
+        }
 
         // Leaders and followers mean nothing to the owner of one server.
         if let [only] = &self.members[..]

@@ -101,6 +101,11 @@ pub async fn print(installation: &Installation, flags: Flags, kubeconfig: Option
     status.finish(installation.local().ok(), report, outcome, flags)
 }
 
+/// Scripts search for the lines `readyz` and `broken`, which for a person only repeat the verdict.
+fn is_read_by_script() -> bool {
+    !std::io::stdout().is_terminal()
+}
+
 /// Nothing is printed before the verdict, and a check may take long to fail.
 async fn with_note_if_slow<T>(mut checks: impl Future<Output = T> + Unpin) -> T {
     if let Ok(outcome) = timeout(SLOW_AFTER, &mut checks).await {
@@ -190,6 +195,9 @@ impl Status {
             self.api_server.iter().for_each(ControlPlane::print);
             self.cluster.iter().for_each(Cluster::print);
             tasks::print(&report.tasks);
+            if is_read_by_script() {
+                print_section("broken", [&broken.summary]);
+            }
         }
 
         let problems = report.problems().count();
