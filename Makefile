@@ -1,5 +1,6 @@
 # make up       install what is missing, build, start a cluster on this machine, run examples/two-services
-# make test     install what is missing, run the whole test suite
+# make test     install what is missing, run the tests without containers and ten scenarios with them
+# make test-all  the lints and every test, also with outside programs, on fresh machines and in virtual machines
 # make check    formatting, lints and the tests without containers
 # make check-changed  lints and tests of the crates that differ from main (or BASE=COMMIT), and one test with containers
 # make disasters  run the failover events, then random disasters and power cuts with new seeds for an hour (or MINUTES=N)
@@ -20,30 +21,30 @@ ISOPOD := $(TARGET)/release/isopod
 # The example must not go to another cluster that the user's environment names. `make KUBECONFIG=FILE` overrides this.
 KUBECONFIG := $(or $(ISOPOD_WRITE_KUBECONFIG),/etc/isopod/kubeconfig.yaml)
 export KUBECONFIG
+# Which tests `make test` runs: see scripts/test.
+TIER := basic
 
-.PHONY: up test check check-changed disasters deny demo bench down purge deps node-deps build quick example lint package image release rust
+.PHONY: up test test-all check check-changed disasters deny demo bench down purge deps node-deps build quick example lint package image release rust
 
-# Updates the release build if one exists; otherwise uses the quick profile, to avoid waiting for the optimizer.
-up: node-deps $(shell [ -d "$(TARGET)/release/deps" ] && echo build || echo quick)
-	$(ROOT) "$(ISOPOD)" up
-	$(MAKE) --no-print-directory example
+up: rust
+	@scripts/with-sudo scripts/up
 
 rust:
 	@scripts/require-rust
 
 deps: rust
-	$(ROOT) scripts/install-dependencies
+	scripts/install-dependencies
 
 node-deps: rust
-	$(ROOT) scripts/install-dependencies node
+	scripts/install-dependencies node
 
 build: rust
 	cargo build --release --locked -p isopod
 
 quick: rust
-	cargo build --profile quick --locked -p isopod
+	cargo build --profile quick --locked --no-default-features -p isopod -p testkit
 	mkdir -p "$(TARGET)/release"
-	ln -f "$(TARGET)/quick/isopod" "$(ISOPOD)"
+	ln -f "$(TARGET)/quick/isopod" "$(TARGET)/quick/example-images" "$(TARGET)/release"
 	@echo "This program was built quickly, for a trial. make build and make package optimize it."
 
 example:
@@ -52,17 +53,20 @@ example:
 demo:
 	scripts/demo
 
-test: deps
-	scripts/test
+test: rust
+	@scripts/with-sudo scripts/test $(TIER)
+
+test-all: rust
+	@scripts/with-sudo scripts/test all
 
 check: deps
-	scripts/check
+	scripts/with-sudo scripts/check
 
 check-changed: deps
-	scripts/check-changed $(BASE)
+	scripts/with-sudo scripts/check-changed $(BASE)
 
 disasters: deps
-	scripts/disasters $(MINUTES)
+	scripts/with-sudo scripts/disasters $(MINUTES)
 
 deny: rust
 	scripts/deny
@@ -71,7 +75,7 @@ package: rust
 	scripts/package
 
 image: rust
-	$(ROOT) scripts/install-dependencies image
+	scripts/install-dependencies image
 	ARCH=$${ARCH:-$$(dpkg --print-architecture)} scripts/package
 	scripts/image
 

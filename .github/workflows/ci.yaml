@@ -31,4 +31,4 @@ jobs:
         uses: actions/upload-artifact@v6
         with:
           name: test-results
-          path: target/nextest/default
+          path: target/nextest/ci

@@ -25,8 +25,6 @@ jobs:
       options: --privileged --cgroupns=host --init --volume /tmp --volume /lib/modules:/lib/modules:ro
     steps:
       - uses: actions/checkout@v6
-      # Installs a current kubectl for the training.
-      - uses: mamba-org/setup-micromamba@v2
       - run: scripts/install-dependencies profile
       - name: Build the package, the tarball, the SBOM and the image
         env:

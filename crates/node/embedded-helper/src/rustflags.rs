@@ -3,9 +3,10 @@
 /// Separates the flags in `CARGO_ENCODED_RUSTFLAGS`.
 pub const SEPARATOR: &str = "\x1f";
 
-/// The flags that describe the toolchain and the target. Others would undo the helper's profile, or instrument it so
+/// The flags that describe the toolchain and the target, or cap lints. Others would undo the helper's profile, or instrument it so
 /// that every run writes a file.
 const INHERITED: &[&str] = &[
+    "--cap-lints=",
     "--remap-path-prefix=",
     "--sysroot=",
     "-Clink-arg",

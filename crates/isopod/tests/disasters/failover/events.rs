@@ -43,7 +43,7 @@ pub struct Event {
 pub struct Sequence {
     pub name: &'static str,
     pub database: Home,
-    pub runs_in_ci: bool,
+    pub runs_by_default: bool,
     pub events: &'static [Event],
 }
 
@@ -51,13 +51,13 @@ pub static SEQUENCES: [Sequence; 5] = [
     Sequence {
         name: "when_the_leader_dies",
         database: Home::Leader,
-        runs_in_ci: true,
+        runs_by_default: true,
         events: &[LEADER_DIES],
     },
     Sequence {
         name: "when_machines_die",
         database: Home::Agent,
-        runs_in_ci: false,
+        runs_by_default: false,
         events: &[
             HOLDER_DIES,
             DATABASE_NODE_DIES,
@@ -69,19 +69,19 @@ pub static SEQUENCES: [Sequence; 5] = [
     Sequence {
         name: "when_machines_fall_silent",
         database: Home::Agent,
-        runs_in_ci: false,
+        runs_by_default: false,
         events: &[HOLDER_IS_CUT_OFF, LEADER_IS_DEAF, NODE_LOSES_VXLAN, HOLDER_HANGS],
     },
     Sequence {
         name: "when_disks_fail",
         database: Home::Agent,
-        runs_in_ci: false,
+        runs_by_default: false,
         events: &[LEADER_DISK_STALLS, DATABASE_DISK_STALLS, SERVER_DISK_FILLS, DATABASE_DISK_FILLS],
     },
     Sequence {
         name: "during_maintenance",
         database: Home::Agent,
-        runs_in_ci: false,
+        runs_by_default: false,
         events: &[HOLDER_IS_DRAINED, HOLDER_GOES_DOWN, ISOPOD_STAYS_AWAY, ROLLING_UPDATES, UPGRADE],
     },
 ];

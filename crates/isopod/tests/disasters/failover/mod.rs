@@ -26,7 +26,7 @@ const RECOVERS_WITHIN: Duration = Duration::from_secs(150);
 pub fn tests() -> Vec<Test> {
     let mut tests = Vec::new();
     for sequence in &SEQUENCES {
-        let ignored = (!sequence.runs_in_ci).then_some("make disasters runs it");
+        let ignored = (!sequence.runs_by_default).then_some("make disasters runs it");
         let test = test(&format!("visitors_are_served::{}", sequence.name), |sandbox, program| {
             stage::run(sandbox, program, sequence.name, Timing::Fast, sequence.database, |stage| {
                 judge(stage, sequence)
