@@ -1,5 +1,5 @@
 //! Stand-ins for the public images that examples/two-services names, made of the distribution's own packages, for
-//! machines that reach no registry. PostgreSQL stands in MongoDB's place, and listens where MongoDB would.
+//! machines that cannot pull or run them. PostgreSQL stands in MongoDB's place, and listens where MongoDB would.
 
 use std::path::{Path, PathBuf};
 
@@ -7,6 +7,9 @@ use anyhow::{Context, Result};
 use oci_image::{Image, RunConfig};
 
 use crate::packages::Packages;
+
+/// Not `busybox-static`: its name lookups need libraries that `ldd` does not show.
+const BUSYBOX: &str = "busybox";
 
 /// A public image and the one that stands in for it.
 pub struct StandIn {
@@ -48,26 +51,34 @@ pub fn print_substituted(manifests: &[PathBuf]) -> Result<()> {
 
 /// Writes the archives into `directory`; existing ones are kept.
 pub fn build(directory: &Path) -> Result<()> {
-    std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
-    for stand_in in &STAND_INS {
-        let path = directory.join(stand_in.file);
-        if path.exists() {
-            continue;
-        }
-        let scratch = directory.join(format!("{}.work", stand_in.file));
+    let missing: Vec<_> =
+        STAND_INS.iter().filter(|stand_in| !directory.join(stand_in.file).exists()).collect();
+    if missing.is_empty() {
+        return Ok(());
+    }
+
+    // Each call of apt takes seconds, so all images share one download.
+    let scratch = directory.join("stand-ins.work");
+    let version = crate::packages::default_version("postgresql")?;
+    let server = format!("postgresql-{version}");
+    let client = format!("postgresql-client-{version}");
+    let packages =
+        Packages::fetch(&scratch, &[BUSYBOX, "nginx", "redis-tools", &server, &client], &["libllvm"])?;
+
+    for stand_in in missing {
         let image = match stand_in.file {
-            "nginx.tar" => nginx(&scratch)?,
-            "redis.tar" => redis(&scratch)?,
-            "postgres.tar" => postgres(&scratch)?,
-            _ => busybox(&scratch)?,
+            "nginx.tar" => nginx(&packages)?,
+            "redis.tar" => redis(&packages)?,
+            "postgres.tar" => postgres(&packages, version)?,
+            _ => busybox(&packages)?,
         };
-        let partial = directory.join(format!("{}.part", stand_in.file));
+
+        let partial = scratch.join(stand_in.file);
         image.write(stand_in.name, std::io::BufWriter::new(std::fs::File::create(&partial)?))?;
-        std::fs::rename(&partial, &path)?;
-        std::fs::remove_dir_all(&scratch)?;
+        std::fs::rename(&partial, directory.join(stand_in.file))?;
         println!("built {} in place of {}", stand_in.name, stand_in.public);
     }
-    Ok(())
+    Ok(std::fs::remove_dir_all(&scratch)?)
 }
 
 /// Writes `sqlite.tar` into `directory`, unless it exists. Only tests use this image.
@@ -78,8 +89,10 @@ pub fn build_sqlite(directory: &Path) -> Result<()> {
     }
 
     let scratch = directory.join("sqlite.work");
-    let mut image = busybox(&scratch)?;
-    Packages::fetch(&scratch.join("sqlite"), &["sqlite3"], &[])?.program(&mut image, "/usr/bin/sqlite3")?;
+    let packages = Packages::fetch(&scratch, &[BUSYBOX, "sqlite3"], &[])?;
+    let mut image = busybox(&packages)?;
+    packages.program(&mut image, "/usr/bin/sqlite3")?;
+
     let partial = scratch.join("image.tar");
     image.write("isopod.local/tests/sqlite:1", std::io::BufWriter::new(std::fs::File::create(&partial)?))?;
     std::fs::rename(&partial, &path)?;
@@ -87,9 +100,7 @@ pub fn build_sqlite(directory: &Path) -> Result<()> {
 }
 
 /// Busybox with all its applets, and accounts.
-fn base(scratch: &Path, config: RunConfig) -> Result<Image> {
-    // Not the static one: its name lookups need libraries that an image made of one file lacks.
-    let packages = Packages::fetch(&scratch.join("busybox"), &["busybox"], &[])?;
+fn base(packages: &Packages, config: RunConfig) -> Result<Image> {
     let mut image = Image::new(RunConfig {
         env: vec!["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".into()],
         ..config
@@ -114,19 +125,18 @@ fn base(scratch: &Path, config: RunConfig) -> Result<Image> {
     Ok(image)
 }
 
-fn busybox(scratch: &Path) -> Result<Image> {
-    base(scratch, RunConfig { command: vec!["sh".into()], ..RunConfig::default() })
+fn busybox(packages: &Packages) -> Result<Image> {
+    base(packages, RunConfig { command: vec!["sh".into()], ..RunConfig::default() })
 }
 
 const NGINX_CONF: &str = "user nobody nogroup;\nworker_processes 1;\npid /tmp/nginx.pid;\nerror_log /dev/stderr;\n\
     events { worker_connections 256; }\n\
     http {\n  access_log /dev/stdout;\n  server {\n    listen 80;\n    root /usr/share/nginx/html;\n  }\n}\n";
 
-fn nginx(scratch: &Path) -> Result<Image> {
+fn nginx(packages: &Packages) -> Result<Image> {
     let command = ["nginx", "-g", "daemon off;"].map(String::from).to_vec();
     let mut image =
-        base(scratch, RunConfig { command, exposed_ports: vec!["80/tcp".into()], ..RunConfig::default() })?;
-    let packages = Packages::fetch(&scratch.join("nginx"), &["nginx"], &[])?;
+        base(packages, RunConfig { command, exposed_ports: vec!["80/tcp".into()], ..RunConfig::default() })?;
     packages.program(&mut image, "/usr/sbin/nginx")?;
     image
         .file("/etc/nginx/nginx.conf", 0o644, NGINX_CONF)
@@ -136,7 +146,7 @@ fn nginx(scratch: &Path) -> Result<Image> {
     Ok(image)
 }
 
-fn redis(scratch: &Path) -> Result<Image> {
+fn redis(packages: &Packages) -> Result<Image> {
     let command =
         ["redis-server", "--protected-mode", "no", "--dir", "/tmp", "--save", ""].map(String::from).to_vec();
     let config = RunConfig {
@@ -145,8 +155,7 @@ fn redis(scratch: &Path) -> Result<Image> {
         exposed_ports: vec!["6379/tcp".into()],
         ..RunConfig::default()
     };
-    let mut image = base(scratch, config)?;
-    let packages = Packages::fetch(&scratch.join("redis"), &["redis-server", "redis-tools"], &[])?;
+    let mut image = base(packages, config)?;
     packages.program(&mut image, "/usr/bin/redis-check-rdb")?;
     packages.program(&mut image, "/usr/bin/redis-cli")?;
     image.link("/usr/bin/redis-server", "redis-check-rdb");
@@ -158,8 +167,7 @@ const POSTGRES_START: &str = "#!/bin/sh\nset -e\nexport PGDATA=/data/db/postgres
     echo 'host all all all trust' >> $PGDATA/pg_hba.conf\nfi\n\
     exec postgres -c listen_addresses='*' -c port=27017 -c unix_socket_directories=/tmp -c shared_buffers=16MB\n";
 
-fn postgres(scratch: &Path) -> Result<Image> {
-    let version = crate::packages::default_version("postgresql")?;
+fn postgres(packages: &Packages, version: u32) -> Result<Image> {
     let bin = format!("/usr/lib/postgresql/{version}/bin");
     let config = RunConfig {
         command: vec!["/start".into()],
@@ -167,19 +175,18 @@ fn postgres(scratch: &Path) -> Result<Image> {
         exposed_ports: vec!["27017/tcp".into()],
         ..RunConfig::default()
     };
-    let mut image = base(scratch, config)?;
-    let packages = Packages::fetch(
-        &scratch.join("postgres"),
-        &[&format!("postgresql-{version}"), &format!("postgresql-client-{version}")],
-        &["libllvm", "libperl"],
-    )?;
-    for program in ["postgres", "initdb"] {
+    let mut image = base(packages, config)?;
+
+    for program in ["postgres", "initdb", "psql"] {
         packages.program(&mut image, &format!("{bin}/{program}"))?;
     }
-    packages.program(&mut image, &format!("{bin}/psql"))?;
-    for tree in [format!("/usr/share/postgresql/{version}"), format!("/usr/lib/postgresql/{version}/lib")] {
-        image.copy_tree(packages.path(&tree), &tree)?;
+    // initdb loads these modules. The others would only make the image slower to import.
+    for module in ["dict_snowball", "plpgsql"] {
+        packages.program(&mut image, &format!("/usr/lib/postgresql/{version}/lib/{module}.so"))?;
     }
+    let share = format!("/usr/share/postgresql/{version}");
+    image.copy_tree(packages.path(&share), &share)?;
+
     image.directory("/data/db", 0o777, (999, 999)).file("/start", 0o755, POSTGRES_START).config.env =
         vec![format!("PATH={bin}:/usr/sbin:/usr/bin:/sbin:/bin")];
     Ok(image)

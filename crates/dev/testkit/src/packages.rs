@@ -1,6 +1,6 @@
 //! Programs out of the distribution's packages, without installing them on this machine.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -12,36 +12,33 @@ pub struct Packages {
 }
 
 impl Packages {
-    /// Downloads and unpacks `packages` below `directory`. Dependencies whose name begins with one of `without` are
-    /// left out.
+    /// Downloads and unpacks `packages` below `directory`, which is emptied first. Libraries whose name begins with
+    /// one of `without` are left out.
     pub fn fetch(directory: &Path, packages: &[&str], without: &[&str]) -> Result<Packages> {
-        // ldd prints libraries with the path where they were found; only absolute paths differ from its other words.
+        // `loaded_libraries` recognizes only absolute paths.
         let directory = std::path::absolute(directory)?;
-        let (root, archives) = (directory.join("root"), directory.join("archives"));
-        std::fs::create_dir_all(&root)?;
-        std::fs::create_dir_all(&archives)?;
-        let mut wanted: BTreeSet<String> = packages.iter().map(|p| (*p).to_owned()).collect();
-        for package in dependencies(packages)? {
-            if !without.iter().any(|w| package.starts_with(w)) && !installed(&package)? {
-                wanted.insert(package);
-            }
+        if directory.exists() {
+            std::fs::remove_dir_all(&directory).with_context(|| format!("remove {}", directory.display()))?;
         }
-        let status = Command::new("apt-get")
+        let root = directory.join("root");
+        let archives = directory.join("archives");
+        std::fs::create_dir_all(&root).with_context(|| format!("create {}", root.display()))?;
+        std::fs::create_dir_all(&archives)?;
+
+        let graph =
+            run(Command::new("apt-cache").args(["depends", "--recurse", "--important"]).args(packages))?;
+        let installed = installed_packages()?;
+        let wanted = with_libraries(packages, &graph, |library| {
+            !installed.contains(library) && !without.iter().any(|prefix| library.starts_with(prefix))
+        });
+
+        run(Command::new("apt-get")
             .args(["download", "-q", "-o", "APT::Sandbox::User=root"])
             .args(&wanted)
-            .current_dir(&archives)
-            .stdout(std::process::Stdio::null())
-            .status()
-            .context("run apt-get")?;
-        if !status.success() {
-            bail!("apt-get could not download {wanted:?}; run apt-get update first");
-        }
-        for archive in std::fs::read_dir(&archives)? {
-            let status = Command::new("dpkg-deb").arg("-x").arg(archive?.path()).arg(&root).status()?;
-            if !status.success() {
-                bail!("dpkg-deb could not unpack a package below {}", archives.display());
-            }
-        }
+            .current_dir(&archives))
+        .context("download the packages; if their list is out of date, run sudo apt-get update")?;
+
+        unpack(&archives, &root)?;
         Ok(Packages { root })
     }
 
@@ -73,8 +70,7 @@ impl Packages {
         if text.contains("not found") {
             bail!("{path} lacks a library:\n{text}");
         }
-        for library in text.split_whitespace().filter(|w| w.starts_with('/')) {
-            let library = Path::new(library.trim_end_matches(':'));
+        for library in loaded_libraries(&text) {
             let inside =
                 library.strip_prefix(&self.root).map_or(library.to_owned(), |p| Path::new("/").join(p));
             image.copy(library, inside)?;
@@ -93,24 +89,115 @@ pub fn default_version(name: &str) -> Result<u32> {
         .with_context(|| format!("apt knows no {name}; run apt-get update first"))
 }
 
-fn dependencies(packages: &[&str]) -> Result<BTreeSet<String>> {
-    let output = Command::new("apt-cache")
-        .args(["depends", "--recurse", "--no-recommends", "--no-suggests", "--no-conflicts", "--no-breaks"])
-        .args(["--no-replaces", "--no-enhances", "--no-pre-depends"])
-        .args(packages)
-        .output()
-        .context("run apt-cache")?;
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    // Package names stand at the beginning of lines; virtual packages are in angle brackets.
-    Ok(text
-        .lines()
-        .filter(|l| l.starts_with(|c: char| c.is_ascii_alphanumeric()))
-        .filter(|l| l.starts_with("lib") || packages.contains(l))
-        .map(str::to_owned)
-        .collect())
+/// The paths in the output of `ldd`.
+fn loaded_libraries(ldd: &str) -> impl Iterator<Item = &Path> {
+    ldd.lines().filter_map(|line| {
+        let (library, _address) = line.rsplit_once(" (0x")?;
+        let path = library.split_once(" => ").map_or(library.trim_start(), |(_name, path)| path);
+        path.starts_with('/').then(|| Path::new(path))
+    })
 }
 
-fn installed(package: &str) -> Result<bool> {
-    let output = Command::new("dpkg-query").args(["-W", "-f", "${Status}", package]).output()?;
-    Ok(String::from_utf8_lossy(&output.stdout).contains("install ok installed"))
+/// `packages` and the needed libraries that they lead to in `graph`, which is the output of `apt-cache depends`.
+fn with_libraries<'a>(
+    packages: &[&'a str],
+    graph: &'a str,
+    is_needed: impl Fn(&str) -> bool,
+) -> BTreeSet<&'a str> {
+    let dependencies = parse_dependencies(graph);
+
+    let mut found = BTreeSet::new();
+    let mut pending = packages.to_vec();
+    while let Some(package) = pending.pop() {
+        if found.insert(package) {
+            let direct = dependencies.get(package).into_iter().flatten().copied();
+            pending.extend(direct.filter(|name| name.starts_with("lib") && is_needed(name)));
+        }
+    }
+    found
+}
+
+/// Each package's direct dependencies, with the first provider in the place of a virtual package.
+fn parse_dependencies(graph: &str) -> BTreeMap<&str, Vec<&str>> {
+    let mut dependencies: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut package = "";
+    let mut lines = graph.lines().peekable();
+
+    while let Some(line) = lines.next() {
+        if !line.starts_with(' ') {
+            package = line;
+        } else if let Some((_, name)) = line.split_once("Depends: ") {
+            let provider = lines.next_if(|next| name.starts_with('<') && next.starts_with("    "));
+            dependencies.entry(package).or_default().push(provider.map_or(name, str::trim));
+        }
+    }
+    dependencies
+}
+
+/// The packages that are installed for this machine's own architecture.
+fn installed_packages() -> Result<BTreeSet<String>> {
+    let format = "${db:Status-Status} ${Architecture} ${Package}\n";
+    let list = run(Command::new("dpkg-query").args(["-W", "-f", format]))?;
+
+    let prefix = format!("installed {} ", oci_image::architecture());
+    Ok(list.lines().filter_map(|line| line.strip_prefix(&prefix)).map(str::to_owned).collect())
+}
+
+/// Unpacks all archives at once, since decompression takes most of a build's time.
+fn unpack(archives: &Path, root: &Path) -> Result<()> {
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for archive in std::fs::read_dir(archives)? {
+            let archive = archive?.path();
+            threads.push(scope.spawn(move || run(Command::new("dpkg-deb").arg("-x").arg(archive).arg(root))));
+        }
+        threads.into_iter().try_for_each(|thread| thread.join().unwrap().map(drop))
+    })
+}
+
+/// Returns the command's output, untranslated.
+fn run(command: &mut Command) -> Result<String> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    let output = command.env("LC_ALL", "C").output().with_context(|| format!("run {program}"))?;
+    if !output.status.success() {
+        bail!("{program} failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_libraries_that_the_programs_lead_to_are_fetched() {
+        let graph = "\
+server
+  Depends: perl
+  Depends: libllvm
+  PreDepends: libsystemd
+    libelogind
+  Depends: <libssl>
+    libssl-t64
+perl
+  Depends: libgdbm
+libllvm
+  Depends: libz3
+libsystemd
+  Depends: libcap
+libcap
+  Depends: libsystemd
+";
+        let found = with_libraries(&["server"], graph, |library| library != "libllvm");
+        assert_eq!(found, BTreeSet::from(["server", "libsystemd", "libcap", "libssl-t64"]));
+    }
+
+    #[test]
+    fn libraries_are_found_in_a_directory_with_a_space() {
+        let ldd = "\tlinux-vdso.so.1 (0x01)\n\tlibpq.so => /my code/libpq.so (0x02)\n\t/lib64/ld.so (0x03)\n";
+        assert_eq!(
+            Vec::from_iter(loaded_libraries(ldd)),
+            ["/my code/libpq.so", "/lib64/ld.so"].map(Path::new)
+        );
+    }
 }
