@@ -11,7 +11,11 @@ services:
     depends_on: [mongo]
 
   mongo:
+    # Needs a processor with AVX, or ARMv8.2. On others, such as a Raspberry Pi 4, try mongo:4.4.18.
     image: docker.io/library/mongo:8
+    environment:
+      # With the image's own value, MongoDB crashes or refuses to start on many kernels since Linux 6.19.
+      GLIBC_TUNABLES: glibc.pthread.rseq=1
     restart: unless-stopped
     networks: [mongo]
     volumes: ["mongo:/data/db"]
@@ -31,6 +35,7 @@ services:
     volumes: ["redis:/data"]
     healthcheck:
       test: [CMD, redis-cli, ping]
+      interval: 5s
 
   client:
     image: docker.io/library/busybox:1.37

@@ -19,6 +19,8 @@ spec:
             - /bin/sh
             - -c
             - |
+              # A container's first process ignores the signals that it does not handle.
+              trap 'exit 0' TERM
               while true; do
                 for service in web-mongo web-redis; do
                   if timeout 3 wget -q -O /dev/null "http://$service/"; then
@@ -27,5 +29,5 @@ spec:
                     echo "$service: NOT reached"
                   fi
                 done
-                sleep 5
+                sleep 5 & wait
               done

@@ -14,6 +14,8 @@ spec:
     metadata:
       labels: {app: web-mongo}
     spec:
+      # nginx's image stops gracefully, which a browser's open connection can delay.
+      terminationGracePeriodSeconds: 5
       containers:
         - name: nginx
           image: docker.io/library/nginx:1.29
@@ -23,7 +25,11 @@ spec:
             httpGet: {path: /, port: http}
             periodSeconds: 5
         - name: mongo
+          # Needs a processor with AVX, or ARMv8.2. A Raspberry Pi 4 has neither.
           image: docker.io/library/mongo:8
+          env:
+            # With the image's own value, MongoDB crashes or refuses to start on many kernels since Linux 6.19.
+            - {name: GLIBC_TUNABLES, value: glibc.pthread.rseq=1}
           ports:
             - {name: mongo, containerPort: 27017}
           readinessProbe:

@@ -14,6 +14,8 @@ spec:
     metadata:
       labels: {app: web-redis}
     spec:
+      # nginx's image stops gracefully, which a browser's open connection can delay.
+      terminationGracePeriodSeconds: 5
       containers:
         - name: nginx
           image: docker.io/library/nginx:1.29

@@ -1,10 +1,17 @@
 //! examples/two-services with the stand-in images: the scenario that the project exists for.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
-use crate::cluster::{Cluster, until};
+use oci_image::{Image, RunConfig};
+
+use crate::cluster::{Cluster, TIMEOUT, until};
 use crate::machine::{output, try_output};
+
+/// Where `make test-all` installs conda-forge's MongoDB.
+const MONGODB_PREFIX: &str = "/usr/local/lib/isopod-mongodb";
 
 /// Starts the server, and waits until the example runs.
 pub fn start(cluster: &Cluster) {
@@ -69,6 +76,72 @@ pub fn is_reached_by_name_address_and_port(cluster: &Cluster) {
     });
     databases_are_closed_to_other_pods(cluster);
     dns(cluster);
+}
+
+/// Runs `scripts/example` on a node that has images under the public names, with a real `mongod` in MongoDB's.
+pub fn runs_with_real_mongodb(cluster: &Cluster) {
+    let mongod = Path::new(MONGODB_PREFIX).join("bin/mongod");
+    if try_output(Command::new(&mongod).arg("--version")).is_err() {
+        prerequisites::missing(&format!("MongoDB in {MONGODB_PREFIX}, and a processor that can run it"));
+        return;
+    }
+
+    cluster.start(&[]);
+    for stand_in in &testkit::example_images::STAND_INS {
+        let mut archive = cluster.image(stand_in.file);
+        if stand_in.public.contains("/mongo:") {
+            archive = cluster.directory.join("mongo.tar");
+            mongodb_image(&mongod).write(stand_in.public, std::fs::File::create(&archive).unwrap()).unwrap();
+        }
+        output(cluster.isopod("images", &[]).arg("import").arg(archive).args(["--tag", stand_in.public]));
+    }
+
+    let mut script =
+        cluster.machine.command(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/example"));
+    script.env("ISOPOD", env!("CARGO_BIN_EXE_isopod")).env("KUBECONFIG", cluster.kubeconfig());
+    let printed = output(script.env("CARGO_TARGET_DIR", &cluster.directory));
+    assert!(printed.contains("(nginx and MongoDB)"), "{printed}");
+
+    let address = cluster.kubectl("get pods -l app=web-mongo -o jsonpath={.items[0].status.podIP}");
+    let answer = cluster.machine.run(|| mongodb_hello(&address));
+    assert!(answer.contains("isWritablePrimary"), "{answer}");
+}
+
+/// Has the official image's variables, and the user and arguments that its entry point ends up with.
+fn mongodb_image(mongod: &Path) -> Image {
+    let mut image = Image::new(RunConfig {
+        command: vec![mongod.display().to_string(), "--bind_ip_all".into()],
+        env: vec!["HOME=/data/db".into(), "GLIBC_TUNABLES=glibc.pthread.rseq=0".into()],
+        user: "999:999".into(),
+        ..RunConfig::default()
+    });
+    image.directory("/tmp", 0o1777, (0, 0)).copy(mongod, mongod).unwrap();
+
+    for library in oci_image::shared_libraries(mongod).unwrap() {
+        // An archive's paths may not contain "..".
+        image.copy(&library, library.to_string_lossy().replace("/bin/../", "/")).unwrap();
+    }
+    image
+}
+
+/// Sends the command `hello`, and returns the reply as text. conda-forge's package has no client.
+fn mongodb_hello(address: &str) -> String {
+    const OP_MSG: u32 = 2013;
+    // One section, with the BSON of {hello: 1, $db: "admin"}.
+    let body = b"\0\x1f\0\0\0\x10hello\0\x01\0\0\0\x02$db\0\x06\0\0\0admin\0\0";
+    // The length, the request's ID, the ID that it answers, the operation, and flags.
+    let header = [20 + u32::try_from(body.len()).unwrap(), 1, 0, OP_MSG, 0].map(u32::to_le_bytes);
+
+    let mut stream = TcpStream::connect((address, 27017)).expect("connect to MongoDB");
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.write_all(header.as_flattened()).unwrap();
+    stream.write_all(body).unwrap();
+
+    let mut length = [0; 4];
+    stream.read_exact(&mut length).expect("MongoDB's reply");
+    let mut reply = vec![0; u32::from_le_bytes(length) as usize - length.len()];
+    stream.read_exact(&mut reply).unwrap();
+    String::from_utf8_lossy(&reply).into_owned()
 }
 
 fn databases_are_closed_to_other_pods(cluster: &Cluster) {
