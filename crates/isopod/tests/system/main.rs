@@ -1,5 +1,5 @@
 //! Whole-system tests: the real binary, real containers, stock kubectl, in a network namespace of their own. They need root,
-//! containerd, runc, nft, ip and kubectl; a test fails where one is missing, unless `ISOPOD_SYSTEM_TESTS=off` leaves them out.
+//! containerd, runc, nft, ip and kubectl; see the crate `prerequisites`. `.config/nextest.toml` sorts them into tiers.
 //!
 //! Each scenario has a sandbox and a cluster of its own. Add a new one to the first table that gives it enough.
 
@@ -74,6 +74,7 @@ type Scenario = (&'static str, fn(&Cluster));
 
 /// These start their own servers, if any.
 const WITHOUT_SERVER: &[Scenario] = &[
+    ("outside_programs_example_runs_with_real_mongodb", example::runs_with_real_mongodb),
     ("volumes_files_outlive_mistakes_and_a_move", volumes::files_outlive_mistakes_and_a_move),
     ("one_machine_holds_a_cluster_of_three_nodes", joining::one_machine_holds_a_cluster_of_three_nodes),
     (

@@ -27,7 +27,7 @@ fn arrives(sender: &Namespace, source: &str, receiver: &Namespace, destination: 
 
 #[test]
 fn only_selected_pods_lose_multicast_and_forwarded_addresses() {
-    let Some(mut n) = node("only_selected_pods_lose_multicast_and_forwarded_addresses") else { return };
+    let Some(mut n) = node() else { return };
     n.pod(2).sh("ip addr add 100.64.0.9/32 dev lo");
     n.node.sh("ip route add 100.64.0.0/24 via 10.244.0.4; ip route add 10.244.1.0/24 via 192.0.2.2");
     // The machine outside plays the pods of another node.
@@ -63,7 +63,7 @@ fn only_selected_pods_lose_multicast_and_forwarded_addresses() {
 
 #[test]
 fn a_pod_cannot_send_as_another_pod() {
-    let Some(mut n) = node("a_pod_cannot_send_as_another_pod") else { return };
+    let Some(mut n) = node() else { return };
     n.cluster.set_pod("x/remote", Some(pod("x", "remote", "10.244.1.2", "n2")));
     let forged = [("10.244.0.3", "10.244.0.2"), ("10.244.1.2", "10.244.0.2"), ("fd00::3", "fd00::2")];
     assert!(n.pod(2).ask("10.244.0.2:80").is_ok() && n.pod(2).ask("[fd00::2]:80").is_ok());
@@ -81,7 +81,7 @@ fn a_pod_cannot_send_as_another_pod() {
 
 #[test]
 fn a_selected_pod_of_an_older_release_stays_confined() {
-    let Some(mut n) = node("a_selected_pod_of_an_older_release_stays_confined") else { return };
+    let Some(mut n) = node() else { return };
     n.node.sh("ip link set vethpod0af40004 down; ip link set vethpod0af40004 name veth1234abcd up");
     n.pod(2).sh("ip addr add 100.64.0.9/32 dev lo");
     assert!(n.pod(2).ask_within("10.244.0.3:80", 20 * TIMEOUT).is_ok());
