@@ -14,7 +14,7 @@
 
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
-ROOT := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
+ROOT := $(shell [ "$$(id -u)" = 0 ] || echo sudo --preserve-env=$$(scripts/as-root --variables))
 # Before version 4.4, make does not pass the variables of its command line to $(shell).
 TARGET := $(shell $(if $(CARGO_TARGET_DIR),CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)") scripts/target-directory)
 ISOPOD := $(TARGET)/release/isopod
@@ -89,7 +89,7 @@ bench: deps
 	scripts/bench
 
 down:
-	$(ROOT) "$(ISOPOD)" down --yes
+	@$(ROOT) "$(ISOPOD)" down --yes
 
 purge:
-	$(ROOT) env -u KUBECONFIG "$(ISOPOD)" down --purge
+	@$(ROOT) env -u KUBECONFIG "$(ISOPOD)" down --purge

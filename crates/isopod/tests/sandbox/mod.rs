@@ -99,6 +99,10 @@ fn run_again_inside(arguments: &[&str]) -> bool {
     let scratch = sandbox.directory.join("tmp");
     fs::create_dir_all(&scratch).expect("make the sandbox's directory");
     unshare.env("HOME", &scratch).env("TMPDIR", &scratch).env_remove("KUBECONFIG");
+    // The sandbox has no route to a proxy.
+    for name in ["http_proxy", "https_proxy", "all_proxy"] {
+        unshare.env_remove(name).env_remove(name.to_uppercase());
+    }
 
     let status = unshare.env(INSIDE, &sandbox.directory).status().expect("run unshare");
     sandbox.remove();

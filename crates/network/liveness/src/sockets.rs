@@ -250,6 +250,10 @@ mod tests {
             return;
         }
         for ip in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
+            if std::net::UdpSocket::bind((ip, 0)).is_err() {
+                return prerequisites::missing(&format!("the loopback address {ip}"));
+            }
+
             let mut sockets = Sockets::new(&Families::default());
             assert_eq!(await_answer(&mut sockets, Probe::Ping(ip)).0, "peer");
 

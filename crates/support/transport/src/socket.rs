@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn an_unspecified_address_is_every_address() {
-        for (address, families) in [("0.0.0.0:0", 2), ("[::]:0", 2), ("127.0.0.1:0", 1), ("[::1]:0", 1)] {
+        let all = if std::net::TcpListener::bind("[::1]:0").is_ok() { 2 } else { 1 };
+        for (address, families) in [("0.0.0.0:0", all), ("[::]:0", all), ("127.0.0.1:0", 1), ("[::1]:0", 1)] {
             let listener = match listen(address.parse().unwrap()) {
                 Err(_) if address == "[::1]:0" => continue,
                 listener => listener.unwrap(),
