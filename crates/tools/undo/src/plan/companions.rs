@@ -45,8 +45,10 @@ pub fn of_chart(chart: &Value, end: &Entry, deletions: Vec<Entry>) -> Vec<Value>
 pub struct Cleanup {
     /// The claims, Secrets and ConfigMaps that bear the resource's name.
     pub related: Vec<Value>,
-    /// The other claims that a program deleted at that time, in any namespace.
+    /// The other claims that a program deleted at that time, and that have a link to the resource.
     pub doubtful: Vec<Value>,
+    /// Those that have only the time in common with it.
+    pub coincident: Vec<Value>,
 }
 
 /// As [`of_chart`], for any other resource. Only objects that existed at `moment` count.
@@ -73,7 +75,14 @@ pub fn of_operator<'a>(
         match (kind(&object), is_named) {
             // In another namespace, the same name may be that of another tenant's application.
             (CLAIM, true) if is_beside || namespace(resource).is_empty() => cleanup.related.push(object),
-            (CLAIM, _) if deletions.iter().any(is_suspect) => cleanup.doubtful.push(object),
+            (CLAIM, _) if deletions.iter().any(is_suspect) => {
+                let is_linked = is_beside
+                    || is_named
+                    || is_annotated_with(&object, name(resource))
+                    || names_namespace(resource, false, namespace(&object));
+                let list = if is_linked { &mut cleanup.doubtful } else { &mut cleanup.coincident };
+                list.push(object);
+            }
             // A person may have deleted a Secret to revoke access.
             (SECRET | ("", "ConfigMap"), true) if is_by_operator(deletion) && is_beside => {
                 cleanup.related.push(object)
@@ -102,6 +111,29 @@ fn bears_name(object: &Value, wanted: &str) -> bool {
 
     words(name(object)).contains(&words(wanted))
         || labels.is_some_and(|labels| labels.values().any(|value| value == wanted))
+}
+
+/// Whether an annotation contains the whole name, as Argo CD's `NAME:GROUP/KIND:…` does.
+fn is_annotated_with(object: &Value, wanted: &str) -> bool {
+    let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !matches!(letter, '-' | '.');
+    let annotations = object["metadata"]["annotations"].as_object().into_iter().flatten();
+
+    // Kubernetes' own annotations name nodes, provisioners and fields.
+    let values = annotations
+        .filter(|(key, _)| !key.contains("kubernetes.io/"))
+        .filter_map(|(_, value)| value.as_str());
+    values.flat_map(|value| value.split(is_separator)).any(|word| word == wanted)
+}
+
+/// Whether a field such as `namespace` or `targetNamespaces`, at any depth, has the value `wanted`.
+fn names_namespace(value: &Value, is_namespace_field: bool, wanted: &str) -> bool {
+    match value {
+        Value::Object(fields) => fields.iter().any(|(key, field)| {
+            names_namespace(field, is_namespace_field || key.to_lowercase().contains("namespace"), wanted)
+        }),
+        Value::Array(items) => items.iter().any(|item| names_namespace(item, is_namespace_field, wanted)),
+        _ => is_namespace_field && value.as_str() == Some(wanted),
+    }
 }
 
 #[cfg(test)]
@@ -140,6 +172,7 @@ mod tests {
     fn a_claim_that_an_operator_removed_from_another_namespace_is_named() {
         let mut application = object("argoproj.io/v1alpha1 Application notes", json!({}));
         application["metadata"]["namespace"] = "argocd".into();
+        application["spec"] = json!({"destination": {"namespace": "shop"}});
         let operator = "system:serviceaccount:argocd:controller";
         let set = object("apps/v1 StatefulSet db", json!({}));
 
@@ -183,6 +216,26 @@ mod tests {
                 Entry { user: user.into(), ..entry(second, Action::Deleted, &object(head, json!({}))) };
             let cleanup = of_operator(&database, &entry(1, Action::Deleted, &database), &[deletion], at(1));
             assert_eq!((cleanup.related.len(), cleanup.doubtful.len()), expected, "{head} {user} {second}");
+        }
+    }
+
+    #[test]
+    fn a_claim_in_another_namespace_stops_an_undo_only_if_it_has_a_link_to_the_resource() {
+        for (spec, metadata, expected) in [
+            (json!({"project": "shop"}), json!({}), (0, 1)),
+            (json!({"targetNamespaces": ["shop"]}), json!({}), (1, 0)),
+            (json!({}), json!({"labels": {"instance": "notes"}}), (1, 0)),
+            (json!({}), json!({"annotations": {"id": "notes:/PersistentVolumeClaim:shop/data"}}), (1, 0)),
+            (json!({}), json!({"annotations": {"id": "notes-2:/PersistentVolumeClaim:shop/data"}}), (0, 1)),
+        ] {
+            let mut resource = object("example.org/v1 Application notes", json!({"spec": spec}));
+            resource["metadata"]["namespace"] = "deploy".into();
+            let claim = object("v1 PersistentVolumeClaim data", json!({"metadata": metadata}));
+            let deletion =
+                Entry { user: "system:serviceaccount:ci:runner".into(), ..entry(2, Action::Deleted, &claim) };
+
+            let cleanup = of_operator(&resource, &entry(1, Action::Deleted, &resource), &[deletion], at(1));
+            assert_eq!((cleanup.doubtful.len(), cleanup.coincident.len()), expected, "{spec} {metadata}");
         }
     }
 }

@@ -35,6 +35,7 @@ impl Survey<'_> {
             entries.iter().filter(|entry| !known.contains(&timeline::id(entry))).collect();
 
         let mut doubtful = Vec::new();
+        let mut coincident = Vec::new();
         for resource in &resources {
             let mut own = entries.iter().filter(|entry| entry.uid == uid(resource));
             let Some(start) = own.next() else { continue };
@@ -46,18 +47,28 @@ impl Survey<'_> {
             } else {
                 let cleanup = companions::of_operator(resource, end, later, self.moment);
                 doubtful.extend(cleanup.doubtful);
+                coincident.extend(cleanup.coincident);
                 cleanup.related
             };
             deleted.extend(found.into_iter().filter(|object| known.insert(Id::of(object))));
         }
 
-        for claim in recreate::select(doubtful).objects {
+        let linked: BTreeSet<Id> = doubtful.iter().map(Id::of).collect();
+        for claim in [recreate::select(doubtful).objects, recreate::select(coincident).objects].concat() {
             let id = Id::of(&claim);
             let has_files = |live: Value| {
                 volumes::volume_of(&claim).is_none_or(|old| volumes::volume_of(&live) == Some(old))
             };
-            if known.insert(id.clone()) && !self.get(&claim).await?.is_some_and(has_files) {
+            if !known.insert(id.clone()) || self.get(&claim).await?.is_some_and(has_files) {
+                continue;
+            }
+
+            if linked.contains(&id) {
                 self.facts.losses.push(format!("{id} unasked: an operator deleted it at that time, and may replace it with an empty one{}", remedy(&id)));
+            } else {
+                self.facts
+                    .warnings
+                    .push(format!("{id} was deleted at the same time, and stays deleted{}", remedy(&id)));
             }
         }
         Ok(())
