@@ -15,6 +15,8 @@ const NAMES_KEPT: usize = 100;
 const NAMES_SHOWN: usize = 10;
 /// How SQLite names the files beside a database. With those of another moment, it loses rows or corrupts the database.
 const LOG_SUFFIXES: [&[u8]; 3] = [b"-wal", b"-shm", b"-journal"];
+/// A SQLite database, even an encrypted one, consists of whole pages. Their size is a multiple of this.
+const PAGE_BYTES_MIN: u64 = 512;
 
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
@@ -43,7 +45,7 @@ impl Selection {
             }
 
             let main = database_of(listing, &top).filter(|_| has_file(listing, &top)).unwrap_or(&top);
-            if has_file(listing, main) {
+            if may_be_database(listing, main) {
                 let logs = LOG_SUFFIXES.iter().map(|suffix| [main, suffix].concat());
                 tops.extend(logs.filter(|log| {
                     let is_possible = split(log).is_some_and(|(_, name)| name.len() <= NAME_BYTES_MAX);
@@ -64,9 +66,17 @@ fn has_file(listing: &Listing, path: &[u8]) -> bool {
     listing.position(path).is_some_and(|position| listing.records[position].is_file())
 }
 
+fn may_be_database(listing: &Listing, path: &[u8]) -> bool {
+    let record = listing.position(path).map(|position| &listing.records[position]);
+    record.is_some_and(|file| file.is_file() && file.length > 0 && file.length.is_multiple_of(PAGE_BYTES_MIN))
+}
+
 /// The file in the listing whose log would have the path `log`.
 fn database_of<'a>(listing: &Listing, log: &'a [u8]) -> Option<&'a [u8]> {
-    LOG_SUFFIXES.iter().find_map(|suffix| log.strip_suffix(*suffix)).filter(|main| has_file(listing, main))
+    LOG_SUFFIXES
+        .iter()
+        .find_map(|suffix| log.strip_suffix(*suffix))
+        .filter(|main| may_be_database(listing, main))
 }
 
 /// A number of files, and the names of the first hundred.
@@ -118,7 +128,8 @@ pub struct Changes {
     /// Whether the target differs in more than times, owners and permissions.
     #[serde(skip)]
     pub has_other_content: bool,
-    /// Those of the added and replaced files that could not be read. The target keeps what it had there.
+    /// Those of the added and replaced files that could not be read, with the rest of their databases. The target
+    /// keeps what it had there.
     pub damaged: Tally,
     pub equal: u64,
     /// To be written.
@@ -141,10 +152,20 @@ pub(crate) enum Step {
     SetMetadata(usize),
 }
 
+/// The changes to an existing database and its logs, of which all or none must be made.
+#[derive(Default)]
+pub(crate) struct DatabaseUpdate {
+    pub written: Vec<usize>,
+    /// The positions with the content of those files, which differ for hard links.
+    pub sources: Vec<usize>,
+    pub removed: Vec<Vec<u8>>,
+}
+
 #[derive(Default)]
 pub struct Plan {
     pub changes: Changes,
     pub(crate) steps: Vec<Step>,
+    pub(crate) databases: Vec<DatabaseUpdate>,
     /// The room that the removals give back, which come first.
     freed: u64,
 }
@@ -185,10 +206,45 @@ impl Comparison<'_> {
         self.plan_removals(&mut plan)?;
         self.plan_files(&mut plan);
         self.plan_directories(&mut plan);
+        plan.databases = self.database_updates(&plan.steps);
 
         plan.changes.has_other_content = plan.changes.extra.count > 0
             || plan.steps.iter().any(|step| !matches!(step, Step::SetMetadata(_)));
         Ok(plan)
+    }
+
+    fn database_updates(&self, steps: &[Step]) -> Vec<DatabaseUpdate> {
+        let mut updates: HashMap<&[u8], DatabaseUpdate> = HashMap::new();
+        for step in steps {
+            let (path, positions) = match *step {
+                Step::Remove(ref path) => (&path[..], None),
+                Step::Create { position, .. } => {
+                    (self.wanted.records[position].path(), Some((position, position)))
+                }
+                Step::Link { position, first } => {
+                    (self.wanted.records[position].path(), Some((position, first)))
+                }
+                Step::SetMetadata(_) => continue,
+            };
+            let main = database_of(self.wanted, path).unwrap_or(path);
+            if !may_be_database(self.wanted, main) || self.present_at(main).is_none() {
+                continue;
+            }
+
+            let update = updates.entry(main).or_default();
+            match positions {
+                Some((position, source)) if self.wanted.records[position].is_file() => {
+                    update.written.push(position);
+                    update.sources.push(source);
+                }
+                None if has_file(self.present, path) && self.wanted.position(path).is_none() => {
+                    update.removed.push(path.to_vec());
+                }
+                _ => {}
+            }
+        }
+
+        updates.into_values().filter(|update| update.written.len() + update.removed.len() > 1).collect()
     }
 
     fn present_at(&self, path: &[u8]) -> Option<&Record> {
@@ -381,9 +437,11 @@ mod tests {
         listing
             .records
             .extend([".", "./d"].map(|path| Record { version: 0, ..record(path, Kind::Directory) }));
-        listing.records.extend(
-            names.iter().map(|name| Record { version, ..record(&format!("./d/{name}"), Kind::File) }),
-        );
+        listing.records.extend(names.iter().map(|name| Record {
+            version,
+            length: 4096,
+            ..record(&format!("./d/{name}"), Kind::File)
+        }));
         listing.settle().unwrap();
         listing
     }
@@ -411,6 +469,17 @@ mod tests {
             assert_eq!(plan.changes.replaced.names, ["d/db", "d/db-wal"], "{path}");
             assert_eq!(plan.changes.stale_logs.names, ["d/db-journal"], "{path}");
             assert_eq!(plan.steps.iter().filter(|step| matches!(step, Step::Remove(_))).count(), 1);
+        }
+    }
+
+    #[test]
+    fn a_plain_file_has_no_logs() {
+        let mut saved = listing(&["work", "work-journal"], 1);
+        saved.records[2..].iter_mut().for_each(|file| file.length = 700);
+
+        for path in ["./d/work", "./d/work-journal"] {
+            let selection = Selection { paths: vec![path.into()], remove_extra: false };
+            assert_eq!(selection.narrow(&saved).unwrap().1, [path.as_bytes()]);
         }
     }
 }

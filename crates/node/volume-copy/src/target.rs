@@ -124,7 +124,7 @@ impl Target {
     }
 
     /// Carries out a plan, and waits until that is on the disk. Returns the positions of the files that `contents` did
-    /// not deliver intact, which are left as they were.
+    /// not deliver intact, which are left as they were. An existing database and its logs fail together.
     pub fn apply(
         &self,
         plan: &Plan,
@@ -133,11 +133,21 @@ impl Target {
     ) -> io::Result<Vec<usize>> {
         // An old file gives way only to one that is known to be readable.
         let crowded = self.check_room(plan, wanted)?;
+        let sources = plan.databases.iter().flat_map(|database| &database.sources);
+        let read_first: BTreeSet<usize> = crowded.iter().chain(sources).copied().collect();
         let mut failed = BTreeSet::new();
-        contents.announce(crowded.clone())?;
-        for position in &crowded {
+        contents.announce(read_first.iter().copied().collect())?;
+        for position in &read_first {
             if contents.copy_next(&mut |_| Ok(()))? != Outcome::Intact {
                 failed.insert(*position);
+            }
+        }
+
+        let mut kept_logs = BTreeSet::new();
+        for database in &plan.databases {
+            if database.sources.iter().any(|source| failed.contains(source)) {
+                failed.extend(database.written.iter().copied());
+                kept_logs.extend(database.removed.iter().cloned());
             }
         }
 
@@ -149,7 +159,7 @@ impl Target {
             .announce(created.filter(|at| wanted.records[*at].is_file() && !failed.contains(at)).collect())?;
 
         self.conversation.send(&Message::Apply)?;
-        let mut sender = StepSender { wanted, contents, crowded, failed };
+        let mut sender = StepSender { wanted, contents, crowded, failed, kept_logs };
         match send_and_await(&self.conversation, |out| {
             plan.steps.iter().try_for_each(|step| sender.send(step, out))
         })? {
@@ -183,12 +193,15 @@ struct StepSender<'a> {
     contents: &'a mut dyn Contents,
     crowded: Vec<usize>,
     failed: BTreeSet<usize>,
+    /// The logs of the databases that cannot be replaced.
+    kept_logs: BTreeSet<Vec<u8>>,
 }
 
 impl StepSender<'_> {
     fn send(&mut self, step: &Step, out: &mut dyn Write) -> io::Result<()> {
         let records = &self.wanted.records;
         match step {
+            Step::Remove(path) if self.kept_logs.contains(path) => {}
             Step::Remove(path) => {
                 out.write_all(&[REMOVE])?;
                 write_bytes(out, path)?;
@@ -197,7 +210,9 @@ impl StepSender<'_> {
                 out.write_all(&[SET_METADATA])?;
                 records[*position].write(out)?;
             }
-            Step::Link { position, first } if self.failed.contains(first) => {
+            Step::Link { position, first }
+                if self.failed.contains(first) || self.failed.contains(position) =>
+            {
                 self.failed.insert(*position);
             }
             Step::Link { position, first } => {

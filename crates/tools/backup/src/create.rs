@@ -5,7 +5,7 @@ use std::fs::File;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use undo::advice;
 use volume_copy::Images;
@@ -28,6 +28,8 @@ use crate::{cluster_archive, files, images, rebind, retention};
 
 /// The inventory has to fit into a ConfigMap.
 const REASON_CHARS_MAX: usize = 200;
+/// A volume that fails in every backup must not let the repository grow without end.
+const PRUNE_DEFERRAL_MAX: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct CreateOptions {
@@ -59,6 +61,7 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
         return Ok(());
     }
 
+    let is_usual = options.if_due || status.is_usual(&restic.location());
     let backup = Backup::begin(Lineage::load(api)?, now);
     let mut run = Run {
         config,
@@ -71,6 +74,7 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
         uncovered: 0,
         place_failures: Vec::new(),
         broken_uploads: 0,
+        prune_deferred_since: status.prune_deferred_since.filter(|_| is_usual),
         faults: Faults::default(),
     };
     let saved = run.save(server, &lock, &status, options);
@@ -85,7 +89,8 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
     }
 
     let failure = outcome.as_ref().err().map(|error| format!("{error:#}"));
-    if options.if_due || status.is_usual(&run.restic.location()) {
+    if is_usual {
+        status.prune_deferred_since = run.prune_deferred_since;
         if let Some(repository) = saved_to {
             status.record_backup(&run.backup, &run.index, repository);
             status.inherited = std::mem::take(&mut run.inherited);
@@ -139,6 +144,7 @@ struct Run<'a> {
     place_failures: Vec<String>,
     /// How many transfers from nodes broke off.
     broken_uploads: usize,
+    prune_deferred_since: Option<Timestamp>,
     faults: Faults,
 }
 
@@ -593,7 +599,9 @@ impl Run<'_> {
         self.index.archive_notes().iter().for_each(|line| say!("{line}"));
         self.index.not_covered.iter().for_each(|line| say!("not covered: {line}"));
 
-        if let Err(error) = lock.check().and_then(|()| self.delete_expired(self.broken_uploads == 0)) {
+        let may_prune =
+            self.broken_uploads == 0 || is_prune_overdue(self.prune_deferred_since, Timestamp::now());
+        if let Err(error) = lock.check().and_then(|()| self.delete_expired(may_prune)) {
             say!("warning: the expired backups could not be deleted: {error:#}. {EXPIRY_ADVICE}");
             self.faults.expiry = Some(format!("{error:#}"));
         }
@@ -613,14 +621,14 @@ impl Run<'_> {
     }
 
     /// Removes what a failed write has left, and applies the retention, which may have been lowered for that reason.
-    fn make_room(&self) -> Result<()> {
+    fn make_room(&mut self) -> Result<()> {
         self.restic.remove_stale_locks()?;
         self.restic.prune(&["--max-repack-size", "0"])?;
         self.delete_expired(true)
     }
 
     /// Pruning frees their space, but also deletes the data of interrupted uploads.
-    fn delete_expired(&self, may_prune: bool) -> Result<()> {
+    fn delete_expired(&mut self, may_prune: bool) -> Result<()> {
         let flags = &self.config.flags;
         let policy = retention::Policy {
             daily: flags.backup_keep_daily,
@@ -629,18 +637,28 @@ impl Run<'_> {
         };
         let catalog = Catalog::read(&self.restic)?;
         let expired = retention::expired(&catalog, &self.backup.lineage.cluster, policy, Timestamp::now());
-        if expired.is_empty() {
+        if !expired.is_empty() {
+            crate::delete::forget(&self.restic, &expired)?;
+            expired.iter().for_each(|backup| say!("deleted the expired backup {}", backup.name));
+        } else if self.prune_deferred_since.is_none() {
             return Ok(());
         }
 
-        crate::delete::forget(&self.restic, &expired)?;
-        expired.iter().for_each(|backup| say!("deleted the expired backup {}", backup.name));
-        if !may_prune {
-            say!("note: their space is freed later, so that the interrupted upload can continue");
-            return Ok(());
+        if may_prune {
+            self.prune_deferred_since = None;
+            return self.restic.prune(&[]);
         }
-        self.restic.prune(&[])
+        self.prune_deferred_since.get_or_insert(self.backup.began);
+        say!(
+            "note: expired backups keep their space for up to a week, so that the interrupted upload can continue"
+        );
+        Ok(())
     }
+}
+
+fn is_prune_overdue(deferred_since: Option<Timestamp>, now: Timestamp) -> bool {
+    // A wrong clock may have recorded a time in the future.
+    deferred_since.is_some_and(|since| now.duration_since(since).abs() >= PRUNE_DEFERRAL_MAX)
 }
 
 /// Turns an error into a failure that the backup goes on with, unless the repository is at fault.
@@ -676,5 +694,14 @@ mod tests {
 
         assert!(stalled.attempt("a", || Ok(())).is_err());
         assert!(stalled.attempt("b", || Ok(())).is_ok());
+    }
+
+    #[test]
+    fn broken_uploads_defer_pruning_for_a_week_at_most() {
+        use crate::catalog::tests::day;
+
+        for (since, is_overdue) in [(None, false), (Some(4), false), (Some(3), true), (Some(99), true)] {
+            assert_eq!(is_prune_overdue(since.map(day), day(10)), is_overdue, "{since:?}");
+        }
     }
 }

@@ -30,7 +30,7 @@ pub struct Index {
     /// Nodes whose images could not be copied.
     #[serde(default)]
     pub missing_images: Vec<String>,
-    /// The names of all nodes.
+    /// The names of all nodes, beginning with that of the server that made the backup.
     #[serde(default)]
     pub nodes: Vec<String>,
     pub objects: u64,

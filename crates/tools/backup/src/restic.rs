@@ -594,8 +594,16 @@ impl std::fmt::Display for WriteFailed {
 
 /// Whether a write has failed because the repository has no room. Restic tells that only in its back end's words.
 pub fn is_repository_full(error: &anyhow::Error) -> bool {
-    const SIGNS: [&str; 6] =
-        ["no space left", "quota", "insufficient storage", "(507)", "minimum free", "cap exceeded"];
+    // OpenSSH's SFTP server has only its general code for a full disk. A lost connection has another.
+    const SIGNS: [&str; 7] = [
+        "no space left",
+        "quota",
+        "insufficient storage",
+        "(507)",
+        "minimum free",
+        "cap exceeded",
+        "ssh_fx_failure",
+    ];
 
     let text = format!("{error:#}").to_lowercase();
     let is_about_temporary_file = text.contains("restic-temp-pack");
@@ -748,6 +756,7 @@ pub mod tests {
         for (message, is_full) in [
             ("write /r/data/d3/d3f6-tmp-9: no space left on device", true),
             ("unexpected HTTP response (507): 507 Insufficient Storage", true),
+            (r#"Write: sftp: "Failure" (SSH_FX_FAILURE)"#, true),
             ("unable to save snapshot: connection lost", false),
             ("write /tmp/restic-temp-pack-1: no space left on device", false),
         ] {

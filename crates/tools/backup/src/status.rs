@@ -103,6 +103,9 @@ pub struct Status {
     pub(crate) without_files: BTreeSet<String>,
     /// When a share of the saved files was last read back, and found intact.
     last_read_back: Option<Timestamp>,
+    /// Since when the space of expired backups has not been freed, for the sake of an interrupted upload.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) prune_deferred_since: Option<Timestamp>,
     /// See `retention::inherited`.
     pub(crate) inherited: BTreeMap<String, usize>,
     /// The places that a restore has begun to write to, by their keys.

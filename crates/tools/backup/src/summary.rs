@@ -10,8 +10,9 @@ use crate::inventory::{Inventory, Objects, Place, Rule, State};
 use crate::lineage::Lineage;
 use crate::output::count_places;
 use crate::rebind;
+use crate::restore::RESTORED_FROM;
 use crate::status::Status;
-use crate::volumes::Volume;
+use crate::volumes::{Volume, is_directory_of};
 
 const NAMES_SHOWN: usize = 5;
 
@@ -71,13 +72,23 @@ fn describe_stray_directories(api: &Api, objects: &Objects) -> Result<Vec<String
     for node in nodes.filter(|node| was_restored || has_left(&volumes, node)) {
         let Ok(listing) = api.local_volumes(node) else { continue };
         for path in stray_directories(node, &listing, &volumes) {
-            lines.push(match volumes.iter().find(|volume| volume.is_named_in(path)) {
+            lines.push(match former_owner(&volumes, node, path) {
                 Some(volume) => format!("PROBLEM: {}", describe_newer(volume, node, path)),
                 None => format!("node {node} has files that no claim uses, and that are not saved: {path}"),
             });
         }
     }
     Ok(lines)
+}
+
+/// The volume that had a stray directory before its restore. A fresh installation has claims of the same names.
+fn former_owner<'a>(volumes: &'a [Volume], node: &str, path: &str) -> Option<&'a Volume> {
+    volumes.iter().filter(|volume| volume.is_named_in(path)).find(|volume| {
+        let origin = volume.0["metadata"]["annotations"][RESTORED_FROM].as_str().unwrap_or_default();
+        is_directory_of(volume.name(), path)
+            || volume.left_behind() == Some((node, path))
+            || origin.split_once('/').is_some_and(|(_, original)| is_directory_of(original, path))
+    })
 }
 
 fn has_left(volumes: &[Volume], node: &str) -> bool {
@@ -99,8 +110,7 @@ pub fn newer_files(system_namespace: &Value, volumes: &[Value], node: &str, list
         return Vec::new();
     }
 
-    let describe =
-        |path| Some(describe_newer(volumes.iter().find(|volume| volume.is_named_in(path))?, node, path));
+    let describe = |path| Some(describe_newer(former_owner(&volumes, node, path)?, node, path));
     stray_directories(node, listing, &volumes).into_iter().filter_map(describe).collect()
 }
 
@@ -111,4 +121,26 @@ pub fn stray_directories<'a>(node: &str, listing: &'a Value, volumes: &[Volume])
             && !volumes.iter().any(|volume| volume.node() == node && entry["name"] == volume.directory())
     };
     listing.list("volumes").iter().filter(is_stray).map(|entry| entry.text("path")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_directory_of_a_fresh_installation_is_not_called_newer() {
+        let volumes =
+            [Volume(json!({"metadata": {"name": "pvc-2", "annotations": {RESTORED_FROM: "b/pvc-1"}},
+            "spec": {"claimRef": {"namespace": "shop", "name": "data"}}}))];
+
+        for (name, is_own) in [("pvc-1", true), ("pvc-2", true), ("pvc-3", false)] {
+            assert_eq!(
+                former_owner(&volumes, "a", &format!("/v/{name}_shop_data")).is_some(),
+                is_own,
+                "{name}"
+            );
+        }
+    }
 }

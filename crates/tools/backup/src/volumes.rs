@@ -30,6 +30,12 @@ pub const POD_SPECS: [&str; 3] = ["/spec", "/spec/template/spec", "/spec/jobTemp
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Volume(pub Value);
 
+/// Whether `path` was made for the PersistentVolume of this unique name. Moves and restores add a suffix to the name.
+pub(crate) fn is_directory_of(volume: &str, path: &str) -> bool {
+    let directory = path.rsplit('/').next().unwrap_or_default();
+    directory.strip_prefix(volume).is_some_and(|rest| rest.starts_with(['_', '-']))
+}
+
 impl Volume {
     /// `None` unless it is a `local-path` volume.
     pub fn of(object: &Value) -> Option<Volume> {

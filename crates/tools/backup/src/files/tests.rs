@@ -419,6 +419,22 @@ fn damage_costs_only_the_file_that_it_touches_and_the_read_back_names_it() {
 }
 
 #[test]
+fn a_database_keeps_its_logs_if_the_saved_one_is_damaged() {
+    let Some(setup) = Setup::with("head -c 900K /dev/urandom >db; echo saved | tee db-wal other") else {
+        return;
+    };
+    let saved = setup.save();
+    setup.shell(&format!("echo damage | dd of={LARGEST_PACK} bs=1K seek=550 conv=notrunc"));
+    setup.shell("mkdir live; echo live | tee live/{db,db-shm,db-wal,other}");
+
+    for paths in [&["db", "other"][..], &[]] {
+        let changes = setup.restore(&saved, "live", paths, paths.is_empty()).unwrap();
+        assert_eq!(changes.damaged.names, ["db", "db-wal"]);
+        assert_eq!(setup.shell("cat live/{db,db-shm,db-wal,other} | xargs"), "live live live saved");
+    }
+}
+
+#[test]
 fn after_the_loss_of_a_pack_other_files_restore_and_the_next_backup_is_whole() {
     let Some(setup) = Setup::with("head -c 900K /dev/urandom >15.lost") else { return };
     std::thread::sleep(WRITE_DURATION_MAX);

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::Result;
+use client::ApiError;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -32,7 +33,26 @@ pub struct Objects {
     pub pods: Vec<Value>,
     pub workloads: Vec<Value>,
     /// By UID, why the cluster would refuse a workload's pods. Only [`Objects::try_templates`] fills it.
-    pub refusals: BTreeMap<String, String>,
+    pub refusals: BTreeMap<String, Refusal>,
+}
+
+/// Why the dry run of a workload's pod has failed.
+pub enum Refusal {
+    /// The namespace may not run such pods.
+    PodSecurity(String),
+    /// A full quota, a dead webhook or a timeout, for example. The workload may well have files.
+    Other(String),
+}
+
+impl Refusal {
+    fn from_error(error: &anyhow::Error) -> Refusal {
+        match error.downcast_ref::<ApiError>() {
+            Some(ApiError::Refused { code: 403, message }) if message.contains("violates PodSecurity") => {
+                Refusal::PodSecurity(message.clone())
+            }
+            _ => Refusal::Other(error.root_cause().to_string()),
+        }
+    }
 }
 
 impl Objects {
@@ -54,7 +74,7 @@ impl Objects {
             let Some(pod) = pod_with_host_paths(workload) else { continue };
             let path = format!("{NAMESPACES}/{}/pods?dryRun=All", namespace(workload));
             if let Err(error) = api.post(&path, &pod) {
-                self.refusals.insert(uid(workload).to_owned(), error.root_cause().to_string());
+                self.refusals.insert(uid(workload).to_owned(), Refusal::from_error(&error));
             }
         }
     }
@@ -172,11 +192,11 @@ impl Inventory {
         Inventory(places::find(objects, earlier))
     }
 
-    /// A sentence for each host path that is left out of a namespace's places because its pods are refused.
+    /// A sentence for each host path that is left out of a namespace's places because Pod Security refuses its pods.
     pub fn refused_paths(&self, objects: &Objects) -> Vec<String> {
         let mut lines = Vec::new();
         for workload in &objects.workloads {
-            let Some(why) = objects.refusals.get(uid(workload)) else { continue };
+            let Some(Refusal::PodSecurity(why)) = objects.refusals.get(uid(workload)) else { continue };
             let Some(template) = pod_template(workload) else { continue };
             let scope = namespace(workload);
 

@@ -7,7 +7,7 @@ use api::value::Read as _;
 use serde_json::Value;
 
 use super::system::{is_chosen_by, is_interface, is_system};
-use super::{Entry, Objects, Place, Rule, State};
+use super::{Entry, Objects, Place, Refusal, Rule, State};
 use crate::api::{controller, name, namespace, uid};
 use crate::projects::{self, Project};
 use crate::roots::{HostPath, Root};
@@ -22,7 +22,7 @@ pub const INCLUDE: &str = "isopod.io/backup-include";
 pub const EXCLUDE: &str = "isopod.io/backup-exclude";
 pub(super) const EXCLUDED: &str = "its owner excludes it";
 const SYSTEM: &str = "it is in a system directory";
-/// Begins the problem that Isopod 0.4.0 has stored for a path that only a refused template names.
+/// Begins the problem of a path that only a refused template names. Isopod 0.4.0 has stored it with a host.
 const REFUSED: &str = "the cluster refuses the pods";
 
 pub fn find(objects: &Objects, earlier: &[Entry]) -> Vec<Place> {
@@ -184,7 +184,7 @@ impl Finder<'_> {
             self.objects.namespaces.iter().find(|scope| name(scope) == namespace).unwrap_or(&Value::Null);
         let project = Project::of(scope).filter(|_| projects::is_service(template));
         let owners = [template, scope];
-        let is_refused = self.objects.refusals.contains_key(uid(workload));
+        let refusal = self.objects.refusals.get(uid(workload));
 
         for mount in host_mounts(&template["spec"]) {
             let Some(rule) = rule_of(&mount, owners, project.as_ref()) else { continue };
@@ -196,8 +196,12 @@ impl Finder<'_> {
             };
             for node in nodes {
                 let host = HostPath { node, path: mount.path.clone() };
-                if !is_refused || self.outlasts_refusal(&host, namespace) {
+                if refusal.is_none() || self.outlasts_refusal(&host, namespace) {
                     self.add_host_path(&host.node, &host.path, namespace, rule.clone());
+                } else if let Some(Refusal::Other(why)) = refusal
+                    && !matches!(rule, Rule::Exclude(_))
+                {
+                    self.add_unproven_path(&host, namespace, why);
                 }
             }
         }
@@ -212,6 +216,18 @@ impl Finder<'_> {
             let label = format!("{kind} {path} of a pod in {namespace}");
             self.add(label.clone(), label, None, namespace, rule);
         }
+    }
+
+    /// Adds a problem without a root, so that neither a restore nor a later backup takes the path for the namespace's.
+    fn add_unproven_path(&mut self, host: &HostPath, namespace: &str, why: &str) {
+        if self.places.get(&host.key()).is_some_and(|place| place.namespaces.contains(namespace)) {
+            return;
+        }
+
+        let label = format!("hostPath {} of a workload in {namespace}", terminal::printable(&host.path));
+        let problem =
+            format!("{REFUSED} that would mount it ({why:.200}). Correct that, or list it in {EXCLUDE}");
+        self.add(label.clone(), label, None, namespace, Rule::Uncovered(problem));
     }
 
     /// Where a workload has its files, unless a pod has told that already.

@@ -31,6 +31,35 @@ fn verdicts(objects: &Objects, earlier: &[Entry]) -> Vec<String> {
     Inventory::of(objects, earlier).0.iter().map(describe).collect()
 }
 
+fn refusal(code: u16, message: &str) -> Refusal {
+    Refusal::from_error(
+        &anyhow::Error::new(ApiError::Refused { code, message: message.into() }).context("POST"),
+    )
+}
+
+#[test]
+fn a_dry_run_that_fails_for_another_reason_than_pod_security_is_a_problem_that_grants_nothing() {
+    for (code, why) in [(403, "exceeded quota"), (500, "failed calling webhook")] {
+        let user = pod(&["/srv", "/cache"], Value::Null);
+        let mut objects = Objects {
+            namespaces: shop(json!({INCLUDE: "/srv", EXCLUDE: "/cache"})),
+            workloads: vec![
+                json!({"metadata": {"namespace": "shop", "uid": "1"}, "spec": {"template": user}}),
+            ],
+            refusals: [("1".to_owned(), refusal(code, why))].into(),
+            ..Objects::default()
+        };
+
+        let place = Inventory::of(&objects, &[]).0.remove(0);
+        let entry = place.entry(place.state_if_skipped().unwrap());
+        assert!(entry.host.is_none() && entry.problem().unwrap().contains(why));
+        assert_eq!(verdicts(&objects, &[entry]), ["problem hostPath /srv of a workload in shop"]);
+
+        objects.pods.push(user);
+        assert_eq!(verdicts(&objects, &[]), ["exclude n:/cache", "save n:/srv"]);
+    }
+}
+
 #[test]
 fn the_template_of_pods_that_the_cluster_refuses_adds_no_host_path() {
     let spec = json!({"template": pod(&["/srv"], Value::Null), "volumeClaimTemplates": [{"metadata": {"name": "db"}}]});
@@ -43,7 +72,7 @@ fn the_template_of_pods_that_the_cluster_refuses_adds_no_host_path() {
     };
     let earlier = [Inventory::of(&objects, &[]).0[0].entry(State::Saved)];
 
-    objects.refusals.insert("1".into(), "it violates PodSecurity".into());
+    objects.refusals.insert("1".into(), refusal(403, "it violates PodSecurity"));
     assert!(verdicts(&objects, &[]).is_empty());
     assert!(Inventory::of(&objects, &[]).refused_paths(&objects)[0].contains("PodSecurity"));
     assert_eq!(verdicts(&objects, &earlier), ["save n:/srv"]);
@@ -67,7 +96,7 @@ fn a_refused_template_gives_its_namespace_no_share_in_the_path_of_another() {
     let shared = Inventory::of(&objects, &[]).0[0].entry(State::Saved);
     assert!(shared.namespaces.contains("team"));
 
-    objects.refusals.insert("1".into(), "it violates PodSecurity".into());
+    objects.refusals.insert("1".into(), refusal(403, "it violates PodSecurity"));
     for earlier in [vec![], vec![shared]] {
         assert_eq!(Vec::from_iter(&Inventory::of(&objects, &earlier).0[0].namespaces), ["shop"]);
     }

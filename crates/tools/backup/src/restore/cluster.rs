@@ -130,12 +130,12 @@ fn hold_here(config: &Config, path: &str, hold: awaited::Hold) -> Result<()> {
     awaited::set(&records, Path::new(path), hold).with_context(|| format!("write to {}", records.display()))
 }
 
-/// Lets pods use the occupied paths that have kept their files after all.
-fn release_occupied_paths(config: &Config, api: &Api) -> Result<()> {
+/// Lets pods use the occupied paths that need no other files after all.
+fn release_occupied_paths(config: &Config, api: &Api, plan: &Plan) -> Result<()> {
     let rewrites = Status::load(api)?.rewrites;
     for path in unfinished(config)?.into_iter().flat_map(|marker| marker.occupied_paths) {
         let host = HostPath { node: config.node_name.clone(), path };
-        if !rewrites.contains_key(&host.key()) {
+        if !rewrites.contains_key(&host.key()) && !plan.blocked.contains(&host) {
             hold_here(config, &host.path, awaited::Hold::Released)?;
         }
     }
@@ -342,7 +342,7 @@ fn carry_out(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
     }
 
     let postponed = execute::begin(restore, plan)?;
-    release_occupied_paths(config, api)?;
+    release_occupied_paths(config, api, plan)?;
     for lost in &plan.removed_nodes {
         api.delete(&format!("{NODES}/{lost}"))?;
         say!("removed node {lost}, which does not answer");

@@ -106,6 +106,7 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
     for (saved, host) in &plan.adopted {
         occupied::record(api, source.copy_at(saved)?, host)?;
     }
+    plan.released.iter().try_for_each(|host| in_place::release_kept(api, host))?;
     for (host, hold) in &plan.holds {
         in_place::hold(api, &host.node, &host.path, *hold)?;
     }

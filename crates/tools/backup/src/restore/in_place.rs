@@ -1,8 +1,10 @@
 //! Writes saved files into a volume or host path while no pod uses it.
 //!
 //! The cluster's status records the work first, so that no backup saves a half-written place. Then the node refuses to
-//! mount the place, so the successors of the stopped pods wait, also after a reboot. Only a finished write ends both.
+//! mount the place, so the successors of the stopped pods wait, also after a reboot. Only a finished write ends both,
+//! or the user's decision to keep the files that were to be moved aside.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -17,7 +19,7 @@ use crate::files::{Changes, Destination, Files, Selection};
 use crate::inventory::writes_to;
 use crate::output::say;
 use crate::rebind::{self, Journal};
-use crate::roots::Root;
+use crate::roots::{HostPath, Root};
 use crate::status::Status;
 use crate::volumes::{Volume, host_mounts, is_running};
 
@@ -230,4 +232,46 @@ fn release_all(api: &Api, targets: &[Target<'_>]) -> Result<()> {
         }
     }
     status.save(api)
+}
+
+/// Lets pods use a path that keeps its files, although an earlier restore meant to move them aside.
+pub fn release_kept(api: &Api, host: &HostPath) -> Result<()> {
+    let mut status = Status::load(api)?;
+    for path in abandon(&mut status, host) {
+        hold(api, &host.node, &path, Hold::Released)?;
+    }
+    status.save(api)
+}
+
+/// Forgets the restore of `host`, unless it is a rollback, whose files are half written. Returns the paths that no
+/// restore holds any longer.
+fn abandon(status: &mut Status, host: &HostPath) -> BTreeSet<String> {
+    let key = host.key();
+    let mut paths = BTreeSet::from([host.path.clone()]);
+    if status.rewrites.get(&key).is_some_and(|begun| begun.was_empty) {
+        paths.extend(status.rewrites.remove(&key).unwrap_or_default().held);
+    }
+
+    paths.retain(|path| !status.rewrites.values().any(|other| other.held.contains(path)));
+    paths
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::Rewrite;
+
+    #[test]
+    fn keeping_a_path_ends_its_displacement_but_no_rollback_or_other_restore() {
+        let host = HostPath { node: "a".into(), path: "/srv/data".into() };
+        for (key, was_empty, released_and_left) in
+            [(host.key(), true, [2, 0]), (host.key(), false, [0, 1]), ("other".into(), true, [0, 1])]
+        {
+            let held = ["/srv".to_owned(), host.path.clone()].into();
+            let mut status = Status::default();
+            status.rewrites.insert(key, Rewrite { was_empty, held, ..Rewrite::default() });
+
+            assert_eq!([abandon(&mut status, &host).len(), status.rewrites.len()], released_and_left);
+        }
+    }
 }

@@ -24,6 +24,7 @@ mod survey;
 use anyhow::{Result, ensure};
 pub use cluster::Machine;
 pub use options::Options;
+pub(crate) use source::RESTORED_FROM;
 use undo::advice;
 
 use crate::api::VOLUMES;
@@ -66,18 +67,18 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
         let source = Source::open(&restic, &catalog, catalog.select(name, None)?, options)?;
         cluster::check_kept_nodes(&source.index, options)?;
         let occupied = match unfinished {
-            Some(_) => Vec::new(),
+            Some(_) => occupied::Paths::default(),
             None => {
                 machine.check_restorable(options.force)?;
                 occupied::on_this_machine(&source, &config.node_name, options)?
             }
         };
-        if !cluster::approve(config, machine, &source, options, &occupied, unfinished.is_some())? {
+        if !cluster::approve(config, machine, &source, options, &occupied.movable, unfinished.is_some())? {
             return Ok(());
         }
 
         if unfinished.is_none() {
-            cluster::restore_server(config, machine, &source, options, occupied)?;
+            cluster::restore_server(config, machine, &source, options, occupied.all)?;
         }
         return cluster::start_and_finish(config, machine, &source, options);
     }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
 use volume_copy::{HostPathState, Reserve, aside, client, host_paths};
 
@@ -32,6 +32,7 @@ pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) ->
     let Restore { api, source, options, .. } = *restore;
     facts.receipts = api.get(&format!("{SYSTEM_CONFIG_MAPS}/{RECEIPTS}"))?.unwrap_or_default()["data"].take();
     facts.unfinished = Status::load(api)?.rewrites.into_keys().collect();
+    facts.mends_own_cluster = !options.is_whole_cluster && api.cluster_id()? == source.backup.lineage.root();
 
     let requested: Vec<_> = match &options.namespace {
         _ if options.is_copy() => Vec::new(),
@@ -67,41 +68,58 @@ pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) ->
     Ok(())
 }
 
-/// The paths of this machine whose files a whole cluster's restore may move aside. It needs no server.
-pub fn on_this_machine(source: &Source<'_>, own_node: &str, options: &Options) -> Result<Vec<String>> {
-    let contents = survey::contents(source);
-    let mut occupied = Vec::new();
+/// The paths of this machine that have other files than the backup.
+#[derive(Default)]
+pub struct Paths {
+    pub all: Vec<String>,
+    /// Those that can be moved aside. Only `--partial` tolerates others.
+    pub movable: Vec<String>,
+}
 
-    for wanted in &contents.paths {
+/// The node of the backup whose place this machine takes: that of its name, or else the server that made the backup.
+fn predecessor<'a>(nodes: &'a [String], own_node: &str) -> Option<&'a String> {
+    nodes.iter().find(|node| *node == own_node).or(nodes.first())
+}
+
+/// Looks ahead for a whole cluster's restore, and needs no server. The paths of other nodes are judged later, when it is
+/// known whether those nodes are lost.
+pub fn on_this_machine(source: &Source<'_>, own_node: &str, options: &Options) -> Result<Paths> {
+    let contents = survey::contents(source);
+    let node = predecessor(&source.index.nodes, own_node);
+    let mut occupied = Paths::default();
+
+    for wanted in contents.paths.iter().filter(|saved| Some(&saved.place.node) == node) {
         let path = &wanted.place.path;
         let here = HostPath { node: own_node.to_owned(), path: path.clone() };
-        if !options.allows(path)
-            || options.keeps(&wanted.place)
-            || options.keeps(&here)
-            || occupied.contains(path)
-        {
+        if !options.allows(path) || options.keeps(&wanted.place) {
             continue;
         }
 
         let found =
             &host_paths::examine(Path::new(path)).with_context(|| format!("cannot look at {path}"))?;
         let is_foreign = |wanted, has_saved_content| {
-            occupant::judge(Occupant::HostPath { wanted, found, receipt: None, has_saved_content })
-                == Verdict::Foreign
+            let present =
+                Occupant::HostPath { wanted, found, receipt: None, is_in_service: false, has_saved_content };
+            occupant::judge(present) == Verdict::Foreign
         };
-        // Several nodes may have had this path, and this machine may be any of them.
-        let mut candidates = contents.paths.iter().filter(|other| other.place.path == *path);
         let copy = source.copy_at(&wanted.place)?;
-        if !candidates.all(|other| is_foreign(other, false))
+        if !is_foreign(wanted, false)
             || !is_foreign(wanted, has_saved_content(source, copy, &Destination::Local(Path::new(path))))
         {
             continue;
         }
 
-        let movable = check_dispensable(source, found, options)
-            .and_then(|()| Ok(aside::check(&found.real_path, wanted.bytes, |_, _| Reserve::default())?))
+        let check_movable = || -> Result<()> {
+            if let Some(inner) = options.kept_within(path) {
+                bail!("it contains {inner}, which stays");
+            }
+            check_dispensable(source, found, options)?;
+            Ok(aside::check(&found.real_path, wanted.bytes, |_, _| Reserve::default())?)
+        };
+        let movable = check_movable()
             .map_err(|error| anyhow::anyhow!(super::plan::immovable(&here, &format!("{error:#}"))));
-        occupied.extend(options.tolerate(movable)?.map(|()| path.clone()));
+        occupied.movable.extend(options.tolerate(movable)?.map(|()| path.clone()));
+        occupied.all.push(path.clone());
     }
     Ok(occupied)
 }
@@ -128,4 +146,17 @@ fn check_dispensable(source: &Source<'_>, found: &HostPathState, options: &Optio
         "it contains the backup repository"
     );
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_stands_for_an_agent_only_under_its_name() {
+        let nodes = ["server", "agent"].map(String::from);
+        for (own, expected) in [("server", "server"), ("new", "server"), ("agent", "agent")] {
+            assert_eq!(predecessor(&nodes, own).unwrap(), expected);
+        }
+    }
 }

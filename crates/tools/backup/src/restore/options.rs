@@ -100,6 +100,11 @@ impl Options {
             || self.keep_path.iter().any(|kept| Path::new(&host.path).starts_with(kept))
     }
 
+    /// A `--keep-path` that would go along if this directory were moved aside.
+    pub(super) fn kept_within(&self, directory: &str) -> Option<&str> {
+        self.keep_path.iter().find(|kept| kept.starts_with(directory))?.to_str()
+    }
+
     /// Whether the files in this path can give control of an account or of the server.
     pub(super) fn controls_machine(&self, path: &str) -> bool {
         let overlaps =

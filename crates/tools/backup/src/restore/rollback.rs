@@ -186,7 +186,7 @@ pub fn extract(source: &Source<'_>, cluster: &str, directory: &Path, options: &O
         return Ok(());
     }
 
-    // A database that cannot be replaced must keep its log.
+    // Damage must stop the restore before it replaces anything.
     if plan.destroys() && !options.partial {
         options.tolerate(files.refuse_damage(&files.check_selected(&selection)?))?;
     }

@@ -1,5 +1,6 @@
 //! Gathers the facts for a plan. It changes nothing.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
@@ -31,6 +32,7 @@ pub fn contents(source: &Source<'_>) -> Contents {
             began: backup.began,
             bytes,
             identity: None,
+            is_single_file: content.is_single_file,
         }
     }
 
@@ -52,7 +54,7 @@ pub fn contents(source: &Source<'_>) -> Contents {
         missing: source.index.missing.iter().map(|volume| volume.name().to_owned()).collect(),
         static_volumes: source.index.static_volumes.clone(),
         inventory: source.index.inventory.clone(),
-        notes: Vec::new(),
+        denied: BTreeMap::new(),
     }
 }
 

@@ -26,6 +26,7 @@ impl Plan {
         steps.extend(
             self.holds.iter().map(|(host, _)| format!("start no pod on {host} until its files are there")),
         );
+        steps.extend(self.released.iter().map(|host| format!("let pods start on the files that {host} has")));
         steps.extend(
             self.displaced
                 .keys()

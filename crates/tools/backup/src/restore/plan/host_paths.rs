@@ -83,6 +83,8 @@ impl Planner<'_> {
         }
         self.plan.paths.sort_by(|(_, a), (_, b)| a.cmp(b));
         self.settle_nested_paths();
+        self.skip_paths_within_held();
+        self.settle_kept_paths();
 
         for live in contents.static_volumes.iter().filter_map(|volume| facts.volume(volume.name())) {
             let volume = Volume::stored(live);
@@ -92,8 +94,36 @@ impl Planner<'_> {
             }
         }
 
-        expected.iter().for_each(|path| self.add_holds(path, stored));
+        contents.denied.iter().for_each(|(path, owner)| self.add_denied_path(path, owner));
+        for path in &expected {
+            let is_settled =
+                seen.iter().any(|place| place.path == *path) || contents.denied.contains_key(path);
+            self.add_holds(path, is_settled, stored);
+        }
         Ok(())
+    }
+
+    /// The restore does not write such a path, so it is a gap unless its files are still there.
+    fn add_denied_path(&mut self, path: &str, owner: &str) {
+        let Planner { contents, facts, options, .. } = *self;
+        let has_files = |saved: &Saved<HostPath>| {
+            let mut states = facts.paths.iter().filter(|(host, found)| host.path == path && !found.is_held);
+            states.any(|(host, found)| match facts.verdict(saved, host, found) {
+                Verdict::Vacant => false,
+                Verdict::Foreign => options.keeps(host),
+                Verdict::Same | Verdict::Edited | Verdict::Equivalent => true,
+            })
+        };
+
+        if !options.is_copy() && contents.paths.iter().filter(|saved| saved.place.path == path).all(has_files)
+        {
+            self.plan.notes.push(format!("{path} exists, and keeps the files that it has"));
+        } else {
+            self.plan.unresolved.push(format!(
+                "{path} is left out, because no pod of this namespace had mounted it at the backup. To get its files, \
+                 restore with --namespace {owner} --bind-mount {path} --to-dir DIR"
+            ));
+        }
     }
 
     /// Returns the node of the namespace's Compose project, if it has one.
@@ -135,6 +165,7 @@ impl Planner<'_> {
         let target = HostPath { node: node.to_owned(), path: path.clone() };
         let Some(found) = facts.paths.get(&target) else {
             self.add_unknown(path, node);
+            self.plan.blocked.insert(target);
             return Ok(());
         };
 
@@ -152,7 +183,8 @@ impl Planner<'_> {
         let is_unfinished = found.is_held && facts.unfinished.contains(&target.key());
         let stays = match verdict {
             Verdict::Vacant => false,
-            Verdict::Same | Verdict::Equivalent => !is_unfinished,
+            Verdict::Same | Verdict::Edited => !is_unfinished,
+            Verdict::Equivalent => !is_unfinished || options.keeps(&target),
             Verdict::Foreign => options.keeps(&target),
         };
         tracing::debug!(%target, ?verdict, is_unfinished, stays, "judged the files in a host path");
@@ -186,44 +218,83 @@ impl Planner<'_> {
 
         if let Some(why) = self.facts.immovable.get(&target) {
             problems.push(immovable(&target, why));
+            self.block(target);
         } else if !is_allowed {
             problems.push(format!(
                 "{target} has other files than the backup. To move them aside, add --host-paths={path}. To keep them, \
                  add --keep-path {path}"
             ));
+            self.block(target);
         } else {
             self.plan.displaced.insert(target.clone(), found.identity.clone().unwrap_or_default());
             self.plan.paths.push((saved.clone(), target));
         }
     }
 
+    /// Records that a path is left with other files. A restored cluster must not start its applications on those.
+    fn block(&mut self, host: HostPath) {
+        if self.options.is_whole_cluster && self.options.allows(&host.path) {
+            self.plan.holds.push((host.clone(), Hold::UntilReleased));
+        }
+        self.plan.blocked.insert(host);
+    }
+
     /// A directory that is moved aside takes along all that is in it.
     fn settle_nested_paths(&mut self) {
-        let plan = &mut self.plan;
-        for outer in plan.displaced.clone().into_keys() {
+        for outer in self.plan.displaced.clone().into_keys() {
+            let plan = &mut self.plan;
             let is_inner = |host: &HostPath| host.node == outer.node && is_below(&host.path, &outer.path);
-            let must_stay =
-                |(host, verdict): &&(HostPath, Verdict)| is_inner(host) && *verdict != Verdict::Equivalent;
+            let original =
+                plan.kept.iter().find(|(host, verdict)| is_inner(host) && *verdict == Verdict::Same);
+            let staying =
+                original.map(|(host, _)| host.path.as_str()).or(self.options.kept_within(&outer.path));
 
-            if let Some((inner, _)) = plan.kept.iter().find(must_stay) {
-                plan.unresolved.push(immovable(&outer, &format!("it contains {}, which stays", inner.path)));
+            if let Some(inner) = staying {
+                plan.unresolved.push(immovable(&outer, &format!("it contains {inner}, which stays")));
                 plan.displaced.remove(&outer);
                 plan.paths.retain(|(_, target)| *target != outer);
+                self.block(outer);
             } else {
                 plan.displaced.retain(|host, _| !is_inner(host));
                 plan.kept.retain(|(host, _)| !is_inner(host));
             }
         }
-
-        plan.notes.extend(
-            plan.kept.iter().map(|(host, _)| format!("{host} exists, and keeps the files that it has")),
-        );
     }
 
-    /// A pod may start on any node, so each node that lacks the path must wait for it.
-    fn add_holds(&mut self, path: &str, stored: Option<&Stored>) {
+    /// The end of a write also releases the mounts above its path, so nothing is written within one that must stay held.
+    fn skip_paths_within_held(&mut self) {
+        let plan = &mut self.plan;
+        for (outer, _) in plan.holds.iter().filter(|(_, hold)| *hold == Hold::UntilReleased) {
+            let within = plan
+                .paths
+                .extract_if(.., |(_, host)| host.node == outer.node && is_below(&host.path, &outer.path));
+            for (_, inner) in within {
+                plan.unresolved.push(format!("{inner} waits for the restore of {}", outer.path));
+                plan.displaced.remove(&inner);
+                plan.blocked.insert(inner);
+            }
+        }
+    }
+
+    fn settle_kept_paths(&mut self) {
+        for (host, verdict) in &self.plan.kept {
+            self.plan.notes.push(match verdict {
+                Verdict::Edited => format!(
+                    "{host} was replaced since the backup, and stays as it is. For the saved file, use --bind-mount {}",
+                    host.path
+                ),
+                _ => format!("{host} exists, and keeps the files that it has"),
+            });
+            if self.facts.paths[host].is_held {
+                self.plan.released.push(host.clone());
+            }
+        }
+    }
+
+    /// A pod may start on any node, so each node that lacks the path must wait for it. `is_settled` is whether the plan
+    /// already writes, keeps or reports the path.
+    fn add_holds(&mut self, path: &str, is_settled: bool, stored: Option<&Stored>) {
         let Planner { contents, facts, .. } = *self;
-        let is_saved = contents.paths.iter().any(|saved| saved.place.path == path);
         let states = || facts.paths.iter().filter(|(host, _)| host.path == path);
         let is_in_use = |host: &HostPath| {
             let root = Root::Host(host.clone());
@@ -241,13 +312,14 @@ impl Planner<'_> {
         for (host, found) in states().filter(|(_, found)| !found.is_held) {
             self.plan.holds.extend(hold_for(contents, path, found).map(|hold| (host.clone(), hold)));
         }
-        if is_saved {
+        let is_saved = contents.paths.iter().any(|saved| saved.place.path == path);
+        if is_settled || is_saved && self.plan.paths.iter().any(|(_, outer)| is_below(path, &outer.path)) {
             return;
         }
-        if states().any(|(_, found)| found.exists) {
-            self.plan
-                .notes
-                .push(format!("{path} is not in the backup; its pods get the files that are there now"));
+
+        let why = if is_saved { "was saved for another namespace" } else { "is not in the backup" };
+        if states().any(|(_, found)| hold_for(contents, path, found).is_none()) {
+            self.plan.notes.push(format!("{path} {why}; its pods get the files that are there now"));
             return;
         }
 
@@ -258,9 +330,12 @@ impl Planner<'_> {
         let may_be_kept = facts.kept_nodes.iter().any(|node| facts.silent.contains_key(node));
         let is_accepted = was_excluded || may_be_kept || self.is_excluded_by_a_user(path, stored);
         let list = if is_accepted { &mut self.plan.notes } else { &mut self.plan.unresolved };
-        list.push(format!(
-            "{path} is not in the backup, and its pods wait for it. Move your own copy there, or create it"
-        ));
+        let advice = if is_saved {
+            "Restore that namespace with --host-paths"
+        } else {
+            "Move your own copy there, or create it"
+        };
+        list.push(format!("{path} {why}, and its pods wait for it. {advice}"));
     }
 
     /// The inventory does not list what pods only read, so the annotations decide.

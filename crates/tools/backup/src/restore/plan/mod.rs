@@ -41,6 +41,7 @@ pub struct Saved<T> {
     pub bytes: u64,
     /// Of a host path: what distinguishes it from another directory in its place.
     pub identity: Option<String>,
+    pub is_single_file: bool,
 }
 
 /// What the chosen backup can give.
@@ -54,8 +55,8 @@ pub struct Contents {
     pub missing: Vec<String>,
     pub static_volumes: Vec<Volume>,
     pub inventory: Vec<Entry>,
-    /// Sentences about what [`Contents::narrow`] has left out.
-    pub notes: Vec<String>,
+    /// The paths that the namespace asks for and [`Contents::narrow`] denies it, each with a namespace that it was saved for.
+    pub denied: BTreeMap<String, String>,
 }
 
 impl Contents {
@@ -81,6 +82,8 @@ impl Contents {
 pub struct Facts {
     /// The name of this server's node.
     pub own_node: String,
+    /// Whether the cluster that made the backup, or a descendant, was running before this restore.
+    pub mends_own_cluster: bool,
     /// Without the nodes that this restore removes.
     pub live: Objects,
     pub removed_nodes: Vec<String>,
@@ -110,10 +113,14 @@ pub struct Facts {
 impl Facts {
     /// Judges what was `found` at `target`.
     pub fn verdict(&self, wanted: &Saved<HostPath>, target: &HostPath, found: &HostPathState) -> Verdict {
+        let receipt = self.receipts[target.key()].as_str();
         occupant::judge(Occupant::HostPath {
             wanted,
             found,
-            receipt: self.receipts[target.key()].as_str(),
+            receipt,
+            is_in_service: self.mends_own_cluster
+                && !found.is_held
+                && (*target == wanted.place || receipt.is_some()),
             has_saved_content: self.equal.contains(&(wanted.place.clone(), target.clone())),
         })
     }
@@ -173,6 +180,10 @@ pub struct Plan {
     pub displaced: BTreeMap<HostPath, String>,
     /// The saved host paths that keep their present files.
     pub kept: Vec<(HostPath, Verdict)>,
+    /// Those of `kept` for which pods have been waiting.
+    pub released: Vec<HostPath>,
+    /// The paths that may be left with the wrong files. Pods that wait for one must go on waiting.
+    pub blocked: BTreeSet<HostPath>,
     /// Pairs of a saved path and a kept one with its content, which counts as restored from now on.
     pub adopted: Vec<(HostPath, HostPath)>,
     /// For claims that the restore creates.
@@ -214,8 +225,7 @@ pub fn decide(
     stored: Option<&Stored>,
     options: &Options,
 ) -> Result<Plan> {
-    let plan =
-        Plan { removed_nodes: facts.removed_nodes.clone(), notes: contents.notes.clone(), ..Plan::default() };
+    let plan = Plan { removed_nodes: facts.removed_nodes.clone(), ..Plan::default() };
     let mut planner = Planner { contents, facts, options, plan };
     for node in options.keep_node.iter().chain(&options.to) {
         ensure!(facts.node(node).is_some() || facts.kept_nodes.contains(node), "there is no node {node}");

@@ -5,7 +5,7 @@ use volume_copy::HostPathState;
 
 use super::Saved;
 use crate::roots::HostPath;
-use crate::volumes::Volume;
+use crate::volumes::{Volume, is_directory_of};
 
 /// What a node has where a restore looks for the requested files.
 pub enum Occupant<'a> {
@@ -16,6 +16,8 @@ pub enum Occupant<'a> {
         found: &'a HostPathState,
         /// The [`receipt`] of the last restore to this path.
         receipt: Option<&'a str>,
+        /// Whether the running cluster has saved or restored this very path, and no restore of it is pending.
+        is_in_service: bool,
         has_saved_content: bool,
     },
 }
@@ -26,6 +28,8 @@ pub enum Verdict {
     Vacant,
     /// It is the requested volume or directory, possibly in a later state.
     Same,
+    /// It is a single file that was replaced while in service, which is how editors and Git change files.
+    Edited,
     /// It is another one, but the backup has nothing to add to it.
     Equivalent,
     /// It must not stand in for the requested files, and must not be deleted.
@@ -35,13 +39,11 @@ pub enum Verdict {
 pub fn judge(occupant: Occupant<'_>) -> Verdict {
     match occupant {
         Occupant::Volume { wanted, path } => {
-            // A volume's name is unique. Moves and restores add a suffix to it.
-            let directory = path.rsplit('/').next().unwrap_or_default();
-            let is_same = directory == wanted.directory()
-                || directory.strip_prefix(wanted.name()).is_some_and(|rest| rest.starts_with(['_', '-']));
+            let is_same =
+                path.rsplit('/').next() == Some(wanted.directory()) || is_directory_of(wanted.name(), path);
             if is_same { Verdict::Same } else { Verdict::Foreign }
         }
-        Occupant::HostPath { wanted, found, receipt: recorded, has_saved_content } => {
+        Occupant::HostPath { wanted, found, receipt: recorded, is_in_service, has_saved_content } => {
             let saved = wanted.identity.as_deref();
             let is_same =
                 |present: &str| saved == Some(present) || recorded == Some(&*receipt(saved, present));
@@ -52,6 +54,8 @@ pub fn judge(occupant: Occupant<'_>) -> Verdict {
                 Verdict::Same
             } else if has_saved_content || wanted.bytes == 0 {
                 Verdict::Equivalent
+            } else if is_in_service && wanted.is_single_file && found.is_file {
+                Verdict::Edited
             } else {
                 Verdict::Foreign
             }

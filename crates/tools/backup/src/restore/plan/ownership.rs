@@ -6,10 +6,11 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::Contents;
+use super::host_paths::used_by;
 use crate::projects::Project;
 use crate::restore::options::Options;
 use crate::restore::own_storage::borrowed_volumes;
-use crate::volumes::{host_mounts, is_pod};
+use crate::volumes::{host_mounts, is_pod, pod_spec};
 
 const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
 
@@ -51,23 +52,26 @@ impl Contents {
         let needs_proof = options.is_copy()
             || matches!(scope["metadata"]["labels"][POD_SECURITY].as_str(), Some("baseline" | "restricted"));
 
+        let users = objects.iter().filter(|object| !used_by([*object]).is_empty());
+        let mounts = users.filter_map(pod_spec).flat_map(host_mounts);
+        let mut written: Vec<String> =
+            mounts.filter(|mount| mount.is_writable).map(|mount| mount.path).collect();
+        // Another node may have the same path for another namespace.
+        written.retain(|path| !self.paths_in(namespace).any(|own| own.place.path == *path));
+
         self.inventory.retain_mut(|entry| {
             entry.volumes.retain(|name| self.static_volumes.iter().any(|own| own.name() == name));
             let Some(saved) = self.paths.iter().find(|saved| entry.host.as_ref() == Some(&saved.place))
             else {
                 return true;
             };
-            if !entry.namespaces.contains(namespace) {
-                return false;
-            }
 
+            let path = &saved.place.path;
+            let is_listed = entry.namespaces.contains(namespace);
             let is_own =
-                !needs_proof || granted.iter().any(|path| Path::new(&saved.place.path).starts_with(path));
-            if !is_own {
-                self.notes.push(format!(
-                    "{} is left out, because no pod of {namespace} had mounted it at the backup",
-                    saved.place
-                ));
+                is_listed && (!needs_proof || granted.iter().any(|own| Path::new(path).starts_with(own)));
+            if !is_own && (is_listed || written.contains(path)) {
+                self.denied.insert(path.clone(), entry.namespaces.first().cloned().unwrap_or_default());
             }
             is_own
         });

@@ -10,6 +10,7 @@ fn saved<T>(place: T) -> Saved<T> {
         began: Timestamp::UNIX_EPOCH,
         bytes: 1,
         identity: Some("saved".into()),
+        is_single_file: false,
     }
 }
 
@@ -343,6 +344,9 @@ fn a_directory_is_moved_aside_as_a_whole_but_not_with_one_that_must_stay() {
 
         let plan = decide(&contents, &facts, None, &options).unwrap();
         assert_eq!([plan.paths.len(), plan.displaced.len(), plan.gaps().len()], written_displaced_gaps);
+
+        facts.immovable.insert(host("a", "/srv/app"), "full".into());
+        assert!(decide(&contents, &facts, None, &options).unwrap().paths.is_empty());
     }
 }
 
@@ -389,4 +393,86 @@ fn a_copy_gets_no_host_path_that_only_a_template_or_an_unbound_claim_names() {
 
         assert_eq!(volumes_for(user.clone(), contents, Some("copy")), volumes, "{user}");
     }
+}
+
+#[test]
+fn a_saved_path_that_a_namespace_needs_and_does_not_get_is_a_gap() {
+    let data = host("a", "/srv/data");
+    let scope = json!({"apiVersion": "v1", "kind": "Namespace",
+        "metadata": {"name": "shop", "labels": {"pod-security.kubernetes.io/enforce": "baseline"}}});
+
+    for (owner, is_read_only, into, found, gaps) in [
+        ("shop", false, None, HostPathState::default(), 1),
+        ("shop", false, None, filled("cloned"), 1),
+        ("shop", false, None, filled("saved"), 0),
+        ("shop", false, Some("copy"), filled("saved"), 1),
+        ("hr", false, None, HostPathState::default(), 1),
+        ("hr", false, Some("copy"), filled("saved"), 1),
+        ("hr", true, None, HostPathState { is_empty: true, ..filled("new") }, 1),
+        ("hr", true, None, filled("cloned"), 0),
+    ] {
+        let options = Options {
+            namespace: Some("shop".into()),
+            into: into.map(Into::into),
+            host_paths: vec!["/".into()],
+            ..Options::default()
+        };
+        let workload = object("Deployment", "app", json!({"template": pod(&data.path, is_read_only)}));
+        let objects = vec![scope.clone(), workload];
+        let mut contents = with_path(data.clone());
+        contents.inventory[0].namespaces = [owner.to_owned()].into();
+        contents.narrow("shop", &objects, &options);
+        let facts = Facts { paths: [(data.clone(), found.clone())].into(), ..cluster() };
+
+        let stored = Stored::new(objects, "shop", &contents, &options).unwrap();
+        let plan = decide(&contents, &facts, Some(&stored), &options).unwrap();
+        assert_eq!([plan.paths.len(), plan.gaps().len()], [0, gaps], "{owner} {into:?} {found:?}");
+    }
+}
+
+#[test]
+fn mending_a_running_cluster_keeps_the_single_files_that_were_edited() {
+    let options = Options { host_paths: vec!["/".into()], ..Options::default() };
+    for (node, is_file, mends_own_cluster, stays) in [
+        ("a", true, true, true),
+        ("a", true, false, false),
+        ("a", false, true, false),
+        ("gone", true, true, false),
+    ] {
+        let mut contents = with_path(host(node, "/srv/config"));
+        contents.paths[0].is_single_file = is_file;
+        let mut facts = Facts { mends_own_cluster, ..cluster() };
+        facts.paths.insert(host("a", "/srv/config"), HostPathState { is_file, ..filled("edited") });
+
+        let plan = decide(&contents, &facts, None, &options).unwrap();
+        assert!(plan.gaps().is_empty());
+        assert_eq!([plan.steps().is_empty(), plan.notes.concat().contains("stays as it is")], [stays; 2]);
+    }
+}
+
+#[test]
+fn pods_wait_for_files_that_cannot_be_moved_aside_until_the_user_keeps_them() {
+    let data = host("a", "/srv/data");
+    let mut facts = cluster();
+    facts.paths.insert(data.clone(), HostPathState { is_held: true, ..filled("cloned") });
+    facts.immovable.insert(data.clone(), "full".into());
+    facts.unfinished.insert(data.key());
+
+    for (keep_path, blocked_held_released) in [(vec![], [1, 1, 0]), (vec!["/srv/data".into()], [0, 0, 1])] {
+        let options = Options { is_whole_cluster: true, keep_path, ..Options::default() };
+        let plan = decide(&with_path(data.clone()), &facts, None, &options).unwrap();
+        assert_eq!([plan.blocked.len(), plan.holds.len(), plan.released.len()], blocked_held_released);
+    }
+}
+
+#[test]
+fn a_directory_is_not_moved_aside_with_a_path_that_the_user_keeps() {
+    let app = host("a", "/srv/app");
+    let facts = Facts { paths: [(app.clone(), filled("cloned"))].into(), ..cluster() };
+    let options =
+        Options { is_whole_cluster: true, keep_path: vec!["/srv/app/data".into()], ..Options::default() };
+
+    let plan = decide(&with_path(app), &facts, None, &options).unwrap();
+    assert!(plan.paths.is_empty() && plan.displaced.is_empty());
+    assert!(plan.gaps()[0].contains("it contains /srv/app/data"));
 }
