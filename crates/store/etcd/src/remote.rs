@@ -23,7 +23,7 @@ use storage::{
     Change, Error, Event, EventBatch, Expect, KeyRange, KeyValue, LeaseId, RangeRequest, RangeResponse,
     Revision, Store, WatchStream, WriteOutcome, WriteRequest,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Request, Status};
@@ -51,6 +51,7 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 const PAGE_KEYS: usize = 10_000;
 /// Requests to one watch that wait to be sent.
 const WATCH_REQUESTS_MAX: usize = 8;
+const PROGRESS_RETRY: Duration = Duration::from_millis(100);
 /// Written below the prefix so that watches of it observe newer revisions.
 const PROGRESS_KEY: &[u8] = b"/registry/isopod-watch-progress";
 /// Makes a member fail the call when it loses its leader, instead of going silent.
@@ -92,6 +93,8 @@ struct Watching {
     requests: mpsc::Sender<api::WatchRequest>,
     /// The newest revision that it has reported.
     seen: Arc<AtomicU64>,
+    /// The newest revision for which its progress was requested.
+    wanted: watch::Sender<Revision>,
 }
 
 /// The two directions of a watch.
@@ -100,6 +103,33 @@ struct Opened {
     /// Keeps the stream open.
     sender: mpsc::Sender<api::WatchRequest>,
     connected: Connected,
+}
+
+impl Opened {
+    /// etcd drops a request for progress while the watch catches up, so this repeats it while more than `seen` is wanted.
+    async fn next_answer(
+        &mut self,
+        wanted: &mut watch::Receiver<Revision>,
+        seen: Revision,
+    ) -> Option<Result<api::WatchResponse, Status>> {
+        loop {
+            let is_overdue = async {
+                let is_behind = wanted.wait_for(|wanted| *wanted > seen).await.is_ok();
+                tokio::time::sleep(PROGRESS_RETRY).await;
+                is_behind
+            };
+            tokio::select! {
+                answer = self.answers.next() => return answer,
+                true = is_overdue => request_progress(&self.sender),
+            }
+        }
+    }
+}
+
+fn request_progress(requests: &mpsc::Sender<api::WatchRequest>) {
+    let progress = api::watch_request::RequestUnion::Progress(api::WatchProgressRequest {});
+    // A full queue already contains such requests.
+    let _ = requests.try_send(api::WatchRequest { request_union: Some(progress) });
 }
 
 impl Remote {
@@ -504,18 +534,22 @@ impl Store for Remote {
         };
         let opened = self.open_watch(create).await?;
         let seen = Arc::new(AtomicU64::new(0));
+        let (wanted, awaited) = watch::channel(0);
         {
             let mut watches = self.watches.lock();
             watches.retain(|watch| !watch.requests.is_closed());
-            watches.push(Watching { requests: opened.sender.clone(), seen: seen.clone() });
+            watches.push(Watching { requests: opened.sender.clone(), seen: seen.clone(), wanted });
         }
         let remote = self.clone();
         Ok(Box::pin(futures::stream::unfold(Some((opened, false)), move |state| {
             let (remote, range, seen) = (remote.clone(), range.clone(), seen.clone());
+            let mut awaited = awaited.clone();
             async move {
                 let (mut opened, mut begun) = state?;
                 loop {
-                    let answer = match opened.answers.next().await? {
+                    // etcd reports no progress before the revision at which a watch starts.
+                    let reached = (seen.load(Ordering::Relaxed) as Revision).max(from - 1);
+                    let answer = match opened.next_answer(&mut awaited, reached).await? {
                         Ok(answer) => answer,
                         Err(status) => {
                             if classify_failure(&status, Effect::Repeatable).is_lost {
@@ -556,16 +590,12 @@ impl Store for Remote {
         match self.coverage {
             Coverage::Everything => {}
             Coverage::Range => {
-                let progress = api::watch_request::RequestUnion::Progress(api::WatchProgressRequest {});
-                let rpc_request = api::WatchRequest { request_union: Some(progress) };
-                // A full queue already contains progress requests.
-                self.watches.lock().retain(|watch| {
-                    !is_behind(watch)
-                        || !matches!(
-                            watch.requests.try_send(rpc_request.clone()),
-                            Err(mpsc::error::TrySendError::Closed(_))
-                        )
-                });
+                let mut watches = self.watches.lock();
+                watches.retain(|watch| !watch.requests.is_closed());
+                for watch in watches.iter().filter(|watch| is_behind(watch)) {
+                    watch.wanted.send_modify(|wanted| *wanted = revision.max(*wanted));
+                    request_progress(&watch.requests);
+                }
             }
             Coverage::Prefix => {
                 let is_any_behind = {
