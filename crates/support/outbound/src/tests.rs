@@ -123,6 +123,10 @@ async fn a_request_that_a_pooled_connection_loses_is_repeated_if_that_is_safe() 
 
 #[tokio::test]
 async fn a_pooled_connection_whose_peer_has_vanished_is_replaced() {
+    // Newer kernels allow a filter on a TCP socket only with privileges.
+    if !prerequisites::root() {
+        return;
+    }
     let (listener, url) = listen().await;
     let client = Client::new(Config::default());
     let stream = warm_up(&client, &listener, &url).await;

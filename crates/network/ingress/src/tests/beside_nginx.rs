@@ -248,11 +248,12 @@ async fn requests_and_responses_fare_as_with_nginx_but_for_the_stated_difference
         let socket = if matches!(sent, Sent::Http2(..)) { "two" } else { "one" };
         let own = run(TcpStream::connect(running.http).await.unwrap(), number, sent).await;
         let other = run(UnixStream::connect(file(socket)).await.unwrap(), number, sent).await;
-        // Later releases of nginx have dropped some of the differences.
+        // Later releases of nginx have dropped some of the differences, and refuse more malformed responses.
+        let is_later = !version.starts_with("nginx/1.22.");
         let is_as_stated = if difference.is_some() {
-            own != other || !version.starts_with("nginx/1.22.")
+            own != other || is_later
         } else {
-            own == other
+            own == other || (is_later && other == "502" && matches!(sent, Sent::Response(..)))
         };
         if !own.starts_with(want) || !is_as_stated {
             let (Sent::Request(text) | Sent::Http2(text, _) | Sent::Response(_, text)) = sent;

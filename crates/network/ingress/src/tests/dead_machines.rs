@@ -10,7 +10,7 @@ use crate::confined::connecting::connect;
 use crate::confined::pool::Pool;
 use crate::confined::proxy::Proxy;
 
-/// Makes a socket drop all that arrives.
+/// Makes a socket drop all that arrives. Newer kernels allow a filter on a TCP socket only with privileges.
 fn deafen(socket: &impl std::os::fd::AsFd) {
     SockRef::from(socket).attach_filter(&[SockFilter::new(nix::libc::BPF_RET as u16, 0, 0, 0)]).unwrap();
 }
@@ -33,6 +33,9 @@ async fn two_endpoints() -> (Arc<Proxy>, tokio::net::TcpListener) {
 
 #[tokio::test]
 async fn a_request_goes_elsewhere_long_before_the_connect_timeout() {
+    if !prerequisites::root() {
+        return;
+    }
     let (proxy, dead) = two_endpoints().await;
     deafen(&dead);
 
@@ -42,6 +45,9 @@ async fn a_request_goes_elsewhere_long_before_the_connect_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn a_dead_endpoint_is_noticed_although_the_visitor_gives_up() {
+    if !prerequisites::root() {
+        return;
+    }
     let dead = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     deafen(&dead);
     let (address, health) = (dead.local_addr().unwrap(), Pool::default().health);
@@ -76,6 +82,9 @@ async fn on_a_dead_connection(method: &str) -> String {
 
 #[tokio::test]
 async fn a_request_on_a_dead_connection_ends_and_is_repeated_only_if_that_is_safe() {
+    if !prerequisites::root() {
+        return;
+    }
     let (safe, other) = tokio::join!(on_a_dead_connection("GET"), on_a_dead_connection("POST"));
     assert_eq!([safe, other], ["200 alive /", "502"]);
 }

@@ -145,7 +145,7 @@ fn await_waiting(pid: i32) -> i32 {
 
 /// What must be the same whoever started the process.
 fn describe(pid: i32, bundle: &Bundle) -> Vec<String> {
-    let keys = ["Umask", "Uid", "Gid", "Groups", "SigBlk", "SigCgt", "NoNewPrivs", "Seccomp"];
+    let keys = ["Umask", "Uid", "Gid", "Groups", "SigCgt", "NoNewPrivs", "Seccomp"];
     let mut facts = keys.map(|key| format!("{key}: {}", status(pid, key))).to_vec();
     facts.extend(["NSpid", "NSsid"].map(|key| format!("{key} is 1: {}", status(pid, key).ends_with("\t1"))));
     facts.extend(["limits", "oom_score_adj", "cmdline"].map(|name| proc_file(pid, name)));
@@ -188,7 +188,8 @@ fn the_process_is_at_least_as_confined_as_under_runc() {
         let pid = own.start();
         assert_eq!(describe(pid, &own), describe(reference.start_with_runc(), &reference));
 
-        for set in ["CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb"] {
+        // runc passes on the signals that its caller has blocked, so it is no reference for those.
+        for set in ["SigBlk", "CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb"] {
             assert_eq!(status(pid, set), "0000000000000000", "{set}");
         }
         let count = |name| fs::read_dir(format!("/proc/{pid}/{name}")).unwrap().count();

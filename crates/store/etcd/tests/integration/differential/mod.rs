@@ -10,25 +10,25 @@ use serde_json::Value;
 use table::Step;
 use tokio_util::sync::CancellationToken;
 
-/// Intended differences: a part of the step's name, whether only etcd 3.4 differs, and why.
-const INTENDED: &[(&str, bool, &str)] = &[
+/// Intended differences: a part of the step's name, the last minor version of etcd that may differ, and why.
+const INTENDED: &[(&str, u32, &str)] = &[
     (
         r#""limit":"2","range_end":"czA=","sort_target""#,
-        false,
+        u32::MAX,
         "etcd sorts only the first keys, one more than the limit, when a target but no order is given",
     ),
-    (r#""sort_order":7"#, true, "3.4 takes an order it does not know"),
-    (r#""perm":{"key":"Yg==","range_end":"YQ=="}"#, true, "3.4 takes a permission on an empty range"),
-    (r#""name":"writer","perm":{}"#, true, "3.4 takes a permission on an empty key"),
-    (r#"RoleGet {"role":"writer"} as nobody"#, true, "it has the permissions that later ones refuse"),
+    (r#""sort_order":7"#, 5, "etcd takes an order it does not know"),
+    (r#""perm":{"key":"Yg==","range_end":"YQ=="}"#, 4, "3.4 takes a permission on an empty range"),
+    (r#""name":"writer","perm":{}"#, 4, "3.4 takes a permission on an empty key"),
+    (r#"RoleGet {"role":"writer"} as nobody"#, 4, "it has the permissions that later ones refuse"),
     (
         r#"LeaseTimeToLive {"ID":"600","keys":true} as alice"#,
-        true,
+        4,
         "3.4 returns keys that the user may not read",
     ),
-    ("Defragment {} as alice", true, "3.4 answers code Unknown with a text of its own, not PermissionDenied"),
-    ("Defragment {} as carol", true, "the same"),
-    (r#"RoleGet {"role":"root"}"#, true, "3.4 does not return the permission of the role root"),
+    ("Defragment {} as alice", 5, "etcd answers code Unknown with a text of its own, not PermissionDenied"),
+    ("Defragment {} as carol", 5, "the same"),
+    (r#"RoleGet {"role":"root"}"#, 5, "etcd does not return the permission of the role root"),
 ];
 
 /// Requests whose answers' headers are not compared at all, and why.
@@ -84,8 +84,8 @@ async fn responses_match_etcds() {
     let steps = table::table();
     assert!(steps.len() >= 400, "the table has {} requests", steps.len());
     let (mut wrong, mut intended) = (Vec::new(), std::collections::BTreeSet::new());
-    let old = theirs.is_old().await;
-    let meant: Vec<_> = INTENDED.iter().filter(|(_, only_old, _)| old || !only_old).collect();
+    let minor = theirs.minor_version().await;
+    let meant: Vec<_> = INTENDED.iter().filter(|(_, last, _)| minor <= *last).collect();
     for (i, step) in steps.iter().enumerate() {
         let (mut expected, mut found) = (answer(&theirs, step).await, answer(&ours, step).await);
         if HEADERS_APART.iter().any(|(part, _)| step.name.contains(part)) {
@@ -113,5 +113,6 @@ async fn responses_match_etcds() {
     shutdown.cancel();
     serving.await.unwrap();
     assert!(wrong.is_empty(), "{} answers differ:\n{}", wrong.len(), wrong.join("\n"));
-    assert!(unused.is_empty(), "listed as intended but equal: {unused:?}");
+    // Patch releases of later versions drop differences.
+    assert!(unused.is_empty() || minor > 4, "listed as intended but equal: {unused:?}");
 }

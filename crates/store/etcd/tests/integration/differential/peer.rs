@@ -159,10 +159,10 @@ impl Peer {
         request
     }
 
-    /// Whether this is etcd 3.4.
-    pub async fn is_old(&self) -> bool {
+    /// The second number of the version, such as 4 for etcd 3.4.
+    pub async fn minor_version(&self) -> u32 {
         let status = self.call("/etcdserverpb.Maintenance/Status", Bytes::new(), None).await.unwrap();
-        api::StatusResponse::decode(status).unwrap().version.starts_with("3.4.")
+        api::StatusResponse::decode(status).unwrap().version.split('.').nth(1).unwrap().parse().unwrap()
     }
 
     /// Makes a call of one message.

@@ -199,9 +199,9 @@ fn scenarios() -> Vec<(&'static str, Vec<Act>)> {
     ]
 }
 
-/// Scenarios in which only etcd 3.4 differs, and why.
+/// Scenarios in which etcd 3.4 differs, and some releases of 3.5 do, and why.
 const OLD: &[(&str, &str)] =
-    &[("a negative revision", "3.4 takes it for the present; later ones refuse it as compacted")];
+    &[("a negative revision", "they take it for the present; later ones refuse it as compacted")];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_responses_match_etcds() {
@@ -212,12 +212,13 @@ async fn watch_responses_match_etcds() {
     let shutdown = CancellationToken::new();
     let (address, serving) = peer::serve(directory.path(), shutdown.clone()).await;
     let (theirs, ours) = tokio::join!(peer::theirs(directory.path()), peer::ours(address));
-    let (old, mut wrong) = (theirs.is_old().await, Vec::new());
+    let minor = theirs.minor_version().await;
+    let mut wrong = Vec::new();
     for (name, acts) in scenarios() {
         let expected = received(&theirs, &acts).await;
         let found = received(&ours, &acts).await;
-        if old && OLD.iter().any(|(other, _)| *other == name) {
-            assert_ne!(expected, found, "{name} is listed as intended but equal");
+        if minor <= 5 && OLD.iter().any(|(other, _)| *other == name) {
+            assert!(expected != found || minor == 5, "{name} is listed as intended but equal");
         } else if expected != found {
             wrong.push(format!("{name}\n  etcd:   {}\n  isopod: {}", json!(expected), json!(found)));
         }
