@@ -185,6 +185,12 @@ impl Status {
         outcome: Result<()>,
         flags: Flags,
     ) -> Result<()> {
+        // A user without credentials, such as one who has left out sudo, has learned nothing about the cluster.
+        let lacks_credentials = report.problems().any(|problem| problem.step.cause == Some("no-kubeconfig"));
+        if lacks_credentials && outcome.is_err() && !flags.output.is_json() {
+            return outcome;
+        }
+
         let broken = self.broken.insert(Broken::of(&report));
         if !flags.output.is_json() {
             broken.print();
