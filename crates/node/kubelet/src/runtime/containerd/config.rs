@@ -422,7 +422,9 @@ mod tests {
             assert!(settings["restrict_oom_score_adj"] == true && settings["disable_apparmor"] == true);
         } else if prerequisites::root() {
             let mut again = std::process::Command::new("unshare");
-            again.arg("--map-root-user").arg(std::env::current_exe().unwrap());
+            // Root of a user namespace cannot enter another user's home directory, where this program may be.
+            again.stdin(std::fs::File::open(std::env::current_exe().unwrap()).unwrap());
+            again.args(["--map-root-user", "/proc/self/fd/0"]);
             let output = again.arg("in_a_user_namespace_containerd").env(INSIDE, "1").output().unwrap();
             assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
         }
