@@ -111,12 +111,23 @@ pub fn read_denied(direction: Direction, json: &Value) -> Vec<Denied> {
             direction,
             from: from.as_str()?.to_owned(),
             to: to.as_str()?.to_owned(),
-            protocol: protocol.as_str()?.to_owned(),
+            protocol: protocol_name(protocol),
             port: port.as_u64()?,
             packets: element["counter"]["packets"].as_u64().unwrap_or(0),
         })
     };
     elements.filter_map(read).collect()
+}
+
+/// nft lists a protocol by its number if `/etc/protocols` lacks it. Ports are numbers regardless of `/etc/services`.
+fn protocol_name(listed: &Value) -> String {
+    let text = listed.as_str().map_or_else(|| listed.to_string(), str::to_owned);
+    match text.as_str() {
+        "6" => "tcp".to_owned(),
+        "17" => "udp".to_owned(),
+        "132" => "sctp".to_owned(),
+        _ => text,
+    }
 }
 
 pub fn describe(pod: &Pod, known: &Known, denied: &[Denied]) -> String {

@@ -337,6 +337,23 @@ fn a_policy_that_admits_a_node_admits_its_tunnel() {
 }
 
 #[test]
+fn denied_packets_are_read_whether_nft_names_or_numbers_their_protocol() {
+    for (listed, name) in [
+        (json!("tcp"), "tcp"),
+        (json!(6), "tcp"),
+        (json!(17), "udp"),
+        (json!(132), "sctp"),
+        (json!(33), "33"),
+    ] {
+        let element = json!({"elem": {"val": {"concat": ["10.0.0.1", "10.0.0.2", listed, 80]}}});
+        let denied = read_denied(Direction::Ingress, &json!({"nftables": [{"set": {"elem": [element]}}]}));
+
+        let found: Vec<_> = denied.iter().map(|denied| (denied.protocol.as_str(), denied.port)).collect();
+        assert_eq!(found, [(name, 80)]);
+    }
+}
+
+#[test]
 fn connections_outlive_a_denial_and_what_is_denied_is_counted() {
     let Some(mut n) = node() else { return };
     n.pod(1).run(|| {
