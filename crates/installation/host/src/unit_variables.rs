@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use cluster_settings::formats::systemd;
 
 pub type Variables = BTreeMap<String, String>;
 
@@ -29,50 +30,18 @@ fn sources(unit: &str, properties: &str) -> Result<Vec<(PathBuf, Variables)>> {
     let mut sources = Vec::new();
     for (name, value) in properties.lines().filter_map(|line| line.split_once('=')) {
         if name == "Environment" {
-            sources.insert(0, (unit.into(), parse(value, ' ')));
+            let words = systemd::words(value);
+            let pairs = words.iter().filter_map(|word| word.split_once('='));
+            let variables: Variables =
+                pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+            sources.insert(0, (unit.into(), variables));
         } else if let Some((path, _)) = value.rsplit_once(" (ignore_errors=")
             && let Some(text) = pki::files::read(path.as_ref())?
         {
-            sources.push((path.into(), parse(&text, '\n')));
+            sources.push((path.into(), systemd::variables(&text)));
         }
     }
     Ok(sources)
-}
-
-fn parse(text: &str, separator: char) -> Variables {
-    let mut variables = Variables::new();
-    let mut characters = text.chars().peekable();
-    while let Some(&next) = characters.peek() {
-        if next.is_whitespace() {
-            characters.next();
-        } else if matches!(next, '#' | ';') {
-            characters.find(|character| *character == '\n');
-        } else if let Some((name, value)) = unquoted(&mut characters, separator).split_once('=') {
-            variables.insert(name.trim().to_owned(), value.trim().to_owned());
-        }
-    }
-    variables
-}
-
-/// Reads one assignment. Quotes count only at its start, and at the start of its value.
-fn unquoted(characters: &mut impl Iterator<Item = char>, separator: char) -> String {
-    let mut text = String::new();
-    let mut quote = None;
-    while let Some(character) = characters.next() {
-        let may_quote = || text.split_once('=').map_or(text.as_str(), |(_, value)| value).trim().is_empty();
-        match (quote, character) {
-            (None, _) if character == separator => break,
-            (None, '"' | '\'') if may_quote() => quote = Some(character),
-            (Some(open), _) if open == character => quote = None,
-            (None | Some('"'), '\\') => match characters.next() {
-                Some('\n') | None => {}
-                Some(escaped) if quote.is_none() || "\"\\`$".contains(escaped) => text.push(escaped),
-                Some(other) => text.extend(['\\', other]),
-            },
-            _ => text.push(character),
-        }
-    }
-    text
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail};
 use api::value::Read as _;
 use backoff::Backoff;
 use client::{Api, Client};
+use cluster_settings::formats::manifest::{self, Manifest};
 use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, Preconditions, PropagationPolicy};
 use kube::core::GroupVersionKind;
 use kube::discovery::{ApiResource, Scope, pinned_kind};
@@ -49,6 +50,9 @@ const SETTLE: Duration = Duration::from_millis(500);
 #[serde(rename_all = "camelCase", default)]
 struct Applied {
     file: PathBuf,
+    /// Where the object begins in the file. Only for messages.
+    #[serde(skip)]
+    line: usize,
     api_version: String,
     kind: String,
     namespace: String,
@@ -60,21 +64,18 @@ struct Applied {
 }
 
 impl Applied {
-    fn of(file: &Path, object: &Value) -> Result<Applied> {
+    fn of(file: &Path, line: usize, object: &Value) -> Applied {
         let metadata = &object["metadata"];
-        let applied = Applied {
+        Applied {
             file: file.to_owned(),
+            line,
             api_version: object.text("apiVersion").to_owned(),
             kind: object.text("kind").to_owned(),
             namespace: metadata.text("namespace").to_owned(),
             name: metadata.text("name").to_owned(),
             uid: None,
             edition: None,
-        };
-        if applied.api_version.is_empty() || applied.kind.is_empty() || applied.name.is_empty() {
-            bail!("an object needs apiVersion, kind and metadata.name");
         }
-        Ok(applied)
     }
 
     /// The same for the same object, regardless of API version and file.
@@ -113,8 +114,9 @@ struct Wanted {
     unread: BTreeSet<PathBuf>,
     /// The objects in skipped files.
     skipped: Vec<Applied>,
-    /// The files that cannot be read. Any object may have moved there.
-    unreadable: Vec<PathBuf>,
+    /// An error for each file or directory that cannot be read. Any object may have moved there.
+    unreadable: Vec<String>,
+    warnings: Vec<String>,
 }
 
 impl Wanted {
@@ -146,16 +148,22 @@ pub async fn run(
     let mut delays = RETRY.delays();
     while !shutdown.is_cancelled() {
         let watcher = watch(&directory)?;
-        // Without the errors themselves, which may quote a Secret.
         let mut failures = Vec::new();
-        let complete = match read(&directory) {
+        let wanted = read(&directory);
+        let errors = read_errors(&wanted);
+        let complete = match wanted {
             Ok(wanted) => {
-                failures.extend(
-                    wanted
-                        .unreadable
-                        .iter()
-                        .map(|file| format!("{} cannot be read or parsed", file.display())),
-                );
+                for warning in &wanted.warnings {
+                    tracing::warn!("in the manifest {warning}");
+                }
+                for error in &errors {
+                    tracing::warn!(
+                        "failed to read the manifest {error}. It is not applied, and objects removed from manifests \
+                         are not deleted until it is fixed"
+                    );
+                    failures.push(error.clone());
+                }
+
                 let prepare = prepare_charts(&admin, &wanted, has_helm_controller, may_enable_charts);
                 if shutdown.run_until_cancelled(prepare).await.is_none() {
                     break;
@@ -178,10 +186,11 @@ pub async fn run(
         task.report(failures);
 
         let pause = (!complete).then(|| delays.next_delay());
-        let again = async move {
+        let again = async {
             match pause {
                 Some(pause) => tokio::time::sleep(pause).await,
-                None => std::future::pending().await,
+                None if errors.is_empty() => std::future::pending().await,
+                None => until_errors_change(&directory, &errors).await,
             }
         };
         tokio::select! {
@@ -194,6 +203,24 @@ pub async fn run(
         }
     }
     Ok(())
+}
+
+fn read_errors(wanted: &Result<Wanted>) -> Vec<String> {
+    match wanted {
+        Ok(wanted) => wanted.unreadable.clone(),
+        Err(error) => vec![format!("{error:#}")],
+    }
+}
+
+/// Polls, because the watch does not report that a disk is mounted or that a link's target is repaired.
+async fn until_errors_change(directory: &Path, errors: &[String]) {
+    let mut delays = RETRY.delays();
+    loop {
+        tokio::time::sleep(delays.next_delay()).await;
+        if read_errors(&read(directory)) != errors {
+            return;
+        }
+    }
 }
 
 /// Charts that an earlier start has seen were enabled then, or else were installed in another way, and their files
@@ -234,53 +261,63 @@ fn watch(directory: &Path) -> Result<Watcher> {
     Ok(watcher)
 }
 
+/// The manifests in a directory and below it. Adds an error to `unreadable` for each entry that may hide more.
+fn list_files(directory: &Path, unreadable: &mut Vec<String>) -> std::io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.')) {
+            continue;
+        }
+
+        let extension = path.extension().map(|e| e.to_string_lossy().to_lowercase()).unwrap_or_default();
+        let found = match path.metadata() {
+            Ok(metadata) if metadata.is_dir() => list_files(&path, unreadable),
+            _ if matches!(extension.as_str(), "yaml" | "yml" | "json") => Ok(vec![path.clone()]),
+            Ok(_) => continue,
+            Err(error) => Err(error),
+        };
+        match found {
+            Ok(found) => files.extend(found),
+            Err(error) => unreadable.push(describe_error(&path, &error.into())),
+        }
+    }
+    Ok(files)
+}
+
+fn describe_error(path: &Path, error: &anyhow::Error) -> String {
+    match path.read_link() {
+        Ok(target) => format!("{} (a link to {}): {error:#}", path.display(), target.display()),
+        Err(_) => format!("{}: {error:#}", path.display()),
+    }
+}
+
 fn read(directory: &Path) -> Result<Wanted> {
     let mut wanted = Wanted::default();
-    let mut directories = vec![directory.to_owned()];
-    let mut files = Vec::new();
-    while let Some(directory) = directories.pop() {
-        for entry in std::fs::read_dir(&directory).with_context(|| format!("read {}", directory.display()))? {
-            let path = entry?.path();
-            let hidden = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));
-            let extension = path.extension().map(|e| e.to_string_lossy().to_lowercase()).unwrap_or_default();
-            if hidden {
-                continue;
-            } else if path.is_dir() {
-                directories.push(path);
-            } else if matches!(extension.as_str(), "yaml" | "yml" | "json") {
-                files.push(path);
-            } else if !path.exists() {
-                tracing::warn!(
-                    "{} is a broken symbolic link; objects removed from manifests are not deleted until the link is fixed",
-                    path.display()
-                );
-                wanted.unreadable.push(path);
-            }
-        }
-    }
+    let mut files = list_files(directory, &mut wanted.unreadable)
+        .with_context(|| format!("read {}", directory.display()))?;
     files.sort();
+
     for file in files {
         let skip = PathBuf::from(format!("{}.skip", file.display())).exists();
-        let bytes = std::fs::read(&file);
-        // As a failed `generate > file` leaves it.
-        let is_empty = bytes.as_ref().is_ok_and(|bytes| bytes.trim_ascii().is_empty());
-        if skip || is_empty {
+        let manifest = read_manifest(&file);
+        if skip || manifest.as_ref().is_ok_and(|manifest| manifest.is_empty) {
             wanted.unread.insert(file.clone());
         }
-        match bytes.map_err(anyhow::Error::new).and_then(|bytes| objects(&file, &bytes)) {
-            Ok(objects) if skip => wanted.skipped.extend(objects.into_iter().map(|(object, _)| object)),
-            Ok(objects) => wanted.objects.extend(objects),
-            Err(_) if skip => {}
-            Err(error) => {
-                tracing::warn!(
-                    "failed to read the manifest {}: {error:#}. The file is not applied, and objects removed from manifests \
-                     are not deleted until the file is fixed",
-                    file.display()
-                );
-                wanted.unreadable.push(file);
+
+        match manifest {
+            Ok(manifest) if skip => wanted.skipped.extend(objects(&file, manifest).map(|(object, _)| object)),
+            Ok(manifest) => {
+                let warnings =
+                    manifest.warnings.iter().map(|warning| format!("{}: {warning}", file.display()));
+                wanted.warnings.extend(warnings);
+                wanted.objects.extend(objects(&file, manifest));
             }
+            Err(_) if skip => {}
+            Err(error) => wanted.unreadable.push(describe_error(&file, &error)),
         }
     }
+
     // Other objects depend on the first two. A chart must not be installed before its values exist.
     let rank = |object: &Applied| match object.kind.as_str() {
         "Namespace" => 0,
@@ -294,41 +331,15 @@ fn read(directory: &Path) -> Result<Wanted> {
 
 /// The objects that a file in the directory would define.
 pub fn read_file(file: &Path) -> Result<Vec<Value>> {
-    Ok(objects(file, &std::fs::read(file)?)?.into_iter().map(|(_, object)| object).collect())
+    Ok(read_manifest(file)?.objects.into_iter().map(|(_, object)| object).collect())
 }
 
-/// The objects of a file with any number of documents and lists.
-fn objects(file: &Path, bytes: &[u8]) -> Result<Vec<(Applied, Value)>> {
-    let text = crate::settings::configuration::decode(bytes)?;
-    let mut documents = vec![String::new()];
-    for line in text.split_inclusive('\n') {
-        if line
-            .strip_prefix("---")
-            .is_some_and(|rest| rest.is_empty() || rest.starts_with(char::is_whitespace))
-        {
-            documents.push(String::new());
-        } else if let Some(document) = documents.last_mut() {
-            document.push_str(line);
-        }
-    }
-    let mut objects = Vec::new();
-    for document in documents {
-        if document.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
-            continue;
-        }
-        let (json, warnings) = apimachinery::codec::yaml::to_json(document.as_bytes())
-            .map_err(|error| anyhow::anyhow!("{error}"))?;
-        if let Some(warning) = warnings.first() {
-            bail!("{warning}");
-        }
-        let object: Value = serde_json::from_slice(&json)?;
-        let is_list = object["kind"].as_str().is_some_and(|kind| kind.ends_with("List"));
-        match object["items"].as_array().filter(|_| is_list) {
-            Some(items) => objects.extend(items.iter().cloned()),
-            None => objects.push(object),
-        }
-    }
-    objects.into_iter().map(|object| Ok((Applied::of(file, &object)?, object))).collect()
+fn read_manifest(file: &Path) -> Result<Manifest> {
+    Ok(manifest::read(&std::fs::read(file)?)?)
+}
+
+fn objects(file: &Path, manifest: Manifest) -> impl Iterator<Item = (Applied, Value)> {
+    manifest.objects.into_iter().map(move |(line, object)| (Applied::of(file, line, &object), object))
 }
 
 /// Previously applied objects that are no longer in any file.
@@ -450,7 +461,7 @@ async fn apply_wanted(
 
     let mut complete = true;
     for (object, value) in &wanted.objects {
-        let Applied { kind, name, .. } = object;
+        let Applied { kind, name, line, .. } = object;
         let file = object.file.display();
         let applied = record.iter().find(|entry| entry.is(object)).and_then(|entry| entry.edition.as_ref());
         let edition = match editions.decide(&object.key(), applied, wanted.edition_of(object)) {
@@ -479,7 +490,7 @@ async fn apply_wanted(
             }
             Err(error) => {
                 complete = false;
-                failures.push(format!("{kind} {name} of {file} was not applied"));
+                failures.push(format!("{file}: line {line}: {kind} {name} was not applied: {error:#}"));
                 tracing::warn!("failed to apply {kind} {name} from the manifest {file}: {error:#}");
             }
         }
@@ -551,7 +562,7 @@ fn without_k3s_manager(object: &DynamicObject) -> Option<Value> {
     (!of_k3s.is_empty()).then(|| json!({"metadata": {"resourceVersion": version, "managedFields": others}}))
 }
 
-/// The API server quotes the values that it rejects, and a Secret's values must stay out of the log.
+/// The API server quotes the values that it rejects, and a Secret's values must stay out of the log and the status.
 fn for_the_log(kind: &str, error: kube::Error) -> anyhow::Error {
     match error {
         kube::Error::Api(status) if kind == "Secret" && status.code != 404 => anyhow::anyhow!(
@@ -559,6 +570,7 @@ fn for_the_log(kind: &str, error: kube::Error) -> anyhow::Error {
              pass the file to kubectl apply --server-side --dry-run=server",
             status.code
         ),
+        kube::Error::Api(status) => anyhow::anyhow!("{}", status.message),
         error => error.into(),
     }
 }
@@ -621,8 +633,8 @@ mod tests {
     use super::*;
     use crate::server::testing::TwoServers;
 
-    fn in_file(file: &str, text: &str) -> Vec<(Applied, Value)> {
-        objects(Path::new(file), text.as_bytes()).unwrap()
+    fn in_file(file: impl AsRef<Path>, text: &str) -> Vec<(Applied, Value)> {
+        objects(file.as_ref(), manifest::read(text.as_bytes()).unwrap()).collect()
     }
 
     const TWO: &str = "# both\n---\napiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n---\r\n---\napiVersion: v1\nkind: List\n\
@@ -647,7 +659,6 @@ mod tests {
         let names: Vec<String> =
             in_file("f", TWO).iter().map(|(o, _)| format!("{}/{}/{}", o.kind, o.namespace, o.name)).collect();
         assert_eq!(names, ["ConfigMap//a", "Deployment/other/b"]);
-        assert!(objects(Path::new("f"), b"kind: ConfigMap\n").is_err());
         assert!(in_file("f", "\u{feff}# nothing\n").is_empty());
     }
 
@@ -689,7 +700,7 @@ mod tests {
         let names: Vec<&str> = wanted.objects.iter().map(|(object, _)| object.name.as_str()).collect();
         assert_eq!(names, ["z", "a", "b"]);
         assert_eq!(wanted.unread, BTreeSet::from([path.join("d.yaml")]));
-        assert!(!wanted.unreadable.is_empty());
+        assert!(wanted.unreadable[0].contains("c.yaml: line 1: "), "{:?}", wanted.unreadable);
         assert!(read(&path.join("none")).is_err());
     }
 
@@ -704,12 +715,24 @@ mod tests {
             (&[("new.yaml", TWO), ("new.yaml.skip", "")], 0),
         ] {
             let directory = tempfile::tempdir().unwrap();
-            let old = objects(&directory.path().join("old.yaml"), TWO.as_bytes()).unwrap();
+            let old = in_file(directory.path().join("old.yaml"), TWO);
             let recorded: Vec<Applied> = old.into_iter().map(|(object, _)| object).collect();
             for (name, text) in files {
                 std::fs::write(directory.path().join(name), text).unwrap();
             }
             assert_eq!(stale(&recorded, &read(directory.path()).unwrap()).len(), pruned, "{files:?}");
+        }
+    }
+
+    #[test]
+    fn a_dangling_link_is_reported_and_prunes_nothing() {
+        for name in ["file.yaml", "directory"] {
+            let directory = tempfile::tempdir().unwrap();
+            std::os::unix::fs::symlink("gone", directory.path().join(name)).unwrap();
+
+            let wanted = read(directory.path()).unwrap();
+            assert!(wanted.unreadable[0].contains("(a link to gone)"), "{name}");
+            assert!(stale(&[Applied::default()], &wanted).is_empty(), "{name}");
         }
     }
 

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use cluster_settings::formats::yaml::{self, Document};
 use serde_json::Value;
 
 /// A flag's values and the file that sets them.
@@ -28,19 +29,21 @@ pub fn read(file: &Path, must_exist: bool) -> Result<Vec<Setting>> {
     read_all(files(file, must_exist)?)
 }
 
-/// As [`read`], but a key that a file repeats has its last value.
+/// As [`read`], but a key that a file repeats has its last value, and only a file's first document counts.
 pub fn read_like_k3s(file: &Path) -> Result<Vec<Setting>> {
     let mut settings = Vec::new();
     for path in files(file, false)? {
-        let mut add = || {
-            let bytes = std::fs::read(&path)?;
-            match apimachinery::codec::yaml::to_json(&bytes) {
-                // The JSON lacks the earlier values, which a key with `+` would need.
-                Ok((json, repeated)) if !repeated.concat().contains('+') => {
-                    merge(&mut settings, &path, &json)
-                }
-                _ => merge(&mut settings, &path, &bytes),
+        let mut add = || -> Result<()> {
+            let mut documents = yaml::read(&std::fs::read(&path)?)?.into_iter();
+            let Some(mut document) = documents.next() else { return Ok(()) };
+            if let Some(second) = documents.next() {
+                let line = second.line_of(&[]);
+                tracing::warn!("{}: line {line}: skipping a second document, as k3s does", path.display());
             }
+
+            // The document lacks the earlier values, which a key with `+` would need.
+            document.repeated.retain(|repeated| repeated.key.contains('+'));
+            merge_document(&mut settings, &path, &document)
         };
         add().with_context(|| format!("read {}", path.display()))?;
     }
@@ -89,34 +92,47 @@ fn further(directory: &Path) -> Result<Vec<PathBuf>> {
 }
 
 fn merge(settings: &mut Vec<Setting>, file: &Path, bytes: &[u8]) -> Result<()> {
-    let text = decode(bytes)?;
-    if text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
-        return Ok(());
+    let mut documents = yaml::read(bytes)?;
+    documents.retain(|document| !document.value.is_null());
+
+    match documents.as_slice() {
+        [] => Ok(()),
+        [document] => merge_document(settings, file, document),
+        [_, second, ..] => {
+            bail!("line {}: a second document begins here; remove the --- above it", second.line_of(&[]))
+        }
     }
-    let (json, warnings) =
-        apimachinery::codec::yaml::to_json(text.as_bytes()).map_err(|error| anyhow::anyhow!("{error}"))?;
-    if let Some(warning) = warnings.first() {
-        bail!("{warning}");
+}
+
+fn merge_document(settings: &mut Vec<Setting>, file: &Path, document: &Document) -> Result<()> {
+    if let Some(repeated) = document.repeated.first() {
+        bail!("line {}: key {} already set in map", repeated.line, repeated.key);
     }
-    let entries = match serde_json::from_slice(&json)? {
+    let entries = match &document.value {
         Value::Object(entries) => entries,
         Value::Null => return Ok(()),
-        _ => bail!("expected a map of flag names to values, such as \"node-name: worker-1\""),
+        _ => bail!(
+            "line {}: expected a map of flag names to values, such as \"node-name: worker-1\"",
+            document.line_of(&[])
+        ),
     };
+
     for (name, value) in entries {
         let (flag, adds) = match name.strip_suffix('+') {
             Some(flag) => (flag, true),
             None => (name.as_str(), false),
         };
         let flag = flag.trim_start_matches('-').to_owned();
-        let mut values = match value {
-            Value::Array(values) => {
-                values.iter().map(|value| scalar(&flag, value)).collect::<Result<Vec<_>>>()?
-            }
+        let values = match value {
+            Value::Array(values) => values.as_slice(),
             // Like an empty list, this clears the value from an earlier file.
-            Value::Null => Vec::new(),
-            value => vec![scalar(&flag, &value)?],
+            Value::Null => &[],
+            value => std::slice::from_ref(value),
         };
+        let values: Result<Vec<String>> = values.iter().map(|value| scalar(&flag, value)).collect();
+        let mut values =
+            values.with_context(|| format!("line {}", document.line_of(&[Ok(name.as_str())])))?;
+
         let old = settings.iter().position(|setting| setting.flag == flag).map(|at| settings.remove(at));
         if adds && let Some(old) = old {
             values.splice(0..0, old.values);
@@ -131,21 +147,6 @@ fn scalar(flag: &str, value: &Value) -> Result<String> {
         Value::String(text) => Ok(text.clone()),
         Value::Bool(_) | Value::Number(_) => Ok(value.to_string()),
         _ => bail!("{flag}: expected a string, a number, true, false, or a list of them"),
-    }
-}
-
-/// Decodes a file in the encodings that common editors write.
-pub fn decode(bytes: &[u8]) -> Result<String> {
-    let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
-        String::from_utf16(&units).context("not valid UTF-16")
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => {
-            String::from_utf8(rest.to_vec()).context("not UTF-8; save the file in that encoding")
-        }
     }
 }
 
@@ -177,6 +178,8 @@ mod tests {
             (&[b"tls-san+: [a]\n"], "tls-san=a"),
             (&[b"node-name: a\n", b"node-name: b\n"], "node-name=b"),
             (&[b"\xef\xbb\xbfnode-name: a\r\n"], "node-name=a"),
+            (&[b"# old Mac\rnode-name: a\r"], "node-name=a"),
+            (&[b"tls-san: a\n", b"tls-san:\n"], "tls-san="),
             (&[&utf16], "node-name=a"),
             (&[b"", b"# nothing\n", b"---\n"], ""),
         ] {
@@ -191,7 +194,8 @@ mod tests {
     fn invalid_files_are_reported() {
         for (file, word) in [
             (b"- node-name\n".as_slice(), "a map of flag names"),
-            (b"node-name: {a: b}\n", "node-name: expected"),
+            (b"node-name: {a: b}\n", "line 1: node-name: expected"),
+            (b"node-name: a\n---\nsecrets-encryption: true\n", "line 3: a second document"),
             (b"node-name: a\nnode-name: b\n", "node-name"),
             (b"node-name: caf\xe9\n", "UTF-8"),
         ] {

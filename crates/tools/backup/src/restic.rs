@@ -107,6 +107,7 @@ impl Restic {
             .context("no repository is set: add --backup-repository and --backup-password-file")?;
         let password_file =
             flags.backup_password_file.clone().context("--backup-repository needs --backup-password-file")?;
+        // Only restic interprets this file, so that the repository also opens without Isopod.
         let password =
             std::fs::read(&password_file).with_context(|| format!("read {}", password_file.display()))?;
         ensure!(!password.trim_ascii().is_empty(), "the password file {} is empty", password_file.display());
@@ -646,20 +647,14 @@ fn in_restics_syntax(location: &str, endpoint: Option<&str>) -> String {
 }
 
 fn read_environment(file: &Path) -> Result<BTreeMap<String, String>> {
-    let text = std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
-    let mut environment = BTreeMap::new();
-    for (number, line) in (1..).zip(text.lines().map(str::trim)) {
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-        let pair = line.trim_start_matches("export ").split_once('=');
-        let (name, value) =
-            pair.with_context(|| format!("{}, line {number}: expected NAME=VALUE", file.display()))?;
-        let value = value.trim();
-        let unquoted = ['"', '\''].iter().find_map(|quote| value.strip_prefix(*quote)?.strip_suffix(*quote));
-        environment.insert(name.trim().to_owned(), unquoted.unwrap_or(value).to_owned());
+    let context = || format!("read {}", file.display());
+    let bytes = std::fs::read(file).with_context(context)?;
+    let environment = cluster_settings::formats::environment::read(&bytes).with_context(context)?;
+
+    for warning in environment.warnings {
+        tracing::warn!("{}: {warning}", file.display());
     }
-    Ok(environment)
+    Ok(environment.variables)
 }
 
 #[cfg(test)]

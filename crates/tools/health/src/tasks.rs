@@ -15,7 +15,11 @@ fn describe(task: &str) -> (&'static str, &'static str, &'static str) {
         "heartbeat" => {
             ("heartbeat", "send its heartbeat", "Check --notify-heartbeat-url, then run isopod notify test.")
         }
-        "manifests" => ("manifests", "apply its manifests directory", "See the reason in isopod logs there."),
+        "manifests" => (
+            "manifests",
+            "apply its manifests directory",
+            "Correct the file there. The server then applies it.",
+        ),
         "notifications" => {
             ("notifications", "deliver a notification", "Check --notify-url, then run isopod notify test.")
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use cluster_settings::formats::systemd::{self, words};
 
 use crate::files;
 
@@ -68,9 +69,7 @@ pub fn read(root: &Path, name: &str) -> Result<Unit> {
 }
 
 pub fn read_environment(file: &Path) -> Result<BTreeMap<String, String>> {
-    let unquoted =
-        |value: String| if value.starts_with(['"', '\'']) { words(&value).join(" ") } else { value };
-    Ok(assignments(&files::read_text(file)?).into_iter().map(|(key, value)| (key, unquoted(value))).collect())
+    Ok(systemd::variables(&files::read_text(file)?))
 }
 
 /// The unit's file, and then its drop-ins in the order of their names.
@@ -92,28 +91,6 @@ fn assignments(text: &str) -> Vec<(String, String)> {
     let joined = lines.flat_map(|line| [line, "\n"]).collect::<String>().replace("\\\n", " ");
     let pairs = joined.lines().filter_map(|line| line.split_once('='));
     pairs.map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned())).collect()
-}
-
-/// Splits at spaces outside quotes.
-fn words(text: &str) -> Vec<String> {
-    let mut words = Vec::new();
-    let mut word: Option<String> = None;
-    let mut quote = None;
-    let mut characters = text.chars();
-    while let Some(character) = characters.next() {
-        match character {
-            '\\' => word.get_or_insert_default().extend(characters.next()),
-            _ if quote == Some(character) => quote = None,
-            '"' | '\'' if quote.is_none() => {
-                quote = Some(character);
-                word.get_or_insert_default();
-            }
-            _ if quote.is_none() && character.is_whitespace() => words.extend(word.take()),
-            _ => word.get_or_insert_default().push(character),
-        }
-    }
-    words.extend(word);
-    words
 }
 
 /// `$NAME` as a word of its own becomes any number of words. `${NAME}` stays within its word.
