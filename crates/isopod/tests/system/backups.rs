@@ -175,7 +175,17 @@ fn bring_back_earlier_files(m: &Nodes<'_>) {
     );
 
     m.assert_refused("a", &format!("{restore} --host-paths </dev/null"), "pass --yes");
-    m.run("a", &format!("test -e album/c.jpg; {restore} --host-paths --yes"));
+    let restored = m.run("a", &format!("test -e album/c.jpg; {restore} --host-paths --yes"));
+    m.assert_album("a");
+
+    let bring_back = |said: &str| {
+        let (_, command) =
+            said.lines().find_map(|line| line.split_once("To bring them back, run: ")).unwrap();
+        m.run("a", &format!("{command} --yes"))
+    };
+    let regretted = bring_back(&restored);
+    assert_eq!(m.run("a", "cat album/2024/a.jpg album/c.jpg"), "scribble\nscribble\n");
+    bring_back(&regretted);
     m.assert_album("a");
 }
 

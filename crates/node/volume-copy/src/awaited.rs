@@ -91,7 +91,7 @@ pub(crate) fn check_holds(records: &Path, path: &Path) -> io::Result<()> {
 
         if hold == Hold::UntilReleased {
             return Err(io::Error::other(format!(
-                "the files in {} are being restored. If isopod backup restore was interrupted, repeat it",
+                "the files in {} are being restored. If isopod backup restore, undo or trash restore was interrupted, repeat it",
                 awaited.display()
             )));
         }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use crate::aside::{BringBack, Replaced};
 pub use crate::protocol::ArchiveReader;
 use crate::protocol::{Connection, HostPathState, Images, Message, Place, Placed, unexpected};
 
@@ -99,6 +100,40 @@ pub fn move_aside(stream: UnixStream, path: &Path, identity: &str, bytes: u64) -
         Message::Placed(placed) => Ok(placed),
         _ => Err(unexpected()),
     }
+}
+
+fn ask_for_replaced(stream: UnixStream, message: &Message) -> io::Result<Vec<Replaced>> {
+    match unless_unknown(request(stream, message)?.receive())? {
+        Some(Message::Replaced(replaced)) => Ok(replaced),
+        Some(_) => Err(unexpected()),
+        None => Err(too_old("keep replaced files")),
+    }
+}
+
+/// Ends a restore that keeps what it replaces, and returns that. The first has the state before the first attempt.
+pub fn finish_keeping(stream: UnixStream, place: Place) -> io::Result<Vec<Replaced>> {
+    ask_for_replaced(stream, &Message::FinishKeeping { place })
+}
+
+/// Fails if [`bring_back`] would, and else describes the files that would return. It changes nothing.
+pub fn check_bring_back(stream: UnixStream, request: &BringBack) -> io::Result<Replaced> {
+    ask_for_replaced(stream, &Message::CheckBringBack(request.clone()))?.pop().ok_or_else(unexpected)
+}
+
+/// Moves replaced files or those of a deleted volume into a place, and returns what has made way for them.
+pub fn bring_back(stream: UnixStream, request: &BringBack) -> io::Result<Vec<Replaced>> {
+    ask_for_replaced(stream, &Message::BringBack(request.clone()))
+}
+
+/// Erases replaced files that are not in the trash of the volumes.
+pub fn erase_replaced(stream: UnixStream, name: &str) -> io::Result<()> {
+    ask_for_replaced(stream, &Message::EraseReplaced { name: name.into() }).map(drop)
+}
+
+/// Records where a place has got its files. Returns false if the node's release keeps no receipts.
+pub fn set_receipt(stream: UnixStream, place: Place, receipt: &str) -> io::Result<bool> {
+    let message = Message::SetReceipt { place, receipt: receipt.into() };
+    Ok(unless_unknown(request(stream, &message)?.receive())?.is_some())
 }
 
 pub(crate) fn too_old(task: &str) -> io::Error {

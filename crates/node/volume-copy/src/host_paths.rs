@@ -153,7 +153,9 @@ fn is_empty_without(directory: &Path, inner_mounts: &[String]) -> io::Result<boo
                 return Ok(false);
             }
             let is_disk = inner_mounts.iter().any(|inner| directory.join(inner) == entry.path());
-            pending.extend((!is_disk && entry.file_name() != "lost+found").then(|| entry.path()));
+            let is_skipped =
+                ["lost+found", crate::aside::DIRECTORY].iter().any(|name| entry.file_name() == *name);
+            pending.extend((!is_disk && !is_skipped).then(|| entry.path()));
         }
     }
     Ok(true)

@@ -11,6 +11,7 @@
 //! the `listing`, which `capture` brings to one instant under the `freezer`, while `watch` finds the changes and
 //! `staging` copies them. Two files of the same version have the same content. A target writes by a `plan` (pure).
 //! Older releases exchange tar archives. `awaited` shows the kubelet which paths wait for a restore.
+//! `occupant` decides whether the files in a place may stay, and `aside` keeps those that may not.
 
 mod archive;
 pub mod archived;
@@ -26,6 +27,7 @@ pub mod host_paths;
 pub mod listing;
 mod local;
 pub mod mirror;
+pub mod occupant;
 mod pack;
 pub mod plan;
 mod priority;
@@ -35,6 +37,7 @@ mod reading;
 mod room;
 mod service;
 pub mod source;
+mod sqlite;
 mod staging;
 mod stamp;
 pub mod target;

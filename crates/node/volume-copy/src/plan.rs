@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Component, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::{fmt, io};
 
 use serde::Serialize;
@@ -17,6 +17,11 @@ const NAMES_SHOWN: usize = 10;
 const LOG_SUFFIXES: [&[u8]; 3] = [b"-wal", b"-shm", b"-journal"];
 /// A SQLite database, even an encrypted one, consists of whole pages. Their size is a multiple of this.
 const PAGE_BYTES_MIN: u64 = 512;
+/// Up to this size, a rollback also keeps copies of the files that it leaves alone. The application may change those
+/// later, and the replaced files would then no longer fit to them.
+const COPIED_BYTES_MAX: u64 = 1 << 30;
+/// What copying a file costs besides its content.
+const BYTES_PER_COPY: u64 = 16 << 10;
 
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
@@ -36,9 +41,7 @@ impl Selection {
 
         let mut tops = Vec::new();
         for path in &self.paths {
-            let names =
-                path.components().filter(|part| !matches!(part, Component::CurDir | Component::RootDir));
-            let top = names.fold(ROOT.to_vec(), |above, name| join(&above, name.as_os_str().as_bytes()));
+            let top = in_listing(path);
             if listing.position(&top).is_none() {
                 let message = format!("the backup has no file {}", shown(&top));
                 return Err(io::Error::new(io::ErrorKind::NotFound, message));
@@ -60,6 +63,48 @@ impl Selection {
         narrowed.records.extend(listing.records.iter().filter(|record| is_related(record.path())).cloned());
         Ok((Cow::Owned(narrowed), tops))
     }
+
+    /// [`Selection::narrow`] knows only names and sizes. This takes the files out of the restore that merely look like
+    /// a database and its log, unless they were asked for. `may_be_sqlite` looks into such a pair in the target.
+    pub fn spare_lookalikes(
+        &self,
+        wanted: &mut Cow<'_, Listing>,
+        present: &mut Listing,
+        tops: &mut Vec<Vec<u8>>,
+        may_be_sqlite: impl Fn([&[u8]; 2]) -> io::Result<bool>,
+    ) -> io::Result<()> {
+        if self.remove_extra {
+            return Ok(());
+        }
+
+        let is_requested = |path: &[u8]| {
+            let is_named =
+                self.paths.is_empty() || self.paths.iter().any(|top| is_within(path, &in_listing(top)));
+            is_named && wanted.position(path).is_some()
+        };
+        let mut spared = HashSet::new();
+        for (_, log) in present.files() {
+            if let Some(main) = database_of(wanted, log.path())
+                && !may_be_sqlite([main, log.path()])?
+            {
+                spared.extend(
+                    [main, log.path()].into_iter().filter(|path| !is_requested(path)).map(<[u8]>::to_vec),
+                );
+            }
+        }
+
+        if !spared.is_empty() {
+            wanted.to_mut().records.retain(|record| !spared.contains(record.path()));
+            present.records.retain(|record| !spared.contains(record.path()));
+            tops.retain(|top| !spared.contains(top));
+        }
+        Ok(())
+    }
+}
+
+fn in_listing(path: &Path) -> Vec<u8> {
+    let names = path.components().filter(|part| !matches!(part, Component::CurDir | Component::RootDir));
+    names.fold(ROOT.to_vec(), |above, name| join(&above, name.as_os_str().as_bytes()))
 }
 
 fn has_file(listing: &Listing, path: &[u8]) -> bool {
@@ -168,6 +213,19 @@ pub struct Plan {
     pub(crate) databases: Vec<DatabaseUpdate>,
     /// The room that the removals give back, which come first.
     freed: u64,
+    pub(crate) keeping: Option<Keeping>,
+}
+
+/// How the state before a restore is kept.
+pub(crate) struct Keeping {
+    /// Whether anything that exists is changed.
+    pub displaces: bool,
+    pub is_whole: bool,
+    pub tops: Vec<Vec<u8>>,
+    /// The room that the new files need beside the old ones.
+    pub bytes: u64,
+    /// The paths of all that stays below `tops`, and the room for copies of it. `None` if that is too much to copy.
+    pub staying: Option<(Vec<Vec<u8>>, u64)>,
 }
 
 pub struct Comparison<'a> {
@@ -211,6 +269,41 @@ impl Comparison<'_> {
         plan.changes.has_other_content = plan.changes.extra.count > 0
             || plan.steps.iter().any(|step| !matches!(step, Step::SetMetadata(_)));
         Ok(plan)
+    }
+
+    /// Like [`Comparison::plan`], but the target moves aside what it would replace or remove.
+    pub fn plan_keeping(&self) -> io::Result<Plan> {
+        let plan = self.plan()?;
+        let mut changed = HashSet::new();
+        let mut bytes = 0;
+        for step in &plan.steps {
+            match step {
+                Step::Remove(path) => changed.insert(&path[..]),
+                Step::Link { position, .. } => changed.insert(self.wanted.records[*position].path()),
+                Step::Create { position, .. } => {
+                    bytes += self.wanted.records[*position].room();
+                    changed.insert(self.wanted.records[*position].path())
+                }
+                Step::SetMetadata(_) => continue,
+            };
+        }
+
+        let staying = self
+            .present
+            .records
+            .iter()
+            .filter(|record| self.is_selected(record.path()) && !changed.contains(record.path()));
+        let copied_bytes: u64 = staying.clone().map(|record| record.room() + BYTES_PER_COPY).sum();
+        let keeping = Keeping {
+            displaces: plan.changes.replaced.count > 0
+                || changed.iter().any(|path| self.present_at(path).is_some()),
+            is_whole: self.remove_extra,
+            tops: self.tops.to_vec(),
+            bytes,
+            staying: (copied_bytes <= COPIED_BYTES_MAX)
+                .then(|| (staying.map(|record| record.path().to_vec()).collect(), copied_bytes)),
+        };
+        Ok(Plan { keeping: Some(keeping), ..plan })
     }
 
     fn database_updates(&self, steps: &[Step]) -> Vec<DatabaseUpdate> {

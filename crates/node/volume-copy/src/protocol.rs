@@ -13,6 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::aside::{BringBack, Replaced};
 use crate::listing::{Listing, Record};
 use crate::tree::CHUNK_BYTES;
 use crate::wire::printable;
@@ -80,6 +81,24 @@ pub enum Message {
         identity: String,
         bytes: u64,
     },
+    /// Follows a restore with `ApplyKeeping`. The answer is `Replaced`.
+    FinishKeeping {
+        place: Place,
+    },
+    /// Asks whether `BringBack` would work. The answer is `Replaced`, with the files that would return.
+    CheckBringBack(BringBack),
+    /// The answer is `Replaced`, with the files that have made way.
+    BringBack(BringBack),
+    /// The answer is `Replaced`, and empty.
+    EraseReplaced {
+        name: String,
+    },
+    Replaced(Vec<Replaced>),
+    /// Records where a place has got its files. The answer is `End`.
+    SetReceipt {
+        place: Place,
+        receipt: String,
+    },
     /// Like `Read`, but also for host paths.
     ReadPlaces {
         places: Vec<Place>,
@@ -122,7 +141,7 @@ pub enum Message {
         bytes: u64,
         capacity: u64,
     },
-    /// Begins to change files. The answer is `Writable`. The next five requests may follow, which
+    /// Begins to change files. The answer is `Writable`. The requests up to `Commit` may follow, which
     /// [`crate::target::Target`] explains.
     Update {
         place: Place,
@@ -133,11 +152,25 @@ pub enum Message {
     },
     Checksums,
     Measure,
+    /// Like `Measure`, but leaves enough free for the node not to erase its trash.
+    MeasureKeeping,
+    /// Asks whether any of these files may be SQLite's. The answer is `Found`.
+    FindDatabase {
+        paths: Vec<Vec<u8>>,
+    },
     Apply,
+    /// Like `Apply`, but what is replaced or removed is moved aside.
+    ApplyKeeping {
+        displaces: bool,
+        is_whole: bool,
+    },
     Commit,
     Writable {
         /// The name of a single file.
         file: Option<Vec<u8>>,
+        /// Whether the node's release knows `MeasureKeeping`, `FindDatabase` and `ApplyKeeping`.
+        #[serde(default)]
+        can_keep: bool,
     },
     Room {
         bytes: u64,
@@ -211,6 +244,8 @@ pub struct HostPathState {
     pub projects: Vec<String>,
     /// Stays the same while files come and go, but not if another directory or disk takes its place.
     pub identity: Option<String>,
+    /// The [`crate::occupant::path_receipt`] of its last restore.
+    pub receipt: Option<String>,
     /// The mount points below it, relative to it, whose file systems keep files.
     pub inner_mounts: Vec<String>,
 }

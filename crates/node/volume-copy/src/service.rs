@@ -11,10 +11,11 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
 
+use crate::aside::{Records, Site, bring_back};
 use crate::capture::Root;
 use crate::client::copy;
 use crate::process::Process;
-use crate::protocol::{Connection, Images, Message, Place, Placed, Report, unexpected};
+use crate::protocol::{Connection, Images, Message, Place, Placed, Proceed, Report, unexpected};
 use crate::room::{Reserve, Room, WorkDir};
 use crate::users::{Control, Users, answer_calls};
 use crate::worker::{self, Job};
@@ -53,6 +54,26 @@ pub trait Node: Sync {
     /// containerd's client, set up for the runtime's images.
     fn ctr(&self) -> Command;
 
+    /// Whether the node keeps deleted volumes for a while.
+    fn has_trash(&self) -> bool {
+        false
+    }
+
+    /// Moves a directory that is named like a volume to the trash.
+    fn put_in_trash(&self, _name: &str) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// The directory that has the volume of this name, be it a part of the trash.
+    fn find_holder(&self, name: &str) -> io::Result<Option<PathBuf>> {
+        Ok(self.place(name)?.try_exists()?.then(|| self.root().to_owned()))
+    }
+
+    /// Takes a volume out of the trash if it is there, and returns the directory that has it then.
+    fn take_from_trash(&self, _name: &str) -> io::Result<PathBuf> {
+        Ok(self.root().to_owned())
+    }
+
     /// Runs a worker with these connections, until it ends.
     fn run_worker(&self, server: UnixStream, kubelet: UnixStream) -> io::Result<()> {
         worker::run(server, kubelet)
@@ -71,10 +92,10 @@ pub fn serve(stream: UnixStream, node: &dyn Node) -> io::Result<()> {
     stream.set_read_timeout(Some(STALL_TIMEOUT))?;
     stream.set_write_timeout(Some(STALL_TIMEOUT))?;
     let connection = &Connection::new(stream);
-    let mut session = Session { connection, node, work_dirs: Vec::new(), _reading: None };
+    let mut session = Session { connection, node, work_dirs: Vec::new(), _reading: None, _writing: None };
 
     // This heartbeat ends before the worker starts, because the frames of two processes would get mixed up.
-    let job = connection.attend(|_| session.answer())?;
+    let job = connection.attend(|proceed| session.answer(proceed))?;
     job.map_or(Ok(()), |job| session.supervise(&job))
 }
 
@@ -84,11 +105,13 @@ struct Session<'a> {
     /// Deleted here, so that a worker that is killed leaves nothing.
     work_dirs: Vec<TempDir>,
     _reading: Option<MutexGuard<'static, ()>>,
+    _writing: Option<fs::File>,
 }
 
 impl Session<'_> {
     /// Returns what is left for a worker to do.
-    fn answer(&mut self) -> io::Result<Option<Job>> {
+    fn answer(&mut self, proceed: Proceed<'_>) -> io::Result<Option<Job>> {
+        let records = &Records::of(self.node);
         match self.connection.receive()? {
             Message::Open { places, is_urgent } => {
                 return Ok(Some(Job::ReadFiles { roots: self.prepare_reading(&places)?, is_urgent }));
@@ -113,6 +136,7 @@ impl Session<'_> {
                     is_file: false,
                     unfinished: Some(work_dir.path),
                     reserve: work_dir.reserve,
+                    keeping: None,
                 };
                 return Ok(Some(Job::WriteFiles(job)));
             }
@@ -121,6 +145,7 @@ impl Session<'_> {
                 let mut state = host_paths::examine(&path)?;
                 state.is_held = awaited::check_holds(&self.node.awaited_path_records(), &path).is_err();
                 state.projects = host_paths::projects_of(&state.real_path, &self.node.host_path_records())?;
+                state.receipt = records.receipt(&state.real_path)?;
                 state.is_admitted = self.locate(&Place::Host(path)).is_ok();
                 self.connection.send(&Message::HostPath(state))?;
             }
@@ -141,10 +166,45 @@ impl Session<'_> {
                 self.connection.send(&Message::End(Report::default()))?;
             }
             Message::MoveAside { path, identity, bytes } => {
-                let path = self.locate(&Place::Host(path))?;
-                self.check_move_aside(&path, bytes)?;
-                let path = aside::rename(&path, &identity)?;
+                let site = self.site(&Place::Host(path))?;
+                let _lock = records.lock(&site)?;
+                records.check_settled(&site)?;
+                self.check_move_aside(&site.path, bytes)?;
+                if host_paths::examine(&site.path)?.identity != Some(identity) {
+                    return Err(io::Error::other("it has been replaced meanwhile"));
+                }
+
+                let path = aside::host_path::rename(records, &site)?.directory();
                 self.connection.send(&Message::Placed(Placed { path, existed: false }))?;
+            }
+            Message::FinishKeeping { place } => {
+                let site = self.site(&place)?;
+                let _lock = records.lock(&site)?;
+                records.check_settled(&site)?;
+                self.connection.send(&Message::Replaced(aside::finish(self.node, &site, None, proceed)?))?;
+            }
+            Message::CheckBringBack(request) => {
+                let source = bring_back::check(self.node, &request, self.locate(&request.place)?, proceed)?;
+                self.connection.send(&Message::Replaced(vec![source]))?;
+            }
+            Message::BringBack(request) => {
+                // Once begun, it goes on without the user's command, because pods wait for its end.
+                let proceed = &|| proceed().or(Ok(()));
+                let displaced = bring_back::run(self.node, &request, self.locate(&request.place)?, proceed)?;
+                self.connection.send(&Message::Replaced(displaced))?;
+            }
+            Message::EraseReplaced { name } => {
+                aside::erase(records, &name)?;
+                self.connection.send(&Message::Replaced(Vec::new()))?;
+            }
+            Message::SetReceipt { place, receipt } => {
+                // A path that keeps its files need not have been admitted.
+                let key = match &place {
+                    Place::Host(path) => host_paths::resolve(path)?,
+                    _ => self.site(&place)?.key().to_owned(),
+                };
+                records.set_receipt(&key, Some(&receipt))?;
+                self.connection.send(&Message::End(Report::default()))?;
             }
             Message::Find { path } => {
                 self.connection.send(&Message::Found { exists: self.node.locate(&path)?.try_exists()? })?;
@@ -164,6 +224,11 @@ impl Session<'_> {
                 host_paths::admit(path, &self.node.mounted_paths(), &self.node.host_path_records())
             }
         }
+    }
+
+    fn site(&self, place: &Place) -> io::Result<Site> {
+        let path = self.locate(place)?;
+        Ok(Site { place: place.clone(), is_file: path.is_file(), path })
     }
 
     fn check_move_aside(&self, path: &Path, bytes: u64) -> io::Result<()> {
@@ -188,6 +253,13 @@ impl Session<'_> {
 
     fn prepare_reading(&mut self, places: &[Place]) -> io::Result<Vec<Root>> {
         let paths: Vec<PathBuf> = places.iter().map(|place| self.locate(place)).collect::<io::Result<_>>()?;
+        for (place, path) in places.iter().zip(&paths) {
+            Records::of(self.node).check_settled(&Site {
+                place: place.clone(),
+                path: path.clone(),
+                is_file: false,
+            })?;
+        }
         self._reading = Some(READING.lock());
 
         let prepare = |(path, place): (PathBuf, &Place)| {
@@ -197,7 +269,7 @@ impl Session<'_> {
         Ok(paths.into_iter().zip(places).map(prepare).collect())
     }
 
-    fn prepare_update(&self, place: &Place, is_file: bool) -> io::Result<Job> {
+    fn prepare_update(&mut self, place: &Place, is_file: bool) -> io::Result<Job> {
         let path = self.locate(place)?;
         let exists = path.try_exists()?;
         if matches!(place, Place::Volume(_)) && !exists {
@@ -209,7 +281,19 @@ impl Session<'_> {
             true => Reserve { bytes: bytes / 100, inodes: 0 },
             false => self.node.reserve(bytes, inodes),
         })?;
-        Ok(Job::WriteFiles(writing::Job { path, is_file, unfinished: None, reserve: room.reserve }))
+
+        let records = Records::of(self.node);
+        let site = Site { place: place.clone(), path: path.clone(), is_file };
+        self._writing = Some(records.lock(&site)?);
+        records.check_settled(&site)?;
+
+        // A node that is short of space erases its trash.
+        let reserve = match site.is_volume() {
+            true => Room::of(&path, |bytes, inodes| self.node.reserve(bytes, inodes))?.reserve,
+            false => room.reserve,
+        };
+        let keeping = Some(writing::Keeping { records, site, reserve });
+        Ok(Job::WriteFiles(writing::Job { path, is_file, unfinished: None, reserve: room.reserve, keeping }))
     }
 
     /// The empty directory to fill, and the path that it gets then. `None` if the volume exists.

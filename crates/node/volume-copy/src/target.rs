@@ -10,12 +10,12 @@ use crate::checksums;
 use crate::client::{Conversation, Upload, send_and_await, too_old, unless_unknown};
 use crate::content::{self, Contents, Outcome};
 use crate::listing::{Listing, ROOT, check_path, join};
-use crate::plan::{Plan, Step};
+use crate::plan::{Keeping, Plan, Step};
 use crate::protocol::{Connection, Message, Place, Placed, unexpected};
 use crate::room::Reserve;
 use crate::source::receive_changes;
 use crate::wire::write_bytes;
-use crate::writing::{self, CREATE, LINK, REMOVE, SET_METADATA};
+use crate::writing::{self, CREATE, KEEP_COPY, LINK, MARK_EXACT, REMOVE, SET_METADATA};
 
 /// Nothing changes before [`Target::apply`]. A directory that did not exist appears only with [`Target::commit`].
 pub struct Target {
@@ -24,6 +24,7 @@ pub struct Target {
     pub single_file: Option<Vec<u8>>,
     /// The name that a new volume's directory must have.
     name: Option<String>,
+    can_keep: bool,
     /// Does a node's part for a path on this machine.
     local: Option<JoinHandle<io::Result<()>>>,
 }
@@ -43,10 +44,11 @@ impl Target {
         match unless_unknown(conversation.receive())? {
             None => Ok(NewVolume::Unsupported),
             Some(Message::Placed(placed)) if placed.path.ends_with(&name) => Ok(NewVolume::Exists(placed)),
-            Some(Message::Writable { .. }) => Ok(NewVolume::Empty(Target {
+            Some(Message::Writable { can_keep, .. }) => Ok(NewVolume::Empty(Target {
                 conversation,
                 single_file: None,
                 name: Some(name),
+                can_keep,
                 local: None,
             })),
             Some(_) => Err(unexpected()),
@@ -55,9 +57,9 @@ impl Target {
 
     pub fn on_node(stream: UnixStream, place: Place, is_file: bool) -> io::Result<Target> {
         let conversation = Conversation::begin(stream, &Message::Update { place, is_file })?;
-        let single_file = match unless_unknown(conversation.receive())? {
-            Some(Message::Writable { file }) if file.is_some() == is_file => {
-                file.map(|name| join(ROOT, &name))
+        let (single_file, can_keep) = match unless_unknown(conversation.receive())? {
+            Some(Message::Writable { file, can_keep }) if file.is_some() == is_file => {
+                (file.map(|name| join(ROOT, &name)), can_keep)
             }
             Some(_) => return Err(unexpected()),
             None => {
@@ -65,12 +67,18 @@ impl Target {
             }
         };
         single_file.as_deref().map(check_path).transpose()?;
-        Ok(Target { conversation, single_file, name: None, local: None })
+        Ok(Target { conversation, single_file, name: None, can_keep, local: None })
     }
 
     pub fn local(path: &Path, is_file: bool) -> io::Result<Target> {
         let path = crate::host_paths::resolve(&std::path::absolute(path)?)?;
-        let job = writing::Job { path: path.clone(), is_file, unfinished: None, reserve: Reserve::default() };
+        let job = writing::Job {
+            path: path.clone(),
+            is_file,
+            unfinished: None,
+            reserve: Reserve::default(),
+            keeping: None,
+        };
         let (ours, theirs) = UnixStream::pair()?;
         let local = std::thread::spawn(move || {
             let connection = Connection::new(theirs);
@@ -116,11 +124,48 @@ impl Target {
         Ok(listing)
     }
 
+    /// Whether the first bytes of these files allow that they are a SQLite database and its log.
+    pub fn may_be_sqlite(&self, paths: [&[u8]; 2]) -> io::Result<bool> {
+        if !self.can_keep {
+            return Ok(true);
+        }
+
+        self.conversation.send(&Message::FindDatabase { paths: paths.map(<[u8]>::to_vec).into() })?;
+        let Message::Found { exists } = self.conversation.receive()? else { return Err(unexpected()) };
+        Ok(exists)
+    }
+
+    fn measure(&self, request: &Message) -> io::Result<u64> {
+        self.conversation.send(request)?;
+        let Message::Room { bytes } = self.conversation.receive()? else { return Err(unexpected()) };
+        Ok(bytes)
+    }
+
+    /// The paths to keep copies of, if there is ample room for those.
+    fn copies<'a>(&self, keeping: &'a Keeping) -> io::Result<Option<&'a [Vec<u8>]>> {
+        let spare = self.measure(&Message::MeasureKeeping)?.saturating_sub(keeping.bytes);
+        Ok(keeping.staying.as_ref().filter(|(_, bytes)| *bytes <= spare / 2).map(|(paths, _)| &paths[..]))
+    }
+
     /// Fails unless the plan fits on the target's disk. Returns the files for which the old one must be deleted first.
     pub fn check_room(&self, plan: &Plan, wanted: &Listing) -> io::Result<Vec<usize>> {
-        self.conversation.send(&Message::Measure)?;
-        let Message::Room { bytes } = self.conversation.receive()? else { return Err(unexpected()) };
-        plan.fit(wanted, bytes)
+        let crowded = plan.fit(wanted, self.measure(&Message::Measure)?)?;
+        let Some(keeping) = plan.keeping.as_ref().filter(|keeping| keeping.displaces) else {
+            return Ok(crowded);
+        };
+
+        let obstacle = if self.can_keep {
+            match keeping.bytes.max(1).saturating_sub(self.measure(&Message::MeasureKeeping)?) {
+                0 => return Ok(Vec::new()),
+                lacking => format!(
+                    "not enough space to keep the replaced files: at least {} MB more must be free",
+                    lacking.div_ceil(1_000_000)
+                ),
+            }
+        } else {
+            too_old("keep the replaced files").to_string()
+        };
+        Err(io::Error::other(format!("{obstacle}. To erase them instead, add --overwrite")))
     }
 
     /// Carries out a plan, and waits until that is on the disk. Returns the positions of the files that `contents` did
@@ -158,10 +203,21 @@ impl Target {
         contents
             .announce(created.filter(|at| wanted.records[*at].is_file() && !failed.contains(at)).collect())?;
 
-        self.conversation.send(&Message::Apply)?;
+        let keeping = plan.keeping.as_ref().filter(|_| self.can_keep);
+        let copies = keeping.map(|keeping| self.copies(keeping)).transpose()?.flatten();
+        self.conversation.send(&match keeping {
+            Some(&Keeping { displaces, is_whole, .. }) => Message::ApplyKeeping { displaces, is_whole },
+            None => Message::Apply,
+        })?;
+
         let mut sender = StepSender { wanted, contents, crowded, failed, kept_logs };
         match send_and_await(&self.conversation, |out| {
-            plan.steps.iter().try_for_each(|step| sender.send(step, out))
+            send_paths(out, KEEP_COPY, copies.unwrap_or_default())?;
+            plan.steps.iter().try_for_each(|step| sender.send(step, out))?;
+
+            // A file that stays in place of a damaged one has no copy.
+            let exact = keeping.filter(|_| copies.is_some() && sender.failed.is_empty());
+            exact.map_or(Ok(()), |keeping| send_paths(out, MARK_EXACT, &keeping.tops))
         })? {
             Message::End(_) => Ok(sender.failed.into_iter().collect()),
             _ => Err(unexpected()),
@@ -186,6 +242,10 @@ impl Drop for Target {
         self.conversation.hang_up();
         let _ = self.local.take().map(JoinHandle::join);
     }
+}
+
+fn send_paths(out: &mut dyn Write, step: u8, paths: &[Vec<u8>]) -> io::Result<()> {
+    paths.iter().try_for_each(|path| out.write_all(&[step]).and_then(|()| write_bytes(out, path)))
 }
 
 struct StepSender<'a> {

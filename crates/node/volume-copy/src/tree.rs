@@ -91,6 +91,14 @@ impl Tree {
         Ok(self)
     }
 
+    pub(crate) fn try_clone(&self) -> io::Result<Tree> {
+        Ok(Tree {
+            root: self.root.try_clone()?,
+            single_file: self.single_file.clone(),
+            skipped: self.skipped.clone(),
+        })
+    }
+
     pub fn single_file(&self) -> Option<&[u8]> {
         self.single_file.as_deref()
     }
@@ -199,6 +207,10 @@ struct Walk {
 
 impl Walk {
     fn examine(&mut self, tree: &Tree, path: &[u8]) -> io::Result<Option<Found>> {
+        if path.split(|byte| *byte == b'/').any(|name| name == crate::aside::DIRECTORY.as_bytes()) {
+            return Ok(None);
+        }
+
         let handle = match tree.resolve(path) {
             Ok(handle) => handle,
             // It was deleted, or a directory above it was replaced.

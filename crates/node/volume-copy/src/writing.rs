@@ -3,14 +3,15 @@
 use std::fs::{self, File};
 use std::io::{self, BufRead};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::checksums;
+use crate::aside::keeper::Keeper;
+use crate::aside::{Records, Site};
 use crate::content::{self, Outcome, Piece, ZEROS};
 use crate::listing::{Change, Entry, Kind, Record, ancestors, join, read_path};
 use crate::protocol::{Connection, Message, Placed, Proceed, Report, unexpected};
@@ -20,14 +21,17 @@ use crate::stamp::{self, Stamps};
 use crate::tree::{Depth, Tree, at, path_of};
 use crate::unpack::{create, set_metadata, split};
 use crate::wire::read_tag;
+use crate::{checksums, sqlite};
 
 pub const REMOVE: u8 = b'-';
 pub const CREATE: u8 = b'+';
 pub const LINK: u8 = b'l';
 pub const SET_METADATA: u8 = b'm';
+pub const KEEP_COPY: u8 = b'c';
+pub const MARK_EXACT: u8 = b'e';
 
 /// Always the same, so that the next attempt replaces what a killed one has left.
-const UNFINISHED: &str = ".isopod-unfinished";
+pub const UNFINISHED: &str = ".isopod-unfinished";
 const HOLE_BYTES: u64 = 4096;
 
 #[derive(Serialize, Deserialize)]
@@ -36,6 +40,15 @@ pub struct Job {
     pub is_file: bool,
     /// The directory to fill and then rename to `path`, if that does not exist.
     pub unfinished: Option<PathBuf>,
+    pub reserve: Reserve,
+    pub keeping: Option<Keeping>,
+}
+
+/// What a worker needs to move replaced files aside.
+#[derive(Serialize, Deserialize)]
+pub struct Keeping {
+    pub records: Records,
+    pub site: Site,
     pub reserve: Reserve,
 }
 
@@ -51,7 +64,7 @@ pub fn serve(connection: &Connection, job: Job, proceed: Proceed<'_>) -> io::Res
         return Err(io::Error::other(format!("{} is not {kind}. Move it away first", job.path.display())));
     }
     let file = job.path.file_name().filter(|_| job.is_file).map(|name| name.as_bytes().to_vec());
-    connection.send(&Message::Writable { file })?;
+    connection.send(&Message::Writable { file, can_keep: true })?;
 
     let mut writer = Writer { connection, job, proceed };
     while let Some(request) = connection.next_request()? {
@@ -59,7 +72,25 @@ pub fn serve(connection: &Connection, job: Job, proceed: Proceed<'_>) -> io::Res
             Message::List { paths } => writer.list(&paths)?,
             Message::Checksums => writer.send_checksums()?,
             Message::Measure => connection.send(&Message::Room { bytes: writer.room()?.available()? })?,
-            Message::Apply => writer.apply()?,
+            Message::MeasureKeeping => {
+                let reserve = writer.keeping()?.reserve;
+                let room = Room::of(nearest_directory(&writer.job.path), |_, _| reserve)?;
+                connection.send(&Message::Room { bytes: room.available()? })?;
+            }
+            Message::FindDatabase { paths } => {
+                let tree = writer.tree()?;
+                let exists = !paths.iter().all(|path| sqlite::is_other_file(&tree, path));
+                connection.send(&Message::Found { exists })?;
+            }
+            Message::Apply => writer.apply(None)?,
+            Message::ApplyKeeping { displaces, is_whole } => {
+                let Keeping { records, site, .. } = writer.keeping()?;
+                let keeper = match site.path.try_exists()? {
+                    true => Keeper::open(records, site, displaces, is_whole)?,
+                    false => None,
+                };
+                writer.apply(keeper)?;
+            }
             Message::Commit => return writer.commit(),
             _ => return Err(unexpected()),
         }
@@ -72,7 +103,26 @@ pub fn nearest_directory(path: &Path) -> &Path {
     path.ancestors().find(|path| path.is_dir()).unwrap_or(path)
 }
 
+/// Creates the missing directories above `path`. They belong to the owner of the one that exists, as in a user's home.
+pub fn create_parents(path: &Path) -> io::Result<()> {
+    let missing: Vec<&Path> = path.ancestors().skip(1).take_while(|above| !above.exists()).collect();
+    let owner = nearest_directory(path).metadata()?;
+
+    for directory in missing.iter().rev() {
+        fs::create_dir(directory)?;
+    }
+    for directory in missing {
+        // Only root may give a directory away, and on a file server perhaps nobody.
+        let _ = std::os::unix::fs::lchown(directory, Some(owner.uid()), Some(owner.gid()));
+    }
+    Ok(())
+}
+
 impl Writer<'_> {
+    fn keeping(&self) -> io::Result<&Keeping> {
+        self.job.keeping.as_ref().ok_or_else(unexpected)
+    }
+
     fn tree(&self) -> io::Result<Tree> {
         match &self.job.unfinished {
             Some(directory) => Tree::open(directory),
@@ -118,7 +168,7 @@ impl Writer<'_> {
     /// A missing directory is filled under another name, so that no pod starts on a part of its files.
     fn prepare_missing_path(&mut self) -> io::Result<()> {
         let parent = self.job.path.parent().ok_or_else(unexpected)?;
-        fs::create_dir_all(parent)?;
+        create_parents(&self.job.path)?;
         if self.job.is_file {
             return Ok(());
         }
@@ -130,7 +180,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn apply(&mut self) -> io::Result<()> {
+    fn apply(&mut self, mut keeper: Option<Keeper>) -> io::Result<()> {
         if self.job.unfinished.is_none() && !self.job.path.try_exists()? {
             self.prepare_missing_path()?;
         }
@@ -141,9 +191,15 @@ impl Writer<'_> {
         while !input.fill_buf()?.is_empty() {
             (self.proceed)()?;
             let step = read_tag(&mut input)?;
-            if step == REMOVE {
+            if matches!(step, REMOVE | KEEP_COPY | MARK_EXACT) {
                 let path = read_path(&mut input)?;
-                tree.admit(&path).and_then(|()| remove(&tree, &path)).map_err(|error| at(&path, error))?;
+                let done = tree.admit(&path).and_then(|()| match (step, &mut keeper) {
+                    (REMOVE, keeper) => displace(keeper, &path).and_then(|()| remove(&tree, &path)),
+                    (KEEP_COPY, Some(keeper)) => keeper.copy(&path),
+                    (MARK_EXACT, Some(keeper)) => keeper.mark_exact(&path),
+                    _ => Ok(()),
+                });
+                done.map_err(|error| at(&path, error))?;
                 continue;
             }
 
@@ -159,8 +215,10 @@ impl Writer<'_> {
                 room.require(0)?;
             }
             let done = match step {
-                CREATE if record.is_directory() => create(&tree, &record.entry).map(drop),
-                CREATE | LINK => replace(&tree, &record, &mut input),
+                CREATE if record.is_directory() => {
+                    displace(&mut keeper, record.path()).and_then(|()| create(&tree, &record.entry).map(drop))
+                }
+                CREATE | LINK => replace(&tree, &record, &mut input, &mut keeper),
                 SET_METADATA => reset_metadata(&tree, &record.entry),
                 _ => Err(unexpected()),
             };
@@ -168,6 +226,7 @@ impl Writer<'_> {
         }
 
         tree.sync()?;
+        keeper.as_ref().map(Keeper::sync).transpose()?;
         self.connection.send(&Message::End(Report::default()))
     }
 
@@ -194,8 +253,12 @@ pub fn publish(finished: &Path, path: &Path) -> io::Result<()> {
     File::open(path.join(".."))?.sync_all()
 }
 
+fn displace(keeper: &mut Option<Keeper>, path: &[u8]) -> io::Result<()> {
+    keeper.as_mut().map_or(Ok(()), |keeper| keeper.displace(path))
+}
+
 /// Removes one name. A directory must be empty but for sockets, which no listing has.
-fn remove(tree: &Tree, path: &[u8]) -> io::Result<()> {
+pub fn remove(tree: &Tree, path: &[u8]) -> io::Result<()> {
     let (parent, name) = split(path)?;
     let parent = tree.resolve(parent)?;
     match rustix::fs::unlinkat(&parent, name, AtFlags::empty()) {
@@ -215,7 +278,12 @@ fn remove(tree: &Tree, path: &[u8]) -> io::Result<()> {
 }
 
 /// Creates anything but a directory. If its content does not arrive intact, the name keeps what it has.
-fn replace(tree: &Tree, record: &Record, input: &mut impl BufRead) -> io::Result<()> {
+fn replace(
+    tree: &Tree,
+    record: &Record,
+    input: &mut impl BufRead,
+    keeper: &mut Option<Keeper>,
+) -> io::Result<()> {
     let (parent, name) = split(record.path())?;
     let unfinished = Entry { path: join(parent, UNFINISHED.as_bytes()), ..record.entry.clone() };
     let parent = tree.resolve(parent)?;
@@ -233,6 +301,7 @@ fn replace(tree: &Tree, record: &Record, input: &mut impl BufRead) -> io::Result
         if !matches!(unfinished.kind, Kind::HardLink(_)) {
             reset_metadata(tree, &unfinished)?;
         }
+        displace(keeper, record.path())?;
         Ok(rustix::fs::renameat(&parent, UNFINISHED, &parent, name)?)
     };
     let written = write();
@@ -271,7 +340,7 @@ fn fill(file: &File, record: &Record, input: &mut impl BufRead) -> io::Result<Ou
 }
 
 /// Also removes the extended attributes that the entry lacks, such as an ACL that a new file has inherited.
-fn reset_metadata(tree: &Tree, entry: &Entry) -> io::Result<()> {
+pub fn reset_metadata(tree: &Tree, entry: &Entry) -> io::Result<()> {
     tree.walk_from(&entry.path, Depth::Top, |found| {
         // Security modules assign their labels themselves, and setting the owner removes capabilities.
         let mut names =

@@ -36,13 +36,18 @@ impl Project {
         serde_json::from_str(namespace["metadata"]["annotations"][SETTINGS].as_str()?).ok()
     }
 
-    /// Whether the path is in the project's directory.
-    pub fn contains(&self, path: &str) -> bool {
+    /// Where the relative paths in its Compose files begin.
+    pub fn directory(&self) -> &Path {
         let first = Path::new(self.origin.split(", ").next().unwrap_or_default());
         let is_file = first.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
         let guessed = first.parent().filter(|_| is_file).unwrap_or(first);
 
-        let directory = self.directory.as_deref().map_or(guessed, Path::new);
+        self.directory.as_deref().map_or(guessed, Path::new)
+    }
+
+    /// Whether the path is in the project's directory.
+    pub fn contains(&self, path: &str) -> bool {
+        let directory = self.directory();
         directory.parent().is_some() && Path::new(path).starts_with(directory)
     }
 }

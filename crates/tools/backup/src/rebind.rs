@@ -141,7 +141,8 @@ fn failed() -> String {
     format!("cannot complete the change of volumes in the ConfigMap kube-system/{JOURNAL}")
 }
 
-fn apply(api: &Api, journal: Journal) -> Result<()> {
+/// Makes the cluster match a journal, which need not have been saved.
+pub fn apply(api: &Api, journal: Journal) -> Result<()> {
     for volume in journal.volumes.iter().chain(&journal.released) {
         install(api, volume)?;
     }

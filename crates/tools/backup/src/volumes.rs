@@ -11,6 +11,7 @@ use pod_rules::placement;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+pub(crate) use volume_copy::occupant::is_directory_of;
 
 use crate::api::{name, namespace};
 use crate::inventory::system::is_system;
@@ -29,12 +30,6 @@ pub const POD_SPECS: [&str; 3] = ["/spec", "/spec/template/spec", "/spec/jobTemp
 /// A PersistentVolume, usually of the `local-path` provisioner. It is displayed as its claim.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Volume(pub Value);
-
-/// Whether `path` was made for the PersistentVolume of this unique name. Moves and restores add a suffix to the name.
-pub(crate) fn is_directory_of(volume: &str, path: &str) -> bool {
-    let directory = path.rsplit('/').next().unwrap_or_default();
-    directory.strip_prefix(volume).is_some_and(|rest| rest.starts_with(['_', '-']))
-}
 
 impl Volume {
     /// `None` unless it is a `local-path` volume.

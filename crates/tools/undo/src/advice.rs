@@ -25,3 +25,9 @@ pub fn kubectl(words: &str) -> String {
         flags => format!("isopod kubectl{flags} {words}"),
     }
 }
+
+/// What to do if a claim's volume is on another node than the files that it is to get.
+pub fn move_claim(namespace: &str, claim: &str, node: &str) -> String {
+    let command = isopod(&format!("volume move -n {namespace} {claim} --to {node}"));
+    format!("the files are on the node {node}, and the claim's present volume is not. First run: {command}")
+}

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use serde_json::Value;
 use terminal::{Consent, WithoutTerminal, note, print_line, printable};
 
 use crate::cluster::Cluster;
@@ -10,6 +11,7 @@ use crate::error::{Error, cannot};
 use crate::execute::execute;
 use crate::object::Id;
 use crate::plan::Plan;
+use crate::plan::volumes::Refill;
 use crate::records::Records;
 use crate::recreate::{Report, outcome};
 use crate::survey::{Target, survey};
@@ -91,7 +93,13 @@ impl Arguments {
         Ok(Target { kind: kind.into(), namespace: namespace.into(), name: name.into(), to: self.to })
     }
 
-    pub async fn run(&self, kube: kube::Client, cluster_name: &str) -> anyhow::Result<()> {
+    /// `refill` moves files into the claims that were created again, and returns the workloads that it has restarted.
+    pub async fn run(
+        &self,
+        kube: kube::Client,
+        cluster_name: &str,
+        refill: impl AsyncFnOnce(Vec<Refill>) -> anyhow::Result<Vec<Value>>,
+    ) -> anyhow::Result<()> {
         let target = self.target(kube.default_namespace())?;
         let cluster = Cluster::new(kube.clone());
 
@@ -106,12 +114,14 @@ impl Arguments {
             return Ok(());
         }
 
+        let restarted =
+            if plan.refills.is_empty() { Vec::new() } else { refill(plan.refills.clone()).await? };
         print_report(&execute(&cluster, &mut plan).await?)?;
-        Ok(self.check(&cluster, plan).await?)
+        Ok(self.check(&cluster, plan, restarted).await?)
     }
 
     /// Says "Done" only if all claims have their files.
-    async fn check(&self, cluster: &Cluster, plan: Plan) -> Result<(), Error> {
+    async fn check(&self, cluster: &Cluster, plan: Plan, restarted: Vec<Value>) -> Result<(), Error> {
         let unbound =
             outcome::await_binding(cluster, &plan.claims).await.map_err(cannot("check the claims".into()))?;
         for id in &unbound {
@@ -121,8 +131,10 @@ impl Arguments {
             return Err(Error::Incomplete);
         }
 
-        let mut objects = plan.objects;
-        objects.extend(plan.revert.map(|revert| revert.live));
+        let mut objects = restarted;
+        objects.extend(plan.objects.iter().chain(plan.revert.iter().map(|revert| &revert.live)).cloned());
+        objects.sort_by_key(Id::of);
+        objects.dedup_by_key(|object| Id::of(object));
         let readiness = outcome::await_readiness(cluster, &objects, self.wait_timeout).await;
         let readiness = readiness.map_err(cannot("check the workloads".into()))?;
         readiness.lines().iter().for_each(|line| print(line));
@@ -134,6 +146,17 @@ impl Arguments {
             if !live.is_some_and(|live| outcome::is_bound(claim, &live)) {
                 print(&format!(
                     "{id} has lost its volume again. If Argo CD or Flux manages it, pause that first"
+                ));
+                return Err(Error::Incomplete);
+            }
+        }
+
+        if let Some(planned) = &plan.revert {
+            let id = Id::of(&planned.live);
+            let live = cluster.get(&planned.live).await.map_err(cannot(format!("check {id}")))?;
+            if live.is_none_or(|live| planned.is_overwritten(live)) {
+                print(&format!(
+                    "{id} has been changed back already. If Argo CD or Flux manages it, pause that first"
                 ));
                 return Err(Error::Incomplete);
             }

@@ -23,3 +23,4 @@ mod timeline;
 
 pub use command::Arguments;
 pub use error::Error;
+pub use plan::volumes::Refill;

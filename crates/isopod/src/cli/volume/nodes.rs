@@ -18,6 +18,9 @@ const PARALLEL_REQUESTS: usize = 64;
 pub struct Listing {
     pub volumes: Vec<Directory>,
     pub trash: Vec<DeletedDirectory>,
+    /// The replaced files that do not expire.
+    #[serde(default)]
+    pub replaced: Vec<DeletedDirectory>,
 }
 
 #[derive(Deserialize)]
@@ -28,12 +31,14 @@ pub struct Directory {
     pub used_bytes: Option<u64>,
 }
 
-#[derive(Deserialize, Serialize)]
+#[derive(Clone, Deserialize, Serialize)]
 pub struct DeletedDirectory {
     /// `VOLUME_NAMESPACE_CLAIM`.
     pub name: String,
     pub deleted: Timestamp,
-    pub expires: Timestamp,
+    pub expires: Option<Timestamp>,
+    #[serde(rename = "hostPath", skip_serializing_if = "Option::is_none")]
+    pub host_path: Option<String>,
     pub bytes: u64,
 }
 

@@ -1,10 +1,13 @@
-//! `isopod trash`: the deleted `local-path` volumes that the nodes still keep.
+//! `isopod trash`: the deleted `local-path` volumes and the replaced files that the nodes still keep.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::duration::human;
+use backup::Api;
+use backup::restore::bring_back::{self, Return};
 use client::path::segment;
 use client::{ApiError, JsonApi};
 use http::Method;
@@ -12,6 +15,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::Value;
 use terminal::{Consent, Output, Plan, Steps, WithoutTerminal, count, note, print_line};
+use undo::recreate::outcome::await_readiness;
 
 use super::nodes::{self, DeletedDirectory, LIST_TIMEOUT};
 use crate::cli::installation::Installation;
@@ -19,6 +23,7 @@ use crate::cli::installation::Installation;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Erasing millions of files takes long.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
+const READINESS_TIMEOUT: Duration = Duration::from_secs(30);
 const EMPTY: &str = "the trash is empty";
 
 #[derive(Debug, clap::Args)]
@@ -44,16 +49,20 @@ enum Command {
         #[command(flatten)]
         consent: Consent,
     },
-    /// Move a volume's directory back to its place, without creating a claim
+    /// Move files back into their claim or host path, or else only out of the trash
     Restore {
-        /// The volume as `isopod trash list` names it
-        volume: String,
+        /// Volumes as `isopod trash list` names them
+        #[arg(value_name = "VOLUME", required = true)]
+        volumes: Vec<String>,
+        /// Leave the claim alone: only move the directory out of the trash, and print its path
+        #[arg(long)]
+        directory_only: bool,
         #[command(flatten)]
         consent: Consent,
     },
 }
 
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 struct DeletedVolume {
     volume: String,
     claim: String,
@@ -79,11 +88,11 @@ impl DeletedVolume {
     fn row(&self, now: Timestamp) -> [String; 6] {
         let between = |from, to: Timestamp| human(to.duration_since(from).try_into().unwrap_or_default());
         [
-            self.claim.clone(),
+            self.directory.host_path.as_ref().unwrap_or(&self.claim).clone(),
             self.node.clone(),
             megabytes(self.directory.bytes),
             format!("{} ago", between(self.directory.deleted, now)),
-            format!("in {}", between(now, self.directory.expires)),
+            self.directory.expires.map_or("never".into(), |expires| format!("in {}", between(now, expires))),
             self.volume.clone(),
         ]
     }
@@ -91,6 +100,26 @@ impl DeletedVolume {
     async fn change(&self, api: &JsonApi, method: Method, action: &str) -> Result<Value, ApiError> {
         let path = format!("{}/{}/{action}", nodes::path(&self.node)?, segment(&self.directory.name)?);
         api.with_timeout(CHANGE_TIMEOUT).request(method, &path, None).await
+    }
+
+    /// `None` if the files have no claim or host path to go to.
+    fn plan_return(&self, api: &Api) -> Result<Option<Return>> {
+        let name = &self.directory.name;
+        match (&self.directory.host_path, self.claim.split_once('/')) {
+            (Some(path), _) => Return::to_host_path(api, &self.node, name, path).map(Some),
+            (None, Some((namespace, claim))) => Return::to_claim(api, &self.node, name, namespace, claim),
+            (None, None) => Ok(None),
+        }
+    }
+
+    async fn erase(&self, installation: &Installation, api: &JsonApi) -> Result<()> {
+        if self.directory.expires.is_some() {
+            return Ok(self.change(api, Method::DELETE, "trash").await.map(drop)?);
+        }
+
+        let api = Api::new(installation.kube_config().await?)?;
+        let DeletedVolume { node, directory, .. } = self.clone();
+        tokio::task::spawn_blocking(move || bring_back::erase(&api, &node, &directory.name)).await?
     }
 
     /// The path of the directory that has this name outside the trash.
@@ -126,20 +155,19 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
         note!("isopod: failed to read the trash of node {node}: {error}");
     }
 
-    let cluster = installation.name_for_plan();
     let is_empty = volumes.is_empty() && failures.is_empty();
     match flags.command {
         Command::List(output) => {
             output.print_list(&volumes, || if is_empty { EMPTY.into() } else { table(&volumes) })?
         }
-        Command::Restore { volume, consent } => {
-            return restore(&api, &cluster, &select(volumes, &[volume])?, consent).await;
+        Command::Restore { volumes: names, directory_only, consent } => {
+            return restore(installation, &api, latest(&volumes, &names)?, directory_only, consent).await;
         }
         Command::Delete { volumes: names, consent } if !names.is_empty() => {
-            return Erasure { volumes: select(volumes, &names)? }.run(&api, &cluster, consent).await;
+            return Erasure { volumes: select(volumes, &names)? }.run(installation, &api, consent).await;
         }
         Command::Delete { consent, .. } if is_empty && !consent.dry_run => print_line!("{EMPTY}"),
-        Command::Delete { consent, .. } => Erasure { volumes }.run(&api, &cluster, consent).await?,
+        Command::Delete { consent, .. } => Erasure { volumes }.run(installation, &api, consent).await?,
     }
     ensure!(failures.is_empty(), "the trash of some nodes was left out");
     Ok(())
@@ -177,9 +205,13 @@ async fn read(api: &JsonApi, only: Option<&str>, timeout: Duration) -> Result<Co
     for (node, answer) in nodes::list_all(&api.with_timeout(timeout), names, "").await {
         match answer {
             Ok(listing) => {
-                contents
-                    .volumes
-                    .extend(listing.trash.into_iter().map(|directory| DeletedVolume::new(&node, directory)));
+                contents.volumes.extend(
+                    listing
+                        .trash
+                        .into_iter()
+                        .chain(listing.replaced)
+                        .map(|directory| DeletedVolume::new(&node, directory)),
+                );
             }
             Err(error) if error.code() == Some(404) => contents.without_trash.push(node),
             Err(error) => contents.failures.push((node, error)),
@@ -223,20 +255,25 @@ impl Plan for Erasure {
 }
 
 impl Erasure {
-    async fn run(&self, api: &JsonApi, cluster: &str, consent: Consent) -> Result<()> {
-        let erased =
-            consent.carry_out(cluster, self, async || self.erase(api).await, async |_| self.check(api).await);
+    async fn run(&self, installation: &Installation, api: &JsonApi, consent: Consent) -> Result<()> {
+        let cluster = &installation.name_for_plan();
+        let erased = consent.carry_out(
+            cluster,
+            self,
+            async || self.erase(installation, api).await,
+            async |_| self.check(api).await,
+        );
         if erased.await?.is_some() {
             print_line!("erased {}", total(&self.volumes));
         }
         Ok(())
     }
 
-    async fn erase(&self, api: &JsonApi) -> Result<()> {
+    async fn erase(&self, installation: &Installation, api: &JsonApi) -> Result<()> {
         let mut failures = 0;
         for volume in &self.volumes {
-            if let Err(error) = volume.change(api, Method::DELETE, "trash").await {
-                note!("isopod: failed to erase {}: {error}", volume.label());
+            if let Err(error) = volume.erase(installation, api).await {
+                note!("isopod: failed to erase {}: {error:#}", volume.label());
                 failures += 1;
             }
         }
@@ -246,9 +283,10 @@ impl Erasure {
 
     async fn check(&self, api: &JsonApi) -> Result<()> {
         for node in BTreeSet::from_iter(self.volumes.iter().map(|volume| &volume.node)) {
-            let left = nodes::list(api, node, "").await?.trash;
+            let left = nodes::list(api, node, "").await?;
             for volume in self.volumes.iter().filter(|volume| volume.node == *node) {
-                let is_gone = left.iter().all(|other| other.name != volume.directory.name);
+                let is_gone =
+                    left.trash.iter().chain(&left.replaced).all(|other| other.name != volume.directory.name);
                 ensure!(is_gone, "{} is still in the trash", volume.label());
             }
         }
@@ -256,31 +294,96 @@ impl Erasure {
     }
 }
 
-async fn restore(api: &JsonApi, cluster: &str, matches: &[DeletedVolume], consent: Consent) -> Result<()> {
-    let Some(volume) = matches.last().filter(|last| matches.iter().all(|other| other.node == last.node))
-    else {
-        bail!("the volume is in the trash of several nodes; choose one with --node");
-    };
-    let node = &volume.node;
-    if let Some(path) = volume.path_in_place(api).await? {
-        bail!("{path} exists on node {node}; rename it first");
+/// The last deleted volume of each name, in the order of the names.
+fn latest(volumes: &[DeletedVolume], names: &[String]) -> Result<Vec<DeletedVolume>> {
+    let mut chosen: Vec<DeletedVolume> = Vec::new();
+    for name in names {
+        let mut matches = volumes.iter().filter(|volume| volume.is_called(name));
+        let last = matches.next_back().with_context(|| format!("found no volume {name} in the trash"))?;
+        ensure!(
+            matches.all(|other| other.node == last.node),
+            "the volume is in the trash of several nodes; choose one with --node"
+        );
+        ensure!(!chosen.iter().any(|earlier| earlier.is_called(name)), "{name} is named twice");
+        chosen.push(last.clone());
+    }
+    Ok(chosen)
+}
+
+/// What `isopod trash restore` does.
+#[derive(Default)]
+struct Restoration {
+    returns: Vec<Return>,
+    /// Those that only leave the trash.
+    directories: Vec<DeletedVolume>,
+    steps: Vec<String>,
+}
+
+impl Restoration {
+    fn plan(api: &Api, volumes: Vec<DeletedVolume>, directory_only: bool) -> Result<Restoration> {
+        let mut plan = Restoration::default();
+        for volume in volumes {
+            let planned = if directory_only { None } else { volume.plan_return(api)? };
+            match (planned, &volume.directory.host_path) {
+                (Some(planned), _) => plan.returns.push(planned),
+                (None, Some(path)) => bail!(
+                    "{} is a directory already, in .isopod-replaced beside or in {path}",
+                    volume.label()
+                ),
+                (None, None) => {
+                    plan.steps
+                        .push(format!("Move {} out of the trash, without creating a claim.", volume.label()));
+                    plan.directories.push(volume);
+                }
+            }
+        }
+
+        if !plan.returns.is_empty() {
+            plan.steps.extend(bring_back::steps(api, &plan.returns)?);
+        }
+        Ok(plan)
+    }
+}
+
+async fn restore(
+    installation: &Installation,
+    api: &JsonApi,
+    volumes: Vec<DeletedVolume>,
+    directory_only: bool,
+    consent: Consent,
+) -> Result<()> {
+    let blocking = Arc::new(Api::new(installation.kube_config().await?)?);
+    let planner = blocking.clone();
+    let Restoration { returns, directories, steps } =
+        tokio::task::spawn_blocking(move || Restoration::plan(&planner, volumes, directory_only)).await??;
+    for volume in &directories {
+        if let Some(path) = volume.path_in_place(api).await? {
+            bail!("{path} exists on node {}; rename it first", volume.node);
+        }
     }
 
-    let label = volume.label();
-    let plan =
-        Steps::new("Restore it?", vec![format!("Move {label} out of the trash, without creating a claim.")]);
-    let act = async || {
+    let rule = if returns.is_empty() { WithoutTerminal::Proceed } else { WithoutTerminal::Refuse };
+    if !consent.approve(&installation.name_for_plan(), &Steps::new("Restore it?", steps).with_rule(rule))? {
+        return Ok(());
+    }
+
+    for volume in &directories {
+        let label = volume.label();
         volume
             .change(api, Method::POST, "restore")
             .await
-            .with_context(|| format!("failed to restore {label}"))
-    };
-    let check = async |_: &Value| {
-        volume.path_in_place(api).await?.map(drop).with_context(|| format!("{label} is not in its place"))
-    };
+            .with_context(|| format!("failed to restore {label}"))?;
+        let path =
+            volume.path_in_place(api).await?.with_context(|| format!("{label} is not in its place"))?;
+        print_line!("restored {path} on node {}", volume.node);
+    }
 
-    if let Some(answer) = consent.carry_out(cluster, &plan, act, check).await? {
-        print_line!("restored {} on node {node}", answer["path"].as_str().unwrap_or(&volume.directory.name));
+    if !returns.is_empty() {
+        let workloads = tokio::task::spawn_blocking(move || bring_back::run(&blocking, &returns)).await??;
+        let cluster = undo::cluster::Cluster::new(installation.client().await?);
+        for line in await_readiness(&cluster, &workloads, READINESS_TIMEOUT).await?.lines() {
+            print_line!("{line}");
+        }
     }
     Ok(())
 }

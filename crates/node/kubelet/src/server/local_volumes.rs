@@ -7,6 +7,8 @@ use std::time::Duration;
 use http::{Response, StatusCode};
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use volume_copy::Place;
+use volume_copy::aside::{Records, Replaced};
 
 use super::{Answer, Body, Dependencies, as_json, refuse};
 use crate::host::files::blocking;
@@ -27,7 +29,8 @@ pub async fn list(deps: &Dependencies, with_usage: bool) -> Answer {
         bounded::check_answers(trash.volumes_dir()).await.map_err(|error| refusal(error.into()))?;
     }
 
-    let mut listing = on_disk(deps, listing).await?;
+    let records = Records::beside(&deps.config.awaited_paths_dir);
+    let mut listing = on_disk(deps, move |roots| listing(roots, &records)).await?;
     if with_usage && let Some(volumes) = listing["volumes"].as_array_mut() {
         let _ = tokio::time::timeout(USAGE_TIMEOUT, add_usage(deps, volumes)).await;
     }
@@ -44,15 +47,20 @@ pub async fn check_and_list(deps: &Dependencies) -> Answer {
     if faults.is_empty() { list(deps, false).await } else { Ok(as_json(&json!({"faults": faults}))) }
 }
 
-fn listing(roots: &Roots) -> io::Result<Value> {
+fn listing(roots: &Roots, records: &Records) -> io::Result<Value> {
     let (mut volumes, mut deleted) = (Vec::new(), Vec::new());
     let now = Timestamp::now();
 
     for trash in roots.distinct() {
         let root = trash.volumes_dir();
         // The volumes first, so that one which is deleted meanwhile is not missing from both lists.
-        let names = roots.volumes_in(root)?;
-        volumes.extend(names.iter().map(|name| json!({"name": name, "path": root.join(name)})));
+        for name in roots.volumes_in(root)? {
+            let mut volume = json!({"name": name, "path": root.join(&name)});
+            if let Some(receipt) = records.receipt(Path::new(&name))? {
+                volume["receipt"] = receipt.into();
+            }
+            volumes.push(volume);
+        }
 
         for entry in trash.entries()? {
             let expires = now.checked_add(entry.remaining).unwrap_or(Timestamp::MAX);
@@ -68,7 +76,20 @@ fn listing(roots: &Roots) -> io::Result<Value> {
 
     let disk = free_disk(roots.default_dir())
         .map(|(free, total, ..)| json!({"availableBytes": free, "capacityBytes": total}));
-    Ok(json!({"volumes": volumes, "trash": deleted, "disk": disk}))
+    let replaced =
+        Vec::from_iter(records.list()?.iter().filter(|files| !files.is_in_trash()).map(describe_replaced));
+    Ok(json!({"volumes": volumes, "trash": deleted, "replaced": replaced, "disk": disk}))
+}
+
+/// Like a deleted volume, but these files do not expire.
+fn describe_replaced(files: &Replaced) -> Value {
+    let host_path = if let Place::Host(path) = &files.site.place { Some(path) } else { None };
+    json!({
+        "name": files.name,
+        "hostPath": host_path,
+        "deleted": format!("{:.0}", Timestamp::from_millisecond(files.began).unwrap_or_default()),
+        "bytes": files.bytes,
+    })
 }
 
 async fn add_usage(deps: &Dependencies, volumes: &mut [Value]) {

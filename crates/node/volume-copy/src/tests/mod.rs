@@ -1,6 +1,7 @@
 //! Real directories, cgroups and GNU tar. `TMPDIR` chooses the file system.
 
 mod files;
+mod model;
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};

@@ -49,6 +49,8 @@ pub struct Files<'a> {
 pub enum Destination<'a> {
     /// An existing volume, or a host path.
     Node(&'a Api, &'a Root),
+    /// The same, but the node keeps what is replaced or removed.
+    NodeWithTrash(&'a Api, &'a Root),
     /// A path on this machine. A directory that has files already keeps its own owner and permissions.
     Local(&'a Path),
 }
@@ -56,6 +58,11 @@ pub enum Destination<'a> {
 impl Files<'_> {
     pub fn is_single_file(&self) -> bool {
         self.content.is_single_file
+    }
+
+    /// Whether the backup is known to have all selected paths.
+    pub fn has(&self, selection: &Selection) -> bool {
+        self.listing().is_ok_and(|listing| selection.narrow(&listing).is_ok())
     }
 
     /// What [`Files::restore`] would do. It fails if that would not fit, and finds no damage.
@@ -72,7 +79,7 @@ impl Files<'_> {
         let listing = self.listing()?;
         let (mut wanted, mut tops) = selection.narrow(&listing)?;
         let (target, is_occupied) = match destination {
-            Destination::Node(api, root) => {
+            Destination::Node(api, root) | Destination::NodeWithTrash(api, root) => {
                 (Target::on_node(api.connect(root.node())?, root.place(), self.is_single_file())?, false)
             }
             Destination::Local(path) => {
@@ -87,7 +94,9 @@ impl Files<'_> {
         }
 
         // Whoever names files may suspect the disk, so those are read even if their versions are the same.
-        let present = target.list_for_comparison(&wanted, &tops, selection.paths.is_empty())?;
+        let mut present = target.list_for_comparison(&wanted, &tops, selection.paths.is_empty())?;
+        selection
+            .spare_lookalikes(&mut wanted, &mut present, &mut tops, |pair| target.may_be_sqlite(pair))?;
         let comparison = Comparison {
             wanted: &wanted,
             present: &present,
@@ -95,7 +104,10 @@ impl Files<'_> {
             remove_extra: selection.remove_extra,
             keeps_root: is_occupied || self.is_single_file(),
         };
-        let plan = comparison.plan()?;
+        let plan = match destination {
+            Destination::NodeWithTrash(..) => comparison.plan_keeping()?,
+            _ => comparison.plan()?,
+        };
         if !writes {
             target.check_room(&plan, &wanted)?;
             return Ok(plan.changes);

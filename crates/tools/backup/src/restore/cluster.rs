@@ -361,7 +361,7 @@ fn carry_out(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
     // The hooks of pods that an earlier run has replaced do not run again.
     let pods = source.pods()?;
     let returns = |pod: &Value| is_stranded(pod) && before.pods.iter().any(|live| uid(live) == uid(pod));
-    hooks::run_init(restore, target, &hooks::due(&pods, &[], returns))?;
+    hooks::run_init(restore, target, &hooks::due(&pods, &[], returns));
     for pod in api.list(PODS)?.iter().filter(|pod| is_stranded(pod)) {
         api.delete_pod(pod, Some(0))?;
     }
@@ -371,7 +371,8 @@ fn carry_out(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
     let stranded = pods.iter().filter(|pod| is_stranded(pod)).cloned().map(rebind::unassigned);
     options.tolerate(api.recreate(stranded.collect())).inspect_err(|_| hooks::warn_of_skipped(&due))?;
     execute::finish(restore, plan, postponed)?;
-    hooks::run_post(api, &due, &restored, &before)
+    hooks::run_post(restore, &due, &restored, &before);
+    Ok(())
 }
 
 /// Gives the cluster its identity and its status, and lets backups run again.

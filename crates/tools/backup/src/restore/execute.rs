@@ -14,6 +14,7 @@ use undo::recreate::outcome;
 use super::in_place::{self, Target};
 use super::options::Options;
 use super::plan::{Plan, Transfer};
+use super::project_folders::MissingFolders;
 use super::source::{Restore, VolumeCopy};
 use super::{lost_volumes, occupied, survey};
 use crate::api::{Api, VOLUMES, block_on, name, namespace, wait_until};
@@ -32,6 +33,7 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 struct Proposal<'a> {
     steps: Vec<String>,
     notes: &'a [String],
+    warnings: &'a [String],
     not_restored: Vec<String>,
     #[serde(skip)]
     displaces: bool,
@@ -41,7 +43,9 @@ impl terminal::Plan for Proposal<'_> {
     fn lines(&self) -> Vec<String> {
         let steps = self.steps.iter().map(|step| format!("  - {step}"));
         let notes = self.notes.iter().map(|note| format!("note: {note}"));
-        steps.chain(notes).chain(self.not_restored.iter().map(|gap| format!("warning: {gap}"))).collect()
+        let warnings =
+            self.warnings.iter().chain(&self.not_restored).map(|warning| format!("warning: {warning}"));
+        steps.chain(notes).chain(warnings).collect()
     }
 
     fn without_terminal(&self) -> WithoutTerminal {
@@ -54,8 +58,9 @@ pub fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
     let proposal = Proposal {
         steps: plan.steps(),
         notes: &plan.notes,
+        warnings: &plan.warnings,
         not_restored: plan.gaps(),
-        displaces: !plan.displaced.is_empty(),
+        displaces: !plan.displaced.is_empty() || !plan.refills.is_empty(),
     };
     Consent { yes: consent.yes || proposal.steps.is_empty(), ..consent }.approve(cluster, &proposal)
 }
@@ -110,8 +115,20 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
     for (host, hold) in &plan.holds {
         in_place::hold(api, &host.node, &host.path, *hold)?;
     }
-    in_place::write(restore, &targets, &Selection::default(), in_place::Stop::RunningPods)?;
-    Ok(postponed)
+
+    let folders = missing_folders(restore, plan);
+    let written = in_place::write(restore, &targets, &Selection::default(), in_place::Stop::RunningPods);
+    folders.give_to_owners();
+    written.map(|()| postponed)
+}
+
+fn missing_folders(restore: &Restore<'_>, plan: &Plan) -> MissingFolders {
+    let is_allowed =
+        |file: &&Path| file.parent().is_some_and(|folder| restore.options.allows(&folder.to_string_lossy()));
+    let compose_files: Vec<&Path> = plan.compose_files.iter().map(Path::new).filter(is_allowed).collect();
+
+    let local = plan.paths.iter().filter(|(_, host)| host.node == restore.config.node_name);
+    MissingFolders::find(&compose_files, &Vec::from_iter(local.map(|(_, host)| Path::new(&host.path))))
 }
 
 /// A project's files stay in the backups when they return on this server, which may be a new machine.
@@ -229,7 +246,7 @@ pub fn check(restore: &Restore<'_>, plan: &Plan, workloads: &[Value]) -> Result<
         }
     }
     report_readiness(api, options, &workloads)?;
-    Ok(gaps.is_empty())
+    Ok(gaps.is_empty() && source.failed_hooks.borrow().is_empty())
 }
 
 fn running_containers(pod: &Value) -> BTreeSet<&str> {
@@ -239,7 +256,7 @@ fn running_containers(pod: &Value) -> BTreeSet<&str> {
 }
 
 /// Whether the workload is that pod, or selects or owns it.
-fn has_pod(workload: &Value, pod: &Value) -> bool {
+pub fn has_pod(workload: &Value, pod: &Value) -> bool {
     let matches = match workload["spec"]["selector"]["matchLabels"].as_object() {
         Some(labels) => labels.iter().all(|(key, value)| pod["metadata"]["labels"][key] == *value),
         None => name(workload) == name(pod),

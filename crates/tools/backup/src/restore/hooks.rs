@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail};
 use api::value::Read as _;
 use serde_json::{Value, json};
 use undo::advice;
@@ -18,7 +18,8 @@ use crate::volumes::{Volume, claims_of, short_hash, writable_without_claim};
 const EXEC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Velero would wait for ever, but no backup can start meanwhile.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
-const INIT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+/// One pod must not hold up the restore of all others for ever.
+const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// A condition that nothing sets.
 const NEVER_READY: &str = "isopod.io/never-ready";
 
@@ -33,11 +34,12 @@ fn command(pod: &Value, phase: &str) -> Option<Vec<String>> {
 }
 
 fn timeout(pod: &Value, phase: &str, key: &str) -> Option<Duration> {
-    annotation(pod, phase, key).and_then(apimachinery::duration::parse).filter(|limit| !limit.is_zero())
+    let limit = annotation(pod, phase, key).and_then(apimachinery::duration::parse)?;
+    (!limit.is_zero()).then_some(limit.min(TIMEOUT_MAX))
 }
 
 fn init_timeout(pod: &Value) -> Duration {
-    timeout(pod, "init", "timeout").unwrap_or(WAIT_TIMEOUT).min(INIT_TIMEOUT_MAX)
+    timeout(pod, "init", "timeout").unwrap_or(WAIT_TIMEOUT)
 }
 
 /// The stored pods whose hooks are due: those on a `restored` volume, and those without claims for which `returns` holds.
@@ -105,7 +107,7 @@ fn inherit_labels(pod: &mut Value, stored: &Value, owner: &Value) {
 }
 
 /// Runs the init hooks of stored pods on a node, one after the other.
-pub fn run_init(restore: &Restore<'_>, node: &str, pods: &[&Value]) -> Result<()> {
+pub fn run_init(restore: &Restore<'_>, node: &str, pods: &[&Value]) {
     for stored in pods {
         let Some(mut pod) = init_pod(stored) else { continue };
         pod["spec"]["nodeName"] = node.into();
@@ -118,9 +120,15 @@ pub fn run_init(restore: &Restore<'_>, node: &str, pods: &[&Value]) -> Result<()
             inherit_labels(&mut pod, stored, &owner);
             run_to_end(restore.api, &pod, init_timeout(stored))
         });
-        restore.options.tolerate(ended.with_context(|| format!("{what} failed")))?;
+        report(restore, &what, ended, !restore.options.partial);
     }
-    Ok(())
+}
+
+/// A hook that `must_succeed` fails the command only once all else is restored.
+fn report(restore: &Restore<'_>, what: &str, outcome: Result<()>, must_succeed: bool) {
+    let Err(error) = outcome else { return };
+    say!("warning: {what} failed: {error:#}");
+    restore.source.failed_hooks.borrow_mut().extend(must_succeed.then(|| format!("{what}: {error:#}")));
 }
 
 fn run_to_end(api: &Api, pod: &Value, limit: Duration) -> Result<()> {
@@ -181,9 +189,9 @@ impl Before {
 }
 
 /// Runs the post hooks of stored pods in their successors.
-pub fn run_post(api: &Api, pods: &[&Value], restored: &[Volume], before: &Before) -> Result<()> {
+pub fn run_post(restore: &Restore<'_>, pods: &[&Value], restored: &[Volume], before: &Before) {
+    let api = restore.api;
     let mut served = Vec::new();
-    let mut failures = Vec::new();
     for stored in pods {
         let Some(command) = command(stored, "post") else { continue };
         let what = format!("the post hook of the pod {}/{}", namespace(stored), name(stored));
@@ -208,24 +216,12 @@ pub fn run_post(api: &Api, pods: &[&Value], restored: &[Volume], before: &Before
         let live = found.unwrap_or_default();
         served.push(uid(&live).to_owned());
         let limit = timeout(stored, "post", "exec-timeout").unwrap_or(EXEC_TIMEOUT);
-        match waited.and_then(|()| api.exec(&live, container, command, limit)) {
-            Ok(()) => {}
-            Err(error) if annotation(stored, "post", "on-error") == Some("Fail") => {
-                failures.push(format!("{what}: {error:#}"))
-            }
-            Err(error) => say!("warning: {what} failed: {error:#}"),
-        }
+        let outcome = waited.and_then(|()| api.exec(&live, container, command, limit));
+        report(restore, &what, outcome, annotation(stored, "post", "on-error") == Some("Fail"));
     }
-
-    ensure!(
-        failures.is_empty(),
-        "hooks failed, and a repeated restore will not run them; use kubectl exec:\n  {}",
-        failures.join("\n  ")
-    );
-    Ok(())
 }
 
-/// Names the post hooks that a failed restore leaves to the user.
+/// Names the post hooks that the restore leaves to the user.
 pub fn warn_of_skipped(pods: &[&Value]) {
     for pod in pods.iter().filter(|pod| command(pod, "post").is_some()) {
         say!(
@@ -335,6 +331,13 @@ mod tests {
                 json!({"metadata": {"annotations": {"init.hook.restore.velero.io/timeout": written}}});
             assert_eq!(init_timeout(&stored).as_secs(), seconds);
         }
+    }
+
+    #[test]
+    fn a_post_hook_gets_an_hour_at_most() {
+        let stored =
+            json!({"metadata": {"annotations": {"post.hook.restore.velero.io/exec-timeout": "9000h"}}});
+        assert_eq!(timeout(&stored, "post", "exec-timeout"), Some(TIMEOUT_MAX));
     }
 
     #[test]

@@ -10,11 +10,13 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use volume_copy::awaited::Hold;
+use volume_copy::{aside, client};
 
 use super::occupied;
 use super::options::Options;
+use super::plan::occupant::volume_receipt;
 use super::source::Restore;
-use crate::api::{Api, PODS, VOLUMES, controller, name, namespace, uid};
+use crate::api::{Api, PODS, VOLUMES, controller, is_terminating, name, namespace, uid};
 use crate::files::{Changes, Destination, Files, Selection};
 use crate::inventory::writes_to;
 use crate::output::say;
@@ -30,7 +32,25 @@ pub struct Target<'a> {
     pub occupant: Option<String>,
 }
 
+/// Selects all saved files, and none that the place has besides.
+pub fn everything() -> Selection {
+    Selection { remove_extra: true, ..Selection::default() }
+}
+
+/// Whether a claim still exists once its pods are stopped.
+pub fn outlasts_pods(claim: &Value) -> bool {
+    !is_terminating(claim) && controller(claim).is_none_or(|owner| owner["kind"] != "Pod")
+}
+
 impl Target<'_> {
+    /// Its node keeps what is replaced, unless the user does without that.
+    pub fn destination<'a>(&'a self, restore: &Restore<'a>) -> Destination<'a> {
+        match restore.options.overwrite {
+            true => Destination::Node(restore.api, &self.root),
+            false => Destination::NodeWithTrash(restore.api, &self.root),
+        }
+    }
+
     /// A pod may have put a link into a host path, to have files written where the user has not allowed it.
     pub fn check_links(&self, restore: &Restore<'_>) -> Result<()> {
         let Root::Host(host) = &self.root else { return Ok(()) };
@@ -44,16 +64,20 @@ impl Target<'_> {
 
     /// Writes the files that differ, whatever pods do.
     pub fn write(&self, restore: &Restore<'_>, selection: &Selection) -> Result<()> {
-        let Restore { api, lock, source, options, .. } = *restore;
+        let Restore { lock, source, options, .. } = *restore;
         lock.check()?;
         self.check_links(restore)?;
 
-        self.move_aside(api)?;
-        // Also beforehand, so that a repeated command recognizes a half-written directory.
-        self.record(restore, selection)?;
+        self.move_aside(restore)?;
+        // Also beforehand, so that a repeated command recognizes a half-written directory. A rollback needs no such
+        // proof, and its replaced files keep the earlier receipt.
+        if !selection.remove_extra {
+            self.record(restore, selection)?;
+        }
 
-        let changes = self.files.restore(&Destination::Node(api, &self.root), selection);
+        let changes = self.files.restore(&self.destination(restore), selection);
         let changes = changes.with_context(|| format!("cannot restore {}", self.root))?;
+        self.finish_keeping(restore)?;
         self.record(restore, selection)?;
 
         source.damaged.set(source.damaged.get() + changes.damaged.count);
@@ -61,27 +85,52 @@ impl Target<'_> {
         report(&label, &label, &self.files, &changes, options)
     }
 
-    fn move_aside(&self, api: &Api) -> Result<()> {
+    fn finish_keeping(&self, restore: &Restore<'_>) -> Result<()> {
+        let root = &self.root;
+        let kept = match client::finish_keeping(restore.api.connect(root.node())?, root.place()) {
+            // Such a node has refused to replace files, unless it was told to overwrite them.
+            Err(error) if error.kind() == std::io::ErrorKind::Unsupported => Vec::new(),
+            kept => {
+                kept.with_context(|| format!("cannot put the replaced files of {root} into the trash"))?
+            }
+        };
+
+        let mut names = kept.iter().map(|kept| kept.short_name().to_owned());
+        restore.source.replaced.borrow_mut().extend(names.next());
+        for name in names {
+            say!("note: the trash also has {name}, with files of {root} from between the attempts");
+        }
+        Ok(())
+    }
+
+    fn move_aside(&self, restore: &Restore<'_>) -> Result<()> {
         let Target { files, root, occupant: Some(identity) } = self else { return Ok(()) };
-        let connection = api.connect(root.node())?;
-        let moved =
-            volume_copy::client::move_aside(connection, root.path().as_ref(), identity, files.content.bytes)
-                .with_context(|| format!("cannot move {root} aside"))?;
+        let connection = restore.api.connect(root.node())?;
+        let moved = client::move_aside(connection, root.path().as_ref(), identity, files.content.bytes)
+            .with_context(|| format!("cannot move {root} aside"))?;
 
         say!("moved {root} to {}, where it stays until you delete it", moved.path.display());
+        restore.source.replaced.borrow_mut().extend(aside::name_at(&moved.path).map(str::to_owned));
         Ok(())
     }
 
     /// A few selected files do not make a directory the saved one.
     fn record(&self, restore: &Restore<'_>, selection: &Selection) -> Result<()> {
-        let copy =
-            restore.source.paths.iter().find(|copy| copy.saved.content.file == self.files.content.file);
-        match (&self.root, copy) {
-            (Root::Host(host), Some(copy)) if selection.paths.is_empty() => {
-                occupied::record(restore.api, copy, host)
-            }
-            _ => Ok(()),
+        let Restore { api, source, .. } = *restore;
+        let file = &self.files.content.file;
+        if !selection.paths.is_empty() {
+            return Ok(());
         }
+
+        if let Root::Host(host) = &self.root {
+            let copy = source.paths.iter().find(|copy| copy.saved.content.file == *file);
+            return copy.map_or(Ok(()), |copy| occupied::record(api, copy, host));
+        }
+        if let Some(copy) = source.copies.iter().find(|copy| copy.saved.content.file == *file) {
+            let receipt = volume_receipt(&source.backup.name, copy.saved.volume.name());
+            client::set_receipt(api.connect(self.root.node())?, self.root.place(), &receipt)?;
+        }
+        Ok(())
     }
 
     /// Reads the selected files, unless the restore would go on without the damaged ones anyway.
@@ -106,12 +155,17 @@ pub enum Stop {
 }
 
 pub fn hold(api: &Api, node: &str, path: &str, hold: Hold) -> Result<()> {
-    volume_copy::client::hold(api.connect(node)?, Path::new(path), hold)
+    client::hold(api.connect(node)?, Path::new(path), hold)
         .with_context(|| format!("cannot tell node {node} whether pods may use {path}"))
 }
 
 /// The pods that write to one of the targets, or mount it or a part of it.
 pub fn users(api: &Api, targets: &[Target<'_>]) -> Result<Vec<Value>> {
+    users_of(api, &Vec::from_iter(targets.iter().map(|target| &target.root)))
+}
+
+/// As [`users`], for any places.
+pub fn users_of(api: &Api, roots: &[&Root]) -> Result<Vec<Value>> {
     let volumes: Vec<Volume> = api.list(VOLUMES)?.iter().map(Volume::stored).collect();
     let uses = |pod: &Value, root: &Root| {
         let is_within = |path: &str| Path::new(path).starts_with(root.path());
@@ -122,7 +176,7 @@ pub fn users(api: &Api, targets: &[Target<'_>]) -> Result<Vec<Value>> {
 
     let mut pods = api.list(PODS)?;
     pods.retain(|pod| pod["status"]["phase"] != "Succeeded" && pod["status"]["phase"] != "Failed");
-    pods.retain(|pod| targets.iter().any(|target| uses(pod, &target.root)));
+    pods.retain(|pod| roots.iter().any(|root| uses(pod, root)));
     Ok(pods)
 }
 
@@ -169,19 +223,29 @@ pub fn report(
     Ok(())
 }
 
-fn hold_all(api: &Api, targets: &[Target<'_>], selection: &Selection, stop: Stop) -> Result<()> {
-    let pods = users(api, targets)?;
+/// Deleting a static pod's object would not stop it.
+pub fn refuse_static_pods(pods: &[Value]) -> Result<()> {
     if let Some(pod) = pods.iter().find(|pod| controller(pod).is_some_and(|owner| owner["kind"] == "Node")) {
         anyhow::bail!("the static pod {} uses the files. Move its manifest away first", name(pod));
     }
+    Ok(())
+}
+
+/// The place's own path, and those above it through which the pods can write to it.
+pub fn paths_to_hold(root: &Root, pods: &[Value]) -> Vec<String> {
+    let mounts = pods.iter().flat_map(|pod| host_mounts(&pod["spec"]));
+    let above = mounts.filter(|mount| {
+        mount.is_writable && mount.reaches(root.path()) && Path::new(root.path()).starts_with(&mount.path)
+    });
+    above.map(|mount| mount.path).chain([root.path().to_owned()]).collect()
+}
+
+fn hold_all(api: &Api, targets: &[Target<'_>], selection: &Selection, stop: Stop) -> Result<()> {
+    let pods = users(api, targets)?;
+    refuse_static_pods(&pods)?;
 
     let mut status = Status::load(api)?;
     for Target { root, .. } in targets {
-        let mounts = pods.iter().flat_map(|pod| host_mounts(&pod["spec"]));
-        let above = mounts.filter(|mount| {
-            mount.is_writable && mount.reaches(root.path()) && Path::new(root.path()).starts_with(&mount.path)
-        });
-
         let was_empty = stop == Stop::RunningPods;
         ensure!(
             !was_empty || status.rewrites.get(&root.key()).is_none_or(|begun| begun.was_empty),
@@ -192,7 +256,7 @@ fn hold_all(api: &Api, targets: &[Target<'_>], selection: &Selection, stop: Stop
         rewrite.was_empty = was_empty;
         rewrite.label = root.to_string();
         rewrite.paths = selection.paths.clone();
-        rewrite.held.extend(above.map(|mount| mount.path).chain([root.path().to_owned()]));
+        rewrite.held.extend(paths_to_hold(root, &pods));
     }
     status.save(api)?;
 
@@ -210,18 +274,28 @@ fn stop_pods(restore: &Restore<'_>, targets: &[Target<'_>], stop: Stop) -> Resul
     let displaces = targets.iter().any(|target| target.occupant.is_some());
     pods.retain(|pod| stop == Stop::AllPods || displaces || is_running(pod));
 
+    journal_for(api, &pods)?.save(api, restore.lock)?;
+    delete_pods(api, &pods)?;
+    rebind::complete(api, restore.lock)
+}
+
+/// What no controller would create again after the deletion of these pods.
+pub fn journal_for(api: &Api, pods: &[Value]) -> Result<Journal> {
     let bare = pods.iter().filter(|pod| controller(pod).is_none()).cloned().collect();
     let mut jobs = crate::projects::running_jobs(api)?;
     jobs.retain(|job| pods.iter().filter_map(controller).any(|owner| owner["uid"] == uid(job)));
-    Journal { pods: bare, jobs, ..Journal::default() }.save(api, restore.lock)?;
-    for pod in &pods {
+    Ok(Journal { pods: bare, jobs, ..Journal::default() })
+}
+
+/// Returns once their containers have ended.
+pub fn delete_pods(api: &Api, pods: &[Value]) -> Result<()> {
+    for pod in pods {
         say!("stopping the pod {}/{}. If this command is interrupted, repeat it", namespace(pod), name(pod));
         // Without a grace period, the object would go before its containers.
         api.delete_pod(pod, (pod["spec"]["terminationGracePeriodSeconds"] == 0).then_some(1))?;
     }
 
-    pods.iter().try_for_each(|pod| rebind::await_deletion(api, pod))?;
-    rebind::complete(api, restore.lock)
+    pods.iter().try_for_each(|pod| rebind::await_deletion(api, pod))
 }
 
 fn release_all(api: &Api, targets: &[Target<'_>]) -> Result<()> {

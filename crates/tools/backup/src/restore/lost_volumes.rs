@@ -28,7 +28,7 @@ pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     let restored = execute::mend_volumes(restore, &plan, &pods)?;
     execute::finish(restore, &plan, postponed)?;
     images::restore_for_pending(restore)?;
-    hooks::run_post(api, &hooks::due(&pods, &restored, |_| false), &restored, &before)?;
+    hooks::run_post(restore, &hooks::due(&pods, &restored, |_| false), &restored, &before);
 
     let is_affected = |scope: &str| {
         plan.lost_volumes.iter().any(|lost| lost.volume.claim().0 == scope)
@@ -86,7 +86,7 @@ fn mend(
             // The init hook of a pod with several volumes runs before the first of them returns.
             let mut returning = hooks::due(stored_pods, std::slice::from_ref(volume), |_| false);
             returning.retain(|pod| !restored.iter().any(|earlier| earlier.is_used_by(pod)));
-            hooks::run_init(restore, name(node), &returning)?;
+            hooks::run_init(restore, name(node), &returning);
 
             let copy = execute::copy_for(restore, transfer).context("the backup lacks a volume")?;
             let directory =

@@ -1,10 +1,11 @@
 //! `isopod backup restore`.
 //!
 //! `survey` gathers facts, `plan` decides, and `execute` shows the plan, asks, acts and checks. A node creates a volume
-//! only if it has none of that name, and only when all of its files have arrived. Only `rollback` replaces files that an
-//! application has; elsewhere `plan::occupant` decides whether they stay or are moved aside. Each restore does whatever
-//! is still to be done, so that it can be repeated.
+//! only if it has none of that name, and only when all of its files have arrived. `volume_copy::occupant` decides
+//! whether the files in a place stay. `in_place` replaces them, and the node keeps them for [`bring_back`]. Each restore
+//! does whatever is still to be done, so that it can be repeated.
 
+pub mod bring_back;
 mod cluster;
 mod execute;
 mod hooks;
@@ -17,6 +18,7 @@ mod occupied;
 mod options;
 mod own_storage;
 mod plan;
+mod project_folders;
 mod rollback;
 mod source;
 mod survey;
@@ -70,7 +72,7 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
             Some(_) => occupied::Paths::default(),
             None => {
                 machine.check_restorable(options.force)?;
-                occupied::on_this_machine(&source, &config.node_name, options)?
+                occupied::on_this_machine(&source, config, options)?
             }
         };
         if !cluster::approve(config, machine, &source, options, &occupied.movable, unfinished.is_some())? {
@@ -80,7 +82,7 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
         if unfinished.is_none() {
             cluster::restore_server(config, machine, &source, options, occupied.all)?;
         }
-        return cluster::start_and_finish(config, machine, &source, options);
+        return source.conclude(cluster::start_and_finish(config, machine, &source, options));
     }
 
     ensure!(
@@ -110,11 +112,12 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
     source.add_origins(&catalog, api.list(VOLUMES)?.iter().filter_map(Volume::of).collect())?;
 
     let restore = source::Restore { config, api: &api, lock: &lock, source: &source, options };
-    match &options.namespace {
+    let outcome = match &options.namespace {
         _ if !options.claim.is_empty() || !options.bind_mount.is_empty() => {
             rollback::run(&restore, &machine.name())
         }
         Some(name) => namespace::restore(&restore, &machine.name(), name),
         None => lost_volumes::restore_all(&restore, &machine.name()),
-    }
+    };
+    source.conclude(outcome)
 }

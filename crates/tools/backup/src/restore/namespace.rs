@@ -1,15 +1,17 @@
 //! Restores what a namespace lacks, or makes a copy of it. Objects that exist stay as they are.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use api::value::Read as _;
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use super::in_place::{self, Stop, Target};
 use super::plan::{self, Plan, Stored, Transfer};
 use super::source::Restore;
 use super::{execute, hooks, images, isolation, survey};
-use crate::api::{Api, NODES, controller, is_ready, name, namespace};
+use crate::api::{Api, NODES, claim_path, controller, is_ready, name, namespace};
 use crate::output::say;
 use crate::rebind;
+use crate::roots::Root;
 use crate::volumes::{Volume, claims_of, pod_spec};
 
 pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
@@ -26,14 +28,33 @@ pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
 
     let facts = survey::facts(restore, &contents, Some(&stored), Vec::new())?;
     let plan = plan::decide(&contents, &facts, Some(&stored), options)?;
+    let refills = refills(restore, &plan)?;
     if !execute::approve(options.consent, cluster, &plan)? {
         return Ok(());
     }
 
-    let created = carry_out(restore, &plan, &stored.pods)?;
+    let created = carry_out(restore, &plan, &refills, &stored.pods)?;
     let is_whole = execute::check(restore, &plan, &plan.objects)?;
     say!("{}", conclusion(&stored.name, &plan, created, is_whole));
     Ok(())
+}
+
+/// The recreated claims with their saved files. Fails unless those fit.
+fn refills<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> {
+    let mut targets = Vec::new();
+    for (saved, volume) in &plan.refills {
+        let copy = restore.source.copy_of(saved.place.name()).context("the backup lacks a volume")?;
+        let target = Target {
+            files: copy.files(restore.source.restic),
+            root: Root::Volume(volume.clone()),
+            occupant: None,
+        };
+
+        let compared = target.files.compare(&target.destination(restore), &in_place::everything());
+        compared.with_context(|| format!("cannot restore {volume}"))?;
+        targets.push(target);
+    }
+    Ok(targets)
 }
 
 fn conclusion(scope: &str, plan: &Plan, created: usize, is_whole: bool) -> String {
@@ -51,9 +72,22 @@ fn conclusion(scope: &str, plan: &Plan, created: usize, is_whole: bool) -> Strin
 }
 
 /// Returns how many objects it has created.
-fn carry_out(restore: &Restore<'_>, plan: &Plan, pods: &[Value]) -> Result<usize> {
+fn carry_out(restore: &Restore<'_>, plan: &Plan, refills: &[Target<'_>], pods: &[Value]) -> Result<usize> {
     let api = restore.api;
+    refills.iter().try_for_each(|target| target.verify(&in_place::everything(), restore.options))?;
     let postponed = execute::begin(restore, plan)?;
+
+    in_place::write(restore, refills, &in_place::everything(), Stop::AllPods)?;
+    let refilled: Vec<Volume> = plan.refills.iter().map(|(_, volume)| volume.clone()).collect();
+    hooks::warn_of_skipped(&hooks::due(pods, &refilled, |_| false));
+
+    // Otherwise the provisioner could give such a claim an empty volume meanwhile.
+    for claim in &plan.waiting_claims {
+        let patch = json!({"spec": {"volumeName": claim["spec"]["volumeName"]}});
+        api.patch(&claim_path(namespace(claim), name(claim))?, &patch).with_context(|| {
+            format!("cannot choose the volume of the claim {}. Repeat the command", name(claim))
+        })?;
+    }
 
     let mut objects = plan.objects.clone();
     let mut restored: Vec<Volume> = Vec::new();
@@ -81,7 +115,7 @@ fn carry_out(restore: &Restore<'_>, plan: &Plan, pods: &[Value]) -> Result<usize
     let created = api.recreate(objects).inspect_err(|_| hooks::warn_of_skipped(&due))?;
     execute::finish(restore, plan, postponed)?;
     images::restore_for_pending(restore)?;
-    hooks::run_post(api, &due, &restored, &before)?;
+    hooks::run_post(restore, &due, &restored, &before);
     Ok(created)
 }
 
@@ -127,7 +161,7 @@ fn prepare_workloads(
             kinds.contains(&object.text("kind")) && object["metadata"]["ownerReferences"].is_null()
         });
         restore.api.recreate(needed.cloned().collect())?;
-        hooks::run_init(restore, nodes.first().unwrap_or(&restore.config.node_name), returning)?;
+        hooks::run_init(restore, nodes.first().unwrap_or(&restore.config.node_name), returning);
     }
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
-use volume_copy::{HostPathState, Reserve, aside, client, host_paths};
+use volume_copy::{HostPathState, Reserve, aside, awaited, client, host_paths};
 
 use super::options::Options;
 use super::plan::occupant::{self, Occupant, Verdict};
@@ -12,17 +12,21 @@ use super::plan::{Contents, Facts};
 use super::source::{PathCopy, Restore, Source};
 use super::survey;
 use crate::api::{Api, SYSTEM_CONFIG_MAPS};
+use crate::config::Config;
 use crate::files::{Destination, Selection};
 use crate::roots::{HostPath, Root};
 use crate::status::Status;
 
-/// The ConfigMap in `kube-system` with a receipt for each restored host path, by its key.
+/// The ConfigMap in `kube-system` with the receipts of the nodes whose release keeps none, by the paths' keys.
 const RECEIPTS: &str = "isopod-restored-paths";
 
 /// Lets later restores recognize what is at `host` now as the successor of the saved directory.
 pub fn record(api: &Api, copy: &PathCopy<'_>, host: &HostPath) -> Result<()> {
     if let Some(present) = survey::find(api, host)?.identity {
-        api.store(RECEIPTS, json!({host.key(): occupant::receipt(copy.identity.as_deref(), &present)}))?;
+        let receipt = occupant::path_receipt(copy.identity.as_deref(), &present);
+        if !client::set_receipt(api.connect(&host.node)?, Root::Host(host.clone()).place(), &receipt)? {
+            api.store(RECEIPTS, json!({host.key(): receipt}))?;
+        }
     }
     Ok(())
 }
@@ -83,7 +87,9 @@ fn predecessor<'a>(nodes: &'a [String], own_node: &str) -> Option<&'a String> {
 
 /// Looks ahead for a whole cluster's restore, and needs no server. The paths of other nodes are judged later, when it is
 /// known whether those nodes are lost.
-pub fn on_this_machine(source: &Source<'_>, own_node: &str, options: &Options) -> Result<Paths> {
+pub fn on_this_machine(source: &Source<'_>, config: &Config, options: &Options) -> Result<Paths> {
+    let own_node = config.node_name.as_str();
+    let records = aside::Records::beside(&config.data_dir.join(awaited::RECORDS));
     let contents = survey::contents(source);
     let node = predecessor(&source.index.nodes, own_node);
     let mut occupied = Paths::default();
@@ -97,14 +103,22 @@ pub fn on_this_machine(source: &Source<'_>, own_node: &str, options: &Options) -
 
         let found =
             &host_paths::examine(Path::new(path)).with_context(|| format!("cannot look at {path}"))?;
-        let is_foreign = |wanted, has_saved_content| {
-            let present =
-                Occupant::HostPath { wanted, found, receipt: None, is_in_service: false, has_saved_content };
+        let receipt = records
+            .receipt(&found.real_path)
+            .with_context(|| format!("cannot read the receipt of {path}"))?;
+        let is_foreign = |has_saved_content| {
+            let present = Occupant::HostPath {
+                wanted: wanted.into(),
+                found,
+                receipt: receipt.as_deref(),
+                is_in_service: false,
+                has_saved_content,
+            };
             occupant::judge(present) == Verdict::Foreign
         };
         let copy = source.copy_at(&wanted.place)?;
-        if !is_foreign(wanted, false)
-            || !is_foreign(wanted, has_saved_content(source, copy, &Destination::Local(Path::new(path))))
+        if !is_foreign(false)
+            || !is_foreign(has_saved_content(source, copy, &Destination::Local(Path::new(path))))
         {
             continue;
         }

@@ -15,7 +15,7 @@ pub struct Options {
     #[arg(short, long, value_parser = namespace)]
     pub namespace: Option<String>,
     /// Restore only the files of this claim, in place of those that it has; may be repeated
-    #[arg(long, group = "files", value_name = "NAME")]
+    #[arg(long, group = "files", value_name = "NAME", value_parser = claim)]
     pub claim: Vec<String>,
     /// Like --claim, for a host path that the namespace's pods mount
     #[arg(long, group = "files", conflicts_with = "into", value_name = "[NODE:]PATH")]
@@ -26,6 +26,9 @@ pub struct Options {
     /// Write those files to this directory on this machine instead
     #[arg(long, requires = "files", conflicts_with_all = ["host_paths", "into"], value_name = "DIR")]
     pub to_dir: Option<PathBuf>,
+    /// Erase the files that are replaced in a claim or --bind-mount, instead of keeping them in the trash
+    #[arg(long, requires = "namespace", conflicts_with = "to_dir")]
+    pub overwrite: bool,
     /// Allow writing to host paths: all except system directories, or those in these directories [default: those of
     /// applications when restoring a whole cluster, otherwise none]
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "/", value_delimiter = ',')]
@@ -69,6 +72,11 @@ fn inner_path(text: &str) -> Result<PathBuf, &'static str> {
     let is_valid =
         path.file_name().is_some() && path.components().all(|part| matches!(part, Component::Normal(_)));
     is_valid.then_some(path).ok_or("expected a path within the volume, such as 2024/a.jpg")
+}
+
+/// Also takes a volume's name in a Compose file, such as `db_data`.
+fn claim(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(text.to_lowercase().replace('_', "-"))
 }
 
 fn absolute_path(text: &str) -> Result<PathBuf, &'static str> {

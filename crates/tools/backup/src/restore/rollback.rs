@@ -1,7 +1,7 @@
 //! `--claim` and `--bind-mount`: brings back earlier files, in their place or in a directory. No object is revived.
 
 use std::io;
-use std::path::Path;
+use std::path::{Component, Path};
 
 use anyhow::{Context, Result, bail, ensure};
 use api::value::Read as _;
@@ -13,9 +13,10 @@ use super::in_place::{self, Stop, Target};
 use super::options::Options;
 use super::source::{Restore, Source};
 use super::{execute, own_storage, survey};
-use crate::api::{Api, claim_path, controller, is_terminating, name, namespace};
+use crate::api::{Api, claim_path, name, namespace};
 use crate::files::{Changes, Destination, Files, Selection};
 use crate::inventory::{Inventory, Objects};
+use crate::projects::Project;
 use crate::roots::{HostPath, Root};
 use crate::status::Status;
 use crate::volumes::{is_claim, normalized};
@@ -25,6 +26,7 @@ use crate::volumes::{is_claim, normalized};
 struct Plan {
     places: Vec<PlaceChanges>,
     deletes_extra_files: bool,
+    keeps_replaced_files: bool,
     /// Whether an interrupted restore has left pods waiting.
     resumes: bool,
     stopped_pods: Vec<String>,
@@ -50,7 +52,7 @@ impl PlaceChanges {
     ) -> Result<PlaceChanges> {
         let changes = files
             .compare(destination, selection)
-            .map_err(|error| suggest_backup(error, source, files, destination, selection))
+            .map_err(|error| suggest_backup(error, source, files, selection))
             .with_context(|| format!("cannot compare {place} with the backup"))?;
         Ok(PlaceChanges {
             place,
@@ -66,7 +68,6 @@ fn suggest_backup(
     error: anyhow::Error,
     source: &Source<'_>,
     files: &Files<'_>,
-    destination: &Destination<'_>,
     selection: &Selection,
 ) -> anyhow::Error {
     let is_missing =
@@ -85,15 +86,23 @@ fn suggest_backup(
     let newest = others.find(|backup| {
         let Ok(index) = backup.index(restic) else { return false };
         index.contents().any(|(_, content)| {
-            content.file == files.content.file
-                && Files { restic, backup, content }.compare(destination, selection).is_ok()
+            is_same_place(&content.file, &files.content.file)
+                && Files { restic, backup, content }.has(selection)
         })
     });
 
     match newest {
         Some(backup) => anyhow::anyhow!("{error}. The newest backup that has it is {}", backup.name),
-        None => error,
+        None => anyhow::anyhow!(
+            "{error}, and no other readable backup has it. The path begins at the top of the volume"
+        ),
     }
+}
+
+/// Whether two names in the repository stand for the same host path, or for any volumes of the same claim.
+fn is_same_place(one: &str, other: &str) -> bool {
+    let claim = |name: &str| name.rsplit_once('_').map(|(claim, _)| claim.to_owned());
+    one == other || !one.starts_with("host_") && claim(one) == claim(other)
 }
 
 impl Plan {
@@ -140,17 +149,16 @@ impl terminal::Plan for Plan {
                 .extend(inconsistent.iter().map(|why| format!("warning: the copy is not consistent: {why}")));
         }
 
+        if self.destroys() {
+            let fate = if self.keeps_replaced_files { "goes" } else { "does not go" };
+            lines.push(format!("What is replaced or deleted {fate} to the trash."));
+        }
         lines.extend(self.stopped_pods.iter().map(|pod| format!("The pod {pod} is stopped meanwhile.")));
         lines
     }
 
     fn question(&self) -> String {
-        if self.destroys() {
-            "What is replaced or deleted does not go to the trash. Go ahead?"
-        } else {
-            "Go ahead?"
-        }
-        .into()
+        "Go ahead?".into()
     }
 
     fn is_empty(&self) -> bool {
@@ -199,15 +207,19 @@ pub fn run(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     let targets = targets(restore, &status)?;
     let selection = Selection { paths: options.path.clone(), remove_extra: options.path.is_empty() };
 
-    let mut plan = Plan { deletes_extra_files: selection.remove_extra, ..Plan::default() };
-    for Target { files, root, .. } in &targets {
+    let mut plan = Plan {
+        deletes_extra_files: selection.remove_extra,
+        keeps_replaced_files: !options.overwrite,
+        ..Plan::default()
+    };
+    for target @ Target { files, root, .. } in &targets {
         root.admit_if_local(restore.config)?;
         plan.resumes |= is_unfinished(api, &status, root, &selection)?;
         plan.places.push(PlaceChanges::read(
             restore.source,
             root.to_string(),
             files,
-            &Destination::Node(api, root),
+            &target.destination(restore),
             &selection,
         )?);
     }
@@ -245,7 +257,9 @@ fn is_unfinished(api: &Api, status: &Status, root: &Root, selection: &Selection)
 /// The saved files, each with the place where the application has them now.
 fn targets<'a>(restore: &Restore<'a>, status: &Status) -> Result<Vec<Target<'a>>> {
     let Restore { api, source, options, .. } = *restore;
-    let inventory = Inventory::of(&Objects::read(api)?, &status.inventory);
+    let mut objects = Objects::read(api)?;
+    objects.try_templates(api);
+    let inventory = Inventory::of(&objects, &status.inventory);
     let scope = options.into.as_deref().or(options.namespace.as_deref()).unwrap_or_default();
 
     let mut targets = Vec::new();
@@ -255,7 +269,7 @@ fn targets<'a>(restore: &Restore<'a>, status: &Status) -> Result<Vec<Target<'a>>
             format!("there is no claim {scope}/{claim}. Bring it back with isopod undo, or leave out --claim, or add --to-dir")
         })?;
         ensure!(
-            !is_terminating(&live) && controller(&live).is_none_or(|owner| owner["kind"] != "Pod"),
+            in_place::outlasts_pods(&live),
             "the claim {scope}/{claim} would be deleted as soon as its pods stop. To get the files, add --to-dir"
         );
 
@@ -344,7 +358,19 @@ fn list_command(source: &Source<'_>) -> String {
     advice::isopod(&format!("backup list {}", source.backup.name))
 }
 
-/// `written` is `PATH` or `NODE:PATH`.
+/// The absolute path of a bind mount that is `written` as in the project's Compose file, such as `./html`.
+fn in_project(project: &Project, written: &str) -> Option<String> {
+    let mut path = project.directory().to_owned();
+    for part in Path::new(written).components() {
+        match part {
+            Component::ParentDir => path = path.parent()?.to_owned(),
+            part => path.push(part),
+        }
+    }
+    (!written.contains(":/")).then(|| normalized(&path.to_string_lossy()))
+}
+
+/// `written` is `PATH` or `NODE:PATH`. A relative path begins at the namespace's Compose project.
 fn files_of_mount<'a>(
     source: &'a Source<'a>,
     options: &Options,
@@ -352,7 +378,20 @@ fn files_of_mount<'a>(
 ) -> Result<(&'a HostPath, Files<'a>)> {
     let scope = options.namespace.as_deref().unwrap_or_default();
     let written = normalized(written);
-    let contents = survey::contents(source);
+    let mut contents = survey::contents(source);
+    let objects = source.objects_of(scope)?;
+    let project = objects.iter().filter(|object| object["kind"] == "Namespace").find_map(Project::of);
+    let written = project.and_then(|project| in_project(&project, &written)).unwrap_or(written);
+
+    // An administrator's directory may get what the namespace may not.
+    if options.to_dir.is_none() {
+        contents.narrow(scope, &objects, options);
+        ensure!(
+            !contents.denied.contains_key(&written),
+            "no pod of the namespace {scope} had mounted {written} at the backup. To get its files, add --to-dir"
+        );
+    }
+
     let mut copies = source.paths.iter().filter(|copy| {
         let host = &copy.saved.host;
         (host.path == written || host.to_string() == written)
@@ -375,6 +414,19 @@ mod tests {
     use terminal::{Consent, Scripted};
 
     use super::*;
+
+    #[test]
+    fn a_bind_mount_can_be_named_as_in_its_compose_file() {
+        let project = serde_json::from_str(r#"{"directory": "/srv/blog"}"#).unwrap();
+        for (written, expected) in [
+            ("./html", Some("/srv/blog/html")),
+            ("../media", Some("/srv/media")),
+            ("/mnt", Some("/mnt")),
+            ("a:/mnt", None),
+        ] {
+            assert_eq!(in_project(&project, written).as_deref(), expected);
+        }
+    }
 
     #[test]
     fn only_what_replaces_or_deletes_needs_a_yes_and_a_missing_file_stops_no_pod() {

@@ -1,6 +1,6 @@
 //! The backup that is being restored, and the step that all restores share: sending a volume to a node.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -34,6 +34,10 @@ pub struct Source<'a> {
     pub paths: Vec<PathCopy<'a>>,
     /// How many damaged files `--partial` has left out of new volumes.
     pub damaged: Cell<u64>,
+    /// The names under which nodes keep the files that have made way.
+    pub replaced: RefCell<Vec<String>>,
+    /// A sentence for each hook that had to succeed. No other pod waits because of it.
+    pub failed_hooks: RefCell<Vec<String>>,
     /// The server's come first.
     pub images: Vec<(&'a Backup, SavedImages)>,
     workloads: OnceCell<Vec<Value>>,
@@ -116,6 +120,8 @@ impl<'a> Source<'a> {
             copies,
             paths,
             damaged: Cell::new(0),
+            replaced: RefCell::default(),
+            failed_hooks: RefCell::default(),
             images,
             workloads: OnceCell::new(),
         };
@@ -144,6 +150,20 @@ impl<'a> Source<'a> {
                 self.copies.push(VolumeCopy { backup, saved, is_verified: Cell::new(false) });
             }
         }
+        Ok(())
+    }
+
+    /// Ends the restore, whatever its outcome, with what is left for the user to do.
+    pub fn conclude(&self, outcome: Result<()>) -> Result<()> {
+        super::bring_back::advise(&self.replaced.borrow());
+
+        let hooks = self.failed_hooks.borrow();
+        outcome?;
+        ensure!(
+            hooks.is_empty(),
+            "hooks failed, and a repeated restore will not run them. Run their commands yourself:\n  {}",
+            hooks.join("\n  ")
+        );
         Ok(())
     }
 

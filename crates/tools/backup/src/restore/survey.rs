@@ -10,7 +10,7 @@ use undo::object::Id;
 use volume_copy::client::{exists, find_host_path};
 
 use super::occupied;
-use super::plan::occupant::{Occupant, Verdict, judge};
+use super::plan::occupant::{Verdict, judge_directory};
 use super::plan::{Contents, Facts, Saved, Stored, directory_for, host_paths};
 use super::source::{Restore, Source};
 use crate::api::{Api, block_on, is_ready, name};
@@ -142,7 +142,7 @@ fn is_newer(
     directory: &HostPath,
 ) -> Result<bool> {
     let path = Path::new(&directory.path);
-    if judge(Occupant::Volume { wanted: volume, path: &directory.path }) != Verdict::Same {
+    if judge_directory(volume, &directory.path) != Verdict::Same {
         return Ok(false);
     }
 

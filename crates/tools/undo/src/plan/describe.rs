@@ -1,6 +1,6 @@
 //! A plan as the user reads it.
 
-use super::Plan;
+use super::{Plan, Refill};
 use crate::object::{Id, NAMESPACE, SECRET, VOLUME, kind, name, namespace};
 use crate::recreate::Reason;
 use crate::recreate::select::is_finished_job;
@@ -10,6 +10,13 @@ impl Plan {
         let mut lines = vec![self.title.clone()];
         let mut step = |verb: &str, what: String| lines.push(format!("  {verb:8} {what}"));
 
+        for Refill { claim, node, .. } in &self.refills {
+            step(
+                "recover",
+                format!("the files of {claim} on the node {node}, into the new claim of that name"),
+            );
+            step("", "Its pods are stopped meanwhile, and its present files go to the trash.".into());
+        }
         for (claim, directory) in &self.directories {
             step("recover", format!("the files of {claim} on the node {}", directory.node));
         }
@@ -45,7 +52,7 @@ impl Plan {
             }
         }
 
-        for id in &self.kept {
+        for id in self.kept.iter().filter(|id| self.refills.iter().all(|refill| refill.claim != **id)) {
             step("keep", format!("{id} (it exists)"));
         }
         let is_all_skipped = self.is_empty() && self.kept.is_empty();

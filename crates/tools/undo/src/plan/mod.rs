@@ -1,6 +1,7 @@
 //! What an undo will do, decided from facts about the past and the present. Pure.
 
 pub mod companions;
+mod deployers;
 mod describe;
 mod later_writes;
 pub mod projects;
@@ -24,7 +25,7 @@ use crate::records::is_withheld;
 use crate::recreate::{self, Reason, is_unfinished};
 use crate::timeline::REVERT_MANAGER;
 pub use revert::Revert;
-use volumes::{Directory, Recovery, VolumeFacts};
+use volumes::{Directory, Recovery, Refill, VolumeFacts};
 
 const NO_VALUES: &str =
     "its values are not available. They are kept for --trash-retention, for cluster administrators";
@@ -64,6 +65,7 @@ pub struct Facts {
 #[derive(Debug, Default)]
 pub struct Plan {
     pub title: String,
+    pub refills: Vec<Refill>,
     /// Directories to take out of the trash, each with the claim that it belongs to.
     pub directories: Vec<(Id, Directory)>,
     /// Released volumes, each to be reserved for the claim that returns.
@@ -71,7 +73,7 @@ pub struct Plan {
     /// For [`recreate::create`].
     pub objects: Vec<Value>,
     pub revert: Option<Revert>,
-    /// The claims that must be bound to their old volumes afterwards.
+    /// The claims that must be bound afterwards to the volumes that they name.
     pub claims: Vec<Value>,
     /// Deleted objects whose names are in use again.
     pub kept: Vec<Id>,
@@ -124,11 +126,15 @@ impl Plan {
         plan.objects = recreate::select(plan.objects).objects;
         // A volume may be here both for its own sake and for its claim's.
         plan.objects.dedup_by_key(|object| Id::of(object));
+
+        let changed = plan.revert.iter().map(|revert| &revert.live).chain(&plan.objects);
+        plan.warnings.extend(deployers::warning(changed));
         Ok(plan)
     }
 
     pub fn is_empty(&self) -> bool {
         self.directories.is_empty()
+            && self.refills.is_empty()
             && self.reservations.is_empty()
             && self.objects.is_empty()
             && self.revert.is_none()
@@ -154,12 +160,16 @@ impl Plan {
     ) -> Result<(), Error> {
         let id = Id::of(claim);
         let recovery = volumes::recovery(claim, live, facts)?;
+        if let (Recovery::Refill(_) | Recovery::Refilled, Some(live)) = (&recovery, live) {
+            claim["spec"]["volumeName"] = live["spec"]["volumeName"].clone();
+        }
         if !matches!(recovery, Recovery::Postponed(_) | Recovery::Lost(_)) {
             self.claims.push(claim.clone());
         }
 
         match recovery {
-            Recovery::InPlace => {}
+            Recovery::InPlace | Recovery::Refilled => {}
+Recovery::Refill(Directory { node, name }) => self.refills.push(Refill { claim: id, node, directory: name }),
             Recovery::Reserve(volume) => {
                 self.directories.extend(Directory::of(&volume).map(|directory| (id.clone(), directory)));
                 self.reservations.push((id, volume));

@@ -25,6 +25,13 @@ pub struct Revert {
 }
 
 impl Revert {
+    /// Whether the reverted object, which is now `live`, has all the values again that the revert took away.
+    pub fn is_overwritten(&self, live: Value) -> bool {
+        let planned = self.changes();
+        let left = Revert { earlier: self.earlier.clone(), live }.changes();
+        !planned.is_empty() && planned.iter().all(|change| left.contains(change))
+    }
+
     /// The earlier state, with the identity, owners, finalizers, status and bindings of the present.
     pub fn desired(&self) -> Value {
         let Revert { earlier, live } = self;

@@ -36,6 +36,7 @@ fn a_claim_returns_with_its_data_or_the_plan_names_the_loss() {
     for (present, volume, expected, is_lost) in [
         (Present::Absent, trashed.clone(), "recover  the files", false),
         (Present::Exists(claim("v")), trashed.clone(), "create   persistentvolume/v", false),
+        (Present::Exists(claim("")), trashed.clone(), "create   persistentvolume/v", false),
         (Present::Exists(claim("new")), trashed, "/trash/v on the node one", true),
         (Present::Absent, gone(local_volume()), "not in the trash", true),
         (Present::Absent, gone(volume("Retain", "data", "data")), "create   persistentvolume/v", false),
@@ -53,6 +54,39 @@ fn a_claim_returns_with_its_data_or_the_plan_names_the_loss() {
             "{expected}: {text}"
         );
     }
+}
+
+#[test]
+fn a_recreated_claim_gets_the_deleted_files_once() {
+    for (node, receipt, expected) in [
+        ("one", None, "into the new claim"),
+        ("one", Some("backup/v"), "into the new claim"),
+        ("one", Some("v_shop_data"), "keep     persistentvolumeclaim/data"),
+        ("two", None, "isopod volume move -n shop data --to one"),
+    ] {
+        let volume = VolumeFacts {
+            stored: Some(local_volume()),
+            files: Some("the trash".into()),
+            successor: Some(Directory { node: node.into(), name: "new_shop_data".into() }),
+            receipt: receipt.map(String::from),
+            ..VolumeFacts::default()
+        };
+        let deleted = vec![(claim("v"), Present::Exists(claim("new")))];
+
+        let text =
+            described(Facts { deleted, volumes: [("v".to_owned(), volume)].into(), ..Facts::default() });
+        assert!(text.contains(expected) && !text.contains("create"), "{text}");
+    }
+}
+
+#[test]
+fn a_plan_warns_of_a_controller_that_will_overwrite_it() {
+    let live = json!({"metadata": {"managedFields": [{"manager": "argocd-controller"}]}, "data": {"a": "2"}});
+    let revert =
+        Revert { earlier: object("v1 ConfigMap a", json!({})), live: object("v1 ConfigMap a", live) };
+
+    assert!(revert.is_overwritten(revert.live.clone()) && !revert.is_overwritten(revert.desired()));
+    assert!(described(Facts { revert: Some(revert), ..Facts::default() }).contains("Argo CD deploys"));
 }
 
 #[test]

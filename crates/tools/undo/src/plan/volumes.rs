@@ -4,6 +4,7 @@ use api::value::Read;
 use client::path::segment;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
+use volume_copy::occupant::{Occupant, Verdict, judge};
 
 use super::references::pod_specs;
 use crate::error::Error;
@@ -30,6 +31,30 @@ pub struct VolumeFacts {
     pub node_error: Option<String>,
     /// When the deletion of its claim began. It is looked up only if a claim has that name again.
     pub claim_deleted: Option<Timestamp>,
+    /// The directory of the other `local-path` volume to which that new claim is bound.
+    pub successor: Option<Directory>,
+    /// Where that directory has got its files, if they are not its own.
+    pub receipt: Option<String>,
+}
+
+impl VolumeFacts {
+    /// Whether the new claim's volume provably has the last files of the `wanted` one.
+    pub fn is_refilled_from(&self, wanted: &str) -> bool {
+        let receipt = self.receipt.as_deref();
+        self.successor.as_ref().is_some_and(|present| {
+            judge(Occupant::Volume { wanted, backup: None, directory: &present.name, receipt })
+                == Verdict::Same
+        })
+    }
+}
+
+/// A claim that was created again, and gets the files of its deleted volume. Its present files go to the trash.
+#[derive(Clone, Debug)]
+pub struct Refill {
+    pub claim: Id,
+    pub node: String,
+    /// The name of the deleted volume's directory.
+    pub directory: String,
 }
 
 /// The directory of a `local-path` volume.
@@ -65,6 +90,10 @@ pub enum Recovery {
     Reserve(Value),
     /// The data exists, and this volume has to be created for it.
     Recreate(Value),
+    /// A new claim has another volume, which is to get the files in this directory.
+    Refill(Directory),
+    /// That has happened already.
+    Refilled,
     /// Why the claim does not get its data.
     Lost(String),
     /// Why the claim has to wait for its data, which may still exist.
@@ -103,6 +132,10 @@ pub fn recovery(claim: &Value, live_claim: Option<&Value>, facts: &VolumeFacts) 
         return Ok(Recovery::Postponed(why.clone()));
     }
 
+    if facts.is_refilled_from(volume_name) {
+        return Ok(Recovery::Refilled);
+    }
+
     let directory = Directory::of(volume);
     let place = match (&directory, &facts.files) {
         (Some(Directory { node, .. }), Some(path)) => format!("{path} on the node {node}"),
@@ -112,14 +145,18 @@ pub fn recovery(claim: &Value, live_claim: Option<&Value>, facts: &VolumeFacts) 
         (None, _) if facts.live.is_some() || is_retained(volume) => format!("the volume {volume_name}"),
         (None, _) => return lost(format!("the provisioner has deleted the volume {volume_name}")),
     };
-    if live_claim.is_some_and(|live| volume_of(live) != Some(volume_name)) {
+
+    // A new claim that has no volume yet binds to the one that is reserved for its name.
+    let refill = directory.zip(facts.successor.as_ref());
+    if refill.is_none() && live_claim.and_then(volume_of).is_some_and(|other| other != volume_name) {
         // Without a time, the command would bring back the new claim, which is then the last one deleted.
         let before = facts.claim_deleted.map(|time| timeline::local(time - SignedDuration::from_millis(1)));
         let time = before.as_deref().unwrap_or("TIME");
         let command = advice::isopod(&format!("undo -n {} {} --to {time}", namespace(claim), Id::of(claim)));
         return lost(format!(
-            "a new claim has its name. The old files are in {place}. To use them, pause whatever would create the \
-             claim again, such as Argo CD or Flux. Save what you need from the new claim, stop its pods, delete it, \
+            "a new claim has its name, and files move only between local-path volumes. The old files are in {place}. \
+             To use them, pause whatever would create the claim again, such as Argo CD or Flux. \
+             Save what you need from the new claim, stop its pods, delete it, \
              and run: {command}"
         ));
     }
@@ -130,8 +167,13 @@ pub fn recovery(claim: &Value, live_claim: Option<&Value>, facts: &VolumeFacts) 
         let other = format!("{}/{}", holder.text("namespace"), holder.text("name"));
         return lost(format!("the volume {volume_name} was given to the claim {other}"));
     }
+
+    let refill = refill.map(|(old, present)| match old.node == present.node {
+        true => Recovery::Refill(old),
+        false => Recovery::Lost(advice::move_claim(namespace(claim), name(claim), &old.node)),
+    });
     if facts.live.is_none() {
-        return Ok(Recovery::Recreate(returning(volume, claim)));
+        return Ok(refill.unwrap_or_else(|| Recovery::Recreate(returning(volume, claim))));
     }
 
     let holder_uid = holder.text("uid");
@@ -144,6 +186,10 @@ pub fn recovery(claim: &Value, live_claim: Option<&Value>, facts: &VolumeFacts) 
     }
     if holder.is_null() && volume["spec"]["persistentVolumeReclaimPolicy"] == "Recycle" {
         return lost(format!("the volume {volume_name} has been recycled"));
+    }
+
+    if let Some(refill) = refill {
+        return Ok(refill);
     }
 
     Ok(match &facts.stored {

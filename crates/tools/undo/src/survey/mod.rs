@@ -402,7 +402,11 @@ impl Survey<'_> {
         // Anybody can name a volume in a claim. Only one that was bound has a right to it.
         if let Some(volume) = volumes::volume_of(&stored).filter(|_| stored["status"]["phase"] != "Pending") {
             let mut facts = self.read_volume(volume).await?;
-            if present.live().is_some() {
+            if let Some(live) = present.live() {
+                if volumes::volume_of(live) != Some(volume) {
+                    self.read_successor(live, &mut facts).await?;
+                }
+
                 let id = Id::of(&stored);
                 let entries =
                     self.records.read(query(Category::Deletions, &id.kind, &id.namespace, &id.name)).await?;
@@ -414,6 +418,32 @@ impl Survey<'_> {
         Ok(())
     }
 
+    /// Notes the directory of a claim that was created again.
+    async fn read_successor(&self, live: &Value, facts: &mut VolumeFacts) -> Result<(), Error> {
+        let Some(name) = volumes::volume_of(live) else { return Ok(()) };
+        let volume = self.get(&core("PersistentVolume", "", name)).await?;
+        let bound = volume.filter(|volume| volume["spec"]["claimRef"]["uid"] == uid(live));
+        let Some(directory) = bound.as_ref().and_then(Directory::of) else { return Ok(()) };
+
+        match self.list_volumes(&directory).await {
+            Ok(listing) => {
+                let entry = listing.list("volumes").iter().find(|entry| entry["name"] == directory.name);
+                facts.receipt = entry.and_then(|entry| entry["receipt"].as_str()).map(str::to_owned);
+            }
+            Err(why) => facts.node_error = Some(why),
+        }
+        facts.successor = Some(directory);
+        Ok(())
+    }
+
+    /// What the directory's node has, or a sentence that says why that is unknown.
+    async fn list_volumes(&self, directory: &Directory) -> Result<Value, String> {
+        let listing = async { self.cluster.request(Method::GET, &directory.list_path()?, None).await };
+        listing
+            .await
+            .map_err(|error| format!("the node {} does not list its volumes ({error})", directory.node))
+    }
+
     async fn read_volume(&mut self, volume: &str) -> Result<VolumeFacts, Error> {
         let live = self.get(&core("PersistentVolume", "", volume)).await?;
         let stored = self.last_deleted("PersistentVolume", "", volume).await?;
@@ -422,18 +452,14 @@ impl Survey<'_> {
         if let Some(directory) = facts.live.as_ref().or(facts.stored.as_ref()).and_then(Directory::of)
             && self.get(&core("Node", "", &directory.node)).await?.is_some()
         {
-            let listing = async { self.cluster.request(Method::GET, &directory.list_path()?, None).await };
-            match listing.await {
+            match self.list_volumes(&directory).await {
                 Ok(listing) => {
                     let find =
                         |list: &str| listing.list(list).iter().find(|entry| entry["name"] == directory.name);
                     let in_place = find("volumes").map(|entry| entry.text("path"));
                     facts.files = in_place.or(find("trash").map(|_| "the trash")).map(str::to_owned);
                 }
-                Err(error) => {
-                    facts.node_error =
-                        Some(format!("the node {} does not list its volumes ({error})", directory.node))
-                }
+                Err(why) => facts.node_error = Some(why),
             }
         }
         Ok(facts)

@@ -56,10 +56,7 @@ impl Survey<'_> {
         let linked: BTreeSet<Id> = doubtful.iter().map(Id::of).collect();
         for claim in [recreate::select(doubtful).objects, recreate::select(coincident).objects].concat() {
             let id = Id::of(&claim);
-            let has_files = |live: Value| {
-                volumes::volume_of(&claim).is_none_or(|old| volumes::volume_of(&live) == Some(old))
-            };
-            if !known.insert(id.clone()) || self.get(&claim).await?.is_some_and(has_files) {
+            if !known.insert(id.clone()) || self.has_files_again(&claim).await? {
                 continue;
             }
 
@@ -72,6 +69,18 @@ impl Survey<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Whether the claim that has the name of this deleted one also has its files.
+    async fn has_files_again(&self, claim: &Value) -> Result<bool, Error> {
+        let Some(live) = self.get(claim).await? else { return Ok(false) };
+        let Some(old) = volumes::volume_of(claim).filter(|old| volumes::volume_of(&live) != Some(old)) else {
+            return Ok(true);
+        };
+
+        // Who may not read volumes gets no proof.
+        let mut facts = volumes::VolumeFacts::default();
+        Ok(self.read_successor(&live, &mut facts).await.is_ok() && facts.is_refilled_from(old))
     }
 
     fn release_of(&mut self, chart: &Value, end: &Entry, deletions: Vec<Entry>) -> Vec<Value> {

@@ -134,6 +134,34 @@ impl volume_copy::Node for ThisNode {
         self.deps.config.awaited_paths_dir.clone()
     }
 
+    fn has_trash(&self) -> bool {
+        self.deps.volumes.volume_roots.all().iter().all(|trash| trash.is_enabled())
+    }
+
+    fn put_in_trash(&self, name: &str) -> io::Result<()> {
+        self.deps.volumes.volume_roots.holding(name)?.map_or(Ok(()), |trash| trash.move_in(name))
+    }
+
+    fn find_holder(&self, name: &str) -> io::Result<Option<PathBuf>> {
+        let roots = &self.deps.volumes.volume_roots;
+        if let Some(trash) = roots.holding(name)? {
+            return Ok(Some(trash.volumes_dir().to_owned()));
+        }
+
+        for trash in roots.all() {
+            if let Some(entry) = trash.entries()?.iter().rfind(|entry| entry.name == name) {
+                return Ok(Some(entry.slot().to_owned()));
+            }
+        }
+        Ok(None)
+    }
+
+    fn take_from_trash(&self, name: &str) -> io::Result<PathBuf> {
+        let path = self.deps.volumes.volume_roots.restore(name)?;
+        let holder = path.as_deref().and_then(Path::parent).map(Path::to_owned);
+        holder.ok_or_else(|| io::Error::other(format!("{name} is no longer in the trash")))
+    }
+
     fn limit(&self, directory: &Path, capacity: u64) {
         if capacity > 0
             && let Err(error) = project_quota::limit(directory, capacity)

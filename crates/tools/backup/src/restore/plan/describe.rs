@@ -49,6 +49,14 @@ impl Plan {
             });
         }
 
+        for (saved, volume) in &self.refills {
+            let fate = if self.overwrites { "are erased" } else { "go to the trash" };
+            steps.push(format!(
+                "stop the pods that use {volume}, which has another volume now, and restore it: {}. Its present files {fate}",
+                saved.describe()
+            ));
+        }
+
         steps.extend(self.moved_volumes.iter().map(|volume| format!("point {volume} to {}", volume.node())));
         steps.extend(
             self.reservations
@@ -68,6 +76,7 @@ impl Plan {
     pub fn restores_storage(&self) -> bool {
         !(self.paths.is_empty()
             && self.new_volumes.is_empty()
+            && self.refills.is_empty()
             && self.lost_volumes.is_empty()
             && self.moved_volumes.is_empty()
             && self.reservations.is_empty())

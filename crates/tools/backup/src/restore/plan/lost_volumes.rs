@@ -3,7 +3,7 @@
 use anyhow::Result;
 use api::value::Read as _;
 
-use super::occupant::{Occupant, Verdict, judge};
+use super::occupant::{Verdict, judge_directory};
 use super::{Origin, Planner, Saved, Transfer};
 use crate::api::{name, uid};
 use crate::volumes::{Volume, has_opted_out, is_being_reclaimed, is_running, short_hash};
@@ -31,7 +31,7 @@ impl Planner<'_> {
     fn note_namesakes(&mut self, wanted: &Volume) {
         for (node, listing) in &self.facts.listings {
             for path in listing.list("volumes").iter().map(|entry| entry.text("path")) {
-                if wanted.is_named_in(path) && judge(Occupant::Volume { wanted, path }) == Verdict::Foreign {
+                if wanted.is_named_in(path) && judge_directory(wanted, path) == Verdict::Foreign {
                     self.plan.notes.push(format!(
                         "{wanted} does not get the files in {node}:{path}, which are another volume's. They stay there"
                     ));

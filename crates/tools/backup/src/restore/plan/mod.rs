@@ -98,7 +98,7 @@ pub struct Facts {
     /// By the name of a lost volume: its unused directories that have newer files than the backup.
     pub newer: BTreeMap<String, Vec<HostPath>>,
     pub paths: BTreeMap<HostPath, HostPathState>,
-    /// By the key of a host path, the [`occupant::receipt`] of its last restore.
+    /// By the key of a host path, the [`occupant::path_receipt`] of its last restore, unless its node has that.
     pub receipts: Value,
     /// The keys of the places that a restore has begun to write to.
     pub unfinished: BTreeSet<String>,
@@ -113,9 +113,9 @@ pub struct Facts {
 impl Facts {
     /// Judges what was `found` at `target`.
     pub fn verdict(&self, wanted: &Saved<HostPath>, target: &HostPath, found: &HostPathState) -> Verdict {
-        let receipt = self.receipts[target.key()].as_str();
+        let receipt = found.receipt.as_deref().or(self.receipts[target.key()].as_str());
         occupant::judge(Occupant::HostPath {
-            wanted,
+            wanted: wanted.into(),
             found,
             receipt,
             is_in_service: self.mends_own_cluster
@@ -131,6 +131,16 @@ impl Facts {
 
     fn volume(&self, wanted: &str) -> Option<&Value> {
         self.live.volumes.iter().find(|volume| name(volume) == wanted)
+    }
+
+    /// Where a volume has got its files, if they are not its own.
+    fn receipt<'a>(&'a self, volume: &'a Volume) -> Option<&'a str> {
+        let mut entries =
+            self.listings.get(volume.node()).into_iter().flat_map(|listing| listing.list("volumes"));
+        let on_node = entries
+            .find(|entry| entry["name"] == volume.directory())
+            .and_then(|entry| entry["receipt"].as_str());
+        on_node.or(volume.0["metadata"]["annotations"][super::RESTORED_FROM].as_str())
     }
 
     /// The nodes and names of the directories in the trash.
@@ -169,7 +179,7 @@ impl Transfer {
     }
 }
 
-/// No step replaces or deletes a file that an application has.
+/// Only `displaced` and `refills` take files from an application, and its node keeps those.
 #[derive(Default)]
 pub struct Plan {
     pub holds: Vec<(HostPath, Hold)>,
@@ -188,6 +198,14 @@ pub struct Plan {
     pub adopted: Vec<(HostPath, HostPath)>,
     /// For claims that the restore creates.
     pub new_volumes: Vec<Transfer>,
+    /// The claims among `objects` that exist without a volume, and get one of `new_volumes`.
+    pub waiting_claims: Vec<Value>,
+    /// The volumes of recreated claims, each after the saved one whose files it gets.
+    pub refills: Vec<(Saved<Volume>, Volume)>,
+    /// Whether the present files of `refills` are erased.
+    pub overwrites: bool,
+    /// The first Compose file of each project.
+    pub compose_files: Vec<String>,
     /// For claims that exist.
     pub lost_volumes: Vec<Transfer>,
     /// The pods that still run on the lost directories of those. They are not stopped, because the files that they have
@@ -205,6 +223,7 @@ pub struct Plan {
     /// The namespaces of Compose projects whose node is lost, each with its new node.
     pub moved_projects: Vec<(String, String)>,
     pub notes: Vec<String>,
+    pub warnings: Vec<String>,
     /// Sentences about files that do not come back.
     pub unresolved: Vec<String>,
     /// The host paths that pods need and the backup has, but that the user has not allowed.
@@ -225,7 +244,8 @@ pub fn decide(
     stored: Option<&Stored>,
     options: &Options,
 ) -> Result<Plan> {
-    let plan = Plan { removed_nodes: facts.removed_nodes.clone(), ..Plan::default() };
+    let plan =
+        Plan { removed_nodes: facts.removed_nodes.clone(), overwrites: options.overwrite, ..Plan::default() };
     let mut planner = Planner { contents, facts, options, plan };
     for node in options.keep_node.iter().chain(&options.to) {
         ensure!(facts.node(node).is_some() || facts.kept_nodes.contains(node), "there is no node {node}");

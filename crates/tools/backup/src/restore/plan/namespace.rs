@@ -1,17 +1,19 @@
 //! What a namespace lacks, or a copy of it. Objects that exist stay as they are.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use api::value::Read as _;
 use serde_json::{Value, json};
 use undo::advice;
 use undo::object::{Id, remove};
+use volume_copy::aside::VOLUME_PREFIX;
 
+use super::occupant::{Occupant, Verdict, judge, volume_receipt};
 use super::{Contents, Origin, Planner, Saved, Transfer};
 use crate::api::{is_terminating, name, namespace};
 use crate::rebind;
 use crate::restore::options::Options;
 use crate::restore::source::RESTORED_FROM;
-use crate::restore::{isolation, own_storage};
+use crate::restore::{in_place, isolation, own_storage};
 use crate::volumes::{LEFT_BEHIND, Volume, has_opted_out, is_claim, is_pod, short_hash};
 
 /// A namespace of the backup, rewritten for the name under which it returns.
@@ -80,9 +82,26 @@ impl Planner<'_> {
                     && facts.node(object.text("spec.nodeName")).is_some();
                 object = if stays { object } else { rebind::unassigned(object) };
             }
+            self.warn_of_access(&object);
             self.add_object(object);
         }
         Ok(())
+    }
+
+    /// Deleting a RoleBinding is how access is revoked, and a backup cannot tell whether that was meant.
+    fn warn_of_access(&mut self, object: &Value) {
+        let id = Id::of(object);
+        if object["kind"] != "RoleBinding" || self.facts.existing.contains(&id) {
+            return;
+        }
+
+        let subjects: Vec<&str> =
+            object.list("subjects").iter().map(|subject| subject.text("name")).collect();
+        self.plan.warnings.push(format!(
+            "{id} gives the role {} to {} again. If that access was revoked, delete it afterwards",
+            object.text("roleRef.name"),
+            subjects.join(", "),
+        ));
     }
 
     fn add_object(&mut self, object: Value) {
@@ -100,27 +119,68 @@ impl Planner<'_> {
             return self.add_claim_without_copy(claim, live, &label);
         };
 
-        let origin = format!("{}/{original}", self.contents.backup);
+        let origin = volume_receipt(&self.contents.backup, &original);
         let unused = self.unused_name(&origin, &label);
-        let bound = live.map_or(unused.as_str(), |live| live.text("spec.volumeName"));
+        let chosen = live.map(|live| live.text("spec.volumeName")).filter(|chosen| !chosen.is_empty());
+        let bound = chosen.unwrap_or(&unused);
         claim["spec"]["volumeName"] = bound.into();
         self.plan.claims.push(claim.clone());
+        if live.is_some() && chosen.is_none() {
+            self.plan.waiting_claims.push(claim.clone());
+        }
 
-        if bound != unused {
-            let is_restored = facts
-                .volume(bound)
-                .is_some_and(|volume| volume["metadata"]["annotations"][RESTORED_FROM] == origin);
-            ensure!(
-                bound == original || is_restored,
-                "the claim {label} exists with another volume. To replace its files, add --claim {}. Or restore into a \
-                 new namespace with --into",
-                name(claim)
-            );
-            if !facts.lost.iter().any(|lost| lost.name() == bound) {
-                self.plan.notes.push(format!("the claim {label} exists, and keeps the files that it has. For the backup's, add --claim {}", name(claim)));
-            }
+        if let Some(live) = live.filter(|_| bound != unused) {
+            self.add_existing_claim(live, saved, &label)?;
         } else if facts.volume(bound).is_none() {
             self.add_new_volume(claim, saved, origin)?;
+        }
+        Ok(())
+    }
+
+    /// The claim keeps its volume, and that keeps its files only if they are those of the `saved` one.
+    fn add_existing_claim(&mut self, live: &Value, saved: &Saved<Volume>, label: &str) -> Result<()> {
+        let facts = self.facts;
+        let bound = live.text("spec.volumeName");
+        let is_lost = facts.lost.iter().any(|lost| lost.name() == bound);
+
+        if bound != saved.place.name() {
+            // Anybody can name a volume in a claim.
+            let volume =
+                facts.volume(bound).and_then(Volume::of).filter(|volume| volume.to_string() == label);
+            let volume = volume.with_context(|| {
+                format!(
+                    "the claim {label} exists with another kind of volume. To replace its files, add --claim {}. Or \
+                     restore into a new namespace with --into",
+                    name(live)
+                )
+            })?;
+            let verdict = judge(Occupant::Volume {
+                wanted: saved.place.name(),
+                backup: Some(&self.contents.backup),
+                directory: volume.directory(),
+                receipt: facts.receipt(&volume),
+            });
+
+            if verdict == Verdict::Foreign || facts.unfinished.contains(bound) && !is_lost {
+                ensure!(
+                    in_place::outlasts_pods(live),
+                    "the claim {label} would be deleted as soon as its pods stop"
+                );
+                ensure!(
+                    !is_lost,
+                    "the claim {label} has another volume, which is lost. Delete the claim, and repeat the command"
+                );
+                self.note_newer_files(&volume);
+                self.plan.refills.push((saved.clone(), volume));
+                return Ok(());
+            }
+        }
+
+        if !is_lost {
+            self.plan.notes.push(format!(
+                "the claim {label} exists, and keeps the files that it has. For the backup's, add --claim {}",
+                name(live)
+            ));
         }
         Ok(())
     }
@@ -193,19 +253,27 @@ impl Planner<'_> {
         volume.0["spec"]["claimRef"] = reservation(claim);
         remove(&mut volume.0, "/metadata/annotations", &[LEFT_BEHIND]);
 
-        let is_in_trash = self.facts.trash().any(|(_, directory)| volume.is_named_in(directory));
-        let is_retained =
-            self.facts.live.volumes.iter().any(|other| Volume::stored(other).claim() == volume.claim());
+        self.note_newer_files(&volume);
+
+        let node = self.target(volume.node())?.clone();
+        self.plan.new_volumes.push(Transfer { volume, origin: Origin::Backup(saved.clone()), node });
+        Ok(())
+    }
+
+    fn note_newer_files(&mut self, volume: &Volume) {
+        let is_in_trash = self
+            .facts
+            .trash()
+            .any(|(_, directory)| volume.is_named_in(directory) && !directory.starts_with(VOLUME_PREFIX));
+        let mut others = self.facts.live.volumes.iter().filter(|other| name(other) != volume.name());
+        let is_retained = others.any(|other| Volume::stored(other).claim() == volume.claim());
+
         if is_in_trash || is_retained {
             let place = if is_in_trash { "the trash" } else { "a released volume" };
             self.plan.notes.push(format!(
                 "{place} has files of {volume} that may be newer than the backup. To get those, run isopod undo instead of this restore"
             ));
         }
-
-        let node = self.target(volume.node())?.clone();
-        self.plan.new_volumes.push(Transfer { volume, origin: Origin::Backup(saved.clone()), node });
-        Ok(())
     }
 }
 

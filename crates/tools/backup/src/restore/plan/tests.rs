@@ -277,6 +277,51 @@ fn a_copy_gets_its_own_volume_for_another_projects_but_only_if_a_pod_had_it() {
     }
 }
 
+fn plan_namespace(objects: Vec<Value>, contents: &Contents, facts: &Facts) -> Result<Plan> {
+    let options = Options { namespace: Some("shop".into()), ..Options::default() };
+    decide(contents, facts, Some(&Stored::new(objects, "shop", contents, &options)?), &options)
+}
+
+#[test]
+fn a_recreated_claim_gets_the_saved_files_unless_it_provably_has_them() {
+    let (mut contents, mut facts) = with_lost_volume();
+    let stored = facts.live.claims.clone();
+    contents.backup = "b".into();
+    facts.lost.clear();
+    facts.live.claims[0]["spec"]["volumeName"] = "pvc-2".into();
+    facts.live.volumes[0]["metadata"]["name"] = "pvc-2".into();
+    facts.live.volumes[0]["spec"]["hostPath"]["path"] = "/v/pvc-2_shop_data".into();
+
+    for (receipt, refills) in
+        [(None, 1), (Some("other/pvc-1"), 1), (Some("b/pvc-1"), 0), (Some("pvc-1_shop_data"), 0)]
+    {
+        facts
+            .listings
+            .insert("a".into(), json!({"volumes": [{"name": "pvc-2_shop_data", "receipt": receipt}]}));
+        assert_eq!(
+            plan_namespace(stored.clone(), &contents, &facts).unwrap().refills.len(),
+            refills,
+            "{receipt:?}"
+        );
+    }
+
+    facts.live.volumes[0]["spec"]["claimRef"]["namespace"] = "another".into();
+    assert!(plan_namespace(stored.clone(), &contents, &facts).is_err());
+
+    facts.live.claims[0]["spec"] = json!({});
+    let plan = plan_namespace(stored, &contents, &facts).unwrap();
+    assert_eq!([plan.waiting_claims.len(), plan.new_volumes.len()], [1, 1]);
+}
+
+#[test]
+fn a_role_binding_returns_with_a_warning() {
+    let mut binding = object("RoleBinding", "ann", Value::Null);
+    binding["subjects"] = json!([{"name": "ann"}]);
+
+    let plan = plan_namespace(vec![binding], &Contents::default(), &cluster()).unwrap();
+    assert!(plan.warnings[0].contains("to ann again"));
+}
+
 #[test]
 fn the_directory_of_an_equally_named_claim_is_not_the_lost_volume() {
     let (_, facts) = with_lost_volume();
@@ -286,7 +331,7 @@ fn the_directory_of_an_equally_named_claim_is_not_the_lost_volume() {
         ("/v/pvc-2_shop_data", Verdict::Foreign),
         ("/v/pvc-12_shop_data", Verdict::Foreign),
     ] {
-        assert_eq!(occupant::judge(Occupant::Volume { wanted: &facts.lost[0], path }), verdict, "{path}");
+        assert_eq!(occupant::judge_directory(&facts.lost[0], path), verdict, "{path}");
     }
 }
 

@@ -70,6 +70,11 @@ impl Entry {
         self.record.deleted
     }
 
+    /// The directory that holds it.
+    pub fn slot(&self) -> &Path {
+        &self.slot
+    }
+
     fn path(&self) -> PathBuf {
         self.slot.join(&self.name)
     }
@@ -106,6 +111,11 @@ impl Trash {
         &self.volumes_dir
     }
 
+    /// Whether it keeps anything at all.
+    pub fn is_enabled(&self) -> bool {
+        !self.retention.is_zero()
+    }
+
     /// Moves a volume into the trash; one that is gone is no error.
     pub fn put(&self, name: &str) -> io::Result<()> {
         if self.retention.is_zero() {
@@ -124,7 +134,8 @@ impl Trash {
         }
     }
 
-    fn move_in(&self, name: &str) -> io::Result<()> {
+    /// As [`Trash::put`], but it fails rather than erase the volume.
+    pub fn move_in(&self, name: &str) -> io::Result<()> {
         let path = directory(&self.volumes_dir, name)?;
         let mut state = self.state.lock();
         if !exists(&path)? {

@@ -1,0 +1,198 @@
+//! Moves replaced files, or those of a deleted volume, into a place that exists. What is in their way is kept in turn.
+//!
+//! First the place makes way, and then the files move in. The stage is recorded, and each can be repeated.
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::transfer::{Method, Transfer, find};
+use super::{Records, Replaced, Site, Stage, VOLUME_PREFIX, finish, host_path, now};
+use crate::awaited::{self, Hold};
+use crate::listing::ROOT;
+use crate::protocol::{Place, Proceed};
+use crate::room::Room;
+use crate::service::Node;
+
+/// A request to a node. No pod may be using the place.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BringBack {
+    /// That of a [`Replaced`], or of a deleted volume's directory.
+    pub name: String,
+    pub place: Place,
+    /// Whether to copy the files, because their volume is retained.
+    pub keeps_source: bool,
+    /// The paths for which pods wait. The node releases them, so that a lost answer leaves none waiting.
+    pub held: Vec<PathBuf>,
+}
+
+/// Finds the files, and fails unless they can go to `path`. It changes nothing.
+pub(crate) fn check(
+    node: &dyn Node,
+    request: &BringBack,
+    path: PathBuf,
+    proceed: Proceed<'_>,
+) -> io::Result<Replaced> {
+    let records = Records::of(node);
+    let name = &request.name;
+    let missing = || io::Error::other(format!("the node no longer has {name}"));
+    let recorded = records.load(name)?;
+    let is_file = recorded.as_ref().is_some_and(|recorded| recorded.site.is_file);
+    let site = Site { place: request.place.clone(), path, is_file };
+
+    let mut source = match recorded {
+        Some(recorded) => recorded,
+        None if site.is_volume() && !name.starts_with(VOLUME_PREFIX) => deleted_volume(name, &site),
+        None => return Err(missing()),
+    };
+    let may_change_place =
+        source.stage == Stage::Kept && source.site.is_volume() && source.is_exact && site.is_volume();
+    if source.site.key() != site.key() && !may_change_place || site.key().as_os_str() == name.as_str() {
+        let origin = source.site.path.display();
+        return Err(io::Error::other(format!(
+            "{name} has only a part of the files of {origin}, and fits nowhere else"
+        )));
+    }
+    if site.is_volume() {
+        source.holder = node.find_holder(name)?.ok_or_else(missing)?;
+        site.tree()?;
+    }
+    source.site = site;
+    source.tree()?;
+
+    if matches!(source.stage, Stage::Filling | Stage::Kept) {
+        records.check_settled(&source.site)?;
+        let disk = crate::writing::nearest_directory(&source.site.path);
+        if request.keeps_source || source.directory().metadata()?.dev() != disk.metadata()?.dev() {
+            Room::of(disk, |bytes, inodes| node.reserve(bytes, inodes))?.require(source.measure(proceed)?)?;
+        }
+    }
+    Ok(source)
+}
+
+fn deleted_volume(name: &str, site: &Site) -> Replaced {
+    Replaced {
+        name: name.to_owned(),
+        site: site.clone(),
+        holder: PathBuf::new(),
+        began: now(),
+        bytes: 0,
+        is_whole: true,
+        is_exact: true,
+        receipt: Some(name.to_owned()),
+        expires: true,
+        stage: Stage::Kept,
+    }
+}
+
+/// Returns what has made way.
+pub(crate) fn run(
+    node: &dyn Node,
+    request: &BringBack,
+    path: PathBuf,
+    proceed: Proceed<'_>,
+) -> io::Result<Vec<Replaced>> {
+    let records = &Records::of(node);
+    let requested = &Site { place: request.place.clone(), path: path.clone(), is_file: false };
+    let _lock = records.lock(requested)?;
+    let release = || {
+        request
+            .held
+            .iter()
+            .try_for_each(|path| awaited::set(&node.awaited_path_records(), path, Hold::Released))
+    };
+
+    // The files may have gone since the plan, and then no repeated command would let the pods start.
+    let checked = check(node, request, path, proceed);
+    if checked.is_err()
+        && records.check_settled(requested).is_ok()
+        && records.unfinished(requested)?.is_empty()
+    {
+        release()?;
+    }
+    let mut source = checked?;
+    let site = &source.site.clone();
+
+    if matches!(source.stage, Stage::Filling | Stage::Kept) {
+        // What an abandoned restore has displaced must not get mixed with what makes way now.
+        finish(node, site, Some(&source.name), proceed)?;
+        source.stage = Stage::Vacating;
+        records.save(&source)?;
+    }
+    // Outside the trash, the files cannot expire halfway.
+    if site.is_volume() {
+        source.holder = node.take_from_trash(&source.name)?;
+        records.save(&source)?;
+    }
+
+    if source.stage == Stage::Vacating {
+        vacate(records, &source, proceed)?;
+        source.stage = Stage::Returning;
+        records.save(&source)?;
+    }
+
+    let mut transfer = Transfer::new(source.tree()?, site.tree()?);
+    transfer.tree(ROOT, if request.keeps_source { Method::Copy } else { Method::Move }, proceed)?;
+    transfer.to.sync()?;
+
+    let displaced = finish(node, site, None, proceed)?;
+    release()?;
+    if source.is_whole {
+        records.set_receipt(site.key(), source.receipt.as_deref().filter(|_| source.is_exact))?;
+    }
+
+    records.remove(&source.name)?;
+    if !request.keeps_source {
+        source.remove_emptied_directory();
+    }
+    Ok(displaced)
+}
+
+/// Moves away what has the paths of the returning files, and what the place did not have with them.
+fn vacate(records: &Records, source: &Replaced, proceed: Proceed<'_>) -> io::Result<()> {
+    let site = &source.site;
+    if site.path.metadata().is_ok_and(|present| present.is_dir() == site.is_file) {
+        host_path::check(&site.path, 0, |_, _| crate::Reserve::default())?;
+        host_path::rename(records, &Site { is_file: !site.is_file, ..site.clone() })?;
+    }
+    if !site.path.try_exists()? {
+        crate::writing::create_parents(&site.path)?;
+        return if site.is_file { Ok(()) } else { std::fs::create_dir(&site.path) };
+    }
+
+    let mut successor =
+        match records.unfinished(site)?.pop().filter(|begun| begun.site.is_file == site.is_file) {
+            Some(begun) => begun,
+            None => Replaced::begin(records, site, source.is_whole)?,
+        };
+    let mut transfer = Transfer::new(site.tree()?, successor.tree()?);
+
+    let mut paths = records.paths(&source.name)?;
+    if source.is_whole && source.is_exact {
+        paths = [ROOT.to_vec()].into();
+    } else {
+        source.tree()?.walk(|returning| {
+            let present = find(&transfer.from, &returning.entry.path)?;
+            if returning.metadata.is_dir() && present.is_some_and(|present| present.metadata.is_dir()) {
+                transfer.directory(&returning.entry.path)?;
+            } else {
+                paths.insert(returning.entry.path);
+            }
+            proceed()
+        })?;
+    }
+
+    let vacated = records.path_list(&successor.name)?;
+    for path in &paths {
+        vacated.add(path)?;
+        transfer.tree(path, Method::Move, proceed)?;
+    }
+    vacated.sync()?;
+    transfer.to.sync()?;
+
+    successor.is_exact = source.is_exact;
+    records.save(&successor)
+}

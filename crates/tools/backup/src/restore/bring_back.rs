@@ -1,0 +1,179 @@
+//! Gives a claim or host path files from its node's trash, for `isopod undo` and `isopod trash restore`.
+//!
+//! It needs neither a repository nor a server's lock: the node records the work, and refuses backups and restores of the
+//! place meanwhile. No claim is deleted and no workload is scaled, so a controller that deploys them has nothing to undo.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use api::value::Read as _;
+use serde_json::Value;
+use undo::advice;
+use volume_copy::aside::{BringBack, Replaced, Stage};
+use volume_copy::awaited::Hold;
+use volume_copy::client;
+
+use super::in_place;
+use super::plan::occupant::{Verdict, judge_directory};
+use crate::api::{Api, VOLUMES, claim_path, name, namespace};
+use crate::output::say;
+use crate::rebind;
+use crate::roots::{HostPath, Root};
+use crate::status::Status;
+use crate::volumes::Volume;
+
+/// Files in a node's trash, and the place that gets them. The node has confirmed that they fit.
+pub struct Return {
+    root: Root,
+    request: BringBack,
+    files: Replaced,
+}
+
+impl Return {
+    /// For replaced files of a host path.
+    pub fn to_host_path(api: &Api, node: &str, name: &str, path: &str) -> Result<Return> {
+        Return::new(api, name, Root::Host(HostPath { node: node.into(), path: path.into() }))
+    }
+
+    /// For a deleted volume's `directory`, or replaced files. `None` unless the claim has another `local-path` volume.
+    pub fn to_claim(
+        api: &Api,
+        node: &str,
+        directory: &str,
+        scope: &str,
+        claim: &str,
+    ) -> Result<Option<Return>> {
+        let live = api.get(&claim_path(scope, claim)?)?.filter(|live| live["status"]["phase"] == "Bound");
+        let Some(live) = live else { return Ok(None) };
+        let bound = api.require(&format!("{VOLUMES}/{}", live.text("spec.volumeName")))?;
+        let Some(volume) =
+            Volume::of(&bound).filter(|volume| judge_directory(volume, directory) == Verdict::Foreign)
+        else {
+            return Ok(None);
+        };
+
+        ensure!(
+            in_place::outlasts_pods(&live),
+            "the claim {volume} would be deleted as soon as its pods stop"
+        );
+        ensure!(volume.node() == node, "{}", advice::move_claim(scope, claim, node));
+        Return::new(api, directory, Root::Volume(volume)).map(Some)
+    }
+
+    fn new(api: &Api, name: &str, root: Root) -> Result<Return> {
+        let keeps_source =
+            api.list(VOLUMES)?.iter().filter_map(Volume::of).any(|other| other.directory() == name);
+        let request = BringBack { name: name.into(), place: root.place(), keeps_source, held: Vec::new() };
+        let files = client::check_bring_back(api.connect(root.node())?, &request)
+            .with_context(|| format!("cannot bring back the files of {root}"))?;
+
+        // Only the files that a restore has displaced can take back its unfinished work.
+        ensure!(
+            files.stage != Stage::Kept || !Status::load(api)?.rewrites.contains_key(&root.key()),
+            "a restore of {root} is unfinished. Repeat that first"
+        );
+        Ok(Return { root, request, files })
+    }
+}
+
+fn users(api: &Api, returns: &[Return]) -> Result<Vec<Value>> {
+    let pods = in_place::users_of(api, &Vec::from_iter(returns.iter().map(|planned| &planned.root)))?;
+    in_place::refuse_static_pods(&pods).map(|()| pods)
+}
+
+/// A sentence for each thing that [`run`] would do.
+pub fn steps(api: &Api, returns: &[Return]) -> Result<Vec<String>> {
+    let mut steps = Vec::new();
+    for Return { root, files, .. } in returns {
+        steps.push(format!(
+            "Give {root} the files of {}. Those in their place go to the trash.",
+            files.short_name()
+        ));
+        if !files.is_exact && files.stage == Stage::Kept {
+            steps.push(format!(
+                "Warning: these are only the files that the restore changed. If a database has run on {root} since, \
+                 they no longer fit to the others. Then stop it, and repeat that restore first."
+            ));
+        }
+    }
+
+    let pods = users(api, returns)?;
+    steps.extend(pods.iter().map(|pod| format!("Stop the pod {}/{} meanwhile.", namespace(pod), name(pod))));
+    Ok(steps)
+}
+
+/// Stops the pods, and has the nodes move the files. Returns the workloads of those pods.
+pub fn run(api: &Api, returns: &[Return]) -> Result<Vec<Value>> {
+    let pods = users(api, returns)?;
+    let mut displaced = Vec::new();
+    let outcome = move_files(api, returns, &pods, &mut displaced);
+    advise(&displaced);
+    outcome.context(
+        "not all files are back, and pods may wait for them. Remove the cause and repeat the command",
+    )?;
+
+    let mut workloads = super::execute::live_workloads(api, |_| true)?;
+    workloads.retain(|workload| pods.iter().any(|pod| super::execute::has_pod(workload, pod)));
+    Ok(workloads)
+}
+
+fn move_files(api: &Api, returns: &[Return], pods: &[Value], displaced: &mut Vec<String>) -> Result<()> {
+    let rewrites = Status::load(api)?.rewrites;
+    let held_for = |root: &Root| -> BTreeSet<String> {
+        let abandoned =
+            rewrites.get(&root.key()).into_iter().flat_map(|rewrite| rewrite.held.iter().cloned());
+        abandoned.chain(in_place::paths_to_hold(root, pods)).collect()
+    };
+    for Return { root, .. } in returns {
+        held_for(root)
+            .iter()
+            .try_for_each(|path| in_place::hold(api, root.node(), path, Hold::UntilReleased))?;
+    }
+
+    // A pod may have started before the hold.
+    let running = users(api, returns)?;
+    let journal = in_place::journal_for(api, &running)?;
+    for pod in &journal.pods {
+        let command = advice::isopod(&format!("undo -n {} pod/{}", namespace(pod), name(pod)));
+        say!(
+            "no controller replaces the pod {}. If an interruption leaves it deleted, run: {command}",
+            name(pod)
+        );
+    }
+    in_place::delete_pods(api, &running)?;
+    rebind::apply(api, journal)?;
+
+    for (position, Return { root, request, files }) in returns.iter().enumerate() {
+        let mut held = held_for(root);
+        for later in returns[position + 1..].iter().filter(|later| later.root.node() == root.node()) {
+            held = &held - &held_for(&later.root);
+        }
+
+        let request = BringBack { held: held.into_iter().map(PathBuf::from).collect(), ..request.clone() };
+        let kept = client::bring_back(api.connect(root.node())?, &request)
+            .with_context(|| format!("cannot bring back the files of {root}"))?;
+        // They are taken back in the opposite order.
+        displaced.splice(..0, kept.iter().map(|kept| kept.short_name().to_owned()));
+
+        let mut status = Status::load(api)?;
+        if status.rewrites.remove(&root.key()).is_some() {
+            status.save(api)?;
+        }
+        say!("restored {root} from {}", files.short_name());
+    }
+    Ok(())
+}
+
+/// Prints the command that brings back the replaced files of these names.
+pub(super) fn advise(names: &[String]) {
+    if !names.is_empty() {
+        let command = advice::isopod(&format!("trash restore {}", names.join(" ")));
+        say!("the replaced files are in the trash. To bring them back, run: {command}");
+    }
+}
+
+/// Erases the replaced files of a host path.
+pub fn erase(api: &Api, node: &str, name: &str) -> Result<()> {
+    Ok(client::erase_replaced(api.connect(node)?, name)?)
+}
