@@ -9,7 +9,8 @@
 //!
 //! A connection is an upgraded request for the kubelet's `/volumeCopies`, which `service` checks. A source holds
 //! the `listing`, which `capture` brings to one instant under the `freezer`, while `watch` finds the changes and
-//! `staging` copies them. Two files of the same version have the same content. A target writes by a `plan` (pure).
+//! `staging` copies them. Two files of the same version have the same content, within the limits that `stamp`
+//! explains. A target writes by a `plan` (pure).
 //! Older releases exchange tar archives. `awaited` shows the kubelet which paths wait for a restore.
 //! `occupant` decides whether the files in a place may stay, and `aside` keeps those that may not.
 

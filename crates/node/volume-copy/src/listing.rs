@@ -29,9 +29,10 @@ pub struct Record {
     pub allocated: u64,
     /// The time of the last status change, in nanoseconds since the Unix epoch.
     pub changed: u64,
-    /// The same for all names of a file.
+    /// The same for all names of a file, until its node reboots or its disk gets another device number.
     pub identity: u64,
-    /// Two regular files with the same version have the same content.
+    /// Two regular files with the same version have the same content, unless a crash has hidden a write. An
+    /// equal identity rules out a crash of the node.
     pub version: u64,
     /// Whether the file has further names, within the tree or outside it.
     pub is_linked: bool,

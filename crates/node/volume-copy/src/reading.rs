@@ -136,7 +136,10 @@ fn collect<T>(
 }
 
 fn fingerprint(listing: &Listing) -> u64 {
-    listing.records.iter().fold(0, |before, record| stamp::hash((before, &record.entry, record.version)))
+    listing
+        .records
+        .iter()
+        .fold(0, |before, record| stamp::hash((before, &record.entry, record.identity, record.version)))
 }
 
 /// Returns the first file that is not as listed.

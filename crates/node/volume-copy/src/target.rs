@@ -112,7 +112,8 @@ impl Target {
         let doubtful = listing.files().filter(|(_, file)| {
             let other = wanted.position(file.path()).map(|position| &wanted.records[position]);
             other.is_some_and(|other| {
-                other.length == file.length && !(trusts_versions && other.version == file.version)
+                let is_unchanged = other.version == file.version && other.identity == file.identity;
+                other.length == file.length && !(trusts_versions && is_unchanged)
             })
         });
         let doubtful: Vec<usize> = doubtful.map(|(position, _)| position).collect();

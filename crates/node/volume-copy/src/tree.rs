@@ -19,6 +19,8 @@ const XATTR_BYTES_MAX: usize = 64 << 10;
 const OMISSIONS_MAX: usize = 10;
 /// The magic numbers of ext4, XFS and btrfs.
 const TRACK_MAPPED_WRITES: [u32; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
+/// The magic numbers of ZFS and NFS.
+const TRACK_CLOSED_FILES: [u32; 2] = [0x2fc1_2fc1, 0x6969];
 
 /// A file's device and inode number.
 pub type FileId = (u64, u64);
@@ -128,6 +130,12 @@ impl Tree {
     /// Whether a write through a memory mapping is known to change a file's times after [`write_back`].
     pub fn tracks_mapped_writes(&self) -> io::Result<bool> {
         Ok(TRACK_MAPPED_WRITES.contains(&(rustix::fs::fstatfs(&self.root)?.f_type as u32)))
+    }
+
+    /// Whether every write is known to have changed a file's times once the file is closed and no longer mapped.
+    pub fn tracks_closed_files(&self) -> io::Result<bool> {
+        let kind = rustix::fs::fstatfs(&self.root)?.f_type as u32;
+        Ok(TRACK_MAPPED_WRITES.contains(&kind) || TRACK_CLOSED_FILES.contains(&kind))
     }
 
     pub fn sync(&self) -> io::Result<()> {

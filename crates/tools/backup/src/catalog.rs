@@ -15,6 +15,8 @@ use crate::roots::Root;
 use crate::volumes::short_hash;
 
 pub const LATEST: &str = "latest";
+/// Restic prints so much of a snapshot's ID.
+const SHORT_ID_CHARS: usize = 8;
 /// A tag of an index.
 pub const MANUAL: &str = "manual=true";
 /// The tag of an index with the number of its failures that are places which it did not try to save.
@@ -30,7 +32,7 @@ const REUSE_BYTES_MIN: u64 = 64 << 20;
 /// The tag with a volume's fingerprint. Snapshots that have it as `fingerprint` may stem from a damaged archive.
 const FINGERPRINT: &str = "content";
 /// The tag of a listing with the snapshot that it describes.
-const TREE: &str = "tree";
+pub const TREE: &str = "tree";
 /// The tag of an index with the turn of its read-back, if that succeeded.
 const READ_BACK: &str = "read-back";
 const READ_BACK_INTERVAL: jiff::SignedDuration = jiff::SignedDuration::from_hours(12);
@@ -150,7 +152,14 @@ impl Backup {
         }
     }
 
-    fn find(&self, file: &str) -> Option<&Snapshot> {
+    /// Whether `name` is its name, or the ID of one of its snapshots, which `restic find` prints.
+    pub fn is_called(&self, name: &str) -> bool {
+        self.name == name
+            || (name.len() >= SHORT_ID_CHARS
+                && self.snapshots.iter().any(|snapshot| snapshot.id.starts_with(name)))
+    }
+
+    pub fn find(&self, file: &str) -> Option<&Snapshot> {
         self.snapshots.iter().find(|snapshot| snapshot.file() == file)
     }
 
@@ -241,15 +250,6 @@ impl Catalog {
         self.0.iter().filter(|backup| backup.state() != State::Unfinished)
     }
 
-    /// The cluster's newest listing of this name, and its tree. That of an interrupted backup serves too, but none that a
-    /// repair has rewritten.
-    pub fn parent(&self, lineage: &Lineage, listing: &str) -> Option<(&Snapshot, &Snapshot)> {
-        let mut own = self.0.iter().rev().filter(|backup| backup.is_past_of(lineage));
-        let (backup, listing) = own.find_map(|backup| Some((backup, backup.find(listing)?)))?;
-        let id = listing.tag(TREE).filter(|_| !listing.is_rewritten())?;
-        Some((listing, backup.snapshots.iter().find(|snapshot| snapshot.id.starts_with(id))?))
-    }
-
     /// Whether the cluster's last attempt may have uploaded data that is in no snapshot.
     pub fn has_interrupted_upload(&self, cluster: &str) -> bool {
         let newest = self.0.iter().rfind(|backup| backup.lineage.cluster == cluster);
@@ -279,14 +279,28 @@ impl Catalog {
             .then_some((snapshot.tag(FINGERPRINT)?.parse().ok()?, snapshot))
     }
 
+    /// The one backup, perhaps unfinished, that has this name or a snapshot with this ID.
+    pub fn named(&self, name: &str) -> Result<&Backup> {
+        let list = advice::isopod("backup list");
+        let mut found = self.0.iter().filter(|backup| backup.is_called(name));
+
+        let backup = found.next().with_context(|| format!("there is no backup {name}. See {list}"))?;
+        ensure!(found.next().is_none(), "{name} stands for several backups. See {list}");
+        Ok(backup)
+    }
+
     /// The backup of this name. [`LATEST`] is the newest in the past of the `own` cluster, or else the one that
     /// all others have led to.
     pub fn select(&self, name: &str, own: Option<&Lineage>) -> Result<&Backup> {
         if name != LATEST {
-            let named = self.finished().find(|backup| backup.name == name);
-            return named.with_context(|| {
-                format!("there is no backup {name}. See {}", advice::isopod("backup list"))
-            });
+            let backup = self.named(name)?;
+            ensure!(
+                backup.state() != State::Unfinished,
+                "backup {} is still running, or was interrupted. Choose another from {}",
+                backup.name,
+                advice::isopod("backup list")
+            );
+            return Ok(backup);
         }
         if let Some(own) = self.finished().rfind(|backup| own.is_some_and(|own| backup.is_past_of(own))) {
             return Ok(own);
@@ -418,6 +432,20 @@ pub mod tests {
         {
             let attempts = [stored("a", 1, "", None), stored("a", 2, "", index), stored("b", 3, "", None)];
             assert_eq!(Catalog::of(attempts.concat()).has_interrupted_upload("a"), expected, "{index:?}");
+        }
+    }
+
+    #[test]
+    fn a_snapshots_id_stands_for_its_backup_unless_it_is_short_ambiguous_or_of_an_unfinished_one() {
+        let mut snapshots = [stored("a", 1, "", Some("")), stored("a", 2, "", None)].concat();
+        for (snapshot, id) in snapshots.iter_mut().zip(["aaaaaaaa1", "bbbbbbbb1", "aaaaaaaa2"]) {
+            snapshot.id = id.into();
+        }
+        let catalog = Catalog::of(snapshots);
+
+        assert_eq!(catalog.select("bbbbbbbb", None).unwrap().name, "1");
+        for id in ["b", "aaaaaaaa", "aaaaaaaa2"] {
+            assert!(catalog.select(id, None).is_err(), "{id}");
         }
     }
 }

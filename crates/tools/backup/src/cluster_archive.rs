@@ -119,6 +119,11 @@ impl<'a> Writer<'a> {
 
     /// Follows links, as the server does: these files are the administrator's, and a new machine lacks their targets.
     fn add_tree(&mut self, path: &Path, name: &Path, depth: usize, bytes_max: u64) -> Result<()> {
+        // A backup takes these images from the runtime, and a restore would discard this file.
+        if name == Path::new(data_dir::RESTORED_IMAGES) {
+            return Ok(());
+        }
+
         let failed = || format!("read {}", path.display());
         let metadata = match std::fs::metadata(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -195,5 +200,18 @@ mod tests {
         let settings: Settings = serde_json::from_slice(&std::fs::read(path(SETTINGS)).unwrap()).unwrap();
         assert_eq!(settings["backup-keep-daily"], ["9"]);
         assert!(path("manifests/shop.yaml").exists() && !path(OBJECTS).exists());
+    }
+
+    #[test]
+    fn the_images_that_a_restore_has_left_are_not_saved_twice() {
+        let [data, unpacked] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let files = ["images/own.tar", data_dir::RESTORED_IMAGES];
+        std::fs::create_dir(data.path().join("images")).unwrap();
+        files.iter().for_each(|file| std::fs::write(data.path().join(file), "image").unwrap());
+
+        let mut archive = Vec::new();
+        Writer::new(&mut archive).finish(None, &Settings::new(), data.path()).unwrap();
+        unpack(&archive[..], unpacked.path()).unwrap();
+        assert_eq!(files.map(|file| unpacked.path().join(file).exists()), [true, false]);
     }
 }

@@ -9,6 +9,8 @@ use data_dir::BACKUP_STATE;
 
 /// Turns off a flag that `isopod up` remembers.
 const NONE: &str = "none";
+/// With fewer bytes per second, nodes would take a backup for stalled.
+const UPLOAD_LIMITS: std::ops::RangeInclusive<f64> = 100e3..=100e9;
 
 #[derive(Clone, Debug, clap::Args)]
 #[group(id = "backups")]
@@ -37,6 +39,33 @@ pub struct Flags {
     /// Number of months whose last backup is kept
     #[arg(long, default_value_t = 6, value_name = "N")]
     pub backup_keep_monthly: u16,
+    /// Most bytes per second that a backup uploads, such as 500K or 2M, or none
+    #[arg(long, value_name = "RATE")]
+    pub backup_upload_limit: Option<UploadLimit>,
+}
+
+/// The value of `--backup-upload-limit`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct UploadLimit {
+    pub bytes_per_second: Option<u64>,
+}
+
+impl std::str::FromStr for UploadLimit {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<UploadLimit, Self::Err> {
+        if text == NONE {
+            return Ok(UploadLimit::default());
+        }
+
+        let size = text.trim_end_matches("/s").trim_end_matches('B');
+        let rate = [('k', 1e3), ('K', 1e3), ('M', 1e6), ('G', 1e9)]
+            .into_iter()
+            .find_map(|(unit, factor)| Some(size.strip_suffix(unit)?.parse::<f64>().ok()? * factor))
+            .filter(|rate| UPLOAD_LIMITS.contains(rate))
+            .ok_or("expected bytes per second between 100K and 100G, such as 2M, or none")?;
+        Ok(UploadLimit { bytes_per_second: Some(rate as u64) })
+    }
 }
 
 fn location(text: &str) -> Result<String, &'static str> {

@@ -9,7 +9,7 @@ use crate::api::Api;
 use crate::catalog::{Backup, Catalog};
 use crate::config::Config;
 use crate::lineage::Lineage;
-use crate::lock::Lock;
+use crate::lock::{Lock, RepositoryUse, TransferLock};
 use crate::output::say;
 use crate::restic::Restic;
 use crate::status::Status;
@@ -42,6 +42,8 @@ pub fn delete(config: &Config, api: Option<&Api>, cluster: &str, options: &Delet
         return Ok(());
     }
 
+    let _transfers = api.map(|api| TransferLock::take(api, config)).transpose()?;
+    let _deleting = RepositoryUse::delete(config)?;
     let _lock = api.map(|api| Lock::take(api, config)).transpose()?;
     ensure!(
         !config.restore_marker().exists(),
@@ -69,16 +71,12 @@ pub(crate) fn forget(restic: &Restic, backups: &[&Backup]) -> Result<()> {
 
 fn choose<'a>(catalog: &'a Catalog, options: &DeleteOptions) -> Result<Vec<&'a Backup>> {
     for name in &options.names {
-        ensure!(
-            catalog.0.iter().any(|backup| backup.name == *name),
-            "there is no backup {name}. See {}",
-            advice::isopod("backup list")
-        );
+        catalog.named(name)?;
     }
 
     let cluster = options.of_cluster.as_ref().filter(|cluster| cluster.len() >= CLUSTER_CHARS_MIN);
     let is_chosen = |backup: &&Backup| {
-        options.names.contains(&backup.name)
+        options.names.iter().any(|name| backup.is_called(name))
             || cluster.is_some_and(|cluster| backup.lineage.cluster.starts_with(cluster))
                 && !backup.is_manual()
     };

@@ -12,8 +12,9 @@ use crate::volumes::Volume;
 pub const FILE: &str = "index.json";
 pub const CLUSTER_FILE: &str = "cluster.tar";
 pub const IMAGES_FILE: &str = "images.tar";
-/// Raised only for a change that earlier releases would misread. Format 2 adds trees and host paths.
-pub const FORMAT: u32 = 2;
+/// Raised only for a change that earlier releases would misread. Format 2 adds trees and host paths, and
+/// format 3 embeds short listings.
+pub const FORMAT: u32 = 3;
 /// Begins the note of a root that could not be saved as a tree. The reason follows.
 pub const ARCHIVE_NOTE: &str = "it is saved as one tar archive, because ";
 
@@ -101,6 +102,9 @@ pub struct Content {
 pub struct StoredTree {
     /// The beginning of the restic snapshot's ID. Snapshots of earlier rounds may have the same name.
     pub snapshot: String,
+    /// `None` if the listing has a snapshot of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listing: Option<stored_listing::Embedded>,
     pub listing_bytes: u64,
     pub files: u64,
     /// How much the node had to send.
@@ -154,10 +158,11 @@ impl Index {
         self.cluster_files().chain(self.contents().map(|(_, content)| (content.file.as_str(), content.bytes)))
     }
 
-    /// The names and lengths of the trees' listings.
+    /// The names and lengths of the listings that have snapshots of their own.
     pub fn listings(&self) -> impl Iterator<Item = (String, u64)> {
         self.contents().filter_map(|(_, content)| {
-            Some((stored_listing::file_name(&content.file), content.tree.as_ref()?.listing_bytes))
+            let tree = content.tree.as_ref().filter(|tree| tree.listing.is_none())?;
+            Some((stored_listing::file_name(&content.file), tree.listing_bytes))
         })
     }
 

@@ -11,6 +11,7 @@ use crate::config::Config;
 use crate::files::Files;
 use crate::index::{Content, Index};
 use crate::lineage::Lineage;
+use crate::lock::RepositoryUse;
 use crate::output::say;
 use crate::restic::Restic;
 use crate::status::Status;
@@ -76,7 +77,7 @@ fn describe(index: &Index) -> String {
     lines.extend(index.images.iter().map(|saved| format!("images on {}: {:?}", saved.node, saved.names)));
     lines.extend(index.failures.iter().map(|line| format!("FAILED: {line}")));
     lines.extend(index.not_covered.iter().map(|line| format!("not covered: {line}")));
-    lines.join("\n")
+    Vec::from_iter(lines.iter().map(|line| terminal::printable(line))).join("\n")
 }
 
 fn summary(backup: &Backup) -> Value {
@@ -125,6 +126,7 @@ fn details(backup: &Backup, index: &Index) -> Value {
 /// Reads all of the repository's data, or that of one backup.
 pub fn verify(config: &Config, api: Option<&Api>, name: Option<&str>) -> Result<()> {
     let restic = Restic::new(config)?;
+    let _reading = RepositoryUse::read(config)?;
     let catalog = Catalog::read(&restic)?;
     if let Some(name) = name {
         let backup = select(&catalog, api, name)?;
@@ -248,4 +250,15 @@ pub fn check(config: &Config) -> Result<()> {
         Restic::new(config)?.check_installed()?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_from_a_workload_neither_adds_lines_nor_controls_the_terminal() {
+        let index = Index { failures: vec!["nfs:/a\n\x1b[2J".into()], ..Index::default() };
+        assert!(!describe(&index).contains(char::is_control));
+    }
 }

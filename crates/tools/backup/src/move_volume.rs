@@ -19,7 +19,7 @@ use crate::api::{
 };
 use crate::config::Config;
 use crate::images;
-use crate::lock::Lock;
+use crate::lock::{Lock, TransferLock};
 use crate::output::say;
 use crate::projects::{self, is_service};
 use crate::rebind::{self, Journal, users};
@@ -92,6 +92,7 @@ fn prepare(api: &Api, options: &MoveOptions) -> Result<(Vec<Volume>, Value)> {
 }
 
 pub fn move_volumes(config: &Config, api: &Api, options: &MoveOptions) -> Result<()> {
+    let _transfers = TransferLock::take(api, config)?;
     let lock = Lock::take(api, config)?;
     rebind::complete(api, &lock)?;
 

@@ -1,5 +1,6 @@
 //! Calls the program restic, 0.14 or later. Each of our restic snapshots holds one file or one tree.
 
+mod locks;
 mod retries;
 
 use std::collections::BTreeMap;
@@ -10,17 +11,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::Value;
 use volume_copy::process::Process;
 
 use self::retries::Retries;
-use crate::config::Config;
-use crate::output::say;
+use crate::config::{Config, UploadLimit};
 use crate::scratch::Scratch;
 
 /// The tag and the host name of all our snapshots.
@@ -30,14 +30,14 @@ const BUFFER_BYTES: usize = 256 << 10;
 const OLDEST: Version = (0, 14);
 const HAS_NO_SCAN: Version = (0, 15);
 const HAS_REPAIR: Version = (0, 16);
+const HAS_FEATURES: Version = (0, 17);
+/// Restic reads nothing while it uploads several packs, and a node waits only so long for that. Below this many bytes
+/// per second, packs get the smallest size, in MiB.
+const SLOW_UPLOAD: u64 = 1_000_000;
+const SMALL_PACKS: (&str, &str) = ("RESTIC_PACK_SIZE", "4");
 const FEATURES: &str = "RESTIC_FEATURES";
 /// Each FUSE mount can get another device number. Without this feature, restic then stores all directories anew.
 const OMIT_DEVICE: &str = "device-id-for-hardlinks";
-/// How long to wait for another cluster's `prune`. That is less than a node waits for its server.
-const EXCLUSIVE_LOCK_WAIT: Duration = Duration::from_secs(15 * 60);
-/// Another cluster's backup can take hours, and holds up only the deletion of old backups.
-const SHARED_LOCK_WAIT: Duration = Duration::from_secs(60);
-const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 type Version = (u32, u32);
 
@@ -56,13 +56,6 @@ pub struct Listed {
     #[serde(default)]
     pub size: u64,
     mtime: Timestamp,
-}
-
-/// A lock in the repository.
-#[derive(Deserialize)]
-struct RepositoryLock {
-    hostname: String,
-    time: Timestamp,
 }
 
 impl Snapshot {
@@ -91,7 +84,9 @@ pub struct Restic {
     ca_file: Option<PathBuf>,
     environment: BTreeMap<String, String>,
     state_dir: PathBuf,
+    upload_limit: UploadLimit,
     version: OnceLock<Version>,
+    can_omit_device: OnceLock<bool>,
     /// Whether this command has reached the repository. From then on, restic may wait for the end of an outage.
     was_reached: AtomicBool,
     /// Lasts only for one command, since an older cache would hide damage of the repository.
@@ -123,6 +118,8 @@ impl Restic {
             ca_file: flags.backup_ca_file.as_ref().map(std::path::absolute).transpose()?,
             environment,
             state_dir: std::path::absolute(config.data_dir.join(data_dir::BACKUP_STATE))?,
+            upload_limit: flags.backup_upload_limit.unwrap_or_default(),
+            can_omit_device: OnceLock::new(),
             version: OnceLock::new(),
             was_reached: AtomicBool::new(false),
             cache: OnceLock::new(),
@@ -269,14 +266,15 @@ impl Restic {
     }
 
     /// Saves all of `content` or nothing, whenever this process is killed.
-    pub fn save_whole(&self, file: &str, tags: &[String], content: &[u8]) -> Result<()> {
+    pub fn save_whole(&self, file: &str, tags: &[String], content: &[u8]) -> Result<Snapshot> {
         let mut input = tempfile::tempfile_in(&self.state_dir).context("create a temporary file")?;
         input.write_all(content).context("write a temporary file")?;
-        self.retry_while_locked(|| {
+
+        let id = self.retry_while_locked(|| {
             input.rewind()?;
             finish_backup(self.start_backup(file, tags, input.try_clone()?.into())?, content.len() as u64)
-                .map(drop)
-        })
+        })?;
+        Ok(Snapshot { id, paths: vec![format!("/{file}")], tags: tags.to_vec(), original: None })
     }
 
     /// Saves a directory in [`Restic::trees_dir`], whose files have so many `bytes`. Returns the snapshot's ID.
@@ -315,7 +313,11 @@ impl Restic {
     /// Restic refuses a feature that it does not know, and the user's own choice of features stays.
     fn can_omit_device(&self) -> bool {
         let is_chosen = self.environment.contains_key(FEATURES) || std::env::var_os(FEATURES).is_some();
-        !is_chosen && self.run_once(&["features"]).is_ok_and(|known| known.contains(OMIT_DEVICE))
+        let is_known = || {
+            self.version().is_ok_and(|version| version >= HAS_FEATURES)
+                && self.run_once(&["features"]).is_ok_and(|known| known.contains(OMIT_DEVICE))
+        };
+        !is_chosen && *self.can_omit_device.get_or_init(is_known)
     }
 
     /// Makes a new snapshot of an earlier one's tar archive, without transferring it. Returns its length, or `None` if it
@@ -400,9 +402,9 @@ impl Restic {
             self.run(&arguments)?;
 
             // Releases 0.17 and 0.18 succeed even if the repository has refused.
-            let left = self.run(&["list", "--no-lock", "snapshots"])?;
+            let left = self.snapshot_ids()?;
             if let Some(kept) =
-                left.lines().find(|id| some.iter().any(|snapshot| id.starts_with(&snapshot.id)))
+                left.iter().find(|id| some.iter().any(|snapshot| id.starts_with(&snapshot.id)))
             {
                 bail!("the repository did not let restic delete the snapshot {kept:.8}");
             }
@@ -410,70 +412,14 @@ impl Restic {
         Ok(())
     }
 
-    /// Removes the locks of processes that have ended, and no others.
-    pub fn remove_stale_locks(&self) -> Result<()> {
-        if self.may_have_locks() && !self.list_locks()?.is_empty() {
-            self.remove_own_locks_before(boot_time()?)?;
-            self.run(&["unlock"])?;
+    fn snapshot_ids(&self) -> Result<Vec<String>> {
+        if !self.is_local() {
+            return Ok(self.run(&["list", "--no-lock", "snapshots"])?.lines().map(str::to_owned).collect());
         }
-        Ok(())
-    }
 
-    fn list_locks(&self) -> Result<String> {
-        self.run(&["list", "--no-lock", "locks"])
-    }
-
-    fn may_have_locks(&self) -> bool {
-        let locks = std::fs::read_dir(Path::new(&self.location).join("locks"));
-        !locks.is_ok_and(|mut locks| locks.next().is_none())
-    }
-
-    /// Waits while another process has the repository to itself.
-    fn await_exclusive_lock(&self) -> Result<()> {
-        if self.may_have_locks() {
-            self.run(&["cat", "config"])?;
-        }
-        Ok(())
-    }
-
-    /// Restic's own `--retry-lock` needs release 0.16.
-    fn retry_while_locked<T>(&self, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-        let mut since = None;
-        loop {
-            let outcome = attempt();
-            let limit = match outcome.as_ref().map_err(|error| format!("{error:#}")) {
-                Err(error) if error.contains("repository is already locked exclusively") => {
-                    EXCLUSIVE_LOCK_WAIT
-                }
-                Err(error) if error.contains("repository is already locked by") => SHARED_LOCK_WAIT,
-                _ => return outcome,
-            };
-            if since.is_none() {
-                say!("waiting for another restic process to unlock the repository");
-            }
-            if since.get_or_insert_with(Instant::now).elapsed() > limit {
-                return outcome;
-            }
-            std::thread::sleep(LOCK_RETRY_INTERVAL);
-            self.run_once(&["unlock"])?;
-        }
-    }
-
-    /// Restic takes a lock for live if any process has its process ID, and a reboot gives those out anew.
-    fn remove_own_locks_before(&self, boot: Timestamp) -> Result<()> {
-        let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").context("read the host name")?;
-        let is_stale = |id: &str| {
-            let lock = self.run(&["cat", "--no-lock", "lock", id]).unwrap_or_default();
-            serde_json::from_str::<RepositoryLock>(&lock)
-                .is_ok_and(|lock| lock.hostname == hostname.trim() && lock.time < boot)
-        };
-
-        // Restic cannot remove a single lock, so there must be no other, and no new one.
-        let locks = self.list_locks()?;
-        if !locks.is_empty() && locks.lines().all(is_stale) && self.list_locks()? == locks {
-            self.run(&["unlock", "--remove-all"])?;
-        }
-        Ok(())
+        let files =
+            std::fs::read_dir(Path::new(&self.location).join("snapshots")).context("list the snapshots")?;
+        files.map(|file| Ok(file?.file_name().to_string_lossy().into_owned())).collect()
     }
 
     /// Adds the data of interrupted uploads to restic's index, so that it is not sent again. Restic itself writes
@@ -517,7 +463,13 @@ impl Restic {
 
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("restic");
-        command.arg("--quiet").args(arguments).envs(&self.environment);
+        command.arg("--quiet").args(arguments);
+        if let Some(rate) = self.upload_limit.bytes_per_second {
+            command.arg(format!("--limit-upload={}", rate / 1024));
+            command.envs((rate < SLOW_UPLOAD).then_some(SMALL_PACKS));
+        }
+
+        command.envs(&self.environment);
         // The user's shell may be set up for another repository. Progress reports would fill a pipe that nobody reads yet.
         for name in
             ["REPOSITORY_FILE", "PASSWORD", "PASSWORD_COMMAND", "HOST", "PROGRESS_FPS", "READ_CONCURRENCY"]
@@ -546,12 +498,6 @@ impl Restic {
 fn parse_version(printed: &str) -> Option<Version> {
     let mut numbers = printed.split_whitespace().nth(1)?.trim_start_matches('v').split('.').map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
-}
-
-fn boot_time() -> Result<Timestamp> {
-    let uptime = std::fs::read_to_string("/proc/uptime").context("read /proc/uptime")?;
-    let seconds = uptime.split('.').next().unwrap_or_default().parse().context("read /proc/uptime")?;
-    Ok(Timestamp::now() - SignedDuration::from_secs(seconds))
 }
 
 fn spawn(command: Command, input: Stdio) -> Result<Process> {
@@ -669,6 +615,8 @@ pub mod tests {
             ca_file: None,
             environment: [].into(),
             state_dir: directory.into(),
+            upload_limit: UploadLimit::default(),
+            can_omit_device: OnceLock::new(),
             version: OnceLock::new(),
             was_reached: AtomicBool::new(false),
             cache: OnceLock::new(),
@@ -726,27 +674,6 @@ pub mod tests {
     }
 
     #[test]
-    fn a_lock_from_before_the_boot_is_removed_although_its_process_id_is_in_use() {
-        if !prerequisites::program("restic") {
-            return;
-        }
-        let directory = tempfile::tempdir().unwrap();
-        let restic = restic(directory.path().join("repository").to_str().unwrap(), directory.path());
-        std::fs::write(&restic.password_file, "right").unwrap();
-        restic.init().unwrap();
-
-        let is_locked = || restic.run(&["list", "--no-lock", "locks"]).map(|locks| !locks.is_empty());
-        let _holder = restic.start_backup("file", &[], Stdio::piped()).unwrap();
-        crate::api::wait_until("restic has its lock", std::time::Duration::from_secs(300), is_locked)
-            .unwrap();
-
-        restic.remove_own_locks_before(boot_time().unwrap()).unwrap();
-        assert!(is_locked().unwrap());
-        restic.remove_own_locks_before(Timestamp::MAX).unwrap();
-        assert!(!is_locked().unwrap());
-    }
-
-    #[test]
     fn a_broken_connection_is_not_taken_for_a_full_repository() {
         for (message, is_full) in [
             ("write /r/data/d3/d3f6-tmp-9: no space left on device", true),
@@ -771,5 +698,20 @@ pub mod tests {
 
         let process = spawn_with(command, Stdio::null(), Retries::of_first_contact()).unwrap();
         assert_eq!(io::read_to_string(process).unwrap_err().to_string(), "sh: connection refused");
+    }
+
+    #[test]
+    fn an_upload_limit_needs_a_unit_and_reaches_restic_in_kibibytes() {
+        for (written, expected) in [("none", None), ("512K", Some("500")), ("1.5MB/s", Some("1464"))] {
+            let restic = Restic { upload_limit: written.parse().unwrap(), ..restic("/r", Path::new("")) };
+            let command = restic.backup_command(&[]);
+            let limit =
+                command.get_args().find_map(|argument| argument.to_str()?.strip_prefix("--limit-upload="));
+            assert_eq!(limit, expected);
+        }
+
+        for written in ["500", "1K", "-1M", "infM", "10Mbit", "10Mb"] {
+            assert!(written.parse::<UploadLimit>().is_err(), "{written}");
+        }
     }
 }

@@ -22,6 +22,10 @@ pub struct Policy {
 }
 
 impl Policy {
+    pub fn keeps_all(self) -> bool {
+        self.span().is_zero()
+    }
+
     fn span(self) -> SignedDuration {
         DAY * i32::from(self.daily).max(7 * i32::from(self.weekly)).max(31 * i32::from(self.monthly))
     }
@@ -29,7 +33,7 @@ impl Policy {
 
 /// The scheduled backups of `cluster` that no rule keeps. A policy of zeros keeps all.
 pub fn expired<'a>(catalog: &'a Catalog, cluster: &str, policy: Policy, now: Timestamp) -> Vec<&'a Backup> {
-    if policy.span().is_zero() {
+    if policy.keeps_all() {
         return Vec::new();
     }
     let own: Vec<&Backup> = catalog.0.iter().filter(|backup| backup.lineage.cluster == cluster).collect();

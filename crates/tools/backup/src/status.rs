@@ -103,7 +103,7 @@ pub struct Status {
     pub(crate) without_files: BTreeSet<String>,
     /// When a share of the saved files was last read back, and found intact.
     last_read_back: Option<Timestamp>,
-    /// Since when the space of expired backups has not been freed, for the sake of an interrupted upload.
+    /// Since when the space of expired backups has not been freed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) prune_deferred_since: Option<Timestamp>,
     /// See `retention::inherited`.

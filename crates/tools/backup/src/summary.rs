@@ -37,7 +37,7 @@ pub fn describe(api: &Api) -> Result<Vec<String>> {
     } else if !lines.is_empty() {
         lines.insert(0, "off (turn them on with --backup-repository)".into());
     }
-    Ok(lines)
+    Ok(lines.iter().map(|line| terminal::printable(line)).collect())
 }
 
 fn describe_places(status: &Status, inventory: &Inventory) -> Vec<String> {

@@ -3,6 +3,7 @@
 //! A root is stored as a tree, in which restic sees the user's own files, or else as one tar archive. [`Group`] saves
 //! either, and [`Files`] reads either. Neither needs the API server, only connections to a node.
 
+mod earlier;
 mod extract;
 mod feed;
 mod parent;
@@ -19,6 +20,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+pub use earlier::Earlier;
 pub use read_back::read_back;
 pub use save::Group;
 use terminal::Progress;
@@ -209,8 +211,11 @@ impl Files<'_> {
         let snapshot = &self.backup.tree(&self.content.file, tree)?.id;
         let read = || {
             let mut listing = Listing::default();
-            let input = self.restic.read(self.backup.snapshot(&file)?)?;
-            stored_listing::read(input, |record, _| listing.records.push(record))?;
+            let add = |record, _| listing.records.push(record);
+            match &tree.listing {
+                Some(embedded) => embedded.read(add)?,
+                None => stored_listing::read(self.restic.read(self.backup.snapshot(&file)?)?, add)?,
+            }
             listing.settle()?;
             anyhow::Ok(listing)
         };

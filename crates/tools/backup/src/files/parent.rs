@@ -11,10 +11,16 @@ use volume_copy::listing::{Listing, Record};
 
 use super::view::ROOT_INODE;
 
+/// After a reboot, one of so many parts of a root is compared with its backup: the one that has changed last.
+const RECENT_PARTS: u64 = 30;
+const RECENT_BYTES_MIN: u64 = 16 << 20;
+
 struct Known {
     /// Of the path, and all else that restic compares. The key is secret, so a node cannot make two collide.
     hash: u64,
     version: u64,
+    identity: u64,
+    was_open: bool,
     inode: u64,
     checksum: Option<Checksum>,
 }
@@ -33,6 +39,8 @@ impl Parent {
         self.known.push(Known {
             hash: self.hash(record),
             version: record.version,
+            identity: record.identity,
+            was_open: record.is_open,
             inode,
             checksum: record.checksum,
         });
@@ -57,7 +65,7 @@ impl Parent {
         Some(&self.known[self.find_similar(record)?]).filter(|known| known.version == record.version)
     }
 
-    /// The positions of the files that have a new version, but probably the same content. After a node's reboot, a
+    /// The positions of the files that have a new version, but probably the same content. After a
     /// restore or a `chown`, that is most of them.
     pub fn doubtful(&self, listing: &Listing) -> Vec<usize> {
         let doubtful = listing.files().filter(|(_, file)| {
@@ -72,6 +80,48 @@ impl Parent {
             && self.known[index].checksum == Some(checksum)
         {
             self.known[index].version = file.version;
+        }
+    }
+
+    /// The positions of the files that look unchanged, but are to be compared with the snapshot: those in the ascending
+    /// `sample`, and after a reboot those that were most likely being written if the node crashed.
+    pub fn suspects(&self, listing: &Listing, sample: &[usize]) -> Vec<usize> {
+        let mut suspects = Vec::new();
+        let mut idle = Vec::new();
+        for (position, file) in listing.files() {
+            let Some(known) = self.find(file) else { continue };
+            let may_have_crashed = known.identity != file.identity;
+            let is_busy = known.was_open || file.is_open;
+            if sample.binary_search(&position).is_ok() || (may_have_crashed && is_busy) {
+                suspects.push(position);
+            } else if may_have_crashed {
+                idle.push(position);
+            }
+        }
+
+        listing.busiest_first(&mut idle);
+        let mut bytes_left = RECENT_BYTES_MIN.max(listing.room() / RECENT_PARTS);
+        for position in idle {
+            if bytes_left == 0 {
+                break;
+            }
+            bytes_left = bytes_left.saturating_sub(listing.records[position].room());
+            suspects.push(position);
+        }
+
+        suspects.sort_unstable();
+        suspects
+    }
+
+    /// The checksum of this version of the file in the snapshot.
+    pub fn checksum(&self, file: &Record) -> Option<Checksum> {
+        self.find(file)?.checksum
+    }
+
+    /// Counts these versions as not saved, under any of their names.
+    pub fn distrust(&mut self, versions: &HashSet<u64>) {
+        for known in self.known.iter_mut().filter(|known| versions.contains(&known.version)) {
+            known.version = !known.version;
         }
     }
 

@@ -17,12 +17,28 @@ const SHARE_BYTES: std::ops::RangeInclusive<u64> = 32 << 20..=4 << 30;
 /// Without it, all files are read.
 pub fn read_back(restic: &Restic, backup: &Backup, index: &Index, turn: Option<u64>) -> ReadBack {
     let mut outcome = ReadBack { turn: turn.unwrap_or_default(), ..ReadBack::default() };
-    for (label, content) in index.contents() {
+    let roots = index.contents().count() as u64;
+
+    for (number, (label, content)) in (0..).zip(index.contents()) {
+        let files = content.tree.as_ref().map_or(0, |tree| tree.files);
+        let shares = shares(content.bytes + files * BYTES_PER_FILE);
+        let turn = match turn.map(|turn| turn_of_root(turn, number, roots, shares)) {
+            Some(None) => continue,
+            own => own.flatten(),
+        };
+
         if let Err(error) = read_share(&Files { restic, backup, content }, turn, &mut outcome) {
             outcome.damaged.push(format!("{label}: {error:#}"));
         }
     }
     outcome
+}
+
+/// The root's own turn, or `None` if it is left out tonight. Each root costs a call of restic, so roots take turns as
+/// far as that still reads all their `shares` within [`NIGHTS`]. At least one root is read each night.
+pub(super) fn turn_of_root(turn: u64, number: u64, roots: u64, shares: u64) -> Option<u64> {
+    let interval = (NIGHTS / shares).clamp(1, roots);
+    (turn % interval == number % interval || turn % roots == number).then_some(turn / interval)
 }
 
 fn read_share(files: &Files<'_>, turn: Option<u64>, outcome: &mut ReadBack) -> Result<()> {

@@ -4,23 +4,25 @@
 //! files come from staged copies. If another file changes before it is read, the next round captures a later instant,
 //! and has only the changes since the first to upload.
 
+use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
+use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use terminal::Progress;
 use volume_copy::client::{self, Archive, Download};
-use volume_copy::content::Outcome;
-use volume_copy::listing::Listing;
+use volume_copy::content::{Checksum, Outcome};
+use volume_copy::listing::{Listing, shown};
 use volume_copy::source::{Source, explain_torn};
 use volume_copy::{Place, Report};
 
 use super::parent::Parent;
 use super::snapshot::{NewSnapshot, UnusableParent};
-use super::stored_listing;
 use super::view::Mount;
-use crate::catalog::{Backup, Catalog};
+use super::{Earlier, read_back, stored_listing};
+use crate::catalog::Backup;
 use crate::index::{ARCHIVE_NOTE, Content, StoredTree};
 use crate::output::say;
 use crate::restic::Restic;
@@ -32,11 +34,17 @@ const PRECAUTION_BYTES: u64 = 256 << 20;
 const PRECAUTION_FILES: usize = 2000;
 /// The progress bar moves after each step, and each costs a round trip.
 const COMPARED_FILES_PER_STEP: usize = 1000;
+/// After a larger transfer, the listing is saved at once, so that an interrupted backup does not repeat the transfer.
+const REPEATABLE_BYTES_MAX: u64 = 256 << 20;
 
 pub struct Group<'a> {
     pub restic: &'a Restic,
     pub backup: &'a Backup,
-    pub earlier: &'a Catalog,
+    pub earlier: &'a Earlier<'a>,
+    /// The length up to which a root's listing goes into the index.
+    pub room_in_index: usize,
+    /// Decides which share of the unchanged files the node compares with their last backup.
+    pub turn: Option<u64>,
     pub roots: &'a [Root],
     pub connect: &'a dyn Fn() -> Result<UnixStream>,
 }
@@ -78,7 +86,7 @@ impl Group<'_> {
     /// `None` if the node can only send archives.
     fn save_trees(&self) -> Result<Option<Vec<Content>>> {
         let Group { restic, backup, earlier, .. } = *self;
-        match self.save_trees_after(|root| read_parent(restic, backup, earlier, root).unwrap_or_default()) {
+        match self.save_trees_after(|root| earlier.parent(restic, &backup.lineage, root)) {
             Err(error) if error.is::<UnusableParent>() => {
                 say!("warning: the last backup of {} is damaged, so all files are read again", self.roots[0]);
                 self.save_trees_after(|_| Parent::default())
@@ -112,7 +120,7 @@ impl Group<'_> {
 
     pub(super) fn save_archives(&self) -> Result<Vec<Content>> {
         let file = |root: &Root| format!("{}.tar", root.stored_name());
-        let reusable = |root: &Root| self.earlier.reusable(&self.backup.lineage.cluster, &file(root));
+        let reusable = |root: &Root| self.earlier.catalog.reusable(&self.backup.lineage.cluster, &file(root));
         let known = self.roots.iter().filter_map(reusable).map(|(fingerprint, _)| fingerprint).collect();
         let mut download = Download::places((self.connect)()?, self.places(), known)?;
 
@@ -147,19 +155,6 @@ impl Group<'_> {
     }
 }
 
-fn read_parent(restic: &Restic, backup: &Backup, earlier: &Catalog, root: &Root) -> Option<Parent> {
-    let file = stored_listing::file_name(&root.stored_name());
-    let (listing, tree) = earlier.parent(&backup.lineage, &file)?;
-
-    let mut parent = Parent::default();
-    stored_listing::read(restic.read(listing).ok()?, |record, inode| parent.add(&record, inode))
-        .inspect_err(|error| {
-            say!("warning: all files of {root} are read again: {file} is unreadable: {error:#}")
-        })
-        .ok()?;
-    Some(parent.of_snapshot(tree.id.clone()))
-}
-
 struct Transfer<'a> {
     group: &'a Group<'a>,
     source: Source,
@@ -171,6 +166,7 @@ struct Transfer<'a> {
 impl Transfer<'_> {
     fn save_one_instant(&mut self) -> Result<Report> {
         let roots = 0..self.listings.len();
+        roots.clone().try_for_each(|root| self.find_hidden_writes(root))?;
         if self.source.in_use {
             roots.clone().try_for_each(|root| self.prepare(root))?;
         }
@@ -218,21 +214,57 @@ impl Transfer<'_> {
     /// Has the node read the files that are probably unchanged, which costs much less than their upload.
     fn recognize_unchanged(&mut self, root: usize) -> Result<()> {
         let listing = &self.listings[root];
-        let parent = &mut self.saved[root].parent;
-        let doubtful = parent.doubtful(listing);
-        let bytes = doubtful.iter().map(|position| listing.records[*position].length).sum();
-        let progress = Progress::bytes(&format!("comparing {}", self.group.roots[root]), Some(bytes));
+        let doubtful = self.saved[root].parent.doubtful(listing);
 
-        for batch in doubtful.chunks(COMPARED_FILES_PER_STEP) {
-            for (position, checksum) in batch.iter().zip(self.source.checksums(root, listing, batch)?) {
-                let file = &listing.records[*position];
-                progress.advance(file.length);
-                if let Some(checksum) = checksum {
-                    parent.recognize(file, checksum);
-                }
+        for (position, checksum) in doubtful.iter().zip(self.checksums(root, &doubtful)?) {
+            if let Some(checksum) = checksum {
+                self.saved[root].parent.recognize(&listing.records[*position], checksum);
             }
         }
         Ok(())
+    }
+
+    /// Has the node read some of the files that look unchanged, since a crash can lose a file's new times.
+    fn find_hidden_writes(&mut self, root: usize) -> Result<()> {
+        let listing = &self.listings[root];
+        let parent = &self.saved[root].parent;
+        let sample = self.group.turn.map(|turn| read_back::share(listing, turn)).unwrap_or_default();
+        let suspects = parent.suspects(listing, &sample);
+
+        let mut versions = HashSet::new();
+        for (position, checksum) in suspects.iter().zip(self.checksums(root, &suspects)?) {
+            let file = &listing.records[*position];
+            if checksum == parent.checksum(file) {
+                continue;
+            }
+            versions.insert(file.version);
+            if checksum.is_some() {
+                say!(
+                    "warning: {} in {} has new content but its old times, as after a crash or a fault of the disk. \
+                     It is saved as it is now",
+                    shown(file.path()),
+                    self.group.roots[root]
+                );
+            }
+        }
+
+        self.saved[root].parent.distrust(&versions);
+        Ok(())
+    }
+
+    fn checksums(&self, root: usize, positions: &[usize]) -> Result<Vec<Option<Checksum>>> {
+        let listing = &self.listings[root];
+        let bytes =
+            |some: &[usize]| some.iter().map(|position| listing.records[*position].length).sum::<u64>();
+        let progress =
+            Progress::bytes(&format!("comparing {}", self.group.roots[root]), Some(bytes(positions)));
+
+        let mut checksums = Vec::new();
+        for batch in positions.chunks(COMPARED_FILES_PER_STEP) {
+            checksums.extend(self.source.checksums(root, listing, batch)?);
+            progress.advance(bytes(batch));
+        }
+        Ok(checksums)
     }
 
     /// Makes a snapshot of a root's listing, which is the parent of the next.
@@ -289,15 +321,27 @@ impl Transfer<'_> {
         let saved = &self.saved[root];
         let file = self.group.roots[root].stored_name();
         let snapshot = saved.snapshots.last().context("restic has saved no snapshot")?.clone();
-        let tags = self.group.backup.listing_tags(&snapshot);
-        let listing_bytes =
-            self.group.restic.save_repeatable(&stored_listing::file_name(&file), &tags, |out| {
-                stored_listing::write(listing, &saved.inodes, out)
-            })?;
+
+        let write = |out: &mut dyn Write| stored_listing::write(listing, &saved.inodes, out);
+        let room = if saved.sent_bytes > REPEATABLE_BYTES_MAX { 0 } else { self.group.room_in_index };
+        let embedded = stored_listing::within(room, write);
+        let listing_bytes = match &embedded {
+            Some(bytes) => bytes.len() as u64,
+            None => {
+                let tags = self.group.backup.listing_tags(&snapshot);
+                self.group.restic.save_repeatable(&stored_listing::file_name(&file), &tags, write)?
+            }
+        };
 
         report.notes.extend(listing.notes.iter().cloned());
         let files = listing.files().count() as u64;
-        let tree = StoredTree { snapshot, listing_bytes, files, sent_bytes: saved.sent_bytes };
+        let tree = StoredTree {
+            snapshot,
+            listing: embedded.map(stored_listing::Embedded::new),
+            listing_bytes,
+            files,
+            sent_bytes: saved.sent_bytes,
+        };
         Ok(Content { file, bytes: listing.room(), report, tree: Some(tree), ..Content::default() })
     }
 }

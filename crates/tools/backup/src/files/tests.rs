@@ -14,12 +14,12 @@ use volume_copy::{HookOutcome, Images, Reserve, WRITE_DURATION_MAX};
 
 use super::*;
 use crate::catalog::Catalog;
-use crate::index::{Index, SavedPath};
+use crate::index::{self, Index, SavedPath};
 use crate::lineage::Lineage;
 use crate::roots::HostPath;
 use crate::volumes::Volume;
 
-/// The index and the volume of one backup in each format. Its key is cheap to derive, which makes restic start quickly.
+/// The index and the volume of backups in each format. Its key is cheap to derive, which makes restic start quickly.
 const RELEASED: &[u8] = include_bytes!("../../released/repository.tar");
 
 const ODD_FILES: &str = r"long=$(printf 'x%.0s' {1..200}); mkdir -p $long/$long empty a a-b; echo a >$long/$long/$'odd\n\xff'
@@ -194,10 +194,41 @@ impl Setup {
 
     fn save_through(&self, connect: &dyn Fn() -> Result<UnixStream>) -> Result<Saved> {
         let backup = &Backup::begin(Lineage::original("test"), jiff::Timestamp::now());
-        let earlier = &Catalog::read(&self.restic)?;
-        let roots = std::slice::from_ref(&self.root);
-        let content = Group { restic: &self.restic, backup, earlier, roots, connect }.save()?.remove(0);
+        let content = self.save_as(backup, connect, 0, None)?;
         Ok(Saved(self.stored(backup), content))
+    }
+
+    fn save_as(
+        &self,
+        backup: &Backup,
+        connect: &dyn Fn() -> Result<UnixStream>,
+        room_in_index: usize,
+        turn: Option<u64>,
+    ) -> Result<Content> {
+        let catalog = Catalog::read(&self.restic)?;
+        let earlier = &Earlier::new(&catalog);
+        let roots = std::slice::from_ref(&self.root);
+        Ok(Group { restic: &self.restic, backup, earlier, room_in_index, turn, roots, connect }
+            .save()?
+            .remove(0))
+    }
+
+    /// Makes a finished backup, whose index has the content as `edit` leaves it.
+    fn back_up(&self, room_in_index: usize, turn: Option<u64>, edit: impl FnOnce(&mut Content)) -> Saved {
+        let backup = &Backup::begin(Lineage::original("test"), jiff::Timestamp::now());
+        let mut content = self.save_as(backup, &|| self.connect(), room_in_index, turn).unwrap();
+        edit(&mut content);
+
+        let host = self.root.location();
+        let index =
+            Index { format: index::FORMAT, paths: vec![SavedPath { host, content }], ..Index::default() };
+        self.restic
+            .save_whole(index::FILE, &backup.index_tags(&index), &serde_json::to_vec(&index).unwrap())
+            .unwrap();
+
+        let stored = self.stored(backup);
+        let content = stored.index(&self.restic).unwrap().paths.remove(0).content;
+        Saved(stored, content)
     }
 
     fn stored(&self, backup: &Backup) -> Backup {
@@ -294,7 +325,7 @@ fn files_with_new_versions_are_sent_only_if_their_content_differs() {
     };
     setup.save();
 
-    // A copy changes all versions, as a reboot does.
+    // A copy changes all versions.
     setup.shell(
         "mv v old; cp -a old v; chown -R 70 v; echo later >v/table; touch -r old/table v/table
         rm v/parted; echo own >v/parted",
@@ -306,6 +337,52 @@ fn files_with_new_versions_are_sent_only_if_their_content_differs() {
     setup.shell("restic restore latest --tag claim=test/data --target out; mv out/test_data_* stock");
     for copy in ["copy", "stock"] {
         assert_eq!(setup.describe(copy), setup.describe("v"), "{copy}");
+    }
+}
+
+#[test]
+fn a_short_listing_needs_no_snapshot_and_each_kind_is_the_parent_of_the_other() {
+    let Some(setup) = Setup::with("seq 999 >old") else { return };
+    setup.save();
+
+    for (number, (room_in_index, snapshots)) in [(9999, 2), (9999, 2), (99, 3)].into_iter().enumerate() {
+        setup.shell(&format!("echo new >v/{number}"));
+        let saved = setup.back_up(room_in_index, None, |_| {});
+        assert_eq!((saved.sent_bytes(), saved.0.snapshots.len()), (4, snapshots));
+
+        setup.restore(&saved, "copy", &[], true).unwrap();
+        setup.shell("diff -r v copy");
+    }
+}
+
+#[test]
+fn a_write_that_left_no_new_times_is_saved_after_a_reboot_or_when_its_share_is_due() {
+    let Some(setup) = Setup::with("echo rows >db; ln db hard; seq 99 >photo") else { return };
+    std::thread::sleep(WRITE_DURATION_MAX);
+
+    for (has_rebooted, turn) in [(true, None), (false, Some(0))] {
+        // No test can set a file's times back, so the saved checksum changes in place of the file.
+        setup.back_up(9999, None, |content| {
+            let embedded = content.tree.as_mut().unwrap().listing.as_mut().unwrap();
+            let mut listing = Listing::default();
+            let mut inodes = Vec::new();
+            let falsify = |mut record: Record, inode| {
+                record.identity ^= u64::from(has_rebooted);
+                if record.is_linked {
+                    record.checksum = Some([0; 32]);
+                }
+                listing.records.push(record);
+                inodes.push(inode);
+            };
+            embedded.read(falsify).unwrap();
+
+            let mut bytes = Vec::new();
+            stored_listing::write(&listing, &inodes, &mut bytes).unwrap();
+            *embedded = stored_listing::Embedded::new(bytes);
+        });
+
+        let saved = setup.back_up(9999, turn, |_| {});
+        assert_eq!((saved.sent_bytes(), setup.files(&saved).check().unwrap().count), (10, 0));
     }
 }
 
@@ -556,7 +633,7 @@ fn the_backups_of_every_released_format_restore() {
         );
         assert_eq!(found, "rows\nrows\nend\n70 71 4750 2 1700000000.25");
     }
-    assert_eq!(formats, [1, 2]);
+    assert_eq!(formats, [1, 2, 2, 3]);
 }
 
 fn listing_of(paths: impl IntoIterator<Item = String>, length: u64) -> Listing {
@@ -581,6 +658,36 @@ fn thirty_nights_read_back_every_file_once() {
     let listing = listing_of((1000..2000).map(|number| format!("./{number}")), 5 << 20);
     assert!((30..60).flat_map(|turn| read_back::share(&listing, turn)).eq(0..1000));
     assert!(read_back::share(&listing, 7).len() < 40);
+}
+
+#[test]
+fn small_volumes_take_turns_and_all_are_read_back_within_thirty_nights() {
+    for turn in 0..30 {
+        assert_eq!((0..8).filter_map(|number| read_back::turn_of_root(turn, number, 8, 1)).count(), 1);
+    }
+
+    for (roots, shares) in [(4, 1), (8, 4), (8, 7), (8, 30), (100, 2)] {
+        let turns = (45..75).filter_map(|turn| read_back::turn_of_root(turn, 3, roots, shares));
+        let read: std::collections::BTreeSet<u64> = turns.map(|turn| turn % shares).collect();
+        assert_eq!(read.len() as u64, shares);
+    }
+}
+
+#[test]
+fn after_a_reboot_only_open_files_and_the_last_changed_ones_are_read_again() {
+    let mut listing = listing_of((100..160).map(|number| format!("./{number}")), 1 << 30);
+    let mut parent = parent::Parent::default();
+    for (number, file) in (0..).zip(&mut listing.records) {
+        file.allocated = file.length;
+        file.changed = number;
+        parent.add(&Record { is_open: number == 3, ..file.clone() }, number);
+    }
+    let parent = parent.of_snapshot(String::new());
+    listing.records[5].is_open = true;
+    assert!(parent.suspects(&listing, &[]).is_empty());
+
+    listing.records.iter_mut().for_each(|file| file.identity += 1);
+    assert_eq!(parent.suspects(&listing, &[]), [3, 5, 58, 59]);
 }
 
 #[test]

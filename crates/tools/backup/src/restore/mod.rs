@@ -33,7 +33,7 @@ use crate::api::VOLUMES;
 use crate::catalog::{Catalog, LATEST};
 use crate::config::Config;
 use crate::lineage::Lineage;
-use crate::lock::Lock;
+use crate::lock::{Lock, RepositoryUse};
 use crate::rebind;
 use crate::restic::Restic;
 use crate::volumes::Volume;
@@ -43,6 +43,7 @@ use source::Source;
 /// volumes that are lost.
 pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<()> {
     let restic = Restic::new(config)?;
+    let _reading = RepositoryUse::read(config)?;
     let catalog = Catalog::read(&restic)?;
     if let Some(directory) = &options.to_dir {
         let own_cluster = machine.connect().and_then(|api| Lineage::load(&api)).ok();
@@ -62,7 +63,7 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
         let unfinished = unfinished.filter(|_| !starts_anew);
         let name = unfinished.as_deref().unwrap_or(&options.backup);
         ensure!(
-            [name, LATEST].contains(&&*options.backup),
+            options.backup == LATEST || catalog.select(name, None)?.is_called(&options.backup),
             "the restore of backup {name} is unfinished. Repeat it, or run {} and add --force",
             advice::isopod("down")
         );

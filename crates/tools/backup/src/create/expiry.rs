@@ -1,0 +1,99 @@
+//! Deletes expired backups, and frees their space.
+
+use anyhow::{Context, Result};
+use jiff::{SignedDuration, Timestamp};
+
+use super::Run;
+use crate::catalog::Catalog;
+use crate::lock::RepositoryUse;
+use crate::output::say;
+use crate::retention;
+
+const WEEK: SignedDuration = SignedDuration::from_hours(7 * 24);
+
+impl Run<'_> {
+    /// `catalog` includes the new backup.
+    pub(super) fn expire(&mut self, catalog: &Catalog, is_scheduled: bool) -> Result<()> {
+        let Some(_deleting) = RepositoryUse::try_delete(self.config)? else {
+            say!(
+                "note: no backup expires this time, because a restore or a verification is reading the repository"
+            );
+            return Ok(());
+        };
+
+        self.forget_expired(catalog)?;
+        let Some(since) = self.prune_deferred_since else { return Ok(()) };
+        // A wrong clock may have recorded a time in the future.
+        let waited = Timestamp::now().duration_since(since).abs();
+        if is_prune_due(waited, is_scheduled, self.broken_uploads > 0) {
+            return self.prune();
+        }
+
+        if self.broken_uploads > 0 {
+            say!(
+                "note: expired backups keep their space for now, so that the interrupted upload can continue"
+            );
+        }
+        Ok(())
+    }
+
+    /// Removes what a failed write has left, and applies the retention, which may have been lowered for that reason.
+    pub(super) fn make_room(&mut self) -> Result<()> {
+        let _deleting =
+            RepositoryUse::try_delete(self.config)?.context("a restore or a verification is reading it")?;
+        self.restic.remove_stale_locks()?;
+        self.restic.prune(&["--max-repack-size", "0"])?;
+
+        self.forget_expired(&Catalog::read(self.restic)?)?;
+        if self.prune_deferred_since.is_some() { self.prune() } else { Ok(()) }
+    }
+
+    fn forget_expired(&mut self, catalog: &Catalog) -> Result<()> {
+        let flags = &self.config.flags;
+        let policy = retention::Policy {
+            daily: flags.backup_keep_daily,
+            weekly: flags.backup_keep_weekly,
+            monthly: flags.backup_keep_monthly,
+        };
+
+        let expired = retention::expired(catalog, &self.backup.lineage.cluster, policy, Timestamp::now());
+        if !expired.is_empty() {
+            crate::delete::forget(self.restic, &expired)?;
+            expired.iter().for_each(|backup| say!("deleted the expired backup {}", backup.name));
+            self.prune_deferred_since.get_or_insert(self.backup.began);
+        } else if policy.keeps_all() {
+            // The repository may have become append-only.
+            self.prune_deferred_since = None;
+        }
+        Ok(())
+    }
+
+    fn prune(&mut self) -> Result<()> {
+        self.restic.prune(&[])?;
+        self.prune_deferred_since = None;
+        Ok(())
+    }
+}
+
+/// Pruning walks the whole repository, and deletes the data of interrupted uploads. Yet a volume that fails in every
+/// backup must not let the repository grow without end.
+fn is_prune_due(waited: SignedDuration, is_scheduled: bool, has_broken_upload: bool) -> bool {
+    if has_broken_upload { waited >= WEEK * 2 } else { !is_scheduled || waited >= WEEK }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scheduled_backups_prune_weekly_and_broken_uploads_get_another_week() {
+        for (is_scheduled, has_broken_upload, days) in
+            [(false, false, 0), (true, false, 7), (true, true, 14), (false, true, 14)]
+        {
+            let is_due = |day: &i64| {
+                is_prune_due(SignedDuration::from_hours(24 * day), is_scheduled, has_broken_upload)
+            };
+            assert_eq!((0..99).find(is_due), Some(days));
+        }
+    }
+}

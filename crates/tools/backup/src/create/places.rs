@@ -1,0 +1,352 @@
+//! Saves the volumes and host paths, and records in the inventory what has become of each.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use volume_copy::client::{self, exists};
+
+use super::{Run, tolerate};
+use crate::api::VOLUMES;
+use crate::catalog::Catalog;
+use crate::files::{self, Earlier, stored_listing};
+use crate::index::{SavedPath, SavedVolume};
+use crate::inventory::admission::{self, Admission};
+use crate::inventory::{self, Inventory, Objects, Place, Rule, State, inner_disks};
+use crate::lock::Loan;
+use crate::output::say;
+use crate::roots::{HostPath, Root};
+use crate::status::Status;
+
+/// The inventory has to fit into a ConfigMap.
+const REASON_CHARS_MAX: usize = 200;
+
+/// The nodes whose disk hangs. Each of their other volumes would delay the backup as long again.
+#[derive(Default)]
+struct StalledNodes(BTreeSet<String>);
+
+impl StalledNodes {
+    fn attempt<T>(&mut self, node: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        ensure!(!self.0.contains(node), "skipped, because node {node} has stalled");
+
+        work().inspect_err(|error| {
+            if error.root_cause().to_string() == volume_copy::STALLED {
+                self.0.insert(node.to_owned());
+            }
+        })
+    }
+}
+
+/// What a node has at the path of a root.
+#[derive(PartialEq)]
+enum Shape {
+    Directory,
+    File,
+}
+
+impl Run<'_> {
+    pub(super) fn save_places(&mut self, loan: &Loan, earlier: &Catalog, status: &Status) -> Result<()> {
+        let mut objects = Objects::read(self.api)?;
+        objects.try_templates(self.api);
+        let inventory = Inventory::of(&objects, &status.inventory);
+        self.index.not_covered.extend(inventory.refused_paths(&objects));
+
+        let mut pending = VecDeque::from(inventory.0);
+        let past = earlier.finished().filter(|backup| backup.is_past_of(&self.backup.lineage));
+        let saved_before: BTreeSet<&str> = past.flat_map(|backup| backup.volumes().into_keys()).collect();
+
+        let mut wanted = Vec::new();
+        let mut places: Vec<Place> = Vec::new();
+        while let Some(place) = pending.pop_front() {
+            if places.iter().any(|known| known.key == place.key) {
+                continue;
+            }
+            self.index.static_volumes.extend(place.volumes.iter().cloned());
+            self.index.host_paths.extend(place.volumes.iter().map(|volume| volume.path().to_owned()));
+            let admission = match status.rewrites.contains_key(&place.key) {
+                true => Admission::Miss("its restore is unfinished".into()),
+                false => self.admit(&place, saved_before.contains(&*place.key)),
+            };
+            tracing::debug!(place = place.label, rule = ?place.rule, ?admission, "decided whether to save a place");
+
+            // Restores take an earlier copy only of what is listed as missing.
+            if let Some(Root::Host(host)) = &place.root
+                && admission.falls_back(saved_before.contains(&*place.key))
+            {
+                self.index.missing_paths.push(host.clone());
+            }
+
+            if admission == Admission::Save {
+                match self.disks_within(&place, &objects, status) {
+                    Ok(disks) => pending.extend(disks),
+                    Err(error) => self.fail(&format!("the disks inside {}", place.label), error)?,
+                }
+                wanted.push(place.clone());
+            }
+            self.enter(&place, admission)?;
+            places.push(place);
+        }
+        self.save_roots(inventory::groups(wanted.iter().collect(), &objects.pods), loan, earlier)?;
+        loan.check_unused(self.api)?;
+        self.guard_paths(&places, status);
+
+        let new = self.index.paths.iter().filter(|saved| !saved_before.contains(&*saved.host.key()));
+        let sizes: Vec<u64> = new.map(|saved| saved.content.bytes).collect();
+        if !sizes.is_empty() {
+            say!(
+                "this is the first backup of {}, which adds {}. To leave one out, list it in its namespace's annotation {}",
+                terminal::count(sizes.len(), "host path"),
+                terminal::size(sizes.iter().sum()),
+                inventory::EXCLUDE
+            );
+        }
+        Ok(())
+    }
+
+    fn disks_within(&self, place: &Place, objects: &Objects, status: &Status) -> Result<Vec<Place>> {
+        let examine = |host: &HostPath| {
+            anyhow::Ok(client::find_host_path(self.api.connect(&host.node)?, Path::new(&host.path))?)
+        };
+        let mut disks = inner_disks::find(place, objects, &status.inventory, examine)?;
+
+        // The kubelet mounts every pod's volumes there.
+        let is_own = |root: &Root| Path::new(root.path()).starts_with(&self.config.data_dir);
+        disks.retain(|disk| !disk.root.as_ref().is_some_and(is_own));
+        Ok(disks)
+    }
+
+    /// Has the nodes guard the host paths that were saved with files, and give up those that backups no longer cover.
+    fn guard_paths(&self, places: &[Place], status: &Status) {
+        let guard = |host: &HostPath, is_guarded| {
+            let ask = || {
+                anyhow::Ok(client::guard(self.api.connect(&host.node)?, Path::new(&host.path), is_guarded)?)
+            };
+            if let Err(error) = ask() {
+                say!("warning: cannot set whether pods wait for {host} if it is lost: {error:#}");
+            }
+        };
+        for SavedPath { host, content } in &self.index.paths {
+            guard(host, content.tree.as_ref().is_none_or(|tree| tree.files > 0));
+        }
+
+        for entry in status.inventory.iter().filter(|entry| !matches!(entry.state, State::Excluded(_))) {
+            let Some(host) = &entry.host else { continue };
+            let place = places.iter().find(|place| place.key == entry.key);
+            let has_node = self.api.node(&host.node).is_ok_and(|node| node.is_some());
+            if has_node && place.is_none_or(|place| matches!(place.rule, Rule::Exclude(_))) {
+                guard(host, false);
+            }
+            if entry.state == State::Saved && self.index.inventory.iter().all(|now| now.key != entry.key) {
+                say!("note: {host} is no longer saved, because it is gone or no workload uses it");
+            }
+        }
+    }
+
+    fn admit(&self, place: &Place, was_saved: bool) -> Admission {
+        let (root, skipped) = match (&place.root, place.state_if_skipped()) {
+            (Some(root @ Root::Host(_)), skipped @ (None | Some(State::Problem(_)))) => (root, skipped),
+            (_, skipped) => return skipped.map_or(Admission::Save, Admission::Skip),
+        };
+
+        let own = [self.config.data_dir.clone(), self.restic.location().into()];
+        let own = if root.node() == self.config.node_name { &own[..] } else { &[] };
+        let find = || {
+            if skipped.is_none() && (was_saved || matches!(place.rule, Rule::Save | Rule::Requested)) {
+                root.admit_if_local(self.config)?;
+            }
+            anyhow::Ok(client::find_host_path(self.api.connect(root.node())?, Path::new(root.path()))?)
+        };
+        match find() {
+            Ok(found) => admission::admit(place, &found, was_saved, own),
+            Err(error) => skipped.map_or(Admission::Miss(format!("{error:#}")), Admission::Skip),
+        }
+    }
+
+    /// Adds a place to the inventory. One that is to be saved counts as a problem until it is.
+    fn enter(&mut self, place: &Place, admission: Admission) -> Result<()> {
+        let why = match admission {
+            Admission::Forget => {
+                self.index.without_files.insert(place.key.clone());
+                return Ok(());
+            }
+            Admission::Skip(state) => {
+                if let State::Excluded(why) = &state {
+                    self.index.not_covered.push(format!("{}: {why}", place.label));
+                }
+                let entry = place.entry(state);
+                let is_missed =
+                    entry.host.as_ref().is_some_and(|host| self.index.missing_paths.contains(host));
+                self.uncovered += usize::from(entry.problem().is_some() && !is_missed);
+                self.place_failures.extend(entry.problem());
+                self.index.inventory.push(entry);
+                return Ok(());
+            }
+            Admission::Save => None,
+            Admission::Miss(why) => Some(why),
+        };
+
+        self.index.inventory.push(place.entry(State::Problem("it was not saved".into())));
+        why.map_or(Ok(()), |why| self.miss(place.root.as_slice(), anyhow::Error::msg(why)))
+    }
+
+    fn settle(&mut self, root: &Root, state: State) {
+        let key = root.key();
+        if let Some(entry) = self.index.inventory.iter_mut().find(|entry| entry.key == key) {
+            entry.state = state;
+        }
+    }
+
+    /// The roots of a group are on one node, and are saved as of one instant.
+    fn save_roots(&mut self, groups: Vec<Vec<Root>>, loan: &Loan, earlier: &Catalog) -> Result<()> {
+        let mut stalled = StalledNodes::default();
+        let parents = Earlier::new(earlier);
+        for group in groups {
+            loan.check_unused(self.api)?;
+
+            // A root that is missing must not fail the others of its pod.
+            let mut present = Vec::new();
+            let mut shapes = Vec::new();
+            for root in group {
+                match stalled.attempt(root.node(), || self.find(&root, earlier)) {
+                    Ok(shape) => {
+                        present.push(root);
+                        shapes.push(shape);
+                    }
+                    Err(error) => self.miss(&[root], error)?,
+                }
+            }
+
+            if let Some(first) = present.first()
+                && let Err(error) =
+                    stalled.attempt(first.node(), || self.save_group(&present, &shapes, &parents))
+            {
+                self.broken_uploads += 1;
+                self.miss(&present, error)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn find(&mut self, root: &Root, earlier: &Catalog) -> Result<Shape> {
+        let connection = self.api.connect(root.node())?;
+        let path = Path::new(root.path());
+        if matches!(root, Root::Volume(_)) {
+            ensure!(exists(connection, path)?, "its directory is missing on {}", root.node());
+            return Ok(Shape::Directory);
+        }
+
+        let found = client::find_host_path(connection, path)?;
+        ensure!(found.exists, "it is missing");
+        ensure!(
+            !(found.is_empty && self.has_lost_files(root, found.identity.as_ref(), earlier)?),
+            "an empty directory has replaced it. Mount its disk, or restore it with --host-paths. If it is meant to be empty, \
+             put any file into it"
+        );
+        self.index.identities.extend(found.identity.map(|identity| (root.key(), identity)));
+        Ok(if found.is_file { Shape::File } else { Shape::Directory })
+    }
+
+    /// Whether the newest copy of a host path has files, and is of another directory than the present one.
+    fn has_lost_files(&self, root: &Root, identity: Option<&String>, earlier: &Catalog) -> Result<bool> {
+        let key = root.key();
+        let past = earlier.finished().rev().filter(|backup| backup.is_past_of(&self.backup.lineage));
+
+        for backup in past.filter(|backup| backup.volumes().contains_key(&*key)) {
+            if let Some(has_files) = backup.index(self.restic)?.has_files_of_other_directory(&key, identity) {
+                return Ok(has_files);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Saves all or none: half of a group would be restored beside older copies of the other half.
+    fn save_group(&mut self, roots: &[Root], shapes: &[Shape], earlier: &Earlier<'_>) -> Result<()> {
+        let connect = &|| self.api.connect(roots[0].node());
+        let group = files::Group {
+            restic: self.restic,
+            backup: &self.backup,
+            earlier,
+            room_in_index: stored_listing::room_in_index(self.index.inventory.len()),
+            turn: earlier.catalog.due_read_back(&self.backup),
+            roots,
+            connect,
+        };
+        let contents = group.save()?;
+
+        for ((root, shape), mut content) in roots.iter().zip(shapes).zip(contents) {
+            let torn =
+                content.report.inconsistent.as_ref().map(|why| format!("its copy is not consistent: {why}"));
+            let gap = missed_mount(&content.report.notes).filter(|_| matches!(root, Root::Volume(_)));
+            self.uncovered += usize::from(gap.is_some());
+            self.place_failures.extend(gap.iter().map(|why| format!("{root}: {why}")));
+            self.settle(root, torn.or(gap).map_or(State::Saved, State::Problem));
+
+            content.is_single_file = *shape == Shape::File;
+            self.index
+                .failures
+                .extend(content.hook_failure(&self.backup.name).map(|why| format!("{root}: {why}")));
+            match root.clone() {
+                Root::Volume(volume) => {
+                    let saved = SavedVolume { volume, content };
+                    say!("saved {}", saved.describe());
+                    self.index.volumes.push(saved);
+                }
+                Root::Host(host) => {
+                    let saved = SavedPath { host, content };
+                    say!("saved {}", saved.describe());
+                    self.index.paths.push(saved);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn miss(&mut self, roots: &[Root], error: anyhow::Error) -> Result<()> {
+        for root in roots {
+            self.settle(root, State::Problem(format!("{error:#}").chars().take(REASON_CHARS_MAX).collect()));
+            match root.clone() {
+                Root::Volume(volume) => self.index.missing.push(volume),
+                Root::Host(host) => self.index.missing_paths.push(host),
+            }
+        }
+        if let [Root::Volume(volume)] = roots
+            && self.api.get(&format!("{VOLUMES}/{}", volume.name()))?.is_none()
+        {
+            self.index.inventory.retain(|entry| entry.key != volume.name());
+            self.index.not_covered.push(format!("{volume}: it was deleted during the backup"));
+            return Ok(());
+        }
+
+        let labels = Vec::from_iter(roots.iter().map(Root::to_string));
+        self.place_failures.push(tolerate(&labels.join(", "), error)?);
+        Ok(())
+    }
+}
+
+/// The problem of a volume with a disk mounted inside it. Nodes of all releases report that in the same note.
+fn missed_mount(notes: &[String]) -> Option<String> {
+    let note = notes.iter().find(|note| note.starts_with("the mount point "))?;
+    Some(format!("{note}. Give that disk a volume of its own"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_inside_a_volume_is_a_problem_but_a_socket_is_not() {
+        assert!(missed_mount(&["the mount point ./inner was left out".into()]).unwrap().contains("./inner"));
+        assert_eq!(missed_mount(&["the socket ./s was left out".into()]), None);
+    }
+
+    #[test]
+    fn only_a_stalled_node_is_skipped_afterwards() {
+        let mut stalled = StalledNodes::default();
+        for (node, why) in [("a", volume_copy::STALLED), ("b", "its directory is missing")] {
+            assert!(stalled.attempt::<()>(node, || Err(std::io::Error::other(why).into())).is_err());
+        }
+
+        assert!(stalled.attempt("a", || Ok(())).is_err());
+        assert!(stalled.attempt("b", || Ok(())).is_ok());
+    }
+}
