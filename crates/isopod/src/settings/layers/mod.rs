@@ -165,7 +165,8 @@ impl Settings {
             settings = without_files;
         }
         let paths = personal.unwrap_or_else(|| ClusterPaths::system(settings.value("name")));
-        settings.add_derived([("data-dir", paths.data_dir.display()), ("run-dir", paths.run_dir.display())]);
+        let data_dir = settings.recorded_data_dir().unwrap_or(paths.data_dir);
+        settings.add_derived([("data-dir", data_dir.display()), ("run-dir", paths.run_dir.display())]);
         settings.add_remembered(catalogue);
         if let Some(running) = input.running {
             settings.follow_running_server(running);
@@ -305,6 +306,14 @@ impl Settings {
             }
         }
         self.add(known);
+    }
+
+    /// The data directory of the cluster that a command names by `--run-dir` alone.
+    fn recorded_data_dir(&self) -> Option<PathBuf> {
+        if self.reader != Reader::Command || !self.is_given("run-dir") || self.is_given("name") {
+            return None;
+        }
+        Some(host::run_dir::Record::read(&self.paths().run_dir).ok()??.data_dir)
     }
 
     /// Where an ordinary user has a control plane, or is about to start one.

@@ -48,6 +48,18 @@ fn each_source_overrides_those_after_it() {
 }
 
 #[test]
+fn a_command_finds_the_remembered_flags_by_the_run_directory_alone() {
+    let machine = Machine::new("");
+    machine.remember("backup-repository=/backups");
+    let directory = machine.0.path();
+    host::run_dir::Record { data_dir: directory.into(), ..Default::default() }.write(directory).unwrap();
+
+    let mut input = machine.input(&format!("run-dir={}", directory.display()));
+    input.command_line.remove("data-dir");
+    assert_eq!(Settings::load(input, Reader::Command).value("backup-repository"), Some("/backups"));
+}
+
+#[test]
 fn a_flag_may_get_what_it_requires_from_a_file() {
     let line = "acme-directory=https://ca.test";
     assert!(Machine::new("acme-email: a@b.test").flags(line).acme_directory.is_some());
