@@ -1,4 +1,4 @@
-//! Starts the probes of other nodes, and on a server the early replacement of dead nodes' pods.
+//! Starts the probes of other nodes, and on a server the requests for spares of dead nodes' pods.
 
 use client::Client;
 use component::Supervisor;
@@ -19,6 +19,8 @@ pub fn start(
         has_flannel: settings.has(Part::Flannel),
         dns_port: crate::addons::DNS_PORT,
         memory_file: settings.run_dir.join(host::run_dir::SILENT_NODES),
+        // Earlier releases purge the kubelet's directory too.
+        proven_file: settings.data_dir.join("kubelet/proven-nodes.json"),
         verdicts: node.liveness.clone(),
         metrics: kubelet.node_metrics.clone(),
     };

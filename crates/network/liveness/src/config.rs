@@ -15,6 +15,8 @@ pub struct Config {
     pub dns_port: u16,
     /// Keeps the silent nodes through a restart. A reboot must delete it.
     pub memory_file: PathBuf,
+    /// Keeps the nodes that have answered through a power cut.
+    pub proven_file: PathBuf,
     pub verdicts: Verdicts,
     /// Where to register the metrics.
     pub metrics: Families,

@@ -1,10 +1,14 @@
-//! Keeps what is known of silent nodes through a restart of Isopod, in files that belong to one boot.
+//! Keeps what is known of other nodes through a restart of Isopod. Which nodes are silent belongs to one boot, while
+//! which have ever answered is durable.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::watch;
+
+use crate::detector::ProvenNodes;
 
 /// The lost pods have a file of their own, so that an earlier release can still read the names.
 pub fn pods_file(names_file: &Path) -> PathBuf {
@@ -27,6 +31,19 @@ pub fn write<T: Serialize + Default + PartialEq>(file: &Path, silent: &T) {
         && error.kind() != ErrorKind::NotFound
     {
         tracing::warn!(file = %file.display(), %error, "failed to record the silent nodes for the next start");
+    }
+}
+
+/// Writes each change of `proven` to `file`. It runs beside the probes, which must not wait for a slow disk.
+pub async fn keep_proven(file: &Path, mut proven: watch::Receiver<ProvenNodes>) {
+    while proven.changed().await.is_ok() {
+        let text = serde_json::json!(*proven.borrow_and_update()).to_string();
+        let path = file.to_owned();
+        let written = tokio::task::spawn_blocking(move || atomic_file::write(&path, text, 0o600)).await;
+
+        if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
+            tracing::warn!(file = %file.display(), %error, "failed to record the answering nodes for the next boot");
+        }
     }
 }
 
@@ -59,5 +76,20 @@ mod tests {
 
         let lost: BTreeMap<String, LostPods> = read(&pods_file(&directory.path().join("silent.json")));
         assert_eq!(serde_json::json!(lost), stored);
+    }
+
+    #[tokio::test]
+    async fn proven_nodes_are_stored_with_their_addresses() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("proven");
+        let stored = r#"{"m2":["10.244.1.0","192.0.2.2"]}"#;
+
+        let (sender, receiver) = watch::channel(ProvenNodes::new());
+        sender.send_replace(serde_json::from_str(stored).unwrap());
+        drop(sender);
+        keep_proven(&file, receiver).await;
+
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), stored);
+        assert_eq!(read::<ProvenNodes>(&file)["m2"].len(), 2);
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
-use crate::detector::{Detector, LostPods, ROUND, Standing};
+use crate::detector::{Detector, LostPods, ProvenNodes, ROUND, Standing};
 use crate::sockets::Sockets;
 use crate::targets::{self, NodeAddresses};
 use crate::verdicts::{Names, Verdicts};
@@ -27,11 +27,20 @@ const ROUNDS_PER_UPDATE: u32 = 4;
 pub async fn probe(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
     let (report_beating, beating) = watch::channel(Names::default());
     let heartbeats = heartbeats::follow(&client, config.verdicts.subscribe(), report_beating);
-    shutdown.run_until_cancelled(futures::future::join(run(&config, &client, beating), heartbeats)).await;
+    let proven = watch::Sender::<ProvenNodes>::new(memory::read(&config.proven_file));
+    let records = memory::keep_proven(&config.proven_file, proven.subscribe());
+
+    let rounds = run(&config, &client, beating, proven);
+    shutdown.run_until_cancelled(futures::future::join3(rounds, heartbeats, records)).await;
     Ok(())
 }
 
-async fn run(config: &Config, client: &Client, mut beating: watch::Receiver<Names>) {
+async fn run(
+    config: &Config,
+    client: &Client,
+    mut beating: watch::Receiver<Names>,
+    proven: watch::Sender<ProvenNodes>,
+) {
     // This comes before any wait, so that the Services' first rules avoid these nodes too.
     let mut remembered: BTreeSet<String> = memory::read(&config.memory_file);
     config.verdicts.publish(Names::new(remembered.clone()));
@@ -52,6 +61,7 @@ async fn run(config: &Config, client: &Client, mut beating: watch::Receiver<Name
     // Lost pods are recognized by their addresses.
     client.informer::<EndpointSlice>().synced().await;
 
+    let mut proven_earlier = proven.borrow().clone();
     let mut publisher = Publisher::new(config);
     let mut detector = Detector::new(rand::random(), config.dns_port);
     let mut sockets = Sockets::new(&config.metrics);
@@ -60,6 +70,7 @@ async fn run(config: &Config, client: &Client, mut beating: watch::Receiver<Name
         let targets = targets::of_peers(&config.node_name, config.has_flannel, &nodes.values(), endpoints);
         tracing::debug!(nodes = targets.len(), "updating the addresses to probe");
         detector.set_targets(targets);
+        detector.expect_answers(&std::mem::take(&mut proven_earlier));
         for node in std::mem::take(&mut remembered) {
             detector.resume_silence(&node, publisher.lost_pods.get(&node));
         }
@@ -81,6 +92,12 @@ async fn run(config: &Config, client: &Client, mut beating: watch::Receiver<Name
             if beating.has_changed().unwrap_or(false) {
                 beating.borrow_and_update().iter().for_each(|node| detector.note_heartbeats(node));
             }
+
+            let proven_now = detector.proven_nodes();
+            if *proven.borrow() != proven_now {
+                proven.send_replace(proven_now);
+            }
+
             if detector.is_alone() || changed.notified().now_or_never().is_some() {
                 break;
             }

@@ -346,4 +346,17 @@ mod tests {
         assert_eq!(for_shares(31_000, 10_000, 3, TOLERANCE), (3, 10_334));
         assert_eq!(for_total(i64::MAX, 1, 3, || Some(3), TOLERANCE), Ok(i32::MAX));
     }
+
+    #[test]
+    fn a_spare_beside_a_pod_without_metrics_is_no_reason_to_scale() {
+        let pods = ["stranded", "spare"].map(|name| pod(name.to_owned(), 'r'));
+        for (value, want) in [(10, 1), (100, 1), (300, 3)] {
+            let samples = Samples::from([(
+                "spare".to_owned(),
+                Sample { value, at: now(), window: SignedDuration::ZERO },
+            )]);
+            let proposal = per_pod(&pods, samples, &Target::Average(100), 1, TOLERANCE, None, now());
+            assert_eq!(proposal.unwrap().replicas, want, "{value}");
+        }
+    }
 }

@@ -4,6 +4,9 @@ mod kind;
 mod plan;
 mod ranking;
 #[cfg(test)]
+mod spare_tests;
+mod spares;
+#[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
@@ -14,6 +17,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Pod, ReplicationController};
+use kube::ResourceExt as _;
 
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
@@ -133,10 +137,11 @@ impl<K: Replicated> Controller<K> {
         let pods = plan::Pods::of(&set, &self.pods, &owned);
         let active = &pods.active;
 
-        let lacks_pods = active.len() < usize::try_from(set.replicas()).unwrap_or_default();
+        let lacks_pods = active.len() < usize::try_from(set.replicas()).unwrap_or_default()
+            || pods.spares.missing().next().is_some();
         let pause = self.rejections.remaining(key, set.meta().generation).filter(|_| lacks_pods);
         let failure = match settled && !owner.deleting && pause.is_none() {
-            true => self.manage(key, &set, &owner, active).await.err(),
+            true => self.manage(key, &set, &owner, &pods).await.err(),
             false => None,
         };
         let now = self.ctx.clock.now();
@@ -165,13 +170,16 @@ impl<K: Replicated> Controller<K> {
         }
         // Ready pods become available after `minReadySeconds` without any event.
         let waits = active.iter().filter_map(|p| p.available_in(min_ready_seconds, now));
-        let soon = waits.filter(|d| !d.is_zero()).chain(pause).map(|d| d + Duration::from_millis(10));
+        let review = (!pods.spares.is_empty()).then_some(spares::REVIEW_EVERY);
+        let soon =
+            waits.filter(|d| !d.is_zero()).chain(pause).chain(review).map(|d| d + Duration::from_millis(10));
         Ok(soon.chain((!self.expectations.satisfied(key, self.pods.revision())).then_some(RECHECK)).min())
     }
 
-    async fn manage(&self, key: &str, set: &K, owner: &Owner, active: &[Arc<PodView>]) -> kube::Result<()> {
+    async fn manage(&self, key: &str, set: &K, owner: &Owner, pods: &plan::Pods) -> kube::Result<()> {
+        let active = &pods.active;
         let regarding = reference(set);
-        match plan::replicas(set, active, self.ctx.clock.now(), || self.related(owner, set)) {
+        match plan::replicas(set, pods, self.ctx.clock.now(), || self.related(owner, set)) {
             plan::Replicas::Enough => {
                 if active.len() < usize::try_from(set.replicas()).unwrap_or_default() {
                     let text = "Too many pods wait for a node; more are created when these have one";
@@ -187,27 +195,30 @@ impl<K: Replicated> Controller<K> {
                     "too few pods; creating more"
                 );
 
-                let pod = pod_from_template(&set.template(), owner);
-                self.expectations.expect_creations(key, count);
-                let (created, failure) = slow_start(count, |_| {
-                    let (pod, regarding) = (&pod, &regarding);
-                    async move {
-                        let made = create_pod(&self.ctx, &self.recorder, regarding, pod).await;
-                        match made {
-                            // The namespace is terminating, so no pods can or need to be created.
-                            Err(error) if error.is_namespace_terminating() => {
-                                self.expectations.creation_observed(key);
-                                Ok(())
-                            }
-                            made => made.map(|pod| self.expectations.wrote(key, &pod.metadata)),
-                        }
-                    }
-                })
-                .await;
-                for _ in created..count {
-                    self.expectations.creation_observed(key);
+                let mut pod = pod_from_template(&set.template(), owner);
+                // A template that was copied from a spare would make all pods count as one replica.
+                if let Some(annotations) = &mut pod.metadata.annotations {
+                    annotations.remove(spares::SPARE_FOR);
                 }
-                failure.map_or(Ok(()), Err)
+                self.create(key, set, &vec![&pod; count]).await
+            }
+            plan::Replicas::CreateSpares(replicas) => {
+                tracing::debug!(
+                    pods = some_names(replicas.iter().map(String::as_str)),
+                    "pods are on silent nodes; creating spares"
+                );
+
+                let mut new_pods = vec![pod_from_template(&set.template(), owner); replicas.len()];
+                for (pod, replica) in new_pods.iter_mut().zip(replicas) {
+                    pod.annotations_mut().insert(spares::SPARE_FOR.to_owned(), replica);
+                }
+
+                // An Event reports a refusal. As a failure of the sync, it would build up a back-off that delays the
+                // ordinary replacement in a namespace at its quota.
+                if let Err(error) = self.create(key, set, &Vec::from_iter(&new_pods)).await {
+                    tracing::debug!(%error, "failed to create a spare; will retry");
+                }
+                Ok(())
             }
             plan::Replicas::Delete(doomed) => {
                 tracing::debug!(
@@ -240,6 +251,27 @@ impl<K: Replicated> Controller<K> {
                 failure.map_or(Ok(()), Err)
             }
         }
+    }
+
+    async fn create(&self, key: &str, set: &K, pods: &[&Pod]) -> kube::Result<()> {
+        let regarding = &reference(set);
+        self.expectations.expect_creations(key, pods.len());
+        let (created, failure) = slow_start(pods.len(), |index| async move {
+            match create_pod(&self.ctx, &self.recorder, regarding, pods[index]).await {
+                // The namespace is terminating, so no pods can or need to be created.
+                Err(error) if error.is_namespace_terminating() => {
+                    self.expectations.creation_observed(key);
+                    Ok(())
+                }
+                made => made.map(|pod| self.expectations.wrote(key, &pod.metadata)),
+            }
+        })
+        .await;
+
+        for _ in created..pods.len() {
+            self.expectations.creation_observed(key);
+        }
+        failure.map_or(Ok(()), Err)
     }
 
     /// Active pods of all sets that share this set's own controller.

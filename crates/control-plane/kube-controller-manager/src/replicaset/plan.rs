@@ -10,6 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::kind::{Replicated, Status};
 use super::ranking::choose;
+use super::spares::Spares;
 use crate::support::pod_view::PodView;
 use crate::support::pods::WAITING_MAX;
 use crate::support::selectors;
@@ -22,16 +23,20 @@ const REPLICA_FAILURE: &str = "ReplicaFailure";
 pub(crate) enum Replicas {
     Enough,
     Create(usize),
+    /// One for each of the replicas with these names.
+    CreateSpares(Vec<String>),
     Delete(Vec<Arc<PodView>>),
 }
 
 /// The pods that a set owns.
 #[derive(Default)]
 pub(crate) struct Pods {
+    /// One pod for each replica.
     pub(crate) active: Vec<Arc<PodView>>,
     /// How many of those have all labels of the template.
     fully_labeled: i32,
     terminating: i32,
+    pub(super) spares: Spares,
 }
 
 impl Pods {
@@ -49,6 +54,10 @@ impl Pods {
                 None => {}
             }
         }
+
+        pods.spares = Spares::among(&pods.active);
+        pods.active.retain(|pod| pods.spares.is_counted(pod));
+        pods.fully_labeled = pods.fully_labeled.min(pods.active.len() as i32);
         pods
     }
 }
@@ -56,12 +65,18 @@ impl Pods {
 /// `related` returns the active pods of the set's siblings; called only when scaling down.
 pub(crate) fn replicas<K: Replicated>(
     set: &K,
-    active: &[Arc<PodView>],
+    Pods { active, spares, .. }: &Pods,
     now: Timestamp,
     related: impl FnOnce() -> Vec<Arc<PodView>>,
 ) -> Replicas {
     let wanted = set.replicas().max(0) as usize;
-    if active.len() < wanted {
+    let is_ready = active.iter().filter(|pod| pod.is_ready()).count() >= wanted;
+    let surplus = spares.surplus(is_ready, set.min_ready_seconds(), now);
+
+    // Surplus copies go first, because they may hold the quota that a new pod needs.
+    if !surplus.is_empty() {
+        Replicas::Delete(surplus.into_iter().take(BURST).collect())
+    } else if active.len() < wanted {
         let waiting = active.iter().filter(|pod| !pod.is_scheduled()).count();
         match (wanted - active.len()).min(BURST).min(WAITING_MAX.saturating_sub(waiting)) {
             0 => Replicas::Enough,
@@ -69,7 +84,10 @@ pub(crate) fn replicas<K: Replicated>(
         }
     } else if active.len() > wanted {
         let count = (active.len() - wanted).min(BURST);
-        Replicas::Delete(choose(active, &related(), count, now))
+        let chosen = choose(active, &related(), spares, count, now);
+        Replicas::Delete(chosen.iter().flat_map(|pod| spares.copies(pod)).cloned().collect())
+    } else if spares.missing().next().is_some() {
+        Replicas::CreateSpares(spares.missing().take(BURST).cloned().collect())
     } else {
         Replicas::Enough
     }
@@ -129,22 +147,29 @@ mod tests {
 
     #[test]
     fn creates_and_deletes_pods_to_match_replicas() {
+        let pods = |active: &[Arc<PodView>]| Pods { active: active.to_vec(), ..Pods::default() };
         let active = [pod("a", "1", None), pod("b", "1", Some("2026-01-01T00:00:00Z"))];
         let active: [Arc<PodView>; 2] = active.map(|pod| pod.decode().unwrap());
-        assert_eq!(replicas(&set(2, 0), &active, Timestamp::UNIX_EPOCH, Vec::new), Replicas::Enough);
-        assert_eq!(replicas(&set(5, 0), &active, Timestamp::UNIX_EPOCH, Vec::new), Replicas::Create(3));
+        assert_eq!(replicas(&set(2, 0), &pods(&active), Timestamp::UNIX_EPOCH, Vec::new), Replicas::Enough);
         assert_eq!(
-            replicas(&set(1000, 0), &active, Timestamp::UNIX_EPOCH, Vec::new),
+            replicas(&set(5, 0), &pods(&active), Timestamp::UNIX_EPOCH, Vec::new),
+            Replicas::Create(3)
+        );
+        assert_eq!(
+            replicas(&set(1000, 0), &pods(&active), Timestamp::UNIX_EPOCH, Vec::new),
             Replicas::Create(BURST)
         );
         assert_eq!(
-            replicas(&set(1, 0), &active, Timestamp::UNIX_EPOCH, Vec::new),
+            replicas(&set(1, 0), &pods(&active), Timestamp::UNIX_EPOCH, Vec::new),
             Replicas::Delete(vec![active[0].clone()])
         );
         let waiting: Vec<Arc<PodView>> = std::iter::repeat_n(Arc::default(), 5000).collect();
-        assert_eq!(replicas(&set(i32::MAX, 0), &waiting, Timestamp::UNIX_EPOCH, Vec::new), Replicas::Enough);
         assert_eq!(
-            replicas(&set(i32::MAX, 0), &waiting[..4990], Timestamp::UNIX_EPOCH, Vec::new),
+            replicas(&set(i32::MAX, 0), &pods(&waiting), Timestamp::UNIX_EPOCH, Vec::new),
+            Replicas::Enough
+        );
+        assert_eq!(
+            replicas(&set(i32::MAX, 0), &pods(&waiting[..4990]), Timestamp::UNIX_EPOCH, Vec::new),
             Replicas::Create(10)
         );
     }

@@ -45,6 +45,8 @@ struct Labels {
 struct Annotations {
     #[serde(rename = "controller.kubernetes.io/pod-deletion-cost")]
     deletion_cost: Option<Box<str>>,
+    #[serde(rename = "isopod.io/spare-for")]
+    spare_for: Option<Box<str>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -99,8 +101,12 @@ pub(crate) struct Ip {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 enum Readiness {
     #[default]
-    Unready,
+    Unreported,
+    Unready {
+        since: Option<Timestamp>,
+    },
     Unconfirmed,
+    Stranded,
     Ready {
         since: Option<Timestamp>,
     },
@@ -131,7 +137,9 @@ fn ready<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Readiness, D::Err
     Ok(match ready {
         Some(ready) if ready.status == "True" => Readiness::Ready { since: ready.last_transition_time },
         Some(ready) if ready.reason.as_deref() == Some(pods::UNCONFIRMED) => Readiness::Unconfirmed,
-        _ => Readiness::Unready,
+        Some(ready) if ready.reason.as_deref() == Some(pods::STRANDED) => Readiness::Stranded,
+        Some(ready) => Readiness::Unready { since: ready.last_transition_time },
+        None => Readiness::Unreported,
     })
 }
 
@@ -193,6 +201,22 @@ impl PodView {
     pub(crate) fn ready_since(&self) -> Option<Timestamp> {
         let Readiness::Ready { since } = self.status.ready else { return None };
         since
+    }
+
+    /// `None` also for a pod that is stranded or unconfirmed, and so may well work.
+    pub(crate) fn unready_since(&self) -> Option<Timestamp> {
+        let Readiness::Unready { since } = self.status.ready else { return None };
+        since
+    }
+
+    /// Whether the pod is on a silent node, and may have a spare.
+    pub(crate) fn is_stranded(&self) -> bool {
+        self.status.ready == Readiness::Stranded
+    }
+
+    /// The name of the pod for which this one was created as a spare. That pod may be long gone.
+    pub(crate) fn spare_for(&self) -> Option<&str> {
+        self.metadata.annotations.spare_for.as_deref()
     }
 
     /// As [`pods::available_in`].

@@ -55,6 +55,8 @@ pub(crate) fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a PodCondition
 
 /// The reason of a pod that is unready only because its node's heartbeats are late.
 pub(crate) const UNCONFIRMED: &str = "NodeStatusUnknown";
+/// The reason with which the crate `liveness` makes a stateless pod of a silent node unready, to request a spare.
+pub(crate) const STRANDED: &str = "ReplacedEarly";
 
 pub(crate) fn is_ready(pod: &Pod) -> bool {
     condition(pod, "Ready").is_some_and(|c| c.status == "True")

@@ -99,6 +99,11 @@ impl Fault {
         }
     }
 
+    /// Whether the sites' pods may be deleted although the fault is mended within their tolerations.
+    pub fn deletes_pods(self) -> bool {
+        matches!(self, Fault::Drain | Fault::RollingUpdates | Fault::FullDisk)
+    }
+
     /// The causes by which the cluster's list of problems may name it.
     pub fn causes(self) -> &'static [&'static str] {
         match self {

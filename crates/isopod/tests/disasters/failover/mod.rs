@@ -2,7 +2,8 @@
 //!
 //! Each of the `events` says what must answer while the fault lasts, and what must do so while the Node is still
 //! Ready. In all of them, each address has one holder, the database's pod stays, and no acknowledged write is lost.
-//! `isopod status --check` names the fault within a minute, and nothing after the repair.
+//! `isopod status --check` names the fault within a minute, and nothing after the repair. Once a machine is back, the
+//! sites have their original pods and no spare.
 
 mod addresses;
 mod benchmark;

@@ -17,6 +17,8 @@ use crate::waiting::within;
 
 /// A list of problems that is asked for so long after a fault must name it.
 const NAMED_AFTER: Duration = Duration::from_secs(60);
+/// Kubernetes' own timers evict no pod from a node that returns within this time.
+const TOLERATED: Duration = Duration::from_secs(300);
 
 pub struct Outcome {
     /// While the fault lasted.
@@ -41,6 +43,7 @@ pub fn run(stage: &mut Stage<'_>, event: &Event, limit: Duration) -> Outcome {
     let victim = prepare(stage, event);
     let mut trial = Trial { event, victim, visitors: stage.invite_visitors(), limit, complaints: Vec::new() };
     let writer = stage.living("postgres");
+    let sites = ["web", "single"].map(|app| (app, stage.living(app)));
 
     stage.cluster.note(format!("{}: the victim is {}", event.name, stage.name(victim)));
     let began = Timestamp::now();
@@ -53,6 +56,16 @@ pub fn run(stage: &mut Stage<'_>, event: &Event, limit: Duration) -> Outcome {
     stage.await_calm(&trial.visitors);
     trial.expect_one_holder(stage);
     let ended = Timestamp::now();
+
+    if !event.fault.deletes_pods() && ended < began + TOLERATED {
+        for (app, originals) in sites {
+            let kept = within(limit, || match stage.living(app) {
+                pods if pods == originals => Ok(()),
+                pods => Err(format!("{app} has the pods {pods:?} instead of its original {originals:?}")),
+            });
+            trial.complaints.extend(kept.err());
+        }
+    }
 
     let verdict = within(limit, || problems::are_none(&stage.cluster.machines[stage.witness]));
     trial.complaints.extend(verdict.err());

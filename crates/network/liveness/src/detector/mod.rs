@@ -86,6 +86,9 @@ pub struct LostPods {
     pod_network_worked: bool,
 }
 
+/// The nodes whose hosts have answered, each with the addresses that it had then.
+pub type ProvenNodes = BTreeMap<String, Vec<IpAddr>>;
+
 #[derive(Default)]
 struct History {
     standing: Standing,
@@ -206,6 +209,10 @@ impl Peer {
         addresses.into_iter().filter_map(|(path, ip)| Some((path, ip?)))
     }
 
+    fn host_ips(&self) -> Vec<IpAddr> {
+        self.host_addresses().map(|(_, ip)| ip).collect()
+    }
+
     fn ping(&mut self, network: &mut impl Network) {
         if let Some((path, ip)) = self.host_addresses().next() {
             self.history.awaits_answer |= network.send(&self.name, path, Probe::Ping(ip));
@@ -308,6 +315,22 @@ impl Detector {
     fn history(&mut self, node: &str) -> Option<&mut History> {
         let index = self.peers.binary_search_by(|peer| peer.name.as_str().cmp(node)).ok()?;
         Some(&mut self.peers[index].history)
+    }
+
+    /// What [`Detector::expect_answers`] needs after a reboot.
+    pub fn proven_nodes(&self) -> ProvenNodes {
+        let is_proven =
+            |peer: &&Peer| peer.history.standing != Standing::Unproven && peer.history.deleted.is_none();
+        self.peers.iter().filter(is_proven).map(|peer| (peer.name.clone(), peer.host_ips())).collect()
+    }
+
+    /// Lets nodes fall silent that answered an earlier process at their present addresses.
+    pub fn expect_answers(&mut self, proven: &ProvenNodes) {
+        for peer in &mut self.peers {
+            if proven.get(&peer.name).is_some_and(|ips| *ips == peer.host_ips()) {
+                peer.history.standing = Standing::Answering;
+            }
+        }
     }
 
     /// What [`Detector::resume_silence`] needs after a restart, by node.

@@ -122,6 +122,16 @@ impl Cluster {
         self.wire.answers.insert(node.to_string(), answers);
     }
 
+    fn reboot(&mut self, targets: BTreeMap<String, Target>) {
+        let proven = self.detector.proven_nodes();
+        self.wire.in_flight.clear();
+        self.wire.knocks.clear();
+
+        self.detector = Detector::new(0, DNS_PORT);
+        self.detector.set_targets(targets);
+        self.detector.expect_answers(&proven);
+    }
+
     fn silent_after(&mut self, seconds: f64) -> Vec<usize> {
         for _ in 0..(seconds / ROUND.as_secs_f64()) as u32 {
             self.detector.run_round(&mut self.wire);
@@ -402,4 +412,34 @@ fn a_ready_node_stays_silent_through_a_restart_while_it_has_its_unreachable_pods
         cluster.set(1, ALL);
         assert!(cluster.silent_after(7.0).is_empty());
     }
+}
+
+#[test]
+fn a_node_that_does_not_return_from_a_blackout_is_silent_within_three_seconds() {
+    let mut cluster = Cluster::new(3, 0.0, 0);
+    cluster.accuses_nobody_for(1);
+    cluster.set(1, NOTHING);
+
+    for _ in 0..2 {
+        cluster.reboot(targets(3, 2));
+        cluster.accuses_nobody_for(2);
+        assert_eq!(cluster.silent_after(0.5), [1]);
+    }
+
+    cluster.set(1, ALL);
+    assert!(cluster.silent_after(1.0).is_empty());
+}
+
+#[test]
+fn a_reboot_accuses_no_node_that_never_answered_or_has_moved_or_lacks_only_its_tunnel() {
+    let mut cluster = Cluster::new(4, 0.0, 0);
+    cluster.set(1, NOTHING);
+    cluster.accuses_nobody_for(10);
+
+    let mut targets = targets(4, 2);
+    targets.get_mut("2").unwrap().machine = Some(IpAddr::from([192, 0, 2, 2]));
+    cluster.set(2, NOTHING);
+    cluster.set(3, ONLY_MACHINE);
+    cluster.reboot(targets);
+    cluster.accuses_nobody_for(60);
 }

@@ -1,9 +1,10 @@
-//! Replaces the stateless pods of a dead node early.
+//! Requests spares for the stateless pods of a dead node. It deletes no pod: the node may return, and a spare may
+//! never start. The ReplicaSet controller creates and removes the spares.
 //!
 //! Every server runs this, without a leader, because the dead machine may have been the leader. `suspects` decides
-//! about nodes and `stateless` about pods; `eviction` acts.
+//! about nodes and `stateless` about pods; `dead_node` acts.
 
-mod eviction;
+mod dead_node;
 mod stateless;
 mod suspects;
 
@@ -18,7 +19,7 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use metrics::Family;
 use tokio_util::sync::CancellationToken;
 
-use self::eviction::DeadNode;
+use self::dead_node::DeadNode;
 use self::suspects::{DELETED, READ_EVERY, Suspects};
 use crate::config::Config;
 use crate::report::{self, Report};
@@ -33,16 +34,16 @@ const FAILURES_TO_WARN: u64 = 10;
 
 /// Runs on a server's node until `shutdown`. It has no timer while no node is silent.
 pub async fn replace_pods(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
-    let help = "Stateless pods that this server evicted early from dead nodes.";
+    let help = "Stateless pods of dead nodes for which this server requested a spare.";
     let server = Server {
         events: client.recorder(COMPONENT, config.node_name.clone()),
-        evictions: config.metrics.counter("isopod_liveness_evictions_total", help, &[]),
+        spares: config.metrics.counter("isopod_liveness_evictions_total", help, &[]),
         config,
         client,
         suspects: Suspects::default(),
         published: None,
     };
-    server.evictions.add(&[], 0.0);
+    server.spares.add(&[], 0.0);
 
     shutdown.run_until_cancelled(server.run()).await;
     Ok(())
@@ -52,7 +53,7 @@ struct Server {
     config: Config,
     client: Client,
     events: EventRecorder,
-    evictions: Arc<Family>,
+    spares: Arc<Family>,
     suspects: Suspects,
     /// `None` if it is unknown what the store holds.
     published: Option<Report>,
@@ -104,8 +105,10 @@ impl Server {
         }
 
         let mut outcome = Ok(());
-        for node in candidates.iter().filter(|node| own.late.contains_key(*node)) {
-            outcome = self.vacate_if_agreed(node, &own).await.and(outcome);
+        for node in candidates {
+            if self.suspects.is_due(node) {
+                outcome = self.act_if_agreed(node, &own).await.and(outcome);
+            }
         }
         Ok(outcome?)
     }
@@ -123,7 +126,7 @@ impl Server {
         Ok(())
     }
 
-    async fn vacate_if_agreed(&mut self, node: &str, own: &Report) -> kube::Result<()> {
+    async fn act_if_agreed(&mut self, node: &str, own: &Report) -> kube::Result<()> {
         let labelled = |label| ListParams::default().labels(label);
         let servers = self.client.all::<Node>().list(&labelled(SERVER_LABEL)).await?;
         let servers: Vec<String> = servers.iter().map(Node::name_any).collect();
@@ -136,16 +139,18 @@ impl Server {
             return Ok(());
         };
 
+        let is_deleted = own.late.get(node).is_some_and(|version| version == DELETED);
         let dead = DeadNode {
             client: &self.client,
             events: &self.events,
-            evictions: &self.evictions,
+            spares: &self.spares,
             name: node,
-            is_deleted: own.late.get(node).is_some_and(|version| version == DELETED),
+            is_deleted,
+            skips_ready_pods: !is_deleted && self.suspects.is_in_first_passes(node),
             witnesses: witnesses.join(", "),
         };
-        if dead.vacate().await? {
-            self.suspects.note_handled(node);
+        if dead.advance().await? {
+            self.suspects.note_pass(node);
         }
         Ok(())
     }

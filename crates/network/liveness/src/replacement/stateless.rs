@@ -1,10 +1,11 @@
-//! Decides which pods of a dead node may be replaced early. Pure.
+//! Decides which pods of a dead node get a spare. Pure.
 //!
 //! The node may only be cut off, with its pods still running. So a pod qualifies only if a second copy does no harm.
 
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::apps::v1::{Deployment, DeploymentStrategy, ReplicaSet};
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Taint, Toleration, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::placement;
 
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
@@ -17,10 +18,10 @@ const EFFECTS: [&str; 2] = ["NoSchedule", "NoExecute"];
 pub enum Stays {
     NoReplicaSet,
     UnknownOwner,
-    Recreate,
+    NoSurge,
     VolumeOrDevice,
     OwnToleration,
-    NoOtherNode,
+    NamedNode,
 }
 
 /// The objects that have the names of a pod's owners.
@@ -42,7 +43,7 @@ pub fn taints(node: &Node) -> &[Taint] {
     node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default()
 }
 
-pub fn may_replace(pod: &Pod, owners: &Owners, nodes: &[Node]) -> Result<(), Stays> {
+pub fn may_run_twice(pod: &Pod, owners: &Owners) -> Result<(), Stays> {
     let set = owners.replica_set.as_ref().filter(|set| controls(&set.metadata, &pod.metadata));
     let template = set.and_then(|set| set.spec.template.as_ref()?.spec.as_ref());
     let (Some(set), Some(template), Some(spec)) = (set, template, &pod.spec) else {
@@ -52,8 +53,8 @@ pub fn may_replace(pod: &Pod, owners: &Owners, nodes: &[Node]) -> Result<(), Sta
     if controller(&set.metadata).is_some() {
         let deployment = owners.deployment.as_ref().filter(|owner| controls(&owner.metadata, &set.metadata));
         let spec = &deployment.ok_or(Stays::UnknownOwner)?.spec;
-        if spec.strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) == Some("Recreate") {
-            return Err(Stays::Recreate);
+        if spec.strategy.as_ref().is_some_and(forbids_surge) {
+            return Err(Stays::NoSurge);
         }
     }
 
@@ -68,16 +69,20 @@ pub fn may_replace(pod: &Pod, owners: &Owners, nodes: &[Node]) -> Result<(), Sta
         return Err(Stays::OwnToleration);
     }
 
-    let tolerations = spec.tolerations.as_deref().unwrap_or_default();
-    let is_alternative = |node: &Node| {
-        node.metadata.name != spec.node_name
-            && placement::selects(spec, node)
-            && placement::untolerated(tolerations, taints(node), &EFFECTS).is_none()
-    };
-    if template.node_name.is_some() || !nodes.iter().any(is_alternative) {
-        return Err(Stays::NoOtherNode);
+    // The spare would bypass the scheduler, land on the dead node, and need a spare itself.
+    if template.node_name.is_some() {
+        return Err(Stays::NamedNode);
     }
     Ok(())
+}
+
+fn forbids_surge(strategy: &DeploymentStrategy) -> bool {
+    let is_zero = |surge: &IntOrString| match surge {
+        IntOrString::Int(pods) => *pods == 0,
+        IntOrString::String(percent) => percent.trim_end_matches('%').parse::<u32>() == Ok(0),
+    };
+    let surge = strategy.rolling_update.as_ref().and_then(|update| update.max_surge.as_ref());
+    strategy.type_.as_deref() == Some("Recreate") || surge.is_some_and(is_zero)
 }
 
 fn ends_with_its_pod(volume: &Volume) -> bool {
@@ -115,20 +120,18 @@ mod tests {
                 "spec": {"nodeName": "dead", "tolerations": toleration(300)}},
             "set": {"metadata": {"uid": "set", "ownerReferences": owned_by("deployment")},
                 "spec": {"template": {"spec": {}}}},
-            "deployment": {"metadata": {"uid": "deployment"}},
-            "node": {"metadata": {"name": "other"}}});
+            "deployment": {"metadata": {"uid": "deployment"}}});
         *field.split('.').fold(&mut objects, |object, key| &mut object[key]) = value;
 
         let owners = Owners {
             replica_set: from_value(objects["set"].take()).unwrap(),
             deployment: from_value(objects["deployment"].take()).unwrap(),
         };
-        let nodes = [from_value(objects["node"].take()).unwrap()];
-        may_replace(&from_value(objects["pod"].take()).unwrap(), &owners, &nodes).err()
+        may_run_twice(&from_value(objects["pod"].take()).unwrap(), &owners).err()
     }
 
     #[test]
-    fn only_volumes_that_end_with_the_pod_allow_an_early_replacement() {
+    fn only_volumes_that_end_with_the_pod_allow_a_spare() {
         for kind in ["emptyDir", "configMap", "secret", "projected", "downwardAPI", "image"] {
             assert_eq!(verdict("pod.spec.volumes", json!([{kind: {}}])), None, "{kind}");
         }
@@ -142,22 +145,23 @@ mod tests {
     }
 
     #[test]
-    fn owners_tolerations_and_placement_can_keep_a_pod() {
+    fn owners_tolerations_and_placement_can_rule_out_a_spare() {
         for (field, value, want) in [
             ("set.metadata.ownerReferences", json!([]), None),
             ("pod.metadata.ownerReferences", json!([]), Some(Stays::NoReplicaSet)),
             ("set", Value::Null, Some(Stays::NoReplicaSet)),
             ("set.metadata.uid", json!("namesake"), Some(Stays::NoReplicaSet)),
             ("deployment", Value::Null, Some(Stays::UnknownOwner)),
-            ("deployment.spec.strategy.type", json!("Recreate"), Some(Stays::Recreate)),
+            ("deployment.spec.strategy.type", json!("Recreate"), Some(Stays::NoSurge)),
             ("pod.spec.resourceClaims", json!([{"name": "gpu"}]), Some(Stays::VolumeOrDevice)),
             ("pod.spec.tolerations", toleration(600), Some(Stays::OwnToleration)),
             ("pod.spec.tolerations", json!([{"operator": "Exists"}]), Some(Stays::OwnToleration)),
             ("set.spec.template.spec.tolerations", toleration(300), Some(Stays::OwnToleration)),
             ("set.spec.template.spec.tolerations", json!([{"key": "gpu", "operator": "Exists"}]), None),
-            ("set.spec.template.spec.nodeName", json!("dead"), Some(Stays::NoOtherNode)),
-            ("pod.spec.nodeSelector", json!({"only": "dead"}), Some(Stays::NoOtherNode)),
-            ("node.spec.taints", json!([{"key": "k", "effect": "NoSchedule"}]), Some(Stays::NoOtherNode)),
+            ("set.spec.template.spec.nodeName", json!("dead"), Some(Stays::NamedNode)),
+            ("deployment.spec.strategy.rollingUpdate.maxSurge", json!(0), Some(Stays::NoSurge)),
+            ("deployment.spec.strategy.rollingUpdate.maxSurge", json!("0%"), Some(Stays::NoSurge)),
+            ("deployment.spec.strategy.rollingUpdate.maxSurge", json!("10%"), None),
         ] {
             assert_eq!(verdict(field, value.clone()), want, "{field}: {value}");
         }

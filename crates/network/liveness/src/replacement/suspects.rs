@@ -13,8 +13,12 @@ pub const READ_EVERY: Duration = Duration::from_secs(1);
 /// kubelet can renew while the API is away.
 const EXTRA_READS: i32 = 5;
 const DEFAULT_LEASE_SECONDS: i32 = 40;
-/// Nodes that fall silent within this time of each other point to a fault of the network.
-const TOGETHER: Duration = Duration::from_secs(60);
+/// So many passes over a dead node's pods follow each other at once.
+const FIRST_PASSES: u32 = 3;
+/// Passes go on, because a kubelet that gets through for a moment cancels the requests for spares.
+const READS_PER_LATER_PASS: i32 = 10;
+/// Bounds the reads of a step. Kubernetes' own timers apply to further nodes.
+const CANDIDATES_MAX: usize = 16;
 /// By then, Kubernetes' own timers are about to act.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(300);
 /// Stands for the version of a Lease that was deleted with its Node.
@@ -24,7 +28,8 @@ struct Suspect {
     silent_since: Instant,
     lease_version: String,
     reads_until_late: i32,
-    is_handled: bool,
+    /// How often its pods were visited since its last heartbeat.
+    passes: u32,
 }
 
 /// The nodes that are silent for this server.
@@ -39,24 +44,18 @@ impl Suspects {
                 silent_since: now,
                 lease_version: String::new(),
                 reads_until_late: i32::MAX,
-                is_handled: false,
+                passes: 0,
             };
             self.0.entry(name.clone()).or_insert(new);
         }
     }
 
-    fn vanished_alone(&self) -> impl Iterator<Item = (&String, &Suspect)> {
-        self.0.iter().filter(|(name, suspect)| {
-            let since = suspect.silent_since;
-            let is_close = |other: Instant| since.max(other) - since.min(other) < TOGETHER;
-            !self.0.iter().any(|(other_name, other)| other_name != *name && is_close(other.silent_since))
-        })
-    }
-
-    /// The nodes whose pods may yet be replaced early.
+    /// The nodes whose pods may yet get spares.
     pub fn candidates(&self, now: Instant) -> Vec<String> {
-        self.vanished_alone()
-            .filter(|(_, suspect)| !suspect.is_handled && now - suspect.silent_since < GIVE_UP_AFTER)
+        self.0
+            .iter()
+            .filter(|(_, suspect)| now - suspect.silent_since < GIVE_UP_AFTER)
+            .take(CANDIDATES_MAX)
             .map(|(name, _)| name.clone())
             .collect()
     }
@@ -73,25 +72,38 @@ impl Suspects {
         // A kubelet renews its Lease four times within the duration.
         let seconds = spec.and_then(|spec| spec.lease_duration_seconds).unwrap_or(DEFAULT_LEASE_SECONDS);
         suspect.reads_until_late = seconds / 4 + EXTRA_READS;
+        suspect.passes = 0;
         suspect.lease_version = metadata.resource_version.unwrap_or_default();
     }
 
     /// A deleted Node has no heartbeat to wait for.
     pub fn note_deleted(&mut self, node: &str) {
         if let Some(suspect) = self.0.get_mut(node) {
-            suspect.reads_until_late = 0;
+            suspect.reads_until_late = (suspect.reads_until_late - 1).min(0);
             suspect.lease_version = DELETED.to_owned();
         }
     }
 
-    pub fn note_handled(&mut self, node: &str) {
+    pub fn note_pass(&mut self, node: &str) {
         if let Some(suspect) = self.0.get_mut(node) {
-            suspect.is_handled = true;
+            suspect.passes += 1;
         }
     }
 
+    pub fn is_in_first_passes(&self, node: &str) -> bool {
+        self.0.get(node).is_some_and(|suspect| suspect.passes < FIRST_PASSES)
+    }
+
+    /// Whether the node's Lease is late, and it is time for a pass over its pods.
+    pub fn is_due(&self, node: &str) -> bool {
+        self.0.get(node).is_some_and(|suspect| {
+            suspect.reads_until_late <= 0
+                && (suspect.passes < FIRST_PASSES || suspect.reads_until_late % READS_PER_LATER_PASS == 0)
+        })
+    }
+
     pub fn report(&self, server: &str) -> Report {
-        let late = self.vanished_alone().filter(|(_, suspect)| suspect.reads_until_late <= 0);
+        let late = self.0.iter().filter(|(_, suspect)| suspect.reads_until_late <= 0);
         Report {
             server: server.to_owned(),
             silent: self.0.keys().cloned().collect(),
@@ -157,8 +169,8 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_vanish_together_keep_their_pods() {
-        for (seconds_apart, candidates) in [(0, ""), (59, ""), (61, "a b"), (400, "a")] {
+    fn nodes_that_vanish_together_are_candidates_until_upstreams_timers_act() {
+        for (seconds_apart, candidates) in [(0, "a b"), (61, "a b"), (400, "a")] {
             let start = Instant::now();
             let now = start + Duration::from_secs(seconds_apart);
             let mut suspects = Suspects::default();
@@ -166,7 +178,7 @@ mod tests {
             suspects.follow(&names("a b"), now);
 
             assert_eq!(suspects.candidates(now).join(" "), candidates);
-            assert_eq!(is_late_after(&mut suspects, 20, Some("1")), !candidates.is_empty());
+            assert!(is_late_after(&mut suspects, 20, Some("1")));
         }
     }
 
@@ -194,6 +206,24 @@ mod tests {
                 is_majority,
                 "{servers:?} {reports:?}"
             );
+        }
+    }
+
+    #[test]
+    fn a_node_that_sends_one_heartbeat_during_its_silence_is_handled_again() {
+        let mut suspects = Suspects::default();
+        suspects.follow(&names("a"), Instant::now());
+
+        for version in ["1", "2"] {
+            let mut passes = Vec::new();
+            for read in 0..40 {
+                is_late_after(&mut suspects, 1, Some(version));
+                if suspects.is_due("a") {
+                    suspects.note_pass("a");
+                    passes.push(read);
+                }
+            }
+            assert_eq!(passes, [15, 16, 17, 25, 35]);
         }
     }
 }

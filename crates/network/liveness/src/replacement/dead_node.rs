@@ -2,15 +2,17 @@
 
 use client::{Client, EventRecorder, reference};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod, ResourceQuota};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
+use kube::api::{ListParams, Patch, PatchParams};
 use metrics::Family;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::stateless::{self, Owners, UNREACHABLE, controller};
 
+/// The ReplicaSet controller adds a spare for a pod that is unready for this reason. The pod's kubelet overwrites the
+/// condition when it returns, so nobody has to withdraw the request.
 const REASON: &str = "ReplacedEarly";
 /// While Ready has this reason, the taint evicts nothing. The node controller replaces it after its grace period.
 const FOUND_SILENT: &str = "NodeSilent";
@@ -20,19 +22,21 @@ const PODS_AT_ONCE: usize = 16;
 pub struct DeadNode<'a> {
     pub client: &'a Client,
     pub events: &'a EventRecorder,
-    pub evictions: &'a Family,
+    pub spares: &'a Family,
     pub name: &'a str,
     /// Whether the servers have agreed on a deleted Node, rather than on a late Lease.
     pub is_deleted: bool,
+    /// Whether the node controller may still be making the pods unready, which would overwrite a request for a spare.
+    pub skips_ready_pods: bool,
     /// The servers that get no answer from it.
     pub witnesses: String,
 }
 
 impl DeadNode<'_> {
-    /// Takes the next step. Returns whether nothing is left to do.
-    pub async fn vacate(&self) -> kube::Result<bool> {
+    /// Takes the next step. Returns whether it got as far as the pods.
+    pub async fn advance(&self) -> kube::Result<bool> {
         let Some(node) = self.client.all::<Node>().get_opt(self.name).await? else {
-            return self.evict_pods().await;
+            return self.request_spares().await;
         };
         if self.is_deleted {
             // It has registered again meanwhile.
@@ -45,7 +49,7 @@ impl DeadNode<'_> {
             return Ok(false);
         }
 
-        // The node controller's taint keeps the replacements off the node, and obeys its limits for unhealthy zones.
+        // The node controller's taint keeps the spares off the node, and obeys its limits for unhealthy zones.
         if !stateless::taints(&node)
             .iter()
             .any(|taint| taint.key == UNREACHABLE && taint.effect == "NoExecute")
@@ -54,21 +58,20 @@ impl DeadNode<'_> {
             return Ok(false);
         }
 
-        self.evict_pods().await
+        self.request_spares().await
     }
 
-    async fn evict_pods(&self) -> kube::Result<bool> {
-        let nodes = self.client.informer::<Node>().list_typed(None);
+    async fn request_spares(&self) -> kube::Result<bool> {
         let on_node = format!("spec.nodeName={},status.phase!=Succeeded,status.phase!=Failed", self.name);
         let mut pods = self.client.all::<Pod>().list(&ListParams::default().fields(&on_node)).await?.items;
-        pods.retain(|pod| pod.metadata.deletion_timestamp.is_none());
+        pods.retain(|pod| lacks_request(pod, self.skips_ready_pods));
 
         let mut outcome = Ok(true);
         for batch in pods.chunks(PODS_AT_ONCE) {
-            let evictions = Vec::from_iter(batch.iter().map(|pod| self.evict_if_stateless(pod, &nodes)));
+            let requests = Vec::from_iter(batch.iter().map(|pod| self.request_spare(pod)));
             // A refusal for one pod must not hold up the others.
-            for evicted in futures::future::join_all(evictions).await {
-                outcome = evicted.and(outcome);
+            for requested in futures::future::join_all(requests).await {
+                outcome = requested.and(outcome);
             }
         }
         outcome
@@ -105,40 +108,60 @@ impl DeadNode<'_> {
         Ok(owners)
     }
 
-    async fn evict_if_stateless(&self, pod: &Pod, nodes: &[Node]) -> kube::Result<()> {
+    async fn request_spare(&self, pod: &Pod) -> kube::Result<()> {
         let namespace = pod.namespace().unwrap_or_default();
         let name = pod.name_any();
-        if let Err(reason) = stateless::may_replace(pod, &self.owners(&namespace, pod).await?, nodes) {
-            tracing::debug!(namespace, pod = name, ?reason, "not replacing a pod of a dead node early");
+        if let Err(reason) = stateless::may_run_twice(pod, &self.owners(&namespace, pod).await?) {
+            tracing::debug!(namespace, pod = name, ?reason, "a pod of a dead node gets no spare");
             return Ok(());
         }
 
-        // A pod that stays Terminating keeps its share of a quota, which its replacement may need.
-        let quotas =
-            self.client.namespaced::<ResourceQuota>(&namespace).list(&ListParams::default().limit(1)).await?;
-        let deletion = DeleteParams {
-            grace_period_seconds: (!quotas.items.is_empty()).then_some(0),
-            ..DeleteParams::default()
-        };
+        let message =
+            format!("{} The pod's ReplicaSet adds a spare until the pod works again.", self.evidence());
+        let patch = Patch::Strategic(request(pod, &message));
+        self.client
+            .namespaced::<Pod>(&namespace)
+            .patch_status(&name, &PatchParams::default(), &patch)
+            .await?;
 
-        let message = format!(
-            "{} The pod is stateless, so it is replaced now. To keep such a pod longer, give it a toleration for \
-             {UNREACHABLE}.",
-            self.evidence()
-        );
-        let condition = json!({"type": "DisruptionTarget", "status": "True", "reason": REASON,
-            "message": message, "lastTransitionTime": Time(Timestamp::now())});
-        let patch = json!({"metadata": {"resourceVersion": pod.resource_version()},
-            "status": {"conditions": [condition]}});
-        let pods = self.client.namespaced::<Pod>(&namespace);
-        let marked = pods.patch_status(&name, &PatchParams::default(), &Patch::Strategic(patch)).await?;
-
-        let unchanged = Preconditions { uid: pod.uid(), resource_version: marked.resource_version() };
-        pods.delete(&name, &deletion.preconditions(unchanged)).await?;
-
-        tracing::info!(namespace, pod = name, node = self.name, "evicted a stateless pod from a dead node");
+        tracing::info!(namespace, pod = name, node = self.name, "requested a spare for a pod of a dead node");
         self.events.warning(&reference(pod), REASON, message);
-        self.evictions.inc(&[]);
+        self.spares.inc(&[]);
         Ok(())
+    }
+}
+
+fn lacks_request(pod: &Pod, skips_ready_pods: bool) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let is_skipped = conditions.find(|condition| condition.type_ == "Ready").is_some_and(|ready| {
+        if ready.status == "True" { skips_ready_pods } else { ready.reason.as_deref() == Some(REASON) }
+    });
+    !is_skipped && pod.metadata.deletion_timestamp.is_none()
+}
+
+/// The patch of a pod's status that requests a spare.
+fn request(pod: &Pod, message: &str) -> Value {
+    let condition = json!({"type": "Ready", "status": "False", "reason": REASON,
+        "message": message, "lastTransitionTime": Time(Timestamp::now())});
+    json!({"metadata": {"resourceVersion": pod.resource_version()}, "status": {"conditions": [condition]}})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_spare_is_requested_once_and_after_the_node_controllers_write() {
+        let ready = |status: &str| json!({"status": {"conditions": [{"type": "Ready", "status": status}]}});
+        for (pod, at_first, later) in [
+            (json!({}), true, true),
+            (ready("False"), true, true),
+            (ready("True"), false, true),
+            (request(&Pod::default(), ""), false, false),
+            (json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}), false, false),
+        ] {
+            let pod: Pod = serde_json::from_value(pod).unwrap();
+            assert_eq!([lacks_request(&pod, true), lacks_request(&pod, false)], [at_first, later], "{pod:?}");
+        }
     }
 }
