@@ -17,6 +17,9 @@ use crate::recreate;
 /// The field manager of a revert, until the fields are handed back. The history shows it as the client.
 pub const REVERT_MANAGER: &str = "isopod-undo";
 
+/// The client of volume moves and restores.
+const BACKUP_CLIENT: &str = "isopod-backup";
+
 /// Deletions that are no further apart may be the work of one command.
 pub const COMMAND_DURATION: SignedDuration = SignedDuration::from_secs(10);
 
@@ -96,8 +99,11 @@ pub fn is_users_change(entry: &Entry) -> bool {
     const KEPT: [&str; 3] = ["metadata.finalizers", "metadata.ownerReferences", "status."];
     let is_bookkeeping = !entry.changes.is_empty()
         && entry.changes.iter().all(|change| KEPT.iter().any(|kept| change.path.starts_with(kept)));
+    // A move or a restore only records where a claim's volume is, and must not hide the deletion before it.
+    let is_rebinding = entry.client == BACKUP_CLIENT && (&*entry.group, &*entry.kind) == CLAIM;
 
     entry.action == Action::Changed
+        && !is_rebinding
         && !entry.is_automatic()
         && entry.client != recreate::MANAGER
         && !is_bookkeeping
@@ -249,6 +255,15 @@ pub(crate) mod tests {
             before,
             ..Entry::default()
         }
+    }
+
+    #[test]
+    fn moving_a_claims_volume_is_no_change_to_undo() {
+        let claim = serde_json::json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim"});
+        let change = entry(1, Action::Changed, &claim);
+
+        assert!(is_users_change(&change));
+        assert!(!is_users_change(&Entry { client: BACKUP_CLIENT.into(), ..change }));
     }
 
     #[test]
