@@ -502,12 +502,12 @@ fn a_database_keeps_its_logs_if_the_saved_one_is_damaged() {
     };
     let saved = setup.save();
     setup.shell(&format!("echo damage | dd of={LARGEST_PACK} bs=1K seek=550 conv=notrunc"));
-    setup.shell("mkdir live; echo live | tee live/{db,db-shm,db-wal,other}");
+    setup.shell(r"mkdir live; printf 'SQLite format 3\0live\n' | tee live/{db,db-shm,db-wal,other}");
 
     for paths in [&["db", "other"][..], &[]] {
         let changes = setup.restore(&saved, "live", paths, paths.is_empty()).unwrap();
         assert_eq!(changes.damaged.names, ["db", "db-wal"]);
-        assert_eq!(setup.shell("cat live/{db,db-shm,db-wal,other} | xargs"), "live live live saved");
+        assert_eq!(setup.shell("cd live; grep -ahoE 'live|saved' db* other | xargs"), "live live live saved");
     }
 }
 
