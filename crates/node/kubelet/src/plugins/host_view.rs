@@ -9,6 +9,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use component::inotify::Watcher;
 use parking_lot::Mutex;
 
 use crate::host::files::{at, entries, make_private};
@@ -88,6 +89,34 @@ pub(crate) fn update(root: &Path, scope: Scope<'_>) {
     if let Err(error) = mirror(root, &[], scope) {
         tracing::warn!(%error, "failed to update the links in /var/lib/kubelet; CSI drivers that mount on the host may fail");
     }
+}
+
+/// Shows the directories that drivers create in their containers, which have the real directory. Longhorn then mounts
+/// on them from the host. One link for all of them would expose the staged volumes to `rm -r DIRECTORY/*`.
+pub(crate) async fn follow_drivers(root: &Path) -> io::Result<()> {
+    if !path(root).exists() {
+        return Ok(());
+    }
+
+    let watcher = Watcher::new()?;
+    loop {
+        watch(&watcher, root, &["plugins"])?;
+        update(root, Scope::Node);
+        watcher.changed().await;
+    }
+}
+
+fn watch(watcher: &Watcher, root: &Path, directory: &[&str]) -> io::Result<()> {
+    let real = root.join(directory.iter().collect::<PathBuf>());
+    if !matches!(shown(directory, Scope::Node), Shown::AsDirectory) || !real.is_dir() {
+        return Ok(());
+    }
+
+    match watcher.add(&real, super::CHANGES) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        added => added.map_err(at(&real))?,
+    }
+    names(&real)?.iter().try_for_each(|name| watch(watcher, root, &[directory, &[name.as_str()]].concat()))
 }
 
 /// Reads only directories above the volumes, so a dead mount cannot block it.
@@ -178,6 +207,25 @@ mod tests {
             update(root.path(), Scope::Pod("u"));
             assert!(OF_DRIVERS.iter().all(|data| view.join(data).exists()), "{directory:?}");
             assert!(OF_KUBELET.iter().all(|data| root.path().join(data).exists()), "{directory:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_directory_that_a_driver_creates_appears_on_the_host() {
+        let root = node();
+        let create = async {
+            for staged in ["plugins/kubernetes.io/csi/new/1/mount", "plugins/kubernetes.io/csi/new/2/mount"] {
+                fs::create_dir_all(root.path().join(staged)).unwrap();
+                while !path(root.path()).join(staged).exists() {
+                    tokio::task::yield_now().await;
+                }
+            }
+        };
+
+        tokio::select! {
+            biased;
+            ended = follow_drivers(root.path()) => panic!("{ended:?}"),
+            shown = tokio::time::timeout(std::time::Duration::from_secs(30), create) => shown.unwrap(),
         }
     }
 

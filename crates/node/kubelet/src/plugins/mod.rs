@@ -90,7 +90,12 @@ pub(crate) async fn run(paths: PluginPaths, handlers: Handlers, shutdown: Cancel
         let handlers = &handlers;
         async move { disconnect(handlers, &info).await }
     };
-    shutdown.run_until_cancelled(follow(&registry, &watcher, add, remove)).await;
+    let view = async {
+        if let Err(error) = host_view::follow_drivers(&paths.root).await {
+            tracing::warn!(%error, "failed to watch the directories of CSI drivers; those that mount on the host may fail");
+        }
+    };
+    shutdown.run_until_cancelled(futures::future::join(follow(&registry, &watcher, add, remove), view)).await;
 }
 
 /// Calls `add` for sockets that appear and `remove` for those that go. Each `add` is a task of its own, so that a plugin
