@@ -83,7 +83,7 @@ pub fn check(records: &Path, path: &Path) -> io::Result<()> {
 }
 
 /// Fails if `path` is an awaited one or lies within one. Forgets the paths that are back.
-pub(crate) fn check_holds(records: &Path, path: &Path) -> io::Result<()> {
+pub fn check_holds(records: &Path, path: &Path) -> io::Result<()> {
     for Record { file, awaited, hold } in read(records)? {
         if !path.starts_with(&awaited) {
             continue;

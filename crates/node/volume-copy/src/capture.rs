@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
+use crate::exclusions::Exclusions;
 use crate::freezer::Frozen;
 use crate::listing::Change;
 use crate::protocol::{Connection, Proceed, Report};
@@ -28,6 +29,7 @@ pub type Receiver<'a> = &'a mut dyn FnMut(usize, Change) -> io::Result<()>;
 #[derive(Serialize, Deserialize)]
 pub struct Root {
     pub path: PathBuf,
+    pub excluded: Exclusions,
     /// Or why none could be made.
     pub work_dir: Result<WorkDir, String>,
 }
@@ -64,7 +66,10 @@ impl<'a> Capture<'a> {
             roots.iter().flat_map(|root| &root.work_dir).map(|work_dir| work_dir.path.clone()).collect();
         let allowance = watch::allowance();
         let track = |root: &Root| {
-            let tree = if root.path.is_file() { Tree::of_file(&root.path) } else { Tree::open(&root.path) };
+            let tree = match root.path.is_file() {
+                true => Tree::of_file(&root.path),
+                false => Tree::open(&root.path).map(|tree| tree.excluding(root.excluded.clone())),
+            };
             Tracked::new(
                 tree?.without(&work_dirs)?,
                 Staging::new(&root.work_dir, roots.len()),

@@ -7,6 +7,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use crate::aside::{BringBack, Replaced};
+use crate::exclusions::Exclusions;
 pub use crate::protocol::ArchiveReader;
 use crate::protocol::{Connection, HostPathState, Images, Message, Place, Placed, unexpected};
 
@@ -148,6 +149,15 @@ pub fn find_host_path(stream: UnixStream, path: &Path) -> io::Result<HostPathSta
     }
 }
 
+/// Examines a pod's mount of the PersistentVolume of this name.
+pub fn find_mounted(stream: UnixStream, volume: &str) -> io::Result<HostPathState> {
+    match unless_unknown(request(stream, &Message::FindMounted { volume: volume.into() })?.receive())? {
+        Some(Message::HostPath(state)) => Ok(state),
+        Some(_) => Err(unexpected()),
+        None => Err(too_old("copy CSI and NFS volumes")),
+    }
+}
+
 /// Whether the node has the directory of the volume with this path.
 pub fn exists(stream: UnixStream, path: &Path) -> io::Result<bool> {
     match request(stream, &Message::Find { path: path.to_owned() })?.receive()? {
@@ -190,15 +200,20 @@ pub struct Archive<'a> {
 impl Download {
     /// An archive for each volume, as of one instant. `known` are the fingerprints of archives that the caller has.
     pub fn volumes(stream: UnixStream, paths: Vec<PathBuf>, known: Vec<u64>) -> io::Result<Download> {
-        request(stream, &Message::Read { paths, known }).map(Download)
+        request(stream, &Message::Read { paths, known, excluded: Vec::new() }).map(Download)
     }
 
     /// Like [`Download::volumes`]. Only host paths need a node of this release.
-    pub fn places(stream: UnixStream, places: Vec<Place>, known: Vec<u64>) -> io::Result<Download> {
+    pub fn places(
+        stream: UnixStream,
+        places: Vec<Place>,
+        known: Vec<u64>,
+        excluded: Vec<Exclusions>,
+    ) -> io::Result<Download> {
         let volume = |place: &Place| if let Place::Volume(path) = place { Some(path.clone()) } else { None };
         match places.iter().map(volume).collect() {
-            Some(paths) => Download::volumes(stream, paths, known),
-            None => request(stream, &Message::ReadPlaces { places, known }).map(Download),
+            Some(paths) => request(stream, &Message::Read { paths, known, excluded }).map(Download),
+            None => request(stream, &Message::ReadPlaces { places, known, excluded }).map(Download),
         }
     }
 

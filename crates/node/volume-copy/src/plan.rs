@@ -8,7 +8,8 @@ use std::{fmt, io};
 
 use serde::Serialize;
 
-use crate::listing::{Listing, ROOT, Record, is_within, join, shown, split};
+use crate::exclusions::Exclusions;
+use crate::listing::{Listing, ROOT, Record, ancestors, is_within, join, shown, split};
 
 const NAME_BYTES_MAX: usize = 255;
 const NAMES_KEPT: usize = 100;
@@ -100,6 +101,34 @@ impl Selection {
         }
         Ok(())
     }
+}
+
+/// Takes the excluded files that only the target has out of its listing, so that no step names them. This needs no help
+/// from the target, whose release may know nothing of exclusions.
+pub fn spare_excluded(excluded: &Exclusions, wanted: &Listing, present: &mut Listing) -> io::Result<()> {
+    // The log of another moment would corrupt a restored database.
+    let is_spared = |path: &[u8]| {
+        excluded.covers(path) && wanted.position(path).is_none() && database_of(wanted, path).is_none()
+    };
+
+    let mut directories = HashSet::new();
+    for path in present.records.iter().map(Record::path).filter(|path| is_spared(path)) {
+        for above in ancestors(path).skip(1) {
+            match wanted.position(above) {
+                None => directories.insert(above.to_vec()),
+                Some(position) if wanted.records[position].is_directory() => break,
+                Some(_) => {
+                    return Err(io::Error::other(format!(
+                        "{} holds excluded files, but is no directory in the backup. Move it away first",
+                        shown(above)
+                    )));
+                }
+            };
+        }
+    }
+
+    present.records.retain(|record| !is_spared(record.path()) && !directories.contains(record.path()));
+    Ok(())
 }
 
 fn in_listing(path: &Path) -> Vec<u8> {

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::aside::{BringBack, Replaced};
+use crate::exclusions::Exclusions;
 use crate::listing::{Listing, Record};
 use crate::tree::CHUNK_BYTES;
 use crate::wire::printable;
@@ -48,6 +49,8 @@ pub enum Message {
         /// The fingerprints of archives that the server has. Such an archive is left out between `Begin` and `End`.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         known: Vec<u64>,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        excluded: Vec<Exclusions>,
     },
     /// Asks to create a volume. The answer is `Placed`, or else `Ready`, and `Placed` after an archive and `End`.
     Write {
@@ -58,6 +61,10 @@ pub enum Message {
     /// The answer is `HostPath`.
     FindHostPath {
         path: PathBuf,
+    },
+    /// Asks about a [`Place::Mounted`]. The answer is `HostPath`, which exists only while a pod mounts the volume.
+    FindMounted {
+        volume: String,
     },
     HostPath(HostPathState),
     /// Keeps pods from starting on a path, or lets them again. The answer is `End`.
@@ -103,6 +110,8 @@ pub enum Message {
     ReadPlaces {
         places: Vec<Place>,
         known: Vec<u64>,
+        #[serde(default)]
+        excluded: Vec<Exclusions>,
     },
 
     /// Begins to read file by file. The answer is `Opened` and the listings. The next six requests may follow, which
@@ -112,6 +121,9 @@ pub enum Message {
         /// Whether the node is to read at normal priority.
         #[serde(default)]
         is_urgent: bool,
+        /// For each place, or empty. Older releases ignore it.
+        #[serde(default)]
+        excluded: Vec<Exclusions>,
     },
     CatchUp,
     Stage {
@@ -222,6 +234,8 @@ pub enum Place {
     Volume(PathBuf),
     /// A directory or file that a pod mounts.
     Host(PathBuf),
+    /// A CSI or NFS file system, by the name of its PersistentVolume. Its path changes with the pod that mounts it.
+    Mounted(String),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

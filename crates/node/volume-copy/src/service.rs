@@ -14,12 +14,13 @@ use tempfile::TempDir;
 use crate::aside::{Records, Site, bring_back};
 use crate::capture::Root;
 use crate::client::copy;
+use crate::exclusions::Exclusions;
 use crate::process::Process;
 use crate::protocol::{Connection, Images, Message, Place, Placed, Proceed, Report, unexpected};
 use crate::room::{Reserve, Room, WorkDir};
 use crate::users::{Control, Users, answer_calls};
 use crate::worker::{self, Job};
-use crate::{aside, awaited, freezer, guarded, host_paths, writing};
+use crate::{aside, awaited, freezer, guarded, host_paths, mounted, writing};
 
 /// Beside the volumes, because reflinks and renames work only within a file system.
 const COPIES: &str = ".copies";
@@ -74,9 +75,19 @@ pub trait Node: Sync {
         Ok(self.root().to_owned())
     }
 
+    /// Where a pod has mounted the PersistentVolume of this name. Fails if that mount is dead.
+    fn mount_of(&self, _volume: &str) -> io::Result<Option<PathBuf>> {
+        Ok(None)
+    }
+
+    /// Fails once a worker must let go of a path from [`Node::mount_of`].
+    fn check_mounts(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Runs a worker with these connections, until it ends.
     fn run_worker(&self, server: UnixStream, kubelet: UnixStream) -> io::Result<()> {
-        worker::run(server, kubelet)
+        worker::run(server, kubelet, &|| self.check_mounts())
     }
 }
 
@@ -113,15 +124,24 @@ impl Session<'_> {
     fn answer(&mut self, proceed: Proceed<'_>) -> io::Result<Option<Job>> {
         let records = &Records::of(self.node);
         match self.connection.receive()? {
-            Message::Open { places, is_urgent } => {
-                return Ok(Some(Job::ReadFiles { roots: self.prepare_reading(&places)?, is_urgent }));
+            Message::Open { places, is_urgent, excluded } => {
+                return Ok(Some(Job::ReadFiles {
+                    roots: self.prepare_reading(&places, excluded)?,
+                    is_urgent,
+                }));
             }
-            Message::ReadPlaces { places, known } => {
-                return Ok(Some(Job::ReadArchives { roots: self.prepare_reading(&places)?, known }));
+            Message::ReadPlaces { places, known, excluded } => {
+                return Ok(Some(Job::ReadArchives {
+                    roots: self.prepare_reading(&places, excluded)?,
+                    known,
+                }));
             }
-            Message::Read { paths, known } => {
+            Message::Read { paths, known, excluded } => {
                 let places: Vec<Place> = paths.into_iter().map(Place::Volume).collect();
-                return Ok(Some(Job::ReadArchives { roots: self.prepare_reading(&places)?, known }));
+                return Ok(Some(Job::ReadArchives {
+                    roots: self.prepare_reading(&places, excluded)?,
+                    known,
+                }));
             }
             Message::Write { name, bytes, capacity } => {
                 let prepared = self.prepare_volume(&name, bytes, capacity)?;
@@ -147,6 +167,14 @@ impl Session<'_> {
                 state.projects = host_paths::projects_of(&state.real_path, &self.node.host_path_records())?;
                 state.receipt = records.receipt(&state.real_path)?;
                 state.is_admitted = self.locate(&Place::Host(path)).is_ok();
+                self.connection.send(&Message::HostPath(state))?;
+            }
+            Message::FindMounted { volume } => {
+                let found = self.node.mount_of(&volume)?.map(|path| mounted::examine(&path)).transpose()?;
+                let mut state = found.unwrap_or_default();
+                let site =
+                    Site { place: Place::Mounted(volume), path: state.real_path.clone(), is_file: false };
+                state.is_held = records.check_settled(&site).is_err();
                 self.connection.send(&Message::HostPath(state))?;
             }
             Message::Hold { path, hold } => {
@@ -194,7 +222,7 @@ impl Session<'_> {
                 self.connection.send(&Message::Replaced(displaced))?;
             }
             Message::EraseReplaced { name } => {
-                aside::erase(records, &name)?;
+                aside::erase(self.node, &name)?;
                 self.connection.send(&Message::Replaced(Vec::new()))?;
             }
             Message::SetReceipt { place, receipt } => {
@@ -220,6 +248,10 @@ impl Session<'_> {
     fn locate(&self, place: &Place) -> io::Result<PathBuf> {
         match place {
             Place::Volume(path) => self.node.locate(path),
+            Place::Mounted(volume) => self
+                .node
+                .mount_of(volume)?
+                .ok_or_else(|| io::Error::other("no pod on the node mounts it any longer")),
             Place::Host(path) => {
                 host_paths::admit(path, &self.node.mounted_paths(), &self.node.host_path_records())
             }
@@ -251,7 +283,7 @@ impl Session<'_> {
         Ok(WorkDir { path, reserve })
     }
 
-    fn prepare_reading(&mut self, places: &[Place]) -> io::Result<Vec<Root>> {
+    fn prepare_reading(&mut self, places: &[Place], excluded: Vec<Exclusions>) -> io::Result<Vec<Root>> {
         let paths: Vec<PathBuf> = places.iter().map(|place| self.locate(place)).collect::<io::Result<_>>()?;
         for (place, path) in places.iter().zip(&paths) {
             Records::of(self.node).check_settled(&Site {
@@ -262,9 +294,14 @@ impl Session<'_> {
         }
         self._reading = Some(READING.lock());
 
+        let mut excluded = excluded.into_iter();
         let prepare = |(path, place): (PathBuf, &Place)| {
             let volume = Some(&*path).filter(|path| matches!(place, Place::Volume(_)) && path.exists());
-            Root { work_dir: self.make_work_dir(volume).map_err(|error| error.to_string()), path }
+            Root {
+                work_dir: self.make_work_dir(volume).map_err(|error| error.to_string()),
+                path,
+                excluded: excluded.next().unwrap_or_default(),
+            }
         };
         Ok(paths.into_iter().zip(places).map(prepare).collect())
     }

@@ -11,6 +11,7 @@ use std::os::unix::net::UnixStream;
 use crate::checksums;
 use crate::client::{Conversation, unless_unknown};
 use crate::content::{self, Checksum, Contents, Outcome, Piece, Sink};
+use crate::exclusions::Exclusions;
 use crate::listing::{Change, Listing, Record, shown};
 use crate::protocol::{ArchiveReader, BATCH_FILES_MAX, Connection, Message, Place, Report, unexpected};
 use crate::wire::read_number;
@@ -31,9 +32,18 @@ impl Source {
     ///
     /// The node works at a low priority if the caller does.
     pub fn open(stream: UnixStream, places: Vec<Place>) -> io::Result<Option<(Source, Vec<Listing>)>> {
+        Source::open_without(stream, places, Vec::new())
+    }
+
+    /// Like [`Source::open`], with the exclusions of each place.
+    pub fn open_without(
+        stream: UnixStream,
+        places: Vec<Place>,
+        excluded: Vec<Exclusions>,
+    ) -> io::Result<Option<(Source, Vec<Listing>)>> {
         let mut listings = vec![Listing::default(); places.len()];
         let is_urgent = !crate::priority::is_low();
-        let conversation = Conversation::begin(stream, &Message::Open { places, is_urgent })?;
+        let conversation = Conversation::begin(stream, &Message::Open { places, is_urgent, excluded })?;
         let Some(answer) = unless_unknown(conversation.receive())? else { return Ok(None) };
         let Message::Opened { in_use, has_hooks, has_checksums } = answer else { return Err(unexpected()) };
 

@@ -109,7 +109,9 @@ impl Tracked {
 
     /// Whether the tree stayed as it was during the last pass. Without a watch, only a freeze or a second walk tells.
     pub fn was_quiet(&self, is_frozen: bool) -> bool {
-        self.watch.as_ref().map_or(is_frozen || self.digests[0] == self.digests[1], Watch::is_quiet)
+        self.watch
+            .as_ref()
+            .map_or(is_frozen || self.digests[0] == self.digests[1], |watch| watch.is_quiet(&self.tree))
     }
 
     fn examine(

@@ -1,5 +1,6 @@
 //! Reads a directory tree that others may change at any time, without ever leaving it.
 
+use std::collections::BTreeSet;
 use std::fs::{File, Metadata};
 use std::io;
 use std::ops::Range;
@@ -12,6 +13,7 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom};
 use rustix::io::Errno;
 
 use crate::archive::{Entry, Kind};
+use crate::exclusions::{Exclusions, Pattern};
 use crate::listing::{ROOT, join};
 
 /// The kernel's limit for an extended attribute's value, and for the list of their names.
@@ -31,6 +33,7 @@ pub struct Tree {
     single_file: Option<Vec<u8>>,
     /// Directories that walks leave out.
     skipped: Vec<FileId>,
+    pub(crate) excluded: Exclusions,
 }
 
 /// How far a walk goes.
@@ -75,7 +78,7 @@ impl Tree {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let opened = rustix::fs::open(root, flags, Mode::empty());
         let root = opened.map_err(|error| at(root.as_os_str().as_bytes(), error.into()))?.into();
-        Ok(Tree { root, single_file: None, skipped: Vec::new() })
+        Ok(Tree { root, single_file: None, skipped: Vec::new(), excluded: Exclusions::default() })
     }
 
     /// The file's directory, as if that held nothing else.
@@ -98,7 +101,13 @@ impl Tree {
             root: self.root.try_clone()?,
             single_file: self.single_file.clone(),
             skipped: self.skipped.clone(),
+            excluded: self.excluded.clone(),
         })
+    }
+
+    /// Makes walks leave out these parts, without even looking at them.
+    pub(crate) fn excluding(self, excluded: Exclusions) -> Tree {
+        Tree { excluded, ..self }
     }
 
     pub fn single_file(&self) -> Option<&[u8]> {
@@ -175,7 +184,10 @@ impl Tree {
             while open.pop_if(|names| names.unvisited.is_empty()).is_some() {}
             next = open.last_mut().and_then(Names::next_path);
         }
-        Ok(walk.omissions)
+
+        let is_whole = top == ROOT && depth == Depth::All;
+        let notes = if is_whole { self.excluded.notes(&walk.matched) } else { Vec::new() };
+        Ok([notes, walk.omissions].concat())
     }
 }
 
@@ -210,12 +222,18 @@ impl Names {
 #[derive(Default)]
 struct Walk {
     omissions: Vec<String>,
+    matched: BTreeSet<Pattern>,
     buffer: Vec<u8>,
 }
 
 impl Walk {
     fn examine(&mut self, tree: &Tree, path: &[u8]) -> io::Result<Option<Found>> {
         if path.split(|byte| *byte == b'/').any(|name| name == crate::aside::DIRECTORY.as_bytes()) {
+            return Ok(None);
+        }
+
+        if tree.excluded.covers(path) {
+            self.matched.extend(tree.excluded.0.iter().filter(|pattern| pattern.covers(path)).cloned());
             return Ok(None);
         }
 

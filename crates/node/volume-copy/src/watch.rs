@@ -161,11 +161,15 @@ impl Watch {
         Ok(())
     }
 
-    /// Whether nothing has happened since [`Watch::take`].
-    pub fn is_quiet(&self) -> bool {
+    /// Whether nothing has happened since [`Watch::take`], other than writes to excluded files.
+    pub fn is_quiet(&self, tree: &Tree) -> bool {
+        let is_excluded = |(watch, name): &(WatchDescriptor, Vec<u8>)| {
+            self.paths.get(watch).is_some_and(|directory| tree.excluded.covers(&join(directory, name)))
+        };
+
         let mut events = self.events.lock();
         events.drain();
-        events.names.is_empty() && !events.has_overflowed
+        events.names.keys().all(is_excluded) && !events.has_overflowed
     }
 
     /// What may have changed since the last call; `None` if anything may have.

@@ -9,7 +9,9 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +25,7 @@ use crate::{priority, reading, writing};
 
 const NAME: &std::ffi::CStr = c"isopod-copy";
 const ARGUMENT: &str = "--copy-volumes";
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Job {
@@ -53,19 +56,49 @@ pub fn main() -> io::Result<()> {
     work(server.into(), kubelet.into())
 }
 
-/// Starts a worker, and waits for its end.
-pub(crate) fn run(server: UnixStream, kubelet: UnixStream) -> io::Result<()> {
+/// Starts a worker, and waits for its end. Kills it once `check` fails.
+pub(crate) fn run(
+    server: UnixStream,
+    kubelet: UnixStream,
+    check: &dyn Fn() -> io::Result<()>,
+) -> io::Result<()> {
+    let connections = [server.try_clone()?, kubelet.try_clone()?];
     // This path also works after an upgrade has replaced the program's file.
     let mut command = Command::new("/proc/self/exe");
     command.arg0(&*NAME.to_string_lossy()).arg(ARGUMENT);
     command.stdin(OwnedFd::from(server)).stdout(OwnedFd::from(kubelet)).stderr(Stdio::piped());
     crate::process::end_with_thread(&mut command);
 
-    let ended = command.output()?;
-    if ended.status.success() {
+    let mut child = command.spawn()?;
+    let errors = child.stderr.take();
+    let (done, printed) = mpsc::channel();
+    std::thread::spawn(move || done.send(errors.and_then(|errors| io::read_to_string(errors).ok())));
+
+    let errors = loop {
+        match printed.recv_timeout(CHECK_INTERVAL) {
+            Err(RecvTimeoutError::Timeout) => {}
+            ended => break ended.ok().flatten().unwrap_or_default(),
+        }
+        if let Err(error) = check() {
+            abandon(child, &connections);
+            return Err(error);
+        }
+    };
+
+    let status = child.wait()?;
+    if status.success() {
         return Ok(());
     }
-    Err(io::Error::other(format!("{} ({})", String::from_utf8_lossy(&ended.stderr).trim(), ended.status)))
+    Err(io::Error::other(format!("{} ({status})", errors.trim())))
+}
+
+/// A process on a dead mount may not even end when it is killed, so nobody waits for that.
+fn abandon(mut worker: Child, connections: &[UnixStream]) {
+    let _ = worker.kill();
+    for connection in connections {
+        let _ = connection.shutdown(std::net::Shutdown::Both);
+    }
+    std::thread::spawn(move || worker.wait());
 }
 
 /// Does the work in the calling thread.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use volume_copy::exclusions::Exclusions;
 
 use crate::files::stored_listing;
 use crate::inventory::Entry;
@@ -13,7 +14,7 @@ pub const FILE: &str = "index.json";
 pub const CLUSTER_FILE: &str = "cluster.tar";
 pub const IMAGES_FILE: &str = "images.tar";
 /// Raised only for a change that earlier releases would misread. Format 2 adds trees and host paths, and
-/// format 3 embeds short listings.
+/// format 3 embeds short listings, and adds exclusions and mounted volumes.
 pub const FORMAT: u32 = 3;
 /// Begins the note of a root that could not be saved as a tree. The reason follows.
 pub const ARCHIVE_NOTE: &str = "it is saved as one tar archive, because ";
@@ -95,6 +96,12 @@ pub struct Content {
     /// Whether the top directory only stands for the one file in it.
     #[serde(default)]
     pub is_single_file: bool,
+    /// What its owners had excluded. A rollback spares that.
+    #[serde(default, skip_serializing_if = "Exclusions::is_empty")]
+    pub excluded: Exclusions,
+    /// Of a CSI or NFS volume: what distinguishes its file system from any other.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity: Option<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

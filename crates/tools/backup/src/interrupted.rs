@@ -21,6 +21,10 @@ const DELAYS: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_sec
 
 /// Runs within each server until it is dropped. `command` calls [`complete`] in a process of its own, which may block.
 pub async fn watch(client: &Client, command: impl Fn() -> Command) -> Result<()> {
+    tokio::try_join!(complete_journals(client, command), crate::mounts::delete_abandoned(client)).map(drop)
+}
+
+async fn complete_journals(client: &Client, command: impl Fn() -> Command) -> Result<()> {
     let selection = Selection::namespace("kube-system").with_fields(format!("metadata.name={JOURNAL}"));
     let journals = client.informer_selected::<ConfigMap>(selection);
     let changed = Arc::new(Notify::new());

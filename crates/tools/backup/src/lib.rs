@@ -8,7 +8,7 @@
 //! `restic` calls that program, and `files` shows it a node's listing through FUSE and reads files back by
 //! checksum. `catalog` groups its snapshots into backups, `lineage` distinguishes a restored cluster from its
 //! original, and `retention` picks the expired backups (pure). `inventory` lists the places where pods keep files,
-//! for all that report on backups.
+//! for all that report on backups. `mounts` reaches CSI and NFS volumes, which have no path of their own.
 //!
 //! A restore gathers facts in `survey`, decides in `plan` (pure), and acts in `execute`. `rebind` replaces
 //! PersistentVolumes by a journal. If the command is killed, the next one or `interrupted` completes it.
@@ -27,6 +27,7 @@ pub mod interrupted;
 mod inventory;
 mod lineage;
 mod lock;
+mod mounts;
 mod move_volume;
 mod output;
 mod projects;

@@ -56,6 +56,18 @@ impl Root {
         }
     }
 
+    pub fn volume(&self) -> Option<&Volume> {
+        match self {
+            Root::Volume(volume) => Some(volume),
+            Root::Host(_) => None,
+        }
+    }
+
+    /// Its volume, if that has no path of its own and must be mounted.
+    pub fn mounted(&self) -> Option<&Volume> {
+        self.volume().filter(|volume| volume.needs_mount())
+    }
+
     /// Stands for it in the inventory.
     pub fn key(&self) -> String {
         match self {
@@ -71,6 +83,7 @@ impl Root {
 
     pub fn place(&self) -> Place {
         match self {
+            Root::Volume(volume) if volume.needs_mount() => Place::Mounted(volume.name().into()),
             Root::Volume(_) => Place::Volume(self.path().into()),
             Root::Host(_) => Place::Host(self.path().into()),
         }

@@ -70,6 +70,38 @@ impl Volume {
         self.0.at("metadata.annotations")[NODE].as_str().unwrap_or_default()
     }
 
+    /// Whether it is a CSI or NFS file system, which a node has only while a pod mounts it. Its [`Volume::path`] is empty.
+    pub(crate) fn needs_mount(&self) -> bool {
+        let spec = &self.0["spec"];
+        (spec["csi"].is_object() || spec["nfs"].is_object()) && spec["volumeMode"] != "Block"
+    }
+
+    /// Whether its StorageClass has made it, and can make another.
+    pub(crate) fn is_provisioned(&self) -> bool {
+        self.0["metadata"]["annotations"]["pv.kubernetes.io/provisioned-by"].is_string()
+    }
+
+    /// Whether it is NFS, or existing storage that a CSI driver shares among machines. Either may be a whole NAS.
+    pub(crate) fn is_share(&self) -> bool {
+        let mut modes = self.0.list("spec.accessModes").iter();
+        let is_shared = modes.any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany");
+        self.0["spec"]["nfs"].is_object() || self.needs_mount() && is_shared && !self.is_provisioned()
+    }
+
+    /// The same volume, with the node through which its files are reached.
+    pub(crate) fn mounted_on(&self, node: &str) -> Volume {
+        let mut object = self.0.clone();
+        object["metadata"]["annotations"][NODE] = node.into();
+        Volume(object)
+    }
+
+    /// Takes back [`Volume::mounted_on`].
+    pub(crate) fn unmounted(&self) -> Volume {
+        let mut object = self.0.clone();
+        undo::object::remove(&mut object, "/metadata/annotations", &[NODE]);
+        Volume(object)
+    }
+
     fn source(&self) -> &'static str {
         if self.0["spec"]["local"].is_object() { "local" } else { "hostPath" }
     }

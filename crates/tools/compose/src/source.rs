@@ -356,13 +356,13 @@ pub fn own_mounts(project: &Value, directory: &Path) -> Vec<String> {
     let mut sources = BTreeSet::new();
     for (_, service) in project.entries("services") {
         let excluded = service["labels"]["isopod.io/backup-exclude"].as_str().unwrap_or_default();
-        let excluded = excluded.split(',').map(str::trim).filter(|path| !matches!(*path, "" | "/"));
+        let excluded = excluded.split([',', '\n']).map(str::trim).filter(|path| !matches!(*path, "" | "/"));
 
         for mount in service.list("volumes").iter().filter(|mount| mount["type"] == "bind") {
             let source = Path::new(mount.text("source"));
             let keeps_files =
                 source.parent().is_some() && (!mount.flag("read_only") || source.starts_with(directory));
-            if keeps_files && !excluded.clone().any(|path| source.starts_with(path)) {
+            if keeps_files && !excluded.clone().any(|path| source.starts_with(directory.join(path))) {
                 sources.insert(mount.text("source").to_owned());
             }
         }

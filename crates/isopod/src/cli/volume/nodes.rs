@@ -39,6 +39,9 @@ pub struct DeletedDirectory {
     pub expires: Option<Timestamp>,
     #[serde(rename = "hostPath", skip_serializing_if = "Option::is_none")]
     pub host_path: Option<String>,
+    /// The CSI or NFS volume that keeps these replaced files.
+    #[serde(rename = "persistentVolume", skip_serializing_if = "Option::is_none")]
+    pub persistent_volume: Option<String>,
     pub bytes: u64,
 }
 

@@ -81,6 +81,11 @@ impl DeletedVolume {
         self.directory.name == name || self.volume == name
     }
 
+    /// The host path or the mounted volume that keeps these replaced files.
+    fn place(&self) -> Option<&String> {
+        self.directory.host_path.as_ref().or(self.directory.persistent_volume.as_ref())
+    }
+
     fn label(&self) -> String {
         format!("{} on node {}", self.directory.name, self.node)
     }
@@ -88,7 +93,7 @@ impl DeletedVolume {
     fn row(&self, now: Timestamp) -> [String; 6] {
         let between = |from, to: Timestamp| human(to.duration_since(from).try_into().unwrap_or_default());
         [
-            self.directory.host_path.as_ref().unwrap_or(&self.claim).clone(),
+            self.place().unwrap_or(&self.claim).clone(),
             self.node.clone(),
             megabytes(self.directory.bytes),
             format!("{} ago", between(self.directory.deleted, now)),
@@ -105,6 +110,10 @@ impl DeletedVolume {
     /// `None` if the files have no claim or host path to go to.
     fn plan_return(&self, api: &Api) -> Result<Option<Return>> {
         let name = &self.directory.name;
+        if let Some(volume) = &self.directory.persistent_volume {
+            return Return::to_mounted(api, &self.node, name, volume).map(Some);
+        }
+
         match (&self.directory.host_path, self.claim.split_once('/')) {
             (Some(path), _) => Return::to_host_path(api, &self.node, name, path).map(Some),
             (None, Some((namespace, claim))) => Return::to_claim(api, &self.node, name, namespace, claim),
@@ -119,7 +128,10 @@ impl DeletedVolume {
 
         let api = Api::new(installation.kube_config().await?)?;
         let DeletedVolume { node, directory, .. } = self.clone();
-        tokio::task::spawn_blocking(move || bring_back::erase(&api, &node, &directory.name)).await?
+        tokio::task::spawn_blocking(move || {
+            bring_back::erase(&api, &node, &directory.name, directory.persistent_volume.as_deref())
+        })
+        .await?
     }
 
     /// The path of the directory that has this name outside the trash.
@@ -324,7 +336,7 @@ impl Restoration {
         let mut plan = Restoration::default();
         for volume in volumes {
             let planned = if directory_only { None } else { volume.plan_return(api)? };
-            match (planned, &volume.directory.host_path) {
+            match (planned, volume.place()) {
                 (Some(planned), _) => plan.returns.push(planned),
                 (None, Some(path)) => bail!(
                     "{} is a directory already, in .isopod-replaced beside or in {path}",

@@ -17,6 +17,8 @@ pub struct Mounted {
     pub must_exist: bool,
     /// The volume plugin, for metrics.
     pub plugin: String,
+    /// The name of its PersistentVolume, if it has one.
+    pub persistent_volume: Option<String>,
 }
 
 impl Mounted {
@@ -27,6 +29,7 @@ impl Mounted {
             block: false,
             measure: Measure::Files,
             relabel: true,
+            persistent_volume: None,
             must_exist: false,
             plugin: String::new(),
         }

@@ -84,8 +84,10 @@ fn listing(roots: &Roots, records: &Records) -> io::Result<Value> {
 /// Like a deleted volume, but these files do not expire.
 fn describe_replaced(files: &Replaced) -> Value {
     let host_path = if let Place::Host(path) = &files.site.place { Some(path) } else { None };
+    let volume = if let Place::Mounted(volume) = &files.site.place { Some(volume) } else { None };
     json!({
         "name": files.name,
+        "persistentVolume": volume,
         "hostPath": host_path,
         "deleted": format!("{:.0}", Timestamp::from_millisecond(files.began).unwrap_or_default()),
         "bytes": files.bytes,

@@ -7,6 +7,8 @@ use client::Client;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use parking_lot::Mutex;
 use pod_rules::placement::{NodeView, term_matches};
+use volume_copy::awaited;
+use volume_copy::mounted::{HOLDER, RESTORING, awaited_path};
 
 use super::failure::{ClaimError, SetupError};
 use super::setup::Setup;
@@ -44,6 +46,16 @@ impl BoundClaim {
         }
     }
 
+    /// Refuses a volume whose files a restore has yet to check or to write.
+    pub(super) fn check_not_restoring(&self, setup: &Setup<'_>) -> Result<(), SetupError> {
+        let is_marked =
+            self.claim.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(RESTORING));
+        let path = awaited_path(self.volume.metadata.name.as_deref().unwrap_or_default());
+        let is_held = is_marked || awaited::check_holds(&setup.deps.awaited_paths_dir, &path).is_err();
+
+        if is_held && !is_holder(setup.pod) { Err(SetupError::Restoring) } else { Ok(()) }
+    }
+
     /// Refuses a volume for one pod only that another pod of this node has, and otherwise reserves it.
     pub(super) fn reserve(&self, setup: &Setup<'_>) -> Result<(), SetupError> {
         let modes = self.volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref());
@@ -75,6 +87,11 @@ impl BoundClaim {
 /// The pod of each ReadWriteOncePod volume, by the volume's name, from its first setup until the pod is cleaned up.
 #[derive(Default)]
 pub struct SoleUsers(Mutex<HashMap<String, Weak<PodHandle>>>);
+
+/// Whether the pod only keeps a volume mounted for a backup or restore.
+pub fn is_holder(pod: &Pod) -> bool {
+    pod.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(HOLDER))
+}
 
 pub fn is_block(volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref()) == Some("Block")

@@ -24,6 +24,8 @@ pub enum SetupError {
     NoBlockMode,
     #[error("volume uses the ReadWriteOncePod access mode and is already in use by another pod")]
     InUse,
+    #[error("its PVC waits for a restore. If isopod backup restore has failed or was interrupted, repeat it")]
+    Restoring,
     #[error("NodeAffinity check failed: no matching NodeSelectorTerms")]
     WrongNode,
     #[error("NodeAffinity check failed: {0}")]

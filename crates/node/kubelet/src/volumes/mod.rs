@@ -2,7 +2,7 @@
 
 pub mod atomic;
 mod block;
-mod claims;
+pub(crate) mod claims;
 pub mod csi;
 #[cfg(test)]
 mod csi_tests;
@@ -205,6 +205,7 @@ async fn set_up(setup: &mut Setup<'_>, volume: &Volume, claim: Option<&BoundClai
         let inline = types::inline(volume).ok_or(SetupError::UnsupportedType("volume"))?;
         return inline.set_up(setup, &volume.name).await;
     };
+    bound.check_not_restoring(setup)?;
     // The scheduler sees to both, but not for pods that name their node themselves.
     bound.check_node(setup).await?;
     bound.reserve(setup)?;
@@ -217,6 +218,9 @@ async fn set_up(setup: &mut Setup<'_>, volume: &Volume, claim: Option<&BoundClai
     };
     mounted.read_only |=
         volume.persistent_volume_claim.as_ref().is_some_and(|source| source.read_only == Some(true));
+    mounted.persistent_volume = Some(name.to_owned());
+    // A holder's SELinux label would lock the application out of its files.
+    mounted.relabel &= !claims::is_holder(setup.pod);
     Ok(mounted)
 }
 

@@ -60,6 +60,7 @@ pub(crate) fn check(
         source.holder = node.find_holder(name)?.ok_or_else(missing)?;
         site.tree()?;
     }
+    source.follow_mount(&site.path);
     source.site = site;
     source.tree()?;
 

@@ -52,6 +52,9 @@ impl Site {
 
     /// A volume is known by its directory's name, because a node's volumes can move to another disk.
     pub(crate) fn key(&self) -> &Path {
+        if let Place::Mounted(volume) = &self.place {
+            return Path::new(volume);
+        }
         self.path.file_name().filter(|_| self.is_volume()).map_or(&self.path, Path::new)
     }
 
@@ -61,6 +64,10 @@ impl Site {
 
     /// The directory that takes its replaced files. A rename cannot leave a mount point, so that keeps them itself.
     fn holder(&self) -> io::Result<&Path> {
+        if matches!(self.place, Place::Mounted(_)) {
+            return Ok(&self.path);
+        }
+
         let (parent, name) =
             self.path.parent().zip(self.path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
         if self.is_volume() || self.is_file {
@@ -136,6 +143,14 @@ impl Replaced {
         replaced.create_directory()?;
         records.save(&replaced)?;
         Ok(replaced)
+    }
+
+    /// A mounted volume keeps its replaced files itself, and has another path with each pod.
+    fn follow_mount(&mut self, path: &Path) {
+        if matches!(self.site.place, Place::Mounted(_)) {
+            self.site.path = path.to_owned();
+            self.holder = path.to_owned();
+        }
     }
 
     /// The name that `isopod trash` shows.
@@ -294,8 +309,15 @@ pub(crate) fn finish(
 }
 
 /// Erases replaced files that are not in the trash of the volumes.
-pub(crate) fn erase(records: &Records, name: &str) -> io::Result<()> {
-    let Some(replaced) = records.load(name)? else { return Ok(()) };
+pub(crate) fn erase(node: &dyn Node, name: &str) -> io::Result<()> {
+    let records = Records::of(node);
+    let Some(mut replaced) = records.load(name)? else { return Ok(()) };
+    if let Place::Mounted(volume) = &replaced.site.place {
+        // The caller has mounted the volume, unless that is gone.
+        let Some(path) = node.mount_of(volume)? else { return records.remove(name) };
+        replaced.follow_mount(&path);
+    }
+
     let _lock = records.lock(&replaced.site)?;
     if replaced.stage != Stage::Kept
         && replaced.site.path.try_exists()?

@@ -70,6 +70,7 @@ impl Records {
     pub(super) fn unfinished(&self, site: &Site) -> io::Result<Vec<Replaced>> {
         let mut all = self.list()?;
         all.retain(|replaced| replaced.stage == Stage::Filling && replaced.site.key() == site.key());
+        all.iter_mut().for_each(|replaced| replaced.follow_mount(&site.path));
         Ok(all)
     }
 

@@ -1,5 +1,6 @@
 //! Real directories, cgroups and GNU tar. `TMPDIR` chooses the file system.
 
+mod exclusions;
 mod files;
 mod model;
 
@@ -45,6 +46,9 @@ impl Node for TestNode {
     }
     fn mounted_paths(&self) -> Vec<PathBuf> {
         self.mounted.clone()
+    }
+    fn mount_of(&self, volume: &str) -> io::Result<Option<PathBuf>> {
+        Ok(self.root().join(volume).canonicalize().ok())
     }
     fn host_path_records(&self) -> PathBuf {
         self.root().join(crate::host_paths::RECORDS)

@@ -314,6 +314,17 @@ impl World {
 }
 
 #[test]
+fn replaced_files_stay_in_a_mounted_volume_and_return_through_another_pods_mount() {
+    let node = TestNode::for_restores("mkdir one backup; ln -s one pv; echo new >one/a; echo old >backup/a");
+    let place = Place::Mounted("pv".into());
+    let replaced = node.roll_back(&place, "backup", &[], false, usize::MAX).unwrap();
+    assert_eq!(node.shell("mv one two; ln -sfn two pv; cat pv/a"), "old");
+
+    node.bring_back(&place, &replaced[0].name);
+    assert_eq!(node.shell("cat pv/a"), "new");
+}
+
+#[test]
 fn the_requested_files_return_and_no_content_gets_out_of_reach() {
     for seed in 0..12 {
         let mut world = World {

@@ -1,22 +1,25 @@
 //! Saves the volumes and host paths, and records in the inventory what has become of each.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 
 use anyhow::{Result, ensure};
 use volume_copy::client::{self, exists};
+use volume_copy::exclusions::Exclusions;
 
 use super::{Run, tolerate};
-use crate::api::VOLUMES;
+use crate::api::{Api, VOLUMES};
 use crate::catalog::Catalog;
 use crate::files::{self, Earlier, stored_listing};
-use crate::index::{SavedPath, SavedVolume};
+use crate::index::{Content, SavedPath, SavedVolume};
 use crate::inventory::admission::{self, Admission};
-use crate::inventory::{self, Inventory, Objects, Place, Rule, State, inner_disks};
+use crate::inventory::{self, Inventory, Objects, Place, Rule, State, exclusions, inner_disks};
 use crate::lock::Loan;
+use crate::mounts::{self, Holder, Mount};
 use crate::output::say;
 use crate::roots::{HostPath, Root};
 use crate::status::Status;
+use crate::volumes::{Volume, is_running};
 
 /// The inventory has to fit into a ConfigMap.
 const REASON_CHARS_MAX: usize = 200;
@@ -42,6 +45,7 @@ impl StalledNodes {
 enum Shape {
     Directory,
     File,
+    Mount { identity: String, is_used_elsewhere: bool },
 }
 
 impl Run<'_> {
@@ -76,6 +80,12 @@ impl Run<'_> {
                 self.index.missing_paths.push(host.clone());
             }
 
+            if let Some(Root::Volume(volume)) = &place.root
+                && admission.falls_back(saved_before.contains(&*place.key))
+            {
+                self.index.missing.push(volume.clone());
+            }
+
             if admission == Admission::Save {
                 match self.disks_within(&place, &objects, status) {
                     Ok(disks) => pending.extend(disks),
@@ -86,7 +96,11 @@ impl Run<'_> {
             self.enter(&place, admission)?;
             places.push(place);
         }
-        self.save_roots(inventory::groups(wanted.iter().collect(), &objects.pods), loan, earlier)?;
+
+        exclusions::warnings(&places, &objects).iter().for_each(|warning| say!("warning: {warning}"));
+        let excluded =
+            wanted.iter().map(|place| (place.key.clone(), exclusions::within(place, &objects))).collect();
+        self.save_roots(inventory::groups(wanted.iter().collect(), &objects.pods), &excluded, loan, earlier)?;
         loan.check_unused(self.api)?;
         self.guard_paths(&places, status);
 
@@ -197,7 +211,13 @@ impl Run<'_> {
     }
 
     /// The roots of a group are on one node, and are saved as of one instant.
-    fn save_roots(&mut self, groups: Vec<Vec<Root>>, loan: &Loan, earlier: &Catalog) -> Result<()> {
+    fn save_roots(
+        &mut self,
+        groups: Vec<Vec<Root>>,
+        excluded: &BTreeMap<String, Exclusions>,
+        loan: &Loan,
+        earlier: &Catalog,
+    ) -> Result<()> {
         let mut stalled = StalledNodes::default();
         let parents = Earlier::new(earlier);
         for group in groups {
@@ -206,8 +226,19 @@ impl Run<'_> {
             // A root that is missing must not fail the others of its pod.
             let mut present = Vec::new();
             let mut shapes = Vec::new();
-            for root in group {
-                match stalled.attempt(root.node(), || self.find(&root, earlier)) {
+            let mut holders = Vec::new();
+            for mut root in group {
+                let found = match &mut root {
+                    Root::Volume(volume) if volume.needs_mount() => mount(self.api, volume, &mut holders),
+                    root => stalled.attempt(root.node(), || self.find(root, earlier)),
+                };
+                match found {
+                    Ok(_) if present.iter().any(|other: &Root| other.node() != root.node()) => {
+                        self.miss(
+                            &[root],
+                            anyhow::anyhow!("its pod has moved to another node during the backup"),
+                        )?;
+                    }
                     Ok(shape) => {
                         present.push(root);
                         shapes.push(shape);
@@ -218,10 +249,10 @@ impl Run<'_> {
 
             if let Some(first) = present.first()
                 && let Err(error) =
-                    stalled.attempt(first.node(), || self.save_group(&present, &shapes, &parents))
+                    stalled.attempt(first.node(), || self.save_group(&present, &shapes, excluded, &parents))
             {
                 self.broken_uploads += 1;
-                self.miss(&present, error)?;
+                self.miss(&present, mounts::explain(self.api, &present, error))?;
             }
         }
         Ok(())
@@ -260,7 +291,14 @@ impl Run<'_> {
     }
 
     /// Saves all or none: half of a group would be restored beside older copies of the other half.
-    fn save_group(&mut self, roots: &[Root], shapes: &[Shape], earlier: &Earlier<'_>) -> Result<()> {
+    fn save_group(
+        &mut self,
+        roots: &[Root],
+        shapes: &[Shape],
+        excluded: &BTreeMap<String, Exclusions>,
+        earlier: &Earlier<'_>,
+    ) -> Result<()> {
+        let of_root = |root: &Root| excluded.get(&root.key()).cloned().unwrap_or_default();
         let connect = &|| self.api.connect(roots[0].node());
         let group = files::Group {
             restic: self.restic,
@@ -269,6 +307,7 @@ impl Run<'_> {
             room_in_index: stored_listing::room_in_index(self.index.inventory.len()),
             turn: earlier.catalog.due_read_back(&self.backup),
             roots,
+            excluded: &Vec::from_iter(roots.iter().map(of_root)),
             connect,
         };
         let contents = group.save()?;
@@ -281,7 +320,7 @@ impl Run<'_> {
             self.place_failures.extend(gap.iter().map(|why| format!("{root}: {why}")));
             self.settle(root, torn.or(gap).map_or(State::Saved, State::Problem));
 
-            content.is_single_file = *shape == Shape::File;
+            describe(&mut content, shape, of_root(root));
             self.index
                 .failures
                 .extend(content.hook_failure(&self.backup.name).map(|why| format!("{root}: {why}")));
@@ -320,6 +359,36 @@ impl Run<'_> {
         let labels = Vec::from_iter(roots.iter().map(Root::to_string));
         self.place_failures.push(tolerate(&labels.join(", "), error)?);
         Ok(())
+    }
+}
+
+/// Gives `volume` the node that has it mounted.
+fn mount<'a>(api: &'a Api, volume: &mut Volume, holders: &mut Vec<Holder<'a>>) -> Result<Shape> {
+    let mount = Mount::borrow(api, volume, holders)?;
+    *volume = mount.volume.clone();
+
+    let pods = mounts::pods_in(api, volume.claim().0)?;
+    let mut users = pods.iter().filter(|pod| volume.is_used_by(pod) && is_running(pod));
+    let is_used_elsewhere = users.any(|pod| pod["spec"]["nodeName"] != volume.node());
+    Ok(Shape::Mount { identity: mount.identity(), is_used_elsewhere })
+}
+
+/// Adds what restores and users must know besides the files.
+fn describe(content: &mut Content, shape: &Shape, excluded: Exclusions) {
+    content.is_single_file = *shape == Shape::File;
+    if !content.is_single_file {
+        content.excluded = excluded;
+    }
+
+    let notes = &mut content.report.notes;
+    if !content.excluded.are_confirmed_by(notes) {
+        notes.push("the excluded files are saved too, until you upgrade Isopod on its node".into());
+    }
+    if let Shape::Mount { identity, is_used_elsewhere } = shape {
+        content.identity = Some(identity.clone());
+        notes.extend(
+            is_used_elsewhere.then(|| "its pods on other nodes were not frozen, and ran no hooks".into()),
+        );
     }
 }
 

@@ -28,19 +28,22 @@ use volume_copy::Placed;
 use volume_copy::archived::{self, ArchivedContents};
 use volume_copy::client::Upload;
 use volume_copy::content::{Contents, Outcome};
+use volume_copy::exclusions::Exclusions;
 use volume_copy::listing::{Listing, ROOT};
-use volume_copy::plan::Comparison;
 pub use volume_copy::plan::{Changes, Selection, Tally};
+use volume_copy::plan::{Comparison, spare_excluded};
 use volume_copy::target::{NewVolume, Target};
 
 use self::extract::Extraction;
 use crate::api::Api;
 use crate::catalog::Backup;
 use crate::index::Content;
+use crate::inventory::current_exclusions;
 use crate::restic::Restic;
 use crate::roots::Root;
 
 /// What a backup holds of one root.
+#[derive(Clone)]
 pub struct Files<'a> {
     pub restic: &'a Restic,
     pub backup: &'a Backup,
@@ -99,6 +102,7 @@ impl Files<'_> {
         let mut present = target.list_for_comparison(&wanted, &tops, selection.paths.is_empty())?;
         selection
             .spare_lookalikes(&mut wanted, &mut present, &mut tops, |pair| target.may_be_sqlite(pair))?;
+        spare_excluded(&self.spared(&listing, destination, selection)?, &wanted, &mut present)?;
         let comparison = Comparison {
             wanted: &wanted,
             present: &present,
@@ -118,6 +122,26 @@ impl Files<'_> {
         let damaged = target.apply(&plan, &wanted, &mut *self.contents(&listing, &wanted)?)?;
         target.commit()?;
         Ok(plan.outcome(&wanted, &damaged))
+    }
+
+    /// What was excluded at the backup, and what is excluded now. If the backup has files of the latter, they return as
+    /// one state.
+    fn spared(
+        &self,
+        saved: &Listing,
+        destination: &Destination<'_>,
+        selection: &Selection,
+    ) -> Result<Exclusions> {
+        let mut current = match destination {
+            Destination::Node(api, root) | Destination::NodeWithTrash(api, root)
+                if selection.remove_extra =>
+            {
+                current_exclusions(api, root)?
+            }
+            _ => Exclusions::default(),
+        };
+        current.0.retain(|pattern| !saved.files().any(|(_, file)| pattern.covers(file.path())));
+        Ok(current.union(&self.content.excluded))
     }
 
     /// Creates a volume, unless it exists. If files are damaged, it appears only with `allows_damage`.

@@ -14,6 +14,7 @@ use anyhow::{Context, Result, ensure};
 use terminal::Progress;
 use volume_copy::client::{self, Archive, Download};
 use volume_copy::content::{Checksum, Outcome};
+use volume_copy::exclusions::Exclusions;
 use volume_copy::listing::{Listing, shown};
 use volume_copy::source::{Source, explain_torn};
 use volume_copy::{Place, Report};
@@ -46,6 +47,8 @@ pub struct Group<'a> {
     /// Decides which share of the unchanged files the node compares with their last backup.
     pub turn: Option<u64>,
     pub roots: &'a [Root],
+    /// For each root, or empty.
+    pub excluded: &'a [Exclusions],
     pub connect: &'a dyn Fn() -> Result<UnixStream>,
 }
 
@@ -103,7 +106,7 @@ impl Group<'_> {
         // The node lists its files while restic reads the earlier listings.
         let (opened, saved) = std::thread::scope(|scope| {
             let saved = scope.spawn(|| roots.iter().map(begin).collect());
-            let opened = Source::open(connection, self.places());
+            let opened = Source::open_without(connection, self.places(), self.excluded.to_vec());
             (opened, saved.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         });
         let Some((source, listings)) = opened? else { return Ok(None) };
@@ -122,7 +125,7 @@ impl Group<'_> {
         let file = |root: &Root| format!("{}.tar", root.stored_name());
         let reusable = |root: &Root| self.earlier.catalog.reusable(&self.backup.lineage.cluster, &file(root));
         let known = self.roots.iter().filter_map(reusable).map(|(fingerprint, _)| fingerprint).collect();
-        let mut download = Download::places((self.connect)()?, self.places(), known)?;
+        let mut download = Download::places((self.connect)()?, self.places(), known, self.excluded.to_vec())?;
 
         let mut contents = Vec::new();
         for root in self.roots {

@@ -208,9 +208,18 @@ impl Setup {
         let catalog = Catalog::read(&self.restic)?;
         let earlier = &Earlier::new(&catalog);
         let roots = std::slice::from_ref(&self.root);
-        Ok(Group { restic: &self.restic, backup, earlier, room_in_index, turn, roots, connect }
-            .save()?
-            .remove(0))
+        Ok(Group {
+            restic: &self.restic,
+            backup,
+            earlier,
+            room_in_index,
+            turn,
+            roots,
+            excluded: &[],
+            connect,
+        }
+        .save()?
+        .remove(0))
     }
 
     /// Makes a finished backup, whose index has the content as `edit` leaves it.

@@ -4,6 +4,7 @@
 //! the cluster's status store. Exit codes, `status`, `why`, metrics, the console and restores all read those.
 
 pub mod admission;
+pub mod exclusions;
 pub mod inner_disks;
 mod places;
 pub mod system;
@@ -17,11 +18,13 @@ use anyhow::Result;
 use client::ApiError;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use volume_copy::exclusions::Exclusions;
 
 use crate::api::{Api, CLAIMS, NAMESPACES, NODES, PODS, VOLUMES, name, namespace, uid};
 use crate::roots::{HostPath, Root};
 use crate::volumes::{Volume, host_mounts, pod_template};
-pub use places::{EXCLUDE, INCLUDE, is_excluded};
+pub use exclusions::is_excluded;
+pub use places::{EXCLUDE, INCLUDE};
 
 /// The objects from which an inventory is made.
 #[derive(Default)]
@@ -116,7 +119,7 @@ pub struct Place {
     /// The name of its PersistentVolume, or the key of its host path.
     pub key: String,
     pub label: String,
-    /// `None` if no node has it as a directory.
+    /// `None` if no node can read it as a directory.
     pub root: Option<Root>,
     pub namespaces: BTreeSet<String>,
     /// The static PersistentVolumes that lead to a host path.
@@ -140,7 +143,7 @@ impl Place {
             _ if !self.volumes.is_empty() => {
                 format!("{why}. Annotate its claim with isopod.io/backup=true or false")
             }
-            (Some(root), Some(namespace)) => {
+            (Some(root @ Root::Host(_)), Some(namespace)) => {
                 format!(
                     "{why}. Annotate the namespace {namespace} with {INCLUDE}={} or {EXCLUDE}",
                     root.path()
@@ -217,8 +220,17 @@ impl Inventory {
     /// Whether `path` is one of a namespace's places, or within one.
     pub fn covers(&self, namespace: &str, path: &str) -> bool {
         let own = self.0.iter().filter(|place| place.namespaces.contains(namespace));
-        own.filter_map(|place| place.root.as_ref()).any(|root| Path::new(path).starts_with(root.path()))
+        let mut directories =
+            own.filter_map(|place| place.root.as_ref()).filter(|root| root.mounted().is_none());
+        directories.any(|root| Path::new(path).starts_with(root.path()))
     }
+}
+
+/// What a backup would leave out of `root` now.
+pub fn current_exclusions(api: &Api, root: &Root) -> Result<Exclusions> {
+    let objects = Objects::read(api)?;
+    let place = Inventory::of(&objects, &[]).0.into_iter().find(|place| place.key == root.key());
+    Ok(place.map(|place| exclusions::within(&place, &objects)).unwrap_or_default())
 }
 
 /// Divides places into the groups that are copied as of one instant: those of one pod, and of pods that share a place.
@@ -230,7 +242,9 @@ pub fn groups(places: Vec<&Place>, pods: &[Value]) -> Vec<Vec<Root>> {
         groups.extend((!joined.is_empty()).then_some(joined));
     }
 
-    groups.sort_by(|a, b| a[0].label.cmp(&b[0].label));
+    // Storage that hangs must not keep the node's own disks from being saved.
+    let needs_mount = |place: &&Place| place.root.as_ref().and_then(Root::mounted).is_some();
+    groups.sort_by_cached_key(|group| (group.iter().any(needs_mount), group[0].label.clone()));
     groups.iter().map(|group| group.iter().filter_map(|place| place.root.clone()).collect()).collect()
 }
 

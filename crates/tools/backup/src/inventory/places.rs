@@ -7,7 +7,7 @@ use api::value::Read as _;
 use serde_json::Value;
 
 use super::system::{is_chosen_by, is_interface, is_system};
-use super::{Entry, Objects, Place, Refusal, Rule, State};
+use super::{Entry, Objects, Place, Refusal, Rule, State, is_excluded};
 use crate::api::{controller, name, namespace, uid};
 use crate::projects::{self, Project};
 use crate::roots::{HostPath, Root};
@@ -18,7 +18,7 @@ use crate::volumes::{
 
 /// On a namespace or a pod: paths, separated by commas, whose mounts are saved.
 pub const INCLUDE: &str = "isopod.io/backup-include";
-/// Likewise, for those that are not.
+/// Likewise, for the mounts and the parts of them that are not. On a claim: parts of its volume.
 pub const EXCLUDE: &str = "isopod.io/backup-exclude";
 pub(super) const EXCLUDED: &str = "its owner excludes it";
 const SYSTEM: &str = "it is in a system directory";
@@ -99,12 +99,20 @@ impl Finder<'_> {
             Rule::Exclude("its claim opts out".into())
         } else if controller(owners[1]).is_some_and(|owner| owner["kind"] == "Pod") {
             Rule::Exclude("it ends with its pod".into())
-        } else if !is_local_path && nodes.is_empty() {
+        } else if object["spec"]["volumeMode"] == "Block" {
+            Rule::Uncovered(
+                "it is a raw block device, which has no files. Save it otherwise, and annotate its claim with isopod.io/backup=false".into(),
+            )
+        } else if !is_local_path && !volume.needs_mount() && nodes.is_empty() {
             Rule::Uncovered(
                 "it is not a directory of a known node. Save it otherwise, and annotate its claim with isopod.io/backup=false".into(),
             )
         } else if owners.into_iter().any(has_opted_in) {
             Rule::Requested
+        } else if volume.is_share() {
+            Rule::Uncovered(
+                "it is a network share. To save it, annotate its claim with isopod.io/backup=true, or else with isopod.io/backup=false".into(),
+            )
         } else if !is_local_path && is_system(volume.path()) {
             Rule::Uncovered(SYSTEM.into())
         } else {
@@ -118,6 +126,11 @@ impl Finder<'_> {
             volume.0["status"]["phase"] = "Released".into();
         }
 
+        if volume.needs_mount() {
+            let user = crate::mounts::best_user(volume.claim(), &self.objects.pods);
+            volume = volume.mounted_on(user.map_or("", |pod| pod.text("spec.nodeName")));
+        }
+
         let (namespace, _) = volume.claim();
         for node in &nodes {
             self.add_host_path(node, volume.path(), namespace, rule.clone()).volumes.push(volume.clone());
@@ -126,7 +139,7 @@ impl Finder<'_> {
             self.add(
                 volume.name().to_owned(),
                 volume.to_string(),
-                is_local_path.then(|| Root::Volume(volume.clone())),
+                (is_local_path || volume.needs_mount()).then(|| Root::Volume(volume.clone())),
                 namespace,
                 rule,
             );
@@ -210,7 +223,7 @@ impl Finder<'_> {
             let rule = match is_excluded(&owners, path) {
                 true => Rule::Exclude(EXCLUDED.into()),
                 false => Rule::Uncovered(format!(
-                    "it is on another machine. Save it there, and annotate the namespace with {EXCLUDE}={path}"
+                    "it is on another machine. Backups save an NFS share only through a claim with isopod.io/backup=true. Otherwise annotate the namespace with {EXCLUDE}={path}"
                 )),
             };
             let label = format!("{kind} {path} of a pod in {namespace}");
@@ -327,12 +340,4 @@ pub(super) fn listed<'a>(owners: &'a [&Value], annotation: &'a str) -> impl Iter
 
 fn is_included(owners: &[&Value], path: &str) -> bool {
     listed(owners, INCLUDE).any(|chosen| is_chosen_by(path, chosen))
-}
-
-/// `owners` are a pod or its template, and its namespace.
-pub fn is_excluded(owners: &[&Value], path: &str) -> bool {
-    // Whoever excludes a mount of the whole machine does not mean all other mounts too.
-    listed(owners, EXCLUDE).any(|chosen| {
-        Path::new(path) == chosen || chosen != Path::new("/") && Path::new(path).starts_with(chosen)
-    })
 }

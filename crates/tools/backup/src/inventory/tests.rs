@@ -267,3 +267,70 @@ fn a_disk_inside_a_host_path_is_a_place_until_its_files_are_on_the_outer_disk() 
     assert_eq!(find(&[], true, &earlier).len(), 1);
     assert!(find(&[], false, &earlier).is_empty());
 }
+
+#[test]
+fn csi_file_systems_are_saved_by_default_shares_on_request_and_raw_devices_never() {
+    for (spec, is_requested, expected) in [
+        (json!({"csi": {}}), false, None),
+        (json!({"nfs": {}}), true, None),
+        (json!({"nfs": {}}), false, Some("isopod.io/backup=true")),
+        (json!({"csi": {}, "accessModes": ["ReadWriteMany"]}), false, Some("isopod.io/backup=true")),
+        (json!({"csi": {}, "volumeMode": "Block"}), true, Some("raw block")),
+    ] {
+        let mut object = json!({"metadata": {"name": "pv"}, "spec": spec});
+        object["spec"]["claimRef"] = volume("db")["spec"]["claimRef"].take();
+        let labels = json!({"isopod.io/backup": is_requested.then_some("true")});
+        let claims = vec![json!({"metadata": {"uid": "db", "labels": labels}})];
+
+        let inventory = Inventory::of(&Objects { volumes: vec![object], claims, ..Objects::default() }, &[]);
+        assert!(!inventory.covers("shop", "/srv"));
+        match (inventory.0[0].state_if_skipped(), expected) {
+            (None, None) => assert!(inventory.0[0].root.is_some()),
+            (Some(State::Problem(why)), Some(advice)) => assert!(why.contains(advice), "{why}"),
+            other => panic!("{spec}: {other:?}"),
+        }
+    }
+}
+
+/// What is left out of the first place, and the warnings.
+fn excluded_parts(objects: &Objects) -> (String, Vec<String>) {
+    let places = Inventory::of(objects, &[]).0;
+    let warnings = exclusions::warnings(&places, objects);
+    (exclusions::within(&places[0], objects).to_string(), warnings.into_iter().collect())
+}
+
+#[test]
+fn a_claim_excludes_parts_of_its_volume_and_is_told_of_a_malformed_pattern() {
+    let claims = vec![json!({"metadata": {"uid": "db", "annotations": {EXCLUDE: "/cache, ../a\n**/*.tmp"}}})];
+    let (parts, warnings) =
+        excluded_parts(&Objects { volumes: vec![volume("db")], claims, ..Objects::default() });
+
+    assert_eq!(parts, "**/*.tmp, cache");
+    assert!(matches!(&warnings[..], [only] if only.contains("../a")));
+}
+
+#[test]
+fn a_service_excludes_by_its_projects_directory_and_is_told_of_a_path_in_no_mount() {
+    let mut service = pod(&["/srv/p/library"], json!({"compose.isopod.io/project": "shop"}));
+    service["metadata"]["annotations"][EXCLUDE] = "./library/thumbs,/data/thumbs".into();
+    let namespaces = shop(json!({"compose.isopod.io/settings": r#"{"directory":"/srv/p"}"#}));
+    let (parts, warnings) =
+        excluded_parts(&Objects { namespaces, pods: vec![service], ..Objects::default() });
+
+    assert_eq!(parts, "thumbs");
+    assert!(matches!(&warnings[..], [only] if only.contains("/data/thumbs")));
+}
+
+#[test]
+fn a_namespace_cannot_exclude_what_another_wants_saved() {
+    for (of_team, expected, warnings) in
+        [("", "", 1), ("/srv/a/b", "a/b", 1), ("/srv/a", "a", 0), ("/srv", "a", 0)]
+    {
+        let mut pods = vec![pod(&["/srv"], Value::Null); 2];
+        pods[1]["metadata"] = json!({"namespace": "team", "annotations": {EXCLUDE: of_team}});
+        let namespaces = shop(json!({INCLUDE: "/srv", EXCLUDE: "/srv/a"}));
+
+        let (parts, said) = excluded_parts(&Objects { namespaces, pods, ..Objects::default() });
+        assert_eq!((&*parts, said.len()), (expected, warnings), "{of_team}");
+    }
+}

@@ -17,6 +17,7 @@ use volume_copy::client;
 use super::in_place;
 use super::plan::occupant::{Verdict, judge_directory};
 use crate::api::{Api, VOLUMES, claim_path, name, namespace};
+use crate::mounts::{self, Holder, Mount};
 use crate::output::say;
 use crate::rebind;
 use crate::roots::{HostPath, Root};
@@ -34,6 +35,19 @@ impl Return {
     /// For replaced files of a host path.
     pub fn to_host_path(api: &Api, node: &str, name: &str, path: &str) -> Result<Return> {
         Return::new(api, name, Root::Host(HostPath { node: node.into(), path: path.into() }))
+    }
+
+    /// For replaced files of a CSI or NFS volume.
+    pub fn to_mounted(api: &Api, node: &str, name: &str, volume: &str) -> Result<Return> {
+        let volume = find_volume(api, node, volume)?
+            .with_context(|| format!("{name} was deleted with the volume {volume}"))?;
+        ensure!(
+            in_place::outlasts_pods(&mounts::claim_of(api, &volume)?),
+            "the claim {volume} would be deleted as soon as its pods stop"
+        );
+
+        let _holders = mount_all(api, [&volume])?;
+        Return::new(api, name, Root::Volume(volume))
     }
 
     /// For a deleted volume's `directory`, or replaced files. `None` unless the claim has another `local-path` volume.
@@ -77,6 +91,23 @@ impl Return {
     }
 }
 
+fn find_volume(api: &Api, node: &str, volume: &str) -> Result<Option<Volume>> {
+    let live = api.get(&format!("{VOLUMES}/{}", ::client::path::segment(volume)?))?;
+    Ok(live.map(|live| Volume::stored(&live).mounted_on(node)))
+}
+
+/// Mounts each volume on the node that has the record of its replaced files.
+fn mount_all<'a, 'v>(api: &'a Api, volumes: impl IntoIterator<Item = &'v Volume>) -> Result<Vec<Holder<'a>>> {
+    let mut holders = Vec::new();
+    for volume in volumes {
+        let node = volume.node();
+        Mount::hold(api, volume, Some(node), &mut holders).with_context(|| {
+            format!("cannot use {volume} on {node}. If pods on another node have it, stop them first")
+        })?;
+    }
+    Ok(holders)
+}
+
 fn users(api: &Api, returns: &[Return]) -> Result<Vec<Value>> {
     let pods = in_place::users_of(api, &Vec::from_iter(returns.iter().map(|planned| &planned.root)))?;
     in_place::refuse_static_pods(&pods).map(|()| pods)
@@ -106,6 +137,9 @@ pub fn steps(api: &Api, returns: &[Return]) -> Result<Vec<String>> {
 /// Stops the pods, and has the nodes move the files. Returns the workloads of those pods.
 pub fn run(api: &Api, returns: &[Return]) -> Result<Vec<Value>> {
     let pods = users(api, returns)?;
+    mounts::check_nodes(api, returns.iter().map(|planned| &planned.root))?;
+    let _holders = mount_all(api, returns.iter().filter_map(|planned| planned.root.mounted()))?;
+
     let mut displaced = Vec::new();
     let outcome = move_files(api, returns, &pods, &mut displaced);
     advise(&displaced);
@@ -126,6 +160,9 @@ fn move_files(api: &Api, returns: &[Return], pods: &[Value], displaced: &mut Vec
         abandoned.chain(in_place::paths_to_hold(root, pods)).collect()
     };
     for Return { root, .. } in returns {
+        if let Some(volume) = root.mounted() {
+            mounts::set_restoring(api, volume.claim(), true)?;
+        }
         held_for(root)
             .iter()
             .try_for_each(|path| in_place::hold(api, root.node(), path, Hold::UntilReleased))?;
@@ -150,6 +187,13 @@ fn move_files(api: &Api, returns: &[Return], pods: &[Value], displaced: &mut Vec
             held = &held - &held_for(&later.root);
         }
 
+        if let Some(volume) = root.mounted() {
+            mounts::await_handover(api, volume)?;
+            if files.is_whole {
+                mounts::set_receipt(api, volume, None)?;
+            }
+        }
+
         let request = BringBack { held: held.into_iter().map(PathBuf::from).collect(), ..request.clone() };
         let kept = client::bring_back(api.connect(root.node())?, &request)
             .with_context(|| format!("cannot bring back the files of {root}"))?;
@@ -159,6 +203,9 @@ fn move_files(api: &Api, returns: &[Return], pods: &[Value], displaced: &mut Vec
         let mut status = Status::load(api)?;
         if status.rewrites.remove(&root.key()).is_some() {
             status.save(api)?;
+        }
+        if let Some(volume) = root.mounted() {
+            mounts::set_restoring(api, volume.claim(), false)?;
         }
         say!("restored {root} from {}", files.short_name());
     }
@@ -173,7 +220,9 @@ pub(super) fn advise(names: &[String]) {
     }
 }
 
-/// Erases the replaced files of a host path.
-pub fn erase(api: &Api, node: &str, name: &str) -> Result<()> {
+/// Erases the replaced files of a host path, or those in a CSI or NFS `volume`.
+pub fn erase(api: &Api, node: &str, name: &str, volume: Option<&str>) -> Result<()> {
+    let volume = volume.map(|volume| find_volume(api, node, volume)).transpose()?.flatten();
+    let _holders = mount_all(api, &volume)?;
     Ok(client::erase_replaced(api.connect(node)?, name)?)
 }

@@ -11,12 +11,13 @@ use serde_json::Value;
 use terminal::size;
 use terminal::{Consent, Steps, WithoutTerminal};
 use undo::advice;
+use volume_copy::mounted::awaited_path;
 use volume_copy::{HostPathState, awaited};
 
 use super::options::Options;
 use super::plan::{self, Plan, host_paths};
 use super::source::{Restore, Source};
-use super::{execute, hooks, images, survey};
+use super::{execute, hooks, images, mounted, survey};
 use crate::api::{Api, NODES, PODS, name, uid};
 use crate::cluster_archive::{self, FILES, SETTINGS, SNAPSHOT, USER_DIRECTORIES};
 use crate::config::{Config, make_private_directory};
@@ -152,6 +153,10 @@ pub fn restore_server(
     machine.check_restorable(options.force)?;
     // The holds of an abandoned restore must end with this one.
     occupied_paths.extend(unfinished(config)?.into_iter().flat_map(|earlier| earlier.occupied_paths));
+    // Whether CSI and NFS volumes still have their files shows only once they are mounted.
+    let unexamined =
+        source.copies.iter().map(|copy| &copy.saved.volume).filter(|volume| volume.needs_mount());
+    occupied_paths.extend(unexamined.map(|volume| awaited_path(volume.name()).display().to_string()));
 
     let existed = config.data_dir.exists();
     let state_dir = config.state_dir()?;
@@ -222,6 +227,7 @@ fn fetch(machine: &dyn Machine, source: &Source<'_>, options: &Options, unpacked
     let needed = source.copies.iter().filter(|copy| {
         let volume = &copy.saved.volume;
         !options.keep_node.iter().any(|node| node == volume.node())
+            && !volume.needs_mount()
             && !volumes_dir.join(volume.directory()).exists()
     });
     if options.to.is_none() {
@@ -290,7 +296,7 @@ pub fn start_and_finish(
     let finish = || {
         rebind::complete(api, lock)?;
         let plan = plan_volumes(restore, &machine.name())?;
-        carry_out(restore, &plan)?;
+        carry_out(restore, &machine.name(), &plan)?;
         record(restore).map(|()| plan)
     };
     let plan = finish().context(UNFINISHED)?;
@@ -329,7 +335,7 @@ fn plan_volumes(restore: &Restore<'_>, cluster: &str) -> Result<Plan> {
     Ok(plan)
 }
 
-fn carry_out(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
+fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
     let Restore { config, api, source, options, .. } = *restore;
     let before = hooks::Before::read(api)?;
     let own = api.node(&config.node_name)?.unwrap_or_default();
@@ -366,12 +372,13 @@ fn carry_out(restore: &Restore<'_>, plan: &Plan) -> Result<()> {
         api.delete_pod(pod, Some(0))?;
     }
 
-    let restored = execute::mend_volumes(restore, plan, &pods)?;
+    let mut restored = execute::mend_volumes(restore, plan, &pods)?;
     let due = hooks::due(&pods, &restored, returns);
     let stranded = pods.iter().filter(|pod| is_stranded(pod)).cloned().map(rebind::unassigned);
     options.tolerate(api.recreate(stranded.collect())).inspect_err(|_| hooks::warn_of_skipped(&due))?;
     execute::finish(restore, plan, postponed)?;
-    hooks::run_post(restore, &due, &restored, &before);
+    mounted::restore(restore, cluster, &plan.mounted, &pods, &mut restored)?;
+    hooks::run_post(restore, &hooks::due(&pods, &restored, returns), &restored, &before);
     Ok(())
 }
 

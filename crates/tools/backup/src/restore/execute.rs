@@ -60,7 +60,9 @@ pub fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
         notes: &plan.notes,
         warnings: &plan.warnings,
         not_restored: plan.gaps(),
-        displaces: !plan.displaced.is_empty() || !plan.refills.is_empty(),
+        displaces: !plan.displaced.is_empty()
+            || !plan.refills.is_empty()
+            || plan.mounted.iter().any(|claim| claim.is_replaced),
     };
     Consent { yes: consent.yes || proposal.steps.is_empty(), ..consent }.approve(cluster, &proposal)
 }
@@ -112,6 +114,9 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
         occupied::record(api, source.copy_at(saved)?, host)?;
     }
     plan.released.iter().try_for_each(|host| in_place::release_kept(api, host))?;
+    for claim in plan.mounted.iter().filter(|claim| claim.is_held) {
+        crate::mounts::set_restoring(api, claim.key(), true)?;
+    }
     for (host, hold) in &plan.holds {
         in_place::hold(api, &host.node, &host.path, *hold)?;
     }
@@ -195,6 +200,7 @@ pub fn finish(restore: &Restore<'_>, plan: &Plan, mut postponed: Vec<Target<'_>>
 pub fn check(restore: &Restore<'_>, plan: &Plan, workloads: &[Value]) -> Result<bool> {
     let Restore { api, source, options, .. } = *restore;
     let mut gaps = plan.gaps();
+    gaps.extend(source.unwritten_mounts.take());
 
     let mut absent = BTreeSet::new();
     for Transfer { volume, .. } in plan.new_volumes.iter().chain(&plan.lost_volumes) {
@@ -270,6 +276,7 @@ pub fn has_pod(workload: &Value, pod: &Value) -> bool {
 pub fn live_workloads(api: &Api, wanted: impl Fn(&str) -> bool) -> Result<Vec<Value>> {
     let mut workloads = api.list(crate::api::PODS)?;
     workloads.retain(|pod| crate::api::controller(pod).is_none() && pod["status"]["phase"] != "Failed");
+    workloads.retain(|pod| !crate::mounts::is_holder(pod));
     workloads.extend(api.workloads()?);
     workloads.extend(projects::running_jobs(api)?);
     workloads.retain(|workload| wanted(namespace(workload)));

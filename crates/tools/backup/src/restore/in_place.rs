@@ -14,17 +14,19 @@ use volume_copy::{aside, client};
 
 use super::occupied;
 use super::options::Options;
-use super::plan::occupant::volume_receipt;
+use super::plan::occupant::{path_receipt, volume_receipt};
 use super::source::Restore;
 use crate::api::{Api, PODS, VOLUMES, controller, is_terminating, name, namespace, uid};
 use crate::files::{Changes, Destination, Files, Selection};
 use crate::inventory::writes_to;
+use crate::mounts::{self, Mount};
 use crate::output::say;
 use crate::rebind::{self, Journal};
 use crate::roots::{HostPath, Root};
 use crate::status::Status;
 use crate::volumes::{Volume, host_mounts, is_running};
 
+#[derive(Clone)]
 pub struct Target<'a> {
     pub files: Files<'a>,
     pub root: Root,
@@ -122,6 +124,11 @@ impl Target<'_> {
             return Ok(());
         }
 
+        if let Some(volume) = self.root.mounted() {
+            let mount = Mount::find(api, volume.clone())?.context("the volume is no longer mounted")?;
+            let receipt = path_receipt(self.files.content.identity.as_deref(), &mount.identity());
+            return mounts::set_receipt(api, volume, Some(receipt));
+        }
         if let Root::Host(host) = &self.root {
             let copy = source.paths.iter().find(|copy| copy.saved.content.file == *file);
             return copy.map_or(Ok(()), |copy| occupied::record(api, copy, host));
@@ -168,6 +175,10 @@ pub fn users(api: &Api, targets: &[Target<'_>]) -> Result<Vec<Value>> {
 pub fn users_of(api: &Api, roots: &[&Root]) -> Result<Vec<Value>> {
     let volumes: Vec<Volume> = api.list(VOLUMES)?.iter().map(Volume::stored).collect();
     let uses = |pod: &Value, root: &Root| {
+        if let Some(volume) = root.mounted() {
+            return volume.is_used_by(pod) && !mounts::is_holder(pod);
+        }
+
         let is_within = |path: &str| Path::new(path).starts_with(root.path());
         let mounts = host_mounts(&pod["spec"]).iter().any(|mount| is_within(&mount.path))
             || volumes.iter().any(|volume| is_within(volume.path()) && volume.is_used_by(pod));
@@ -187,13 +198,19 @@ pub fn write(restore: &Restore<'_>, targets: &[Target<'_>], selection: &Selectio
     }
 
     targets.iter().try_for_each(|target| target.check_links(restore))?;
+    mounts::check_nodes(api, targets.iter().map(|target| &target.root))?;
     let work = || {
         hold_all(api, targets, selection, stop)?;
         stop_pods(restore, targets, stop)?;
+        mounted(targets).try_for_each(|volume| mounts::await_handover(api, volume))?;
         targets.iter().try_for_each(|target| target.write(restore, selection))?;
         release_all(api, targets)
     };
     work().context("the restore is unfinished, and pods wait for it. Remove the cause and repeat the command")
+}
+
+fn mounted<'a>(targets: &'a [Target<'_>]) -> impl Iterator<Item = &'a Volume> {
+    targets.iter().filter_map(|target| target.root.mounted())
 }
 
 /// Fails if files were damaged, unless the user accepts that. They were saved from `origin`, and went to `label`.
@@ -233,6 +250,10 @@ pub fn refuse_static_pods(pods: &[Value]) -> Result<()> {
 
 /// The place's own path, and those above it through which the pods can write to it.
 pub fn paths_to_hold(root: &Root, pods: &[Value]) -> Vec<String> {
+    if root.mounted().is_some() {
+        return Vec::new();
+    }
+
     let mounts = pods.iter().flat_map(|pod| host_mounts(&pod["spec"]));
     let above = mounts.filter(|mount| {
         mount.is_writable && mount.reaches(root.path()) && Path::new(root.path()).starts_with(&mount.path)
@@ -265,7 +286,7 @@ fn hold_all(api: &Api, targets: &[Target<'_>], selection: &Selection, stop: Stop
             hold(api, root.node(), path, Hold::UntilReleased)?;
         }
     }
-    Ok(())
+    mounted(targets).try_for_each(|volume| mounts::set_restoring(api, volume.claim(), true))
 }
 
 fn stop_pods(restore: &Restore<'_>, targets: &[Target<'_>], stop: Stop) -> Result<()> {
@@ -305,7 +326,10 @@ fn release_all(api: &Api, targets: &[Target<'_>]) -> Result<()> {
             hold(api, root.node(), &path, Hold::Released)?;
         }
     }
-    status.save(api)
+    status.save(api)?;
+
+    // Last, because a repeated restore would write an unfinished volume again, whatever pods have put there.
+    mounted(targets).try_for_each(|volume| mounts::set_restoring(api, volume.claim(), false))
 }
 
 /// Lets pods use a path that keeps its files, although an earlier restore meant to move them aside.

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::plan::{self, Origin, Transfer};
 use super::source::Restore;
-use super::{execute, hooks, images, survey};
+use super::{execute, hooks, images, mounted, survey};
 use crate::api::{Api, NODES, PODS, controller, name, namespace};
 use crate::output::say;
 use crate::rebind::{self, Journal};
@@ -25,19 +25,23 @@ pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     let pods = source.pods()?;
     let before = hooks::Before::read(api)?;
     let postponed = execute::begin(restore, &plan)?;
-    let restored = execute::mend_volumes(restore, &plan, &pods)?;
+    let mut restored = execute::mend_volumes(restore, &plan, &pods)?;
     execute::finish(restore, &plan, postponed)?;
     images::restore_for_pending(restore)?;
+    mounted::restore(restore, cluster, &plan.mounted, &pods, &mut restored)?;
     hooks::run_post(restore, &hooks::due(&pods, &restored, |_| false), &restored, &before);
 
     let is_affected = |scope: &str| {
         plan.lost_volumes.iter().any(|lost| lost.volume.claim().0 == scope)
+            || plan.mounted.iter().any(|claim| claim.is_held && claim.namespace == scope)
             || plan.moved_projects.iter().any(|(project, _)| project == scope)
             || contents
                 .paths_in(scope)
                 .any(|saved| plan.paths.iter().any(|(written, _)| written.place == saved.place))
     };
-    if execute::check(restore, &plan, &execute::live_workloads(api, is_affected)?)? && plan.steps().is_empty()
+    if execute::check(restore, &plan, &execute::live_workloads(api, is_affected)?)?
+        && plan.steps().is_empty()
+        && !source.has_written_mounts.get()
     {
         say!(
             "no volume is lost, and nothing was changed. To bring back objects or earlier files, see --namespace and --claim"

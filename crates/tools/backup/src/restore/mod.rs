@@ -13,6 +13,7 @@ mod images;
 mod in_place;
 mod isolation;
 mod lost_volumes;
+mod mounted;
 mod namespace;
 mod occupied;
 mod options;

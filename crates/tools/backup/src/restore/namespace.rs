@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::in_place::{self, Stop, Target};
 use super::plan::{self, Plan, Stored, Transfer};
 use super::source::Restore;
-use super::{execute, hooks, images, isolation, survey};
+use super::{execute, hooks, images, isolation, mounted, survey};
 use crate::api::{Api, NODES, claim_path, controller, is_ready, name, namespace};
 use crate::output::say;
 use crate::rebind;
@@ -33,9 +33,10 @@ pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
         return Ok(());
     }
 
-    let created = carry_out(restore, &plan, &refills, &stored.pods)?;
+    let created = carry_out(restore, cluster, &plan, &refills, &stored.pods)?;
     let is_whole = execute::check(restore, &plan, &plan.objects)?;
-    say!("{}", conclusion(&stored.name, &plan, created, is_whole));
+    let has_storage = plan.restores_storage() || source.has_written_mounts.get();
+    say!("{}", conclusion(&stored.name, has_storage, created, is_whole));
     Ok(())
 }
 
@@ -57,8 +58,8 @@ fn refills<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> {
     Ok(targets)
 }
 
-fn conclusion(scope: &str, plan: &Plan, created: usize, is_whole: bool) -> String {
-    if created == 0 && !plan.restores_storage() {
+fn conclusion(scope: &str, has_storage: bool, created: usize, is_whole: bool) -> String {
+    if created == 0 && !has_storage {
         return format!(
             "nothing was brought back to the namespace {scope}, whose objects exist. For earlier files, add --claim NAME \
              or --bind-mount PATH, and for single ones also --path"
@@ -72,7 +73,13 @@ fn conclusion(scope: &str, plan: &Plan, created: usize, is_whole: bool) -> Strin
 }
 
 /// Returns how many objects it has created.
-fn carry_out(restore: &Restore<'_>, plan: &Plan, refills: &[Target<'_>], pods: &[Value]) -> Result<usize> {
+fn carry_out(
+    restore: &Restore<'_>,
+    cluster: &str,
+    plan: &Plan,
+    refills: &[Target<'_>],
+    pods: &[Value],
+) -> Result<usize> {
     let api = restore.api;
     refills.iter().try_for_each(|target| target.verify(&in_place::everything(), restore.options))?;
     let postponed = execute::begin(restore, plan)?;
@@ -115,7 +122,8 @@ fn carry_out(restore: &Restore<'_>, plan: &Plan, refills: &[Target<'_>], pods: &
     let created = api.recreate(objects).inspect_err(|_| hooks::warn_of_skipped(&due))?;
     execute::finish(restore, plan, postponed)?;
     images::restore_for_pending(restore)?;
-    hooks::run_post(restore, &due, &restored, &before);
+    mounted::restore(restore, cluster, &plan.mounted, pods, &mut restored)?;
+    hooks::run_post(restore, &hooks::due(pods, &restored, returns), &restored, &before);
     Ok(created)
 }
 
@@ -172,9 +180,9 @@ mod tests {
 
     #[test]
     fn a_restore_that_brings_nothing_back_says_so_and_names_the_option_for_files() {
-        let said = conclusion("blog", &Plan::default(), 0, true);
+        let said = conclusion("blog", false, 0, true);
 
         assert!(!said.contains("restored") && said.contains("--claim"), "{said}");
-        assert!(conclusion("blog", &Plan::default(), 1, true).starts_with("restored"));
+        assert!(conclusion("blog", false, 1, true).starts_with("restored"));
     }
 }

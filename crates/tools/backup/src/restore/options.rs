@@ -54,6 +54,9 @@ pub struct Options {
     /// Keep the files in this host path and in those within it, even if they are not the backup's; may be repeated
     #[arg(long, conflicts_with = "into", value_name = "PATH", value_parser = absolute_path)]
     pub keep_path: Vec<PathBuf>,
+    /// Give these claims, whose CSI or NFS storage is lost, new volumes of their classes; the old ones are retained
+    #[arg(long, value_delimiter = ',', conflicts_with_all = ["files", "into"], value_name = "NAMESPACE/CLAIM")]
+    pub new_volume: Vec<String>,
     /// Go on without the files, volumes and images that cannot be read or do not fit
     #[arg(long)]
     pub partial: bool,

@@ -16,6 +16,7 @@ use super::{execute, own_storage, survey};
 use crate::api::{Api, claim_path, name, namespace};
 use crate::files::{Changes, Destination, Files, Selection};
 use crate::inventory::{Inventory, Objects};
+use crate::mounts::{self, Mount};
 use crate::projects::Project;
 use crate::roots::{HostPath, Root};
 use crate::status::Status;
@@ -204,7 +205,14 @@ pub fn extract(source: &Source<'_>, cluster: &str, directory: &Path, options: &O
 pub fn run(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     let Restore { api, options, .. } = *restore;
     let status = Status::load(api)?;
-    let targets = targets(restore, &status)?;
+    let mut targets = targets(restore, &status)?;
+    let mut holders = Vec::new();
+    for Target { root, .. } in &mut targets {
+        let Some(volume) = root.mounted() else { continue };
+        let mount = Mount::hold(api, volume, None, &mut holders)
+            .with_context(|| format!("cannot restore {volume}"))?;
+        *root = Root::Volume(mount.volume);
+    }
     let selection = Selection { paths: options.path.clone(), remove_extra: options.path.is_empty() };
 
     let mut plan = Plan {
@@ -234,6 +242,7 @@ pub fn run(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     }
     targets.iter().try_for_each(|target| target.verify(&selection, options))?;
     in_place::write(restore, &targets, &selection, Stop::AllPods)?;
+    drop(holders);
 
     let workloads = execute::live_workloads(api, |scope| pods.iter().any(|pod| namespace(pod) == scope))?;
     execute::report_readiness(api, options, &workloads)
@@ -242,8 +251,11 @@ pub fn run(restore: &Restore<'_>, cluster: &str) -> Result<()> {
 /// Fails if the selection would let pods start on what another restore has left half written.
 fn is_unfinished(api: &Api, status: &Status, root: &Root, selection: &Selection) -> Result<bool> {
     let begun = status.rewrites.get(&root.key());
-    let host = root.location();
-    let is_unfinished = begun.is_some() || survey::find(api, &host)?.is_held;
+    let is_held = match root.mounted() {
+        Some(volume) => mounts::is_restoring(&mounts::claim_of(api, volume)?),
+        None => survey::find(api, &root.location())?.is_held,
+    };
+    let is_unfinished = begun.is_some() || is_held;
 
     ensure!(
         !is_unfinished
@@ -288,7 +300,7 @@ fn targets<'a>(restore: &Restore<'a>, status: &Status) -> Result<Vec<Target<'a>>
         });
         let root = place.and_then(|place| place.root.clone());
         let root =
-            root.with_context(|| format!("the claim {scope}/{claim} is not bound to a directory of a node"))?;
+            root.with_context(|| format!("the claim {scope}/{claim} is bound neither to a directory of a node, nor to a CSI or NFS file system"))?;
         ensure!(
             matches!(root, Root::Volume(_)) || options.allows(root.path()),
             "the claim {scope}/{claim} is the host path {root}. To write there, add --host-paths={}",

@@ -38,6 +38,10 @@ pub struct Source<'a> {
     pub replaced: RefCell<Vec<String>>,
     /// A sentence for each hook that had to succeed. No other pod waits because of it.
     pub failed_hooks: RefCell<Vec<String>>,
+    /// Whether a CSI or NFS volume has got files. A plan cannot know that.
+    pub has_written_mounts: Cell<bool>,
+    /// A sentence for each such volume that has not got the files that it needs.
+    pub unwritten_mounts: RefCell<Vec<String>>,
     /// The server's come first.
     pub images: Vec<(&'a Backup, SavedImages)>,
     workloads: OnceCell<Vec<Value>>,
@@ -112,6 +116,19 @@ impl<'a> Source<'a> {
             ensure!(is_known, "--keep-path {}: the backup has no such host path", kept.display());
         }
 
+        for claim in &options.new_volume {
+            let mut volumes = copies
+                .iter()
+                .map(|copy| &copy.saved.volume)
+                .filter(|volume| options.covers(volume.claim().0));
+            ensure!(
+                volumes.any(|volume| volume.to_string() == *claim
+                    && volume.needs_mount()
+                    && volume.is_provisioned()),
+                "--new-volume {claim}: this restore has no such claim with a CSI or NFS volume from a StorageClass"
+            );
+        }
+
         let mut source = Source {
             catalog,
             restic,
@@ -122,6 +139,8 @@ impl<'a> Source<'a> {
             damaged: Cell::new(0),
             replaced: RefCell::default(),
             failed_hooks: RefCell::default(),
+            has_written_mounts: Cell::new(false),
+            unwritten_mounts: RefCell::default(),
             images,
             workloads: OnceCell::new(),
         };

@@ -31,7 +31,7 @@ pub fn contents(source: &Source<'_>) -> Contents {
             backup: backup.name.clone(),
             began: backup.began,
             bytes,
-            identity: None,
+            identity: content.identity.clone(),
             is_single_file: content.is_single_file,
         }
     }
@@ -100,6 +100,7 @@ pub fn facts(
         facts.newer.insert(volume.name().to_owned(), newer);
     }
 
+    facts.classes = api.list("/apis/storage.k8s.io/v1/storageclasses")?;
     let cluster = api.objects();
     for object in stored.iter().flat_map(|stored| &stored.objects) {
         match block_on(cluster.get(object)) {

@@ -1,6 +1,7 @@
 //! `/volumeCopies`: upgrades a connection to the protocol of the crate `volume-copy`, for backups, restores and moves.
 
 mod hooks;
+mod mounts;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,13 +11,16 @@ use std::sync::atomic::Ordering;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use volume_copy::{HookOutcome, Images, PROTOCOL, Reserve};
 
+use self::mounts::LentMount;
 use super::{Answer, Dependencies, failed, full, refuse};
 use crate::host::files::{is_same_file, remove_tree};
 use crate::model::pods::PodHandle;
 use crate::model::thresholds::Signal;
+use crate::volumes::claims::is_holder;
 use crate::volumes::{local_path, project_quota};
 
 /// Copies leave this share of a disk free beyond the eviction threshold, for what pods write meanwhile.
@@ -66,7 +70,7 @@ pub fn serve(deps: &Arc<Dependencies>, request: Request<Incoming>) -> Answer {
         )
         .await
     }));
-    let node = ThisNode { deps: deps.clone(), runtime: Handle::current() };
+    let node = ThisNode { deps: deps.clone(), runtime: Handle::current(), lent: Mutex::default() };
     deps.tasks.spawn(tokio::task::spawn_blocking(move || {
         if let Err(error) = volume_copy::serve(blocking, &node) {
             tracing::warn!(%error, directory = %node.deps.config.local_volumes_dir.display(), "failed to copy volumes or images to or from this node; see the output of the backup, restore or volume move");
@@ -83,6 +87,8 @@ pub fn serve(deps: &Arc<Dependencies>, request: Request<Incoming>) -> Answer {
 struct ThisNode {
     deps: Arc<Dependencies>,
     runtime: Handle,
+    /// The mounts that this connection uses.
+    lent: Mutex<Vec<LentMount>>,
 }
 
 impl volume_copy::Node for ThisNode {
@@ -114,6 +120,17 @@ impl volume_copy::Node for ThisNode {
         let path = local_path::directory(Path::new(root), name)?;
         self.deps.volumes.volume_roots.admit(Path::new(root), name)?;
         Ok(path)
+    }
+
+    fn mount_of(&self, volume: &str) -> io::Result<Option<PathBuf>> {
+        let mount = self.runtime.block_on(LentMount::find(&self.deps, volume))?;
+        self.lent.lock().extend(mount.clone());
+        Ok(mount.map(|mount| mount.path))
+    }
+
+    fn check_mounts(&self) -> io::Result<()> {
+        let lent = self.lent.lock().clone();
+        lent.iter().try_for_each(|mount| self.runtime.block_on(mount.check()))
     }
 
     fn mounted_paths(&self) -> Vec<PathBuf> {
@@ -222,9 +239,12 @@ impl volume_copy::Node for ThisNode {
     }
 
     fn users(&self, directories: &[PathBuf]) -> Box<dyn volume_copy::Users + '_> {
+        let lent = self.lent.lock();
+        let local = directories.iter().filter(|path| lent.iter().all(|mount| mount.path != **path));
         Box::new(Users {
             node: self,
-            directories: directories.to_vec(),
+            directories: local.cloned().collect(),
+            volumes: lent.iter().map(|mount| mount.volume.clone()).collect(),
             hooked: Vec::new(),
             frozen: Vec::new(),
         })
@@ -243,6 +263,8 @@ fn local_paths(pod: &PodHandle) -> Vec<PathBuf> {
 struct Users<'a> {
     node: &'a ThisNode,
     directories: Vec<PathBuf>,
+    /// The lent volumes are compared by name, because looking at them could hang.
+    volumes: Vec<String>,
     /// The pods that are owed their post hooks.
     hooked: Vec<Arc<PodHandle>>,
     frozen: Vec<Arc<PodHandle>>,
@@ -251,10 +273,15 @@ struct Users<'a> {
 impl Users<'_> {
     fn pods(&self) -> Vec<Arc<PodHandle>> {
         let is_copied = |path: &Path| self.directories.iter().any(|directory| is_same_file(directory, path));
+        let uses_lent = |pod: &PodHandle| {
+            self.volumes.iter().any(|volume| mounts::path_in(pod, volume).is_some())
+                && !pod.decode().is_some_and(|pod| is_holder(&pod))
+        };
+
         let mut pods = self.node.deps.pods.list();
         pods.retain(|pod| {
             pod.observed().current().is_some()
-                && local_paths(pod).iter().any(|path| path.ancestors().any(is_copied))
+                && (uses_lent(pod) || local_paths(pod).iter().any(|path| path.ancestors().any(is_copied)))
         });
         pods
     }

@@ -57,6 +57,7 @@ impl Plan {
             ));
         }
 
+        steps.extend(self.mounted.iter().filter_map(|claim| claim.step()));
         steps.extend(self.moved_volumes.iter().map(|volume| format!("point {volume} to {}", volume.node())));
         steps.extend(
             self.reservations
@@ -128,7 +129,12 @@ pub fn of_server(
         false => format!("look for node {node}, which keeps its files unless it is lost"),
     }));
     for saved in &contents.volumes {
-        steps.push(format!("restore {} if no node has it: {}", saved.place, saved.describe()));
+        let condition = match saved.place.needs_mount() {
+            true if options.new_volume.contains(&saved.place.to_string()) => "into a new volume",
+            true => "unless its volume still has its files",
+            false => "if no node has it",
+        };
+        steps.push(format!("restore {} {condition}: {}", saved.place, saved.describe()));
     }
     steps.extend(occupied.iter().map(|path| move_aside(path)));
     for saved in &contents.paths {

@@ -3,6 +3,7 @@
 mod describe;
 pub mod host_paths;
 mod lost_volumes;
+pub mod mounted;
 mod namespace;
 pub mod occupant;
 mod ownership;
@@ -39,7 +40,7 @@ pub struct Saved<T> {
     pub began: Timestamp,
     /// Zero only if it had no files.
     pub bytes: u64,
-    /// Of a host path: what distinguishes it from another directory in its place.
+    /// Of a host path or a mounted volume: what distinguishes it from another directory in its place.
     pub identity: Option<String>,
     pub is_single_file: bool,
 }
@@ -86,6 +87,7 @@ pub struct Facts {
     pub mends_own_cluster: bool,
     /// Without the nodes that this restore removes.
     pub live: Objects,
+    pub classes: Vec<Value>,
     pub removed_nodes: Vec<String>,
     /// The nodes that keep what they have. It is no failure if they do not answer.
     pub kept_nodes: Vec<String>,
@@ -204,6 +206,8 @@ pub struct Plan {
     pub refills: Vec<(Saved<Volume>, Volume)>,
     /// Whether the present files of `refills` are erased.
     pub overwrites: bool,
+    /// The claims with CSI or NFS volumes, which can be examined only once they exist.
+    pub mounted: Vec<mounted::MountedClaim>,
     /// The first Compose file of each project.
     pub compose_files: Vec<String>,
     /// For claims that exist.
@@ -253,6 +257,8 @@ pub fn decide(
 
     if let Some(stored) = stored {
         planner.add_namespace(stored)?;
+    } else {
+        planner.add_mounted_volumes();
     }
     planner.add_lost_volumes()?;
     planner.add_host_paths(stored)?;

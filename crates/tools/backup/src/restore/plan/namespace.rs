@@ -104,7 +104,7 @@ impl Planner<'_> {
         ));
     }
 
-    fn add_object(&mut self, object: Value) {
+    pub(super) fn add_object(&mut self, object: Value) {
         self.plan.created.extend(Some(Id::of(&object)).filter(|id| !self.facts.existing.contains(id)));
         self.plan.objects.push(object);
     }
@@ -115,9 +115,15 @@ impl Planner<'_> {
         let label = format!("{}/{}", namespace(claim), name(claim));
         let original = claim.text("spec.volumeName").to_owned();
         let live = facts.live.claims.iter().find(|live| Id::of(live) == Id::of(claim));
+        // The backup may have caught it during another restore.
+        remove(claim, "/metadata/annotations", &[volume_copy::mounted::RESTORING]);
         let Some(saved) = self.contents.volume(&original) else {
             return self.add_claim_without_copy(claim, live, &label);
         };
+
+        if saved.place.needs_mount() && !self.becomes_local(claim, live, &saved.place) {
+            return self.add_mounted_claim(claim, live, saved);
+        }
 
         let origin = volume_receipt(&self.contents.backup, &original);
         let unused = self.unused_name(&origin, &label);
@@ -247,7 +253,10 @@ impl Planner<'_> {
     }
 
     fn add_new_volume(&mut self, claim: &Value, saved: &Saved<Volume>, origin: String) -> Result<()> {
-        let mut volume = saved.place.clone();
+        let mut volume = match saved.place.needs_mount() {
+            true => self.local_stand_in(claim, &saved.place),
+            false => saved.place.clone(),
+        };
         volume.0["metadata"]["name"] = claim["spec"]["volumeName"].clone();
         volume.0["metadata"]["annotations"][RESTORED_FROM] = origin.into();
         volume.0["spec"]["claimRef"] = reservation(claim);
@@ -278,6 +287,6 @@ impl Planner<'_> {
 }
 
 /// A `claimRef` without a UID, which binds the next claim of that name.
-fn reservation(claim: &Value) -> Value {
+pub(super) fn reservation(claim: &Value) -> Value {
     json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": namespace(claim), "name": name(claim)})
 }

@@ -1,0 +1,156 @@
+//! What the annotation [`EXCLUDE`] leaves out: whole host paths, and parts of any place. Pure.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use api::value::Read as _;
+use serde_json::Value;
+use volume_copy::exclusions::{Exclusions, Pattern};
+
+use super::{EXCLUDE, Objects, Place};
+use crate::api::{name, namespace, uid};
+use crate::projects::Project;
+use crate::roots::Root;
+use crate::volumes::{has_opted_out, host_mounts, pod_template, writable_on_network};
+
+fn entries(owner: &Value) -> impl Iterator<Item = &str> {
+    let list = owner["metadata"]["annotations"][EXCLUDE].as_str().unwrap_or_default();
+    list.split([',', '\n']).map(str::trim).filter(|entry| !entry.is_empty())
+}
+
+/// An entry of a pod or a namespace. In a Compose project, it may be relative to the project's directory.
+fn host_pattern(entry: &str, owners: &[&Value]) -> Result<Pattern, &'static str> {
+    let pattern = entry.parse()?;
+    if entry.starts_with('/') {
+        return Ok(pattern);
+    }
+
+    let project = owners.iter().find_map(|owner| Project::of(owner));
+    let project = project.filter(|project| project.directory().is_absolute());
+    let project =
+        project.ok_or("it is not an absolute path of the host. For a part of a PVC, annotate the PVC")?;
+    project.directory().join(entry).to_string_lossy().parse()
+}
+
+/// Whether a whole mount is excluded. `owners` are a pod or its template, and its namespace.
+pub fn is_excluded(owners: &[&Value], path: &str) -> bool {
+    // Whoever excludes a mount of the whole machine does not mean all other mounts too, and `/` is no pattern.
+    owners.iter().flat_map(|owner| entries(owner)).any(|entry| {
+        Path::new(path) == Path::new(entry)
+            || host_pattern(entry, owners).is_ok_and(|pattern| pattern.covers(path.as_bytes()))
+    })
+}
+
+fn templates_in<'a>(objects: &'a Objects, scope: &'a str) -> impl Iterator<Item = &'a Value> {
+    let all = objects.pods.iter().chain(&objects.workloads);
+    all.filter(move |object| namespace(object) == scope).filter_map(pod_template)
+}
+
+fn mounts(template: &Value, path: &str) -> bool {
+    host_mounts(&template["spec"]).iter().any(|mount| Path::new(path).starts_with(&mount.path))
+}
+
+/// What one namespace wants left out of a place. `None` if it wants nothing of it saved.
+fn wish_of(scope: &str, place: &Place, objects: &Objects) -> Option<BTreeSet<Pattern>> {
+    let root = place.root.as_ref()?;
+    let mut patterns = BTreeSet::new();
+    let mut wants_files = Vec::new();
+
+    for volume in place.volumes.iter().chain(root.volume()).filter(|volume| volume.claim().0 == scope) {
+        let claim = objects.claims.iter().find(|claim| uid(claim) == volume.0.text("spec.claimRef.uid"));
+        let owners = [&volume.0, claim.unwrap_or(&Value::Null)];
+        patterns.extend(owners.into_iter().flat_map(entries).flat_map(str::parse::<Pattern>));
+        wants_files.push(!owners.into_iter().any(has_opted_out));
+    }
+
+    if let Root::Host(host) = root {
+        let object = objects.namespaces.iter().find(|object| name(object) == scope).unwrap_or(&Value::Null);
+        let users: Vec<&Value> =
+            templates_in(objects, scope).filter(|user| mounts(user, &host.path)).collect();
+        wants_files.extend(users.iter().map(|user| !is_excluded(&[user, object], &host.path)));
+
+        let written = users.into_iter().chain([object]).flat_map(entries);
+        let parsed = written.flat_map(|entry| host_pattern(entry, &[object]));
+        let partial = parsed.filter(|pattern| !pattern.covers(host.path.as_bytes()));
+        patterns.extend(partial.flat_map(|pattern| pattern.within(&host.path)));
+    }
+    (wants_files.is_empty() || wants_files.contains(&true)).then_some(patterns)
+}
+
+/// The patterns on which all namespaces of a place agree, and the others.
+fn negotiate(place: &Place, objects: &Objects) -> (BTreeSet<Pattern>, BTreeSet<Pattern>) {
+    let wishes: Vec<_> = place.namespaces.iter().filter_map(|scope| wish_of(scope, place, objects)).collect();
+    let is_agreed =
+        |pattern: &Pattern| wishes.iter().all(|wish| wish.iter().any(|own| own.includes(pattern)));
+    wishes.iter().flatten().cloned().partition(is_agreed)
+}
+
+/// The parts of a place that a backup leaves out.
+pub fn within(place: &Place, objects: &Objects) -> Exclusions {
+    Exclusions(negotiate(place, objects).0)
+}
+
+/// A sentence for each exclusion that cannot have an effect. Only a node can tell whether the others match a file.
+pub fn warnings(places: &[Place], objects: &Objects) -> BTreeSet<String> {
+    let mut warnings = BTreeSet::new();
+    let mut warn = |entry: &str, owner: &str, why: &str| {
+        warnings.insert(format!(
+            "the exclusion {:.200} of {owner} has no effect: {why}",
+            terminal::printable(entry)
+        ));
+    };
+
+    for owner in objects.claims.iter().chain(&objects.volumes) {
+        for entry in entries(owner) {
+            if let Err(why) = entry.parse::<Pattern>() {
+                warn(entry, format!("{}/{}", namespace(owner), name(owner)).trim_start_matches('/'), why);
+            }
+        }
+    }
+
+    for scope in &objects.namespaces {
+        let templates: Vec<&Value> = templates_in(objects, name(scope)).collect();
+        let own = places.iter().filter(|place| place.namespaces.contains(name(scope)));
+        let roots = own.filter_map(|place| place.root.as_ref()).filter(|root| root.volume().is_none());
+        let mut all_paths: Vec<String> = roots.map(|root| root.path().to_owned()).collect();
+        all_paths.extend(templates.iter().flat_map(|template| paths_of(template)));
+
+        let owners = templates.iter().map(|template| (*template, paths_of(template), "a pod in"));
+        for (owner, paths, kind) in owners.chain([(scope, all_paths, "the namespace")]) {
+            for entry in entries(owner) {
+                if let Err(why) = check_reach(entry, scope, &paths) {
+                    warn(entry, &format!("{kind} {}", name(scope)), why);
+                }
+            }
+        }
+    }
+
+    for place in places {
+        for pattern in negotiate(place, objects).1 {
+            warn(
+                &pattern.to_string(),
+                &place.label,
+                "another namespace uses those files, and does not exclude them",
+            );
+        }
+    }
+    warnings
+}
+
+fn paths_of(template: &Value) -> Vec<String> {
+    let shares = writable_on_network(&template["spec"]).map(|(_, path)| path.to_owned());
+    host_mounts(&template["spec"]).into_iter().map(|mount| mount.path).chain(shares).collect()
+}
+
+fn check_reach(entry: &str, scope: &Value, paths: &[String]) -> Result<(), &'static str> {
+    if paths.iter().any(|path| Path::new(path) == Path::new(entry)) {
+        return Ok(());
+    }
+
+    let pattern = host_pattern(entry, &[scope])?;
+    let reaches = |path: &String| pattern.covers(path.as_bytes()) || !pattern.within(path).is_empty();
+    match paths.iter().any(reaches) {
+        true => Ok(()),
+        false => Err("it is in no mounted path of the host. For a part of a PVC, annotate the PVC"),
+    }
+}

@@ -1,0 +1,336 @@
+//! The claims whose saved volume is a CSI or NFS file system: which volume each gets, and whether its files stay.
+
+use anyhow::{Result, ensure};
+use api::value::Read as _;
+use serde_json::Value;
+use undo::object::{Id, remove};
+use volume_copy::HostPathState;
+use volume_copy::mounted::RESTORING;
+use volume_copy::occupant::{Occupant, SavedPath, Verdict, judge};
+
+use super::namespace::reservation;
+use super::{Planner, Saved};
+use crate::api::{is_terminating, name, namespace};
+use crate::mounts::{Mount, best_user, is_restoring};
+use crate::status::Rewrite;
+use crate::volumes::Volume;
+
+const BINDING_ANNOTATIONS: [&str; 5] = [
+    "pv.kubernetes.io/bind-completed",
+    "pv.kubernetes.io/bound-by-controller",
+    "volume.beta.kubernetes.io/storage-provisioner",
+    "volume.kubernetes.io/selected-node",
+    "volume.kubernetes.io/storage-provisioner",
+];
+
+pub struct MountedClaim {
+    pub namespace: String,
+    pub name: String,
+    pub saved: Saved<Volume>,
+    /// Whether its pods wait from the start of the restore.
+    pub is_held: bool,
+    /// Whether it exists, and gives up its volume for a new one.
+    pub is_replaced: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Action {
+    Keep,
+    /// The volume has no files of its own.
+    Fill,
+    /// Its files go to the trash.
+    Displace,
+}
+
+impl MountedClaim {
+    pub fn key(&self) -> (&str, &str) {
+        (&self.namespace, &self.name)
+    }
+
+    pub fn label(&self) -> String {
+        format!("{}/{}", self.namespace, self.name)
+    }
+
+    pub fn step(&self) -> Option<String> {
+        let how = match self.is_replaced {
+            true => format!("into a new volume, stop its pods, and retain {}", self.saved.place.name()),
+            false => "before its pods start, unless its volume still has its files".into(),
+        };
+        self.is_held.then(|| format!("restore {} {how}: {}", self.label(), self.saved.describe()))
+    }
+
+    /// `begun` is the unfinished restore of the mounted volume, if it has one.
+    pub fn decide(&self, mount: &Mount, begun: Option<&Rewrite>) -> Result<Action> {
+        ensure!(
+            !mount.state.is_held,
+            "files are returning to it from the trash. Repeat isopod trash restore"
+        );
+        let identity = Some(mount.identity());
+        ensure!(
+            self.key() == self.saved.place.claim() || identity != self.saved.identity,
+            "its StorageClass has given it the very storage of {}",
+            self.saved.place
+        );
+
+        let verdict = judge(Occupant::HostPath {
+            wanted: SavedPath {
+                identity: self.saved.identity.as_deref(),
+                has_files: self.saved.bytes > 0,
+                is_single_file: false,
+            },
+            found: &HostPathState { identity, ..mount.state.clone() },
+            receipt: mount.receipt(),
+            is_in_service: false,
+            has_saved_content: false,
+        });
+        Ok(match (verdict, begun) {
+            (Verdict::Foreign, _) => Action::Displace,
+            (_, Some(begun)) => {
+                ensure!(begun.was_empty, "it is being rolled back. Finish that first, with --claim");
+                // Somebody may have let pods start on the half-written volume.
+                if self.is_held { Action::Fill } else { Action::Displace }
+            }
+            (Verdict::Vacant, None) => Action::Fill,
+            // Even a backup without files has directories and their owners.
+            (Verdict::Equivalent, None) if self.is_held && mount.state.is_empty => Action::Fill,
+            (_, None) => Action::Keep,
+        })
+    }
+}
+
+/// Makes a claim ask its StorageClass for an empty volume, on which no pod starts yet.
+pub fn ask_for_new_volume(claim: &mut Value) {
+    remove(claim, "/spec", &["volumeName", "dataSource", "dataSourceRef", "selector"]);
+    remove(claim, "/metadata/annotations", &BINDING_ANNOTATIONS);
+    claim["metadata"]["annotations"][RESTORING] = "true".into();
+}
+
+impl Planner<'_> {
+    fn class_of(&self, claim: &Value) -> Option<&Value> {
+        self.facts.classes.iter().find(|class| name(class) == claim.text("spec.storageClassName"))
+    }
+
+    /// Whether the files of the `saved` volume go to a `local-path` volume. A copy must not get the original's share.
+    pub(super) fn becomes_local(&self, claim: &Value, live: Option<&Value>, saved: &Volume) -> bool {
+        if let Some(bound) = live.and_then(|live| self.facts.volume(live.text("spec.volumeName"))) {
+            return Volume::of(bound).is_some();
+        }
+
+        let class = self.class_of(live.unwrap_or(claim));
+        let has_local_class = class.is_some_and(|class| class["provisioner"] == "rancher.io/local-path");
+        match saved.is_provisioned() {
+            true => has_local_class,
+            false => self.options.is_copy() || has_local_class && live.is_some(),
+        }
+    }
+
+    /// A `local-path` volume to which the claim binds.
+    pub(super) fn local_stand_in(&self, claim: &Value, saved: &Volume) -> Volume {
+        let live = self.facts.live.claims.iter().find(|live| Id::of(live) == Id::of(claim));
+        let spec = &live.unwrap_or(claim)["spec"];
+
+        let mut volume = Volume::for_copy(saved.name(), saved.node());
+        for field in ["accessModes", "storageClassName"] {
+            volume.0["spec"][field] = spec[field].clone();
+        }
+        volume
+    }
+
+    /// For a stored claim of a namespace.
+    pub(super) fn add_mounted_claim(
+        &mut self,
+        claim: &mut Value,
+        live: Option<&Value>,
+        saved: &Saved<Volume>,
+    ) -> Result<()> {
+        let label = format!("{}/{}", namespace(claim), name(claim));
+        let wants_new = self.options.is_copy() || self.options.new_volume.contains(&label);
+        let present = self.facts.volume(saved.place.name());
+        let is_own = |volume: &&Value| Volume::stored(volume).to_string() == label;
+        let survives = |volume: &&Value| {
+            !is_terminating(volume) && volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain"
+        };
+
+        if let Some(live) = live {
+            claim["spec"]["volumeName"] = live["spec"]["volumeName"].clone();
+            self.add_mounted(live, saved, live["status"]["phase"] != "Bound");
+            return Ok(());
+        }
+
+        if let Some(volume) = present.filter(is_own).filter(survives).filter(|_| !wants_new) {
+            self.plan.reservations.push(volume.clone());
+        } else if saved.place.is_provisioned() {
+            ensure!(
+                self.class_of(claim).is_some(),
+                "{label} needs the StorageClass {:?}. Install its driver, or create the claim with another class, and \
+                 repeat the command",
+                claim.text("spec.storageClassName")
+            );
+            ask_for_new_volume(claim);
+        } else if let Some(volume) = present {
+            ensure!(
+                volume["spec"]["claimRef"].is_null(),
+                "the volume {} of {label} is not free. Create the claim with another volume, and repeat the command",
+                name(volume)
+            );
+        } else {
+            let mut volume = saved.place.unmounted().0;
+            volume["spec"]["claimRef"] = reservation(claim);
+            self.add_object(volume);
+        }
+
+        claim["metadata"]["annotations"][RESTORING] = "true".into();
+        self.add_mounted(claim, saved, true);
+        Ok(())
+    }
+
+    /// For the restore of a whole cluster, or of its lost volumes.
+    pub(super) fn add_mounted_volumes(&mut self) {
+        let Planner { contents, facts, options, .. } = *self;
+        for saved in contents.volumes.iter().filter(|saved| saved.place.needs_mount()) {
+            let volume = &saved.place;
+            let is_named = options.new_volume.contains(&volume.to_string());
+            let claim =
+                facts.live.claims.iter().find(|claim| (namespace(claim), name(claim)) == volume.claim());
+            let node = best_user(volume.claim(), &facts.live.pods).map(|pod| pod.text("spec.nodeName"));
+            let is_kept =
+                |node: &&str| facts.kept_nodes.iter().chain(&options.keep_node).any(|kept| kept == node);
+
+            match (claim, node.filter(is_kept)) {
+                (None, _) if is_named => {
+                    self.plan.unresolved.push(format!("there is no claim {volume}. Add --namespace"))
+                }
+                (Some(claim), _) if is_named || is_restoring(claim) => self.add_mounted(claim, saved, false),
+                (Some(_), Some(node)) => self.plan.notes.push(format!("node {node} keeps {volume}")),
+                (Some(claim), None) if claim["spec"]["volumeName"] == volume.name() => {
+                    self.add_mounted(claim, saved, options.is_whole_cluster);
+                }
+                (Some(claim), None) if options.is_whole_cluster => self.add_mounted(claim, saved, false),
+                _ => {}
+            }
+        }
+    }
+
+    fn add_mounted(&mut self, claim: &Value, saved: &Saved<Volume>, must_wait: bool) {
+        let label = format!("{}/{}", namespace(claim), name(claim));
+        // A repeated command must keep the volume that the first has made.
+        let is_replaced =
+            self.options.new_volume.contains(&label) && claim["spec"]["volumeName"] == saved.place.name();
+        let is_held = must_wait || is_replaced || is_restoring(claim);
+        if !is_held {
+            self.plan.notes.push(format!(
+                "the volume of {label} is examined next. If it lacks its files, the restore asks before it writes them"
+            ));
+        }
+
+        self.plan.mounted.push(MountedClaim {
+            namespace: namespace(claim).into(),
+            name: name(claim).into(),
+            saved: saved.clone(),
+            is_held,
+            is_replaced,
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::{Contents, Facts, Plan, Stored};
+    use super::*;
+    use crate::restore::options::Options;
+
+    fn mount(handle: &str, file_system: &str, is_empty: bool) -> Mount {
+        let spec = json!({"csi": {"volumeHandle": handle}, "claimRef": {"namespace": "shop", "name": "db"}});
+        Mount {
+            volume: Volume::stored(&json!({"metadata": {"name": "pv"}, "spec": spec})),
+            state: HostPathState {
+                exists: true,
+                is_empty,
+                identity: Some(file_system.into()),
+                ..Default::default()
+            },
+        }
+    }
+
+    fn saved() -> Saved<Volume> {
+        let mount = mount("a", "1", false);
+        Saved {
+            identity: Some(mount.identity()),
+            place: mount.volume,
+            backup: "b".into(),
+            began: Default::default(),
+            bytes: 1,
+            is_single_file: false,
+        }
+    }
+
+    fn claim_in(scope: &str) -> MountedClaim {
+        MountedClaim {
+            namespace: scope.into(),
+            name: "db".into(),
+            saved: saved(),
+            is_held: true,
+            is_replaced: false,
+        }
+    }
+
+    #[test]
+    fn files_stay_only_on_the_saved_file_system() {
+        for (scope, mount, was_empty, expected) in [
+            ("shop", mount("a", "1", false), None, Some(Action::Keep)),
+            ("shop", mount("a", "2", false), None, Some(Action::Displace)),
+            ("shop", mount("b", "1", false), None, Some(Action::Displace)),
+            ("shop", mount("b", "2", true), None, Some(Action::Fill)),
+            ("shop", mount("a", "1", false), Some(true), Some(Action::Fill)),
+            ("shop", mount("a", "1", false), Some(false), None),
+            ("copy", mount("a", "1", false), None, None),
+        ] {
+            let begun = was_empty.map(|was_empty| Rewrite { was_empty, ..Rewrite::default() });
+            assert_eq!(claim_in(scope).decide(&mount, begun.as_ref()).ok(), expected);
+        }
+    }
+
+    #[test]
+    fn a_restored_volume_stays_by_the_first_format_of_its_receipt() {
+        let mut mount = mount("b", "2", false);
+        mount.volume.0["metadata"]["annotations"]["isopod.io/restore-receipt"] =
+            "7f050c667527865e-2 from cf08e27bcbeffd07-1".into();
+        assert_eq!(claim_in("shop").decide(&mount, None).unwrap(), Action::Keep);
+    }
+
+    fn plan(scope: &str, into: Option<&str>, is_provisioned: bool) -> Plan {
+        let mut contents = Contents { volumes: vec![saved()], ..Contents::default() };
+        contents.volumes[0].place.0["metadata"]["annotations"]["pv.kubernetes.io/provisioned-by"] =
+            is_provisioned.then_some("driver").into();
+        let objects = vec![json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+            "metadata": {"namespace": scope, "name": "db"}, "spec": {"volumeName": "pv", "storageClassName": "csi"}})];
+        let options =
+            Options { namespace: Some(scope.into()), into: into.map(String::from), ..Options::default() };
+        let mut facts = Facts { classes: vec![json!({"metadata": {"name": "csi"}})], ..Facts::default() };
+        facts.live.nodes.push(json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
+
+        contents.narrow(scope, &objects, &options);
+        let stored = Stored::new(objects, scope, &contents, &options).unwrap();
+        super::super::decide(&contents, &facts, Some(&stored), &options).unwrap()
+    }
+
+    #[test]
+    fn a_deleted_claim_returns_held_with_a_new_volume_or_its_static_one() {
+        let claim = &plan("shop", None, true).objects[0];
+        assert!(is_restoring(claim) && claim["spec"]["volumeName"].is_null());
+
+        let objects = plan("shop", None, false).objects;
+        assert!(name(&objects[0]) == "pv" && is_restoring(&objects[1]));
+    }
+
+    #[test]
+    fn neither_a_copy_nor_another_namespace_gets_the_originals_share() {
+        let copy = plan("shop", Some("copy"), false);
+        assert!(copy.mounted.is_empty() && !copy.new_volumes[0].volume.needs_mount());
+
+        let other = plan("team", None, false);
+        assert!(other.mounted.is_empty() && other.unresolved.len() == 1);
+    }
+}
