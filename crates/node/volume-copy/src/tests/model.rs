@@ -248,7 +248,7 @@ impl World {
     }
 
     fn roll_back(&mut self, backup: &Backup, paths: &[&str], regrets: bool) {
-        let before = self.state();
+        let mut before = self.state();
         let mut expected = files_in(&self.node.root().join(&backup.name));
         if let [path] = paths {
             let Some(file) = expected.remove_entry(*path) else { return };
@@ -258,7 +258,17 @@ impl World {
         let is_huge = self.below(2) == 0;
         let limit = self.below(4);
         let attempt = |limit| self.node.roll_back(&self.place(), &backup.name, paths, is_huge, limit);
-        let kept = attempt(limit).or_else(|_| attempt(usize::MAX)).unwrap();
+        let repeat = |_| {
+            // An attempt that only adds files records nothing, so the next one finds those as the place's own.
+            let records = Records::of(&self.node).list().unwrap();
+            if records.iter().all(|replaced| replaced.stage != aside::Stage::Filling) {
+                let after = self.state();
+                assert!(before.0.iter().all(|(path, content)| after.0.get(path) == Some(content)));
+                before = after;
+            }
+            attempt(usize::MAX)
+        };
+        let kept = attempt(limit).or_else(repeat).unwrap();
         assert_eq!(files_in(&self.path()), expected);
 
         let Some(kept) = kept.first() else { return };
