@@ -181,11 +181,15 @@ impl Index {
         std::iter::once((CLUSTER_FILE, self.cluster_bytes)).chain(images)
     }
 
-    /// Distinguishes a missing disk from a directory that its application has emptied. `None` without that host path.
+    /// Distinguishes a missing disk from a directory that its application has emptied. `None` without that place.
     pub fn has_files_of_other_directory(&self, key: &str, identity: Option<&String>) -> Option<bool> {
-        let saved = self.paths.iter().find(|saved| saved.host.key() == key)?;
-        let is_same = identity.is_some() && self.identities.get(key) == identity;
-        Some(!is_same && saved.content.tree.as_ref().is_none_or(|tree| tree.files > 0))
+        let path = self.paths.iter().find(|saved| saved.host.key() == key).map(|saved| &saved.content);
+        let volume = self.volumes.iter().find(|saved| saved.volume.name() == key).map(|saved| &saved.content);
+        let content = path.or(volume)?;
+
+        let is_same =
+            identity.is_some() && self.identities.get(key).or(content.identity.as_ref()) == identity;
+        Some(!is_same && content.tree.as_ref().is_none_or(|tree| tree.files > 0))
     }
 
     /// Why the backup is no success, as the rest of a sentence after "is".
@@ -291,6 +295,18 @@ mod tests {
                 index.has_files_of_other_directory(KEY, identity.map(String::from).as_ref()),
                 Some(is_lost)
             );
+        }
+    }
+
+    #[test]
+    fn an_empty_share_has_lost_its_files_unless_it_has_the_stored_identity() {
+        let stored = r#"{"volume":{"metadata":{"name":"pv"},"spec":{"nfs":{}}},"file":"f","bytes":9,"report":{},
+            "identity":"ab-2","excluded":["cache"]}"#;
+        let index = Index { volumes: vec![serde_json::from_str(stored).unwrap()], ..Index::default() };
+
+        assert!(index.volumes[0].content.excluded.covers(b"./cache"));
+        for (identity, is_lost) in [("ab-2", false), ("ab-3", true)] {
+            assert_eq!(index.has_files_of_other_directory("pv", Some(&identity.into())), Some(is_lost));
         }
     }
 

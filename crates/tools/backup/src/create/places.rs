@@ -8,7 +8,7 @@ use volume_copy::client::{self, exists};
 use volume_copy::exclusions::Exclusions;
 
 use super::{Run, tolerate};
-use crate::api::{Api, VOLUMES};
+use crate::api::VOLUMES;
 use crate::catalog::Catalog;
 use crate::files::{self, Earlier, stored_listing};
 use crate::index::{Content, SavedPath, SavedVolume};
@@ -48,7 +48,7 @@ enum Shape {
     Mount { identity: String, is_used_elsewhere: bool },
 }
 
-impl Run<'_> {
+impl<'a> Run<'a> {
     pub(super) fn save_places(&mut self, loan: &Loan, earlier: &Catalog, status: &Status) -> Result<()> {
         let mut objects = Objects::read(self.api)?;
         objects.try_templates(self.api);
@@ -229,7 +229,7 @@ impl Run<'_> {
             let mut holders = Vec::new();
             for mut root in group {
                 let found = match &mut root {
-                    Root::Volume(volume) if volume.needs_mount() => mount(self.api, volume, &mut holders),
+                    Root::Volume(volume) if volume.needs_mount() => self.mount(earlier, volume, &mut holders),
                     root => stalled.attempt(root.node(), || self.find(root, earlier)),
                 };
                 match found {
@@ -277,7 +277,23 @@ impl Run<'_> {
         Ok(if found.is_file { Shape::File } else { Shape::Directory })
     }
 
-    /// Whether the newest copy of a host path has files, and is of another directory than the present one.
+    /// Gives `volume` the node that has it mounted.
+    fn mount(&self, earlier: &Catalog, volume: &mut Volume, holders: &mut Vec<Holder<'a>>) -> Result<Shape> {
+        let mount = Mount::borrow(self.api, volume, holders)?;
+        *volume = mount.volume.clone();
+        let root = Root::Volume(volume.clone());
+        ensure!(
+            !(mount.state.is_empty && self.has_lost_files(&root, Some(&mount.identity()), earlier)?),
+            "an empty file system has replaced it. Restore it, or put any file into it if it is meant to be empty"
+        );
+
+        let pods = mounts::pods_in(self.api, volume.claim().0)?;
+        let mut users = pods.iter().filter(|pod| volume.is_used_by(pod) && is_running(pod));
+        let is_used_elsewhere = users.any(|pod| pod["spec"]["nodeName"] != volume.node());
+        Ok(Shape::Mount { identity: mount.identity(), is_used_elsewhere })
+    }
+
+    /// Whether the newest copy of a place has files, and is of another directory than the present one.
     fn has_lost_files(&self, root: &Root, identity: Option<&String>, earlier: &Catalog) -> Result<bool> {
         let key = root.key();
         let past = earlier.finished().rev().filter(|backup| backup.is_past_of(&self.backup.lineage));
@@ -360,17 +376,6 @@ impl Run<'_> {
         self.place_failures.push(tolerate(&labels.join(", "), error)?);
         Ok(())
     }
-}
-
-/// Gives `volume` the node that has it mounted.
-fn mount<'a>(api: &'a Api, volume: &mut Volume, holders: &mut Vec<Holder<'a>>) -> Result<Shape> {
-    let mount = Mount::borrow(api, volume, holders)?;
-    *volume = mount.volume.clone();
-
-    let pods = mounts::pods_in(api, volume.claim().0)?;
-    let mut users = pods.iter().filter(|pod| volume.is_used_by(pod) && is_running(pod));
-    let is_used_elsewhere = users.any(|pod| pod["spec"]["nodeName"] != volume.node());
-    Ok(Shape::Mount { identity: mount.identity(), is_used_elsewhere })
 }
 
 /// Adds what restores and users must know besides the files.

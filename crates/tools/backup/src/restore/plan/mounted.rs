@@ -88,7 +88,7 @@ impl MountedClaim {
             (_, Some(begun)) => {
                 ensure!(begun.was_empty, "it is being rolled back. Finish that first, with --claim");
                 // Somebody may have let pods start on the half-written volume.
-                if self.is_held { Action::Fill } else { Action::Displace }
+                if mount.state.is_empty { Action::Fill } else { Action::Displace }
             }
             (Verdict::Vacant, None) => Action::Fill,
             // Even a backup without files has directories and their owners.
@@ -283,7 +283,7 @@ mod tests {
             ("shop", mount("a", "2", false), None, Some(Action::Displace)),
             ("shop", mount("b", "1", false), None, Some(Action::Displace)),
             ("shop", mount("b", "2", true), None, Some(Action::Fill)),
-            ("shop", mount("a", "1", false), Some(true), Some(Action::Fill)),
+            ("shop", mount("a", "1", false), Some(true), Some(Action::Displace)),
             ("shop", mount("a", "1", false), Some(false), None),
             ("copy", mount("a", "1", false), None, None),
         ] {
