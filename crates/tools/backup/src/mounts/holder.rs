@@ -13,9 +13,10 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use volume_copy::mounted::HOLDER;
 
-use super::{Mount, best_user, is_for_one_pod, pods_in};
+use super::{Mount, best_user, is_for_one_pod, is_holder, pods_in};
 use crate::api::{Api, NAMESPACES, NODES, VOLUMES, claim_path, is_ready, name, namespace, pod_path};
 use crate::output::say;
+use crate::rebind::await_deletion;
 use crate::volumes::{Volume, claims_of, is_running};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,6 +41,10 @@ impl<'a> Holder<'a> {
         nodes.retain(is_ready);
         let mut pods = pods_in(api, namespace(claim))?;
         pods.retain(|pod| nodes.iter().any(|node| pod["spec"]["nodeName"] == name(node)));
+        if is_for_one_pod(claim) {
+            delete_predecessors(api, claim, &pods)?;
+        }
+
         let user = best_user((namespace(claim), name(claim)), &pods);
         let mut pod = holder_pod(claim, node.or(user.map(|pod| pod.text("spec.nodeName"))), &nodes);
 
@@ -97,7 +102,9 @@ impl<'a> Holder<'a> {
         let events = self.api.list(&format!("{NAMESPACES}/{}/events", namespace(&self.pod))).ok()?;
         let is_own =
             |event: &&Value| event["type"] == "Warning" && event["involvedObject"]["name"] == name(&self.pod);
-        Some(events.iter().rfind(is_own)?.text("message").replace(char::is_control, " "))
+        Some(
+            events.iter().rfind(is_own)?.text("message").trim_end_matches('.').replace(char::is_control, " "),
+        )
     }
 }
 
@@ -108,6 +115,16 @@ impl Drop for Holder<'_> {
             say!("warning: failed to delete the pod {}/{}: {error:#}", namespace(&self.pod), name(&self.pod));
         }
     }
+}
+
+/// The holder of an interrupted command would keep a volume for one pod from the repeated command.
+fn delete_predecessors(api: &Api, claim: &Value, pods: &[Value]) -> Result<()> {
+    let holds_it = |pod: &&Value| is_holder(pod) && claims_of(pod).any(|(_, used)| used == name(claim));
+    for pod in pods.iter().filter(holds_it) {
+        api.delete_pod(pod, None)?;
+        await_deletion(api, pod)?;
+    }
+    Ok(())
 }
 
 /// It meets the Pod Security level `restricted`, and has no `fsGroup`, which would change the files.
