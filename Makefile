@@ -24,7 +24,7 @@ export KUBECONFIG
 # Which tests `make test` runs: see scripts/test.
 TIER := basic
 
-.PHONY: up test test-all check check-changed disasters deny demo bench down purge deps node-deps build quick example lint package image release rust
+.PHONY: up test test-all check check-changed disasters deny demo bench down purge deps node-deps build quick example lint package image release rust built
 
 up: rust
 	@scripts/with-sudo scripts/up
@@ -88,8 +88,11 @@ lint: rust
 bench: deps
 	scripts/bench
 
-down:
+built:
+	@[ -e "$(ISOPOD)" ] || { echo "$(ISOPOD) is not built. To stop a cluster, run make quick first." >&2; exit 1; }
+
+down: built
 	@$(ROOT) "$(ISOPOD)" down --yes
 
-purge:
+purge: built
 	@$(ROOT) env -u KUBECONFIG "$(ISOPOD)" down --purge
