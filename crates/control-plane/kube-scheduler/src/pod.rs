@@ -106,6 +106,8 @@ pub struct Pod {
     pub scheduler_name: String,
     pub priority: i32,
     pub preempts: bool,
+    /// The name of the pod on a silent node for which a ReplicaSet added this one.
+    pub spare_for: Option<Box<str>>,
     pub requests: Resources,
     /// Requests with upstream's defaults (100 m, 200 MB) where there are none; for scoring.
     pub requests_nonzero: Resources,
@@ -155,6 +157,10 @@ pub struct Pod {
 impl Pod {
     pub fn key(&self) -> String {
         apimachinery::object::object_key(&self.namespace, &self.name)
+    }
+
+    pub(crate) fn is_spare_for(&self, other: &Pod) -> bool {
+        self.spare_for.as_deref() == Some(other.name.as_str()) && self.namespace == other.namespace
     }
 
     /// Drops the fields that only node selection needs, if the pod is bound. Members of a group are still compared with each other.
@@ -261,6 +267,7 @@ impl Pod {
             scheduler_name: spec.scheduler_name,
             priority: spec.priority,
             preempts: spec.preemption_policy != "Never",
+            spare_for: raw.metadata.annotations.and_then(|annotations| annotations.spare_for),
             requests,
             requests_nonzero: nonzero,
             node_selector: spec.node_selector,
@@ -365,8 +372,15 @@ struct RawMeta {
     namespace: String,
     uid: String,
     labels: BTreeMap<String, String>,
+    annotations: Option<RawAnnotations>,
     creation_timestamp: String,
     generation: i64,
+}
+
+#[derive(Deserialize)]
+struct RawAnnotations {
+    #[serde(rename = "isopod.io/spare-for")]
+    spare_for: Option<Box<str>>,
 }
 
 #[derive(Default, Deserialize)]

@@ -207,6 +207,13 @@ fn ineligible(pod: &Pod, snapshot: &Snapshot, refusal: &Unschedulable) -> Option
     if !pod.preempts {
         return Some("not eligible due to preemptionPolicy=Never.");
     }
+
+    // The original may be back in seconds, whereas the victims' files would be lost.
+    let mut placed = snapshot.nodes.iter().flat_map(|node| node.pods.iter());
+    if pod.spare_for.is_some() && placed.any(|other| pod.is_spare_for(other) && !other.deleting) {
+        return Some("not eligible until the original of this spare is evicted.");
+    }
+
     let nominated = snapshot.nomination(&pod.uid)?;
     let hopeless =
         |(slot, r): &(usize, Arc<Rejection>)| !r.resolvable && snapshot.nodes[*slot].name == nominated;
@@ -430,6 +437,18 @@ mod tests {
         for (what, nodes, cpu, budgets, expected) in cases {
             let preemptor = pod("preemptor", 1000, *cpu, "");
             assert_eq!(evicted(run(&cluster(nodes), &preemptor, budgets)), *expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn a_spare_preempts_only_once_its_original_is_evicted() {
+        for (deleting, expected) in [(false, "not eligible"), (true, "low")] {
+            let original = Pod { deleting, ..pod("original", 1000, 400, "") };
+            let snapshot = cluster(&[("a", 500, &[pod("low", 1, 400, "")]), ("b", 500, &[original])]);
+            let spare = Pod { spare_for: Some("original".into()), ..pod("spare", 1000, 400, "") };
+
+            let outcome = evicted(run(&snapshot, &spare, &[]));
+            assert!(outcome.contains(expected), "{outcome}");
         }
     }
 

@@ -111,6 +111,11 @@ impl State {
         self.snapshot.forget_nomination(&pod.uid);
         let assumed = self.forget_assumption(&pod.uid);
 
+        // From now on, its spare may preempt.
+        if pod.deleting && self.snapshot.placed(&pod.uid).is_some_and(|old| !old.deleting) {
+            self.queue.cluster_changed_for(Event::Freed, Instant::now(), |other| other.is_spare_for(&pod));
+        }
+
         let event = match self.snapshot.placed(&pod.uid) {
             None => Some(Event::Placed),
             Some(old) if old.node_name != pod.node_name || old.requests != pod.requests => Some(Event::Freed),

@@ -41,6 +41,9 @@ fn pod(text: &str) -> Value {
     if name.len() > 1 {
         pod["metadata"]["annotations"] = json!({"isopod.io/spare-for": &name[..1]});
     }
+    if state == "unready-with-files" {
+        pod["spec"]["volumes"] = json!([{"name": "files", "emptyDir": {}}]);
+    }
     if state == "evicted" {
         pod["metadata"]["deletionTimestamp"] = json!(since);
     }
@@ -102,6 +105,11 @@ async fn a_rebooted_original_has_time_to_start_and_yields_only_to_a_working_spar
     check(1, "a unready 90000, a1 ready 30", "nothing").await;
     check(1, "a unready 600, a1 ready 600", "delete a").await;
     check(1, "a unready 600, a1 unready 600", "delete a1").await;
+}
+
+#[tokio::test]
+async fn an_original_with_an_empty_dir_never_yields_to_its_spare() {
+    check(1, "a unready-with-files 9000, a1 ready 9000", "nothing").await;
 }
 
 #[tokio::test]

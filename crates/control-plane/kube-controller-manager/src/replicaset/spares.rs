@@ -94,7 +94,8 @@ impl Spares {
             let has_failed = is_long_ago(original.unready_since())
                 && spares.iter().all(|spare| is_long_ago(spare.metadata.creation_timestamp));
 
-            if has_failed && spares.iter().any(|spare| spare.is_ready()) {
+            // An original with files may still be recovering from them.
+            if has_failed && !original.spec.has_empty_dir && spares.iter().any(|spare| spare.is_ready()) {
                 surplus.push(original.clone());
             } else if has_failed || original.is_ready() {
                 surplus.extend(spares.iter().filter(|spare| is_steady || !spare.is_ready()).cloned());

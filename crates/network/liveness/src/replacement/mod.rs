@@ -139,6 +139,11 @@ impl Server {
             return Ok(());
         };
 
+        if witnesses.len() == 1 && self.suspects.needs_second_witness(node) {
+            tracing::debug!(node, "several nodes are silent, so this server may be the one that is cut off");
+            return Ok(());
+        }
+
         let is_deleted = own.late.get(node).is_some_and(|version| version == DELETED);
         let dead = DeadNode {
             client: &self.client,

@@ -13,6 +13,10 @@ pub const READ_EVERY: Duration = Duration::from_secs(1);
 /// kubelet can renew while the API is away.
 const EXTRA_READS: i32 = 5;
 const DEFAULT_LEASE_SECONDS: i32 = 40;
+/// Nodes that fall silent within this time of each other point to a fault of the network.
+const TOGETHER: Duration = Duration::from_secs(60);
+/// So many reads after a Lease became late, the node controller's default grace period is over too.
+const READS_TO_END_OF_GRACE: i32 = 40;
 /// So many passes over a dead node's pods follow each other at once.
 const FIRST_PASSES: u32 = 3;
 /// Passes go on, because a kubelet that gets through for a moment cancels the requests for spares.
@@ -100,6 +104,17 @@ impl Suspects {
             suspect.reads_until_late <= 0
                 && (suspect.passes < FIRST_PASSES || suspect.reads_until_late % READS_PER_LATER_PASS == 0)
         })
+    }
+
+    /// Whether the node vanished together with another, and Kubernetes' own timers would still count it as ready.
+    pub fn needs_second_witness(&self, node: &str) -> bool {
+        let Some(suspect) = self.0.get(node) else { return false };
+        let since = suspect.silent_since;
+        let is_close = |other: Instant| since.max(other) - since.min(other) < TOGETHER;
+
+        suspect.lease_version != DELETED
+            && suspect.reads_until_late > -READS_TO_END_OF_GRACE
+            && self.0.iter().any(|(name, other)| name != node && is_close(other.silent_since))
     }
 
     pub fn report(&self, server: &str) -> Report {
@@ -224,6 +239,17 @@ mod tests {
                 }
             }
             assert_eq!(passes, [15, 16, 17, 25, 35]);
+        }
+    }
+
+    #[test]
+    fn one_witness_is_not_enough_at_first_for_nodes_that_vanish_together() {
+        for (silent, reads, expected) in [("a", 20, false), ("a b", 50, true), ("a b", 60, false)] {
+            let mut suspects = Suspects::default();
+            suspects.follow(&names(silent), Instant::now());
+
+            assert!(is_late_after(&mut suspects, reads, Some("1")));
+            assert_eq!(suspects.needs_second_witness("a"), expected, "{silent}: {reads}");
         }
     }
 }
