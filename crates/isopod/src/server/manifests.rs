@@ -490,7 +490,8 @@ async fn apply_wanted(
             }
             Err(error) => {
                 complete = false;
-                failures.push(format!("{file}: line {line}: {kind} {name} was not applied: {error:#}"));
+                let reason = for_the_status(&error);
+                failures.push(format!("{file}: line {line}: {kind} {name} was not applied: {reason}"));
                 tracing::warn!("failed to apply {kind} {name} from the manifest {file}: {error:#}");
             }
         }
@@ -570,9 +571,38 @@ fn for_the_log(kind: &str, error: kube::Error) -> anyhow::Error {
              pass the file to kubectl apply --server-side --dry-run=server",
             status.code
         ),
+        kube::Error::Api(status) if status.code != 404 => {
+            let causes = status.details.iter().flat_map(|details| &details.causes);
+            let fields = causes.map(|cause| cause.field.clone()).filter(|field| !field.is_empty()).collect();
+            anyhow::Error::msg(Refusal { code: status.code, fields, message: status.message.clone() })
+        }
         kube::Error::Api(status) => anyhow::anyhow!("{}", status.message),
         error => error.into(),
     }
+}
+
+/// An answer of the API server whose message may quote a value.
+#[derive(Debug)]
+struct Refusal {
+    code: u16,
+    fields: Vec<String>,
+    message: String,
+}
+
+impl std::fmt::Display for Refusal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+/// Any kind of object may hold a password, and the status has more readers than the log.
+fn for_the_status(error: &anyhow::Error) -> String {
+    let Some(Refusal { code, fields, .. }) = error.downcast_ref::<Refusal>() else {
+        return format!("{error:#}");
+    };
+
+    let place = if fields.is_empty() { String::new() } else { format!(" for {}", fields.join(", ")) };
+    format!("the API server answered with status {code}{place}; the server's log has its message")
 }
 
 fn may_prune(kind: &str, annotation: Option<&str>) -> bool {
@@ -652,6 +682,13 @@ mod tests {
             assert!(logged("ConfigMap", code, "expected string, got 987654321").contains("987654321"));
         }
         assert!(logged("Secret", 404, "namespace shop not found").contains("shop"));
+    }
+
+    #[test]
+    fn a_rejected_value_of_any_kind_stays_out_of_the_status() {
+        let status = serde_json::from_value(json!({"code": 422, "message": "got 987654321"})).unwrap();
+        let shown = for_the_status(&for_the_log("Deployment", kube::Error::Api(status)));
+        assert!(shown.contains("422") && !shown.contains("987654321"), "{shown}");
     }
 
     #[test]

@@ -29,16 +29,14 @@ pub fn read(file: &Path, must_exist: bool) -> Result<Vec<Setting>> {
     read_all(files(file, must_exist)?)
 }
 
-/// As [`read`], but a key that a file repeats has its last value, and only a file's first document counts.
+/// As [`read`], but a key that a file repeats has its last value.
 pub fn read_like_k3s(file: &Path) -> Result<Vec<Setting>> {
     let mut settings = Vec::new();
     for path in files(file, false)? {
         let mut add = || -> Result<()> {
-            let mut documents = yaml::read(&std::fs::read(&path)?)?.into_iter();
-            let Some(mut document) = documents.next() else { return Ok(()) };
-            if let Some(second) = documents.next() {
-                let line = second.line_of(&[]);
-                tracing::warn!("{}: line {line}: skipping a second document, as k3s does", path.display());
+            let Some(mut document) = yaml::read_first(&std::fs::read(&path)?)? else { return Ok(()) };
+            if let Some(warning) = ignored_text(&path) {
+                tracing::warn!("{warning}");
             }
 
             // The document lacks the earlier values, which a key with `+` would need.
@@ -48,6 +46,12 @@ pub fn read_like_k3s(file: &Path) -> Result<Vec<Setting>> {
         add().with_context(|| format!("read {}", path.display()))?;
     }
     Ok(settings)
+}
+
+/// A warning if the file has text after its first document. An error would stop a server at its upgrade.
+pub fn ignored_text(file: &Path) -> Option<String> {
+    let problem = yaml::after_first(&std::fs::read(file).ok()?)?;
+    Some(format!("{}: all settings after the first YAML document are ignored: {problem}", file.display()))
 }
 
 /// Reads a file without its drop-in files.
@@ -92,16 +96,8 @@ fn further(directory: &Path) -> Result<Vec<PathBuf>> {
 }
 
 fn merge(settings: &mut Vec<Setting>, file: &Path, bytes: &[u8]) -> Result<()> {
-    let mut documents = yaml::read(bytes)?;
-    documents.retain(|document| !document.value.is_null());
-
-    match documents.as_slice() {
-        [] => Ok(()),
-        [document] => merge_document(settings, file, document),
-        [_, second, ..] => {
-            bail!("line {}: a second document begins here; remove the --- above it", second.line_of(&[]))
-        }
-    }
+    let Some(document) = yaml::read_first(bytes)? else { return Ok(()) };
+    merge_document(settings, file, &document)
 }
 
 fn merge_document(settings: &mut Vec<Setting>, file: &Path, document: &Document) -> Result<()> {
@@ -180,6 +176,7 @@ mod tests {
             (&[b"\xef\xbb\xbfnode-name: a\r\n"], "node-name=a"),
             (&[b"# old Mac\rnode-name: a\r"], "node-name=a"),
             (&[b"tls-san: a\n", b"tls-san:\n"], "tls-san="),
+            (&[b"node-name: a\n---\nnode-name: b\n"], "node-name=a"),
             (&[&utf16], "node-name=a"),
             (&[b"", b"# nothing\n", b"---\n"], ""),
         ] {
@@ -195,7 +192,6 @@ mod tests {
         for (file, word) in [
             (b"- node-name\n".as_slice(), "a map of flag names"),
             (b"node-name: {a: b}\n", "line 1: node-name: expected"),
-            (b"node-name: a\n---\nsecrets-encryption: true\n", "line 3: a second document"),
             (b"node-name: a\nnode-name: b\n", "node-name"),
             (b"node-name: caf\xe9\n", "UTF-8"),
         ] {

@@ -12,7 +12,7 @@ const QUOTES: [char; 2] = ['"', '\''];
 #[derive(Debug, Default)]
 pub struct Environment {
     pub variables: BTreeMap<String, String>,
-    /// Values that are taken as typed, but that a shell would cut short or refuse.
+    /// Lines that are skipped, and values that may not be read as they were meant.
     pub warnings: Vec<Problem>,
 }
 
@@ -24,9 +24,20 @@ pub fn read(bytes: &[u8]) -> Result<Environment, Problem> {
             continue;
         }
 
-        let (name, rest) = assignment(line).ok_or_else(|| problem(number, "expected NAME=VALUE"))?;
+        if !line.contains('=') {
+            return Err(problem(number, "expected NAME=VALUE"));
+        }
+        let Some((name, rest)) = assignment(line) else {
+            environment.warnings.push(problem(number, "expected NAME=VALUE; skipping the line"));
+            continue;
+        };
+
         let value = quoted(rest.trim_start()).unwrap_or_else(|| {
             let value = without_comment(rest);
+            if value.len() < rest.len() {
+                let message = "the # begins a comment; put the value in quotes to show where it ends";
+                environment.warnings.push(problem(number, message));
+            }
             environment.warnings.extend(ambiguity(value).map(|message| problem(number, message)));
             value.trim()
         });
@@ -84,9 +95,9 @@ mod tests {
     #[test]
     fn comments_are_dropped_and_secrets_stay_as_typed() {
         for (line, value, warnings) in [
-            ("A=b # the server", "b", 0),
-            ("export\tA = b c\t#", "b c", 0),
-            ("A= # none", "", 0),
+            ("A=b # the server", "b", 1),
+            ("export\tA = b c\t#", "b c", 1),
+            ("A= # none", "", 1),
             ("A=\"b # c\" #or \"d\"", "b # c", 0),
             ("A=' b '", " b ", 0),
             ("A=#b#c$d${e}\\n='\\", "#b#c$d${e}\\n='\\", 0),
@@ -104,10 +115,14 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_sets_no_variable_is_refused() {
-        for line in ["secret", "=secret", "A: c2VjcmV0==", "set A=secret", "\u{feff}A=secret"] {
+    fn a_line_that_sets_no_variable_is_reported() {
+        assert_eq!(read(b"secret").unwrap_err().to_string(), "line 1: expected NAME=VALUE");
+
+        for line in ["=secret", "A: c2VjcmV0==", "set A=secret", "\u{feff}A=secret"] {
             for bytes in saved_forms(&format!("# keys\n\n{line}\n")) {
-                assert_eq!(read(&bytes).unwrap_err().to_string(), "line 3: expected NAME=VALUE");
+                let environment = read(&bytes).unwrap();
+                assert!(environment.variables.is_empty());
+                assert_eq!(environment.warnings[0].line, 3);
             }
         }
     }

@@ -7,6 +7,8 @@ use super::{Problem, decode, problem, yaml};
 
 /// If one of these is repeated, two objects have run together. Taking the last value would lose the first object.
 const OBJECT_KEYS: [&str; 4] = ["apiVersion", "kind", "metadata", "items"];
+/// Taking the last value of one of these would remove the first block's content from the live object.
+const CONTENT_KEYS: [&str; 4] = ["spec", "data", "stringData", "binaryData"];
 
 /// What a file defines.
 #[derive(Debug, Default)]
@@ -31,6 +33,9 @@ pub fn read(bytes: &[u8]) -> Result<Manifest, Problem> {
                     *line,
                     format!("key {key} is repeated; separate objects by a line with ---"),
                 ));
+            }
+            if CONTENT_KEYS.contains(&key.trim_matches('"')) {
+                return Err(problem(*line, format!("key {key} is repeated; merge the two blocks")));
             }
             manifest
                 .warnings
@@ -76,6 +81,7 @@ mod tests {
     fn a_file_in_which_an_object_may_be_lost_is_refused() {
         for (rest, line) in [
             (OBJECT, 5),
+            ("data: {a: b}\ndata: {c: d}\n", 6),
             ("---\n# cut off\napiVersion: v1\n", 7),
             ("---\nkind: List\nitems:\n- kind: Pod\n", 8),
             ("---\nnull\n", 6),

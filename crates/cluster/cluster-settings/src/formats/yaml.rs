@@ -28,11 +28,7 @@ impl Document {
 
 /// The documents that have more than comments. Text that belongs to no document is an error.
 pub fn read(bytes: &[u8]) -> Result<Vec<Document>, Problem> {
-    // The parser panics if the text ends within a line of a block scalar.
-    let mut file = decode(bytes)?;
-    if !file.ends_with('\n') {
-        file.push('\n');
-    }
+    let file = terminated(bytes)?;
 
     let mut documents = Vec::new();
     for (lines_before, text) in split(&file) {
@@ -41,10 +37,48 @@ pub fn read(bytes: &[u8]) -> Result<Vec<Document>, Problem> {
             continue;
         }
 
-        let document = parse(&text, lines_before);
+        let document = parse(&text, lines_before, Rest::Refused);
         documents.push(document.map_err(|error| Problem { line: lines_before + error.line, ..error })?);
     }
     Ok(documents)
+}
+
+/// The first document, whatever follows it. [`after_first`] tells what is left out.
+pub fn read_first(bytes: &[u8]) -> Result<Option<Document>, Problem> {
+    match parse(&terminated(bytes)?, 0, Rest::Ignored) {
+        Ok(document) => Ok(Some(document)),
+        // This accepts more than the parser, such as a tab before a comment.
+        Err(_) => Ok(read(bytes)?.into_iter().next()),
+    }
+}
+
+/// Describes the text that [`read_first`] leaves out, if there is any.
+pub fn after_first(bytes: &[u8]) -> Option<Problem> {
+    let first = read_first(bytes).ok().flatten()?;
+    let documents = match read(bytes) {
+        Ok(documents) => documents,
+        Err(error) => return Some(error),
+    };
+
+    let mut filled = documents.iter().filter(|document| !document.value.is_null());
+    let second = filled.nth(usize::from(!first.value.is_null()))?;
+    Some(problem(second.line_of(&[]), "a second document begins here; remove the --- above it"))
+}
+
+/// The text with a final line end, because the parser panics if it ends within a line of a block scalar.
+fn terminated(bytes: &[u8]) -> Result<String, Problem> {
+    let mut text = decode(bytes)?;
+    if !text.ends_with('\n') {
+        text.push('\n');
+    }
+    Ok(text)
+}
+
+/// What becomes of text after the end of a document.
+#[derive(PartialEq)]
+enum Rest {
+    Refused,
+    Ignored,
 }
 
 /// The texts between the markers `---`, each with the number of lines before it.
@@ -65,7 +99,7 @@ fn split(text: &str) -> Vec<(usize, String)> {
 }
 
 /// An error's line counts from the start of `text`.
-fn parse(text: &str, lines_before: usize) -> Result<Document, Problem> {
+fn parse(text: &str, lines_before: usize, rest: Rest) -> Result<Document, Problem> {
     let tree = Tree::parse(text, false);
     // YAML lacks some of JSON's escapes, and reads some of its numbers in another way.
     if let Ok(value @ Value::Object(_)) = serde_json::from_str::<Value>(text) {
@@ -73,7 +107,7 @@ fn parse(text: &str, lines_before: usize) -> Result<Document, Problem> {
     }
 
     let tree = tree.map_err(|error| explain(text, &error))?;
-    if has_unread_text(text) {
+    if rest == Rest::Refused && has_unread_text(text) {
         let message = "text follows the end of the document; check the indentation, or add a line with ---";
         return Err(problem(first_line_where(text, has_unread_text), message));
     }
@@ -161,6 +195,19 @@ mod tests {
                 let error = read(&bytes).err().expect(mistake);
                 assert!(error.line == line && !error.message.contains("SECRET"), "{mistake}: {error}");
             }
+        }
+    }
+
+    #[test]
+    fn text_after_the_first_document_is_left_out_and_reported() {
+        for (text, line) in [
+            ("---\na: 1\n---\n", None),
+            ("a: 1\n---\nb: 2\n", Some(3)),
+            ("a: 1\n---\nb: *c\n", Some(3)),
+            (" a: 1\nb: 2\n", Some(2)),
+        ] {
+            assert_eq!(read_first(text.as_bytes()).unwrap().unwrap().value, json!({"a": 1}), "{text}");
+            assert_eq!(after_first(text.as_bytes()).map(|problem| problem.line), line, "{text}");
         }
     }
 }

@@ -154,7 +154,7 @@ impl Settings {
         let named_file = settings.value("config").map(PathBuf::from);
         let file = named_file.as_deref().unwrap_or(Path::new(CONFIG));
         settings.add_files(catalogue, configuration::read(file, named_file.is_some()));
-        settings.main_files.push(file.to_owned());
+        settings.note_main_file(file);
         if reader == Reader::Agent {
             return settings;
         }
@@ -181,6 +181,14 @@ impl Settings {
             }
         }
         settings
+    }
+
+    /// Remembers a file that was read, and warns of ignored text in it and in its drop-in files.
+    fn note_main_file(&mut self, file: &Path) {
+        for path in configuration::files(file, false).unwrap_or_default() {
+            self.warnings.extend(configuration::ignored_text(&path));
+        }
+        self.main_files.push(file.to_owned());
     }
 
     /// Reads the files again.
@@ -340,7 +348,7 @@ impl Settings {
             && self.origin("config").is_none()
         {
             self.add_files(catalogue, configuration::read(Path::new(file), false));
-            self.main_files.push(file.into());
+            self.note_main_file(Path::new(file));
         }
         self.add_files(catalogue, saved);
     }
