@@ -282,8 +282,9 @@ impl<'a> Run<'a> {
         let mount = Mount::borrow(self.api, volume, holders)?;
         *volume = mount.volume.clone();
         let root = Root::Volume(volume.clone());
+        let identity = mount.has_unique_identity().then(|| mount.identity());
         ensure!(
-            !(mount.state.is_empty && self.has_lost_files(&root, Some(&mount.identity()), earlier)?),
+            !(mount.state.is_empty && self.has_lost_files(&root, identity.as_ref(), earlier)?),
             "an empty file system has replaced it. Restore it, or put any file into it if it is meant to be empty"
         );
 

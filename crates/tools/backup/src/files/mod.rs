@@ -60,6 +60,14 @@ pub enum Destination<'a> {
     Local(&'a Path),
 }
 
+/// Why a destination is compared with the backup.
+#[derive(Clone, Copy, PartialEq)]
+enum Purpose {
+    Survey,
+    Preview,
+    Write,
+}
+
 impl Files<'_> {
     pub fn is_single_file(&self) -> bool {
         self.content.is_single_file
@@ -72,15 +80,25 @@ impl Files<'_> {
 
     /// What [`Files::restore`] would do. It fails if that would not fit, and finds no damage.
     pub fn compare(&self, destination: &Destination<'_>, selection: &Selection) -> Result<Changes> {
-        self.update(destination, selection, false)
+        self.update(destination, selection, Purpose::Preview)
+    }
+
+    /// Like [`Files::compare`], for a destination that is not going to be written.
+    pub fn survey(&self, destination: &Destination<'_>, selection: &Selection) -> Result<Changes> {
+        self.update(destination, selection, Purpose::Survey)
     }
 
     /// Writes the files that differ. Damaged ones are only named in the result.
     pub fn restore(&self, destination: &Destination<'_>, selection: &Selection) -> Result<Changes> {
-        self.update(destination, selection, true)
+        self.update(destination, selection, Purpose::Write)
     }
 
-    fn update(&self, destination: &Destination<'_>, selection: &Selection, writes: bool) -> Result<Changes> {
+    fn update(
+        &self,
+        destination: &Destination<'_>,
+        selection: &Selection,
+        purpose: Purpose,
+    ) -> Result<Changes> {
         let listing = self.listing()?;
         let (mut wanted, mut tops) = selection.narrow(&listing)?;
         let (target, is_occupied) = match destination {
@@ -102,7 +120,7 @@ impl Files<'_> {
         let mut present = target.list_for_comparison(&wanted, &tops, selection.paths.is_empty())?;
         selection
             .spare_lookalikes(&mut wanted, &mut present, &mut tops, |pair| target.may_be_sqlite(pair))?;
-        spare_excluded(&self.spared(&listing, destination, selection)?, &wanted, &mut present)?;
+        spare_excluded(&self.spared(&listing, destination, selection, purpose)?, &wanted, &mut present)?;
         let comparison = Comparison {
             wanted: &wanted,
             present: &present,
@@ -114,7 +132,7 @@ impl Files<'_> {
             Destination::NodeWithTrash(..) => comparison.plan_keeping()?,
             _ => comparison.plan()?,
         };
-        if !writes {
+        if purpose != Purpose::Write {
             target.check_room(&plan, &wanted)?;
             return Ok(plan.changes);
         }
@@ -131,6 +149,7 @@ impl Files<'_> {
         saved: &Listing,
         destination: &Destination<'_>,
         selection: &Selection,
+        purpose: Purpose,
     ) -> Result<Exclusions> {
         let mut current = match destination {
             Destination::Node(api, root) | Destination::NodeWithTrash(api, root)
@@ -140,7 +159,15 @@ impl Files<'_> {
             }
             _ => Exclusions::default(),
         };
+        let all = current.clone();
         current.0.retain(|pattern| !saved.files().any(|(_, file)| pattern.covers(file.path())));
+        ensure!(
+            current == all
+                || purpose == Purpose::Survey
+                || matches!(destination, Destination::NodeWithTrash(..)),
+            "--overwrite would erase newer files that backups exclude: {}. Omit it, or remove that exclusion",
+            Exclusions(&all.0 - &current.0)
+        );
         Ok(current.union(&self.content.excluded))
     }
 

@@ -50,9 +50,10 @@ fn mounts(template: &Value, path: &str) -> bool {
     host_mounts(&template["spec"]).iter().any(|mount| Path::new(path).starts_with(&mount.path))
 }
 
-/// What one namespace wants left out of a place. `None` if it wants nothing of it saved.
-fn wish_of(scope: &str, place: &Place, objects: &Objects) -> Option<BTreeSet<Pattern>> {
-    let root = place.root.as_ref()?;
+/// What each user of a place in one namespace wants left out of it. Those who want nothing of it saved have no say.
+fn wishes_in(scope: &str, place: &Place, objects: &Objects) -> Vec<BTreeSet<Pattern>> {
+    let Some(root) = &place.root else { return Vec::new() };
+    let mut wishes: Vec<BTreeSet<Pattern>> = Vec::new();
     let mut patterns = BTreeSet::new();
     let mut wants_files = Vec::new();
 
@@ -65,21 +66,31 @@ fn wish_of(scope: &str, place: &Place, objects: &Objects) -> Option<BTreeSet<Pat
 
     if let Root::Host(host) = root {
         let object = objects.namespaces.iter().find(|object| name(object) == scope).unwrap_or(&Value::Null);
-        let users: Vec<&Value> =
-            templates_in(objects, scope).filter(|user| mounts(user, &host.path)).collect();
-        wants_files.extend(users.iter().map(|user| !is_excluded(&[user, object], &host.path)));
+        let parts_of = |owner: &Value| -> BTreeSet<Pattern> {
+            let parsed = entries(owner).flat_map(|entry| host_pattern(entry, &[object]));
+            let partial = parsed.filter(|pattern| !pattern.covers(host.path.as_bytes()));
+            partial.flat_map(|pattern| pattern.within(&host.path)).collect()
+        };
+        patterns.extend(parts_of(object));
 
-        let written = users.into_iter().chain([object]).flat_map(entries);
-        let parsed = written.flat_map(|entry| host_pattern(entry, &[object]));
-        let partial = parsed.filter(|pattern| !pattern.covers(host.path.as_bytes()));
-        patterns.extend(partial.flat_map(|pattern| pattern.within(&host.path)));
+        for user in templates_in(objects, scope).filter(|user| mounts(user, &host.path)) {
+            if is_excluded(&[user, object], &host.path) {
+                wants_files.push(false);
+            } else {
+                wishes.push(parts_of(user).union(&patterns).cloned().collect());
+            }
+        }
     }
-    (wants_files.is_empty() || wants_files.contains(&true)).then_some(patterns)
+
+    if wants_files.contains(&true) || (wants_files.is_empty() && wishes.is_empty()) {
+        wishes.push(patterns);
+    }
+    wishes
 }
 
-/// The patterns on which all namespaces of a place agree, and the others.
+/// The patterns on which all users of a place agree, and the others.
 fn negotiate(place: &Place, objects: &Objects) -> (BTreeSet<Pattern>, BTreeSet<Pattern>) {
-    let wishes: Vec<_> = place.namespaces.iter().filter_map(|scope| wish_of(scope, place, objects)).collect();
+    let wishes: Vec<_> = place.namespaces.iter().flat_map(|scope| wishes_in(scope, place, objects)).collect();
     let is_agreed =
         |pattern: &Pattern| wishes.iter().all(|wish| wish.iter().any(|own| own.includes(pattern)));
     wishes.iter().flatten().cloned().partition(is_agreed)
@@ -130,7 +141,7 @@ pub fn warnings(places: &[Place], objects: &Objects) -> BTreeSet<String> {
             warn(
                 &pattern.to_string(),
                 &place.label,
-                "another namespace uses those files, and does not exclude them",
+                "another pod or namespace uses those files, and does not exclude them",
             );
         }
     }

@@ -334,3 +334,14 @@ fn a_namespace_cannot_exclude_what_another_wants_saved() {
         assert_eq!((&*parts, said.len()), (expected, warnings), "{of_team}");
     }
 }
+
+#[test]
+fn a_pod_cannot_exclude_what_another_wants_saved() {
+    let mut pods = vec![pod(&["/srv"], Value::Null); 2];
+    pods[0]["metadata"]["annotations"][EXCLUDE] = "/srv/db,/srv/cache".into();
+    pods[1]["metadata"]["annotations"][EXCLUDE] = "/srv/cache".into();
+    let namespaces = shop(json!({INCLUDE: "/srv"}));
+
+    let (parts, said) = excluded_parts(&Objects { namespaces, pods, ..Objects::default() });
+    assert_eq!((&*parts, said.len()), ("cache", 1));
+}

@@ -2,6 +2,7 @@
 
 mod holder;
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -21,6 +22,8 @@ pub const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
 /// On a PersistentVolume: the [`volume_copy::occupant::path_receipt`] of its last restore. No node can keep that, because
 /// the volume may move.
 const RECEIPT: &str = "isopod.io/restore-receipt";
+/// The top directory of every ext4, XFS, Btrfs or ZFS file system has a fixed inode number up to this one.
+const TOP_INODE_MAX: u64 = 256;
 
 pub fn is_holder(pod: &Value) -> bool {
     pod["metadata"]["labels"][HOLDER].is_string()
@@ -96,6 +99,24 @@ impl Mount {
         let address = ["csi.driver", "csi.volumeHandle", "nfs.server", "nfs.path"].map(|key| spec.text(key));
         format!("{:.16}-{}", short_hash(&address), self.state.identity.as_deref().unwrap_or_default())
     }
+
+    /// False for a share that is a whole file system, because a new one at its address has the same identity.
+    pub fn has_unique_identity(&self) -> bool {
+        let inode = self.state.identity.as_deref().and_then(|identity| identity.parse::<u64>().ok());
+        !self.state.is_network || inode.is_none_or(|inode| inode > TOP_INODE_MAX)
+    }
+}
+
+/// Whether `other` is another PersistentVolume through which a claim has some of the files of `volume`.
+pub fn shares_files(volume: &Value, other: &Value) -> bool {
+    let is_equal = |key: &'static str| !volume.text(key).is_empty() && volume.text(key) == other.text(key);
+    let path = Path::new(volume.text("spec.nfs.path"));
+    let other_path = Path::new(other.text("spec.nfs.path"));
+
+    let on_nfs =
+        is_equal("spec.nfs.server") && (path.starts_with(other_path) || other_path.starts_with(path));
+    let on_csi = is_equal("spec.csi.driver") && is_equal("spec.csi.volumeHandle");
+    name(volume) != name(other) && other["status"]["phase"] == "Bound" && (on_nfs || on_csi)
 }
 
 /// Takes a claim or a PersistentVolume.

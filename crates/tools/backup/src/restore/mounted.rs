@@ -128,6 +128,7 @@ fn start_holder<'a>(
 
     say!("mounting the volume of {}", claim.label());
     Holder::start(api, &live_claim(api, claim)?, None)
+        .map_err(|error| anyhow::anyhow!("{error:#}{}", claim.release_advice()))
 }
 
 /// A claim's volume cannot be changed, so the claim is deleted and created again.
@@ -186,6 +187,17 @@ fn examine<'a>(
         return keep(api, claim).map(|()| None);
     }
     ensure!(in_place::outlasts_pods(&live), "the claim would be deleted as soon as its pods stop");
+
+    if action == Action::Displace {
+        let volumes = api.list(VOLUMES)?;
+        if let Some(other) = volumes.iter().find(|other| mounts::shares_files(&mount.volume.0, other)) {
+            anyhow::bail!(
+                "it shares its files with {}. To replace them for both, stop that claim's pods, and use --claim {}",
+                Volume::stored(other),
+                claim.name
+            );
+        }
+    }
 
     let copy = source.copy_of(claim.saved.place.name()).context("the backup lacks a volume")?;
     let target =

@@ -1,8 +1,9 @@
 //! The claims whose saved volume is a CSI or NFS file system: which volume each gets, and whether its files stay.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use api::value::Read as _;
 use serde_json::Value;
+use undo::advice;
 use undo::object::{Id, remove};
 use volume_copy::HostPathState;
 use volume_copy::mounted::RESTORING;
@@ -11,7 +12,7 @@ use volume_copy::occupant::{Occupant, SavedPath, Verdict, judge};
 use super::namespace::reservation;
 use super::{Planner, Saved};
 use crate::api::{is_terminating, name, namespace};
-use crate::mounts::{Mount, best_user, is_restoring};
+use crate::mounts::{Mount, best_user, is_restoring, shares_files};
 use crate::status::Rewrite;
 use crate::volumes::Volume;
 
@@ -59,6 +60,17 @@ impl MountedClaim {
         self.is_held.then(|| format!("restore {} {how}: {}", self.label(), self.saved.describe()))
     }
 
+    /// A further sentence for an error that leaves its pods waiting.
+    pub fn release_advice(&self) -> String {
+        if !self.is_held {
+            return String::new();
+        }
+
+        let command =
+            advice::kubectl(&format!("-n {} annotate pvc {} {RESTORING}-", self.namespace, self.name));
+        format!(". To start its pods on the present files, run: {command}")
+    }
+
     /// `begun` is the unfinished restore of the mounted volume, if it has one.
     pub fn decide(&self, mount: &Mount, begun: Option<&Rewrite>) -> Result<Action> {
         ensure!(
@@ -84,6 +96,20 @@ impl MountedClaim {
             has_saved_content: false,
         });
         Ok(match (verdict, begun) {
+            (Verdict::Foreign, None) if self.key() != self.saved.place.claim() => bail!(
+                "its volume has files already, which may be those of {}. Create the claim with an empty volume",
+                self.saved.place
+            ),
+            (Verdict::Same, None)
+                if self.saved.bytes > 0 && !mount.has_unique_identity() && mount.receipt().is_none() =>
+            {
+                bail!(
+                    "its share has files, but may be a new file system at the old address. Check them. For the backup's, \
+                     use --claim {}{}",
+                    self.name,
+                    self.release_advice()
+                )
+            }
             (Verdict::Foreign, _) => Action::Displace,
             (_, Some(begun)) => {
                 ensure!(begun.was_empty, "it is being rolled back. Finish that first, with --claim");
@@ -175,6 +201,18 @@ impl Planner<'_> {
             );
         } else {
             let mut volume = saved.place.unmounted().0;
+            let mut sharers = self.facts.live.volumes.iter().filter(|other| shares_files(&volume, other));
+            if let Some(other) =
+                sharers.find(|other| other.text("spec.claimRef.namespace") != namespace(claim))
+            {
+                bail!(
+                    "{} uses the storage of {label}. If they are meant to share it, create the PersistentVolume {} \
+                     yourself, and repeat the command",
+                    Volume::stored(other),
+                    saved.place.name()
+                );
+            }
+
             volume["spec"]["claimRef"] = reservation(claim);
             self.add_object(volume);
         }
@@ -286,6 +324,8 @@ mod tests {
             ("shop", mount("a", "1", false), Some(true), Some(Action::Displace)),
             ("shop", mount("a", "1", false), Some(false), None),
             ("copy", mount("a", "1", false), None, None),
+            ("copy", mount("b", "1", false), None, None),
+            ("copy", mount("b", "2", true), None, Some(Action::Fill)),
         ] {
             let begun = was_empty.map(|was_empty| Rewrite { was_empty, ..Rewrite::default() });
             assert_eq!(claim_in(scope).decide(&mount, begun.as_ref()).ok(), expected);
@@ -298,6 +338,23 @@ mod tests {
         mount.volume.0["metadata"]["annotations"]["isopod.io/restore-receipt"] =
             "7f050c667527865e-2 from cf08e27bcbeffd07-1".into();
         assert_eq!(claim_in("shop").decide(&mount, None).unwrap(), Action::Keep);
+    }
+
+    #[test]
+    fn the_top_inode_of_a_share_does_not_prove_that_it_is_the_saved_one() {
+        let mut mount = mount("a", "1", false);
+        mount.state.is_network = true;
+        assert!(claim_in("shop").decide(&mount, None).is_err());
+    }
+
+    #[test]
+    fn nested_exports_share_their_files() {
+        let export = |path: &str| {
+            json!({"metadata": {"name": path}, "spec": {"nfs": {"server": "nas", "path": path}},
+                "status": {"phase": "Bound"}})
+        };
+        assert!(shares_files(&export("/srv/a"), &export("/srv")));
+        assert!(!shares_files(&export("/srv/a"), &export("/srv/ab")));
     }
 
     fn plan(scope: &str, into: Option<&str>, is_provisioned: bool) -> Plan {
