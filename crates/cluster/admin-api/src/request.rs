@@ -39,9 +39,7 @@ impl Request {
             Request::Logs { follow, tail } => {
                 ("logs", vec![("follow", switch(follow)), ("tail", tail.map(|lines| lines.to_string()))])
             }
-            Request::CreateBackup { init: false } => ("backup/create", Vec::new()),
-            // Roles can allow only paths, and a new repository hides that the backups' disk is missing.
-            Request::CreateBackup { init: true } => ("backup/init", Vec::new()),
+            Request::CreateBackup { init } => ("backup/create", vec![("init", switch(init))]),
             Request::ListBackups { backup, json } => {
                 ("backup/list", vec![("backup", backup.clone()), ("json", switch(json))])
             }
@@ -76,12 +74,7 @@ impl Request {
         let request = match path.strip_prefix(ROOT).unwrap_or_default() {
             "/status" => Request::Status { json: query.switch("json")?, check: query.switch("check")? },
             "/logs" => Request::Logs { follow: query.switch("follow")?, tail: query.optional("tail")? },
-            "/backup/create" if query.switch("init")? => {
-                return Err(Status::bad_request(format!(
-                    "--init needs a request for {ROOT}/backup/init. Upgrade your isopod, or run it on a server"
-                )));
-            }
-            "/backup/create" => Request::CreateBackup { init: false },
+            "/backup/create" => Request::CreateBackup { init: query.switch("init")? },
             "/backup/init" => Request::CreateBackup { init: true },
             "/backup/list" => {
                 Request::ListBackups { backup: query.optional("backup")?, json: query.switch("json")? }
