@@ -103,7 +103,14 @@ pub fn serve(stream: UnixStream, node: &dyn Node) -> io::Result<()> {
     stream.set_read_timeout(Some(STALL_TIMEOUT))?;
     stream.set_write_timeout(Some(STALL_TIMEOUT))?;
     let connection = &Connection::new(stream);
-    let mut session = Session { connection, node, work_dirs: Vec::new(), _reading: None, _writing: None };
+    let mut session = Session {
+        connection,
+        node,
+        work_dirs: Vec::new(),
+        read_sites: Vec::new(),
+        _reading: None,
+        _writing: None,
+    };
 
     // This heartbeat ends before the worker starts, because the frames of two processes would get mixed up.
     let job = connection.attend(|proceed| session.answer(proceed))?;
@@ -115,6 +122,7 @@ struct Session<'a> {
     node: &'a dyn Node,
     /// Deleted here, so that a worker that is killed leaves nothing.
     work_dirs: Vec<TempDir>,
+    read_sites: Vec<Site>,
     _reading: Option<MutexGuard<'static, ()>>,
     _writing: Option<fs::File>,
 }
@@ -286,12 +294,9 @@ impl Session<'_> {
     fn prepare_reading(&mut self, places: &[Place], excluded: Vec<Exclusions>) -> io::Result<Vec<Root>> {
         let paths: Vec<PathBuf> = places.iter().map(|place| self.locate(place)).collect::<io::Result<_>>()?;
         for (place, path) in places.iter().zip(&paths) {
-            Records::of(self.node).check_settled(&Site {
-                place: place.clone(),
-                path: path.clone(),
-                is_file: false,
-            })?;
+            self.read_sites.push(Site { place: place.clone(), path: path.clone(), is_file: false });
         }
+        self.check_read_sites()?;
         self._reading = Some(READING.lock());
 
         let mut excluded = excluded.into_iter();
@@ -304,6 +309,12 @@ impl Session<'_> {
             }
         };
         Ok(paths.into_iter().zip(places).map(prepare).collect())
+    }
+
+    /// An undo takes no lock on a server, so it can begin at any time while a place is read.
+    fn check_read_sites(&self) -> io::Result<()> {
+        let records = Records::of(self.node);
+        self.read_sites.iter().try_for_each(|site| records.check_settled(site))
     }
 
     fn prepare_update(&mut self, place: &Place, is_file: bool) -> io::Result<Job> {
@@ -367,7 +378,7 @@ impl Session<'_> {
                 let paths: Vec<PathBuf> = roots.iter().map(|root| root.path.clone()).collect();
                 let thaw =
                     || self.work_dirs.iter().for_each(|directory| freezer::thaw_recorded(directory.path()));
-                answer_calls(control, &mut *node.users(&paths), thaw);
+                answer_calls(control, &mut *node.users(&paths), || self.check_read_sites(), thaw);
             } else {
                 drop(control);
             }

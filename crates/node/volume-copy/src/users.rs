@@ -57,8 +57,9 @@ impl Control {
 pub struct RemoteUsers(pub Control);
 
 impl RemoteUsers {
+    /// Fails while files are returning from the trash. A capture asks before its hooks and after each decisive pass.
     pub fn cgroups(&mut self) -> io::Result<Vec<PathBuf>> {
-        self.call(Call::Cgroups)
+        self.call::<Result<Vec<PathBuf>, String>>(Call::Cgroups)?.map_err(io::Error::other)
     }
 
     pub fn has_hooks(&mut self) -> io::Result<bool> {
@@ -84,12 +85,20 @@ impl RemoteUsers {
 }
 
 /// Answers a worker's calls until it ends. If it was killed, calls `thaw` and runs the post hooks in its place.
-pub fn answer_calls(mut control: Control, users: &mut dyn Users, thaw: impl FnOnce()) {
+pub fn answer_calls(
+    mut control: Control,
+    users: &mut dyn Users,
+    check_settled: impl Fn() -> io::Result<()>,
+    thaw: impl FnOnce(),
+) {
     let mut is_frozen = false;
     let mut owes_post_hooks = false;
     while let Ok(call) = control.receive() {
         let answered = match call {
-            Call::Cgroups => control.send(&users.cgroups()),
+            Call::Cgroups => {
+                let settled = check_settled().map_err(|error| error.to_string());
+                control.send(&settled.map(|()| users.cgroups()))
+            }
             Call::HasHooks => control.send(&users.has_hooks()),
             Call::RunPreHooks => {
                 owes_post_hooks = true;
