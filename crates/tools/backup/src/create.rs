@@ -48,7 +48,8 @@ pub trait Server {
 
 /// Makes a backup, deletes expired ones, and records the outcome in the cluster. Only a complete backup is a success.
 ///
-/// Restores can run during the upload. What was read meanwhile may be half restored, so the backup then starts again.
+/// Restores can run during a scheduled backup's upload. What was read meanwhile may be half restored, so the backup then
+/// starts again. They wait for a manual backup, which may be meant to save the very files that they replace.
 pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateOptions) -> Result<()> {
     let restic = Restic::new(config)?;
     let transfers = TransferLock::take(api, config)?;
@@ -56,7 +57,7 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
         |admits_restores| attempt(config, api, server, options, &restic, &transfers, admits_restores);
 
     for _ in 0..RESTARTS_MAX {
-        match try_once(true) {
+        match try_once(options.if_due) {
             Err(error) if error.is::<Overtaken>() => {
                 say!("{error}. It starts again, and keeps what it has uploaded")
             }
@@ -99,12 +100,13 @@ fn attempt(
         place_failures: Vec::new(),
         broken_uploads: 0,
         prune_deferred_since: status.prune_deferred_since.filter(|_| is_usual),
-        faults: Faults::default(),
+        faults: Faults { expiry: status.faults.expiry.clone(), ..Faults::default() },
     };
 
     let earlier = run.prepare(&lock, &status, options);
-    let loan =
-        if admits_restores && earlier.is_ok() { lock.lend(api)? } else { Loan::Refused(Box::new(lock)) };
+    // Each retry of a journal that cannot be completed would take the lock, and make the backup start again.
+    let is_prepared = earlier.is_ok() && run.index.failures.is_empty();
+    let loan = if admits_restores && is_prepared { lock.lend(api)? } else { Loan::Refused(Box::new(lock)) };
     let saved = match earlier.and_then(|earlier| run.save(server, &loan, &earlier, &status, options)) {
         Err(error) if error.is::<Overtaken>() => return Err(error),
         saved => saved,

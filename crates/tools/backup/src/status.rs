@@ -79,7 +79,7 @@ pub struct Status {
     pub(crate) last_attempt: Option<Timestamp>,
     /// Why that attempt made no backup.
     failure: Option<String>,
-    faults: Faults,
+    pub(crate) faults: Faults,
     /// When the latest backup began, be it a partial one.
     last_backup: Option<Timestamp>,
     /// When the latest complete backup began.

@@ -21,6 +21,8 @@ impl Run<'_> {
             return Ok(());
         };
 
+        // An earlier failure stands until there is another attempt.
+        self.faults.expiry = None;
         self.forget_expired(catalog)?;
         let Some(since) = self.prune_deferred_since else { return Ok(()) };
         // A wrong clock may have recorded a time in the future.

@@ -248,8 +248,8 @@ impl<'a> Run<'a> {
             }
 
             if let Some(first) = present.first()
-                && let Err(error) =
-                    stalled.attempt(first.node(), || self.save_group(&present, &shapes, excluded, &parents))
+                && let Err(error) = stalled
+                    .attempt(first.node(), || self.save_group(&present, &shapes, excluded, &parents, loan))
             {
                 self.broken_uploads += 1;
                 self.miss(&present, mounts::explain(self.api, &present, error))?;
@@ -314,6 +314,7 @@ impl<'a> Run<'a> {
         shapes: &[Shape],
         excluded: &BTreeMap<String, Exclusions>,
         earlier: &Earlier<'_>,
+        loan: &Loan,
     ) -> Result<()> {
         let of_root = |root: &Root| excluded.get(&root.key()).cloned().unwrap_or_default();
         let connect = &|| self.api.connect(roots[0].node());
@@ -326,6 +327,7 @@ impl<'a> Run<'a> {
             roots,
             excluded: &Vec::from_iter(roots.iter().map(of_root)),
             connect,
+            check_undisturbed: &|| loan.check_unused(self.api),
         };
         let contents = group.save()?;
 

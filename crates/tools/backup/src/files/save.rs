@@ -50,6 +50,8 @@ pub struct Group<'a> {
     /// For each root, or empty.
     pub excluded: &'a [Exclusions],
     pub connect: &'a dyn Fn() -> Result<UnixStream>,
+    /// Fails if a restore may have begun. A capture runs hooks, which could overwrite a restored dump.
+    pub check_undisturbed: &'a dyn Fn() -> Result<()>,
 }
 
 /// What the rounds so far have saved of one root.
@@ -62,6 +64,8 @@ struct Saved {
     /// The files that the last snapshot does not have as they were listed.
     torn: Vec<(usize, Outcome)>,
     sent_bytes: u64,
+    /// Tells of files that have new content but their old times.
+    hidden_writes: Option<String>,
 }
 
 impl Group<'_> {
@@ -125,6 +129,7 @@ impl Group<'_> {
         let file = |root: &Root| format!("{}.tar", root.stored_name());
         let reusable = |root: &Root| self.earlier.catalog.reusable(&self.backup.lineage.cluster, &file(root));
         let known = self.roots.iter().filter_map(reusable).map(|(fingerprint, _)| fingerprint).collect();
+        (self.check_undisturbed)()?;
         let mut download = Download::places((self.connect)()?, self.places(), known, self.excluded.to_vec())?;
 
         let mut contents = Vec::new();
@@ -176,6 +181,7 @@ impl Transfer<'_> {
 
         let mut report = Report::default();
         for round in 1..=ROUNDS_MAX {
+            (self.group.check_undisturbed)()?;
             let earlier = std::mem::replace(&mut report, self.source.capture(&mut self.listings, true)?);
             report.frozen_millis = report.frozen_millis.max(earlier.frozen_millis);
             report.failed_hooks.extend(earlier.failed_hooks);
@@ -235,6 +241,7 @@ impl Transfer<'_> {
         let suspects = parent.suspects(listing, &sample);
 
         let mut versions = HashSet::new();
+        let mut altered = Vec::new();
         for (position, checksum) in suspects.iter().zip(self.checksums(root, &suspects)?) {
             let file = &listing.records[*position];
             if checksum == parent.checksum(file) {
@@ -242,6 +249,7 @@ impl Transfer<'_> {
             }
             versions.insert(file.version);
             if checksum.is_some() {
+                altered.push(file.path());
                 say!(
                     "warning: {} in {} has new content but its old times, as after a crash or a fault of the disk. \
                      It is saved as it is now",
@@ -252,6 +260,10 @@ impl Transfer<'_> {
         }
 
         self.saved[root].parent.distrust(&versions);
+        self.saved[root].hidden_writes = altered.first().map(|path| {
+            let files = terminal::count(altered.len(), "file");
+            format!("{files} had new content but old times and may be damaged, such as {}", shown(path))
+        });
         Ok(())
     }
 
@@ -336,7 +348,7 @@ impl Transfer<'_> {
             }
         };
 
-        report.notes.extend(listing.notes.iter().cloned());
+        report.notes.extend(listing.notes.iter().chain(&saved.hidden_writes).cloned());
         let files = listing.files().count() as u64;
         let tree = StoredTree {
             snapshot,

@@ -217,6 +217,7 @@ impl Setup {
             roots,
             excluded: &[],
             connect,
+            check_undisturbed: &|| Ok(()),
         }
         .save()?
         .remove(0))
