@@ -62,6 +62,7 @@ pub(crate) fn check(
     }
     source.follow_mount(&site.path);
     source.site = site;
+    source.is_retained = request.keeps_source;
     source.tree()?;
 
     if matches!(source.stage, Stage::Filling | Stage::Kept) {
@@ -85,6 +86,7 @@ fn deleted_volume(name: &str, site: &Site) -> Replaced {
         is_exact: true,
         receipt: Some(name.to_owned()),
         expires: true,
+        is_retained: false,
         stage: Stage::Kept,
     }
 }

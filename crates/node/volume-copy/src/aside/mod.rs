@@ -99,6 +99,9 @@ pub struct Replaced {
     receipt: Option<String>,
     /// Whether it was put among the deleted volumes.
     expires: bool,
+    /// Whether the directory is that of a retained volume, whose files are only copied.
+    #[serde(default)]
+    is_retained: bool,
     pub stage: Stage,
 }
 
@@ -138,6 +141,7 @@ impl Replaced {
             is_exact: false,
             receipt: records.receipt(site.key())?,
             expires: false,
+            is_retained: false,
             stage: Stage::Filling,
         };
         replaced.create_directory()?;
@@ -324,6 +328,10 @@ pub(crate) fn erase(node: &dyn Node, name: &str) -> io::Result<()> {
         && replaced.directory().try_exists()?
     {
         return Err(io::Error::other("an unfinished restore needs these files. Repeat its command first"));
+    }
+
+    if replaced.is_retained {
+        return records.remove(name);
     }
 
     // What an interruption leaves must not pass for a whole state.

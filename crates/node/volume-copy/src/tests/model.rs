@@ -432,6 +432,22 @@ fn a_retained_volume_is_copied_with_its_links_and_stays() {
 }
 
 #[test]
+fn erasing_an_abandoned_copy_spares_the_retained_volume() {
+    let node = TestNode::for_restores("mkdir v old; echo a >old/a; echo b >v/b");
+    let request = BringBack { keeps_source: true, ..request(&Place::Volume("v".into()), "old") };
+    let records = Records::of(&node);
+    let proceed = || match records.list().unwrap().is_empty() {
+        true => Ok(()),
+        false => Err(io::Error::other("interrupted")),
+    };
+    aside::bring_back::run(&node, &request, node.root().join("v"), &proceed).unwrap_err();
+    node.shell("rm -r v");
+
+    aside::erase(&node, "old").unwrap();
+    assert_eq!(node.shell("cat old/a"), "a");
+}
+
+#[test]
 fn the_directories_above_a_restored_path_belong_to_the_owner_of_the_home() {
     let node = TestNode::for_restores("mkdir home saved; chown 1234 home || true");
 

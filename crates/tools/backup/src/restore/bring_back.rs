@@ -124,7 +124,8 @@ pub fn steps(api: &Api, returns: &[Return]) -> Result<Vec<String>> {
         if !files.is_exact && files.stage == Stage::Kept {
             steps.push(format!(
                 "Warning: these are only the files that the restore changed. If a database has run on {root} since, \
-                 they no longer fit to the others. Then stop it, and repeat that restore first."
+                 they no longer fit to the others. Then stop it, and repeat that restore first, with --claim or \
+                 --bind-mount."
             ));
         }
     }
@@ -144,7 +145,8 @@ pub fn run(api: &Api, returns: &[Return]) -> Result<Vec<Value>> {
     let outcome = move_files(api, returns, &pods, &mut displaced);
     advise(&displaced);
     outcome.context(
-        "not all files are back, and pods may wait for them. Remove the cause and repeat the command",
+        "not all files are back, and pods may wait for them. Remove the cause and repeat the command, \
+         without naming what it has restored",
     )?;
 
     let mut workloads = super::execute::live_workloads(api, |_| true)?;

@@ -221,6 +221,25 @@ pub fn run_post(restore: &Restore<'_>, pods: &[&Value], restored: &[Volume], bef
     }
 }
 
+/// No hook runs for a claim that was created again. One that had to succeed therefore fails the command.
+pub fn report_refilled(restore: &Restore<'_>, pods: &[&Value]) {
+    for pod in pods {
+        let skip = |phase: &str, must_succeed: bool| {
+            let what = format!("the {phase} hook of the pod {}/{}", namespace(pod), name(pod));
+            let sentence = format!("{what} was not run, because its claim was created again");
+            say!("warning: {sentence}; use kubectl exec once the pod runs");
+            restore.source.failed_hooks.borrow_mut().extend(must_succeed.then_some(sentence));
+        };
+
+        if init_pod(pod).is_some() {
+            skip("init", !restore.options.partial);
+        }
+        if command(pod, "post").is_some() {
+            skip("post", annotation(pod, "post", "on-error") == Some("Fail"));
+        }
+    }
+}
+
 /// Names the post hooks that the restore leaves to the user.
 pub fn warn_of_skipped(pods: &[&Value]) {
     for pod in pods.iter().filter(|pod| command(pod, "post").is_some()) {

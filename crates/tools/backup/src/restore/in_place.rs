@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use volume_copy::awaited::Hold;
 use volume_copy::{aside, client};
 
 use super::occupied;
 use super::options::Options;
 use super::plan::occupant::{path_receipt, volume_receipt};
-use super::source::Restore;
+use super::source::{RESTORED_FROM, Restore};
 use crate::api::{Api, PODS, VOLUMES, controller, is_terminating, name, namespace, uid};
 use crate::files::{Changes, Destination, Files, Selection};
 use crate::inventory::writes_to;
@@ -135,7 +135,14 @@ impl Target<'_> {
         }
         if let Some(copy) = source.copies.iter().find(|copy| copy.saved.content.file == *file) {
             let receipt = volume_receipt(&source.backup.name, copy.saved.volume.name());
-            client::set_receipt(api.connect(self.root.node())?, self.root.place(), &receipt)?;
+            let is_recorded =
+                client::set_receipt(api.connect(self.root.node())?, self.root.place(), &receipt)?;
+
+            // An older node keeps no receipts, and without one a repeated restore would overwrite the files again.
+            if !is_recorded && let Root::Volume(volume) = &self.root {
+                let patch = json!({"metadata": {"annotations": {RESTORED_FROM: receipt}}});
+                api.patch(&format!("{VOLUMES}/{}", volume.name()), &patch)?;
+            }
         }
         Ok(())
     }

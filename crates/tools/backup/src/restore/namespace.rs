@@ -1,6 +1,6 @@
 //! Restores what a namespace lacks, or makes a copy of it. Objects that exist stay as they are.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use api::value::Read as _;
 use serde_json::{Value, json};
 
@@ -12,6 +12,7 @@ use crate::api::{Api, NODES, claim_path, controller, is_ready, name, namespace};
 use crate::output::say;
 use crate::rebind;
 use crate::roots::Root;
+use crate::status::Status;
 use crate::volumes::{Volume, claims_of, pod_spec};
 
 pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
@@ -42,8 +43,14 @@ pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
 
 /// The recreated claims with their saved files. Fails unless those fit.
 fn refills<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> {
+    let rewrites = Status::load(restore.api)?.rewrites;
     let mut targets = Vec::new();
     for (saved, volume) in &plan.refills {
+        ensure!(
+            rewrites.get(volume.name()).is_none_or(|begun| begun.paths.is_empty()),
+            "a restore of some files of {volume} is unfinished. Repeat that first, with --claim and --path"
+        );
+
         let copy = restore.source.copy_of(saved.place.name()).context("the backup lacks a volume")?;
         let target = Target {
             files: copy.files(restore.source.restic),
@@ -86,7 +93,7 @@ fn carry_out(
 
     in_place::write(restore, refills, &in_place::everything(), Stop::AllPods)?;
     let refilled: Vec<Volume> = plan.refills.iter().map(|(_, volume)| volume.clone()).collect();
-    hooks::warn_of_skipped(&hooks::due(pods, &refilled, |_| false));
+    hooks::report_refilled(restore, &hooks::due(pods, &refilled, |_| false));
 
     // Otherwise the provisioner could give such a claim an empty volume meanwhile.
     for claim in &plan.waiting_claims {

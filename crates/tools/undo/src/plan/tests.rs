@@ -266,3 +266,18 @@ fn the_files_on_a_node_that_does_not_answer_are_not_reported_as_lost() {
     assert!(!plan.losses[0].starts_with(LOST_FILES), "{:?}", plan.losses);
     assert_eq!(plan.objects[0]["spec"]["volumeName"], "v");
 }
+
+#[test]
+fn a_half_moved_volume_does_not_pass_for_whole() {
+    let volume = VolumeFacts {
+        stored: Some(local_volume()),
+        files: Some("/volumes/v".into()),
+        is_in_transit: true,
+        ..VolumeFacts::default()
+    };
+    let volumes = [("v".to_owned(), volume)].into();
+    let plan = Plan::new(Facts { deleted: vec![(claim("v"), Present::Absent)], volumes, ..Facts::default() })
+        .unwrap();
+
+    assert!(plan.losses[0].contains("trash restore v"), "{:?}", plan.losses);
+}

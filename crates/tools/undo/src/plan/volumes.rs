@@ -27,6 +27,8 @@ pub struct VolumeFacts {
     pub stored: Option<Value>,
     /// Where the node of a `local-path` volume has the directory now: its path, or "the trash".
     pub files: Option<String>,
+    /// Whether the node has begun to give these files to another volume, and has not finished.
+    pub is_in_transit: bool,
     /// Why it is unknown whether the node has the directory.
     pub node_error: Option<String>,
     /// When the deletion of its claim began. It is looked up only if a claim has that name again.
@@ -134,6 +136,16 @@ pub fn recovery(claim: &Value, live_claim: Option<&Value>, facts: &VolumeFacts) 
 
     if facts.is_refilled_from(volume_name) {
         return Ok(Recovery::Refilled);
+    }
+
+    // The files of a volume that exists are only copied. With a successor, the node decides whether the move can go on.
+    if facts.is_in_transit && facts.live.is_none() && facts.successor.is_none() {
+        let undo = advice::isopod(&format!("undo -n {} {}", namespace(claim), Id::of(claim)));
+        let finish = advice::isopod(&format!("trash restore {volume_name}"));
+        return Ok(Recovery::Postponed(format!(
+            "their move into a later claim of that name was interrupted, so its volume may have a part of them. \
+             Bring that claim back ({undo}), and finish the move ({finish})"
+        )));
     }
 
     let directory = Directory::of(volume);

@@ -458,6 +458,7 @@ impl Survey<'_> {
                         |list: &str| listing.list(list).iter().find(|entry| entry["name"] == directory.name);
                     let in_place = find("volumes").map(|entry| entry.text("path"));
                     facts.files = in_place.or(find("trash").map(|_| "the trash")).map(str::to_owned);
+                    facts.is_in_transit = find("replaced").is_some();
                 }
                 Err(why) => facts.node_error = Some(why),
             }
