@@ -129,7 +129,9 @@ pub fn node(settings: &Config, problems: &mut Vec<String>) {
         Some(Ok(output)) => problems.extend(old_nft(&String::from_utf8_lossy(&output.stdout))),
         Some(Err(error)) => problems.push(format!("nft does not run: {error}")),
     }
-    problems.extend(missing_controllers(Path::new("/sys/fs/cgroup")));
+
+    let cgroups = Path::new("/sys/fs/cgroup");
+    problems.extend(missing_controllers(cgroups).or_else(|| occupied_cgroup(cgroups)));
 }
 
 /// What a program says of its version.
@@ -179,6 +181,20 @@ fn missing_controllers(cgroups: &Path) -> Option<String> {
             "{} lacks cgroup controllers that pods need: {}. {remedy}",
             cgroups.display(),
             missing.join(", ")
+        )
+    })
+}
+
+/// With cgroup v2, a cgroup with processes cannot pass its memory controller on. Only the machine's root, which has no
+/// `cgroup.type`, is exempt: a container's topmost cgroup is not.
+fn occupied_cgroup(cgroups: &Path) -> Option<String> {
+    let has_content = |file| std::fs::read(cgroups.join(file)).is_ok_and(|content| !content.is_empty());
+
+    (has_content("cgroup.type") && has_content("cgroup.procs")).then(|| {
+        format!(
+            "pods cannot get cgroups while this container's processes are in its topmost one. Move them, as root: \
+             (cd {} && mkdir -p init && for pid in $(cat cgroup.procs); do echo $pid >init/cgroup.procs; done 2>/dev/null)",
+            cgroups.display()
         )
     })
 }
@@ -234,6 +250,21 @@ mod tests {
         let cgroups = tempfile::tempdir().unwrap();
         std::fs::write(cgroups.path().join("cgroup.controllers"), "cpuset cpu io pids\n").unwrap();
         assert!(missing_controllers(cgroups.path()).unwrap().contains("need: memory."));
+    }
+
+    #[test]
+    fn only_a_container_must_keep_its_topmost_cgroup_free_of_processes() {
+        for (is_container, processes, is_refused) in
+            [(true, "1\n", true), (true, "", false), (false, "1\n", false)]
+        {
+            let cgroups = tempfile::tempdir().unwrap();
+            std::fs::write(cgroups.path().join("cgroup.procs"), processes).unwrap();
+            if is_container {
+                std::fs::write(cgroups.path().join("cgroup.type"), "domain\n").unwrap();
+            }
+
+            assert_eq!(occupied_cgroup(cgroups.path()).is_some(), is_refused, "{is_container} {processes:?}");
+        }
     }
 
     #[test]
