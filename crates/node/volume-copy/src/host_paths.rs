@@ -154,7 +154,7 @@ fn is_empty_without(directory: &Path, inner_mounts: &[String]) -> io::Result<boo
             }
             let is_disk = inner_mounts.iter().any(|inner| directory.join(inner) == entry.path());
             let is_skipped =
-                ["lost+found", crate::aside::DIRECTORY].iter().any(|name| entry.file_name() == *name);
+                ["lost+found", crate::replaced::DIRECTORY].iter().any(|name| entry.file_name() == *name);
             pending.extend((!is_disk && !is_skipped).then(|| entry.path()));
         }
     }

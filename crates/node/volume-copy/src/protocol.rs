@@ -13,9 +13,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::aside::{BringBack, Replaced};
 use crate::exclusions::Exclusions;
 use crate::listing::{Listing, Record};
+pub use crate::place::Place;
+use crate::replaced::{BringBack, Replaced};
 use crate::tree::CHUNK_BYTES;
 use crate::wire::printable;
 
@@ -224,18 +225,6 @@ pub enum Hold {
     /// Until a restore has written all of its files.
     UntilReleased,
     Released,
-}
-
-/// Where a node has files.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum Place {
-    /// By the path in its PersistentVolume.
-    Volume(PathBuf),
-    /// A directory or file that a pod mounts.
-    Host(PathBuf),
-    /// A CSI or NFS file system, by the name of its PersistentVolume. Its path changes with the pod that mounts it.
-    Mounted(String),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -14,12 +14,14 @@ use tempfile::TempDir;
 use crate::aside::{Records, Site, bring_back};
 use crate::capture::Root;
 use crate::client::copy;
+use crate::editing::nearest_directory;
 use crate::exclusions::Exclusions;
+use crate::node::Node;
 use crate::process::Process;
-use crate::protocol::{Connection, Images, Message, Place, Placed, Proceed, Report, unexpected};
+use crate::protocol::{Connection, Message, Place, Placed, Proceed, Report, unexpected};
 use crate::room::{Reserve, Room, WorkDir};
-use crate::users::{Control, Users, answer_calls};
-use crate::worker::{self, Job};
+use crate::users::{Control, answer_calls};
+use crate::worker::Job;
 use crate::{aside, awaited, freezer, guarded, host_paths, mounted, writing};
 
 /// Beside the volumes, because reflinks and renames work only within a file system.
@@ -29,67 +31,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 /// One request's thaw or last hook must not fall into another request's copy.
 static READING: Mutex<()> = Mutex::new(());
-
-/// What the kubelet knows and decides.
-pub trait Node: Sync {
-    /// The directory that holds the volumes.
-    fn root(&self) -> &Path;
-    /// Where the volume with this path in the API is, or would be. Refuses what is not a volume's path.
-    fn locate(&self, path: &Path) -> io::Result<PathBuf>;
-    /// Where a new volume of this name belongs. Refuses what is not a volume's name.
-    fn place(&self, name: &str) -> io::Result<PathBuf>;
-    /// The paths of this machine that the node's pods mount, or wait to mount.
-    fn mounted_paths(&self) -> Vec<PathBuf>;
-    /// The directory that records which of those a server has used.
-    fn host_path_records(&self) -> PathBuf;
-    /// The directory that records the paths for which pods wait.
-    fn awaited_path_records(&self) -> PathBuf;
-    /// Gives an empty directory its quota.
-    fn limit(&self, directory: &Path, capacity: u64);
-    /// What must stay free of a file system with so many bytes and inodes.
-    fn reserve(&self, bytes: u64, inodes: u64) -> Reserve;
-    fn users(&self, directories: &[PathBuf]) -> Box<dyn Users + '_>;
-    fn images(&self) -> io::Result<Images>;
-    /// Waits until the imported images have reached the disk.
-    fn sync_images(&self) -> io::Result<()>;
-    /// containerd's client, set up for the runtime's images.
-    fn ctr(&self) -> Command;
-
-    /// Whether the node keeps deleted volumes for a while.
-    fn has_trash(&self) -> bool {
-        false
-    }
-
-    /// Moves a directory that is named like a volume to the trash.
-    fn put_in_trash(&self, _name: &str) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
-    /// The directory that has the volume of this name, be it a part of the trash.
-    fn find_holder(&self, name: &str) -> io::Result<Option<PathBuf>> {
-        Ok(self.place(name)?.try_exists()?.then(|| self.root().to_owned()))
-    }
-
-    /// Takes a volume out of the trash if it is there, and returns the directory that has it then.
-    fn take_from_trash(&self, _name: &str) -> io::Result<PathBuf> {
-        Ok(self.root().to_owned())
-    }
-
-    /// Where a pod has mounted the PersistentVolume of this name. Fails if that mount is dead.
-    fn mount_of(&self, _volume: &str) -> io::Result<Option<PathBuf>> {
-        Ok(None)
-    }
-
-    /// Fails once a worker must let go of a path from [`Node::mount_of`].
-    fn check_mounts(&self) -> io::Result<()> {
-        Ok(())
-    }
-
-    /// Runs a worker with these connections, until it ends.
-    fn run_worker(&self, server: UnixStream, kubelet: UnixStream) -> io::Result<()> {
-        worker::run(server, kubelet, &|| self.check_mounts())
-    }
-}
 
 /// Thaws the pods that a killed process left frozen. Returns its work directories, for the caller to delete. Must be
 /// called before [`serve`].
@@ -325,7 +266,7 @@ impl Session<'_> {
         }
 
         // Files that were on a nearly full disk must fit there again, so most of the usual reserve may be used.
-        let room = Room::of(writing::nearest_directory(&path), |bytes, inodes| match exists {
+        let room = Room::of(nearest_directory(&path), |bytes, inodes| match exists {
             true => Reserve { bytes: bytes / 100, inodes: 0 },
             false => self.node.reserve(bytes, inodes),
         })?;

@@ -228,7 +228,7 @@ struct Walk {
 
 impl Walk {
     fn examine(&mut self, tree: &Tree, path: &[u8]) -> io::Result<Option<Found>> {
-        if path.split(|byte| *byte == b'/').any(|name| name == crate::aside::DIRECTORY.as_bytes()) {
+        if path.split(|byte| *byte == b'/').any(|name| name == crate::replaced::DIRECTORY.as_bytes()) {
             return Ok(None);
         }
 

@@ -57,11 +57,7 @@ pub fn main() -> io::Result<()> {
 }
 
 /// Starts a worker, and waits for its end. Kills it once `check` fails.
-pub(crate) fn run(
-    server: UnixStream,
-    kubelet: UnixStream,
-    check: &dyn Fn() -> io::Result<()>,
-) -> io::Result<()> {
+pub fn run(server: UnixStream, kubelet: UnixStream, check: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
     let connections = [server.try_clone()?, kubelet.try_clone()?];
     // This path also works after an upgrade has replaced the program's file.
     let mut command = Command::new("/proc/self/exe");

@@ -3,23 +3,23 @@
 use std::fs::{self, File};
 use std::io::{self, BufRead};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::AtFlags;
-use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::aside::keeper::Keeper;
 use crate::aside::{Records, Site};
 use crate::content::{self, Outcome, Piece, ZEROS};
+use crate::editing::{UNFINISHED, create_parents, nearest_directory, remove, reset_metadata};
 use crate::listing::{Change, Entry, Kind, Record, ancestors, join, read_path};
 use crate::protocol::{Connection, Message, Placed, Proceed, Report, unexpected};
 use crate::reading::send_changes;
 use crate::room::{Reserve, Room};
 use crate::stamp::{self, Stamps};
-use crate::tree::{Depth, Tree, at, path_of};
-use crate::unpack::{create, set_metadata, split};
+use crate::tree::{Depth, Tree, at};
+use crate::unpack::{create, split};
 use crate::wire::read_tag;
 use crate::{checksums, sqlite};
 
@@ -30,8 +30,6 @@ pub const SET_METADATA: u8 = b'm';
 pub const KEEP_COPY: u8 = b'c';
 pub const MARK_EXACT: u8 = b'e';
 
-/// Always the same, so that the next attempt replaces what a killed one has left.
-pub const UNFINISHED: &str = ".isopod-unfinished";
 const HOLE_BYTES: u64 = 4096;
 
 #[derive(Serialize, Deserialize)]
@@ -94,26 +92,6 @@ pub fn serve(connection: &Connection, job: Job, proceed: Proceed<'_>) -> io::Res
             Message::Commit => return writer.commit(),
             _ => return Err(unexpected()),
         }
-    }
-    Ok(())
-}
-
-/// The path itself, or the nearest directory above it that exists.
-pub fn nearest_directory(path: &Path) -> &Path {
-    path.ancestors().find(|path| path.is_dir()).unwrap_or(path)
-}
-
-/// Creates the missing directories above `path`. They belong to the owner of the one that exists, as in a user's home.
-pub fn create_parents(path: &Path) -> io::Result<()> {
-    let missing: Vec<&Path> = path.ancestors().skip(1).take_while(|above| !above.exists()).collect();
-    let owner = nearest_directory(path).metadata()?;
-
-    for directory in missing.iter().rev() {
-        fs::create_dir(directory)?;
-    }
-    for directory in missing {
-        // Only root may give a directory away, and on a file server perhaps nobody.
-        let _ = std::os::unix::fs::lchown(directory, Some(owner.uid()), Some(owner.gid()));
     }
     Ok(())
 }
@@ -257,26 +235,6 @@ fn displace(keeper: &mut Option<Keeper>, path: &[u8]) -> io::Result<()> {
     keeper.as_mut().map_or(Ok(()), |keeper| keeper.displace(path))
 }
 
-/// Removes one name. A directory must be empty but for sockets, which no listing has.
-pub fn remove(tree: &Tree, path: &[u8]) -> io::Result<()> {
-    let (parent, name) = split(path)?;
-    let parent = tree.resolve(parent)?;
-    match rustix::fs::unlinkat(&parent, name, AtFlags::empty()) {
-        Err(Errno::ISDIR) => {}
-        Err(Errno::NOENT) => return Ok(()),
-        outcome => return Ok(outcome?),
-    }
-
-    let directory = tree.resolve(&join(path, b"."))?;
-    for entry in fs::read_dir(path_of(&directory))? {
-        let entry = entry?;
-        if entry.file_type()?.is_socket() {
-            fs::remove_file(entry.path())?;
-        }
-    }
-    Ok(rustix::fs::unlinkat(&parent, name, AtFlags::REMOVEDIR)?)
-}
-
 /// Creates anything but a directory. If its content does not arrive intact, the name keeps what it has.
 fn replace(
     tree: &Tree,
@@ -337,20 +295,4 @@ fn fill(file: &File, record: &Record, input: &mut impl BufRead) -> io::Result<Ou
     })?;
     file.set_len(record.length)?;
     Ok(outcome)
-}
-
-/// Also removes the extended attributes that the entry lacks, such as an ACL that a new file has inherited.
-pub fn reset_metadata(tree: &Tree, entry: &Entry) -> io::Result<()> {
-    tree.walk_from(&entry.path, Depth::Top, |found| {
-        // Security modules assign their labels themselves, and setting the owner removes capabilities.
-        let mut names =
-            found.entry.xattrs.iter().map(|(name, _)| name).filter(|name| !name.starts_with(b"security."));
-        Ok(names.try_for_each(|name| rustix::fs::removexattr(found.path(), &name[..]))?)
-    })?;
-
-    if nix::unistd::geteuid().is_root() {
-        set_metadata(tree, entry)
-    } else {
-        crate::local::set_permitted_metadata(tree, entry)
-    }
 }

@@ -6,28 +6,13 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize};
-
 use super::transfer::{Method, Transfer, find};
-use super::{Records, Replaced, Site, Stage, VOLUME_PREFIX, finish, host_path, now};
+use super::{BringBack, Records, Replaced, Site, Stage, VOLUME_PREFIX, finish, host_path, now};
 use crate::awaited::{self, Hold};
 use crate::listing::ROOT;
-use crate::protocol::{Place, Proceed};
+use crate::node::Node;
+use crate::protocol::Proceed;
 use crate::room::Room;
-use crate::service::Node;
-
-/// A request to a node. No pod may be using the place.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct BringBack {
-    /// That of a [`Replaced`], or of a deleted volume's directory.
-    pub name: String,
-    pub place: Place,
-    /// Whether to copy the files, because their volume is retained.
-    pub keeps_source: bool,
-    /// The paths for which pods wait. The node releases them, so that a lost answer leaves none waiting.
-    pub held: Vec<PathBuf>,
-}
 
 /// Finds the files, and fails unless they can go to `path`. It changes nothing.
 pub(crate) fn check(
@@ -67,7 +52,7 @@ pub(crate) fn check(
 
     if matches!(source.stage, Stage::Filling | Stage::Kept) {
         records.check_settled(&source.site)?;
-        let disk = crate::writing::nearest_directory(&source.site.path);
+        let disk = crate::editing::nearest_directory(&source.site.path);
         if request.keeps_source || source.directory().metadata()?.dev() != disk.metadata()?.dev() {
             Room::of(disk, |bytes, inodes| node.reserve(bytes, inodes))?.require(source.measure(proceed)?)?;
         }
@@ -162,7 +147,7 @@ fn vacate(records: &Records, source: &Replaced, proceed: Proceed<'_>) -> io::Res
         host_path::rename(records, &Site { is_file: !site.is_file, ..site.clone() })?;
     }
     if !site.path.try_exists()? {
-        crate::writing::create_parents(&site.path)?;
+        crate::editing::create_parents(&site.path)?;
         return if site.is_file { Ok(()) } else { std::fs::create_dir(&site.path) };
     }
 

@@ -16,34 +16,21 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-pub use bring_back::BringBack;
 pub use host_path::check;
 pub use records::Records;
 use rustix::fs::Mode;
 use rustix::io::Errno;
-use serde::{Deserialize, Serialize};
 
 use crate::host_paths::{mount_table, mounts_below, resolve};
 use crate::listing::ROOT;
+use crate::node::Node;
 use crate::protocol::{Place, Proceed};
-use crate::service::Node;
+pub use crate::replaced::{BringBack, DIRECTORY, Replaced, Site, Stage};
 use crate::tree::{Tree, path_of};
 
-/// Holds the replaced files of host paths. No walk enters a directory of this name, so backups leave it out.
-pub const DIRECTORY: &str = ".isopod-replaced";
 /// How the names of volumes' replaced files begin. Nodes keep only what is named like a volume in their trash.
 pub const VOLUME_PREFIX: &str = "pvc-replaced-";
 const NAME_BYTES_MAX: usize = 255;
-
-/// A volume or host path, as its node has found it.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Site {
-    /// As pods name it.
-    pub place: Place,
-    pub path: PathBuf,
-    pub is_file: bool,
-}
 
 impl Site {
     pub fn is_volume(&self) -> bool {
@@ -78,43 +65,6 @@ impl Site {
             || self.path.metadata()?.dev() != parent.metadata()?.dev();
         Ok(if is_own_disk { &self.path } else { parent })
     }
-}
-
-/// The files that one command has displaced from one place.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Replaced {
-    pub name: String,
-    pub site: Site,
-    /// The directory of the volumes, or the one that has [`DIRECTORY`].
-    holder: PathBuf,
-    /// When the command began, in milliseconds since the Unix epoch.
-    pub began: i64,
-    pub bytes: u64,
-    /// Whether the command concerned the whole place, and not only some paths in it.
-    pub is_whole: bool,
-    /// Whether it also has the files that the command left alone, so that it can give back one consistent state.
-    pub is_exact: bool,
-    /// The receipt that the place had with these files.
-    receipt: Option<String>,
-    /// Whether it was put among the deleted volumes.
-    expires: bool,
-    /// Whether the directory is that of a retained volume, whose files are only copied.
-    #[serde(default)]
-    is_retained: bool,
-    pub stage: Stage,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum Stage {
-    /// The command that displaces the files has not finished.
-    Filling,
-    Kept,
-    /// The place is making way for these files.
-    Vacating,
-    /// They are moving into the place.
-    Returning,
 }
 
 impl Replaced {
@@ -218,7 +168,7 @@ impl Replaced {
         if !self.site.is_file
             && let Some(root) = transfer::find(&self.site.tree()?, ROOT)?
         {
-            crate::writing::reset_metadata(&tree, &root.entry)?;
+            crate::editing::reset_metadata(&tree, &root.entry)?;
         }
         tree.sync()
     }

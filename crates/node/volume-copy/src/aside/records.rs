@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use super::{Replaced, Site, Stage};
 use crate::host_paths::record_of;
 use crate::listing::check_path;
-use crate::service::Node;
+use crate::node::Node;
 
 /// The directory of a node's records about replaced files.
 #[derive(Clone, serde::Serialize, serde::Deserialize)]

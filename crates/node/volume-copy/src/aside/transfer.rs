@@ -8,11 +8,11 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
 
+use crate::editing::{UNFINISHED, remove, reset_metadata};
 use crate::listing::{Entry, Kind, ROOT, ancestors, join};
 use crate::protocol::Proceed;
 use crate::tree::{self, CHUNK_BYTES, Depth, FileId, Found, Tree, path_of};
 use crate::unpack::{create, split};
-use crate::writing::{UNFINISHED, remove, reset_metadata};
 
 #[derive(Clone, Copy, PartialEq)]
 pub enum Method {

@@ -143,7 +143,7 @@ pub fn run(api: &Api, returns: &[Return]) -> Result<Vec<Value>> {
 
     let mut displaced = Vec::new();
     let outcome = move_files(api, returns, &pods, &mut displaced);
-    advise(&displaced);
+    super::source::advise(&displaced);
     outcome.context(
         "not all files are back, and pods may wait for them. Remove the cause and repeat the command, \
          without naming what it has restored",
@@ -212,14 +212,6 @@ fn move_files(api: &Api, returns: &[Return], pods: &[Value], displaced: &mut Vec
         say!("restored {root} from {}", files.short_name());
     }
     Ok(())
-}
-
-/// Prints the command that brings back the replaced files of these names.
-pub(super) fn advise(names: &[String]) {
-    if !names.is_empty() {
-        let command = advice::isopod(&format!("trash restore {}", names.join(" ")));
-        say!("the replaced files are in the trash. To bring them back, run: {command}");
-    }
 }
 
 /// Erases the replaced files of a host path, or those in a CSI or NFS `volume`.

@@ -25,6 +25,14 @@ use crate::volumes::{Volume, is_pod, pod_spec};
 /// On a PersistentVolume: the backup and the volume that it was made from.
 pub const RESTORED_FROM: &str = "isopod.io/restored-from";
 
+/// Prints the command that brings back the replaced files of these names.
+pub(super) fn advise(names: &[String]) {
+    if !names.is_empty() {
+        let command = undo::advice::isopod(&format!("trash restore {}", names.join(" ")));
+        say!("the replaced files are in the trash. To bring them back, run: {command}");
+    }
+}
+
 pub struct Source<'a> {
     pub restic: &'a Restic,
     pub catalog: &'a Catalog,
@@ -174,7 +182,7 @@ impl<'a> Source<'a> {
 
     /// Ends the restore, whatever its outcome, with what is left for the user to do.
     pub fn conclude(&self, outcome: Result<()>) -> Result<()> {
-        super::bring_back::advise(&self.replaced.borrow());
+        advise(&self.replaced.borrow());
 
         let hooks = self.failed_hooks.borrow();
         outcome?;

@@ -4,6 +4,7 @@ mod hooks;
 mod mounts;
 
 use std::io;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -55,7 +56,7 @@ pub fn serve(deps: &Arc<Dependencies>, request: Request<Incoming>) -> Answer {
     if request.headers().get(header::UPGRADE).is_none_or(|protocol| protocol != PROTOCOL) {
         return Err(refuse(StatusCode::BAD_REQUEST, format!("this path needs an upgrade to {PROTOCOL}")));
     }
-    let (blocking, relayed) = std::os::unix::net::UnixStream::pair().map_err(failed)?;
+    let (blocking, relayed) = UnixStream::pair().map_err(failed)?;
     relayed.set_nonblocking(true).map_err(failed)?;
     let mut relayed = tokio::net::UnixStream::from_std(relayed).map_err(failed)?;
 
@@ -128,9 +129,11 @@ impl volume_copy::Node for ThisNode {
         Ok(mount.map(|mount| mount.path))
     }
 
-    fn check_mounts(&self) -> io::Result<()> {
-        let lent = self.lent.lock().clone();
-        lent.iter().try_for_each(|mount| self.runtime.block_on(mount.check()))
+    fn run_worker(&self, server: UnixStream, kubelet: UnixStream) -> io::Result<()> {
+        volume_copy::worker::run(server, kubelet, &|| {
+            let lent = self.lent.lock().clone();
+            lent.iter().try_for_each(|mount| self.runtime.block_on(mount.check()))
+        })
     }
 
     fn mounted_paths(&self) -> Vec<PathBuf> {
