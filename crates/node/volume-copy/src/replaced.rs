@@ -1,4 +1,4 @@
-//! How nodes store, and tell servers, what a restore has displaced. `aside` moves the files.
+//! How nodes store, and report to servers, what a restore has displaced. `aside` moves the files.
 
 use std::path::PathBuf;
 

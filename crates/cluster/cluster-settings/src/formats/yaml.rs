@@ -43,7 +43,7 @@ pub fn read(bytes: &[u8]) -> Result<Vec<Document>, Problem> {
     Ok(documents)
 }
 
-/// The first document, whatever follows it. [`after_first`] tells what is left out.
+/// The first document, whatever follows it. [`after_first`] returns what is left out.
 pub fn read_first(bytes: &[u8]) -> Result<Option<Document>, Problem> {
     match parse(&terminated(bytes)?, 0, Rest::Ignored) {
         Ok(document) => Ok(Some(document)),

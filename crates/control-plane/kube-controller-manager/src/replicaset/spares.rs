@@ -74,7 +74,7 @@ impl Spares {
         self.0.iter().filter(|(_, copies)| copies.iter().all(|pod| pod.is_stranded())).map(|(name, _)| name)
     }
 
-    /// The copies that are no longer needed. `is_set_ready` tells whether all of the set's replicas are ready.
+    /// The copies that are no longer needed. `is_set_ready` is true if all of the set's replicas are ready.
     pub(super) fn surplus(
         &self,
         is_set_ready: bool,

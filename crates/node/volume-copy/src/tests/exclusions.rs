@@ -26,7 +26,7 @@ fn paths(listing: &Listing) -> Vec<String> {
 }
 
 #[test]
-fn no_pass_lists_excluded_files_and_a_pattern_without_a_match_is_told() {
+fn no_pass_lists_excluded_files_and_a_pattern_without_a_match_is_reported() {
     let excluded = ["thumbs", "**/*.tmp", "typo"];
     let listing = list("mkdir a thumbs; touch a/b a/c.tmp thumbs/d", "touch v/e v/f.tmp", &excluded);
 

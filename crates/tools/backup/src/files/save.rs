@@ -64,7 +64,7 @@ struct Saved {
     /// The files that the last snapshot does not have as they were listed.
     torn: Vec<(usize, Outcome)>,
     sent_bytes: u64,
-    /// Tells of files that have new content but their old times.
+    /// A note about files that have new content but their old times.
     hidden_writes: Option<String>,
 }
 

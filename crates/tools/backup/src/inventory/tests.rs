@@ -300,7 +300,7 @@ fn excluded_parts(objects: &Objects) -> (String, Vec<String>) {
 }
 
 #[test]
-fn a_claim_excludes_parts_of_its_volume_and_is_told_of_a_malformed_pattern() {
+fn a_claim_excludes_parts_of_its_volume_and_is_warned_of_a_malformed_pattern() {
     let claims = vec![json!({"metadata": {"uid": "db", "annotations": {EXCLUDE: "/cache, ../a\n**/*.tmp"}}})];
     let (parts, warnings) =
         excluded_parts(&Objects { volumes: vec![volume("db")], claims, ..Objects::default() });
@@ -310,7 +310,7 @@ fn a_claim_excludes_parts_of_its_volume_and_is_told_of_a_malformed_pattern() {
 }
 
 #[test]
-fn a_service_excludes_by_its_projects_directory_and_is_told_of_a_path_in_no_mount() {
+fn a_service_excludes_by_its_projects_directory_and_is_warned_of_a_path_in_no_mount() {
     let mut service = pod(&["/srv/p/library"], json!({"compose.isopod.io/project": "shop"}));
     service["metadata"]["annotations"][EXCLUDE] = "./library/thumbs,/data/thumbs".into();
     let namespaces = shop(json!({"compose.isopod.io/settings": r#"{"directory":"/srv/p"}"#}));

@@ -90,7 +90,7 @@ impl Target<'_> {
     fn finish_keeping(&self, restore: &Restore<'_>) -> Result<()> {
         let root = &self.root;
         let kept = match client::finish_keeping(restore.api.connect(root.node())?, root.place()) {
-            // Such a node has refused to replace files, unless it was told to overwrite them.
+            // Such a node has refused to replace files, unless `--overwrite` was given.
             Err(error) if error.kind() == std::io::ErrorKind::Unsupported => Vec::new(),
             kept => {
                 kept.with_context(|| format!("cannot put the replaced files of {root} into the trash"))?
