@@ -2,7 +2,7 @@
 //! tears the last one, or runs full.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -34,12 +34,14 @@ pub trait ReadFile: Send + Sync {
     fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<()>;
 }
 
-/// A file that only grows.
+/// A file whose content only grows.
 pub trait AppendFile: Send {
     /// All or nothing as far as the process sees; durable only after [`AppendFile::sync`].
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
     fn sync(&mut self) -> io::Result<()>;
-    /// Cuts the file back to `len` bytes after a failed append.
+    /// Writes `len` zeros behind the content, for later appends to replace. A failure may leave some of them.
+    fn zero_ahead(&mut self, len: usize) -> io::Result<()>;
+    /// Durably cuts the file back to `len` bytes, to remove a failed append or zeros.
     fn truncate(&mut self, len: u64) -> io::Result<()>;
 }
 
@@ -94,11 +96,13 @@ impl Disk for Directory {
     }
 
     fn append_to(&self, name: &str, len: u64) -> io::Result<Box<dyn AppendFile>> {
-        let file = OpenOptions::new().create(true).append(true).mode(0o600).open(self.path.join(name))?;
+        let path = self.path.join(name);
+        let mut file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path)?;
         if file.metadata()?.len() != len {
             file.set_len(len)?;
             file.sync_all()?;
         }
+        file.seek(SeekFrom::Start(len))?;
         Ok(Box::new(file))
     }
 
@@ -126,6 +130,7 @@ impl ReadFile for File {
     }
 }
 
+/// The file's position is the end of its content.
 impl AppendFile for File {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.write_all(bytes)
@@ -135,7 +140,13 @@ impl AppendFile for File {
         self.sync_data()
     }
 
+    fn zero_ahead(&mut self, len: usize) -> io::Result<()> {
+        let end = self.stream_position()?;
+        self.write_all_at(&vec![0; len], end)
+    }
+
     fn truncate(&mut self, len: u64) -> io::Result<()> {
+        self.seek(SeekFrom::Start(len))?;
         self.set_len(len)?;
         self.sync_all()
     }

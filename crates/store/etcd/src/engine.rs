@@ -119,7 +119,8 @@ impl Engine {
         let (applied_sender, applied) = watch::channel(state.revision());
         let (swept_sender, swept) = watch::channel(state.swept_to());
         let (messages, receiver) = mpsc::channel(options.queue_max);
-        let (mut timers, now) = (Timers::default(), Instant::now());
+        let now = Instant::now();
+        let mut timers = Timers::new(options.lease_checkpoint_interval, now);
         for (id, lease) in state.leases() {
             let noted = lease.remaining_seconds > 0;
             let left = if noted { lease.remaining_seconds } else { lease.ttl_seconds };

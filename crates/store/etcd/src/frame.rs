@@ -6,7 +6,8 @@
 //! elsewhere.
 //!
 //! The next frame is appended only after the last one was synced. So a bad frame with nothing valid behind it is a torn
-//! tail that was never acknowledged, and a bad frame with a valid one behind it is corruption.
+//! tail that was never acknowledged, and a bad frame with a valid one behind it is corruption. The last file
+//! of a log may also end in zeros, which are no frame: their checksum is not zero.
 
 use std::io;
 use std::sync::Arc;
@@ -62,6 +63,8 @@ pub fn read(bytes: &[u8], at: usize) -> Option<Frame<'_>> {
 pub enum Tail {
     /// The file ends with an intact frame.
     Clean,
+    /// Only zeros follow the last intact frame.
+    Zeros,
     /// The last append was cut short; the bytes from `at` on were never acknowledged.
     Torn { at: usize },
     /// The frame at `at` is damaged though frames follow it.
@@ -73,6 +76,9 @@ pub enum Tail {
 pub fn judge(bytes: &[u8], at: usize, next_index: u64) -> Tail {
     if at >= bytes.len() {
         return Tail::Clean;
+    }
+    if bytes[at..].iter().all(|byte| *byte == 0) {
+        return Tail::Zeros;
     }
     // A checksum is worth computing only where the header is plausible.
     for candidate in at + 1..bytes.len().saturating_sub(HEADER_LEN - 1) {
@@ -179,6 +185,24 @@ mod tests {
             assert!(read(bytes, second_end).is_none());
             assert_eq!(judge(bytes, second_end, 3), Tail::Torn { at: second_end });
         }
+    }
+
+    #[test]
+    fn zeros_are_no_frame_and_hide_none() {
+        let first_end = frames(&[b"one"]).len();
+        let second_end = frames(&[b"one", b"two"]).len();
+        let mut bytes = frames(&[b"one", b"two", b"three"]);
+        let end = bytes.len();
+        bytes.resize(end + 100, 0);
+        assert!(read(&bytes, end).is_none());
+        assert_eq!(judge(&bytes, end, 4), Tail::Zeros);
+
+        let mut without_header = bytes.clone();
+        without_header[second_end..second_end + HEADER_LEN].fill(0);
+        assert_eq!(judge(&without_header, second_end, 3), Tail::Torn { at: second_end });
+
+        bytes[first_end..second_end].fill(0);
+        assert_eq!(judge(&bytes, first_end, 2), Tail::Damaged { at: first_end });
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Lease expiry timers, kept only by the member that serves leases. The state holds just the granted TTL and the last
-//! checkpointed remaining TTL, so that a restart does not reset every lease to its full TTL. A checkpoint is logged
-//! when half of the remaining TTL has passed, and at least every five minutes.
+//! checkpointed remaining TTL, so that a restart does not reset every lease to its full TTL. All leases share one
+//! checkpoint in each interval, which leaves out those that were granted or renewed in its second half. So short leases
+//! and those that are kept alive cause no writes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -8,26 +9,24 @@ use std::time::Duration;
 use storage::LeaseId;
 use tokio::time::Instant;
 
-const NOTE_EVERY: Duration = Duration::from_secs(300);
-/// Remaining TTLs below this are not checkpointed.
-const NOTE_MIN: Duration = Duration::from_secs(4);
-
 struct Timer {
     deadline: Instant,
     /// When to checkpoint the remaining TTL.
-    note: Option<Instant>,
+    note: Instant,
     /// Whether the log has a checkpoint of less than the full TTL.
     noted: bool,
 }
 
 impl Timer {
     fn wake(&self) -> Instant {
-        self.note.map_or(self.deadline, |note| note.min(self.deadline))
+        self.note.min(self.deadline)
     }
 }
 
-#[derive(Default)]
 pub struct Timers {
+    /// Checkpoints are at whole multiples of `interval` after this.
+    start: Instant,
+    interval: Duration,
     timers: HashMap<LeaseId, Timer>,
     wakes: BTreeSet<(Instant, LeaseId)>,
     /// In a cluster, the term in which this member became leader. Proposals from these timers are valid only in that term.
@@ -42,20 +41,27 @@ pub struct Due {
     pub notes: Vec<(LeaseId, i64)>,
 }
 
-fn note_after(left: Duration) -> Option<Duration> {
-    (left >= NOTE_MIN).then(|| (left / 2).min(NOTE_EVERY))
-}
-
 /// Whole seconds, bounded so that adding them to the present is safe.
 pub fn seconds(n: i64) -> Duration {
     Duration::from_secs(n.clamp(1, 9_000_000_000) as u64)
 }
 
 impl Timers {
+    pub fn new(interval: Duration, start: Instant) -> Timers {
+        let interval = interval.max(Duration::from_secs(1));
+        Timers { start, interval, timers: HashMap::new(), wakes: BTreeSet::new(), term: None }
+    }
+
+    /// The first checkpoint that is at least half an interval away.
+    fn next_note(&self, now: Instant) -> Instant {
+        let earliest = now - self.start + self.interval / 2;
+        self.start + self.interval * earliest.as_nanos().div_ceil(self.interval.as_nanos()) as u32
+    }
+
     /// Starts or restarts a lease with a remaining TTL of `left`.
     pub fn set(&mut self, lease: LeaseId, left: Duration, noted: bool, now: Instant) {
         self.remove(lease);
-        let timer = Timer { deadline: now + left, note: note_after(left).map(|after| now + after), noted };
+        let timer = Timer { deadline: now + left, note: self.next_note(now), noted };
         self.wakes.insert((timer.wake(), lease));
         self.timers.insert(lease, timer);
     }
@@ -88,16 +94,17 @@ impl Timers {
         }
         self.remove(lease);
         self.wakes.insert((at, lease));
-        self.timers.insert(lease, Timer { deadline: at, note: None, noted: true });
+        self.timers.insert(lease, Timer { deadline: at, note: at, noted: true });
     }
 
     pub fn clear(&mut self) {
-        *self = Timers::default();
+        *self = Timers::new(self.interval, self.start);
     }
 
     /// Resets the state for a member that became leader.
     pub fn lead(&mut self, term: u64) {
-        *self = Timers { term: Some(term), ..Timers::default() };
+        self.clear();
+        self.term = Some(term);
     }
 
     pub fn term(&self) -> Option<u64> {
@@ -115,6 +122,7 @@ impl Timers {
     /// Returns the due expirations and checkpoints. Expired leases lose their timers.
     pub fn due(&mut self, now: Instant) -> Due {
         let mut due = Due::default();
+        let next_note = self.next_note(now);
         while let Some((at, lease)) = self.wakes.first().copied()
             && at <= now
         {
@@ -128,7 +136,7 @@ impl Timers {
             let left = timer.deadline - now;
             due.notes.push((lease, (left.as_secs_f64().ceil() as i64).max(1)));
             timer.noted = true;
-            timer.note = note_after(left).map(|after| now + after);
+            timer.note = next_note;
             self.wakes.insert((timer.wake(), lease));
         }
         due
@@ -139,24 +147,46 @@ impl Timers {
 mod tests {
     use super::*;
 
+    const INTERVAL: Duration = Duration::from_secs(300);
+
     #[test]
-    fn remaining_ttl_is_checkpointed_at_each_half() {
-        let (mut timers, start) = (Timers::default(), Instant::now());
+    fn long_leases_share_one_checkpoint_in_each_interval() {
+        let start = Instant::now();
+        let mut timers = Timers::new(INTERVAL, start);
         let at = |s: u64| start + Duration::from_secs(s);
-        timers.set(7, seconds(20), false, start);
-        assert_eq!(timers.next(), Some(at(10)));
-        assert_eq!(timers.due(at(10)), Due { expired: vec![], notes: vec![(7, 10)] });
-        assert_eq!(timers.renew(7, seconds(20), at(12)), Some(true), "the log must hear of it");
-        assert_eq!(timers.renew(7, seconds(20), at(13)), Some(true), "it has not yet");
-        timers.cleared(7);
-        assert_eq!(timers.renew(7, seconds(20), at(13)), Some(false));
-        assert_eq!(timers.due(at(22)), Due::default());
-        assert_eq!(timers.due(at(23)).notes, [(7, 10)]);
-        assert_eq!(timers.due(at(28)).notes, [(7, 5)]);
-        assert_eq!(timers.left(7, at(30)), Some(Duration::from_secs(3)));
-        assert_eq!(timers.due(at(31)).notes, [(7, 2)]);
-        assert_eq!(timers.due(at(33)).expired, [7]);
+        for (lease, granted) in [(1, 0), (2, 100), (3, 200)] {
+            timers.set(lease, seconds(700), false, at(granted));
+        }
+
+        assert_eq!(timers.next(), Some(at(300)));
+        assert_eq!(timers.due(at(300)), Due { expired: vec![], notes: vec![(1, 400), (2, 500)] });
+        assert_eq!(timers.next(), Some(at(600)));
+        assert_eq!(timers.due(at(600)).notes, [(1, 100), (2, 200), (3, 300)]);
+
+        assert_eq!(timers.renew(2, seconds(700), at(610)), Some(true), "the log must hear of it");
+        assert_eq!(timers.renew(2, seconds(700), at(620)), Some(true), "it has not yet");
+        timers.cleared(2);
+        assert_eq!(timers.renew(2, seconds(700), at(630)), Some(false));
+
+        assert_eq!(timers.left(1, at(690)), Some(Duration::from_secs(10)));
+        assert_eq!(timers.due(at(900)), Due { expired: vec![1, 3], notes: vec![(2, 430)] });
+        assert_eq!(timers.renew(1, seconds(700), at(901)), None);
+    }
+
+    #[test]
+    fn a_short_lease_is_never_checkpointed() {
+        let start = Instant::now();
+        let mut timers = Timers::new(INTERVAL, start);
+        let at = |s: u64| start + Duration::from_secs(s);
+        timers.set(7, seconds(15), false, start);
+
+        for second in (10..=1000).step_by(10) {
+            assert_eq!(timers.due(at(second)), Due::default());
+            assert_eq!(timers.renew(7, seconds(15), at(second)), Some(false));
+        }
+
+        assert_eq!(timers.next(), Some(at(1015)));
+        assert_eq!(timers.due(at(1015)), Due { expired: vec![7], notes: vec![] });
         assert_eq!(timers.next(), None);
-        assert_eq!(timers.renew(7, seconds(20), at(34)), None);
     }
 }

@@ -22,6 +22,7 @@
 //!   another version is refused.
 //! - `LOCK` keeps a second process out.
 //! - `log-<file>-<first index>`: [`frame`]s of commands, in the order of the log. Also where their values stay.
+//!   The last one may end in zeros (`log/zeros`).
 //! - `data-<file>`: frames of puts, whose values the cleaner copied out of other files.
 //! - `checkpoint-<index>`: the state after the log entry with that index, without the values ([`checkpoint`]).
 //!

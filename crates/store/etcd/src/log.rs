@@ -17,6 +17,7 @@ mod entries;
 mod replicated;
 #[cfg(test)]
 mod tests;
+mod zeros;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -43,6 +44,7 @@ use crate::state::{Applied, State};
 
 use replicated::Replica;
 pub(crate) use replicated::{NOT_LEADER, Received, Reconfigure, TIMED_OUT, change};
+use zeros::Zeros;
 
 /// Events swept between two batches, or twice as many as the batch made.
 const SWEEP_EVENTS: usize = 2048;
@@ -121,7 +123,9 @@ struct Log {
     next_file: Arc<AtomicU32>,
     file: Box<dyn AppendFile>,
     file_number: u32,
+    /// Without the zeros that may follow the last frame.
     file_len: u64,
+    zeros: Zeros,
     /// The last entry appended and applied.
     index: u64,
     checkpoint: Option<Position>,
@@ -186,6 +190,7 @@ pub(crate) fn start(
         file,
         file_number: name.file(),
         file_len: len,
+        zeros: Zeros::default(),
         index,
         checkpoint,
         checkpoint_bytes,
@@ -423,11 +428,20 @@ impl Log {
                      data again"
                 );
             }
-            return Err(match self.file.truncate(self.file_len) {
+            return Err(match self.trim() {
                 Ok(()) => Failure::Refused(refused),
                 Err(_) => Failure::Fatal(refused),
             });
         }
+
+        let len = self.buffer.len() as u64;
+        let ahead = self.zeros.after_frame(len, self.file_len + len, Instant::now(), &self.shared.options);
+        if ahead > 0
+            && let Err(error) = self.file.zero_ahead(ahead as usize)
+        {
+            tracing::debug!(%error, "could not write zeros ahead of the log, which works without them");
+        }
+
         if self.shared.options.sync {
             let begun = Instant::now();
             self.file.sync().map_err(|e| Failure::Fatal(Error::Unavailable(format!("sync the log: {e}"))))?;
@@ -436,7 +450,7 @@ impl Log {
         if self.shared.files.disk_health.is_refusing() {
             self.shared.files.disk_health.written(self.buffer.len());
         }
-        let len = self.buffer.len() as u64;
+
         self.file_len += len;
         self.since_checkpoint += len;
         self.shared.disk_bytes.fetch_add(len, Ordering::Relaxed);
@@ -447,6 +461,13 @@ impl Log {
         if self.buffer.capacity() > 1 << 20 {
             self.buffer = Vec::new();
         }
+        Ok(())
+    }
+
+    /// Durably cuts off whatever follows the last frame.
+    fn trim(&mut self) -> io::Result<()> {
+        self.file.truncate(self.file_len)?;
+        self.zeros.clear();
         Ok(())
     }
 
@@ -579,17 +600,24 @@ impl Log {
     /// Begins a new file for the entries from `first` on.
     fn begin_file(&mut self, first: u64) -> io::Result<()> {
         self.sync_if_lazy()?;
+        // Once the next file exists, anything behind this one's last frame counts as damage.
+        if self.zeros.may_follow(self.file_len) {
+            self.trim()?;
+        }
+
         let number = self.next_file.fetch_add(1, Ordering::Relaxed);
         let name = FileName::Log { file: number, first };
         let disk = &self.shared.disk;
         let file = disk.append_to(&name.to_string(), 0)?;
         if let Err(error) = disk.sync().and_then(|()| self.shared.files.open(name)) {
             // The log goes on in the present file, and only the last file may have a torn tail.
+            self.zeros.stop();
             disk.remove(&name.to_string())?;
             return disk.sync().and(Err(error));
         }
 
         self.file = file;
+        self.zeros = Zeros::default();
         self.files.insert(number, (name, 0));
         (self.file_number, self.file_len) = (number, 0);
         Ok(())

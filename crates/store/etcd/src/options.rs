@@ -7,6 +7,8 @@ use std::time::Duration;
 pub struct Options {
     /// Whether writes are synced to disk. If not, a machine crash (but not a process crash) loses the newest writes.
     pub sync: bool,
+    /// How long small writes must have kept coming until the log is written into zero-filled space, where syncs cost less.
+    pub zero_fill_after: Duration,
     /// Commands waiting for the log thread.
     pub queue_max: usize,
     /// Commands in one frame.
@@ -35,6 +37,8 @@ pub struct Options {
     pub member_id: u64,
     /// The minimum lease TTL; shorter requests are raised to it.
     pub lease_ttl_seconds_min: i64,
+    /// How often the remaining TTLs of leases that are not being renewed are written to the log.
+    pub lease_checkpoint_interval: Duration,
     /// How long a linearizable read waits for the leader.
     pub read_timeout: Duration,
     /// Run as tasks of the current runtime instead of threads. With one thread and a paused clock, execution is then
@@ -46,6 +50,7 @@ impl Default for Options {
     fn default() -> Options {
         Options {
             sync: true,
+            zero_fill_after: Duration::from_secs(30),
             queue_max: 8192,
             batch_commands_max: 4096,
             batch_bytes_max: 8 << 20,
@@ -59,6 +64,7 @@ impl Default for Options {
             quota_bytes: 0,
             member_id: 0,
             lease_ttl_seconds_min: 1,
+            lease_checkpoint_interval: Duration::from_secs(300),
             read_timeout: Duration::from_secs(7),
             tasks: false,
         }

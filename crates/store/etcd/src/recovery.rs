@@ -248,6 +248,7 @@ fn replay_logs(disk: &dyn Disk, files: &Files, recovered: &mut Recovered) -> Res
         let end = frames.at();
         match frames.tail(recovered.index + 1).map_err(unreadable(&text))? {
             Tail::Clean => {}
+            Tail::Zeros if is_last => recovered.files[*at].1 = end,
             Tail::Torn { .. } if is_last => {
                 tracing::warn!(
                     segment = text,
@@ -258,7 +259,7 @@ fn replay_logs(disk: &dyn Disk, files: &Files, recovered: &mut Recovered) -> Res
                 );
                 recovered.files[*at].1 = end;
             }
-            Tail::Torn { .. } | Tail::Damaged { .. } => {
+            Tail::Zeros | Tail::Torn { .. } | Tail::Damaged { .. } => {
                 return Err(Error::Corrupt(format!(
                     "{name} is damaged at byte {end} of {len}; entries follow it, so this is not an interrupted write"
                 )));

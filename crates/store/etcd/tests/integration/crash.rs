@@ -1,6 +1,6 @@
 //! The engine on a disk that loses what was not synced, tears the last append, or is damaged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use etcd::{Engine, Options};
 use futures::StreamExt;
@@ -76,6 +76,92 @@ async fn every_torn_tail_is_cut_off_and_every_corrupt_middle_refused() {
         copy.edit(&log, |b| b[i] ^= 1);
         assert!(matches!(open(&copy, &options), Err(Error::Corrupt(_))), "flipped byte {i}");
     }
+}
+
+/// One file, with zeros from the first write on.
+fn zero_filling() -> Options {
+    Options { zero_fill_after: std::time::Duration::ZERO, segment_bytes: 8000, ..Options::default() }
+}
+
+#[tokio::test]
+async fn any_sectors_of_a_write_into_zeros_may_be_lost_but_none_before_it() {
+    let disk = FakeDisk::default();
+    let engine = open(&disk, &zero_filling()).unwrap();
+    put(&engine, "/a", "1").await.unwrap();
+    let first_end = engine.size().bytes as usize;
+    put(&engine, "/b", "2").await.unwrap();
+    let (log, acknowledged) = (disk.last("log-"), dump(&engine).await);
+    let len = disk.bytes(&log).len();
+    assert!(len > engine.size().bytes as usize, "the log has no zeros");
+
+    // The power goes between the write and its sync.
+    disk.0.lock().steps_left = Some(1);
+    put(&engine, "/torn", &"v".repeat(120)).await.unwrap_err();
+    assert_eq!(disk.bytes(&log).len(), len);
+
+    let mut outcomes = BTreeSet::new();
+    for mut sectors in 0..64_usize {
+        let copy = disk.after_power_loss(|most| {
+            let is_kept = sectors % 2;
+            sectors >>= most.min(1);
+            is_kept
+        });
+        let engine = open(&copy, &zero_filling()).unwrap();
+        let found = dump(&engine).await;
+        assert_eq!(found[..2], acknowledged);
+        outcomes.insert(found.len());
+
+        // Nothing of the torn write may turn up behind a shorter one.
+        put(&engine, "/c", "3").await.unwrap();
+        let end = engine.size().bytes as usize;
+        assert!(copy.bytes(&log)[end..].iter().all(|byte| *byte == 0));
+        let again = open(&copy.after_power_loss(|_| 0), &zero_filling()).unwrap();
+        assert_eq!(dump(&again).await.len(), found.len() + 1);
+    }
+    assert_eq!(outcomes, [2, 3].into());
+
+    let copy = disk.after_power_loss(|_| 0);
+    copy.edit(&log, |bytes| bytes[..first_end].fill(0));
+    assert!(matches!(open(&copy, &zero_filling()), Err(Error::Corrupt(_))));
+}
+
+/// Release 0.4.0 takes zeros in any other file for damage.
+#[tokio::test]
+async fn only_the_last_file_ends_in_zeros_wherever_the_power_goes() {
+    let options = Options { segment_bytes: 400, ..zero_filling() };
+    let mut most_files = 0;
+    for steps in 0..60 {
+        let disk = FakeDisk::default();
+        let engine = open(&disk, &options).unwrap();
+        disk.0.lock().steps_left = Some(steps);
+        let mut acknowledged = 0;
+        while put(&engine, &format!("/{acknowledged}"), &"v".repeat(30)).await.is_ok() {
+            acknowledged += 1;
+        }
+
+        for after in [disk.after_kill(), disk.after_power_loss(|_| 0)] {
+            let logs = Vec::from_iter(after.names().into_iter().filter(|name| name.starts_with("log-")));
+            most_files = most_files.max(logs.len());
+            for name in &logs[..logs.len() - 1] {
+                assert!(!after.bytes(name).ends_with(&[0; 16]), "{name} after {steps} steps");
+            }
+            assert!(dump(&open(&after, &options).unwrap()).await.len() >= acknowledged);
+        }
+    }
+    assert!(most_files > 2);
+}
+
+#[tokio::test]
+async fn a_write_needs_no_room_for_zeros() {
+    let disk = FakeDisk::default();
+    let engine = open(&disk, &zero_filling()).unwrap();
+    disk.0.lock().capacity = Some(200);
+    put(&engine, "/a", "1").await.unwrap();
+    put(&engine, "/b", &"v".repeat(200)).await.unwrap_err();
+    put(&engine, "/c", "3").await.unwrap();
+
+    let after = open(&disk.after_power_loss(|_| 0), &zero_filling()).unwrap();
+    assert_eq!(Vec::from_iter(dump(&after).await.into_iter().map(|(key, ..)| key)), ["/a", "/c"]);
 }
 
 #[tokio::test]
@@ -246,15 +332,15 @@ async fn put_leased(engine: &Engine, key: &'static str, lease: i64) {
 async fn leases_run_out_and_deadlines_survive_a_restart() {
     let disk = FakeDisk::default();
     let engine = open(&disk, &Options::default()).unwrap();
-    let lease = engine.grant(0, 100).await.unwrap().id;
+    let lease = engine.grant(0, 1000).await.unwrap().id;
     put_leased(&engine, "/leased", lease).await;
-    // After half the TTL, the remaining TTL is checkpointed in the log.
-    engine.run_leases(tokio::time::sleep(std::time::Duration::from_secs(51))).await;
+    // After five minutes, the remaining TTL is checkpointed in the log.
+    engine.run_leases(tokio::time::sleep(std::time::Duration::from_secs(301))).await;
     put(&engine, "/after", "x").await.unwrap();
     drop(engine);
     let engine = open(&disk.after_power_loss(|_| 0), &Options::default()).unwrap();
     let status = engine.lease_status(lease, true).unwrap();
-    assert_eq!((status.granted_seconds, status.remaining_seconds), (100, 50));
+    assert_eq!((status.granted_seconds, status.remaining_seconds), (1000, 700));
     assert_eq!(status.keys, ["/leased"]);
     let mut watch = engine.watch(KeyRange::prefix("/"), 4).await.unwrap();
     let started = tokio::time::Instant::now();
@@ -262,6 +348,6 @@ async fn leases_run_out_and_deadlines_survive_a_restart() {
         () = engine.run_leases(std::future::pending()) => unreachable!(),
         batch = watch.next() => assert!(matches!(batch.unwrap().unwrap().events[..], [Event::Delete { .. }])),
     }
-    assert_eq!(started.elapsed().as_secs(), 50);
+    assert_eq!(started.elapsed().as_secs(), 700);
     assert!(engine.lease_ids().is_empty());
 }

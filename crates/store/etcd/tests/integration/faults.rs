@@ -246,9 +246,10 @@ async fn a_power_loss_at_any_point_under_load() {
     );
 }
 
-/// Files roll, are checkpointed and cleaned several times a second.
+/// Files roll, are filled with zeros, checkpointed and cleaned several times a second.
 fn brisk() -> Options {
     Options {
+        zero_fill_after: Duration::ZERO,
         segment_bytes: 64 << 10,
         checkpoint_bytes: 16 << 10,
         cache_bytes: 64 << 10,

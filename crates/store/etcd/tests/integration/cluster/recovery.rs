@@ -151,6 +151,9 @@ async fn a_panic_of_the_log_thread_is_a_fatal_error() {
         fn sync(&mut self) -> std::io::Result<()> {
             Ok(())
         }
+        fn zero_ahead(&mut self, _: usize) -> std::io::Result<()> {
+            Ok(())
+        }
         fn truncate(&mut self, _: u64) -> std::io::Result<()> {
             Ok(())
         }

@@ -12,7 +12,7 @@ use super::cluster::{CALL_TIMEOUT, Cluster};
 use super::history::{Action, History, Outcome};
 
 const KEYS: u64 = 4;
-/// The longer TTL is long enough to be checkpointed.
+/// The longer TTL is always checkpointed, and the shorter one at times.
 const LEASE_SECONDS: [i64; 2] = [3, 8];
 
 /// Makes a call to some member; `None` when the outcome is unknown.

@@ -91,7 +91,8 @@ async fn succeeds(change: impl Future<Output = Result<(), Error>>) -> bool {
 }
 
 fn options() -> Options {
-    Options { tasks: true, read_timeout: CALL_TIMEOUT, ..small() }
+    let lease_checkpoint_interval = Duration::from_secs(4);
+    Options { tasks: true, read_timeout: CALL_TIMEOUT, lease_checkpoint_interval, ..small() }
 }
 
 impl Cluster {

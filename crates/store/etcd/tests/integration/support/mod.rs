@@ -3,11 +3,15 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use etcd::disk::{AppendFile, Disk, ReadFile};
 use etcd::{Engine, Options};
 use parking_lot::Mutex;
 use storage::{Change, Error, Expect, KeyRange, RangeRequest, Store, WriteOutcome, WriteRequest};
+
+/// Overwritten bytes reach the disk in pieces of this size, in any order. Small, so that most frames have several.
+const SECTOR: usize = 32;
 
 /// Files by name. Clones share them.
 #[derive(Clone, Default)]
@@ -28,9 +32,38 @@ pub struct Files {
 #[derive(Clone, Default)]
 pub struct Fake {
     pub bytes: Arc<Mutex<Vec<u8>>>,
+    /// The content that is durable.
     synced: usize,
+    /// The length that is durable: `synced`, and the zeros behind it.
+    synced_len: usize,
     /// Whether the directory was synced since the file was created.
     listed: bool,
+}
+
+impl Fake {
+    fn durable(bytes: Vec<u8>) -> Fake {
+        let len = bytes.len();
+        Fake { bytes: Arc::new(Mutex::new(bytes)), synced: len, synced_len: len, listed: true }
+    }
+
+    fn cut(&mut self, len: usize) {
+        self.bytes.lock().resize(len, 0);
+        self.synced = self.synced.min(len);
+        self.synced_len = self.synced_len.min(len);
+    }
+
+    fn after_power_loss(&self, torn: &mut impl FnMut(usize) -> usize) -> Fake {
+        let mut bytes = self.bytes.lock().clone();
+        let grown = bytes.len() - self.synced_len;
+        bytes.truncate(self.synced_len + torn(grown).min(grown));
+
+        for sector in bytes[self.synced..self.synced_len].chunks_mut(SECTOR) {
+            if sector.iter().any(|byte| *byte != 0) && torn(1) == 0 {
+                sector.fill(0);
+            }
+        }
+        Fake::durable(bytes)
+    }
 }
 
 impl Files {
@@ -48,21 +81,18 @@ impl Files {
 }
 
 impl FakeDisk {
-    /// The disk after a power loss: synced bytes, as many unsynced bytes as `torn` returns, and an arbitrary subset of
-    /// the unsynced directory changes.
+    /// The disk after a power loss: synced bytes, as many appended bytes as `torn` returns, and arbitrary subsets of
+    /// the overwritten sectors and of the unsynced directory changes.
     pub fn after_power_loss(&self, mut torn: impl FnMut(usize) -> usize) -> FakeDisk {
         let files = self.0.lock();
         let mut kept = BTreeMap::new();
         for (name, file) in files.files.iter().chain(&files.removed) {
-            let unsynced = file.bytes.lock().len() - file.synced;
             let lost = !file.listed && torn(1) == 0 && file.synced == 0;
             let gone = !files.files.contains_key(name) && torn(1) == 0;
             if lost || gone {
                 continue;
             }
-            let len = file.synced + torn(unsynced).min(unsynced);
-            let bytes = file.bytes.lock()[..len].to_vec();
-            kept.insert(name.clone(), Fake { bytes: Arc::new(Mutex::new(bytes)), synced: len, listed: true });
+            kept.insert(name.clone(), file.after_power_loss(&mut torn));
         }
         FakeDisk(Arc::new(Mutex::new(Files { files: kept, ..Files::default() })))
     }
@@ -78,6 +108,7 @@ impl FakeDisk {
         let mut bytes = file.bytes.lock();
         f(&mut bytes);
         file.synced = bytes.len();
+        file.synced_len = bytes.len();
     }
 
     pub fn names(&self) -> Vec<String> {
@@ -99,7 +130,12 @@ impl FakeDisk {
     }
 }
 
-struct FakeAppend(FakeDisk, String);
+struct FakeAppend {
+    disk: FakeDisk,
+    name: String,
+    /// The end of the content.
+    end: usize,
+}
 
 struct FakeRead(Arc<Mutex<Vec<u8>>>);
 
@@ -115,10 +151,8 @@ impl Disk for FakeDisk {
     fn append_to(&self, name: &str, len: u64) -> io::Result<Box<dyn AppendFile>> {
         let mut files = self.0.lock();
         files.step()?;
-        let file = files.files.entry(name.into()).or_default();
-        file.bytes.lock().resize(len as usize, 0);
-        file.synced = file.synced.min(len as usize);
-        Ok(Box::new(FakeAppend(self.clone(), name.into())))
+        files.files.entry(name.into()).or_default().cut(len as usize);
+        Ok(Box::new(FakeAppend { disk: self.clone(), name: name.into(), end: len as usize }))
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut files = self.0.lock();
@@ -156,30 +190,45 @@ impl ReadFile for FakeRead {
     }
 }
 
-impl AppendFile for FakeAppend {
-    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let mut files = self.0.0.lock();
+impl FakeAppend {
+    /// Writes behind the content. As with copy-on-write, a full disk refuses to overwrite too.
+    fn write(&self, bytes: &[u8]) -> io::Result<()> {
+        let mut files = self.disk.0.lock();
         let capacity = files.capacity.unwrap_or(usize::MAX);
         files.step()?;
-        let file = files.files.get_mut(&self.1).ok_or(io::ErrorKind::NotFound)?;
+
+        let file = files.files.get_mut(&self.name).ok_or(io::ErrorKind::NotFound)?;
         let mut to = file.bytes.lock();
-        let room = capacity.saturating_sub(to.len()).min(bytes.len());
-        to.extend_from_slice(&bytes[..room]);
+        let room = capacity.saturating_sub(self.end).min(bytes.len());
+        let len = to.len().max(self.end + room);
+        to.resize(len, 0);
+        to[self.end..self.end + room].copy_from_slice(&bytes[..room]);
         if room < bytes.len() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
-    fn sync(&mut self) -> io::Result<()> {
-        let mut files = self.0.0.lock();
-        files.step()?;
-        let file = files.files.get_mut(&self.1).ok_or(io::ErrorKind::NotFound)?;
-        file.synced = file.bytes.lock().len();
+}
+
+impl AppendFile for FakeAppend {
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.write(bytes)?;
+        self.end += bytes.len();
         Ok(())
     }
-    fn truncate(&mut self, len: u64) -> io::Result<()> {
-        let mut files = self.0.0.lock();
+    fn sync(&mut self) -> io::Result<()> {
+        let mut files = self.disk.0.lock();
         files.step()?;
-        let file = files.files.get_mut(&self.1).ok_or(io::ErrorKind::NotFound)?;
-        file.bytes.lock().truncate(len as usize);
-        file.synced = file.synced.min(len as usize);
+        let file = files.files.get_mut(&self.name).ok_or(io::ErrorKind::NotFound)?;
+        file.synced_len = file.bytes.lock().len();
+        file.synced = self.end.min(file.synced_len);
+        Ok(())
+    }
+    fn zero_ahead(&mut self, len: usize) -> io::Result<()> {
+        self.write(&vec![0; len])
+    }
+    fn truncate(&mut self, len: u64) -> io::Result<()> {
+        let mut files = self.disk.0.lock();
+        files.step()?;
+        files.files.get_mut(&self.name).ok_or(io::ErrorKind::NotFound)?.cut(len as usize);
+        self.end = len as usize;
         Ok(())
     }
 }
@@ -220,9 +269,10 @@ pub fn fault_points(default: u64) -> u64 {
     std::env::var("ISOPOD_FAULT_POINTS").ok().and_then(|n| n.parse().ok()).unwrap_or(default)
 }
 
-/// Files roll, are checkpointed and cleaned after a few writes.
+/// Files roll, are filled with zeros, checkpointed and cleaned after a few writes.
 pub fn small() -> Options {
     Options {
+        zero_fill_after: Duration::ZERO,
         segment_bytes: 2000,
         checkpoint_bytes: 1000,
         cache_bytes: 2000,
