@@ -110,6 +110,9 @@ pub struct SnapshotRecords {
     pub failed_upload: Option<String>,
     /// When the cluster was created, in Unix seconds. Retention spares older snapshots.
     pub cluster_created: Option<i64>,
+    /// When the last scheduled snapshot was attempted, or else when the schedule began, in Unix seconds.
+    #[serde(skip_serializing_if = "is_default")]
+    pub scheduled_until: Option<i64>,
     /// The latest scheduled snapshots, oldest first.
     pub recent: Vec<ScheduledSnapshot>,
     /// The snapshots from just before most objects were deleted, oldest first. Retention spares them.

@@ -13,6 +13,7 @@ use kube::api::PostParams;
 use ring::hmac;
 
 use crate::Context;
+use crate::support::dates::{requeue_when_clock_is_set, when_clock_is_set};
 use crate::support::deletion;
 use crate::support::errors::{ApiError as _, IgnoreNotFound as _};
 
@@ -70,6 +71,8 @@ pub(crate) async fn run_signer(ctx: Context) -> anyhow::Result<()> {
     let q = queue.clone();
     ctx.subscribe(&info, move |_| q.add(()));
     let q = queue.clone();
+    let _requeuing = when_clock_is_set(move || q.add(()));
+    let q = queue.clone();
     ctx.subscribe(&secrets, move |_| q.add(()));
     info.synced().await;
     secrets.synced().await;
@@ -112,6 +115,7 @@ pub(crate) async fn run_cleaner(ctx: Context) -> anyhow::Result<()> {
         }
     });
     secrets.synced().await;
+    let _requeuing = requeue_when_clock_is_set(&queue, &secrets);
     run_workers(queue, 1, ctx.shutdown.clone(), move |key| {
         let (ctx, secret) = (ctx.clone(), secrets.get_key_typed(&key));
         async move {

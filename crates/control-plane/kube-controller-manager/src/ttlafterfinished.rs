@@ -9,6 +9,7 @@ use kube::api::{DeleteParams, Preconditions, PropagationPolicy};
 use metrics::Family;
 
 use crate::Context;
+use crate::support::dates::requeue_when_clock_is_set;
 use crate::support::errors::IgnoreNotFound;
 
 pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
@@ -27,6 +28,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         &[],
         &[0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 51.2, 102.4, 204.8, 409.6, 819.2],
     );
+    let _requeuing = requeue_when_clock_is_set(&queue, &jobs);
     run_workers(
         queue,
         ctx.workers("concurrent-ttl-after-finished-syncs"),

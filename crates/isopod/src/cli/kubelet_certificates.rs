@@ -19,7 +19,7 @@ use crate::cli::api_connection;
 /// An administrator may have to approve a request.
 const ISSUED_WITHIN: Duration = Duration::from_secs(15 * 60);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// The longest interval between certificate checks: clocks jump, and machines suspend.
+/// The longest interval between checks of the files and of the node's addresses.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Upstream's default certificate directory.
@@ -197,6 +197,7 @@ impl KubeletCertificates {
     async fn keep(self, client: kube::Client, purposes: Vec<Purpose>, shutdown: CancellationToken) {
         let nodes: Api<Node> = Api::all(client.clone());
         let work = async {
+            let mut timer = wall_clock::Timer::new();
             loop {
                 let mut next = CHECK_INTERVAL;
                 for purpose in &purposes {
@@ -209,7 +210,7 @@ impl KubeletCertificates {
                     });
                 }
                 // A certificate that is due at once must not be requested in a tight loop.
-                tokio::time::sleep(next.max(Duration::from_secs(1))).await;
+                timer.sleep(next.max(Duration::from_secs(1))).await;
             }
         };
         let _: Option<()> = shutdown.run_until_cancelled(work).await;

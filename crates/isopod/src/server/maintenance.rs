@@ -159,7 +159,8 @@ impl Reloader {
 
 /// Runs until `shutdown`.
 pub async fn run(reloader: Arc<Reloader>, shutdown: CancellationToken) -> Result<()> {
-    while shutdown.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
+    let mut timer = wall_clock::Timer::new();
+    while shutdown.run_until_cancelled(timer.sleep(CHECK_INTERVAL)).await.is_some() {
         if let Some(Err(error)) = shutdown.run_until_cancelled(reloader.reload()).await {
             tracing::error!(
                 "failed to renew this server's certificates, so the current certificates stay in use: {error:#}"

@@ -4,24 +4,21 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use apimachinery::cron::Schedule;
 use client::Client;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::PostParams;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
+use wall_clock::schedule::Recurring;
 
 use crate::config::Config;
 use crate::restic::Restic;
 use crate::status::{CONFIG_MAP, Status};
 
-/// Timers stand still while a machine is suspended, and its clock may be set.
-const SLEEP_MAX: Duration = Duration::from_secs(15 * 60);
-/// Lets nodes and pods come up before a backup that was missed while the cluster was down.
-const START_DELAY: Duration = Duration::from_secs(60);
-
 /// Runs until it is dropped, which kills a backup under way. `command` is `isopod backup create --if-due`.
-pub async fn run(config: &Config, client: &Client, command: impl Fn() -> Command) -> Result<()> {
+pub async fn run(config: &Config, client: &Client, command: impl Fn() -> Command + Send) -> Result<()> {
     let schedule = config.flags.schedule()?;
     let repository = Restic::new(config).ok().map(|restic| restic.location());
     let announce = |status: &mut Status| {
@@ -31,27 +28,41 @@ pub async fn run(config: &Config, client: &Client, command: impl Fn() -> Command
     update(client, announce).await?;
 
     let Some(schedule) = schedule else { return std::future::pending().await };
-    tokio::time::sleep(START_DELAY).await;
+    let backups = ScheduledBackups { client, schedule, command, last_attempt: None };
+    match wall_clock::schedule::follow(backups).await? {}
+}
 
-    loop {
-        let before = update(client, |_| {}).await?;
-        let now = Timestamp::now();
-        let due = before.due(&schedule, now).unwrap_or(Timestamp::MAX);
-        if due > now {
-            tokio::time::sleep(due.duration_since(now).unsigned_abs().min(SLEEP_MAX)).await;
-            continue;
-        }
+struct ScheduledBackups<'a, C> {
+    client: &'a Client,
+    schedule: Schedule,
+    command: C,
+    /// The cluster's last attempt, as of the latest check.
+    last_attempt: Option<Timestamp>,
+}
 
-        if let Err(error) = back_up(command()).await {
-            tracing::error!("the scheduled backup failed: {error:#}");
-            // A command that was killed or could not begin has recorded nothing.
-            let record = |status: &mut Status| {
-                if status.last_attempt == before.last_attempt {
-                    status.record_attempt(Timestamp::now(), Some(format!("{error:#}")));
-                }
-            };
-            update(client, record).await?;
-        }
+impl<C: Fn() -> Command + Send> Recurring for ScheduledBackups<'_, C> {
+    /// Lets nodes and pods come up before a backup that was missed while the cluster was down.
+    const START_DELAY: Duration = Duration::from_secs(60);
+
+    async fn due(&mut self, now: Timestamp) -> Result<Option<Timestamp>> {
+        let status = update(self.client, |_| {}).await?;
+        self.last_attempt = status.last_attempt;
+        Ok(status.due(&self.schedule, now))
+    }
+
+    async fn run(&mut self) -> Result<()> {
+        let command = (self.command)();
+        let Err(error) = back_up(command).await else { return Ok(()) };
+        tracing::error!("the scheduled backup failed: {error:#}");
+
+        // A command that was killed or could not begin has recorded nothing.
+        let before = self.last_attempt;
+        let record = |status: &mut Status| {
+            if status.last_attempt == before {
+                status.record_attempt(Timestamp::now(), Some(format!("{error:#}")));
+            }
+        };
+        update(self.client, record).await.map(drop)
     }
 }
 

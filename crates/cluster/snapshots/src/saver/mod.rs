@@ -1,10 +1,12 @@
 //! Saves snapshots of a running server: on a schedule, on request, and at the first start of a version.
 
 mod records;
+mod schedule;
 #[cfg(test)]
 mod tests;
 mod uploads;
 
+use std::convert::Infallible;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,8 +18,6 @@ use bytes::Bytes;
 use data_dir::Marker;
 use etcd::Engine;
 use etcd::rpc::cluster::Identity;
-use jiff::Timestamp;
-use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::Mutex;
@@ -29,6 +29,7 @@ use crate::directory::{Snapshot, describe, file_name, list};
 use crate::flags::s3::S3Flags;
 use crate::inventory::Inventory;
 use crate::retention::{SCHEDULED, Series};
+use schedule::ScheduledSnapshots;
 use uploads::Uploads;
 
 /// The API server endpoint at which administrators save snapshots.
@@ -268,15 +269,8 @@ impl Saver {
         }
     }
 
-    async fn follow_schedule(self: &Arc<Self>) -> Result<()> {
-        let schedule = self.config.flags.schedule()?;
-
-        while let Some(due) = schedule.next(Timestamp::now(), &TimeZone::system()) {
-            let delay = Duration::try_from(due.duration_since(Timestamp::now())).unwrap_or_default();
-            tokio::time::sleep(delay).await;
-            self.save_scheduled().await;
-        }
-        Ok(())
+    async fn follow_schedule(self: &Arc<Self>) -> Result<Infallible> {
+        wall_clock::schedule::follow(ScheduledSnapshots::resume(self.clone())?).await
     }
 
     async fn save_scheduled(self: &Arc<Self>) {

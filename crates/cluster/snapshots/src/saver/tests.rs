@@ -1,7 +1,9 @@
 use std::path::Path;
 
+use jiff::Timestamp;
 use pki::Pki;
 use pki::keyring::{Keyring, Wait};
+use wall_clock::schedule::Recurring;
 
 use super::*;
 use crate::testing::{MockService, OK, error_response, flags_of, machine};
@@ -31,6 +33,26 @@ async fn until(condition: impl Fn() -> bool) {
         }
     };
     tokio::time::timeout(Duration::from_secs(60), wait).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_snapshot_that_was_missed_while_the_server_was_off_is_made_up_for_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let saver = saver(directory.path(), "etcd", "");
+    let restart = || ScheduledSnapshots::resume(saver.clone()).unwrap();
+    let is_due = async |now| restart().due(now).await.unwrap().unwrap() <= now;
+
+    let began = Timestamp::now();
+    assert!(!is_due(began).await, "a new server has missed nothing");
+    assert!(is_due(began + Duration::from_secs(13 * 3600)).await, "it misses its first snapshot");
+
+    let stored = serde_json::from_str(r#"{"scheduledUntil": 1577836800}"#).unwrap();
+    records::update(&saver.config, |marker| marker.snapshots = stored);
+    assert!(is_due(began).await);
+
+    restart().run().await.unwrap();
+    assert_eq!(list(&saver.config.directory()).unwrap().len(), 1);
+    assert!(!is_due(began).await);
 }
 
 #[tokio::test]

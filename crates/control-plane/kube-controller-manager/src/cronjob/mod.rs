@@ -14,6 +14,7 @@ use kube::api::{DeleteParams, PostParams};
 use metrics::Family;
 
 use crate::Context;
+use crate::support::dates::requeue_when_clock_is_set;
 use crate::support::deletion;
 use crate::support::errors::{ApiError, message};
 use crate::support::ownership::{self, Owner};
@@ -63,6 +64,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
     });
     controller.jobs.synced().await;
+    let _requeuing = requeue_when_clock_is_set(&queue, &controller.crons);
     run_workers(queue, ctx.workers("concurrent-cron-job-syncs"), ctx.shutdown.clone(), move |key| {
         let controller = controller.clone();
         async move { controller.sync(&key).await }

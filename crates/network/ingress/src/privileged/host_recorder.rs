@@ -69,13 +69,17 @@ impl Recorder {
         }
         self.record.synced().await;
 
+        let mut timer = wall_clock::Timer::new();
         loop {
             self.gateways.synced().await;
             let now = Timestamp::now().as_second();
             match self.sync(now).await {
                 Some(next) => {
                     let delay = Duration::from_secs(next.abs_diff(now));
-                    let _ = tokio::time::timeout(delay, changed.notified()).await;
+                    tokio::select! {
+                        () = changed.notified() => {}
+                        () = timer.sleep(delay) => {}
+                    }
                 }
                 None => changed.notified().await,
             }

@@ -97,6 +97,7 @@ async fn run(deps: Arc<Dependencies>, handle: Arc<PodHandle>, stop: Cancellation
         reads: 0,
     };
     let mut pace = Pace::new();
+    let mut timer = wall_clock::Timer::new();
     loop {
         let (started_at, is_first) = (Instant::now(), worker.state.is_none());
         let wake_at = Box::pin(worker.sync()).await;
@@ -110,7 +111,7 @@ async fn run(deps: Arc<Dependencies>, handle: Arc<PodHandle>, stop: Cancellation
             _ = stop.cancelled() => return,
             _ = handle.woken() => {}
             Some(ended) = worker.tasks.join_next_with_id() => worker.ended(ended),
-            _ = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+            _ = timer.sleep(pause.unwrap_or_default()), if pause.is_some() => {}
         }
         while let Some(ended) = worker.tasks.try_join_next_with_id() {
             worker.ended(ended);

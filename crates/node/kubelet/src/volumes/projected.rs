@@ -250,7 +250,8 @@ impl Setup<'_> {
             .and_then(|t| t.parse().ok())
             .unwrap_or(now + SignedDuration::from_secs(seconds));
         // Renewed when a fifth of the time is left, and once a day in any case.
-        let life = expires.duration_since(now);
+        // If the API server's clock is ahead, the token expires sooner than it says.
+        let life = expires.duration_since(now).min(SignedDuration::from_secs(seconds));
         let refresh_at = now + (life * 4 / 5).min(SignedDuration::from_hours(24)).max(RENEWAL_INTERVAL_MIN);
         self.tokens.insert(key, Token { text: text.clone(), issued_at: now, refresh_at, expires });
         Ok(text)

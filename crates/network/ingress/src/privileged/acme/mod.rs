@@ -39,6 +39,7 @@ use owners::{Holders, Owners};
 
 const LEDGER: &str = "isopod-acme";
 const HOLDERS: &str = "isopod-acme-hosts";
+/// For retries, and for what no watch reports, such as the servers' names.
 const LOOK_EVERY_SECONDS: i64 = 60;
 const STORE_ATTEMPTS: u32 = 10;
 
@@ -91,6 +92,7 @@ pub async fn run(
             informer.subscribe(move |_| wake.notify_one());
             informer.synced().await;
         }
+        let mut timer = wall_clock::Timer::new();
         loop {
             tokio::time::sleep(GATHER).await;
             let next = match issuer.step().await {
@@ -112,8 +114,10 @@ pub async fn run(
             };
 
             let seconds = (next - now()).clamp(0, LOOK_EVERY_SECONDS);
-            let _ =
-                tokio::time::timeout(Duration::from_secs(seconds.unsigned_abs()), changed.notified()).await;
+            tokio::select! {
+                () = changed.notified() => {}
+                () = timer.sleep(Duration::from_secs(seconds.unsigned_abs())) => {}
+            }
         }
     };
     shutdown.run_until_cancelled(work).await;

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::authority::SECRET_TYPE;
 use self::authority::{Authority, SECRET};
-pub use self::publish::CONFIG_MAP;
+pub use self::publish::{CONFIG_MAP, EARLIER_EXPIRES, earlier_expiry};
 use crate::config::claims::record::Record;
 use crate::config::table;
 use crate::privileged::issuing::wanted::Wanted;
@@ -89,6 +89,7 @@ async fn keep_issuing(client: Client) {
     }
     issuer.record.synced().await;
 
+    let mut timer = wall_clock::Timer::new();
     loop {
         // Read before the wait, in which their hosts are recorded and the Secrets that come with them arrive.
         let ingresses = issuer.ingresses.list_typed(None);
@@ -96,7 +97,10 @@ async fn keep_issuing(client: Client) {
         if let Err(error) = issuer.sync(ingresses, &classes.list_typed(None)).await {
             tracing::warn!("failed to issue Ingress certificates from the private CA: {error:#}");
         }
-        let _ = tokio::time::timeout(CHECK_INTERVAL, changed.notified()).await;
+        tokio::select! {
+            () = changed.notified() => {}
+            () = timer.sleep(CHECK_INTERVAL) => {}
+        }
     }
 }
 

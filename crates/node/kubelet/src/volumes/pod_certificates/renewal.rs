@@ -10,6 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use wall_clock::Timer;
 use x509::NewKey;
 
 use super::request::Requester;
@@ -19,9 +20,8 @@ use crate::model::pods::PodHandle;
 
 const RETRIES: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(60));
 const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timers know nothing of a suspended machine or a corrected clock, so the time is compared at this interval. It also
-/// limits the rate of renewals on a node whose clock is ahead.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Limits the rate of renewals on a node whose clock is ahead.
+const RENEWAL_INTERVAL_MIN: Duration = Duration::from_secs(60);
 const OVERDUE_AFTER: SignedDuration = SignedDuration::from_mins(10);
 const OVERDUE: &str = "overdue_for_refresh";
 const EXPIRED: &str = "expired";
@@ -41,6 +41,7 @@ impl Renewal {
     }
 
     async fn renew_until_refused(&self) {
+        let mut timer = Timer::new();
         loop {
             let outcome = self.obtain().await;
             self.outcome.send_modify(|current| *current = outcome.clone());
@@ -50,9 +51,11 @@ impl Renewal {
             }
             let Ok(credential) = outcome else { return };
 
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            while Timestamp::now() < credential.refresh_at {
-                tokio::time::sleep(CHECK_INTERVAL).await;
+            // If the clock goes back before this time, the certificate may count as not yet valid.
+            let obtained_at = Timestamp::now();
+            timer.sleep(RENEWAL_INTERVAL_MIN).await;
+            while (obtained_at..credential.refresh_at).contains(&Timestamp::now()) {
+                timer.sleep_until(Some(credential.refresh_at)).await;
             }
         }
     }
@@ -100,8 +103,10 @@ impl Renewal {
     async fn report_states(&self) {
         let mut outcomes = self.outcome.subscribe();
         let mut counted: Option<CountedState<'_>> = None;
+        let mut timer = Timer::new();
         loop {
-            let state = state_of(&outcomes.borrow_and_update(), Timestamp::now());
+            let (outcome, now) = (outcomes.borrow_and_update().clone(), Timestamp::now());
+            let state = state_of(&outcome, now);
             if counted.as_ref().is_none_or(|counted| counted.state != state) {
                 counted = Some(CountedState::new(self, state));
                 match state {
@@ -116,7 +121,7 @@ impl Renewal {
             }
             tokio::select! {
                 _ = outcomes.changed() => {}
-                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+                () = timer.sleep_until(next_change(&outcome, now)) => {}
             }
         }
     }
@@ -125,13 +130,20 @@ impl Renewal {
 /// The label `state` of the metric.
 fn state_of(outcome: &Outcome, now: Timestamp) -> &'static str {
     match outcome {
-        Ok(credential) if now > credential.expires_at => EXPIRED,
-        Ok(credential) if now.duration_since(credential.refresh_at) > OVERDUE_AFTER => OVERDUE,
+        Ok(credential) if now >= credential.expires_at => EXPIRED,
+        Ok(credential) if now.duration_since(credential.refresh_at) >= OVERDUE_AFTER => OVERDUE,
         Ok(_) => "fresh",
         Err(Error::Refused { condition, .. }) if condition == "Denied" => "denied",
         Err(Error::Refused { .. }) => "failed",
         Err(_) => "not_yet_issued",
     }
+}
+
+/// When [`state_of`] changes by the passing of time.
+fn next_change(outcome: &Outcome, now: Timestamp) -> Option<Timestamp> {
+    let credential = outcome.as_ref().ok()?;
+    let overdue_at = credential.refresh_at.checked_add(OVERDUE_AFTER).ok();
+    overdue_at.into_iter().chain([credential.expires_at]).filter(|at| *at > now).min()
 }
 
 /// Counts a source in the metric until it is dropped.
