@@ -129,6 +129,7 @@ async fn serve(config: &Config, token: Option<&Token>, shutdown: &CancellationTo
         kubelet: config.node.components.kubelet()?,
         pki: certificates.directory.clone(),
         liveness: Default::default(),
+        alone: Default::default(),
     };
     // Also cancelled when the cluster's settings or the machine change.
     let end = shutdown.child_token();

@@ -23,6 +23,8 @@ pub struct Node {
     pub pki: PathBuf,
     /// Where this node publishes which other nodes are silent.
     pub liveness: liveness::Verdicts,
+    /// Whether this is the cluster's only machine.
+    pub alone: client::Alone,
 }
 
 /// One node. The fields mean what the flags of their names mean.

@@ -117,6 +117,7 @@ pub fn start(
 ) -> Result<watch::Receiver<bool>> {
     let mut config = kubelet::Config::new(&node.name, &settings.data_dir, &settings.run_dir);
     config.heartbeat = host::watchdog::KUBELET.clone();
+    config.alone = node.alone.clone();
     config.node_ips = node.addresses.clone();
     config.node_ips_are_detected = settings.node_ip.is_empty();
     config.external_ips = settings.components.node_external_ip.clone();

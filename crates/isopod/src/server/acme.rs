@@ -14,7 +14,7 @@ use ingress::acme;
 use membership::claims::{Claims, Subject};
 use outbound::{Body, Proxy, Reuse, Trust};
 
-use super::identities::election;
+use super::identities::Elections;
 
 const LEASE: &str = "isopod-acme";
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
@@ -88,9 +88,10 @@ pub fn start(
     config: acme::Config,
     names: acme::ServerNames,
     server: &membership::Config,
+    elections: &Elections,
     admin: Client,
 ) {
-    let context = (config, names, election(server, LEASE), server.tasks.clone(), admin);
+    let context = (config, names, elections.of(LEASE), server.tasks.clone(), admin);
     components.keep_running("acme", move |shutdown| {
         let (config, names, election, tasks, admin) = context.clone();
         async move {

@@ -9,6 +9,8 @@ use k8s_openapi::api::core::v1::{ObjectReference, Service};
 use service_lb::Floating;
 use tokio_util::sync::CancellationToken;
 
+use super::identities::Elections;
+
 const LEASE: &str = "isopod-api-vip";
 /// Events expire after an hour.
 const REPORT_AGAIN: Duration = Duration::from_secs(30 * 60);
@@ -18,16 +20,14 @@ const PERIOD: Duration = Duration::from_secs(1);
 const GIVEN_UP_AFTER: Duration = Duration::from_secs(4);
 const LEASE_DURATION: Duration = Duration::from_secs(7);
 
-/// Runs until `shutdown`. `has_rivals` is false on a single server, which always has the address.
-pub async fn run(candidate: Candidate, has_rivals: bool, shutdown: CancellationToken) -> Result<()> {
-    if !has_rivals {
-        return candidate.hold(shutdown).await;
-    }
+/// Runs until `shutdown`. A single server always has the address.
+pub async fn run(candidate: Candidate, elections: Elections, shutdown: CancellationToken) -> Result<()> {
+    let Some(election) = elections.of(LEASE) else { return candidate.hold(shutdown).await };
     let election = LeaderElection {
         lease_duration: LEASE_DURATION,
         renew_deadline: GIVEN_UP_AFTER,
         retry_period: PERIOD,
-        ..LeaderElection::new("kube-system", LEASE, candidate.name.clone())
+        ..election
     };
     while shutdown.run_until_cancelled(candidate.until_readiness(true)).await.is_some() {
         let (fit, mut outcome) = (shutdown.child_token(), Ok(()));

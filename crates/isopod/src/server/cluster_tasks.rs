@@ -10,7 +10,7 @@ use node::network;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::identities::{administrator, election, service_account_clients};
+use super::identities::{Elections, administrator, service_account_clients};
 use super::local::Local;
 use super::maintenance::{Reloader, with_signers};
 use super::{Config, approver, cluster_info, helm_chart};
@@ -22,6 +22,7 @@ pub struct ForCluster {
     pub config: Arc<Config>,
     pub reloader: Arc<Reloader>,
     pub local: Local,
+    pub elections: Elections,
 }
 
 /// The lease that elects the server to run them.
@@ -45,7 +46,7 @@ impl ForCluster {
             }
         });
 
-        let Some(election) = election(&self.config.membership, LEASE) else {
+        let Some(election) = self.elections.of(LEASE) else {
             self.start_here(components);
             return token_written;
         };

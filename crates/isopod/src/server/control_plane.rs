@@ -3,26 +3,29 @@
 use std::sync::Arc;
 
 use anyhow::Result;
+use client::Alone;
 use component::Supervisor;
 use pki::Pki;
 use tokio::sync::watch;
 
-use super::identities::{administrator, component, election, service_account_clients};
+use super::Config;
+use super::identities::{Elections, administrator, component, service_account_clients};
 use super::local::Local;
 use super::local_storage;
 use super::maintenance::{Signers, with_signers};
-use crate::settings::component_flags::ControlPlaneFlags;
 use crate::settings::{self, Part};
 
+/// Returns whether nothing but this server's own controller watches the heartbeat of its node.
 pub fn start(
     components: &mut Supervisor,
-    given: &ControlPlaneFlags,
-    cluster: &node::ClusterConfig,
-    server: &membership::Config,
+    server: &Config,
+    elections: &Elections,
     pki: &Pki,
     signers: watch::Receiver<Signers>,
     local: &Local,
-) -> Result<()> {
+) -> Result<Alone> {
+    let given = &server.control_plane;
+    let cluster = &server.node.cluster;
     let client = component(local, "system:kube-controller-manager", &[], "kube-controller-manager");
     // The last two are for machines that join.
     let mut controllers: Vec<String> =
@@ -47,14 +50,17 @@ pub fn start(
         format!("--cluster-cidr={}", settings::join(&cluster.cluster_cidr)),
         format!("--service-cluster-ip-range={}", settings::join(&cluster.service_cidr)),
         "--allocate-node-cidrs=true".to_owned(),
-        format!("--leader-elect={}", server.may_have_others),
+        format!("--leader-elect={}", server.membership.may_have_others),
         format!("--service-account-private-key-file={}", pki.path("sa.key").display()),
         format!("--cluster-signing-cert-file={}", pki.path("ca.crt").display()),
         format!("--cluster-signing-key-file={}", pki.path("ca.key").display()),
     ];
     defaults.extend(serving.clone());
     let mut config = given.kube_controller_manager(defaults, controllers)?;
-    config.identity = server.name.clone();
+    config.identity = server.membership.name.clone();
+    config.election.alone = elections.alone.clone();
+    config.own_node = server.has_node.then(|| server.name.clone());
+    let watches_alone = if config.watches_heartbeats() { elections.alone.clone() } else { Alone::default() };
     config.keeps_unconfirmed_endpoints = cluster.failover.is_fast();
     config.credentials = Some(kube_controller_manager::Credentials(Arc::new(service_account_clients(local))));
     components.keep_running("kube-controller-manager", move |shutdown| {
@@ -71,12 +77,12 @@ pub fn start(
 
     let client = component(local, "system:kube-scheduler", &[], "kube-scheduler");
     let configuration = kube_scheduler::Configuration {
-        leader_election: election(server, "kube-scheduler"),
+        leader_election: elections.of("kube-scheduler"),
         ..given.kube_scheduler(serving.into())?
     };
 
     components.keep_running("kube-scheduler", move |shutdown| {
         kube_scheduler::run_configured(configuration.clone(), client.clone(), shutdown)
     });
-    Ok(())
+    Ok(watches_alone)
 }

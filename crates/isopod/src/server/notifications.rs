@@ -12,7 +12,7 @@ use notify::Notifier;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::identities::election;
+use super::identities::Elections;
 use super::shared_settings;
 
 const LEASE: &str = "isopod-notify";
@@ -43,6 +43,7 @@ pub fn start(
     components: &mut Supervisor,
     config: Option<notify::Config>,
     server: &membership::Config,
+    elections: &Elections,
     api: &Handle,
     admin: &Client,
 ) {
@@ -50,7 +51,7 @@ pub fn start(
     let notifier = Arc::new(Notifier::new(config, &server.tasks));
     serve_test(api, Arc::downgrade(&notifier));
 
-    let context = (notifier, election(server, LEASE), admin.clone());
+    let context = (notifier, elections.of(LEASE), admin.clone());
     components.keep_running("notifications", move |shutdown| {
         let (notifier, election, admin) = context.clone();
         async move {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use apimachinery::user::SYSTEM_MASTERS;
-use client::Client;
+use client::{Alone, Client};
 use component::Supervisor;
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::api::{ListParams, Patch, PatchParams};
@@ -23,6 +23,7 @@ use crate::server::local::Local;
 const ROLE: &str = "node-role.kubernetes.io/control-plane";
 
 /// Starts the node of a server, whose components reach the API within the process. See [`node::start`].
+/// `is_only_server` is what [`super::control_plane::start`] returns.
 pub fn start(
     components: &mut Supervisor,
     config: &node::Config,
@@ -30,8 +31,10 @@ pub fn start(
     local: &Local,
     node_name: &str,
     node_ips: &[IpAddr],
+    is_only_server: Alone,
 ) -> Result<watch::Receiver<bool>> {
     let admin = component(local, "system:isopod", &[SYSTEM_MASTERS], "isopod");
+    let nodes = admin.informer::<NodeObject>();
     let name = node_name.to_owned();
     components.keep_running("node-role", move |shutdown| keep_role(admin.clone(), name.clone(), shutdown));
 
@@ -41,6 +44,7 @@ pub fn start(
         name: node_name.to_owned(),
         addresses: node_ips.to_vec(),
         liveness: Default::default(),
+        alone: Alone::when(move || is_only_server.is_now() && nodes.len() <= 1),
         kubelet: config.components.kubelet()?,
         pki: config.pki_dir(),
     };

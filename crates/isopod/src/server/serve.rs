@@ -23,7 +23,7 @@ use super::api_config::{apiserver_config, write_kubeconfig};
 use super::cluster_tasks::ForCluster;
 use super::earlier_secrets::Keeper;
 use super::history::Recording;
-use super::identities::administrator;
+use super::identities::{Elections, administrator};
 use super::local::Local;
 use super::maintenance::{self, Configure, Loaded, Reloader};
 use super::secrets_encryption::{self, Secrets};
@@ -232,6 +232,10 @@ impl Server<'_> {
         Box::new(move |pki| apiserver_config(&api, pki, store.clone()))
     }
 
+    fn elections(&self) -> Elections {
+        Elections::new(&self.config.membership, self.opened)
+    }
+
     fn claims(&self) -> Claims {
         Claims {
             name: self.config.name.clone(),
@@ -247,19 +251,23 @@ impl Server<'_> {
         let mut components = Supervisor::default();
 
         let reloader = self.start_credentials(&mut components, api, &admin, loaded).await?;
-        control_plane::start(
+        let is_only_server = control_plane::start(
             &mut components,
-            &config.control_plane,
-            &config.node.cluster,
-            &config.membership,
+            config,
+            &self.elections(),
             &self.pki,
             reloader.signers(),
             local,
         )?;
         self.claim_names(&mut components);
 
-        let cluster =
-            ForCluster { claims: self.claims(), config: config.clone(), reloader, local: local.clone() };
+        let cluster = ForCluster {
+            claims: self.claims(),
+            config: config.clone(),
+            reloader,
+            local: local.clone(),
+            elections: self.elections(),
+        };
 
         let mut token_written = cluster.start(&mut components);
 
@@ -291,6 +299,7 @@ impl Server<'_> {
                 local,
                 name,
                 &self.config.api.node_ips,
+                is_only_server,
             )?;
             node::report_ready(&config.node, ready, name.clone());
         }
@@ -357,24 +366,33 @@ impl Server<'_> {
             node_ips: self.config.api.node_ips.clone(),
             admin: admin.clone(),
         };
-        let has_rivals = self.config.membership.may_have_others;
-        components
-            .keep_running("api-vip", move |shutdown| api_vip::run(candidate.clone(), has_rivals, shutdown));
+        let elections = self.elections();
+        components.keep_running("api-vip", move |shutdown| {
+            api_vip::run(candidate.clone(), elections.clone(), shutdown)
+        });
     }
 
     fn start_acme(&self, components: &mut Supervisor, admin: &Client) {
         let Some(config) = self.config.acme.clone() else { return };
 
         let names = acme::server_names(self.config.api.server_names(), self.claims());
-        acme::start(components, config, names, &self.config.membership, admin.clone());
+        acme::start(components, config, names, &self.config.membership, &self.elections(), admin.clone());
     }
 
     fn start_notifications(&self, components: &mut Supervisor, api: &Handle, admin: &Client) {
         let api = api.clone();
         let server = self.config.membership.clone();
+        let elections = self.elections();
         let admin = admin.clone();
         self.settings.keep_started(components, "notify", move |parts, current| {
-            super::notifications::start(parts, current.notifications.clone(), &server, &api, &admin);
+            super::notifications::start(
+                parts,
+                current.notifications.clone(),
+                &server,
+                &elections,
+                &api,
+                &admin,
+            );
         });
     }
 

@@ -137,6 +137,10 @@ pub struct Config {
     pub alignment: crate::resources::alignment::Settings,
     pub max_parallel_image_pulls: u32,
     pub node_lease_duration_seconds: u32,
+    /// Replaces that while `alone` holds. `None` if the user has set the duration.
+    pub lone_node_lease_duration_seconds: Option<u32>,
+    /// Whether this is the cluster's only node and its only server, so that nothing could act on a missed heartbeat.
+    pub alone: client::Alone,
     pub node_status_report_frequency: Duration,
     pub node_status_max_images: usize,
     pub container_log_monitor_interval: Duration,
@@ -275,6 +279,8 @@ impl Config {
             alignment: Default::default(),
             max_parallel_image_pulls: 8,
             node_lease_duration_seconds: 40,
+            lone_node_lease_duration_seconds: Some(240),
+            alone: client::Alone::default(),
             node_status_report_frequency: Duration::from_secs(300),
             node_status_max_images: 50,
             container_log_monitor_interval: Duration::from_secs(10),

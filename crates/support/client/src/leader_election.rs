@@ -1,6 +1,12 @@
 //! Leader election on coordination Leases.
+//!
+//! A cluster's only server still holds its Leases, since a second one may join at any time. But it holds them for
+//! [`LONE_DURATION`], which other programs wait for, and only reads them between its few renewals. That is safe
+//! towards servers too: one that joins waits for the usual duration from its own first read, and by then the leader
+//! has seen that it is no longer alone.
 
 use std::future::Future;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -10,7 +16,10 @@ use kube::api::PostParams;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::{Api, Client};
+use crate::{Alone, Api, Client};
+
+/// How long a leader that is alone holds its Lease. It renews the Lease when half of that has passed.
+const LONE_DURATION: Duration = Duration::from_secs(600);
 
 /// The lease to compete for, and the election's timing.
 #[derive(Clone, Debug)]
@@ -22,6 +31,8 @@ pub struct LeaderElection {
     pub lease_duration: Duration,
     pub renew_deadline: Duration,
     pub retry_period: Duration,
+    /// Must turn false before another server's candidate can first read the lease.
+    pub alone: Alone,
 }
 
 impl LeaderElection {
@@ -38,6 +49,7 @@ impl LeaderElection {
             lease_duration: Duration::from_secs(15),
             renew_deadline: Duration::from_secs(10),
             retry_period: Duration::from_secs(2),
+            alone: Alone::default(),
         }
     }
 }
@@ -48,12 +60,14 @@ pub struct LeaderElector {
     leases: Api<Lease>,
     /// The last observed lease record, and the local time at which it changed.
     observed: Option<(LeaseSpec, Instant)>,
+    /// When this candidate last wrote the lease.
+    written: Option<Instant>,
 }
 
 impl LeaderElector {
     pub fn new(client: &Client, election: LeaderElection) -> LeaderElector {
         let leases = client.namespaced(&election.namespace);
-        LeaderElector { election, leases, observed: None }
+        LeaderElector { election, leases, observed: None, written: None }
     }
 
     /// Waits for the lease, then runs `lead` for as long as it is held. Returns when `lead` has ended, the lease is
@@ -98,7 +112,7 @@ impl LeaderElector {
     async fn renew(&mut self) {
         let mut renewed = Instant::now();
         loop {
-            tokio::time::sleep(self.election.retry_period).await;
+            tokio::time::sleep(until_next(self.election.retry_period)).await;
             let deadline = renewed + self.election.renew_deadline;
             match tokio::time::timeout_at(deadline, self.try_acquire()).await {
                 Ok(true) => renewed = Instant::now(),
@@ -119,16 +133,21 @@ impl LeaderElector {
     }
 
     async fn acquire_once(&mut self) -> kube::Result<bool> {
+        let found = self.leases.get_opt(&self.election.name).await?;
+
+        // After the read, which may take long: being alone counts as a renewal at this time.
+        let is_alone = self.election.alone.is_now() && self.election.lease_duration < LONE_DURATION;
+        let duration = if is_alone { LONE_DURATION } else { self.election.lease_duration };
         let now = MicroTime(Timestamp::now());
         let mut spec = LeaseSpec {
             holder_identity: Some(self.election.identity.clone()),
-            lease_duration_seconds: Some(self.election.lease_duration.as_secs() as i32),
+            lease_duration_seconds: Some(duration.as_secs() as i32),
             acquire_time: Some(now.clone()),
             renew_time: Some(now),
             lease_transitions: Some(0),
             ..LeaseSpec::default()
         };
-        let Some(mut lease) = self.leases.get_opt(&self.election.name).await? else {
+        let Some(mut lease) = found else {
             let lease = Lease {
                 metadata: ObjectMeta {
                     name: Some(self.election.name.clone()),
@@ -139,15 +158,24 @@ impl LeaderElector {
             };
             let lease = self.leases.create(&PostParams::default(), &lease).await?;
             self.observe(lease.spec.unwrap_or_default());
+            self.written = Some(Instant::now());
             return Ok(true);
         };
+
         let held = lease.spec.clone().unwrap_or_default();
         self.observe(held.clone());
         let holder = held.holder_identity.as_deref().unwrap_or_default();
         let ours = holder == self.election.identity;
-        if !may_take(&held, ours, self.observed.as_ref().map(|(_, at)| at.elapsed()).unwrap_or_default()) {
+        let unchanged = self.observed.as_ref().map(|(_, at)| at.elapsed()).unwrap_or_default();
+        if !may_take(&self.election, &held, unchanged) {
             return Ok(false);
         }
+
+        let is_fresh = self.written.is_some_and(|at| at.elapsed() < LONE_DURATION / 2);
+        if ours && is_alone && is_fresh && duration_of(&held) == LONE_DURATION {
+            return Ok(true);
+        }
+
         if ours {
             spec.acquire_time = held.acquire_time;
             spec.lease_transitions = held.lease_transitions;
@@ -157,6 +185,7 @@ impl LeaderElector {
         lease.spec = Some(spec);
         let lease = self.leases.replace(&self.election.name, &PostParams::default(), &lease).await?;
         self.observe(lease.spec.unwrap_or_default());
+        self.written = Some(Instant::now());
         Ok(true)
     }
 
@@ -180,9 +209,27 @@ impl LeaderElector {
 }
 
 /// Whether a lease seen unchanged for `unchanged` can be taken.
-fn may_take(held: &LeaseSpec, ours: bool, unchanged: Duration) -> bool {
-    let duration = Duration::from_secs(held.lease_duration_seconds.unwrap_or(0).max(0) as u64);
-    ours || held.holder_identity.as_deref().unwrap_or_default().is_empty() || unchanged >= duration
+fn may_take(election: &LeaderElection, held: &LeaseSpec, unchanged: Duration) -> bool {
+    let holder = held.holder_identity.as_deref().unwrap_or_default();
+    let duration = match duration_of(held) {
+        // The holder took itself for the only server. It has died, or this store was restored from its snapshot.
+        LONE_DURATION if election.alone.is_possible() => election.lease_duration,
+        duration => duration,
+    };
+    holder == election.identity || holder.is_empty() || unchanged >= duration
+}
+
+fn duration_of(held: &LeaseSpec) -> Duration {
+    Duration::from_secs(held.lease_duration_seconds.unwrap_or(0).max(0) as u64)
+}
+
+/// The time until the next renewal, at most `period`. The leaders of one process renew together, so that the store can
+/// write their Leases with one sync.
+fn until_next(period: Duration) -> Duration {
+    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+    let passed = FIRST.elapsed().as_nanos().checked_rem(period.as_nanos()).unwrap_or(0);
+    period.saturating_sub(Duration::from_nanos(passed as u64))
 }
 
 fn jittered(period: Duration) -> Duration {
@@ -194,11 +241,14 @@ mod tests {
     use std::convert::Infallible;
     use std::future::{Ready, ready};
     use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
     use std::task::{Context, Poll};
 
     use http::{Method, Request, Response, StatusCode};
     use kube::client::Body;
+    use parking_lot::Mutex;
     use serde_json::json;
+    use tokio::time::sleep;
 
     use super::*;
     use crate::{Informers, RemoteSource};
@@ -248,15 +298,82 @@ mod tests {
 
     #[test]
     fn only_a_free_own_or_expired_lease_can_be_acquired() {
-        for (holder, ours, unchanged, want) in
-            [("", false, 0, true), ("a", true, 0, true), ("b", false, 14, false), ("b", false, 15, true)]
-        {
+        let program = LeaderElection::new("kube-system", "work", "me");
+        let server = LeaderElection { alone: Alone::when(|| false), ..program.clone() };
+        for (election, holder, seconds, unchanged, want) in [
+            (&program, "", 15, 0, true),
+            (&program, "me", 15, 0, true),
+            (&program, "other", 15, 14, false),
+            (&program, "other", 15, 15, true),
+            (&program, "other", 600, 599, false),
+            (&server, "other", 600, 14, false),
+            (&server, "other", 600, 15, true),
+            (&server, "other", 60, 59, false),
+        ] {
             let held = LeaseSpec {
                 holder_identity: Some(holder.into()),
-                lease_duration_seconds: Some(15),
+                lease_duration_seconds: Some(seconds),
                 ..LeaseSpec::default()
             };
-            assert_eq!(may_take(&held, ours, Duration::from_secs(unchanged)), want, "{holder} {unchanged}");
+            let is_taken = may_take(election, &held, Duration::from_secs(unchanged));
+            assert_eq!(is_taken, want, "{holder} {seconds} {unchanged}");
         }
+    }
+
+    /// A client of an API server with one Lease, and every version of that Lease.
+    fn recording_client() -> (Client, Arc<Mutex<Vec<Lease>>>) {
+        let versions = Arc::new(Mutex::new(vec![Lease::default()]));
+        let stored = versions.clone();
+        let serve = tower::service_fn(move |request: Request<Body>| {
+            let stored = stored.clone();
+            async move {
+                if request.method() == Method::PUT {
+                    let body = request.into_body().collect_bytes().await.unwrap();
+                    stored.lock().push(serde_json::from_slice(&body).unwrap());
+                }
+                let newest = serde_json::to_vec(stored.lock().last().unwrap()).unwrap();
+                Ok::<_, Infallible>(Response::new(Body::from(newest)))
+            }
+        });
+        let kube = kube::Client::new(serve, "default");
+        let source = Arc::new(RemoteSource::new(kube.clone()));
+        (Client::new(kube, source, Informers::new(CancellationToken::new()), "test"), versions)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lone_leader_renews_rarely_and_keeps_the_lease_when_a_server_joins() {
+        let (client, versions) = recording_client();
+        let is_alone = Arc::new(AtomicBool::new(true));
+        let start = |identity: &str, alone: Alone| {
+            let election = LeaderElection { alone, ..LeaderElection::new("kube-system", "work", identity) };
+            let elector = LeaderElector::new(&client, election);
+            tokio::spawn(elector.run(CancellationToken::new(), CancellationToken::cancelled_owned))
+        };
+        let written = || -> Vec<(String, i32)> {
+            let specs: Vec<LeaseSpec> =
+                versions.lock().iter().filter_map(|lease| lease.spec.clone()).collect();
+            let summary =
+                |spec: LeaseSpec| (spec.holder_identity.unwrap(), spec.lease_duration_seconds.unwrap());
+            specs.into_iter().map(summary).collect()
+        };
+
+        let flag = is_alone.clone();
+        let first = start("first", Alone::when(move || flag.load(Ordering::Relaxed)));
+        sleep(Duration::from_secs(1)).await;
+        let outside = start("outside", Alone::default());
+        sleep(Duration::from_secs(700)).await;
+        assert_eq!(written(), vec![("first".to_owned(), 600); 3]);
+        outside.abort();
+
+        is_alone.store(false, Ordering::Relaxed);
+        start("second", Alone::when(|| false));
+        sleep(Duration::from_secs(60)).await;
+        let since_joining = written().split_off(3);
+        assert!(since_joining.len() >= 29, "{since_joining:?}");
+        assert!(since_joining.iter().all(|(holder, seconds)| holder == "first" && *seconds == 15));
+
+        first.abort();
+        sleep(Duration::from_secs(25)).await;
+        assert_eq!(written().pop(), Some(("second".to_owned(), 15)));
     }
 }

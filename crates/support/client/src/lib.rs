@@ -14,6 +14,7 @@
 
 #![forbid(unsafe_code)]
 
+mod alone;
 mod any_version;
 mod api;
 mod cert_reload;
@@ -43,6 +44,7 @@ mod work_queue;
 mod workers;
 mod write_sink;
 
+pub use alone::Alone;
 pub use any_version::AnyVersion;
 pub use api::Api;
 pub use client::Client;

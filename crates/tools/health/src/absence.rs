@@ -16,8 +16,8 @@ const NODES_AT_ONCE: usize = 64;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a kubelet has to show that only its pod network is silent.
 const SILENT_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// A kubelet renews its Lease every 10 seconds.
-const HEARTBEAT_LATE_AFTER: SignedDuration = SignedDuration::from_secs(12);
+/// A kubelet renews its Lease four times within its duration. A renewal may take this long.
+const RENEWAL_TIME: SignedDuration = SignedDuration::from_secs(2);
 
 /// The nodes whose kubelets do not answer, as far as the caller may find that out.
 pub async fn absent_nodes(client: &kube::Client) -> AbsentNodes {
@@ -92,5 +92,6 @@ async fn is_heartbeat_late(api: &JsonApi, node: &str) -> bool {
     let path = format!("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{node}");
     let lease = api.get(&path).await.unwrap_or_default();
     let renewed = lease.text("spec.renewTime").parse();
-    renewed.is_ok_and(|renewed| Timestamp::now().duration_since(renewed) > HEARTBEAT_LATE_AFTER)
+    let interval = SignedDuration::from_secs(lease.int("spec.leaseDurationSeconds").max(40) / 4);
+    renewed.is_ok_and(|renewed| Timestamp::now().duration_since(renewed) > interval + RENEWAL_TIME)
 }

@@ -64,6 +64,9 @@ pub struct Config {
     pub terminated_pod_gc_threshold: i32,
     pub node_monitor_grace_period: Duration,
     pub node_startup_grace_period: Duration,
+    /// The node that runs in this process. Its grace period is at least its Lease's duration, which is long while it is
+    /// the only one.
+    pub own_node: Option<String>,
     /// Whether the ready pods of a node that has stopped reporting remain `serving` in EndpointSlices.
     pub keeps_unconfirmed_endpoints: bool,
     pub node_eviction_rate: f32,
@@ -117,6 +120,7 @@ impl Default for Config {
             terminated_pod_gc_threshold: 12_500,
             node_monitor_grace_period: Duration::from_secs(50),
             node_startup_grace_period: Duration::from_secs(60),
+            own_node: None,
             keeps_unconfirmed_endpoints: false,
             node_eviction_rate: 0.1,
             unhealthy_zones: UnhealthyZones::default(),
@@ -136,6 +140,11 @@ impl Default for Config {
 }
 
 impl Config {
+    /// Whether this is the program that watches the nodes' heartbeats.
+    pub fn watches_heartbeats(&self) -> bool {
+        self.enables("node-lifecycle-controller", true)
+    }
+
     /// Whether `--controllers` lets a controller run.
     pub(crate) fn enables(&self, name: &str, on_by_default: bool) -> bool {
         let mut star = false;

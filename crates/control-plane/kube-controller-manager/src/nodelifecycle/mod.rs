@@ -195,7 +195,7 @@ impl Controller {
             return Ok(None);
         };
         let grace = match plan::condition(&node, "Ready") {
-            Some(_) => self.ctx.config.node_monitor_grace_period,
+            Some(_) => self.grace_period(name),
             None => self.ctx.config.node_startup_grace_period,
         };
         if silent_for < grace {
@@ -230,6 +230,18 @@ impl Controller {
         let again = again?;
         marked?;
         Ok(again)
+    }
+
+    /// How long a node that has reported before may be silent.
+    fn grace_period(&self, name: &str) -> Duration {
+        let configured = self.ctx.config.node_monitor_grace_period;
+        if self.ctx.config.own_node.as_deref() != Some(name) {
+            return configured;
+        }
+
+        let lease = self.leases.get_typed(LEASE_NAMESPACE, name);
+        let seconds = lease.and_then(|lease| u64::try_from(lease.spec?.lease_duration_seconds?).ok());
+        configured.max(Duration::from_secs(seconds.unwrap_or(0)))
     }
 
     /// Reads the node's Lease live, and counts a renewal that the cache lacks as a heartbeat, once.
@@ -366,6 +378,27 @@ mod tests {
         api.apply("pods", &ready_pod("late"));
         first.accept().await;
         api.next("PATCH /api/v1/namespaces/n/pods/late/status").await;
+    }
+
+    #[tokio::test]
+    async fn only_the_own_node_may_be_silent_for_as_long_as_its_lease_lasts() {
+        let mut objects = Vec::new();
+        for name in ["a", "own"] {
+            let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+            objects.push(("nodes", json!({"metadata": {"name": name}, "status": status})));
+            let metadata = json!({"namespace": LEASE_NAMESPACE, "name": name});
+            objects.push(("leases", json!({"metadata": metadata, "spec": {"leaseDurationSeconds": 240}})));
+        }
+        let mut api = FakeApi::with(objects).await;
+        let config = Arc::get_mut(&mut api.ctx.config).unwrap();
+        config.node_monitor_grace_period = Duration::ZERO;
+        config.own_node = Some("own".into());
+        tokio::spawn(run(api.ctx.clone()));
+
+        api.next(READ_LEASE).await.missing().await;
+        api.next("PUT /api/v1/nodes/a/status").await.accept().await;
+        let further = tokio::time::timeout(Duration::from_millis(100), api.next("no further request"));
+        assert!(further.await.is_err());
     }
 
     #[tokio::test]

@@ -460,6 +460,9 @@ fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {
         max_pods => max_pods,
         node_lease_duration_seconds => node_lease_duration_seconds,
     );
+    if file.node_lease_duration_seconds.is_some_and(|seconds| seconds != 0) {
+        config.lone_node_lease_duration_seconds = None;
+    }
     macro_rules! set_period {
         ($($from:expr => $to:ident),* $(,)?) => { $(if let Some(v) = $from.set() { config.$to = v; })* };
     }

@@ -4,6 +4,7 @@ mod dependencies;
 pub mod directories;
 pub mod eviction;
 pub mod gc;
+mod lease;
 mod logind;
 pub mod machine;
 mod rotated_logs;
@@ -15,11 +16,7 @@ pub mod trial;
 use std::sync::Arc;
 use std::time::Duration;
 
-use backoff::Backoff;
-use jiff::Timestamp;
-use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::{Node, NodeStatus};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, OwnerReference};
 use kube::api::PostParams;
 use serde_json::{Value, json};
 
@@ -28,8 +25,6 @@ pub use self::status::VERSION;
 use crate::model::api_error::RequestError;
 use crate::runtime::containerd::runtimes::{RUNTIMES, Runtime};
 
-/// The number of renewals per lease duration.
-const RENEWALS: u32 = 4;
 /// The status check interval while the node is not ready.
 const RECHECK: Duration = Duration::from_millis(250);
 const RECHECK_LATER: Duration = Duration::from_secs(2);
@@ -44,7 +39,7 @@ pub async fn run(deps: Arc<StatusDependencies>) {
     deps.events.normal(&deps.node.reference(), "Starting", "Starting kubelet.");
     let mut is_registered = !deps.config.register_node || register(&deps).await;
     // The Node may exist although admission fails the request, and without a lease it would lose its pods.
-    let lease = deps.tasks.spawn(keep_lease(deps.clone()));
+    let lease = deps.tasks.spawn(lease::keep(deps.clone()));
     while !is_registered {
         // Static pods run meanwhile, and the API server may be one of them.
         if deps.cri.status(false).await.is_err() {
@@ -376,92 +371,4 @@ fn announce_state(deps: &StatusDependencies, state: &str) {
         state,
         format!("Node {} status is now: {state}", deps.config.node_name),
     );
-}
-
-async fn keep_lease(deps: Arc<StatusDependencies>) {
-    let leases = deps.client.namespaced::<Lease>("kube-node-lease");
-    let name = deps.config.node_name.clone();
-    let mut held: Option<Lease> = None;
-    let lasts = Duration::from_secs(deps.config.node_lease_duration_seconds.max(1).into());
-    let mut timer = tokio::time::interval(lasts / RENEWALS);
-    timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            _ = deps.tasks.shutdown.cancelled() => return,
-            _ = timer.tick() => {}
-        }
-        let mut delays = Backoff::new(Duration::from_millis(200), Duration::from_secs(7)).delays();
-        for _ in 0..5 {
-            match renew(&deps, &leases, &name, held.take()).await {
-                Ok(lease) => {
-                    held = Some(lease);
-                    break;
-                }
-                Err(error) => {
-                    tracing::debug!(?error, "failed to renew the node's lease");
-                    if !deps.tasks.pause(delays.next_delay()).await {
-                        return;
-                    }
-                }
-            }
-        }
-    }
-}
-
-async fn renew(
-    deps: &StatusDependencies,
-    leases: &client::Api<Lease>,
-    name: &str,
-    held: Option<Lease>,
-) -> Result<Lease, RequestError> {
-    let lease = match held {
-        Some(lease) => Some(lease),
-        None => answered(deps, leases.get_opt(name)).await?,
-    };
-    let exists = lease.is_some();
-    let node_uid = deps.node_informer.get("", name).map(|node| node.uid().to_owned());
-    let lease = renewed(lease.unwrap_or_default(), name, node_uid, deps.config.node_lease_duration_seconds);
-    match exists {
-        true => answered(deps, leases.replace(name, &PostParams::default(), &lease)).await,
-        false => answered(deps, leases.create(&PostParams::default(), &lease)).await,
-    }
-}
-
-/// The lease as of now. The Node may be unknown at the first renewal, and a lease without an owner would outlive it.
-fn renewed(mut lease: Lease, name: &str, node_uid: Option<String>, seconds: u32) -> Lease {
-    lease.metadata.name = Some(name.to_owned());
-    lease.metadata.namespace = Some("kube-node-lease".into());
-    if lease.metadata.owner_references.as_ref().is_none_or(Vec::is_empty) {
-        lease.metadata.owner_references = node_uid.map(|uid| {
-            vec![OwnerReference {
-                api_version: "v1".into(),
-                kind: "Node".into(),
-                name: name.to_owned(),
-                uid,
-                ..OwnerReference::default()
-            }]
-        });
-    }
-    lease.spec = Some(LeaseSpec {
-        holder_identity: Some(name.to_owned()),
-        lease_duration_seconds: i32::try_from(seconds).ok(),
-        renew_time: Some(MicroTime(Timestamp::now())),
-        ..LeaseSpec::default()
-    });
-    lease
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_lease_gets_its_owner_once_the_node_is_known() {
-        let mut lease = Lease::default();
-        for (node_uid, want) in [(None, None), (Some("u"), Some("u")), (None, Some("u"))] {
-            lease = renewed(lease, "n", node_uid.map(str::to_owned), 40);
-            let owner = lease.metadata.owner_references.iter().flatten().next();
-            assert_eq!(owner.map(|owner| owner.uid.as_str()), want);
-        }
-    }
 }
