@@ -27,6 +27,9 @@ const PAUSE_PER_FILE: Duration = Duration::from_millis(100);
 const PAUSE_MIN: Duration = Duration::from_secs(15 * 60);
 const PAUSE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// A directory's device and inode.
+type Identity = (u64, u64);
+
 /// What the previous sample of a pod has left for the next.
 #[derive(Default)]
 struct Previous {
@@ -34,6 +37,8 @@ struct Previous {
     cpu: Option<(Timestamp, u64)>,
     /// The bytes in each claim, and when to measure it again.
     claims: BTreeMap<String, (u64, Instant)>,
+    /// By what is mounted: the `local-path` volume that it is. Searching for that reads every disk with volumes.
+    directories: HashMap<Identity, Option<PathBuf>>,
 }
 
 pub fn start(deps: &Arc<Dependencies>) {
@@ -101,7 +106,7 @@ async fn measure_claims(deps: &Dependencies, handle: &PodHandle, pod: &Pod, prev
             continue;
         }
 
-        let Ok(directory) = local_directory(deps, &mounted.path).await else { continue };
+        let Ok(directory) = local_directory(deps, &mounted.path, previous).await else { continue };
         let is_counted = directory.is_some();
         // As in the listing of local volumes, whose count is then shared.
         let measured = directory.map_or_else(|| mounted.clone(), |path| Mounted::new(path.join(""), true));
@@ -114,12 +119,26 @@ async fn measure_claims(deps: &Dependencies, handle: &PodHandle, pod: &Pod, prev
 }
 
 /// The `local-path` volume that is mounted at `path`, if it is one. Its file system's usage is that of the whole disk.
-async fn local_directory(deps: &Dependencies, path: &Path) -> io::Result<Option<PathBuf>> {
-    fn identity(path: &Path) -> io::Result<(u64, u64)> {
-        path.metadata().map(|metadata| (metadata.dev(), metadata.ino()))
+async fn local_directory(
+    deps: &Dependencies,
+    path: &Path,
+    previous: &mut Previous,
+) -> io::Result<Option<PathBuf>> {
+    let mounted = bounded::call(path, identity).await?;
+    if let Some(known) = previous.directories.get(&mounted) {
+        return Ok(known.clone());
     }
 
-    let wanted = bounded::call(path, identity).await?;
+    let found = find_volume(deps, mounted).await?;
+    previous.directories.insert(mounted, found.clone());
+    Ok(found)
+}
+
+fn identity(path: &Path) -> io::Result<Identity> {
+    path.metadata().map(|metadata| (metadata.dev(), metadata.ino()))
+}
+
+async fn find_volume(deps: &Dependencies, wanted: Identity) -> io::Result<Option<PathBuf>> {
     for trash in deps.volumes.volume_roots.all() {
         let roots = deps.volumes.volume_roots.clone();
         let search = move |root: &Path| -> io::Result<Option<PathBuf>> {

@@ -2,6 +2,7 @@
 
 pub mod atomic;
 mod block;
+mod counts;
 pub(crate) mod claims;
 pub mod csi;
 #[cfg(test)]

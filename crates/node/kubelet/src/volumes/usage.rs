@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::counts::Counts;
 use super::csi::{Csi, volumes as csi};
 pub use crate::host::files::disk_usage as files;
 use crate::host::machine::free_disk;
@@ -40,8 +41,8 @@ impl Usage {
         Some(Usage { capacity, ..Usage::default() })
     }
 
-    fn of_files(path: &Path) -> Option<Usage> {
-        let (used, inodes_used) = files(path);
+    fn of_files(path: &Path, counts: &Counts) -> Option<Usage> {
+        let (used, inodes_used) = counts.of(path);
         Some(Usage { used, inodes_used, ..Usage::of_file_system(path)? })
     }
 }
@@ -53,16 +54,19 @@ struct Known {
     measuring: bool,
 }
 
-/// Cached measurements, by path.
+/// Cached measurements.
 #[derive(Clone, Default)]
-pub struct Usages(Arc<Mutex<HashMap<PathBuf, Known>>>);
+pub struct Usages {
+    known: Arc<Mutex<HashMap<PathBuf, Known>>>,
+    counts: Arc<Counts>,
+}
 
 impl Usages {
     /// `None` where it is not known.
     pub async fn of(&self, drivers: &Arc<Csi>, mounted: &Mounted) -> Option<Usage> {
         let path = mounted.path.clone();
         {
-            let mut known = self.0.lock();
+            let mut known = self.known.lock();
             known.retain(|_, known| known.measuring || known.at.elapsed() < CACHE_TTL);
             if let Some(known) = known.get(&path) {
                 return known.usage;
@@ -76,16 +80,23 @@ impl Usages {
                     .await
             }
             Measure::Device => self.read(path, Usage::of_device).await,
-            Measure::Files => self.read(path, Usage::of_files).await,
+            Measure::Files => {
+                let counts = self.counts.clone();
+                self.read(path, move |path| Usage::of_files(path, &counts)).await
+            }
             Measure::FileSystem => self.read(path, Usage::of_file_system).await,
         }
     }
 
     fn keep(&self, path: PathBuf, usage: Option<Usage>, measuring: bool) {
-        self.0.lock().insert(path, Known { at: Instant::now(), usage, measuring });
+        self.known.lock().insert(path, Known { at: Instant::now(), usage, measuring });
     }
 
-    async fn read(&self, path: PathBuf, measure: fn(&Path) -> Option<Usage>) -> Option<Usage> {
+    async fn read(
+        &self,
+        path: PathBuf,
+        measure: impl FnOnce(&Path) -> Option<Usage> + Send + 'static,
+    ) -> Option<Usage> {
         self.measure(
             path.clone(),
             async move { tokio::task::spawn_blocking(move || measure(&path)).await.ok()? },
@@ -128,12 +139,12 @@ mod tests {
         while MEASURED.load(std::sync::atomic::Ordering::Relaxed) == 0 {
             tokio::task::yield_now().await;
         }
-        assert!(usages.0.lock().get(&path).is_some_and(|known| known.measuring && known.usage.is_none()));
+        assert!(usages.known.lock().get(&path).is_some_and(|known| known.measuring && known.usage.is_none()));
         let _ = reading.await;
-        while usages.0.lock()[&path].measuring {
+        while usages.known.lock()[&path].measuring {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        assert_eq!(usages.0.lock()[&path].usage.map(|usage| usage.used), Some(1));
+        assert_eq!(usages.known.lock()[&path].usage.map(|usage| usage.used), Some(1));
     }
 
     #[test]
@@ -151,7 +162,7 @@ mod tests {
         assert!(bytes < one.0 + 100_000, "{bytes}");
         assert_eq!(inodes, 5);
         assert_eq!(files(&root.join("missing")), (0, 0));
-        let usage = Usage::of_files(&root).unwrap();
+        let usage = Usage::of_files(&root, &Counts::default()).unwrap();
         assert!(usage.used == bytes && usage.capacity > usage.available, "{usage:?}");
     }
 
