@@ -4,6 +4,7 @@ use data_dir::Marker;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::expiries::Expiry;
 use crate::tasks::Task;
 use crate::{Config, Settings};
 
@@ -21,6 +22,8 @@ pub struct About {
     /// The names and addresses that its flags add to that certificate.
     pub names: Vec<String>,
     pub tasks: Vec<Task>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub expiries: Vec<Expiry>,
 }
 
 impl About {
@@ -37,6 +40,7 @@ impl About {
             certificate_expires: pki::expires(&certificate),
             names: config.extra_names.clone(),
             tasks: config.tasks.list(),
+            expiries: config.expiries.list(),
         }
     }
 

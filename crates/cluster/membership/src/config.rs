@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
+use crate::expiries::Expiries;
 use crate::tasks::Tasks;
 
 /// The flag that the marker gets from the cluster that a server joins or restores.
@@ -52,6 +53,8 @@ pub struct Config {
     pub last_snapshot: Arc<dyn Fn() -> Option<Timestamp> + Send + Sync>,
     /// The background tasks whose outcomes this server reports.
     pub tasks: Tasks,
+    /// What this server reports as about to expire.
+    pub expiries: Expiries,
     pub progress: Progress,
 }
 
@@ -102,6 +105,7 @@ impl Config {
             inherits: BTreeSet::new(),
             last_snapshot: Arc::new(|| None),
             tasks: Tasks::new("a".into()),
+            expiries: Expiries::default(),
             progress: Progress { step: drop, refuse: drop },
         }
     }

@@ -14,6 +14,7 @@ pub mod agreement;
 pub mod claims;
 mod config;
 pub mod discovery;
+pub mod expiries;
 pub mod health;
 pub mod join;
 pub mod join_token;

@@ -111,9 +111,13 @@ pub fn self_signed(common_name: &str, dns_names: &[String], addresses: &[IpAddr]
 
 /// A certificate request and its new key, for a signer of the cluster.
 pub fn request(subject: &Subject<'_>) -> Result<(String, String)> {
-    let key = KeyPair::generate()?;
-    let request = leaf_params(subject)?.serialize_request(&key)?;
-    Ok((request.pem()?, key.serialize_pem()))
+    let key = KeyPair::generate()?.serialize_pem();
+    Ok((request_with(subject, &key)?, key))
+}
+
+/// A certificate request for an existing key.
+pub fn request_with(subject: &Subject<'_>, key: &str) -> Result<String> {
+    Ok(leaf_params(subject)?.serialize_request(&private_key::parse(key)?)?.pem()?)
 }
 
 /// The PEM blocks of a bundle, each with its line end.
@@ -153,6 +157,11 @@ pub fn dns_names(certificate: &str) -> Vec<String> {
 
 pub fn public_key(certificate: &str) -> Option<Vec<u8>> {
     inspect(certificate, |parsed| Some(parsed.public_key().subject_public_key.data.to_vec()))
+}
+
+/// Identifies the key of the first certificate. A CA keeps it when its certificate is renewed.
+pub fn key_id(bundle: &str) -> String {
+    crate::fingerprint(&public_key(bundle).unwrap_or_default())
 }
 
 pub fn common_name(certificate: &str) -> Option<String> {

@@ -1,13 +1,18 @@
-//! Who holds a certificate that can be revoked: the administrator, and colleagues with limited access.
+//! Who holds a certificate that can be revoked: the servers' administrator, its exported kubeconfigs, and colleagues.
+
+use std::path::Path;
 
 use anyhow::Result;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use x509::CREDENTIAL_GROUP;
 
+use super::authority::Authority;
+use super::certificate::{blocks, key_id};
 use super::files::{Changes, Locked};
 
-pub(super) const FILE: &str = "holders.json";
+/// In the key directory.
+pub const FILE: &str = "holders.json";
 
 /// The user of the kubeconfigs that a server writes.
 pub const ADMIN: &str = "isopod-admin";
@@ -33,9 +38,25 @@ pub struct User {
     pub namespace: Option<String>,
     /// In seconds since 1970.
     pub expires: i64,
+    /// In seconds since 1970. Isopod 0.4.0 and earlier do not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issued: Option<i64>,
+    /// The [`key_id`] of the CA that signed. Those releases do not record it either.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<String>,
+}
+
+/// The name under which an exported kubeconfig of the administrator is listed. No colleague's name has a colon.
+pub fn export_name(label: &str) -> String {
+    format!("{ADMIN}:{label}")
 }
 
 impl User {
+    /// The label of an exported kubeconfig of the administrator; `None` for a colleague.
+    pub fn export_label(&self) -> Option<&str> {
+        self.name.strip_prefix(ADMIN)?.strip_prefix(':')
+    }
+
     pub fn has_expired(&self) -> bool {
         self.expires <= Timestamp::now().as_second()
     }
@@ -59,7 +80,72 @@ impl Holders {
         [ADMIN, KUBELET_CLIENT].map(str::to_owned).into_iter().chain(self.adopted_admins.clone()).collect()
     }
 
+    /// Revokes all of the administrator's certificates, the exported ones too.
+    pub fn with_new_admin(mut self) -> Holders {
+        self.admin = Some(crate::random_text(20));
+        self.users.retain(|user| user.export_label().is_none());
+        self
+    }
+
     pub fn changes(&self) -> Result<Changes> {
         Ok([(FILE.to_owned(), Some(serde_json::to_string_pretty(self)?))].into())
+    }
+}
+
+/// Carries the administrator's exports from the `present` key directory into the `restored` one, so that a restore does
+/// not lock out whoever runs it. Those of another CA are left behind, and a restore repairs a damaged list.
+pub fn keep_exports(present: &Path, restored: &Path) -> Result<()> {
+    let text = std::fs::read_to_string(present.join(FILE)).unwrap_or_default();
+    let mut exports = serde_json::from_str::<Holders>(&text).unwrap_or_default().users;
+
+    let restored = Locked::open(restored)?;
+    let authorities = blocks(&restored.require(&Authority::Cluster.certificate_file())?);
+    let is_trusted = |user: &User| authorities.iter().any(|ca| user.issuer == Some(key_id(ca)));
+    exports.retain(|user| user.export_label().is_some() && is_trusted(user));
+    if exports.is_empty() {
+        return Ok(());
+    }
+
+    let mut holders = Holders::read(&restored)?;
+    holders.users.retain(|user| exports.iter().all(|export| export.name != user.name));
+    holders.users.extend(exports);
+    restored.commit(&holders.changes()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STORED: &str = r#"{"admin": null, "users": [
+        {"name": "ada", "credential": "a", "role": "view", "namespace": null, "expires": 1800000000},
+        {"name": "isopod-admin:export", "credential": "b", "role": "cluster-admin", "namespace": null,
+            "expires": 2100000000, "issued": 1790000000, "issuer": "0a"}]}"#;
+
+    #[test]
+    fn stored_holders_are_written_back_unchanged() {
+        let holders: Holders = serde_json::from_str(STORED).unwrap();
+        assert_eq!(serde_json::json!(holders), STORED.parse::<serde_json::Value>().unwrap());
+    }
+
+    #[test]
+    fn a_restore_keeps_the_exports_of_the_same_cluster_only() {
+        let directory = tempfile::tempdir().unwrap();
+        let [same, other] = ["same", "other"].map(|name| directory.path().join(name));
+        let issuer = key_id(crate::Pki::open(&same).unwrap().ca_certificate());
+        crate::Pki::open(&other).unwrap();
+        std::fs::write(directory.path().join(FILE), STORED.replace("0a", &issuer)).unwrap();
+
+        for (restored, expected) in [(&same, &["b"][..]), (&same, &["b"]), (&other, &[])] {
+            keep_exports(directory.path(), restored).unwrap();
+            let users = crate::Pki::open(restored).unwrap().holders().users.clone();
+            assert_eq!(Vec::from_iter(users.iter().map(|user| user.credential.as_str())), expected);
+        }
+    }
+
+    #[test]
+    fn revoking_the_administrator_ends_its_exports_and_no_colleague() {
+        let holders = serde_json::from_str::<Holders>(STORED).unwrap().with_new_admin();
+        assert_eq!(Vec::from_iter(holders.users.iter().map(|user| user.name.as_str())), ["ada"]);
+        assert!(holders.admin.is_some());
     }
 }

@@ -153,10 +153,15 @@ impl Pki {
         )
     }
 
-    /// A colleague's certificate, which is not kept.
+    /// The certificate of a colleague or of an exported kubeconfig, which is not kept.
     pub fn user(&self, user: &holders::User) -> Result<Pair> {
         let group = holders::group(&user.credential);
-        let subject = Subject { common_name: &user.name, organizations: &[&group], ..Subject::default() };
+        let (common_name, groups) = match user.export_label() {
+            Some(_) => (holders::ADMIN, vec![SYSTEM_MASTERS, group.as_str()]),
+            None => (user.name.as_str(), vec![group.as_str()]),
+        };
+
+        let subject = Subject { common_name, organizations: &groups, ..Subject::default() };
         let mut params = certificate::leaf_params(&subject)?;
         params.not_after = time::OffsetDateTime::from_unix_timestamp(user.expires)?;
         sign(&self.ca, params)

@@ -229,6 +229,11 @@ impl Handle {
         reload::publish_cas(&self.server.registry, security).await
     }
 
+    /// Tells which administrators' certificates are in use. Unlike the handle, a route may own it.
+    pub fn seen_administrators(&self) -> authentication::trust::SeenAdministrators {
+        authentication::trust::SeenAdministrators(self.keys.trust.clone())
+    }
+
     /// The encrypting store, if the server was started with an encryption configuration.
     pub fn encryption(&self) -> Option<&Arc<encryption::Encrypted>> {
         self.server.encrypted.as_ref()

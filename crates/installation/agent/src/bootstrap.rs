@@ -1,9 +1,39 @@
-//! Exchanges a token for the node's first certificate.
+//! Gets a client certificate for a node that has no valid one.
 
 use membership::discovery::{self, Failure};
 use membership::join_token::Token;
 
 use crate::certificates::{self, Certificates, Identity};
+use crate::rejoin;
+use crate::returning::{self, Obstacle};
+
+/// Renews an expired certificate by its key. Failing that, obtains one with the token.
+pub async fn regain(
+    servers: &[String],
+    token: Option<&Token>,
+    certificates: &Certificates,
+) -> Result<(), Failure> {
+    let Some(expired) = certificates.expired() else { return bootstrap(servers, token, certificates).await };
+
+    let failure = match returning::renew(servers, certificates, &expired).await {
+        Ok(()) => return Ok(()),
+        // A token that has stayed in the flags would take the name back whenever the other machine is off.
+        Err(Obstacle::Replaced(why)) if !token.is_some_and(|token| rejoin::is_new(token, certificates)) => {
+            return Err(Failure::Refused(why));
+        }
+        Err(Obstacle::Replaced(_)) => return bootstrap(servers, token, certificates).await,
+        Err(Obstacle::Other(failure)) => failure,
+    };
+
+    match (failure, bootstrap(servers, token, certificates).await) {
+        (_, Ok(())) => Ok(()),
+        (Failure::Refused(why), Err(Failure::Refused(of_token))) => {
+            Err(Failure::Refused(format!("this machine cannot return by its key: {why}. Also, {of_token}")))
+        }
+        // Either way may still lead to a certificate.
+        (Failure::Refused(_), Err(failure)) | (failure, Err(_)) => Err(failure),
+    }
+}
 
 /// Obtains the node's client certificate with the token, at the first of `servers` that is available.
 pub async fn bootstrap(

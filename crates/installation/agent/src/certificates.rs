@@ -12,7 +12,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
-use pki::certificate::{blocks, is_plausible, is_signed_by, public_key, validity};
+use pki::certificate::{blocks, common_name, is_plausible, is_signed_by, key_id, validity};
 use pki::files::{self, Locked};
 use pki::{Pair, Subject};
 use tokio::time::Instant;
@@ -22,14 +22,13 @@ use super::published;
 /// The signers of the kubelet's client certificate and of its serving certificate.
 pub const NODE_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 pub const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
-/// On a Node after a rotation of the CA: the [`issuer_id`] of the CA that all of its certificates are from.
+/// On a Node after a rotation of the CA: the [`key_id`] of the CA that all of its certificates are from.
 pub const ISSUER_ANNOTATION: &str = "isopod.io/certificate-authority";
 pub(super) const AUTHORITIES: &str = "ca.crt";
 /// CAs that the cluster has revoked. They are not trusted, but show that a token which pins one is not another cluster's.
 const FORMER_AUTHORITIES: &str = "former-ca.pem";
 const ISSUED_WITHIN: Duration = Duration::from_secs(60);
-/// The longest interval between checks of the files: clocks jump, machines suspend, and administrators delete files to
-/// force a renewal.
+/// The longest interval between checks of the files, which administrators delete to force a renewal.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
@@ -97,10 +96,36 @@ impl Certificates {
 
     /// As [`Certificates::stored`], but a serving certificate must also name the node's addresses.
     pub(super) fn stored_with_addresses(&self, identity: Identity) -> Option<Pair> {
+        let pair = self.read(identity)?;
+        self.with_subject(identity, |subject| pki::names(&pair.certificate, subject)).then_some(pair)
+    }
+
+    /// The node's client certificate, if it names this node and has expired.
+    pub(super) fn expired(&self) -> Option<Pair> {
+        let pair = self.read(Identity::Node)?;
+        let name = common_name(&pair.certificate)?;
+        let is_own = self.with_subject(Identity::Node, |subject| subject.common_name == name);
+        (is_own && pki::expires(&pair.certificate)? <= Timestamp::now() && pair.matches()).then_some(pair)
+    }
+
+    fn read(&self, identity: Identity) -> Option<Pair> {
         let directory = Locked::open(&self.directory).ok()?;
         let read = |ending: &str| directory.read(&format!("{}.{ending}", identity.file())).ok().flatten();
-        let pair = Pair { certificate: read("crt")?, key: read("key")? };
-        self.with_subject(identity, |subject| pki::names(&pair.certificate, subject)).then_some(pair)
+        Some(Pair { certificate: read("crt")?, key: read("key")? })
+    }
+
+    pub(super) fn store(&self, identity: Identity, pair: &Pair) -> Result<()> {
+        let file =
+            |ending: &str, text: &String| (format!("{}.{ending}", identity.file()), Some(text.clone()));
+        files::commit(&self.directory, &[file("crt", &pair.certificate), file("key", &pair.key)].into())
+    }
+
+    /// A kubeconfig that presents `pair` to `server`, and trusts the cluster's CAs.
+    pub(super) fn kubeconfig(&self, server: &str, identity: Identity, pair: &Pair) -> Result<String> {
+        let path = self.directory.join(AUTHORITIES);
+        let authorities =
+            std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+        Ok(pki::kubeconfig(server, &authorities, identity.file(), pair))
     }
 
     /// The CAs that the cluster has or had, in PEM, by which to recognize its tokens; empty before the machine has joined.
@@ -134,13 +159,11 @@ impl Certificates {
             .await
             .with_context(|| format!("request the certificate {} of node {}", identity.file(), self.node))?;
         let pair = Pair { certificate, key };
-        let file =
-            |ending: &str, text: &String| (format!("{}.{ending}", identity.file()), Some(text.clone()));
-        files::commit(&self.directory, &[file("crt", &pair.certificate), file("key", &pair.key)].into())?;
+        self.store(identity, &pair)?;
         Ok(pair)
     }
 
-    fn with_subject<T>(&self, identity: Identity, f: impl FnOnce(&Subject<'_>) -> T) -> T {
+    pub(super) fn with_subject<T>(&self, identity: Identity, f: impl FnOnce(&Subject<'_>) -> T) -> T {
         let user = format!("system:node:{}", self.node);
         let names = [self.node.clone()];
         let node = Subject { common_name: &user, organizations: &["system:nodes"], ..Subject::default() };
@@ -214,8 +237,7 @@ impl Certificates {
         let is_new =
             |identity| self.stored(identity).is_some_and(|pair| is_signed_by(&pair.certificate, bundle));
         if blocks(bundle).len() > 1 && Identity::ALL.into_iter().all(is_new) {
-            let patch =
-                serde_json::json!({"metadata": {"annotations": {ISSUER_ANNOTATION: issuer_id(bundle)}}});
+            let patch = serde_json::json!({"metadata": {"annotations": {ISSUER_ANNOTATION: key_id(bundle)}}});
             let (nodes, params, patch) =
                 (Api::<Node>::all(client.clone()), PatchParams::default(), Patch::Merge(patch));
             tokio::time::timeout(RETRY_AFTER, nodes.patch(&self.node, &params, &patch)).await??;
@@ -243,11 +265,6 @@ async fn server_time(client: &kube::Client) -> Option<Timestamp> {
     let response = tokio::time::timeout(RETRY_AFTER, client.send(request)).await.ok()?.ok()?;
     let date = response.headers().get(http::header::DATE)?.to_str().ok()?;
     Some(jiff::fmt::rfc2822::parse(date).ok()?.timestamp())
-}
-
-/// Identifies the CA that signs, the first of a bundle.
-pub fn issuer_id(bundle: &str) -> String {
-    pki::fingerprint(&public_key(bundle).unwrap_or_default())
 }
 
 /// Whether a certificate is from a CA of the bundle that no longer signs. One from a foreign signer is not.

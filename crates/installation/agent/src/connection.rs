@@ -23,6 +23,12 @@ struct Shared {
     reloaded: watch::Sender<Clients>,
 }
 
+/// A client for the one server of a kubeconfig.
+pub async fn connect(kubeconfig: &str, identity: Identity) -> Result<kube::Client> {
+    let config = client::kubeconfig::config(client::kubeconfig::parse(kubeconfig.as_bytes())?).await?;
+    Ok(Client::from_config(config, identity.file())?.kube())
+}
+
 impl Connection {
     pub async fn open(
         certificates: &Certificates,
@@ -47,17 +53,14 @@ impl Connection {
         let pair = shared.certificates.stored(shared.identity).with_context(|| {
             format!("{} is missing or expired", shared.certificates.path(shared.identity, "crt").display())
         })?;
-        let ca = std::fs::read_to_string(shared.certificates.directory.join("ca.crt"))?;
         let mut clients = Vec::with_capacity(servers.len());
         for server in servers {
-            let text = pki::kubeconfig(server, &ca, shared.identity.file(), &pair);
+            let text = shared.certificates.kubeconfig(server, shared.identity, &pair)?;
             if clients.is_empty() {
                 // For users who inspect the cluster from this machine.
                 pki::write_private(&shared.certificates.path(shared.identity, "kubeconfig"), &text)?;
             }
-            let kubeconfig = client::kubeconfig::parse(text.as_bytes())?;
-            let config = client::kubeconfig::config(kubeconfig).await?;
-            clients.push((server.clone(), Client::from_config(config, shared.identity.file())?.kube()));
+            clients.push((server.clone(), connect(&text, shared.identity).await?));
         }
         shared.reloaded.send_replace(clients.clone());
         *shared.service.clients.write() = Arc::new(clients);

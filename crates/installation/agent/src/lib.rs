@@ -16,6 +16,7 @@ mod member;
 pub mod published;
 mod rejoin;
 mod replaced;
+mod returning;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -39,7 +40,7 @@ use membership::join_token::Token;
 use node::{Node, requirements};
 use tokio_util::sync::CancellationToken;
 
-use crate::bootstrap::{bootstrap, denied};
+use crate::bootstrap::{bootstrap, denied, regain};
 use crate::cluster::Cluster;
 pub use crate::cluster::has_joined;
 
@@ -240,8 +241,10 @@ async fn try_join(
     let known = Cluster::load(&config.node.data_dir).filter(|_| !moves);
     let mut servers = vec![server.to_owned()];
     servers.extend(known.iter().flat_map(|k| k.servers.iter().filter(|s| *s != server).cloned()));
-    if moves || certificates.stored(Identity::Node).is_none() {
+    if moves {
         bootstrap(&servers, token, certificates).await?;
+    } else if certificates.stored(Identity::Node).is_none() {
+        regain(&servers, token, certificates).await?;
     }
     let node = Connection::open(certificates, Identity::Node, &servers, choice).await;
     let node = node.map_err(Failure::Unavailable)?;

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::bootstrap::bootstrap;
+use super::bootstrap::regain;
 use super::certificates::{self, Certificates, Identity};
 use super::cluster::Cluster;
 use super::connection::Connection;
@@ -147,9 +147,10 @@ impl Member {
         Ok(())
     }
 
-    /// Renews certificates until `shutdown`. With a token, the node recovers even from an expired certificate.
+    /// Renews certificates until `shutdown`. The node recovers even from an expired certificate.
     pub async fn keep_certificates(&self, token: Option<&Token>, shutdown: CancellationToken) -> Result<()> {
         let client = self.node.kube();
+        let mut timer = wall_clock::Timer::new();
         loop {
             let premature = self.certificates.premature(&client).await;
             let (renewed, next) = self.certificates.renew_due(&client, &premature).await;
@@ -159,12 +160,12 @@ impl Member {
             let is_refused = premature.contains(&Identity::Node) && !renewed.contains(&Identity::Node);
             if is_refused || self.certificates.stored(Identity::Node).is_none() {
                 let servers = self.cluster.lock().servers.clone();
-                if let Err(error) = bootstrap(&servers, token, &self.certificates).await {
+                if let Err(error) = regain(&servers, token, &self.certificates).await {
                     bail!("the node has no valid certificate: {error}");
                 }
                 self.reload(Identity::Node).await;
             }
-            if shutdown.run_until_cancelled(tokio::time::sleep(next)).await.is_none() {
+            if shutdown.run_until_cancelled(timer.sleep(next)).await.is_none() {
                 return Ok(());
             }
         }

@@ -25,6 +25,7 @@ pub struct Flags {
 pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
     let cluster = installation.client().await?;
     installation.announce();
+    installation.warn_of_own_expiry().await;
     let console = Console::bind(cluster, installation.name(), flags.port).await;
     let console = console.with_context(|| format!("cannot listen on 127.0.0.1:{}", flags.port))?;
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);

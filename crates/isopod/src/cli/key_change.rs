@@ -113,7 +113,9 @@ fn rotation(key: Key) -> &'static str {
     match key {
         Key::Ca => "Create a new cluster CA. Earlier ones stay trusted.",
         Key::ServiceAccount => "Create a new service account key. Tokens of earlier ones stay valid.",
-        Key::Admin => "Replace the administrator's kubeconfig. All its copies stop working at once.",
+        Key::Admin => {
+            "Replace the administrator's kubeconfig. All its copies, exported and merged ones too, stop working at once."
+        }
         Key::FrontProxyCa => "Replace the front-proxy CA, and revoke the present one.",
         Key::StoreCa => "Replace the store's CA, and revoke the present one.",
     }

@@ -78,7 +78,8 @@ fn is_name(subject: &str) -> bool {
 
 /// `None` if the cluster's objects cannot be read.
 async fn answer(installation: Result<Installation>, flags: &Flags) -> Result<Option<Verdict>> {
-    let client = installation?.client().await?;
+    let installation = installation?;
+    let client = installation.client().await?;
 
     let options = Options { probe: !flags.no_probe };
     match flags.question(client.default_namespace())? {
@@ -90,7 +91,10 @@ async fn answer(installation: Result<Installation>, flags: &Flags) -> Result<Opt
             flags.print(&answer).map(|()| Some(answer.verdict))
         }
         None => {
-            let report = health::check(&client, flags.namespace.as_deref(), options).await?;
+            let mut report = health::check(&client, flags.namespace.as_deref(), options).await?;
+            if flags.namespace.is_none() {
+                installation.add_own_expiry(&mut report).await;
+            }
             flags.print(&report).map(|()| (!report.is_outage).then_some(report.overview.verdict))
         }
     }

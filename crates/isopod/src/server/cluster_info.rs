@@ -13,6 +13,7 @@ use client::{Api, Client};
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use kube::api::{Patch, PatchParams};
+use kube_apiserver::authentication::returning_node;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -160,6 +161,11 @@ fn cluster_roles() -> Vec<(&'static str, Option<Value>, Value)> {
         (
             "system:isopod:node-tunnel",
             Some(json!([{"nonResourceURLs": [tunnel::PATH], "verbs": ["get"]}])),
+            json!([group(NODES)]),
+        ),
+        (
+            "system:isopod:node-return",
+            Some(json!([{"nonResourceURLs": [returning_node::PATH], "verbs": ["post"]}])),
             json!([group(NODES)]),
         ),
         (

@@ -2,6 +2,7 @@
 
 use agent::certificates::NODE_SIGNER;
 use client::Client;
+use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
@@ -23,21 +24,33 @@ pub async fn record(admin: &Client, node: &str, holder: &Holder) {
     }
 }
 
-/// Adds the key of a renewed certificate that a signer with a slow clock has dated before the node's join.
+/// Records a renewed certificate as the node's newest. Also adds its key to the valid ones, if a signer with a slow
+/// clock has dated it before the node's join.
 pub async fn keep_renewal(admin: &Client, csr: &CertificateSigningRequest) -> kube::Result<()> {
     let Some((node, certificate)) = renewal(csr) else { return Ok(()) };
+    let Some(requested) = &csr.metadata.creation_timestamp else { return Ok(()) };
     let name = node_holder::record_name(node);
     let records = admin.namespaced::<ConfigMap>(node_holder::NAMESPACE);
-    let Some(mut record) = records.get_opt(&name).await? else { return Ok(()) };
-    let Some(holder) = record.data.as_ref().and_then(Holder::from_data) else { return Ok(()) };
 
-    // The earlier machine's requests stay in the store for an hour.
+    let Some(mut record) = records.get_opt(&name).await? else {
+        // The join was not recorded, so the record refuses no earlier certificate that is still valid.
+        let holder = Holder::since(Timestamp::UNIX_EPOCH).with_renewal(requested.0, &certificate.public_key);
+        let metadata = ObjectMeta { name: Some(name), ..ObjectMeta::default() };
+        let record = ConfigMap { metadata, data: Some(holder.to_data()), ..ConfigMap::default() };
+        return records.create(&PostParams::default(), &record).await.map(drop);
+    };
+    let Some(mut holder) = record.data.as_ref().and_then(Holder::from_data) else { return Ok(()) };
+
+    // Earlier requests, also those of an earlier machine, stay in the store for an hour.
     let revision = |metadata: &ObjectMeta| metadata.resource_version.as_ref()?.parse::<u64>().ok();
-    if holder.owns(&certificate) || revision(&csr.metadata) < revision(&record.metadata) {
+    if revision(&csr.metadata) < revision(&record.metadata) {
         return Ok(());
     }
 
-    record.data = Some(holder.with_key(&certificate.public_key).to_data());
+    if !holder.owns(&certificate) {
+        holder = holder.with_key(&certificate.public_key);
+    }
+    record.data = Some(holder.with_renewal(requested.0, &certificate.public_key).to_data());
     records.replace(&name, &PostParams::default(), &record).await.map(drop)
 }
 
@@ -62,7 +75,8 @@ mod tests {
         params.not_before = rcgen::date_time_ymd(year, 1, 1);
         let pem = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
 
-        let csr = json!({"metadata": {"resourceVersion": revision.to_string()},
+        let requested = format!("{year}-01-01T00:00:00Z");
+        let csr = json!({"metadata": {"resourceVersion": revision.to_string(), "creationTimestamp": requested},
             "spec": {"request": "", "signerName": NODE_SIGNER, "username": "system:node:n"},
             "status": {"certificate": ByteString(pem.into_bytes())}});
         serde_json::from_value(csr).unwrap()
@@ -91,5 +105,24 @@ mod tests {
         keep_renewal(admin, &misdated).await.unwrap();
         assert!(is_valid(&misdated).await);
         assert!(is_valid(&new).await, "a node may lose power before it has saved its renewal");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_renewal_supersedes_the_earlier_certificates_even_without_a_recorded_join() {
+        let servers = TwoServers::start().await;
+        let records = servers.admin.namespaced::<ConfigMap>(node_holder::NAMESPACE);
+        let all = [2026, 2027, 2028].map(|year| issued(year, u64::MAX));
+
+        for latest in 1..all.len() {
+            keep_renewal(&servers.admin, &all[latest]).await.unwrap();
+            let record = records.get(&node_holder::record_name("n")).await.unwrap();
+            let holder = Holder::from_data(&record.data.unwrap()).unwrap();
+
+            for (index, csr) in all.iter().enumerate() {
+                let (_, certificate) = renewal(csr).unwrap();
+                assert!(holder.owns(&certificate));
+                assert_eq!(holder.has_renewed(&certificate), index < latest, "{index} after {latest}");
+            }
+        }
     }
 }

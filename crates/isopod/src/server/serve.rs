@@ -188,6 +188,7 @@ impl Server<'_> {
         let (handle, prepared) = kube_apiserver::prepare(config).await?;
         handle.accept_tunnels();
         routes::serve_ping(&handle);
+        super::expiries::serve(&handle, &self.config);
 
         let member = &self.opened.member;
         if let Some(engine) = self.opened.engine.clone() {
@@ -251,6 +252,7 @@ impl Server<'_> {
         let mut components = Supervisor::default();
 
         let reloader = self.start_credentials(&mut components, api, &admin, loaded).await?;
+        super::returning_nodes::serve(&api.handle, local.clone(), api.shutdown.clone());
         let is_only_server = control_plane::start(
             &mut components,
             config,
@@ -330,6 +332,7 @@ impl Server<'_> {
             url: config.api.public_url(),
             admin: admin.kube(),
             reloader: reloader.clone(),
+            seen_administrators: api.handle.seen_administrators(),
         };
 
         start_keys(components, &config.data_dir, &self.keyring, running);

@@ -126,6 +126,13 @@ pub fn nothing_that_a_removed_server_held_stays_valid(cluster: &Cluster) {
         !try_output(curl.arg(format!("https://{}:2380/version", server.machine.address)))
             .is_err_and(|why| why.contains("alert"))
     };
+    let exported = first.directory.join("exported");
+    std::fs::write(&exported, first.isopod("kubeconfig export")).unwrap();
+    let accepts_export = |server: &Server| server.kubectl_as(&exported, "get --raw /api").is_ok();
+    first.isopod("kubeconfig export");
+    assert!(accepts_export(&second), "a second export leaves the first alone");
+    assert_eq!(second.isopod("kubeconfig list").matches("isopod-admin:export").count(), 1);
+
     let mut remove = first.machine.command(env!("CARGO_BIN_EXE_isopod"));
     remove.arg("server").arg("--write-kubeconfig").arg(first.directory.join("kubeconfig"));
     output(remove.args(["remove", &removed.name]));
@@ -145,6 +152,7 @@ pub fn nothing_that_a_removed_server_held_stays_valid(cluster: &Cluster) {
     first.isopod("token rotate");
     second.isopod("certificates revoke --admin --service-account-key");
     assert_eq!(known(&first), [false; 6]);
+    assert!(!accepts_export(&first));
     first.isopod("certificates revoke --ca");
     assert!(
         !first
@@ -155,6 +163,7 @@ pub fn nothing_that_a_removed_server_held_stays_valid(cluster: &Cluster) {
     third.up("");
     for server in [&first, &second, &third] {
         assert_eq!(known(server), [false; 6], "{}", server.name);
+        assert!(!accepts_export(server), "{}", server.name);
         assert!(server.knows_token(&new_account_token) && server.knows_token(&server.read("data/token")));
         assert_eq!(server.read("data/server-token"), first.read("data/server-token"));
         server.kubectl(&format!("create namespace {}", server.name));

@@ -41,6 +41,7 @@ mod watch;
 
 pub use config::node::Config;
 pub use confined::controller::serve;
+pub use privileged::ISSUER_ANNOTATION;
 pub use privileged::acme;
 pub use privileged::announcement::{announce, withdraw};
 pub use privileged::gate::new_gate;

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use client::{JsonApi, unless_absent};
 use jiff::{SignedDuration, Timestamp};
+use membership::expiries::{self, Expiry};
 use membership::members::{self, Server};
 use membership::tasks::{self, Task};
 use tokio::time::{Instant, sleep};
 use why::{Object, Step, Verdict};
 
+use crate::expiries::PREFIX;
 use crate::findings::{Findings, cluster};
 
 const CERTIFICATE_NOTICE: SignedDuration = SignedDuration::from_hours(14 * 24);
@@ -20,19 +22,28 @@ pub struct Checked {
     pub findings: Findings,
     /// False if the Helm controller is disabled.
     pub installs_charts: bool,
+    /// `None` if the servers could not be read.
+    pub expiries: Option<Vec<Expiry>>,
 }
 
 pub async fn check(api: &JsonApi) -> Checked {
     let mut findings = Findings::default();
     let answer = unless_absent(api.get_as::<Vec<Server>>(members::PATH).await);
     let Some(servers) = findings.read("servers", "server/", answer).map(Option::unwrap_or_default) else {
-        return Checked { findings, installs_charts: true };
+        findings.notices.undecided.push(PREFIX.into());
+        return Checked { findings, installs_charts: true, expiries: None };
     };
+    let mut expiring = Vec::from_iter(servers.iter().flat_map(|server| server.about.expiries.clone()));
+    if servers.iter().any(|server| !server.answers) {
+        findings.notices.undecided.push(PREFIX.into());
+    }
 
     // With an external datastore, a server knows only of itself.
     if servers.is_empty() {
         let answer = unless_absent(api.get_as::<Vec<Task>>(tasks::PATH).await);
         findings.tasks = findings.read("background tasks", "server/", answer).flatten().unwrap_or_default();
+        let answer = unless_absent(api.get_as::<Vec<Expiry>>(expiries::PATH).await);
+        expiring = findings.read("credentials", PREFIX, answer).flatten().unwrap_or_default();
     }
 
     if let Some(step) = lost_quorum(&servers) {
@@ -45,7 +56,7 @@ pub async fn check(api: &JsonApi) -> Checked {
 
     let mut disabled = servers.iter().filter_map(|server| server.about.settings.get("disable"));
     let installs_charts = !disabled.any(|parts| parts.split(',').any(|part| part == "helm-controller"));
-    Checked { findings, installs_charts }
+    Checked { findings, installs_charts, expiries: Some(expiring) }
 }
 
 /// A server that has never started has no name.

@@ -36,13 +36,17 @@ fn describe(task: &str) -> (&'static str, &'static str, &'static str) {
     }
 }
 
-/// Tasks are no objects, so the annotation of the namespace `kube-system` silences them. Its value `all` does not: that
-/// is meant for the objects in the namespace.
+/// The annotation of the namespace `kube-system` silences what is no object, such as a task. Its value `all` does not:
+/// that is meant for the objects in the namespace.
+pub fn is_silenced(system_namespace: &Value, cause: &str) -> bool {
+    why::is_ignored(system_namespace, cause) && !why::is_ignored(system_namespace, "all")
+}
+
 pub fn add_failures(findings: &mut Findings, system_namespace: &Value) {
     for task in findings.tasks.clone() {
         let Task { name, server: Some(server), error: Some(error), .. } = task else { continue };
         let (cause, action, fix) = describe(&name);
-        if why::is_ignored(system_namespace, cause) && !why::is_ignored(system_namespace, "all") {
+        if is_silenced(system_namespace, cause) {
             continue;
         }
 

@@ -164,6 +164,7 @@ fn stage_beside_store(path: &Path, staged: &Path, config: &Config) -> Result<Mar
 
     keep_token(data_dir, staged)?;
     keep_shared_settings(data_dir, staged)?;
+    pki::holders::keep_exports(&data_dir.join("pki"), &staged.join("pki"))?;
     Ok(marker)
 }
 

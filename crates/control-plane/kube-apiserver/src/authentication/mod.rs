@@ -8,6 +8,7 @@ pub mod legacy_token;
 pub mod node_holder;
 pub mod rejections;
 pub mod request_header;
+pub mod returning_node;
 pub mod service_account;
 pub mod token_cache;
 pub mod token_error;
@@ -57,6 +58,22 @@ impl Chain {
         };
         self.rejections.log("client certificate", &refusal.message);
         Err(refusal)
+    }
+
+    /// The outcome for a node that asks for the successor of its expired certificate; `None` for any other request.
+    fn returning_node(
+        &self,
+        trust: &trust::Trust,
+        credentials: &Credentials<'_>,
+    ) -> Option<Result<UserInfo, Status>> {
+        if credentials.path != returning_node::PATH {
+            return None;
+        }
+        let outcome = returning_node::authenticate(trust, &*self.objects, credentials.peer_certificates)?;
+        if let Err(refusal) = &outcome {
+            self.rejections.log("client certificate", &refusal.message);
+        }
+        Some(outcome.map(authenticated))
     }
 
     /// Returns a bearer token's user and the subset of `audiences` it is valid for, or why it was rejected.
@@ -184,7 +201,10 @@ impl Authenticator for Chain {
                         format!("this certificate of {} is revoked", user.name)
                     }
                     Ok(user) => return self.unless_replaced(user, credentials.peer_certificates),
-                    Err(why) => why.to_string(),
+                    Err(why) => match self.returning_node(&trust, &credentials) {
+                        Some(outcome) => return outcome,
+                        None => why.to_string(),
+                    },
                 };
                 self.rejections.log("client certificate", &why);
                 rejected = true;

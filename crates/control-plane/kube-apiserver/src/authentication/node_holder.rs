@@ -3,6 +3,9 @@
 //! A record names the key with which the present machine joined, and the time. Certificates issued after that time count
 //! as its renewals, because the earlier machine can no longer ask for any. A list of all valid keys would instead lock
 //! out each node that has renewed since the snapshot from which a cluster is restored.
+//!
+//! The record also has the latest renewal, because only a node's newest certificate may be renewed after it has expired
+//! ([`super::returning_node`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,17 +27,21 @@ pub const REPLACED: &str = "NodeReplaced";
 /// How long before the time of issue the certificates of Kubernetes' signers begin.
 const BACKDATE: SignedDuration = SignedDuration::from_mins(5);
 const NAME_MAX: usize = 253;
+/// The entry with the time and the key of the latest renewal. It is empty until there is one.
+const RENEWED: &str = "renewed";
 
 /// The machine that holds a node's name.
 pub struct Holder {
     joined: Timestamp,
     /// Fingerprints of the keys that are valid whatever date their certificates have.
     keys: BTreeSet<String>,
+    /// When the latest renewal was requested, and the fingerprint of its key.
+    renewed: Option<(Timestamp, String)>,
 }
 
 impl Holder {
     pub fn since(joined: Timestamp) -> Holder {
-        Holder { joined, keys: BTreeSet::new() }
+        Holder { joined, keys: BTreeSet::new(), renewed: None }
     }
 
     /// Adds a SubjectPublicKeyInfo.
@@ -43,22 +50,61 @@ impl Holder {
         self
     }
 
+    /// Notes the latest renewal, which was `requested` for this SubjectPublicKeyInfo.
+    pub fn with_renewal(self, requested: Timestamp, public_key: &[u8]) -> Holder {
+        Holder { renewed: Some((requested, fingerprint(public_key))), ..self }
+    }
+
     /// Reads the data of a ConfigMap; `None` if that is no record.
     pub fn from_data(data: &BTreeMap<String, String>) -> Option<Holder> {
         let joined = data.get("joined")?.parse().ok()?;
         let keys = data.get("keys")?.split_whitespace().map(str::to_owned).collect();
-        Some(Holder { joined, keys })
+        let renewed = match data.get(RENEWED).and_then(|text| text.split_once(' ')) {
+            Some((time, key)) => Some((time.parse().ok()?, key.to_owned())),
+            None => None,
+        };
+        Some(Holder { joined, keys, renewed })
     }
 
     pub fn to_data(&self) -> BTreeMap<String, String> {
         let keys: Vec<&str> = self.keys.iter().map(String::as_str).collect();
-        [("joined".to_owned(), format!("{:.0}", self.joined)), ("keys".to_owned(), keys.join(" "))].into()
+        let renewed = self.renewed.as_ref().map(|(time, key)| format!("{time:.0} {key}"));
+        let entries = [
+            ("joined", format!("{:.0}", self.joined)),
+            ("keys", keys.join(" ")),
+            (RENEWED, renewed.unwrap_or_default()),
+        ];
+        entries.map(|(name, text)| (name.to_owned(), text)).into()
     }
 
     pub fn owns(&self, certificate: &Certificate) -> bool {
-        self.joined.duration_since(certificate.not_before) <= BACKDATE
-            || self.keys.contains(&fingerprint(&certificate.public_key))
+        is_issued_since(certificate, self.joined) || self.keys.contains(&fingerprint(&certificate.public_key))
     }
+
+    /// Whether the holder has got a later certificate, for another key.
+    pub fn has_renewed(&self, certificate: &Certificate) -> bool {
+        // A join that an earlier release records leaves the previous machine's renewal in place.
+        let own = self.renewed.as_ref().filter(|(time, _)| *time >= self.joined);
+        own.is_some_and(|(time, key)| {
+            !is_issued_since(certificate, *time) && *key != fingerprint(&certificate.public_key)
+        })
+    }
+
+    /// The record of a node, if there is one.
+    pub(super) fn of(objects: &dyn Objects, node: &str) -> Option<Holder> {
+        #[derive(Deserialize)]
+        struct ConfigMap {
+            data: BTreeMap<String, String>,
+        }
+
+        let record = objects.get("", "configmaps", NAMESPACE, &record_name(node))?;
+        let record: ConfigMap = serde_json::from_slice(&record.body).ok()?;
+        Holder::from_data(&record.data)
+    }
+}
+
+fn is_issued_since(certificate: &Certificate, time: Timestamp) -> bool {
+    time.duration_since(certificate.not_before) <= BACKDATE
 }
 
 /// The name of the ConfigMap with a node's record.
@@ -73,22 +119,20 @@ fn fingerprint(bytes: &[u8]) -> String {
 
 /// The answer to `user`, if its verified `chain` is that of a replaced machine.
 pub(super) fn refusal(objects: &dyn Objects, user: &UserInfo, chain: &[Vec<u8>]) -> Option<Status> {
-    #[derive(Deserialize)]
-    struct ConfigMap {
-        data: BTreeMap<String, String>,
-    }
-
     let node = node_name(user)?;
-    let record = objects.get("", "configmaps", NAMESPACE, &record_name(node))?;
-    let record: ConfigMap = serde_json::from_slice(&record.body).ok()?;
-    let holder = Holder::from_data(&record.data)?;
+    let holder = Holder::of(objects, node)?;
     if Certificate::parse(chain.first()?).is_ok_and(|certificate| holder.owns(&certificate)) {
         return None;
     }
 
+    Some(replaced(node, &holder))
+}
+
+/// The answer to a machine whose name `holder` has taken.
+pub(super) fn replaced(node: &str, holder: &Holder) -> Status {
     let joined = holder.joined;
     let message = format!(
         "another machine joined as node {node} at {joined}, and replaced the holder of this certificate"
     );
-    Some(Status { reason: REPLACED.into(), message, ..Status::unauthorized() })
+    Status { reason: REPLACED.into(), message, ..Status::unauthorized() }
 }

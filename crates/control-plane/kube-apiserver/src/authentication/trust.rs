@@ -1,14 +1,16 @@
 //! The part of authentication that changes when keys are rotated: CAs, static tokens and revoked certificates.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
 use apimachinery::clock::Clock;
 use apimachinery::user::{SYSTEM_MASTERS, UserInfo};
+use arc_swap::ArcSwap;
 
 use super::node_holder;
 use super::request_header::RequestHeader;
 use super::token_file::TokenFile;
-use super::x509::ClientCertificates;
+use super::x509::{ClientCertificates, UsedCertificate};
 use crate::interfaces::Objects;
 
 pub use x509::CREDENTIAL_GROUP;
@@ -30,10 +32,32 @@ impl Revocable {
     fn refuses(&self, user: &UserInfo) -> bool {
         let mut ids = user.groups.iter().filter_map(|group| group.strip_prefix(CREDENTIAL_GROUP)).peekable();
         match ids.peek() {
-            None => {
-                self.required_of.contains(&user.name) && ADMIN_GROUPS.iter().any(|group| user.in_group(group))
-            }
+            None => self.required_of.contains(&user.name) && is_administrator(user),
             Some(_) => !ids.all(|id| self.valid.contains(id)),
+        }
+    }
+}
+
+fn is_administrator(user: &UserInfo) -> bool {
+    ADMIN_GROUPS.iter().any(|group| user.in_group(group))
+}
+
+/// The administrators' certificates that a server has seen. It keeps them in memory, until its keys change.
+#[derive(Clone)]
+pub struct SeenAdministrators(pub(crate) Arc<ArcSwap<Trust>>);
+
+impl SeenAdministrators {
+    /// Those that are not revoked.
+    pub fn list(&self) -> Vec<UsedCertificate> {
+        let trust = self.0.load();
+        let is_wanted = |user: &UserInfo| is_administrator(user) && !trust.is_revoked(user);
+        trust.x509.as_ref().map(|x509| x509.used(is_wanted)).unwrap_or_default()
+    }
+
+    /// Leaves each certificate out of the list until it is used again.
+    pub fn forget(&self) {
+        if let Some(x509) = &self.0.load().x509 {
+            x509.forget_used();
         }
     }
 }

@@ -38,6 +38,14 @@ impl Verifier {
 struct CacheEntry {
     user: UserInfo,
     expires: i64,
+    last_used: i64,
+}
+
+/// A client certificate that has authenticated a request. Times are in Unix seconds.
+pub struct UsedCertificate {
+    pub user: UserInfo,
+    pub der: Vec<u8>,
+    pub last_used: i64,
 }
 
 /// Authenticates client certificates signed by the client CA.
@@ -77,9 +85,10 @@ impl ClientCertificates {
     pub fn user(&self, chain: &[Vec<u8>]) -> Result<UserInfo, x509::Error> {
         let leaf = chain.first().ok_or(x509::Error::NoCertificate)?;
         let now = self.clock.now().as_second();
-        if let Some(known) = self.cache.lock().get(leaf)
+        if let Some(known) = self.cache.lock().get_mut(leaf)
             && now < known.expires
         {
+            known.last_used = now;
             self.observe_expiry(known.expires - now);
             return Ok(known.user.clone());
         }
@@ -90,8 +99,27 @@ impl ClientCertificates {
         if cache.len() >= CACHE_ENTRIES_MAX {
             cache.clear();
         }
-        cache.insert(leaf.clone(), CacheEntry { user: user.clone(), expires });
+        cache.insert(leaf.clone(), CacheEntry { user: user.clone(), expires, last_used: now });
         Ok(user)
+    }
+
+    /// The time by which certificates are judged.
+    pub(super) fn now(&self) -> jiff::Timestamp {
+        self.clock.now()
+    }
+
+    /// The cached certificates whose users are `wanted`.
+    pub(super) fn used(&self, wanted: impl Fn(&UserInfo) -> bool) -> Vec<UsedCertificate> {
+        let describe = |(der, entry): (&Vec<u8>, &CacheEntry)| UsedCertificate {
+            user: entry.user.clone(),
+            der: der.clone(),
+            last_used: entry.last_used,
+        };
+        self.cache.lock().iter().filter(|(_, entry)| wanted(&entry.user)).map(describe).collect()
+    }
+
+    pub(super) fn forget_used(&self) {
+        self.cache.lock().clear();
     }
 }
 

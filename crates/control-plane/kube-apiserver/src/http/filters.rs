@@ -19,6 +19,7 @@ use super::negotiation::{self, Accept};
 use super::request_info::{self, Query};
 use super::revocation::SessionCredentials;
 use super::{compression, respond, streaming, websocket};
+use crate::authentication::returning_node;
 use crate::discovery;
 use crate::flow_control::Permit;
 use crate::http::call::Call;
@@ -408,12 +409,13 @@ async fn authenticate(
 /// roles, admission webhooks, custom resources.
 async fn wait_until_loaded(server: &Server, info: &RequestInfo) -> Result<(), Status> {
     let registry = &server.registry;
-    if *registry.definitions_loaded.borrow() || !info.path.starts_with("/api") {
+    let is_return = info.path == returning_node::PATH;
+    if *registry.definitions_loaded.borrow() || !(info.path.starts_with("/api") || is_return) {
         return Ok(());
     }
     let waiting = async {
         let known = registry.table.load().find(&info.group, &info.version, &info.resource).is_some();
-        if known {
+        if known || is_return {
             return registry.cache.wait_for(1, LOADING_WAIT_MAX).await;
         }
         let mut loaded = registry.definitions_loaded.subscribe();

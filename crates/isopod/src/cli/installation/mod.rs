@@ -3,6 +3,7 @@
 mod advice;
 mod choice;
 mod diagnosis;
+mod expiry;
 mod local;
 mod outage;
 mod probe;

@@ -5,7 +5,6 @@ use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use base64::Engine as _;
 use jiff::Timestamp;
 use rustls::CertificateError;
 
@@ -116,7 +115,8 @@ fn untrusted(server: &str, problem: &CertificateError) -> Outage {
 }
 
 fn rejected(server: &str, config: &kube::Config) -> Outage {
-    match certificate_expiry(config).filter(|expiry| *expiry < Timestamp::now()) {
+    let expiry = super::expiry::certificate(config).and_then(|certificate| pki::expires(&certificate));
+    match expiry.filter(|expiry| *expiry < Timestamp::now()) {
         Some(expiry) => Outage::new(
             "expired-kubeconfig",
             format!("The kubeconfig's certificate expired on {}.", expiry.strftime("%F at %R UTC")),
@@ -130,13 +130,4 @@ fn rejected(server: &str, config: &kube::Config) -> Outage {
             GET_KUBECONFIG,
         ),
     }
-}
-
-fn certificate_expiry(config: &kube::Config) -> Option<Timestamp> {
-    let pem = match &config.auth_info.client_certificate_data {
-        Some(data) => base64::engine::general_purpose::STANDARD.decode(data).ok()?,
-        None => std::fs::read(config.auth_info.client_certificate.as_ref()?).ok()?,
-    };
-    let blocks = x509::pem::blocks(&String::from_utf8_lossy(&pem));
-    blocks.iter().find_map(|block| Some(x509::Certificate::parse(&block.der).ok()?.not_after))
 }

@@ -23,7 +23,7 @@ pub struct Options {
     address: Option<Address>,
     /// The name of the context, cluster and user [default: from the server's name and the cluster's ID]
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
-    context_name: Option<String>,
+    pub context_name: Option<String>,
 }
 
 #[derive(Clone, Debug)]

@@ -13,7 +13,7 @@ use nix::unistd::{Gid, Uid, User, chown, fchown};
 use serde_json::{Value, json};
 use terminal::print_line;
 
-use super::{parse, read_own};
+use super::{admin, parse};
 use crate::cli::installation::Installation;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -52,8 +52,12 @@ impl Entries {
     }
 }
 
-pub fn own(installation: &Installation) -> Result<()> {
-    let config = parse(read_own(installation)?.as_bytes())?;
+/// Merges this machine's cluster, with a credential for this user of this machine.
+pub async fn own(installation: &Installation) -> Result<()> {
+    let server = installation.readable_server_flags().and_then(|flags| flags.node_name());
+    let label = format!("{}@{}", calling_user()?.name, server.as_deref().unwrap_or("server"));
+
+    let config = parse(admin::issue(installation, &label).await?.as_bytes())?;
     add_to_users(&Entries::of_this_machine(&config, &installation.readable_local()?.merged_context()))
 }
 

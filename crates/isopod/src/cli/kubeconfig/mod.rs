@@ -1,5 +1,6 @@
 //! `isopod kubeconfig`: prints, issues, revokes and merges kubeconfigs.
 
+mod admin;
 mod colleagues;
 mod export;
 mod merge;
@@ -74,12 +75,12 @@ enum Command {
         #[command(flatten)]
         options: export::Options,
     },
-    /// List the kubeconfigs of colleagues
+    /// List the exported and merged kubeconfigs, and those of colleagues
     #[command(visible_alias = "ls")]
     List(Output),
-    /// Revoke all kubeconfigs of a colleague
+    /// Revoke all kubeconfigs of a colleague, or an exported one
     Revoke {
-        /// The colleague's name
+        /// The name in the list
         user: String,
         #[command(flatten)]
         consent: Consent,
@@ -89,9 +90,9 @@ enum Command {
 pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
     let Flags { command, merge, user, role, namespace, ttl, list, revoke } = flags;
     match (command, merge, user.zip(role), list, revoke) {
-        (None, false, None, false, None) => read_own(installation).map(print),
+        (None, false, None, false, None) => admin::issue(installation, "printed").await.map(print),
         (Some(command), false, None, false, None) => run_command(installation, command).await,
-        (None, true, None, false, None) => merge::own(installation),
+        (None, true, None, false, None) => merge::own(installation).await,
         (None, false, Some((name, role)), false, None) => {
             let wanted = Wanted { name, role, namespace, ttl: ttl.unwrap_or(TTL) };
             colleagues::issue(installation, wanted).await.map(print)
@@ -107,9 +108,11 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
 async fn run_command(installation: &Installation, command: Command) -> Result<()> {
     match command {
         Command::Export(options) => {
-            Export::prepare(installation, options, None).await?.rewrite(&read_own(installation)?).map(print)
+            let label = options.context_name.clone().unwrap_or_else(|| "export".to_owned());
+            let export = Export::prepare(installation, options, None).await?;
+            export.rewrite(&admin::issue(installation, &label).await?).map(print)
         }
-        Command::Merge { file: None, .. } => merge::own(installation),
+        Command::Merge { file: None, .. } => merge::own(installation).await,
         Command::Merge { file: Some(file), context_name } => {
             merge::file(&file, context_name.as_deref()).await
         }
@@ -125,20 +128,6 @@ async fn run_command(installation: &Installation, command: Command) -> Result<()
 
 fn print(kubeconfig: String) {
     terminal::print_line!("{}", kubeconfig.trim_end());
-}
-
-fn read_own(installation: &Installation) -> Result<String> {
-    let path = installation.readable_local()?.own_kubeconfig();
-    installation.warn_of_other_kubeconfig();
-
-    std::fs::read_to_string(&path).map_err(|error| {
-        let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;
-        anyhow!(error).context(format!(
-            "read {}; {}",
-            path.display(),
-            if is_denied { "use sudo" } else { "is the cluster up?" }
-        ))
-    })
 }
 
 fn parse(text: &[u8]) -> Result<Value> {

@@ -68,7 +68,7 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
     let kubeconfig = installation.kubeconfig_path();
     let request = Request::Status { json: flags.output.is_json(), check: flags.check };
     match remote::ask_unless_local(installation, &request).await {
-        Ok(Some(_)) => {}
+        Ok(Some(_)) => installation.warn_of_own_expiry().await,
         Ok(None) => print(installation, flags, Some(&kubeconfig)).await?,
         Err(error) => {
             let outage: Outage = error.downcast()?;
@@ -91,6 +91,7 @@ pub async fn print(installation: &Installation, flags: Flags, kubeconfig: Option
     let (outcome, mut report) = with_note_if_slow(checks).await;
 
     report.extend(status.local_problems(&report, outcome.as_ref().err().filter(|_| report.is_healthy())));
+    installation.add_own_expiry(&mut report).await;
     status.finish(installation.local().ok(), report, outcome, flags)
 }
 

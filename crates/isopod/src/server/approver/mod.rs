@@ -11,7 +11,9 @@ use std::time::Duration;
 use anyhow::Result;
 use apimachinery::object::Encoded;
 use client::{Client, Delta, WorkQueue, run_workers};
+use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::PostParams;
@@ -28,6 +30,8 @@ use rules::{Decision, Wanted};
 
 /// How often a request that waits for its node or for an administrator is looked at again.
 const WAIT: Duration = Duration::from_secs(5);
+/// A running kubelet renews its Lease several times in this interval.
+const HEARD_WITHIN: Duration = Duration::from_secs(40);
 
 /// Runs until `shutdown`.
 pub async fn run(
@@ -36,6 +40,7 @@ pub async fn run(
     claims: Claims,
     shutdown: CancellationToken,
 ) -> Result<()> {
+    let started = Timestamp::now();
     let queue = WorkQueue::<String>::new();
     let requests = client.informer::<CertificateSigningRequest>();
     let q = queue.clone();
@@ -55,7 +60,7 @@ pub async fn run(
             let Some(csr) = csr else { return Ok(None) };
             node_holders::keep_renewal(&client, &csr).await?;
 
-            let decision = decide(&client, &csr, reserved, &claims).await?;
+            let decision = decide(&client, &csr, reserved, &claims, started).await?;
             if let Decision::Wait(why) = &decision {
                 tracing::debug!(csr = key, "not approved automatically: {why}");
                 return Ok(Some(WAIT));
@@ -125,6 +130,7 @@ async fn decide(
     csr: &CertificateSigningRequest,
     mut reserved: Reserved,
     claims: &Claims,
+    started: Timestamp,
 ) -> kube::Result<Decision> {
     let conditions = csr.status.as_ref().and_then(|s| s.conditions.as_deref()).unwrap_or_default();
     let (true, Ok(request)) = (conditions.is_empty(), Request::parse(&csr.spec.request.0)) else {
@@ -144,7 +150,8 @@ async fn decide(
     // Not from the cache, in which a node that has just joined may be missing.
     let node = client.all::<Node>().get_opt(name).await?;
     if matches!(wanted, Wanted::Join(_)) {
-        return Ok(rules::joins(name, node.as_ref(), &reserved));
+        let is_stale = is_stale(client, name, started).await?;
+        return Ok(rules::joins(name, node.as_ref(), is_stale, &reserved));
     }
     // Pods reach services by `SERVICE.NAMESPACE`.
     let service =
@@ -164,6 +171,13 @@ async fn decide(
             .map(|other| other.name().to_owned())
     };
     Ok(rules::serves(name, &request.names, node.as_ref(), owner, &reserved))
+}
+
+/// Whether a node's kubelet has not renewed its Lease lately, or not since this approver has `started`.
+async fn is_stale(client: &Client, node: &str, started: Timestamp) -> kube::Result<bool> {
+    let lease = client.namespaced::<Lease>("kube-node-lease").get_opt(node).await?;
+    let renewed = lease.and_then(|lease| lease.spec?.renew_time);
+    Ok(renewed.is_some_and(|time| time.0 < started.max(Timestamp::now() - HEARD_WITHIN)))
 }
 
 /// Adds the other servers: what they have claimed and, for those that have not, the endpoints and the store's members.

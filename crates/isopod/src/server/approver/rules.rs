@@ -141,9 +141,13 @@ pub fn still_owns(node: &Node, text: &str) -> bool {
 }
 
 /// Whether a machine with a token may become the node `name`; `present` is the node that has the name. A lost agent
-/// may be replaced: that is how a machine returns with an expired certificate or an empty disk.
-pub fn joins(name: &str, present: Option<&Node>, reserved: &Reserved) -> Decision {
+/// may be replaced: that is how a machine returns with an empty disk. `is_stale` says that the node's kubelet has not
+/// been heard lately, so that its condition may be left over from before a power cut.
+pub fn joins(name: &str, present: Option<&Node>, is_stale: bool, reserved: &Reserved) -> Decision {
     let state = match present.map(readiness) {
+        Some(Some("True" | "False")) if is_stale && !reserved.names_server(name) => {
+            return Decision::Wait(format!("it is not known yet whether node {name} still runs"));
+        }
         Some(Some("True")) => "it is Ready",
         Some(Some("False")) => "its kubelet is running",
         Some(_) if reserved.names_server(name) => "it is a server",
@@ -240,7 +244,23 @@ mod tests {
             ("a", Some("False"), "deny"),
             ("server-1", Some("Unknown"), "deny"),
         ] {
-            assert_eq!(word(&joins(name, ready.map(node).as_ref(), &reserved())), want, "{name} {ready:?}");
+            assert_eq!(
+                word(&joins(name, ready.map(node).as_ref(), false, &reserved())),
+                want,
+                "{name} {ready:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_stale_condition_neither_refuses_a_machine_nor_admits_it() {
+        for (name, ready, want) in [
+            ("a", "True", "wait"),
+            ("a", "False", "wait"),
+            ("a", "Unknown", "approve"),
+            ("server-1", "True", "deny"),
+        ] {
+            assert_eq!(word(&joins(name, Some(&node(ready)), true, &reserved())), want, "{name} {ready}");
         }
     }
 

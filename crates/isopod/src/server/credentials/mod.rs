@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use kube_apiserver::authentication::trust::SeenAdministrators;
 use pki::keyring::{Change, Keyring};
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +43,11 @@ pub enum Request {
         new: Option<String>,
     },
     AddUser(users::Wanted),
+    /// A kubeconfig of the administrator for the server at `url`, which is listed with this label.
+    Export {
+        label: String,
+        url: String,
+    },
     /// Why this user could become root on a node, as an optional [`node_access::NodeAccess`] in JSON.
     NodeAccess(users::Wanted),
     ListUsers,
@@ -76,6 +82,7 @@ pub struct Running {
     pub admin: kube::Client,
     pub reloader: Arc<Reloader>,
     pub secrets: Arc<Secrets>,
+    pub seen_administrators: SeenAdministrators,
 }
 
 impl Operator {
@@ -87,6 +94,7 @@ impl Operator {
             Request::Revoke { keys, force } => rotation::revoke(self, keys, *force).await,
             Request::RotateToken { new } => rotation::token(self, new.as_deref()).await,
             Request::AddUser(wanted) => users::add(self, wanted).await,
+            Request::Export { label, url } => users::export(self, label, url).await,
             Request::NodeAccess(wanted) => {
                 Ok(serde_json::to_string(&users::find_node_access(self, wanted).await?)?)
             }

@@ -3,13 +3,13 @@
 //! A new key stays in memory until it signs. So a command that is run again after an interruption starts with another
 //! key, which no server that was removed meanwhile has seen.
 
-use agent::certificates::{ISSUER_ANNOTATION, issuer_id};
+use agent::certificates::ISSUER_ANNOTATION;
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::Api;
 use membership::join_token::is_chosen;
 use pki::authority::Authority;
-use pki::certificate::blocks;
+use pki::certificate::{blocks, key_id};
 use pki::files::{Changes, Locked};
 use pki::holders::Holders;
 use pki::keyring::{Change, Wait};
@@ -132,12 +132,10 @@ async fn rotate_one(change: &mut Change<'_>, key: Key) -> Result<&'static str> {
             )
         }
         Key::Admin => {
-            step(change, |files| {
-                Holders { admin: Some(pki::random_text(20)), ..Holders::read(files)? }.changes()
-            })
-            .await?;
+            step(change, |files| Holders::read(files)?.with_new_admin().changes()).await?;
             Ok(
-                "revoked all kubeconfigs of the administrator. Each server writes a new one; copy it again where you need it",
+                "revoked all kubeconfigs of the administrator, the exported and merged ones too. Each server writes \
+                 a new one; export or merge it again where you need it",
             )
         }
     }
@@ -169,7 +167,7 @@ async fn check_nodes(operator: &Operator, change: &Change<'_>) -> Result<()> {
         Api::<Node>::all(running.admin.clone()).list(&Default::default()).await.context("list the nodes")?;
     let mut servers: Vec<&str> = change.servers().iter().map(|state| state.server.name.as_str()).collect();
     servers.push(&running.node_name);
-    let present = issuer_id(&change.files()?.require(&Authority::Cluster.certificate_file())?);
+    let present = key_id(&change.files()?.require(&Authority::Cluster.certificate_file())?);
     let mut late = dependents(&nodes.items, &servers, &present);
     let count = late.len();
     late.truncate(NODES_SHOWN);

@@ -1,4 +1,5 @@
-//! Limited access for colleagues: a certificate that can be revoked, and a binding of one role to that certificate.
+//! Kubeconfigs that are listed and can be revoked: the administrator's exported ones, and those of colleagues, whose
+//! certificate has one role bound to it.
 
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding};
 use kube::api::{DeleteParams, PostParams};
 use pki::Pki;
+use pki::certificate::{is_plausible, key_id};
 use pki::files::Locked;
 use pki::holders::{self, Holders, User};
 use pki::keyring::Wait;
@@ -22,6 +24,8 @@ const RBAC: &str = "rbac.authorization.k8s.io";
 /// The limit of a certificate's common name.
 const NAME_MAX: usize = 64;
 const TTL_MAX: Duration = Duration::from_secs(3650 * 24 * 3600);
+/// A repeated export changes its record only to gain more seconds than this, since each change goes to all servers.
+const EXTENSION_MIN: i64 = 30 * 24 * 3600;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Wanted {
@@ -75,31 +79,94 @@ impl Wanted {
     }
 }
 
-/// Returns the kubeconfig.
+/// Returns a new kubeconfig for a colleague.
 pub async fn add(operator: &Operator, wanted: &Wanted) -> Result<String> {
     wanted.validate()?;
     let running = operator.running()?;
     let (kind, _) = wanted.find_role(&running.admin).await?;
-    let user = User {
+    issue(operator, &running.url, Some(kind), |pki| new_user(wanted, pki, Timestamp::now())).await
+}
+
+/// Returns a kubeconfig of the administrator for the server at `url`. Those with the same label are one credential.
+pub async fn export(operator: &Operator, label: &str, url: &str) -> Result<String> {
+    let kubeconfig = issue(operator, url, None, |pki| exported(label, pki, Timestamp::now())).await?;
+    // This is how the administrator replaces a copy that expires. One that stays in use is announced again.
+    if let Some(running) = &operator.running {
+        running.seen_administrators.forget();
+    }
+    Ok(kubeconfig)
+}
+
+fn new_user(wanted: &Wanted, pki: &Pki, now: Timestamp) -> User {
+    User {
         name: wanted.name.clone(),
         credential: pki::random_text(20),
         role: wanted.role.clone(),
         namespace: wanted.namespace.clone(),
-        expires: (Timestamp::now() + wanted.ttl).as_second(),
-    };
+        expires: (now + wanted.ttl).as_second(),
+        issued: Some(now.as_second()),
+        issuer: Some(key_id(pki.ca_certificate())),
+    }
+}
+
+/// The record of an export. It keeps the credential of an earlier one, so that both work until they are revoked.
+fn exported(label: &str, pki: &Pki, now: Timestamp) -> User {
+    let name = holders::export_name(label);
+    let mut user =
+        new_user(&Wanted { name, role: "cluster-admin".into(), namespace: None, ttl: TTL_MAX }, pki, now);
+
+    // The kubeconfig ends with the certificate of the CA that is in it.
+    if let Some(end) = pki::expires(pki.ca_certificate()).map(Timestamp::as_second) {
+        user.expires = if is_plausible(now) { user.expires.min(end) } else { end };
+    }
+
+    match pki.holders().users.iter().find(|earlier| earlier.name == user.name) {
+        Some(earlier) if earlier.issuer == user.issuer && user.expires - earlier.expires < EXTENSION_MIN => {
+            earlier.clone()
+        }
+        Some(earlier) => User { credential: earlier.credential.clone(), ..user },
+        None => user,
+    }
+}
+
+/// Makes all servers accept the user that `choose` returns, and signs its kubeconfig. `role_kind` is that of the role
+/// to bind, if there is one.
+async fn issue(
+    operator: &Operator,
+    url: &str,
+    role_kind: Option<&str>,
+    choose: impl FnOnce(&Pki) -> User,
+) -> Result<String> {
+    // First, so that a credential which another server has just revoked is not chosen again.
     let mut change = operator.keyring.begin(Wait::Running).await?;
-    let mut holders = Holders::read(&change.files()?)?;
-    let expired: Vec<User> = holders.users.extract_if(.., |user| user.has_expired()).collect();
+    let pki = Pki::open(&operator.data_dir.join("pki"))?;
+    let user = choose(&pki);
+    let kubeconfig = kubeconfig(&pki, url, &user)?;
+    if pki.holders().users.contains(&user) {
+        return Ok(kubeconfig);
+    }
+
+    let mut holders = pki.holders().clone();
+    holders.users.retain(|other| other.credential != user.credential);
+    // Only a running server can delete the bindings of expired users.
+    let is_over = |other: &mut User| operator.running.is_some() && other.has_expired();
+    let expired: Vec<User> = holders.users.extract_if(.., is_over).collect();
     holders.users.push(user.clone());
+
     // The binding grants nothing until the credential is published.
-    bind(&running.admin, &user, kind).await.context("bind the role")?;
+    if let Some(kind) = role_kind {
+        bind(&operator.running()?.admin, &user, kind).await.context("bind the role")?;
+    }
     if let Err(error) = change.publish(holders.changes()?).await {
-        unbind(&running.admin, &[user]).await;
+        unbind(operator, &[user]).await;
         return Err(error.into());
     }
-    unbind(&running.admin, &expired).await;
-    tracing::info!(user = user.name, role = user.role, namespace = user.namespace, "issued a kubeconfig");
-    kubeconfig(&Pki::open(&operator.data_dir.join("pki"))?, &running.url, &user)
+
+    unbind(operator, &expired).await;
+    if operator.running.is_some() {
+        tracing::info!(user = user.name, role = user.role, namespace = user.namespace, "issued a kubeconfig");
+    }
+    Ok(kubeconfig)
 }
 
 /// Why the wanted role allows privileged pods, if it does.
@@ -114,8 +181,12 @@ pub async fn find_node_access(operator: &Operator, wanted: &Wanted) -> Result<Op
 }
 
 fn kubeconfig(pki: &Pki, url: &str, user: &User) -> Result<String> {
-    // As JSON, which YAML reads, so that a name such as `no` or `007` stays text.
-    let text = pki::kubeconfig(url, pki.ca_certificate(), &json!(user.name).to_string(), &pki.user(user)?);
+    let name = match user.export_label() {
+        Some(_) => holders::ADMIN.to_owned(),
+        // As JSON, which YAML reads, so that a name such as `no` or `007` stays text.
+        None => json!(user.name).to_string(),
+    };
+    let text = pki::kubeconfig(url, pki.ca_certificate(), &name, &pki.user(user)?);
     let context = "  context:\n";
     let text = match &user.namespace {
         Some(namespace) => {
@@ -151,9 +222,10 @@ async fn bind(admin: &kube::Client, user: &User, kind: &str) -> Result<()> {
 }
 
 /// Tidies up: the binding of a credential that is not valid grants nothing.
-async fn unbind(admin: &kube::Client, users: &[User]) {
-    for user in users {
-        let (client, name, params) = (admin.clone(), binding_name(user), DeleteParams::default());
+async fn unbind(operator: &Operator, users: &[User]) {
+    let Some(running) = &operator.running else { return };
+    for user in users.iter().filter(|user| user.export_label().is_none()) {
+        let (client, name, params) = (running.admin.clone(), binding_name(user), DeleteParams::default());
         let deleted = match &user.namespace {
             Some(namespace) => {
                 Api::<RoleBinding>::namespaced(client, namespace).delete(&name, &params).await.map(drop)
@@ -190,9 +262,7 @@ pub async fn revoke(operator: &Operator, name: &str) -> Result<String> {
     let revoked: Vec<User> = holders.users.extract_if(.., |user| user.name == name).collect();
     ensure!(!revoked.is_empty(), "{name} has no kubeconfig; see isopod kubeconfig --list");
     change.publish(holders.changes()?).await?;
-    if let Some(running) = &operator.running {
-        unbind(&running.admin, &revoked).await;
-    }
+    unbind(operator, &revoked).await;
     Ok(operator.conclude(&change, vec![format!("revoked the kubeconfigs of {name}")]))
 }
 
@@ -221,13 +291,38 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn repeated_exports_share_one_credential_until_it_is_revoked() {
+        let directory = tempfile::tempdir().unwrap();
+        let data_dir = directory.path().to_owned();
+        let open = || Pki::open(&directory.path().join("pki")).unwrap();
+        open();
+        let keyring = pki::keyring::Keyring::single(&data_dir).into();
+        let operator = Operator { data_dir, keyring, running: None };
+        let export = async |label: &str| {
+            export(&operator, label, "https://a").await.unwrap();
+            open().holders().users.clone()
+        };
+
+        let first = export("laptop").await;
+        assert_eq!(export("laptop").await, first);
+        assert_eq!(export("desktop").await.len(), 2);
+
+        super::super::rotation::rotate(&operator, &[super::super::Key::Ca]).await.unwrap();
+        let renewed = export("laptop").await.pop().unwrap();
+        assert!(renewed.credential == first[0].credential && renewed.issuer != first[0].issuer);
+
+        revoke(&operator, "isopod-admin:laptop").await.unwrap();
+        assert!(export("laptop").await.iter().all(|user| user.credential != first[0].credential));
+    }
+
     #[test]
     fn names_stay_text_in_a_kubeconfig() {
         let directory = tempfile::tempdir().unwrap();
         let pki = Pki::open(&directory.path().join("pki")).unwrap();
-        let (name, namespace) = ("007".to_owned(), Some("no".to_owned()));
-        let user =
-            User { name, credential: "c".into(), role: "view".into(), namespace, expires: 2_000_000_000 };
+        let wanted =
+            Wanted { name: "007".into(), role: "view".into(), namespace: Some("no".into()), ttl: TTL_MAX };
+        let user = new_user(&wanted, &pki, Timestamp::now());
         let config =
             client::kubeconfig::parse(kubeconfig(&pki, "https://a", &user).unwrap().as_bytes()).unwrap();
         assert_eq!(config.auth_infos[0].name, "007");

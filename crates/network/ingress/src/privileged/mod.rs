@@ -13,3 +13,5 @@ pub mod private_ca;
 mod proxy_service;
 pub mod stale_reports;
 pub mod status;
+
+pub use issuing::wanted::DIRECTORY as ISSUER_ANNOTATION;

@@ -12,7 +12,14 @@ use crate::json::Json;
 use crate::kinds::SECRET;
 use crate::words::{says, span};
 
-const NOTICE_MAX: SignedDuration = SignedDuration::from_hours(14 * 24);
+/// How long before its end a certificate is reported that a program should have renewed.
+const OVERDUE_NOTICE: SignedDuration = SignedDuration::from_hours(14 * 24);
+/// The same for one that a person has to renew.
+const MANUAL_NOTICE: SignedDuration = SignedDuration::from_hours(30 * 24);
+/// Nobody renews a certificate of this lifetime by hand.
+const SHORT_LIVED: SignedDuration = SignedDuration::from_hours(8 * 24);
+/// The annotations that Isopod and cert-manager put on the Secrets that they renew.
+const RENEWERS: [&str; 2] = [ingress::ISSUER_ANNOTATION, "cert-manager.io/certificate-name"];
 
 /// The CA/Browser Forum's policies, one of which every publicly trusted certificate of a site names.
 const PUBLIC_POLICIES: &str = "2.23.140.1.";
@@ -57,8 +64,9 @@ pub fn missing_intermediate(served: &[impl AsRef<[u8]>], known: &[Vec<u8>]) -> O
 }
 
 /// Automatic renewals happen when a third of the lifetime is left, however short that is.
-fn is_overdue(left: SignedDuration, lifetime: SignedDuration) -> bool {
-    left < NOTICE_MAX.min(lifetime / 5)
+fn is_overdue(left: SignedDuration, lifetime: SignedDuration, has_renewer: bool) -> bool {
+    let is_automatic = has_renewer || lifetime <= SHORT_LIVED;
+    left < if is_automatic { OVERDUE_NOTICE.min(lifetime / 5) } else { MANUAL_NOTICE }
 }
 
 /// Checks the certificate in a TLS Secret. A missing or malformed one is left to other checks.
@@ -80,7 +88,8 @@ pub fn check(facts: &Facts, namespace: &str, name: &str) -> Flow {
         return Ok(());
     };
     let left = certificate.not_after.duration_since(facts.now);
-    if !is_overdue(left, certificate.not_after.duration_since(certificate.not_before)) {
+    let has_renewer = RENEWERS.iter().any(|name| !secret.annotation(name).is_empty());
+    if !is_overdue(left, certificate.not_after.duration_since(certificate.not_before), has_renewer) {
         return Ok(());
     }
 
@@ -88,9 +97,11 @@ pub fn check(facts: &Facts, namespace: &str, name: &str) -> Flow {
         true => ("certificate-expired", format!("expired {} ago", span(left.abs()))),
         false => ("certificate-expiring", format!("expires in {}", span(left))),
     };
-    broken(cause, secret.id(), format!("The certificate of {} {when}.", secret.id()))
-        .fix(format!("Renew it. If that is automatic, see why it fails: kubectl get events -n {namespace}"))
-        .end()
+    let fix = format!(
+        "Renew it: put a new certificate and its key into the Secret. If that is automatic, see why it fails: kubectl \
+         get events -n {namespace}"
+    );
+    broken(cause, secret.id(), format!("The certificate of {} {when}.", secret.id())).fix(fix).end()
 }
 
 #[cfg(test)]
@@ -140,7 +151,17 @@ mod tests {
         for (left, lifetime, expected) in
             [(15, 90, false), (13, 90, true), (2, 6, false), (1, 6, true), (-1, 6, true)]
         {
-            assert_eq!(is_overdue(days(left), days(lifetime)), expected, "{left} of {lifetime}");
+            assert_eq!(is_overdue(days(left), days(lifetime), true), expected, "{left} of {lifetime}");
+        }
+    }
+
+    #[test]
+    fn a_certificate_that_nobody_renews_is_reported_30_days_ahead() {
+        let hours = SignedDuration::from_hours;
+        for (left, lifetime, expected) in
+            [(31 * 24, 365 * 24, false), (29 * 24, 365 * 24, true), (19 * 24, 20 * 24, true), (20, 24, false)]
+        {
+            assert_eq!(is_overdue(hours(left), hours(lifetime), false), expected, "{left} of {lifetime}");
         }
     }
 }

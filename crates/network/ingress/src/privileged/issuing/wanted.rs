@@ -8,7 +8,8 @@ use k8s_openapi::api::networking::v1::Ingress;
 use sha2::{Digest, Sha256};
 use x509_parser::extensions::GeneralName;
 
-const DIRECTORY: &str = "ingress.isopod.local/acme-directory";
+/// On a Secret whose certificate Isopod has issued: by which CA.
+pub const DIRECTORY: &str = "ingress.isopod.local/acme-directory";
 /// The hash of `tls.crt` as it was issued. With another certificate the secret is its user's.
 const ISSUED: &str = "ingress.isopod.local/acme-certificate";
 /// On an Ingress. Each new value asks to repeat a failed order at once.
