@@ -24,7 +24,7 @@
 //! On agents, each component has a certificate from a CSR that `server/approver` approved. All are read-only except
 //! the kubelet and flannel, which write as the node. The approver records the key of each join
 //! (`server/node_holders.rs`), and the API server then refuses the node's earlier certificates
-//! (`authentication/node_holder.rs`).
+//! (`authentication/node_holder.rs`). An expired certificate can only be renewed (`server/returning_nodes.rs`).
 
 mod allocator;
 mod cli;
@@ -114,6 +114,8 @@ fn main() -> ExitCode {
 
 /// Replaces what a node, its runtime and its containers would inherit from the caller, while there is a single thread.
 fn detach_from_caller() {
+    host::descriptors::keep_from_children();
+
     // The runtime makes files that containers of any user must read. Private files get explicit modes.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
 

@@ -2,6 +2,7 @@
 
 mod backtrace;
 pub mod departure;
+pub mod descriptors;
 pub mod dns_relay;
 pub mod forwarding;
 pub mod go_flags;

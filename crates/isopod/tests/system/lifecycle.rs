@@ -8,6 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::cluster::{Cluster, until};
+use crate::descriptors;
 use crate::machine::{output, try_output};
 
 pub fn up_leaves_a_ready_node_and_a_private_kubeconfig(cluster: &Cluster) {
@@ -94,7 +95,7 @@ pub fn down_keeps_state_for_the_next_up(cluster: &Cluster) {
     for directory in [&cluster.data_dir().join("kubelet/pods").join(uid), &orphans_logs] {
         std::fs::create_dir_all(directory).expect("create the orphan's directory");
     }
-    cluster.up();
+    descriptors::up_with_an_open_file(cluster);
     until("the removal of the orphan's logs", || (!orphans_logs.exists()).then_some(()));
     assert_eq!(cluster.kubectl("get configmap kept -o jsonpath={.data.a}"), "b");
     for deployment in ["web-mongo", "web-redis", "client"] {
@@ -105,6 +106,7 @@ pub fn down_keeps_state_for_the_next_up(cluster: &Cluster) {
         let answer = crate::machine::try_output(Command::new("curl").args(["-sS", "-m", "10", &url])).ok()?;
         answer.contains("Welcome to nginx").then_some(())
     });
+    descriptors::assert_none_is_inherited(cluster);
 }
 
 pub fn down_leaves_nothing_behind(cluster: &Cluster) {
