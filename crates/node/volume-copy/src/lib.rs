@@ -13,11 +13,13 @@
 //! explains. A target writes by a `plan` (pure).
 //! Older releases exchange tar archives. `awaited` shows the kubelet which paths wait for a restore.
 //! `occupant` decides whether the files in a place may stay, and `aside` keeps those that may not.
+//! [`background`] makes workers and other programs yield their memory to applications.
 
 mod archive;
 pub mod archived;
 pub mod aside;
 pub mod awaited;
+pub mod background;
 mod capture;
 mod checksums;
 pub mod client;

@@ -11,18 +11,21 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 
+use crate::background::{self, MemoryWatch};
+
 /// How many of the first and of the last lines of standard error go into a message.
 const ERROR_LINES: usize = 3;
 /// The most that Linux grants by default. With a pipe's usual 64 KiB, the two ends mostly wait for each other.
 const PIPE_BYTES: i32 = 1 << 20;
 
-/// Killed when it is dropped, and when the thread that started it ends.
+/// Killed when it is dropped, when the thread that started it ends, and when the machine runs short of memory.
 pub struct Process {
     name: String,
     child: Arc<Mutex<Child>>,
     input: Option<ChildStdin>,
     output: Option<ChildStdout>,
     errors: Option<JoinHandle<String>>,
+    memory: MemoryWatch,
 }
 
 /// Makes a program end with the thread that starts it, also if that is killed.
@@ -34,6 +37,7 @@ pub(crate) fn end_with_thread(command: &mut Command) {
 /// Gives a program a low priority, and makes it end with the thread that starts it.
 pub fn run_in_background(command: &mut Command) {
     end_with_thread(command);
+    background::mark(command);
     // SAFETY: these are plain system calls, which touch no memory of the parent.
     unsafe {
         command.pre_exec(|| {
@@ -56,6 +60,7 @@ impl Process {
         watch: impl FnMut(&str) -> Result<(), String> + Send + 'static,
     ) -> io::Result<Process> {
         end_with_thread(&mut command);
+        background::mark(&mut command);
         let mut child = command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
         let pipes = [child.stdin.as_ref().map(AsFd::as_fd), child.stdout.as_ref().map(AsFd::as_fd)];
         for pipe in pipes.into_iter().flatten() {
@@ -74,7 +79,17 @@ impl Process {
         };
         let errors =
             errors.map(|errors| std::thread::spawn(|| summarize(errors, watch).unwrap_or_else(give_up)));
-        Ok(Process { name: command.get_program().display().to_string(), child, input, output, errors })
+
+        let hungry = child.clone();
+        let memory = MemoryWatch::start(move || drop(hungry.lock().kill()));
+        Ok(Process {
+            name: command.get_program().display().to_string(),
+            child,
+            input,
+            output,
+            errors,
+            memory,
+        })
     }
 
     pub fn id(&self) -> u32 {
@@ -99,6 +114,10 @@ impl Read for Process {
         if status.success() {
             return Ok(0);
         }
+        self.memory
+            .check()
+            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", self.name)))?;
+
         let errors = self.errors.take().and_then(|errors| errors.join().ok()).filter(|text| !text.is_empty());
         Err(io::Error::other(format!("{}: {}", self.name, errors.unwrap_or_else(|| status.to_string()))))
     }

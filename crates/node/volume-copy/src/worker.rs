@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::background::{self, MemoryWatch};
 use crate::capture::{Capture, Root};
 use crate::protocol::{Connection, Message, Placed, Proceed};
 use crate::room::WorkDir;
@@ -64,6 +65,7 @@ pub fn run(server: UnixStream, kubelet: UnixStream, check: &dyn Fn() -> io::Resu
     command.arg0(&*NAME.to_string_lossy()).arg(ARGUMENT);
     command.stdin(OwnedFd::from(server)).stdout(OwnedFd::from(kubelet)).stderr(Stdio::piped());
     crate::process::end_with_thread(&mut command);
+    background::mark(&mut command);
 
     let mut child = command.spawn()?;
     let errors = child.stderr.take();
@@ -106,7 +108,12 @@ pub fn work(server: UnixStream, kubelet: UnixStream) -> io::Result<()> {
         priority::lower();
     }
 
-    connection.attend(|proceed| match job {
+    let memory = MemoryWatch::start(|| ());
+    connection.attend(|proceed| do_job(job, connection, control, &|| memory.check().and_then(|()| proceed())))
+}
+
+fn do_job(job: Job, connection: &Connection, control: Control, proceed: Proceed<'_>) -> io::Result<()> {
+    match job {
         Job::ReadFiles { roots, .. } => {
             reading::serve_files(Capture::new(connection, RemoteUsers(control), proceed, &roots)?)
         }
@@ -115,7 +122,7 @@ pub fn work(server: UnixStream, kubelet: UnixStream) -> io::Result<()> {
         }
         Job::WriteFiles(job) => writing::serve(connection, job, proceed),
         Job::WriteArchive { unfinished, path } => write(connection, &unfinished, &path, proceed),
-    })
+    }
 }
 
 fn write(connection: &Connection, unfinished: &WorkDir, path: &Path, proceed: Proceed<'_>) -> io::Result<()> {

@@ -1,6 +1,7 @@
 //! Calls the program restic, 0.14 or later. Each of our restic snapshots holds one file or one tree.
 
 mod locks;
+mod memory;
 mod prune;
 mod retries;
 
@@ -478,6 +479,7 @@ impl Restic {
         {
             command.env_remove(format!("RESTIC_{name}"));
         }
+        self.fit_into_memory(&mut command);
         command.env("RESTIC_REPOSITORY", &self.location).env("RESTIC_PASSWORD_FILE", &self.password_file);
         if let Some(file) = &self.ca_file {
             command.arg("--cacert").arg(file);
@@ -486,13 +488,32 @@ impl Restic {
         // Without a cache, restic asks a remote repository for each directory separately. Pruning always needs one.
         let walks_trees = ["backup", "check", "dump", "restore"].contains(&arguments[0]);
         if (arguments[0] == "prune" || (walks_trees && !self.is_local()))
-            && let Some(cache) = self.cache.get_or_init(|| self.scratch().ok())
+            && let Some(cache) = self.cache()
         {
             command.arg("--cache-dir").arg(cache.path());
         } else {
             command.arg("--no-cache");
         }
         command
+    }
+
+    fn cache(&self) -> Option<&Scratch> {
+        self.cache.get_or_init(|| self.scratch().ok()).as_ref()
+    }
+
+    /// Variables that the user has set keep their values.
+    fn fit_into_memory(&self, command: &mut Command) {
+        let Some(available) = volume_copy::background::available_memory() else { return };
+        let is_unset = |name: &str| !self.environment.contains_key(name) && std::env::var_os(name).is_none();
+        command.envs(memory::variables(available).into_iter().filter(|(name, _)| is_unset(name)));
+
+        if is_unset("TMPDIR")
+            && memory::lacks_room_in(&std::env::temp_dir(), available)
+            && let Some(on_disk) = self.cache()
+            && on_disk.free_bytes().is_ok_and(|free| free >= memory::TEMPORARY_BYTES)
+        {
+            command.env("TMPDIR", on_disk.path());
+        }
     }
 }
 
