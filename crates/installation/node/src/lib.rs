@@ -126,7 +126,7 @@ pub fn start(
     }
     config.trash_retention = settings.cluster.trash_retention;
     config.drains_endpoints = settings.cluster.failover.is_fast();
-    config.eviction.ends_disk_pressure_early = settings.cluster.failover.is_fast();
+    config.eviction.ends_pressure_early = settings.cluster.failover.is_fast();
     config.container_runtime_endpoint = settings.container_runtime_endpoint.clone();
     if let Some(image) = &settings.pod_infra_container_image {
         config.containerd.sandbox_image = image.clone();

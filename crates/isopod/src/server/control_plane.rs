@@ -15,6 +15,9 @@ use super::local_storage;
 use super::maintenance::{Signers, with_signers};
 use crate::settings::{self, Part};
 
+/// A small machine keeps one finished pod for each so many bytes of its memory.
+const MEMORY_PER_FINISHED_POD: u64 = 2 << 20;
+
 /// Returns whether nothing but this server's own controller watches the heartbeat of its node.
 pub fn start(
     components: &mut Supervisor,
@@ -55,6 +58,9 @@ pub fn start(
         format!("--cluster-signing-cert-file={}", pki.path("ca.crt").display()),
         format!("--cluster-signing-key-file={}", pki.path("ca.key").display()),
     ];
+    // Upstream's 12,500 finished pods would take more memory than a small machine has.
+    let finished_pods = kubelet::config::small_machine::memory().map(|bytes| bytes / MEMORY_PER_FINISHED_POD);
+    defaults.extend(finished_pods.map(|count| format!("--terminated-pod-gc-threshold={count}")));
     defaults.extend(serving.clone());
     let mut config = given.kube_controller_manager(defaults, controllers)?;
     config.identity = server.membership.name.clone();

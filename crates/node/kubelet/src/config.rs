@@ -8,6 +8,7 @@ mod file;
 pub mod file_flags;
 mod kernel;
 mod reserved;
+pub mod small_machine;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -159,6 +160,8 @@ pub struct Config {
     pub image_minimum_gc_age: Duration,
     /// Images unused for this long are removed regardless of disk usage.
     pub image_maximum_gc_age: Option<Duration>,
+    /// Whether long unused images are removed once newer ones of their repository are unused too.
+    pub removes_superseded_images: bool,
     /// How long the runtime has for a request other than a pull or a stream.
     pub runtime_request_timeout: Duration,
     pub serialize_image_pulls: bool,
@@ -180,6 +183,8 @@ pub struct Config {
     pub cpu_cfs_quota: bool,
     /// Whether pods together can use no more memory than is allocatable.
     pub enforce_pods_allocatable: bool,
+    /// Whether the memory limits of pods' cgroups follow what the machine can spare.
+    pub limits_pods_to_spare_memory: bool,
     pub memory_qos: crate::resources::memory_qos::MemoryQos,
     pub swap_behavior: crate::resources::swap::Behavior,
     pub feature_gates: component::feature_gates::FeatureGates,
@@ -304,6 +309,7 @@ impl Config {
             image_gc_low_percent: 80,
             image_minimum_gc_age: Duration::from_secs(120),
             image_maximum_gc_age: None,
+            removes_superseded_images: false,
             runtime_request_timeout: crate::runtime::cri::DEFAULT_TIMEOUT,
             serialize_image_pulls: false,
             image_access: Default::default(),
@@ -316,6 +322,7 @@ impl Config {
             healthz: Some(HEALTHZ.into()),
             cpu_cfs_quota: true,
             enforce_pods_allocatable: true,
+            limits_pods_to_spare_memory: false,
             memory_qos: Default::default(),
             swap_behavior: Default::default(),
             feature_gates: Default::default(),
@@ -602,6 +609,7 @@ impl Flags {
         }
         if !self.eviction_hard.is_empty() {
             config.eviction_hard = pairs(&self.eviction_hard, '<')?;
+            config.eviction.has_chosen_memory_threshold = true;
             config
                 .eviction
                 .thresholds(&config.eviction_hard)

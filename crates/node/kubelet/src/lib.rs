@@ -21,6 +21,8 @@
 //! not be cancelled. No container starts while the pod's cgroup has one that the runtime has lost
 //! (`pod::forgotten`).
 //!
+//! On a small machine (`config::small_machine`), `resources::memory_limits` limits each pod to what the machine can spare.
+//!
 //! # The runtime
 //!
 //! Unless it is given an endpoint, the kubelet starts its own containerd. `containerd/config` configures it from
@@ -86,13 +88,17 @@ use crate::node::machine::Machine;
 use crate::plugins::{Handler, PluginPaths};
 use crate::resources::alignment::{self, Alignment, Reserved};
 use crate::resources::cgroup::Cgroups;
+use crate::resources::memory_limits::MemoryLimits;
 use crate::runtime::RuntimeInfo;
 use crate::runtime::images::{Images, credentials};
 use crate::volumes::csi::{self, Csi};
 use crate::volumes::local_path::Roots;
 
 /// Runs a kubelet until `shutdown`. Pods keep running, and the next kubelet adopts them.
-pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> Result<()> {
+pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken) -> Result<()> {
+    if config::small_machine::memory().is_some() {
+        config::small_machine::adapt(&mut config);
+    }
     resources::oom_score::set_own(config.oom_score_adj);
     run_with(Handles::default(), config, client, shutdown).await
 }
@@ -208,8 +214,13 @@ async fn run_with(
         eviction_hard: &config.eviction_hard,
     };
     let alignment = Alignment::start(config.root_dir.clone(), config.alignment.clone(), &reserved)?;
-    let resources =
-        Arc::new(resources::Managers::new(&config.root_dir, cgroups.clone(), alignment, pods.clone())?);
+    let memory_limits = config.limits_pods_to_spare_memory.then(|| {
+        let (_, total_limit) = machine.for_pods(&config);
+        Arc::new(MemoryLimits::new(cgroups.clone(), pods.clone(), total_limit.unsigned_abs()))
+    });
+    let mut resources = resources::Managers::new(&config.root_dir, cgroups.clone(), alignment, pods.clone())?;
+    resources.memory_limits = memory_limits.clone();
+    let resources = Arc::new(resources);
     let (devices, dra) = (resources.devices.clone(), resources.dra.clone());
     let mounter = handles.mounter;
     let volume_roots =
@@ -296,7 +307,10 @@ async fn run_with(
     spawn(Box::pin(async move { alignment::run(&resources.alignment, &all_pods, &own_cri, &stop).await }));
     // Drivers register again and republish their slices.
     spawn(Box::pin(async move { dra::registration::delete_slices(&dra_drivers, None).await }));
-    spawn(Box::pin(runtime_events(cri, pods, node, shutdown())));
+    if let Some(limits) = memory_limits.clone() {
+        spawn(Box::pin(limits.run(shutdown())));
+    }
+    spawn(Box::pin(runtime_events(cri, pods, node, memory_limits, shutdown())));
     spawn(Box::pin(pod::sources::run(workers.clone())));
     spawn(Box::pin(node::eviction::run(reclaim.clone())));
     spawn(Box::pin(node::eviction::trash::run(reclaim.clone())));
@@ -435,9 +449,20 @@ async fn wait_for_runtime(
 }
 
 /// Passes the runtime's events to the workers of their pods.
-async fn runtime_events(cri: cri::Cri, pods: Arc<Pods>, node: Arc<NodeState>, shutdown: CancellationToken) {
+async fn runtime_events(
+    cri: cri::Cri,
+    pods: Arc<Pods>,
+    node: Arc<NodeState>,
+    memory_limits: Option<Arc<MemoryLimits>>,
+    shutdown: CancellationToken,
+) {
     cri::events::follow(cri, shutdown, move |event| match event {
-        cri::events::Event::Changed(id) => pods.ended(id),
+        cri::events::Event::Changed(id) => {
+            pods.ended(id);
+            if let Some(limits) = &memory_limits {
+                limits.changed.notify_one();
+            }
+        }
         // The node status loop checks whether the runtime has exited, and restarts it.
         cri::events::Event::Interrupted => node.changed.notify_one(),
         cri::events::Event::Relist => {

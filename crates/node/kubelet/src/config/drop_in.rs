@@ -12,14 +12,17 @@ use crate::model::thresholds::Texts;
 /// thresholds, the files change those of `default_hard` one by one.
 pub(super) fn merge(configuration: &[u8], default_hard: Option<&Texts>, directory: &Path) -> Result<Vec<u8>> {
     let mut merged = file::settings(configuration)?;
-    if let Some(hard) = default_hard.filter(|_| merged["evictionHard"].is_null()) {
-        merged["evictionHard"] = serde_json::json!(hard);
-    }
+    let mut default_hard = default_hard.filter(|_| merged["evictionHard"].is_null());
     for path in files(directory).with_context(|| format!("reading {}", directory.display()))? {
         let place = || path.display().to_string();
         let text = std::fs::read(&path).with_context(place)?;
-        let patch = file::settings(&text).with_context(place)?.to_string();
-        merged = merge_patch(&merged, patch.as_bytes()).map_err(|status| anyhow!(status.message))?;
+        let patch = file::settings(&text).with_context(place)?;
+        // Only now, because thresholds that no file mentions are not the user's choice.
+        if let Some(hard) = default_hard.take_if(|_| patch.get("evictionHard").is_some()) {
+            merged["evictionHard"] = serde_json::json!(hard);
+        }
+        merged =
+            merge_patch(&merged, patch.to_string().as_bytes()).map_err(|status| anyhow!(status.message))?;
     }
     Ok(merged.to_string().into_bytes())
 }

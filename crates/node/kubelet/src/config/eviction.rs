@@ -14,8 +14,10 @@ pub struct Eviction {
     pub pod_grace_max: i64,
     /// How long a pressure condition stays set after the pressure ends.
     pub transition: Duration,
-    /// Whether disk pressure ends sooner if there is clearly room again. An explicit `transition` turns this off.
-    pub ends_disk_pressure_early: bool,
+    /// Whether pressure ends sooner if there is clearly room again. An explicit `transition` turns this off.
+    pub ends_pressure_early: bool,
+    /// Whether the user has set the hard threshold for memory, or has turned it off.
+    pub has_chosen_memory_threshold: bool,
 }
 
 impl Default for Eviction {
@@ -26,7 +28,8 @@ impl Default for Eviction {
             minimum_reclaim: Texts::new(),
             pod_grace_max: 0,
             transition: Duration::from_secs(300),
-            ends_disk_pressure_early: false,
+            ends_pressure_early: false,
+            has_chosen_memory_threshold: false,
         }
     }
 }

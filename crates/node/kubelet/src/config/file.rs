@@ -547,6 +547,8 @@ fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {
         config.systemd_cgroup = parse_driver(&driver)?;
     }
     if let Some(hard) = file.eviction_hard {
+        config.eviction.has_chosen_memory_threshold |=
+            !file.merge_default_eviction_settings || hard.contains_key("memory.available");
         if !file.merge_default_eviction_settings {
             config.eviction_hard.clear();
         }
@@ -560,7 +562,8 @@ fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {
         minimum_reclaim: file.eviction_minimum_reclaim,
         pod_grace_max: file.eviction_max_pod_grace_period,
         transition: transition.unwrap_or(config.eviction.transition),
-        ends_disk_pressure_early: config.eviction.ends_disk_pressure_early && transition.is_none(),
+        ends_pressure_early: config.eviction.ends_pressure_early && transition.is_none(),
+        has_chosen_memory_threshold: config.eviction.has_chosen_memory_threshold,
     };
     config.eviction.thresholds(&config.eviction_hard)?;
     if let Some(max) = file.node_status_max_images {

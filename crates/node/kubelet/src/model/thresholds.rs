@@ -7,7 +7,7 @@ use apimachinery::quantity::Quantity;
 
 use super::pressure::{Condition, Pressure};
 
-/// How long a disk must clearly have room before its pressure ends early.
+/// How long there must clearly be room before pressure ends early.
 const ROOM_LASTS: Duration = Duration::from_secs(15);
 /// Pressure that returns this soon is probably caused by the evicted pod, and gets the whole transition period.
 const RELAPSE_WITHIN: Duration = Duration::from_secs(30 * 60);
@@ -213,6 +213,13 @@ impl Observations {
         self.0.iter().find(|(s, _)| *s == signal).map(|(_, observation)| *observation)
     }
 
+    /// Adjusts the observations for `bytes` more memory on the machine.
+    pub fn with_freed_memory(mut self, bytes: u64) -> Observations {
+        let memory = self.0.iter_mut().filter(|(signal, _)| *signal == Signal::Memory);
+        memory.for_each(|(_, observed)| observed.available += bytes);
+        self
+    }
+
     /// Adjusts the observations for `bytes` more disk usage.
     pub fn with_written(mut self, bytes: u64) -> Observations {
         let disks = self.0.iter_mut().filter(|(signal, _)| signal.resource() == "ephemeral-storage");
@@ -231,10 +238,10 @@ pub struct Watch {
     /// Whether each threshold is causing evictions; stays set until its minimum reclaim is reached.
     acted_on: Vec<bool>,
     observed: BTreeMap<Condition, Instant>,
-    /// Since when all disks have clearly had room.
-    room_since: Option<Instant>,
-    /// When an earlier spell of disk pressure was last observed.
-    earlier_disk_pressure: Option<Instant>,
+    /// Since when all thresholds of a condition have clearly had room.
+    room_since: BTreeMap<Condition, Instant>,
+    /// When an earlier spell of a condition was last observed.
+    earlier: BTreeMap<Condition, Instant>,
 }
 
 impl Watch {
@@ -246,8 +253,8 @@ impl Watch {
             since: vec![None; count],
             acted_on: vec![false; count],
             observed: BTreeMap::new(),
-            room_since: None,
-            earlier_disk_pressure: None,
+            room_since: BTreeMap::new(),
+            earlier: BTreeMap::new(),
         }
     }
 
@@ -269,20 +276,31 @@ impl Watch {
         due
     }
 
-    /// Cuts the transition period short if the disks clearly have room, unless the pressure is a relapse.
-    pub fn end_disk_pressure_early(&mut self, seen: &Observations, now: Instant) {
-        let mut of_disks =
-            self.thresholds.iter().filter(|threshold| threshold.signal.condition() == Condition::Disk);
-        let has_room = of_disks.all(|threshold| threshold.has_clear_room(seen));
-        self.room_since = has_room.then(|| self.room_since.unwrap_or(now));
+    /// Cuts a condition's transition period short if there clearly is room, unless the pressure is a relapse.
+    pub fn end_pressure_early(&mut self, seen: &Observations, now: Instant) {
+        for condition in [Condition::Memory, Condition::Disk, Condition::Pids] {
+            let has_room = self.thresholds_of(condition).all(|threshold| threshold.has_clear_room(seen));
+            if !has_room {
+                self.room_since.remove(&condition);
+            }
+            let room_lasts = has_room && now - *self.room_since.entry(condition).or_insert(now) >= ROOM_LASTS;
 
-        let is_relapse = self.earlier_disk_pressure.is_some_and(|earlier| now - earlier < RELAPSE_WITHIN);
-        let ends_early = !is_relapse && self.room_since.is_some_and(|since| now - since >= ROOM_LASTS);
-        if (ends_early || !self.pressure(now).disk)
-            && let Some(last) = self.observed.remove(&Condition::Disk)
-        {
-            self.earlier_disk_pressure = Some(last);
+            let is_relapse = self.earlier.get(&condition).is_some_and(|at| now - *at < RELAPSE_WITHIN);
+            if (room_lasts && !is_relapse || !self.has(condition, now))
+                && let Some(last) = self.observed.remove(&condition)
+            {
+                self.earlier.insert(condition, last);
+            }
         }
+    }
+
+    /// Whether a threshold for memory is met, or its minimum reclaim is not.
+    pub fn is_short_of_memory(&self, seen: &Observations) -> bool {
+        self.thresholds_of(Condition::Memory).any(|threshold| threshold.is_passed(seen, true))
+    }
+
+    fn thresholds_of(&self, condition: Condition) -> impl Iterator<Item = &Threshold> {
+        self.thresholds.iter().filter(move |threshold| threshold.signal.condition() == condition)
     }
 
     /// Whether enough was reclaimed for every threshold.
@@ -291,8 +309,12 @@ impl Watch {
     }
 
     pub fn pressure(&self, now: Instant) -> Pressure {
-        let has = |condition| self.observed.get(&condition).is_some_and(|at| now - *at < self.transition);
+        let has = |condition| self.has(condition, now);
         Pressure { memory: has(Condition::Memory), disk: has(Condition::Disk), pids: has(Condition::Pids) }
+    }
+
+    fn has(&self, condition: Condition, now: Instant) -> bool {
+        self.observed.get(&condition).is_some_and(|at| now - *at < self.transition)
     }
 }
 
@@ -331,9 +353,10 @@ mod tests {
     }
 
     #[test]
-    fn disk_pressure_ends_soon_after_there_is_clearly_room_unless_it_is_a_relapse() {
-        let none = Texts::new();
-        let thresholds = parse(&texts(&[("nodefs.available", "5%")]), &none, &none, &none).unwrap();
+    fn pressure_ends_soon_after_there_is_clearly_room_unless_it_is_a_relapse() {
+        let (none, signals) = (Texts::new(), [Signal::NodeFs, Signal::Memory, Signal::Pids]);
+        let thresholds =
+            parse(&texts(&signals.map(|signal| (signal.name(), "5%"))), &none, &none, &none).unwrap();
         let mut watch = Watch::new(thresholds, Duration::from_secs(300));
         let begin = Instant::now();
 
@@ -352,10 +375,13 @@ mod tests {
             (2030, 900, false),
         ] {
             let now = begin + Duration::from_secs(second);
-            let seen = Observations(vec![(Signal::NodeFs, Observation { available, capacity: 1000 })]);
+            let seen = Observations(
+                signals.map(|signal| (signal, Observation { available, capacity: 1000 })).into(),
+            );
             watch.observe(&seen, now);
-            watch.end_disk_pressure_early(&seen, now);
-            assert_eq!(watch.pressure(now).disk, has_pressure, "second {second}");
+            watch.end_pressure_early(&seen, now);
+            let Pressure { memory, disk, pids } = watch.pressure(now);
+            assert_eq!([memory, disk, pids], [has_pressure; 3], "second {second}");
         }
     }
 

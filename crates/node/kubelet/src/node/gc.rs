@@ -7,7 +7,7 @@ use std::time::Duration;
 use jiff::SignedDuration;
 use tokio::time::Instant;
 
-use super::ReclaimDependencies;
+use super::{ReclaimDependencies, superseded_images};
 use crate::host::clock;
 use crate::host::files::blocking;
 use crate::host::machine::free_disk;
@@ -20,7 +20,8 @@ use crate::runtime::{layer_sizes, pod_logs, stats};
 const IMAGE_PERIOD: Duration = Duration::from_secs(300);
 
 pub async fn run(deps: Arc<ReclaimDependencies>) {
-    let mut last_image_gc = Instant::now();
+    let started_at = Instant::now();
+    let mut last_image_gc = started_at;
     while deps.tasks.pause(deps.config.container_log_monitor_interval).await {
         rotate_logs(&deps).await;
         deps.config.containerd.restore_pod_helper();
@@ -44,8 +45,22 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
             // Also without a maximum age, because this notes which images are in use.
             let age = deps.config.image_maximum_gc_age.unwrap_or(Duration::MAX);
             remove_images(&deps, unused_images(&deps, Age::Unused(age)).await, u64::MAX).await;
+            // A board without a battery may have started with its clock years behind.
+            if deps.config.removes_superseded_images && started_at.elapsed() > superseded_images::UNUSED_FOR {
+                remove_superseded_images(&deps).await;
+            }
         }
     }
+}
+
+async fn remove_superseded_images(deps: &ReclaimDependencies) {
+    let mut unused = unused_images(deps, Age::Unused(superseded_images::UNUSED_FOR)).await;
+    // All images that this kubelet has not seen in use have the same time of last use.
+    unused.sort_by_cached_key(|image| {
+        let used_at = deps.images_in_use.lock().get(&image.id).copied();
+        (used_at, deps.images.access.pulled_at(&image.id))
+    });
+    remove_images(deps, superseded_images::select(unused), u64::MAX).await;
 }
 
 /// Whether images are collected at `used` percent. A threshold of 100 without a maximum age turns that off, although a

@@ -11,6 +11,7 @@ mod rotated_logs;
 mod runtime_labels;
 pub mod shutdown;
 mod status;
+mod superseded_images;
 pub mod trial;
 
 use std::sync::Arc;

@@ -554,6 +554,9 @@ impl PodContext {
         // shrinks, its cgroup is updated afterwards.
         let may_differ = restarts > 0 || self.handle.resized().is_some();
         let resized = if may_differ { self.update_cgroup(container) } else { Ok(()) };
+        if let Some(limits) = &deps.resources.memory_limits {
+            limits.before_start().await;
+        }
         let (own, started) = (deps.clone(), id.clone());
         let start = async move { own.cri.start_container(&started).await };
         let starting = self.handle.progress.begin(Work::Runtime(format!("start container {name}")));

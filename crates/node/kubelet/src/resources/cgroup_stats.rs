@@ -24,6 +24,18 @@ pub struct Memory {
     pub limit: Option<u64>,
 }
 
+/// What a cgroup cannot give back, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct HeldMemory {
+    /// The usage without any cache.
+    pub held: u64,
+    /// The cache of programs and other mapped files.
+    pub mapped: u64,
+    /// The cache that has yet to reach the disk.
+    pub unwritten: u64,
+    pub limit: Option<u64>,
+}
+
 /// Pressure stall information: how long some tasks waited for a resource, and how long all did at once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Pressure {
@@ -64,8 +76,27 @@ pub fn memory(dir: &Path) -> Option<Memory> {
         swap: number(dir, &["memory.swap.current"]).or(stat.get("total_swap").copied()).unwrap_or(0),
         page_faults: of("total_pgfault", "pgfault"),
         major_page_faults: of("total_pgmajfault", "pgmajfault"),
-        limit: number(dir, &["memory.max", "memory.limit_in_bytes"]).filter(|limit| *limit < UNLIMITED),
+        limit: memory_limit(dir),
     })
+}
+
+pub fn held_memory(dir: &Path) -> Option<HeldMemory> {
+    let stat = figures(&dir.join("memory.stat"));
+    let usage = number(dir, &["memory.current", "memory.usage_in_bytes"])?;
+
+    let of = |v1: &str, v2: &str| stat.get(v1).or(stat.get(v2)).copied().unwrap_or(0);
+    let files = of("total_active_file", "active_file") + of("total_inactive_file", "inactive_file");
+    let cache = files + stat.get("slab_reclaimable").copied().unwrap_or(0);
+    Some(HeldMemory {
+        held: usage.saturating_sub(cache).max(of("total_rss", "anon")),
+        mapped: of("total_mapped_file", "file_mapped"),
+        unwritten: of("total_dirty", "file_dirty") + of("total_writeback", "file_writeback"),
+        limit: memory_limit(dir),
+    })
+}
+
+fn memory_limit(dir: &Path) -> Option<u64> {
+    number(dir, &["memory.max", "memory.limit_in_bytes"]).filter(|limit| *limit < UNLIMITED)
 }
 
 /// Processor time, of processes that have exited too.
@@ -134,6 +165,20 @@ mod tests {
             Memory { usage: 900, working_set: 700, rss: 500, cache: 400, swap: 7, ..Memory::default() };
         for dir in [one.path(), two.path()] {
             assert_eq!((memory(dir), cpu_nanos(dir)), (Some(want), Some(3000)));
+        }
+    }
+
+    #[test]
+    fn cache_does_not_count_as_held() {
+        let one = "active_file 1\ntotal_active_file 300\ntotal_inactive_file 100\ntotal_mapped_file 50\ntotal_dirty 7\n";
+        let two =
+            "active_file 200\ninactive_file 100\nslab_reclaimable 100\nfile_mapped 50\nfile_writeback 7\n";
+        for (usage, stat) in [("memory.usage_in_bytes", one), ("memory.current", two)] {
+            let dir = group(&[(usage, "900\n"), ("memory.stat", stat)]);
+            assert_eq!(
+                held_memory(dir.path()),
+                Some(HeldMemory { held: 500, mapped: 50, unwritten: 7, limit: None })
+            );
         }
     }
 

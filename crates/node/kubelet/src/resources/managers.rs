@@ -14,6 +14,7 @@ use super::cgroup::Cgroups;
 use super::devices::state::{NumaMask, mask};
 use super::devices::{Devices, Named, without_claimed};
 use super::dra::{self, Dra};
+use super::memory_limits::MemoryLimits;
 use crate::model::admission::Refusal;
 use crate::model::observed::Observed;
 use crate::model::pods::Pods;
@@ -28,6 +29,8 @@ pub struct Managers {
     pub alignment: Alignment,
     pub devices: Arc<Devices>,
     pub dra: Arc<Dra>,
+    /// Only on a small machine.
+    pub memory_limits: Option<Arc<MemoryLimits>>,
     pub(super) pods: Arc<Pods>,
     /// Held while a pod's exclusive devices, CPUs and memory are allocated.
     allocation: tokio::sync::Mutex<()>,
@@ -51,6 +54,7 @@ impl Managers {
             alignment,
             devices: Arc::new(Devices::new(root)),
             dra: Arc::new(Dra::new(root)?),
+            memory_limits: None,
             pods,
             allocation: Default::default(),
             orphans_released: CancellationToken::new(),

@@ -7,6 +7,7 @@ pub(crate) mod container_groups;
 pub mod devices;
 pub mod dra;
 mod managers;
+pub mod memory_limits;
 pub mod memory_qos;
 pub(crate) mod oom_score;
 pub mod pod_resources;

@@ -38,17 +38,28 @@ const ROOM: u64 = 1 << 20;
 /// A layer's size can be this old, and the runtime frees its space a moment after it has removed it.
 const LAYERS_SETTLE: Duration = Duration::from_secs(10);
 
-fn observe(deps: &ReclaimDependencies) -> Observations {
+/// How long background work gets to give up its memory.
+const YIELDS_WITHIN: Duration = Duration::from_secs(1);
+
+/// Measures the signals. Memory that background work holds counts as available: that work ends before memory does.
+async fn observe(deps: &ReclaimDependencies, watch: &Watch) -> Observations {
+    let seen = measure_signals(deps);
+    if !watch.is_short_of_memory(&seen) {
+        return seen;
+    }
+
+    deps.tasks.pause(YIELDS_WITHIN).await;
+    // First, so that work which ends meanwhile is counted twice rather than not at all.
+    let of_background = volume_copy::background::held_memory();
+    measure_signals(deps).with_freed_memory(of_background)
+}
+
+fn measure_signals(deps: &ReclaimDependencies) -> Observations {
     let mut seen = Vec::new();
     if let Some(available) = memory_info("MemAvailable") {
         seen.push((Signal::Memory, Observation { available, capacity: deps.machine.memory_bytes }));
     }
-    if let Some(memory) = deps.cgroups.pods_dir("memory").as_deref().and_then(cgroup_stats::memory)
-        && let Some(capacity) = memory.limit
-    {
-        let available = capacity.saturating_sub(memory.working_set);
-        seen.push((Signal::AllocatableMemory, Observation { available, capacity }));
-    }
+    seen.extend(observe_pods_memory(deps).map(|observed| (Signal::AllocatableMemory, observed)));
     // nodefs, and imagefs, which holds images and writable layers.
     seen.extend(observe_disk(&deps.config.root_dir, Signal::NodeFs, Signal::NodeFsInodes));
     seen.extend(observe_disk(&deps.runtime.image_dir, Signal::ImageFs, Signal::ImageFsInodes));
@@ -56,6 +67,17 @@ fn observe(deps: &ReclaimDependencies) -> Observations {
         seen.push((Signal::Pids, Observation { available: max.saturating_sub(used), capacity: max }));
     }
     Observations(seen)
+}
+
+/// What the cgroup of all pods has left below its limit.
+fn observe_pods_memory(deps: &ReclaimDependencies) -> Option<Observation> {
+    let directory = deps.cgroups.pods_dir("memory")?;
+    // Busy cache counts toward the working set, and soon fills a limit that is less than the machine has.
+    let (used, limit) = match deps.config.limits_pods_to_spare_memory {
+        true => cgroup_stats::held_memory(&directory).map(|memory| (memory.held, memory.limit))?,
+        false => cgroup_stats::memory(&directory).map(|memory| (memory.working_set, memory.limit))?,
+    };
+    limit.map(|capacity| Observation { available: capacity.saturating_sub(used), capacity })
 }
 
 /// Measures the file system of `dir` as these two signals.
@@ -81,10 +103,10 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
     loop {
         // Before the observation, so that space which only the trash takes does not taint the node.
         let is_erasing_trash = trash.make_room(disk_low_since.is_some()).await;
-        let seen = observe(&deps);
+        let seen = observe(&deps, &watch).await;
         let due = watch.observe(&seen, Instant::now());
-        if settings.ends_disk_pressure_early {
-            watch.end_disk_pressure_early(&seen, Instant::now());
+        if settings.ends_pressure_early {
+            watch.end_pressure_early(&seen, Instant::now());
         }
         let pressure = watch.pressure(Instant::now());
         if std::mem::replace(&mut *deps.node.pressure.lock(), pressure) != pressure {
@@ -200,7 +222,7 @@ fn is_of_disk(signal: Signal) -> bool {
 /// Whether the pressure is gone. After `layers_were_removed`, gives the runtime time to free their space.
 async fn resolves(deps: &ReclaimDependencies, watch: &Watch, layers_were_removed: bool) -> bool {
     let started_at = Instant::now();
-    while !watch.is_resolved(&observe(deps)) {
+    while !watch.is_resolved(&observe(deps, watch).await) {
         if !layers_were_removed
             || started_at.elapsed() > LAYERS_SETTLE
             || !deps.tasks.pause(Duration::from_secs(1)).await

@@ -151,7 +151,7 @@ fn record_calls(deps: &mut Arc<ReclaimDependencies>) -> Arc<parking_lot::Mutex<V
 async fn reclaim_in_vain(deps: &Arc<ReclaimDependencies>, signal: Signal) -> bool {
     let all = crate::model::thresholds::Amount::Exact(u64::MAX);
     let due = [Threshold { signal, value: all, grace: PERIOD, reclaim: all }];
-    reclaim(deps, &Watch::new(due.to_vec(), PERIOD), &due[0], &due, &observe(deps)).await
+    reclaim(deps, &Watch::new(due.to_vec(), PERIOD), &due[0], &due, &measure_signals(deps)).await
 }
 
 #[tokio::test(start_paused = true)]

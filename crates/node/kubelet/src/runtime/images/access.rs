@@ -209,7 +209,7 @@ fn hash(text: &str) -> String {
 }
 
 /// The full name of an image without tag and digest.
-pub(super) fn repository(image: &str) -> &str {
+pub(crate) fn repository(image: &str) -> &str {
     let name = image.split('@').next().unwrap_or(image);
     match name.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => name,
@@ -361,6 +361,11 @@ impl ImageAccess {
     /// Whether the image with this id came from a registry, by any of its names.
     pub fn was_pulled(&self, reference: &str) -> bool {
         self.records.lock().pulled.contains_key(reference)
+    }
+
+    /// When the image with this id was last pulled.
+    pub fn pulled_at(&self, reference: &str) -> Option<Timestamp> {
+        self.records.lock().pulled.get(reference)?.last_updated_time.parse().ok()
     }
 
     /// Returns whether the pull may go ahead: one that leaves no trace on the disk would open its image to all pods.
