@@ -21,6 +21,9 @@ pub const TAGGED_IMAGE: &str = "compose.isopod.io/tagged-image";
 pub const STOPPED: &str = "compose.isopod.io/stopped";
 /// On a pod: a digest of its template, its Secrets and its image.
 pub const REVISION: &str = "compose.isopod.io/revision";
+/// On a workload whose image `isopod update` has replaced: the pin and the ID of the image that its [`REVISION`] was
+/// computed with, with a space between.
+pub const REVISION_IMAGE: &str = "compose.isopod.io/revision-image";
 /// Of the tags of images that no registry has.
 pub const LOCAL_PREFIX: &str = "isopod.local/compose/";
 /// The field manager with which `up` applies objects.

@@ -95,6 +95,19 @@ impl Workload {
         }
     }
 
+    /// Reads a workload or a pod as the API serves it. Its `pods` stay unknown.
+    pub fn decode(object: &serde_json::Value) -> Result<Workload, client::ApiError> {
+        Ok(match object["kind"].as_str().unwrap_or_default() {
+            "Deployment" => of_deployment(&client::view(object)?),
+            "StatefulSet" => of_stateful_set(&client::view(object)?),
+            "DaemonSet" => of_daemon_set(&client::view(object)?),
+            "CronJob" => of_cron_job(&client::view(object)?),
+            "Job" => of_job(&client::view(object)?),
+            // A pod's type refuses every other kind.
+            _ => of_pod(&client::view(object)?),
+        })
+    }
+
     /// The `apiVersion` of its kind.
     pub fn api_version(&self) -> &'static str {
         match self.object.kind.as_str() {

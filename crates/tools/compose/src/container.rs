@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, anyhow, ensure};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 const ACCOUNTS_BYTES_MAX: u64 = 16 << 20;
 
@@ -57,8 +57,8 @@ impl Container {
         Ok(())
     }
 
-    /// `USER[:GROUP]` as the `user` of a process.
-    pub fn user(&self, text: &str) -> Result<Value> {
+    /// The ID of `USER[:GROUP]`, and those of its groups. The primary one comes first.
+    pub fn user(&self, text: &str) -> Result<(u32, Vec<u32>)> {
         self.inside(|| resolve(text, &read_accounts("/etc/passwd")?, &read_accounts("/etc/group")?))
     }
 
@@ -96,14 +96,14 @@ fn read_accounts(path: &str) -> Result<String> {
 }
 
 /// The name, number and fourth field of each line of `/etc/passwd` or `/etc/group`.
-fn accounts(table: &str) -> impl Iterator<Item = (&str, u32, &str)> {
+pub fn accounts(table: &str) -> impl DoubleEndedIterator<Item = (&str, u32, &str)> {
     table.lines().filter_map(|line| {
         let mut fields = line.split(':');
         Some((fields.next()?, fields.nth(1)?.parse().ok()?, fields.next().unwrap_or_default()))
     })
 }
 
-fn resolve(text: &str, users: &str, groups: &str) -> Result<Value> {
+fn resolve(text: &str, users: &str, groups: &str) -> Result<(u32, Vec<u32>)> {
     let number = |table: &str, name: &str| {
         let listed = accounts(table).find(|account| account.0 == name).map(|account| account.1);
         let found = name.parse().ok().or(listed).or((name == "root").then_some(0));
@@ -123,7 +123,7 @@ fn resolve(text: &str, users: &str, groups: &str) -> Result<Value> {
         }
         None => gids.push(0),
     }
-    Ok(json!({"uid": uid, "gid": gids[0], "additionalGids": gids}))
+    Ok((uid, gids))
 }
 
 #[cfg(test)]
@@ -140,11 +140,7 @@ mod tests {
             ("7", 7, &[0]),
             ("root", 0, &[0]),
         ] {
-            assert_eq!(
-                user(text).unwrap(),
-                json!({"uid": uid, "gid": gids[0], "additionalGids": gids}),
-                "{text}"
-            );
+            assert_eq!(user(text).unwrap(), (uid, gids.to_vec()), "{text}");
         }
         assert!(user("absent").is_err());
     }

@@ -9,27 +9,8 @@ use api::value::Read;
 use serde_json::Value;
 
 use crate::child_input::allow_unread;
-use crate::model::{scalar, texts};
-use crate::names::image_of;
+use crate::file::{Build, FileDefinition, Project};
 use crate::source::Source;
-
-/// Keys of `build` whose values, or `NAME=VALUE` pairs, each follow a flag.
-const BUILD_FLAGS: [(&str, &str); 14] = [
-    ("args", "build-arg"),
-    ("cache_from", "cache-from"),
-    ("cache_to", "cache-to"),
-    ("entitlements", "allow"),
-    ("extra_hosts", "add-host"),
-    ("labels", "label"),
-    ("network", "network"),
-    ("no_cache", "no-cache"),
-    ("pull", "pull"),
-    ("quiet", "quiet"),
-    ("shm_size", "shm-size"),
-    ("ssh", "ssh"),
-    ("tags", "tag"),
-    ("target", "target"),
-];
 
 pub struct Engine(&'static str);
 
@@ -52,24 +33,26 @@ impl Engine {
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
-    pub fn build(&self, source: &Source, project: &Value, build: &Value, image: &str) -> Result<()> {
+    pub fn build(&self, source: &Source, project: &Project, build: &Build, image: &str) -> Result<()> {
         let mut command = Command::new(self.0);
         command.args(["build", "--tag", image]).args(build_flags(project, build));
         // Podman's default format drops HEALTHCHECK.
         command.env("BUILDAH_FORMAT", "docker");
-        for secret in build.list("secrets") {
-            let definition = &project["secrets"][secret.text("source")];
-            let id = secret["target"].as_str().unwrap_or(secret.text("source"));
-            match definition.text("environment") {
-                "" => command.arg(format!("--secret=id={id},src={}", definition.text("file"))),
-                name => command.arg(format!("--secret=id={id},env={name}")).env(name, source.variable(name)?),
+        for secret in &build.secrets {
+            let FileDefinition { file, environment, .. } = project.file("secrets", &secret.source);
+            let id = secret.target.as_ref().unwrap_or(&secret.source);
+            match environment {
+                None => command.arg(format!("--secret=id={id},src={}", file.unwrap_or_default())),
+                Some(name) => {
+                    command.arg(format!("--secret=id={id},env={name}")).env(&name, source.variable(&name)?)
+                }
             };
         }
 
-        command.args(["--", build.text("context")]).stdin(Stdio::piped()).stdout(std::io::stderr());
+        command.args(["--", &build.context]).stdin(Stdio::piped()).stdout(std::io::stderr());
         let mut child = command.spawn().context(self.0)?;
         if let Some(mut stdin) = child.stdin.take() {
-            allow_unread(stdin.write_all(build.text("dockerfile_inline").as_bytes()))?;
+            allow_unread(stdin.write_all(build.dockerfile_inline.as_deref().unwrap_or_default().as_bytes()))?;
         }
         ensure!(child.wait()?.success(), "{} build failed", self.0);
         Ok(())
@@ -98,33 +81,36 @@ impl Engine {
     }
 }
 
-fn build_flags(project: &Value, build: &Value) -> Vec<String> {
+fn build_flags(project: &Project, build: &Build) -> Vec<String> {
     let mut flags = Vec::new();
-    for (key, flag) in BUILD_FLAGS {
-        let values: Vec<String> = match &build[key] {
-            Value::Null => continue,
-            Value::Object(pairs) => {
-                pairs.iter().filter_map(|(name, value)| Some(format!("{name}={}", value.as_str()?))).collect()
-            }
-            list if key == "extra_hosts" => texts(list).map(|host| host.replacen('=', ":", 1)).collect(),
-            Value::Array(values) => values.iter().map(scalar).collect(),
-            value => vec![scalar(value)],
-        };
-        flags.extend(values.iter().map(|value| format!("--{flag}={value}")));
+    let mut add = |flag: &str, values: Vec<String>| {
+        flags.extend(values.iter().map(|value| format!("--{flag}={value}")))
+    };
+    let arguments = build.args.iter().filter_map(|(name, value)| Some(format!("{name}={}", value.as_ref()?)));
+    add("build-arg", arguments.collect());
+    add("cache-from", build.cache_from.clone());
+    add("cache-to", build.cache_to.clone());
+    add("allow", build.entitlements.clone());
+    add("add-host", build.extra_hosts.iter().map(|(host, address)| format!("{host}:{address}")).collect());
+    add("label", build.labels.iter().map(|(name, value)| format!("{name}={value}")).collect());
+    add("network", Vec::from_iter(build.network.clone()));
+    for (flag, is_set) in [("no-cache", build.no_cache), ("pull", build.pull), ("quiet", build.quiet)] {
+        add(flag, Vec::from_iter(is_set.then(|| "true".to_owned())));
     }
+    add("shm-size", build.shm_size.iter().map(|size| size.0.clone()).collect());
+    add("ssh", build.ssh.clone());
+    add("tag", build.tags.clone());
+    add("target", Vec::from_iter(build.target.clone()));
 
-    for (name, context) in build.entries("additional_contexts") {
-        let context = scalar(context);
-        let image = context
-            .strip_prefix("service:")
-            .map(|other| image_of(project, other, &project["services"][other]));
-        let context = image.map_or(context, |image| format!("docker-image://{image}"));
+    for (name, context) in &build.additional_contexts {
+        let image = context.strip_prefix("service:").map(|other| project.image_of(other));
+        let context = image.map_or(context.clone(), |image| format!("docker-image://{image}"));
         flags.push(format!("--build-context={name}={context}"));
     }
 
-    let context = Path::new(build.text("context"));
-    match build.text("dockerfile") {
-        _ if build.has("dockerfile_inline") => flags.push("--file=-".into()),
+    let context = Path::new(&build.context);
+    match build.dockerfile.as_str() {
+        _ if build.dockerfile_inline.is_some() => flags.push("--file=-".into()),
         "" | "Dockerfile" => {}
         file if context.is_absolute() => flags.push(format!("--file={}", context.join(file).display())),
         file => flags.push(format!("--file={file}")),
@@ -136,11 +122,14 @@ fn build_flags(project: &Value, build: &Value) -> Vec<String> {
 mod tests {
     use serde_json::json;
 
+    use super::*;
+    use crate::testing::typed;
+
     #[test]
     fn each_build_value_stays_one_argument() {
         let build = json!({"context": "/app", "dockerfile": "ci/File", "target": "-x", "args": {"A": "b $c", "UNSET": null}});
         assert_eq!(
-            super::build_flags(&json!({}), &build),
+            build_flags(&Project::default(), &typed(build)),
             ["--build-arg=A=b $c", "--target=-x", "--file=/app/ci/File"]
         );
     }

@@ -7,10 +7,10 @@ use api::value::Read;
 use serde_json::{Value, json};
 
 use crate::engine::Engine;
+use crate::file::{Build, Project, Service};
 use crate::login;
 use crate::machine::Runtime;
-use crate::model::{Image, Launch, Settings, texts};
-use crate::names::image_of;
+use crate::model::{Image, Launch, Settings};
 use crate::selection::Services;
 use crate::source::Source;
 
@@ -29,8 +29,8 @@ pub struct Refresh {
 
 impl Refresh {
     /// The service's `pull_policy`, as the flags change it.
-    fn policy<'a>(&self, service: &'a Value) -> &'a str {
-        match (self.pull, service.text("pull_policy")) {
+    fn policy<'a>(&self, service: &'a Service) -> &'a str {
+        match (self.pull, service.pull_policy.as_str()) {
             (PullPolicy::Policy, own) | (_, own @ ("never" | "build")) => own,
             (PullPolicy::Always, _) => "always",
             (PullPolicy::Missing, _) => "missing",
@@ -38,12 +38,12 @@ impl Refresh {
         }
     }
 
-    fn builds(&self, service: &Value) -> bool {
-        service.has("build") && !self.no_build
+    fn builds(&self, service: &Service) -> bool {
+        service.build.is_some() && !self.no_build
     }
 
     /// Whether a flag demands a new image for the service.
-    pub fn is_asked_for(&self, service: &Value) -> bool {
+    pub fn is_asked_for(&self, service: &Service) -> bool {
         match self.builds(service) {
             true => self.build,
             false => self.pull == PullPolicy::Always && self.policy(service) == "always",
@@ -59,32 +59,32 @@ pub enum PullPolicy {
     Never,
 }
 
-pub fn references(project: &Value) -> BTreeSet<String> {
-    project.entries("services").map(|(name, service)| image_of(project, name, service)).collect()
+pub fn references(project: &Project) -> BTreeSet<String> {
+    project.services.keys().map(|name| project.image_of(name)).collect()
 }
 
 /// How many services lie below this one. A build may start from the image of any of them.
-fn depth(project: &Value, service: &Value, limit: usize) -> usize {
+fn depth(project: &Project, service: &Service, limit: usize) -> usize {
     let Some(limit) = limit.checked_sub(1) else { return 0 };
-    let contexts = service.entries("build.additional_contexts");
-    let bases = contexts.filter_map(|(_, context)| context.as_str()?.strip_prefix("service:"));
-    let others = bases.chain(service.entries("depends_on").map(|(name, _)| name.as_str()));
-    others.map(|other| 1 + depth(project, &project["services"][other], limit)).max().unwrap_or(0)
+    let contexts = service.build.iter().flat_map(|build| build.additional_contexts.values());
+    let bases = contexts.filter_map(|context| context.strip_prefix("service:"));
+    let others =
+        bases.chain(service.depends_on.keys().map(String::as_str)).map(|name| project.services.get(name));
+    others.map(|other| 1 + other.map_or(0, |other| depth(project, other, limit))).max().unwrap_or(0)
 }
 
-pub fn in_build_order<'a>(project: &'a Value, chosen: &Services) -> Vec<(&'a String, &'a Value)> {
-    let count = project.entries("services").count();
-    let mut services: Vec<_> =
-        project.entries("services").filter(|(name, _)| chosen.contains(*name)).collect();
-    services.sort_by_cached_key(|(_, service)| (!service.has("build"), depth(project, service, count)));
+pub fn in_build_order<'a>(project: &'a Project, chosen: &Services) -> Vec<(&'a String, &'a Service)> {
+    let count = project.services.len();
+    let mut services: Vec<_> = project.services.iter().filter(|(name, _)| chosen.contains(*name)).collect();
+    services.sort_by_cached_key(|(_, service)| (service.build.is_none(), depth(project, service, count)));
     services
 }
 
 pub async fn build(
     runtime: &impl Runtime,
     source: &Source,
-    project: &Value,
-    build: &Value,
+    project: &Project,
+    build: &Build,
     image: &str,
 ) -> Result<()> {
     Engine::find()?.build(source, project, build, image)?;
@@ -117,10 +117,10 @@ async fn restore_name(runtime: &impl Runtime, image: &str, pinned: &str, may_pul
 }
 
 /// For a dry run: a sentence for each image that [`provide`] would fetch or build.
-pub async fn pending(runtime: &impl Runtime, part: &Value, refresh: &Refresh) -> Result<Vec<String>> {
+pub async fn pending(runtime: &impl Runtime, part: &Project, refresh: &Refresh) -> Result<Vec<String>> {
     let mut steps = Vec::new();
-    for (name, service) in part.entries("services") {
-        let image = image_of(part, name, service);
+    for (name, service) in &part.services {
+        let image = part.image_of(name);
         let (verb, is_renewed) = match refresh.builds(service) {
             true => ("Build", refresh.build || refresh.policy(service) == "build"),
             false => ("Fetch", refresh.policy(service) == "always"),
@@ -138,7 +138,7 @@ pub async fn pending(runtime: &impl Runtime, part: &Value, refresh: &Refresh) ->
 pub async fn provide(
     runtime: &impl Runtime,
     source: &Source,
-    project: &Value,
+    project: &Project,
     chosen: &Services,
     refresh: &Refresh,
     settings: &Settings,
@@ -146,7 +146,7 @@ pub async fn provide(
     runtime.provide_helper().await?;
     let mut done = Vec::new();
     for (name, service) in in_build_order(project, chosen) {
-        let image = image_of(project, name, service);
+        let image = project.image_of(name);
         if done.contains(&image) {
             continue;
         }
@@ -160,9 +160,9 @@ pub async fn provide(
             }
 
             let is_present = runtime.id(&image).await?.is_some();
-            if refresh.builds(service) {
+            if let Some(recipe) = service.build.as_ref().filter(|_| refresh.builds(service)) {
                 if !is_present || refresh.build || policy == "build" {
-                    build(runtime, source, project, &service["build"], &image).await?;
+                    build(runtime, source, project, recipe, &image).await?;
                 }
                 return Ok(());
             }
@@ -173,13 +173,13 @@ pub async fn provide(
             {
                 return Ok(());
             }
-            ensure!(service.has("image"), "the node lacks it, and --no-build is set");
+            ensure!(!service.image.is_empty(), "the node lacks it, and --no-build is set");
             ensure!(policy != "never", "the node lacks it, and the pull policy is never");
             terminal::note!("pulling {image}");
             pull(runtime, &image).await
         };
         providing.await.with_context(|| format!("service {name}: image {image}"))?;
-        done.extend([image, service.text("image").to_owned()]);
+        done.extend([image, service.image.clone()]);
     }
     Ok(())
 }
@@ -187,11 +187,11 @@ pub async fn provide(
 /// Updates `images` with those of the project's images that the node has.
 pub async fn inspect(
     runtime: &impl Runtime,
-    project: &Value,
+    project: &Project,
     images: &mut BTreeMap<String, Image>,
 ) -> Result<()> {
-    for (name, service) in project.entries("services") {
-        let reference = image_of(project, name, service);
+    for (name, service) in &project.services {
+        let reference = project.image_of(name);
         let Some((id, config)) = runtime.inspect(&reference).await? else { continue };
         let image = images.entry(reference.clone()).or_default();
         let earlier = std::mem::replace(image, describe(id, &config));
@@ -201,7 +201,8 @@ pub async fn inspect(
             image.groups = earlier.groups;
         }
 
-        let accounts = service.text("user").split_terminator(':').chain(texts(&service["group_add"]));
+        let accounts =
+            service.user.split_terminator(':').chain(service.group_add.iter().map(|group| &*group.0));
         let names: Vec<&str> =
             accounts.filter(|name| *name != "root" && name.parse::<u32>().is_err()).collect();
         if !names.is_empty() {
@@ -214,13 +215,10 @@ pub async fn inspect(
     Ok(())
 }
 
+/// The first entry of a name counts, so it comes last.
 fn numbers(table: &str, names: &[&str]) -> Vec<(String, u32)> {
-    let entry = |line: &str| {
-        let mut fields = line.split(':');
-        let name = fields.next().filter(|name| names.contains(name))?;
-        Some((name.to_owned(), fields.nth(1)?.parse().ok()?))
-    };
-    table.lines().rev().filter_map(entry).collect()
+    let wanted = crate::container::accounts(table).rev().filter(|(name, ..)| names.contains(name));
+    wanted.map(|(name, number, _)| (name.to_owned(), number)).collect()
 }
 
 /// A script is often built on the image of its database: `FROM mongo`, then `CMD mongoimport`.
@@ -233,6 +231,7 @@ fn inherits_ports(history: &[Value]) -> bool {
 
 fn describe(id: String, image: &Value) -> Image {
     let config = &image["config"];
+    let texts = |field: &str| config.list(field).iter().filter_map(Value::as_str);
     let keys = |field: &str| config.entries(field).map(|(key, _)| key.clone()).collect();
     let check = &config["Healthcheck"];
     let duration = |field: &str| check[field].as_u64().map(|nanoseconds| format!("{nanoseconds}ns"));
@@ -243,9 +242,9 @@ fn describe(id: String, image: &Value) -> Image {
     });
 
     let launch = Launch {
-        entrypoint: texts(&config["Entrypoint"]).map(String::from).collect(),
-        command: texts(&config["Cmd"]).map(String::from).collect(),
-        preload: texts(&config["Env"])
+        entrypoint: texts("Entrypoint").map(String::from).collect(),
+        command: texts("Cmd").map(String::from).collect(),
+        preload: texts("Env")
             .find_map(|variable| variable.strip_prefix("LD_PRELOAD="))
             .unwrap_or_default()
             .into(),
@@ -271,13 +270,14 @@ fn describe(id: String, image: &Value) -> Image {
 mod tests {
     use super::*;
     use crate::model::Facts;
+    use crate::testing;
 
-    fn workload(image: &Value, mut service: Value) -> Value {
+    fn workload(image: &Value, mut service: Value) -> crate::object::Object {
         let mut facts = Facts::default();
         facts.settings.images.insert("app".into(), describe("1".into(), image));
         service["image"] = json!("app");
-        let project = json!({"name": "shop", "services": {"a": service}});
-        crate::convert::convert(&project, &facts).units.remove(0).workload
+        let project = testing::project(json!({"name": "shop", "services": {"a": service}}));
+        crate::convert::convert(&project, &facts).units.remove(0).manifest
     }
 
     #[test]
@@ -286,7 +286,7 @@ mod tests {
             [("", "SIGTERM", false), ("2", "int", false), ("", "SIGINT", true), ("SIGQUIT", "SIGTERM", true)]
         {
             let workload = workload(&json!({"config": {"StopSignal": own}}), json!({"stop_signal": wanted}));
-            assert_eq!(workload.to_string().contains("preStop"), has_hook, "{own} {wanted}");
+            assert_eq!(workload.body.to_string().contains("preStop"), has_hook, "{own} {wanted}");
         }
     }
 
@@ -307,7 +307,7 @@ mod tests {
             let config = json!({"Cmd": words(default), "ExposedPorts": {"1/tcp": {}}});
             let image = json!({"config": config, "history": history});
             assert_eq!(
-                workload(&image, json!({"command": words(command)}))["kind"],
+                workload(&image, json!({"command": words(command)})).kind,
                 kind,
                 "{default}: {command}"
             );

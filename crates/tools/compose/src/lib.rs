@@ -1,7 +1,7 @@
 //! `isopod compose`: runs a Compose project as a namespace of ordinary objects.
 //!
-//! `source` has Compose itself resolve the files. `images` and `cluster::survey` collect the other `model::Facts`.
-//! `convert` makes objects of both (pure), and `cluster` checks, applies, awaits and removes them.
+//! `source` has Compose itself resolve the files into a `file::Project`. `images` and `cluster::survey` collect the
+//! other `model::Facts`. `convert` makes objects of both (pure), and `cluster` checks, applies, awaits and removes them.
 //!
 //! `convert/keys.rs` reports the keys that have no effect, and `command/unsupported.rs` such commands and flags.
 //! `pins` names images by their content, so that only `up` changes them, and `cluster/collection.rs` removes
@@ -15,6 +15,7 @@ mod command;
 mod container;
 mod convert;
 mod engine;
+mod file;
 mod images;
 mod includes;
 mod listeners;
@@ -22,9 +23,12 @@ mod login;
 mod machine;
 mod model;
 mod names;
+mod object;
 mod pins;
 mod selection;
 mod source;
+#[cfg(test)]
+mod testing;
 
 pub use command::Arguments;
 pub use container::Container;

@@ -1,13 +1,17 @@
-//! The inputs and the result of a conversion. The project itself stays the JSON that Compose prints.
+//! The inputs and the result of a conversion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-pub use application::compose::{Image, Launch, Settings, Site};
+use application::Workload;
 use nix::sys::signal::Signal;
-use serde_json::Value;
 
+use crate::file::Dependencies;
+use crate::machine::Machine;
 use crate::names::object_name;
+use crate::object::Object;
+
+pub use application::compose::{Image, Launch, Settings, Site};
 
 /// The content of a secret or a config.
 #[derive(Clone, Debug)]
@@ -55,16 +59,25 @@ pub struct Facts {
     pub has_nvidia_runtime: bool,
     pub volumes: Vec<KnownVolume>,
     /// The workloads of the node's other projects, by each of their names.
-    pub containers: BTreeMap<String, Vec<Value>>,
+    pub containers: BTreeMap<String, Vec<Workload>>,
     /// By section and name, as `secrets.password`. Directories and large files are left out, and mounted instead.
     pub files: BTreeMap<String, File>,
     /// The sources of bind mounts that exist and are not directories.
     pub bound_files: BTreeSet<String>,
     /// By service: the pinned image that it keeps in place of its tag's.
     pub kept_images: BTreeMap<String, String>,
+    /// The workloads that the project's services have now.
+    pub workloads: Vec<Workload>,
+    /// The IDs of the images that earlier commands have pinned, by their pins.
+    pub earlier_pins: BTreeMap<String, String>,
 }
 
 impl Facts {
+    /// The container runtime of the project's node, if that is on this machine and this user can reach it.
+    pub fn runtime<M: Machine>(&self, machine: &M) -> Option<M::Runtime> {
+        machine.runtime(self.settings.node.as_deref().filter(|_| self.is_local)?)
+    }
+
     /// The image that a service is to run, if it was inspected. `reference` is its name in the file.
     pub fn image(&self, service: &str, reference: &str) -> Option<&Image> {
         let images = &self.settings.images;
@@ -87,21 +100,29 @@ pub struct Finding {
     pub is_refusal: bool,
 }
 
+impl Finding {
+    pub fn refusal(owner: String, key: &str, text: impl Into<String>) -> Finding {
+        Finding { owner, key: key.into(), text: text.into(), is_refusal: true }
+    }
+}
+
 /// A service with its objects.
 #[derive(Debug)]
 pub struct Unit {
     pub service: String,
-    pub secrets: Vec<Value>,
-    pub workload: Value,
-    /// Compose's `depends_on`.
-    pub dependencies: Value,
+    pub secrets: Vec<Object>,
+    /// Its workload, as it is applied.
+    pub manifest: Object,
+    /// What the manifest says of the pods.
+    pub workload: Workload,
+    pub dependencies: Dependencies,
     /// How long a container may run without passing its health check.
     pub health_timeout: Duration,
 }
 
 #[derive(Debug)]
 pub struct Claim {
-    pub object: Value,
+    pub object: Object,
     /// `None` for an anonymous volume.
     pub docker_name: Option<String>,
     /// `None` for a named volume.
@@ -120,10 +141,10 @@ pub struct Anonymous {
 
 #[derive(Debug, Default)]
 pub struct Plan {
-    pub namespace: Value,
+    pub namespace: Object,
     pub claims: Vec<Claim>,
     /// Policies, Services and Ingresses, which are in place before any pod starts.
-    pub network: Vec<Value>,
+    pub network: Vec<Object>,
     /// The hosts in Traefik's labels that need a certificate.
     pub sites: Vec<Site>,
     pub units: Vec<Unit>,
@@ -132,8 +153,8 @@ pub struct Plan {
 
 impl Plan {
     /// All but the namespace.
-    pub fn objects(&self) -> impl Iterator<Item = &Value> {
-        let units = self.units.iter().flat_map(|unit| unit.secrets.iter().chain([&unit.workload]));
+    pub fn objects(&self) -> impl Iterator<Item = &Object> {
+        let units = self.units.iter().flat_map(|unit| unit.secrets.iter().chain([&unit.manifest]));
         self.claims.iter().map(|claim| &claim.object).chain(&self.network).chain(units)
     }
 }
@@ -144,28 +165,4 @@ pub fn parse_signal(name: &str) -> Option<Signal> {
         Ok(number) => Signal::try_from(number).ok(),
         Err(_) => format!("SIG{}", name.to_uppercase().trim_start_matches("SIG")).parse().ok(),
     }
-}
-
-pub fn texts(list: &Value) -> impl Iterator<Item = &str> {
-    list.as_array().into_iter().flatten().filter_map(Value::as_str)
-}
-
-/// A string or a number as text. Releases of Compose differ in which they print.
-pub fn scalar(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    }
-}
-
-/// Whether Docker would create the missing source of a bind mount.
-pub fn creates_source(mount: &Value) -> bool {
-    mount["bind"].is_object() && mount["bind"]["create_host_path"] != false && !is_engine_socket(mount)
-}
-
-pub fn is_engine_socket(mount: &Value) -> bool {
-    mount["source"]
-        .as_str()
-        .is_some_and(|path| path.ends_with("/docker.sock") || path.ends_with("/podman.sock"))
 }

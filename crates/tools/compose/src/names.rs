@@ -1,12 +1,11 @@
 //! The names and labels of a project's objects. Claims are found again by them, so they must never change.
 
-use api::value::Read;
-pub use application::compose::{LAST_COMMAND, REVISION, STOPPED, TAGGED_IMAGE};
-pub use application::compose::{ONE_OFF, SETTINGS, VOLUME_NAME};
-use compose_pod::{EXTRAS, Extras};
-pub use compose_pod::{PROJECT_LABEL, SERVICE_LABEL};
-use serde_json::Value;
 use sha2::{Digest, Sha256};
+
+pub use application::compose::{
+    LAST_COMMAND, ONE_OFF, REVISION, REVISION_IMAGE, SETTINGS, STOPPED, TAGGED_IMAGE, VOLUME_NAME,
+};
+pub use compose_pod::{PROJECT_LABEL, SERVICE_LABEL};
 
 pub const NETWORK_LABEL_PREFIX: &str = "network.compose.isopod.io/";
 /// On a workload: the workloads that it depends on, separated by commas.
@@ -46,58 +45,8 @@ pub fn object_name(text: &str) -> String {
     }
 }
 
-/// The claim of the volume that has this name in Docker.
-pub fn claim_name(project: &Value, docker_name: &str) -> String {
-    object_name(docker_name.strip_prefix(&format!("{}_", project.text("name"))).unwrap_or(docker_name))
-}
-
 /// The service of an anonymous volume, whose claim is named after that service and a [`digest`].
 pub fn owner_of_anonymous(claim: &str) -> Option<&str> {
     let (service, end) = claim.rsplit_once('-')?;
     (end.len() == digest("").len() && end.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(service)
-}
-
-pub fn name_of(object: &Value) -> &str {
-    object.text("metadata.name")
-}
-
-pub fn label<'a>(object: &'a Value, key: &str) -> &'a str {
-    object["metadata"]["labels"][key].as_str().unwrap_or_default()
-}
-
-pub fn annotation<'a>(object: &'a Value, key: &str) -> &'a str {
-    object["metadata"]["annotations"][key].as_str().unwrap_or_default()
-}
-
-/// The service of a pod or workload, by its name in the file.
-pub fn service_of(object: &Value) -> &str {
-    annotation(if object.has("spec.template") { object.at("spec.template") } else { object }, SERVICE_LABEL)
-}
-
-/// The options of a workload's pods.
-pub fn extras(workload: &Value) -> Extras {
-    serde_json::from_str(annotation(workload.at("spec.template"), EXTRAS)).unwrap_or_default()
-}
-
-pub fn is_one_off(object: &Value) -> bool {
-    !label(object, ONE_OFF).is_empty()
-}
-
-/// `kind/name`, as kubectl takes it.
-pub fn id(object: &Value) -> String {
-    format!("{}/{}", object.text("kind").to_lowercase(), name_of(object))
-}
-
-/// The image of a service. Built images get their registry spelled out, which Docker and Podman would choose differently.
-pub fn image_of(project: &Value, name: &str, service: &Value) -> String {
-    let image = match service.text("image") {
-        "" => format!("{}-{name}", project.text("name")).to_lowercase(),
-        image => image.to_owned(),
-    };
-    match image.split_once('/') {
-        _ if !service.has("build") => image,
-        Some((host, _)) if host == "localhost" || host.contains(['.', ':']) => image,
-        Some(_) => format!("docker.io/{image}"),
-        None => format!("docker.io/library/{image}"),
-    }
 }

@@ -2,23 +2,38 @@
 //!
 //! A pulled image is named by its digest, which any node can pull. Any other gets a tag, with which backups save it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result};
-use api::value::{Read, Write};
-pub use application::compose::LOCAL_PREFIX;
+use api::value::Write;
 use serde_json::Value;
 
 use crate::machine::Runtime;
 use crate::model::Settings;
 use crate::names::object_name;
 
+pub use application::compose::LOCAL_PREFIX;
+
+/// Whether this name always means the same image.
+pub fn is_pin(image: &str) -> bool {
+    image.contains('@') || image.starts_with(LOCAL_PREFIX)
+}
+
+/// The IDs of all images that the settings have a pin for, by their pins.
+pub fn known(settings: &Settings) -> BTreeMap<String, String> {
+    let mut known = settings.replaced.clone();
+    for (reference, image) in &settings.images {
+        known.insert(settings.pins.get(reference).unwrap_or(reference).clone(), image.id.clone());
+    }
+    known.retain(|name, _| is_pin(name));
+    known
+}
+
 /// Forgets the images that the file no longer names, and leaves them to be collected.
 pub fn retire_others(settings: &mut Settings, references: &BTreeSet<String>) {
     for (reference, image) in settings.images.iter().filter(|(reference, _)| !references.contains(*reference))
     {
-        let is_pin = reference.contains('@') || reference.starts_with(LOCAL_PREFIX);
-        let pinned = settings.pins.remove(reference).or(is_pin.then(|| reference.clone()));
+        let pinned = settings.pins.remove(reference).or(is_pin(reference).then(|| reference.clone()));
         settings.replaced.extend(pinned.map(|pinned| (pinned, image.id.clone())));
     }
     settings.images.retain(|reference, _| references.contains(reference));
@@ -86,14 +101,9 @@ pub fn is_pin_of(image: &str, project: &str, reference: &str) -> bool {
         || image.starts_with(&format!("{}:", local_repository(project, reference)))
 }
 
-/// The service's image in a pod template.
-pub fn image_in(template: &Value) -> &str {
-    template["spec"]["containers"][0].text("image")
-}
-
 /// Replaces the service's image, also in the container that fills its volumes.
 pub fn set_image(template: &mut Value, image: &str) {
-    let old = image_in(template).to_owned();
+    let old = template["spec"]["containers"][0]["image"].clone();
     for list in ["spec.initContainers", "spec.containers"] {
         for container in template.list_mut(list).filter(|container| container["image"] == old) {
             container["image"] = image.into();

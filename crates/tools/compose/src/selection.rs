@@ -3,29 +3,28 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use api::value::Read;
-use serde_json::Value;
 
+use crate::file::{Dependency, Project};
 use crate::model::{Finding, Plan};
-use crate::names::{SERVICE_LABEL, label, name_of, object_name};
+use crate::names::object_name;
+use crate::object::{Meta, mounts_claim};
 
 /// By their names in the file.
 pub type Services = BTreeSet<String>;
 
 /// Without names, all services of the project.
-pub fn named(project: &Value, names: &[String]) -> Result<Services> {
+pub fn named(project: &Project, names: &[String]) -> Result<Services> {
     for name in names {
-        ensure!(project["services"][name].is_object(), "there is no service {name}");
+        ensure!(project.services.contains_key(name), "there is no service {name}");
     }
-    let all = project.entries("services").map(|(name, _)| name);
-    Ok(all.filter(|name| names.is_empty() || names.contains(name)).cloned().collect())
+    Ok(project.services.keys().filter(|name| names.is_empty() || names.contains(name)).cloned().collect())
 }
 
 /// Adds each service to which `leads(chosen, other)` leads, directly or not.
-fn closure(project: &Value, mut chosen: Services, leads: impl Fn(&str, &str) -> bool) -> Services {
+fn closure(project: &Project, mut chosen: Services, leads: impl Fn(&str, &str) -> bool) -> Services {
     let mut unvisited: Vec<String> = chosen.iter().cloned().collect();
     while let Some(name) = unvisited.pop() {
-        for (other, _) in project.entries("services") {
+        for other in project.services.keys() {
             if leads(&name, other) && chosen.insert(other.clone()) {
                 unvisited.push(other.clone());
             }
@@ -34,53 +33,42 @@ fn closure(project: &Value, mut chosen: Services, leads: impl Fn(&str, &str) -> 
     chosen
 }
 
-pub fn with_dependencies(project: &Value, chosen: Services) -> Services {
-    closure(project, chosen, |name, other| project["services"][name]["depends_on"][other].is_object())
+pub fn with_dependencies(project: &Project, chosen: Services) -> Services {
+    closure(project, chosen, |name, other| project.services[name].depends_on.contains_key(other))
 }
 
 /// `counts` is asked about each entry of `depends_on`.
-pub fn with_dependents(project: &Value, chosen: Services, counts: impl Fn(&Value) -> bool) -> Services {
-    closure(project, chosen, |name, other| {
-        project["services"][other]["depends_on"].get(name).is_some_and(&counts)
-    })
+pub fn with_dependents(
+    project: &Project,
+    chosen: Services,
+    counts: impl Fn(&Dependency) -> bool,
+) -> Services {
+    closure(project, chosen, |name, other| project.services[other].depends_on.get(name).is_some_and(&counts))
 }
 
 /// Adds the services that mount the volumes of these through `volumes_from`.
-pub fn with_volume_borrowers(project: &Value, chosen: Services) -> Services {
+pub fn with_volume_borrowers(project: &Project, chosen: Services) -> Services {
     closure(project, chosen, |name, other| {
-        let mut lenders = project["services"][other].list("volumes_from").iter().filter_map(Value::as_str);
-        lenders.any(|lender| lender.split(':').next() == Some(name))
+        project.services[other].volumes_from.iter().any(|lender| lender.split(':').next() == Some(name))
     })
 }
 
 /// The project without its other services.
-pub fn part(project: &Value, chosen: &Services) -> Value {
+pub fn part(project: &Project, chosen: &Services) -> Project {
     let mut part = project.clone();
-    if let Some(services) = part["services"].as_object_mut() {
-        services.retain(|name, _| chosen.contains(name));
-    }
+    part.services.retain(|name, _| chosen.contains(name));
     part
-}
-
-pub fn mounts_claim(workload: &Value, claim: &str) -> bool {
-    let mut volumes = workload.list("spec.template.spec.volumes").iter();
-    volumes.any(|volume| volume.text("persistentVolumeClaim.claimName") == claim)
 }
 
 /// Drops what belongs only to other services. A service's objects depend on the others, so all are converted first.
 pub fn narrow(plan: &mut Plan, chosen: &Services) {
-    let others: Vec<_> = plan.units.extract_if(.., |unit| !chosen.contains(&unit.service)).collect();
-
-    plan.network.retain(|object| {
-        others.iter().all(|other| object_name(&other.service) != label(object, SERVICE_LABEL))
-    });
+    plan.units.retain(|unit| chosen.contains(&unit.service));
+    plan.network.retain(|object| chosen.iter().any(|service| object_name(service) == object.member()));
     plan.findings.retain(|Finding { owner, .. }| {
         owner.strip_prefix("service ").is_none_or(|name| chosen.contains(name))
     });
-    plan.claims.retain(|claim| {
-        others.is_empty()
-            || plan.units.iter().any(|unit| mounts_claim(&unit.workload, name_of(&claim.object)))
-    });
+    plan.claims
+        .retain(|claim| plan.units.iter().any(|unit| mounts_claim(&unit.workload, claim.object.name())));
 }
 
 #[cfg(test)]
@@ -89,12 +77,13 @@ mod tests {
 
     use super::*;
     use crate::model::Facts;
+    use crate::testing;
 
-    fn project() -> Value {
-        json!({"name": "shop", "services": {
+    fn project() -> Project {
+        testing::project(json!({"name": "shop", "services": {
             "db": {"image": "a", "cpuset": "0", "volumes": [{"type": "volume", "target": "/data"}]},
             "app": {"image": "a", "depends_on": {"db": {"restart": true}}},
-            "web": {"image": "a", "depends_on": {"app": {}, "absent": {"required": false}}}}})
+            "web": {"image": "a", "depends_on": {"app": {}, "absent": {"required": false}}}}}))
     }
 
     fn set(names: &str) -> Services {
@@ -104,7 +93,7 @@ mod tests {
     #[test]
     fn dependencies_are_followed_in_both_directions() {
         assert_eq!(with_dependencies(&project(), set("web")), set("app db web"));
-        assert_eq!(with_dependents(&project(), set("db"), |entry| entry.flag("restart")), set("app db"));
+        assert_eq!(with_dependents(&project(), set("db"), |entry| entry.restart), set("app db"));
         assert!(named(&project(), &["absent".into()]).is_err());
     }
 
@@ -113,10 +102,7 @@ mod tests {
         let mut plan = crate::convert::convert(&project(), &Facts::default());
         narrow(&mut plan, &set("app"));
 
-        assert_eq!(
-            plan.objects().map(|object| label(object, SERVICE_LABEL).to_owned()).collect::<Services>(),
-            set("app")
-        );
+        assert_eq!(plan.objects().map(|object| object.member().to_owned()).collect::<Services>(), set("app"));
         assert!(plan.findings.is_empty());
     }
 }

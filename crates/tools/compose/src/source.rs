@@ -11,6 +11,7 @@ use api::value::Read;
 use serde_json::{Value, json};
 
 use crate::child_input::allow_unread;
+use crate::file::{FileDefinition, FileReference, Project, Service};
 use crate::includes::Search;
 use crate::model::{Facts, File};
 
@@ -132,37 +133,44 @@ impl Source {
         output_of(self.config_command(arguments)?, input)
     }
 
-    pub fn project(&self) -> Result<Value> {
-        parse(&self.config(&["--format", "json"], None)?)
+    fn read(&self, arguments: &[&str], input: Option<&Value>) -> Result<Project> {
+        Project::decode(&parse(&self.config(&[&["--format", "json"], arguments].concat(), input)?)?)
+    }
+
+    pub fn project(&self) -> Result<Project> {
+        self.read(&[], None)
     }
 
     /// Also with these services and their dependencies, whatever their profiles.
-    pub fn project_with(&self, services: &[String]) -> Result<Value> {
+    pub fn project_with(&self, services: &[String]) -> Result<Project> {
         let mut project = self.project()?;
-        if services.iter().all(|name| project["services"][name].is_object()) {
+        if services.iter().all(|name| project.services.contains_key(name)) {
             return Ok(project);
         }
 
-        let arguments: Vec<&str> =
-            ["--format", "json", "--"].into_iter().chain(services.iter().map(String::as_str)).collect();
-        let more = parse(&self.config(&arguments, None)?)?;
-        for section in ["services", "networks", "volumes", "secrets", "configs"] {
-            more.entries(section).for_each(|(name, value)| project[section][name] = value.clone());
-        }
+        let arguments: Vec<&str> = ["--"].into_iter().chain(services.iter().map(String::as_str)).collect();
+        let Project { name: _, services, networks, volumes, secrets, configs, unread_keys } =
+            self.read(&arguments, None)?;
+        project.services.extend(services);
+        project.networks.extend(networks);
+        project.volumes.extend(volumes);
+        project.secrets.extend(secrets);
+        project.configs.extend(configs);
+        project.unread_keys.extend(unread_keys);
         Ok(project)
     }
 
     /// The project's name, and its file unless it was chosen by that name alone.
     pub fn name_and_file(
         &self,
-        read: impl FnOnce(&Source) -> Result<Value>,
-    ) -> Result<(String, Option<Value>)> {
+        read: impl FnOnce(&Source) -> Result<Project>,
+    ) -> Result<(String, Option<Project>)> {
         match &self.project_name {
             Some(name) if self.files.is_empty() => Ok((name.clone(), None)),
             _ => {
                 let file = read(self)
                     .map_err(|error| anyhow!("{error:#}. With -p NAME and without -f, no file is needed"))?;
-                Ok((file.text("name").to_owned(), Some(file)))
+                Ok((file.name.clone(), Some(file)))
             }
         }
     }
@@ -174,25 +182,28 @@ impl Source {
     }
 
     /// Has Compose resolve the short syntax of a service's keys, with paths relative to the current directory.
-    pub fn long_syntax(service: &Value) -> Result<Value> {
+    pub fn long_syntax(service: &Value) -> Result<Service> {
         let source =
             Source { files: vec!["-".into()], project_name: Some("flags".into()), ..Source::default() };
         let file =
             serde_json::from_str(&json!({"services": {"flags": service}}).to_string().replace('$', "$$"))?;
 
-        let project = parse(&source.config(&["--format", "json", "--no-consistency"], Some(&file))?)?;
-        Ok(project["services"]["flags"].clone())
+        source
+            .read(&["--no-consistency"], Some(&file))?
+            .services
+            .remove("flags")
+            .context("Compose has dropped the flags")
     }
 
     /// With the services of all profiles, unless an unused profile lacks something, such as its `env_file`.
-    pub fn whole_project(&self) -> Result<Value> {
+    pub fn whole_project(&self) -> Result<Project> {
         Source { profiles: vec!["*".into()], ..self.clone() }.project().or_else(|_| self.project())
     }
 
     pub fn name(&self) -> Result<String> {
         match &self.project_name {
             Some(name) => Ok(name.clone()),
-            None => Ok(self.project().context("name the project with -p")?.text("name").to_owned()),
+            None => Ok(self.project().context("name the project with -p")?.name),
         }
     }
 
@@ -230,12 +241,11 @@ impl Source {
     }
 
     /// The Compose files, and the files of variables, secrets and configs.
-    pub fn own_files(&self, project: &Value) -> Result<Vec<String>> {
+    pub fn own_files(&self, project: &Project) -> Result<Vec<String>> {
         let mut paths = [&self.files[..], &self.env_files[..]].concat();
-        let definitions = project.entries("secrets").chain(project.entries("configs"));
-        paths
-            .extend(definitions.filter_map(|(_, definition)| definition["file"].as_str()).map(PathBuf::from));
-        paths.extend(self.unresolved_project().iter().flat_map(env_files));
+        let definitions = project.secrets.values().chain(project.configs.values());
+        paths.extend(definitions.flat_map(|definition| &definition.file).map(PathBuf::from));
+        paths.extend(self.service_env_files());
 
         // Compose does not name the files that it reads by default.
         for entry in std::fs::read_dir(self.directory()?).into_iter().flatten().flatten() {
@@ -280,20 +290,21 @@ impl Source {
         Ok(search.files)
     }
 
-    /// The project with the names of its `env_file`s in place of their content, if this release of Compose can print that.
-    fn unresolved_project(&self) -> Option<Value> {
-        ["--no-env-resolution", "--no-interpolate"].into_iter().find_map(|flag| {
+    /// The services' `env_file`s, if this release of Compose can print their names in place of their content.
+    fn service_env_files(&self) -> Vec<PathBuf> {
+        let found = ["--no-env-resolution", "--no-interpolate"].into_iter().find_map(|flag| {
             let output = self.config_command(&["--format", "json", flag]).ok()?.output().ok()?;
-            let project = parse(&String::from_utf8_lossy(&output.stdout)).ok()?;
-            (!env_files(&project).is_empty()).then_some(project)
-        })
+            let unresolved = parse(&String::from_utf8_lossy(&output.stdout)).ok()?;
+            Some(env_files(&unresolved)).filter(|files| !files.is_empty())
+        });
+        found.unwrap_or_default()
     }
 
     /// The services of all profiles.
-    pub fn all_services(&self, project: &Value) -> Result<Vec<String>> {
+    pub fn all_services(&self, project: &Project) -> Result<Vec<String>> {
         // Standard input cannot be read a second time.
         if self.files.iter().any(|file| file == Path::new("-")) {
-            return Ok(project.entries("services").map(|(name, _)| name.clone()).collect());
+            return Ok(project.services.keys().cloned().collect());
         }
 
         let all = Source { profiles: vec!["*".into()], ..self.clone() };
@@ -314,62 +325,62 @@ impl Source {
         };
 
         let file = json!({"services": {"secret": {"image": "none", "environment": {"value": text}}}});
-        let project = parse(&source.config(&["--format", "json"], Some(&file))?)?;
-        Ok(project.text("services.secret.environment.value").to_owned())
+        let services = source.read(&[], Some(&file))?.services.into_values();
+        let mut values = services.filter_map(|mut service| service.environment.remove("value")?);
+        Ok(values.next().unwrap_or_default().0)
     }
 
     /// Reads the secrets and configs that services use, and looks at the sources of bind mounts.
-    pub fn read_files(&self, project: &Value, facts: &mut Facts) -> Result<()> {
-        for (name, service) in project.entries("services") {
-            for section in ["secrets", "configs"] {
-                for source in service.list(section).iter().map(|reference| reference.text("source")) {
-                    let file = self.file(&project[section][source]);
-                    let file = file.with_context(|| format!("service {name}: {section}: {source}"))?;
-                    facts.files.extend(file.map(|file| (format!("{section}.{source}"), file)));
-                }
+    pub fn read_files(&self, project: &Project, facts: &mut Facts) -> Result<()> {
+        for (name, service) in &project.services {
+            for (section, FileReference { source, .. }) in service.files() {
+                let file = self.file(project.file(section, source));
+                let file = file.with_context(|| format!("service {name}: {section}: {source}"))?;
+                facts.files.extend(file.map(|file| (format!("{section}.{source}"), file)));
             }
 
-            for mount in service.list("volumes").iter().filter(|mount| mount["type"] == "bind") {
-                let is_file = match std::fs::metadata(mount.text("source")) {
+            for mount in service.bind_mounts() {
+                let is_file = match std::fs::metadata(&mount.source) {
                     Ok(metadata) => !metadata.is_dir(),
                     // What cannot be seen is mounted as it is.
                     Err(error) => error.kind() != ErrorKind::NotFound,
                 };
-                facts.bound_files.extend(is_file.then(|| mount.text("source").to_owned()));
+                facts.bound_files.extend(is_file.then(|| mount.source.clone()));
             }
         }
         Ok(())
     }
 
-    fn file(&self, definition: &Value) -> Result<Option<File>> {
-        let text = match (definition.text("file"), definition.text("environment")) {
-            ("", "") => definition.text("content").to_owned(),
-            ("", variable) => self.variable(variable)?,
-            (path, _) => return read_small_file(Path::new(path)).with_context(|| format!("read {path}")),
+    fn file(&self, definition: FileDefinition) -> Result<Option<File>> {
+        let text = match (definition.file, definition.environment) {
+            (None, None) => definition.content.unwrap_or_default(),
+            (None, Some(variable)) => self.variable(&variable)?,
+            (Some(path), _) => return read_small_file(Path::new(&path)).context(format!("read {path}")),
         };
         Ok(Some(File { bytes: text.into_bytes(), mode: 0o444, uid: 0, gid: 0 }))
     }
 }
 
 /// The sources of the bind mounts that are writable or in the project's directory, and that their service does not exclude.
-pub fn own_mounts(project: &Value, directory: &Path) -> Vec<String> {
+pub fn own_mounts(project: &Project, directory: &Path) -> Vec<String> {
     let mut sources = BTreeSet::new();
-    for (_, service) in project.entries("services") {
-        let excluded = service["labels"]["isopod.io/backup-exclude"].as_str().unwrap_or_default();
+    for service in project.services.values() {
+        let excluded = service.label("isopod.io/backup-exclude");
         let excluded = excluded.split([',', '\n']).map(str::trim).filter(|path| !matches!(*path, "" | "/"));
 
-        for mount in service.list("volumes").iter().filter(|mount| mount["type"] == "bind") {
-            let source = Path::new(mount.text("source"));
+        for mount in service.bind_mounts() {
+            let source = Path::new(&mount.source);
             let keeps_files =
-                source.parent().is_some() && (!mount.flag("read_only") || source.starts_with(directory));
+                source.parent().is_some() && (!mount.read_only || source.starts_with(directory));
             if keeps_files && !excluded.clone().any(|path| source.starts_with(directory.join(path))) {
-                sources.insert(mount.text("source").to_owned());
+                sources.insert(mount.source.clone());
             }
         }
     }
     sources.into_iter().collect()
 }
 
+/// Unresolved, a project may have any key in its short syntax, and variables in place of numbers.
 fn env_files(project: &Value) -> Vec<PathBuf> {
     let entries = project.entries("services").flat_map(|(_, service)| service.list("env_file"));
     entries.filter_map(|entry| entry.as_str().or(entry["path"].as_str())).map(PathBuf::from).collect()
@@ -390,6 +401,7 @@ pub fn read_small_file(path: &Path) -> Result<Option<File>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::project;
 
     #[test]
     fn a_compose_that_ends_without_reading_is_judged_by_its_exit_code() {
@@ -417,6 +429,9 @@ mod tests {
                 .map(|(source, read_only)| json!({"type": "bind", "source": source, "read_only": read_only}));
         let service = json!({"volumes": volumes, "labels": {"isopod.io/backup-exclude": "/, /cache"}});
 
-        assert_eq!(own_mounts(&json!({"services": {"a": service}}), Path::new("/p")), ["/data", "/p/a.conf"]);
+        assert_eq!(
+            own_mounts(&project(json!({"services": {"a": service}})), Path::new("/p")),
+            ["/data", "/p/a.conf"]
+        );
     }
 }

@@ -3,48 +3,57 @@
 use std::net::IpAddr;
 
 use anyhow::Result;
-use api::value::Read;
-use serde_json::{Map, Value, json};
+use client::JsonApi;
+use k8s_openapi::api::core::v1;
+use serde_json::{Map, json};
 
-use super::namespace::Namespace;
-use crate::names::{ADDRESS_PREFIX, annotation, is_one_off, name_of};
+use super::changes::{self, find_live};
+use super::project::Namespace;
+use crate::names::ADDRESS_PREFIX;
+use crate::object::{Meta, Object};
 
-fn key(service: &Value) -> String {
-    format!("{ADDRESS_PREFIX}{}", name_of(service))
+fn key(service: &impl Meta) -> String {
+    format!("{ADDRESS_PREFIX}{}", service.name())
 }
 
-/// Records the addresses of the Services among `objects`. Whoever may not annotate the namespace can still remove them.
-pub async fn remember(namespace: &Namespace, objects: &[Value]) {
-    let annotations: Map<String, Value> = objects
-        .iter()
-        .filter(|object| !is_one_off(object) && object.text("spec.clusterIP").parse::<IpAddr>().is_ok())
-        .map(|service| (key(service), service.at("spec.clusterIP").clone()))
-        .collect();
+/// It is the word `None` for a headless Service, and empty if the server is to choose one.
+fn cluster_ip(service: &v1::Service) -> &str {
+    service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref()).unwrap_or_default()
+}
 
-    let record = json!({"kind": "Namespace", "metadata": {"name": namespace.name}});
+/// Records the addresses of the Services. Whoever may not annotate the namespace can still remove them.
+pub async fn remember(namespace: &Namespace, services: &[v1::Service]) {
+    let addressed = services
+        .iter()
+        .filter(|service| !service.is_one_off() && cluster_ip(service).parse::<IpAddr>().is_ok());
+    let annotations = Map::from_iter(addressed.map(|service| (key(service), cluster_ip(service).into())));
+
     if !annotations.is_empty()
-        && let Err(error) = namespace.patch_metadata(&record, json!({"annotations": annotations})).await
+        && let Err(error) = namespace.remember(annotations).await
     {
         terminal::note!("note: the next up gives the services new addresses: {error:#}");
     }
 }
 
-/// Creates the missing Services among `objects` at the addresses that `record`, the Namespace object, has for them.
-pub async fn reclaim(namespace: &Namespace, record: &Value, objects: &[Value]) -> Result<()> {
-    for service in
-        objects.iter().filter(|object| object["kind"] == "Service" && !object.has("spec.clusterIP"))
-    {
-        let address = annotation(record, &key(service));
-        if address.is_empty() || namespace.live(service).await?.is_some() {
-            continue;
-        }
+/// Creates a missing Service at the address that `record`, the Namespace object, has for it. One that is to become
+/// headless, or to cease to be, is deleted.
+pub async fn prepare(api: &JsonApi, record: &Object, planned: &Object) -> Result<()> {
+    let is_headless = cluster_ip(&client::view(&json!(planned))?) == "None";
+    let address = record.annotation(&key(planned));
 
-        let mut addressed = service.clone();
-        addressed["spec"]["clusterIP"] = json!(address);
-        if let Err(error) = namespace.apply(&addressed).await {
-            let name = name_of(service);
-            terminal::note!("note: {name} gets a new address, so restart the proxies that use it: {error:#}");
+    match find_live::<v1::Service>(api, planned).await? {
+        Some(live) if (cluster_ip(&live) == "None") != is_headless => changes::delete(api, &[live]).await?,
+        None if !is_headless && !address.is_empty() => {
+            let mut addressed = planned.clone();
+            addressed.body["spec"]["clusterIP"] = json!(address);
+            if let Err(error) = changes::apply(api, &addressed).await {
+                let name = planned.name();
+                terminal::note!(
+                    "note: {name} gets a new address, so restart the proxies that use it: {error:#}"
+                );
+            }
         }
+        _ => {}
     }
     Ok(())
 }

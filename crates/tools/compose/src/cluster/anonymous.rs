@@ -1,24 +1,23 @@
 //! Anonymous volumes, which outlast `down` and new images because users may have data there. `up -V` renews them.
 
 use anyhow::{Result, ensure};
-use api::value::Read;
-use serde_json::Value;
+use application::Workload;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use terminal::print_line;
 
-use super::namespace::{CLAIM, Namespace, WORKLOADS};
-use super::{power, sharing};
+use super::project::Namespace;
+use super::{changes, power, sharing};
+use crate::file::Project;
 use crate::model::Anonymous;
-use crate::names::{
-    EXTERNAL, SERVICE_LABEL, VOLUME_NAME, annotation, claim_name, is_one_off, label, name_of, object_name,
-    owner_of_anonymous, service_of,
-};
-use crate::selection::{Services, mounts_claim};
+use crate::names::{EXTERNAL, VOLUME_NAME, object_name, owner_of_anonymous};
+use crate::object::{Meta, mounts_claim, service_of};
+use crate::selection::Services;
 
 /// The workload that a claim is an anonymous volume of. `file` rules out named volumes that look like one.
-pub fn owner<'a>(claim: &'a Value, file: &Value) -> Option<&'a str> {
-    let name = name_of(claim);
-    let is_in_file = file.entries("volumes").any(|(_, volume)| claim_name(file, volume.text("name")) == name);
-    let is_named = is_in_file || [VOLUME_NAME, EXTERNAL].iter().any(|key| !annotation(claim, key).is_empty());
+pub fn owner<'a>(claim: &'a PersistentVolumeClaim, file: Option<&Project>) -> Option<&'a str> {
+    let name = claim.name();
+    let is_in_file = file.is_some_and(|file| file.volume_of_claim(name).is_some());
+    let is_named = is_in_file || [VOLUME_NAME, EXTERNAL].iter().any(|key| !claim.annotation(key).is_empty());
     owner_of_anonymous(name).filter(|_| !is_named)
 }
 
@@ -41,16 +40,16 @@ pub fn note_of_new_image(volume: &Anonymous, last_used: &str) -> Option<String> 
 /// The claims that `up -V` deletes, so that it creates them again.
 #[derive(Default)]
 pub struct Renewal {
-    claims: Vec<Value>,
+    claims: Vec<PersistentVolumeClaim>,
     /// The workloads that mount them.
-    users: Vec<Value>,
+    users: Vec<Workload>,
 }
 
 impl Renewal {
     /// Changes nothing. The volumes of `renewed` are meant, and `started` are all services that the command starts.
     pub async fn find(
         namespace: &Namespace,
-        file: &Value,
+        file: &Project,
         renewed: &Services,
         started: &Services,
     ) -> Result<Renewal> {
@@ -58,32 +57,31 @@ impl Renewal {
             return Ok(Renewal::default());
         }
 
-        let claims = namespace.list(&[CLAIM]).await?;
-        let workloads = namespace.list(&WORKLOADS).await?;
-        let renewal = Renewal::choose(file, renewed, started, claims, workloads)?;
+        let workloads = namespace.workloads().await?;
+        let renewal = Renewal::choose(file, renewed, started, namespace.own().await?, workloads)?;
 
         for (claim, project) in sharing::lent_claims(namespace).await? {
-            let is_renewed = renewal.claims.iter().any(|own| name_of(own) == claim);
+            let is_renewed = renewal.claims.iter().any(|own| own.name() == claim);
             ensure!(!is_renewed, "-V: the project {project} mounts the volume {claim}. Take that down first");
         }
         Ok(renewal)
     }
 
     fn choose(
-        file: &Value,
+        file: &Project,
         renewed: &Services,
         started: &Services,
-        mut claims: Vec<Value>,
-        mut users: Vec<Value>,
+        mut claims: Vec<PersistentVolumeClaim>,
+        mut users: Vec<Workload>,
     ) -> Result<Renewal> {
         let is_renewed = |workload: &str| renewed.iter().any(|service| object_name(service) == workload);
-        claims.retain(|claim| owner(claim, file).is_some_and(is_renewed));
-        users.retain(|workload| claims.iter().any(|claim| mounts_claim(workload, name_of(claim))));
+        claims.retain(|claim| owner(claim, Some(file)).is_some_and(is_renewed));
+        users.retain(|workload| claims.iter().any(|claim| mounts_claim(workload, claim.name())));
 
         for user in &users {
             let service = service_of(user);
             ensure!(
-                started.contains(service) && !is_one_off(user),
+                started.contains(service) && !user.is_one_off(),
                 "-V: {service} also mounts a volume to renew. Name that service too, or remove it first"
             );
         }
@@ -94,7 +92,7 @@ impl Renewal {
     pub fn steps(&self) -> impl Iterator<Item = String> {
         self.claims
             .iter()
-            .map(|claim| format!("Delete the anonymous volume {} with its files.", name_of(claim)))
+            .map(|claim| format!("Delete the anonymous volume {} with its files.", claim.name()))
     }
 
     /// Leaves the volumes' services stopped. If it is interrupted, the next `up` starts them.
@@ -108,12 +106,12 @@ impl Renewal {
         }
 
         // A pod that has ended still holds its claims.
-        let mut ended = namespace.list(&["Pod"]).await?;
-        ended.retain(|pod| self.users.iter().any(|user| name_of(user) == label(pod, SERVICE_LABEL)));
-        namespace.delete(&ended).await?;
+        let mut ended = namespace.own::<Pod>().await?;
+        ended.retain(|pod| self.users.iter().any(|user| user.name() == pod.member()));
+        changes::delete(&namespace.api, &ended).await?;
 
-        self.claims.iter().for_each(|claim| print_line!("removing the volume {}", name_of(claim)));
-        namespace.delete(&self.claims).await
+        self.claims.iter().for_each(|claim| print_line!("removing the volume {}", claim.name()));
+        changes::delete(&namespace.api, &self.claims).await
     }
 }
 
@@ -122,24 +120,26 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::names::SERVICE_LABEL;
+    use crate::testing::{claim, project, typed, workload};
 
     #[test]
     fn only_the_anonymous_volumes_of_the_named_services_are_renewed() {
-        let file = json!({"name": "shop", "volumes": {"old": {"name": "shop_my-web-aaaaaaaaaa"}}});
-        let mut claims = ["my-web-0123456789", "my-web-aaaaaaaaaa", "db-0123456789", "data"]
-            .map(|name| json!({"metadata": {"name": name}}))
-            .to_vec();
-        claims
-            .push(json!({"metadata": {"name": "my-web-bbbbbbbbbb", "annotations": {VOLUME_NAME: "named"}}}));
+        let file = project(json!({"name": "shop", "volumes": {"old": {"name": "shop_my-web-aaaaaaaaaa"}}}));
+        let mut claims =
+            ["my-web-0123456789", "my-web-aaaaaaaaaa", "db-0123456789", "data"].map(claim).to_vec();
+        claims.push(typed(
+            json!({"metadata": {"name": "my-web-bbbbbbbbbb", "annotations": {VOLUME_NAME: "named"}}}),
+        ));
         let workloads = ["my_web", "borrower"].map(|service| {
             let volumes = json!([{"persistentVolumeClaim": {"claimName": "my-web-0123456789"}}]);
-            json!({"spec": {"template": {"metadata": {"annotations": {SERVICE_LABEL: service}}, "spec": {"volumes": volumes}}}})
+            workload(json!({"spec": {"template": {"metadata": {"annotations": {SERVICE_LABEL: service}}, "spec": {"volumes": volumes}}}}))
         });
         let web = Services::from(["my_web".into()]);
         let all = Services::from(["my_web", "borrower", "db"].map(String::from));
 
         let renewal = Renewal::choose(&file, &web, &all, claims.clone(), workloads.to_vec()).unwrap();
-        assert_eq!(renewal.claims.iter().map(name_of).collect::<Vec<_>>(), ["my-web-0123456789"]);
+        assert_eq!(renewal.claims.iter().map(Meta::name).collect::<Vec<_>>(), ["my-web-0123456789"]);
         assert_eq!(renewal.users.len(), 2);
 
         // The borrower would stay stopped.

@@ -4,17 +4,21 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use api::value::Read;
+use client::{JsonApi, Selection};
+use k8s_openapi::api::core::v1::{self, Pod};
 use serde_json::{Value, json};
 
-use super::namespace::{Namespace, POLL_INTERVAL};
-use crate::convert::helper_container;
-use crate::model::{Facts, creates_source};
+use super::changes::{self, POLL_INTERVAL, explain, find_live};
+use super::project::Namespace;
+use crate::convert::{helper_container, helper_pod};
+use crate::file::{Project, Service};
+use crate::model::Facts;
 use crate::names::digest;
+use crate::object::{Meta, Object};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-pub async fn check(namespace: &Namespace, project: &Value, facts: &Facts) -> Result<()> {
+pub async fn check(namespace: &Namespace, project: &Project, facts: &Facts) -> Result<()> {
     let sources = sources(project);
     if sources.is_empty() {
         return Ok(());
@@ -22,32 +26,30 @@ pub async fn check(namespace: &Namespace, project: &Value, facts: &Facts) -> Res
 
     let node = facts.settings.node.as_deref().unwrap_or_default();
     let pod = probe(&namespace.name, node, &sources);
-    // The project's own namespace may not exist yet.
-    let system = namespace.other("kube-system");
-    system.delete(system.live(&pod).await?.as_slice()).await?;
-    let pod = system.apply(&pod).await?;
+    let api = &namespace.api;
+    changes::delete(api, find_live::<Pod>(api, &pod).await?.as_slice()).await?;
+    let pod = changes::apply(api, &pod).await?;
 
-    let outcome = wait_for_mounts(&system, &pod).await;
-    system.delete(&[pod]).await?;
+    let outcome = wait_for_mounts(api, &pod).await;
+    changes::delete(api, &[pod]).await?;
     outcome.with_context(|| format!("nothing was changed: check the bind mounts on the node {node}"))
 }
 
 /// The `hostPath` type of each source that is a file or a directory, as far as this machine shows that.
-fn sources(project: &Value) -> BTreeMap<&str, &'static str> {
-    let mounts = project.entries("services").flat_map(|(_, service)| service.list("volumes"));
-    let typed = mounts.filter(|mount| mount["type"] == "bind").filter_map(|mount| {
-        let path = mount.text("source");
+fn sources(project: &Project) -> BTreeMap<&str, &'static str> {
+    let typed = project.services.values().flat_map(Service::bind_mounts).filter_map(|mount| {
+        let path = mount.source.as_str();
         match std::fs::metadata(path) {
             Ok(metadata) if metadata.is_file() => Some((path, "File")),
             Ok(metadata) => metadata.is_dir().then_some((path, "Directory")),
-            Err(_) => creates_source(mount).then_some((path, "Directory")),
+            Err(_) => mount.creates_source().then_some((path, "Directory")),
         }
     });
     typed.collect()
 }
 
 /// A pod that mounts the sources and does nothing.
-fn probe(project: &str, node: &str, sources: &BTreeMap<&str, &str>) -> Value {
+fn probe(project: &str, node: &str, sources: &BTreeMap<&str, &str>) -> Object {
     let volumes: Value = sources
         .iter()
         .map(|(path, kind)| json!({"name": digest(path), "hostPath": {"path": path, "type": kind}}))
@@ -60,24 +62,29 @@ fn probe(project: &str, node: &str, sources: &BTreeMap<&str, &str>) -> Value {
         )
         .collect();
 
-    let spec = json!({"nodeName": node, "restartPolicy": "Never", "automountServiceAccountToken": false,
-        "terminationGracePeriodSeconds": 0, "containers": [container], "volumes": volumes});
-    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("isopod-binds-{project}")}, "spec": spec})
+    let spec = json!({"nodeName": node, "terminationGracePeriodSeconds": 0, "volumes": volumes});
+    // The project's own namespace may not exist yet.
+    helper_pod("kube-system", &format!("isopod-binds-{project}"), container, spec)
 }
 
-async fn wait_for_mounts(namespace: &Namespace, pod: &Value) -> Result<()> {
+async fn wait_for_mounts(api: &JsonApi, pod: &Object) -> Result<()> {
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let about_pod = Selection::namespace(pod.namespace()).with_fields(format!("involvedObject.uid={uid}"));
     let begun = Instant::now();
     loop {
-        let events = namespace.events(pod).await?;
-        if let Some(event) = events.iter().find(|event| event["reason"] == "FailedMount") {
-            bail!("{}. Create it on the node, or copy it there", event.text("message"));
+        let events = api.list_objects::<v1::Event>(&about_pod).await?;
+        if let Some(event) = events.iter().find(|event| event.reason.as_deref() == Some("FailedMount")) {
+            bail!(
+                "{}. Create it on the node, or copy it there",
+                event.message.as_deref().unwrap_or_default()
+            );
         }
         // The kubelet turns to the container only when all volumes are set up.
-        if events.iter().any(|event| !event.text("involvedObject.fieldPath").is_empty()) {
+        if events.iter().any(|event| event.involved_object.field_path.is_some()) {
             return Ok(());
         }
 
-        ensure!(begun.elapsed() < TIMEOUT, "it did not answer:\n{}", namespace.explain(pod).await);
+        ensure!(begun.elapsed() < TIMEOUT, "it did not answer:\n{}", explain(api, pod).await);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -85,12 +92,13 @@ async fn wait_for_mounts(namespace: &Namespace, pod: &Value) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing;
 
     #[test]
     fn the_node_must_have_what_would_be_created_empty() {
         let volumes = ["/", "/absent", "/dev/null", "/proc/version"]
             .map(|path| json!({"type": "bind", "source": path, "bind": {}}));
-        let project = json!({"services": {"web": {"volumes": volumes}}});
+        let project = testing::project(json!({"services": {"web": {"volumes": volumes}}}));
         assert_eq!(
             sources(&project),
             [("/", "Directory"), ("/absent", "Directory"), ("/proc/version", "File")].into()

@@ -5,27 +5,30 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
-use api::value::Read;
+use application::Workload;
+use client::Selection;
 use history::{Category, Query};
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
-use super::namespace::{Namespace, WORKLOADS};
+use super::project::{Namespace, all_projects, list_workloads};
 use crate::machine::Runtime;
 use crate::model::Settings;
+use crate::object::WORKLOAD_KINDS;
 use crate::pins::LOCAL_PREFIX;
 
 /// Collects for all projects on `node`. `recent` are pins that the history may not have recorded yet.
 pub async fn run(runtime: &impl Runtime, namespace: &Namespace, node: &str, recent: &[String]) -> Result<()> {
-    let mut projects = Namespace::all_projects(namespace.api.kube()).await?;
+    let mut projects = all_projects(&namespace.api).await?;
     projects.retain(|(_, settings)| settings.node.as_deref() == Some(node));
     if projects.iter().all(|(_, settings)| settings.replaced.is_empty()) {
         return Ok(());
     }
 
     let mut named: BTreeSet<String> = recent.iter().cloned().collect();
-    for kind in WORKLOADS.into_iter().chain(["Pod"]) {
-        named.extend(namespace.list_everywhere(kind).await?.iter().flat_map(images_of));
-    }
+    let pods = namespace.api.list_objects::<Pod>(&Selection::all()).await?.into_iter().map(|pod| pod.spec);
+    let workloads = list_workloads(&namespace.api, &Selection::all()).await?;
+    named
+        .extend(pods.chain(workloads.into_iter().map(|workload| workload.template.spec)).flat_map(images_of));
     for (project, _) in projects.iter().filter(|(_, settings)| !settings.replaced.is_empty()) {
         named.extend(in_history(project).await?);
     }
@@ -39,17 +42,15 @@ pub async fn run(runtime: &impl Runtime, namespace: &Namespace, node: &str, rece
     Ok(())
 }
 
-fn images_of(object: &Value) -> impl Iterator<Item = String> {
-    let containers =
-        object.list("spec.containers").iter().chain(object.list("spec.template.spec.containers"));
-    containers.map(|container| container.text("image").to_owned())
+fn images_of(spec: Option<PodSpec>) -> impl Iterator<Item = String> {
+    spec.into_iter().flat_map(|spec| spec.containers).filter_map(|container| container.image)
 }
 
 /// The images to which `isopod undo` could return.
 async fn in_history(project: &Namespace) -> Result<BTreeSet<String>> {
     let client = history::Client::new(project.api.kube().clone());
     let mut images = BTreeSet::new();
-    for kind in WORKLOADS {
+    for kind in WORKLOAD_KINDS {
         let mut query = Query {
             only: vec![Category::Changes],
             with_objects: true,
@@ -61,7 +62,10 @@ async fn in_history(project: &Namespace) -> Result<BTreeSet<String>> {
                 page => page?,
             };
             ensure!(page.warnings.is_empty(), "the history is incomplete: {}", page.warnings.join("; "));
-            images.extend(page.entries.iter().filter_map(|entry| entry.before.as_ref()).flat_map(images_of));
+            for mut before in page.entries.into_iter().filter_map(|entry| entry.before) {
+                before["kind"] = kind.into();
+                images.extend(images_of(Workload::decode(&before)?.template.spec));
+            }
 
             let Some(next) = page.next else { break };
             query.before = next;

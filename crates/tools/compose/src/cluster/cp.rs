@@ -6,16 +6,16 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use api::value::Read as _;
+use k8s_openapi::api::core::v1::Pod;
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
-use serde_json::Value;
 
 use super::exec::{local_container, running_pods};
-use super::namespace::{Namespace, WORKLOADS};
-use super::stand_in;
+use super::project::Namespace;
+use super::{changes, stand_in};
 use crate::container::Container;
 use crate::machine::Machine;
-use crate::names::{name_of, object_name};
+use crate::names::object_name;
+use crate::object::{Meta, mounts_in};
 
 const ALTERNATIVE: &str = "Or use isopod kubectl cp";
 const WHILE_STOPPED: &str =
@@ -74,15 +74,16 @@ impl Cp {
                     Err(error) if self.index.is_some_and(|index| index > 1) => return Err(error),
                     Err(error) => error,
                 };
-                let workloads = namespace.list(&WORKLOADS).await?;
-                let workload = workloads.iter().find(|workload| name_of(workload) == object_name(service));
+                let workloads = namespace.workloads().await?;
+                let workload = workloads.iter().find(|workload| workload.name() == object_name(service));
 
-                let pod = namespace.apply(&stand_in::pod(workload.ok_or(not_running)?, path)?).await?;
-                let copied = match stand_in::started(namespace, &pod).await {
+                let pod = changes::apply(&namespace.api, &stand_in::pod(workload.ok_or(not_running)?, path)?)
+                    .await?;
+                let copied = match stand_in::started(&namespace.api, &pod).await {
                     Ok(running) => self.copy_out(machine, &running, path).await,
                     Err(error) => Err(error),
                 };
-                copied.and(namespace.delete(&[pod]).await)
+                copied.and(changes::delete(&namespace.api, &[pod]).await)
             }
             (None, Some((service, path))) => {
                 let pods = running_pods(namespace, service, self.index).await.context(WHILE_STOPPED)?;
@@ -109,7 +110,7 @@ impl Cp {
         }
     }
 
-    async fn copy_out(&self, machine: &impl Machine, pod: &Value, path: &str) -> Result<()> {
+    async fn copy_out(&self, machine: &impl Machine, pod: &Pod, path: &str) -> Result<()> {
         let container = local_container(machine, pod, "copies", ALTERNATIVE).await?;
         self.copy(End { container: Some(&container), path }, End { container: None, path: &self.to })
     }
@@ -153,9 +154,8 @@ impl Cp {
     }
 }
 
-fn is_mounted(pod: &Value, path: &str) -> bool {
-    let mut mounts = pod["spec"]["containers"][0].list("volumeMounts").iter();
-    mounts.any(|mount| Path::new("/").join(path).starts_with(mount.text("mountPath")))
+fn is_mounted(pod: &Pod, path: &str) -> bool {
+    mounts_in(&pod.spec).any(|mount| Path::new("/").join(path).starts_with(&mount.mount_path))
 }
 
 /// The directory that gets the copy, and the copy's name in it.

@@ -1,16 +1,16 @@
 //! Runs a command in a service's container.
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use serde_json::{Value, json};
 
-use super::namespace::Namespace;
-use super::state::{container_status, is_running};
+use super::project::Namespace;
+use super::state::{container_id, is_running};
 use super::streams;
 use crate::container::Container;
 use crate::machine::{Machine, NEEDS_NODE, Runtime};
-use crate::model::texts;
-use crate::names::{SERVICE_LABEL, label, name_of, object_name};
+use crate::names::object_name;
+use crate::object::Meta;
 use crate::source::assignment;
 
 #[derive(Debug, clap::Args)]
@@ -40,19 +40,17 @@ pub struct Exec {
 }
 
 /// The running pods of a service, or the one with this index. There is at least one.
-pub async fn running_pods(namespace: &Namespace, service: &str, index: Option<usize>) -> Result<Vec<Value>> {
-    let mut pods = replicas(namespace.pods(&[]).await?, service, index)?;
+pub async fn running_pods(namespace: &Namespace, service: &str, index: Option<usize>) -> Result<Vec<Pod>> {
+    let mut pods = replicas(namespace.pods().await?, service, index)?;
     pods.retain(is_running);
     ensure!(!pods.is_empty(), "the service {service} is not running");
     Ok(pods)
 }
 
 /// The pods of a service in any state, or the one with this index.
-pub fn replicas(mut pods: Vec<Value>, service: &str, index: Option<usize>) -> Result<Vec<Value>> {
-    pods.retain(|pod| label(pod, SERVICE_LABEL) == object_name(service));
-    pods.sort_by_key(|pod| {
-        (pod.has("metadata.deletionTimestamp"), name_of(pod).len(), name_of(pod).to_owned())
-    });
+pub fn replicas(mut pods: Vec<Pod>, service: &str, index: Option<usize>) -> Result<Vec<Pod>> {
+    pods.retain(|pod| pod.member() == object_name(service));
+    pods.sort_by_key(|pod| (pod.is_being_deleted(), pod.name().len(), pod.name().to_owned()));
     if let Some(index @ 1..) = index {
         pods = vec![
             pods.get(index - 1)
@@ -66,20 +64,21 @@ pub fn replicas(mut pods: Vec<Value>, service: &str, index: Option<usize>) -> Re
 /// A pod's container in this machine's runtime. `features` and `alternative` complete the refusal anywhere else.
 pub async fn local_container(
     machine: &impl Machine,
-    pod: &Value,
+    pod: &Pod,
     features: &str,
     alternative: &str,
 ) -> Result<Container> {
-    let runtime = machine
-        .runtime(pod.text("spec.nodeName"))
+    let PodSpec { node_name, runtime_class_name, .. } = pod.spec.clone().unwrap_or_default();
+    let runtime = node_name
+        .and_then(|node| machine.runtime(&node))
         .with_context(|| format!("{features} {NEEDS_NODE}. {alternative}"))?;
     // A sandboxed container has neither its files nor its processes on the machine. NVIDIA's runtime only wraps runc.
     ensure!(
-        !pod.has("spec.runtimeClassName") || pod.text("spec.runtimeClassName") == "nvidia",
+        runtime_class_name.is_none_or(|class| class == "nvidia"),
         "{features} need the default runtime. {alternative}"
     );
 
-    let id = container_status(pod).text("containerID");
+    let id = container_id(pod);
     runtime.container(id.rsplit('/').next().unwrap_or(id)).await
 }
 
@@ -88,7 +87,7 @@ impl Exec {
     fn process(
         &self,
         container: &Container,
-        pod: &Value,
+        pod: &Pod,
         command: &[String],
         has_terminal: bool,
     ) -> Result<Value> {
@@ -99,14 +98,16 @@ impl Exec {
             process["cwd"] = json!(directory);
         }
         if let Some(user) = &self.user {
-            let mut user = container.user(user)?;
-            user["additionalGids"] = json!(
-                [user.list("additionalGids"), pod.list("spec.securityContext.supplementalGroups")].concat()
-            );
-            process["user"] = user;
+            let (uid, mut gids) = container.user(user)?;
+            let added = pod
+                .spec
+                .iter()
+                .filter_map(|spec| spec.security_context.as_ref()?.supplemental_groups.as_ref());
+            gids.extend(added.flatten().filter_map(|gid| u32::try_from(*gid).ok()));
+            process["user"] = json!({"uid": uid, "gid": gids[0], "additionalGids": gids});
         }
 
-        let mut variables: Vec<String> = texts(&process["env"]).map(String::from).collect();
+        let mut variables = client::view::<Option<Vec<String>>>(&process["env"])?.unwrap_or_default();
         let for_terminal = has_terminal.then_some("TERM=xterm");
         for (name, value) in
             for_terminal.into_iter().chain(self.env.iter().map(String::as_str)).filter_map(assignment)
@@ -133,12 +134,11 @@ impl Exec {
         }
 
         let status = streams::exec(namespace, &pod, has_terminal, command).await?;
-        if status["status"] == "Success" {
+        if status.status.as_deref() == Some("Success") {
             return Ok(0);
         }
-        let cause = status.list("details.causes").iter().find(|cause| cause["reason"] == "ExitCode");
-        cause
-            .and_then(|cause| cause.text("message").parse().ok())
-            .with_context(|| status.text("message").to_owned())
+        let mut causes = status.details.and_then(|details| details.causes).into_iter().flatten();
+        let exit = causes.find(|cause| cause.reason.as_deref() == Some("ExitCode"));
+        exit.and_then(|cause| cause.message?.parse().ok()).context(status.message.unwrap_or_default())
     }
 }

@@ -4,40 +4,41 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read;
 use base64::prelude::*;
-use serde_json::{Value, json};
+use client::JsonApi;
+use k8s_openapi::api::core::v1::Secret;
+use serde_json::json;
 
-use super::namespace::Namespace;
-use crate::names::{SOURCE_FILE, annotation, file_secret};
+use super::changes::{self, find_live};
+use super::project::Namespace;
+use crate::file::{Project, Service};
+use crate::names::{SOURCE_FILE, file_secret};
+use crate::object::{Meta, Object, of_kind};
 use crate::source::read_small_file;
 
 /// Updates a service's Secrets if it is about to start, and warns of those that may stay outdated.
-pub async fn refresh(namespace: &Namespace, project: &Value, service: &str, starts: bool) -> Result<()> {
-    let mut changes = Vec::new();
-    for section in ["secrets", "configs"] {
-        for key in project["services"][service].list(section).iter().map(|entry| entry.text("source")) {
-            let path = project[section][key].text("file");
-            if path.is_empty() {
-                continue;
-            }
+pub async fn refresh(namespace: &Namespace, project: &Project, service: &str, starts: bool) -> Result<()> {
+    let mut updates = Vec::new();
+    for (section, reference) in project.services.get(service).into_iter().flat_map(Service::files) {
+        let Some(path) = project.file(section, &reference.source).file else { continue };
 
-            // The right to restart includes neither that to read Secrets, nor their files.
-            match change(namespace, &file_secret(service, section, key), path, starts).await {
-                Ok(found) => changes.extend(found),
-                Err(error) => {
-                    terminal::note!(
-                        "warning: {service} keeps its copy of {path}: {error:#}. To update it, run isopod compose up {service}"
-                    );
-                }
-            }
+        // The right to restart includes neither that to read Secrets, nor their files.
+        match change(namespace, &file_secret(service, section, &reference.source), &path, starts).await {
+            Ok(found) => updates.extend(found),
+            Err(error) => terminal::note!(
+                "warning: {service} keeps its copy of {path}: {error:#}. To update it, run isopod compose up {service}"
+            ),
         }
     }
 
-    for (secret, content) in changes {
-        namespace.patch(&secret, &json!({"data": {"content": content}})).await?;
+    for (secret, content) in updates {
+        changes::patch(&namespace.api, &secret, json!({"data": {"content": content}})).await?;
     }
     Ok(())
+}
+
+fn content(secret: &Secret) -> &[u8] {
+    secret.data.as_ref().and_then(|data| data.get("content")).map_or(&[], |content| &content.0)
 }
 
 /// The Secret and its new content, if the file differs.
@@ -46,25 +47,26 @@ async fn change(
     name: &str,
     path: &str,
     starts: bool,
-) -> Result<Option<(Value, String)>> {
-    let Some(secret) = namespace.get("Secret", name).await? else { return Ok(None) };
+) -> Result<Option<(Secret, String)>> {
+    let found = namespace.api.find_object::<Secret>(Some(&namespace.name), name).await?;
+    let Some(secret) = found else { return Ok(None) };
     let file = read_small_file(Path::new(path))?.context("it no longer fits into a Secret")?;
-    let content = BASE64_STANDARD.encode(file.bytes);
-    if content == secret.text("data.content") {
+    if file.bytes == content(&secret) {
         return Ok(None);
     }
 
     // Another directory, or other variables, may give the same project other passwords.
-    ensure!(annotation(&secret, SOURCE_FILE) == path, "the last up did not record that path");
+    ensure!(secret.annotation(SOURCE_FILE) == path, "the last up did not record that path");
     ensure!(starts, "the service is already running");
-    Ok(Some((secret, content)))
+    Ok(Some((secret, BASE64_STANDARD.encode(file.bytes))))
 }
 
 /// Whether a planned Secret differs from the live one. After [`refresh`], the workload's revision does not show that.
-pub async fn differ(namespace: &Namespace, secrets: &[Value]) -> Result<bool> {
-    for secret in secrets.iter().filter(|secret| !annotation(secret, SOURCE_FILE).is_empty()) {
-        let live = namespace.live(secret).await?;
-        if live.is_some_and(|live| live.text("data.content") != secret.text("data.content")) {
+pub async fn differ(api: &JsonApi, secrets: &[Object]) -> Result<bool> {
+    for secret in
+        of_kind::<Secret>(secrets)?.iter().filter(|secret| !secret.annotation(SOURCE_FILE).is_empty())
+    {
+        if find_live(api, secret).await?.is_some_and(|live| content(&live) != content(secret)) {
             return Ok(true);
         }
     }

@@ -3,12 +3,15 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use api::value::Read;
-use serde_json::{Value, json};
+use client::JsonApi;
+use k8s_openapi::api::core::v1::{self, Secret};
+use k8s_openapi::api::networking::v1::IngressClass;
+use serde_json::json;
 
-use super::namespace::{Namespace, POLL_INTERVAL};
+use super::changes::{self, POLL_INTERVAL, explain};
+use super::project::Namespace;
 use crate::model::Site;
-use crate::names::annotation;
+use crate::object::{Meta, Object};
 
 const PRIVATE_DOMAINS: &str = "ingress.isopod.local/private-domains";
 /// No public CA issues certificates below these.
@@ -17,8 +20,8 @@ const RESERVED_DOMAINS: [&str; 6] = ["home.arpa", "home", "internal", "lan", "lo
 const ACME_HOSTS: &str = "isopod-acme-hosts";
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(90);
 
-pub async fn builtin_class(namespace: &Namespace) -> Result<Option<Value>> {
-    namespace.get("IngressClass", "isopod").await
+pub async fn builtin_class(api: &JsonApi) -> Result<Option<IngressClass>> {
+    Ok(api.find_object(None, "isopod").await?)
 }
 
 fn is_within(host: &str, domain: &str) -> bool {
@@ -32,28 +35,29 @@ fn may_become_private(host: &str, has_acme: bool) -> bool {
 
 /// Returns whether the certificate is the private CA's.
 pub async fn secure(namespace: &Namespace, site: &Site) -> Result<bool> {
+    let api = &namespace.api;
     let host = &site.host;
     let secret = format!("{host}-tls");
-    let has_acme = namespace.other("kube-system").get("ConfigMap", ACME_HOSTS).await?.is_some();
+    let has_acme = api.find_object::<v1::ConfigMap>(Some("kube-system"), ACME_HOSTS).await?.is_some();
     let begun = Instant::now();
     loop {
-        let Some(class) = builtin_class(namespace).await? else {
+        let Some(class) = builtin_class(api).await? else {
             terminal::note!(
                 "note: the built-in Ingress is off. Put the certificate of {host} into the Secret {secret}"
             );
             return Ok(false);
         };
-        let domains = annotation(&class, PRIVATE_DOMAINS);
+        let domains = class.annotation(PRIVATE_DOMAINS);
         let is_private = domains.split(',').any(|domain| is_within(host, domain));
-        if namespace.get("Secret", &secret).await?.is_some() {
+        if api.find_object::<Secret>(Some(&namespace.name), &secret).await?.is_some() {
             return Ok(is_private);
         }
 
         if !is_private && may_become_private(host, has_acme) {
             let domains = format!("{domains},{host}");
-            let metadata = json!({"resourceVersion": class.text("metadata.resourceVersion"),
+            let metadata = json!({"resourceVersion": class.metadata.resource_version,
                 "annotations": {PRIVATE_DOMAINS: domains.trim_start_matches(',')}});
-            namespace.patch_metadata(&class, metadata).await?;
+            changes::patch(api, &class, json!({"metadata": metadata})).await?;
             terminal::note!(
                 "note: {host} gets its certificate from the cluster's private CA; the host was added to the IngressClass's \
                  private-domains annotation"
@@ -64,7 +68,8 @@ pub async fn secure(namespace: &Namespace, site: &Site) -> Result<bool> {
             begun.elapsed() < CERTIFICATE_TIMEOUT,
             "the project runs, but {host} has no certificate yet. If no public CA can issue one, add the name to \
              the annotation {PRIVATE_DOMAINS} of the IngressClass isopod.\n{}",
-            namespace.explain(&json!({"kind": "Ingress", "metadata": {"name": host}})).await
+            explain(api, &Object::new("networking.k8s.io/v1", "Ingress", &namespace.name, host, json!({})))
+                .await
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -6,14 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result};
-use api::value::Read;
+use application::Workload;
 use serde_json::{Map, Value, json};
 
-use super::namespace::Namespace;
+use super::changes;
+use super::project::Namespace;
+use crate::file::{Project, Service};
 use crate::images::{self, Refresh};
 use crate::machine::Runtime;
 use crate::model::{Facts, Plan, Settings};
-use crate::names::{IMAGE_PREFIX, TAGGED_IMAGE, annotation, image_of, is_one_off, name_of, object_name};
+use crate::names::{IMAGE_PREFIX, TAGGED_IMAGE, object_name};
+use crate::object::{Meta, Object, image_in};
 use crate::pins;
 
 /// The image that a service runs, or ran before `down`.
@@ -37,13 +40,18 @@ pub struct CurrentImages(BTreeMap<String, Current>);
 
 impl CurrentImages {
     /// `record` is the Namespace object, and `settings` are as the last `up` left them.
-    pub fn new(project: &Value, record: &Value, workloads: &[Value], settings: &Settings) -> CurrentImages {
+    pub fn new(
+        project: &Project,
+        record: &impl Meta,
+        workloads: &[Workload],
+        settings: &Settings,
+    ) -> CurrentImages {
         let mut images = BTreeMap::new();
-        for (name, service) in project.entries("services") {
+        for name in project.services.keys() {
             let key = object_name(name);
-            let (image, tagged) = match workloads.iter().find(|workload| name_of(workload) == key) {
+            let (image, tagged) = match workloads.iter().find(|workload| workload.name() == key) {
                 Some(workload) => of_workload(workload),
-                None => match annotation(record, &format!("{IMAGE_PREFIX}{key}")).split_once(' ') {
+                None => match record.annotation(&format!("{IMAGE_PREFIX}{key}")).split_once(' ') {
                     Some(remembered) => remembered,
                     None => continue,
                 },
@@ -51,7 +59,7 @@ impl CurrentImages {
 
             // Earlier releases recorded the tag's image only in the settings.
             let tagged = match tagged {
-                "" => settings.images.get(&image_of(project, name, service)).map(|image| image.id.clone()),
+                "" => settings.images.get(&project.image_of(name)).map(|image| image.id.clone()),
                 id => Some(id.to_owned()),
             };
             images.insert(key, Current { image: image.to_owned(), tagged });
@@ -68,16 +76,16 @@ impl CurrentImages {
     /// tags' images. The service `one_off` of `run` goes with the service that it copies.
     pub fn kept(
         &self,
-        project: &Value,
+        project: &Project,
         one_off: Option<&str>,
         settings: &Settings,
         refresh: &Refresh,
         has_runtime: bool,
     ) -> BTreeMap<String, String> {
         let mut kept = BTreeMap::new();
-        for (name, service) in project.entries("services") {
+        for (name, service) in &project.services {
             let Some(current) = self.0.get(&object_name(name)) else { continue };
-            let reference = image_of(project, name, service);
+            let reference = project.image_of(name);
             let tagged_now = settings.images.get(&reference).filter(|_| has_runtime).map(|image| &*image.id);
 
             if current.stays(&settings.project, &reference, tagged_now)
@@ -88,9 +96,9 @@ impl CurrentImages {
             }
         }
 
-        let reference = |name: &str| image_of(project, name, &project["services"][name]);
         if let Some(one_off) = one_off
-            && let Some((_, image)) = kept.iter().find(|(name, _)| reference(name) == reference(one_off))
+            && let Some((_, image)) =
+                kept.iter().find(|(name, _)| project.image_of(name) == project.image_of(one_off))
         {
             kept.insert(one_off.to_owned(), image.clone());
         }
@@ -98,23 +106,23 @@ impl CurrentImages {
     }
 
     /// Writes into the planned workloads what their tags mean now.
-    pub fn record_tags(&self, project: &Value, settings: &Settings, has_runtime: bool, plan: &mut Plan) {
+    pub fn record_tags(&self, project: &Project, settings: &Settings, has_runtime: bool, plan: &mut Plan) {
         for unit in &mut plan.units {
-            let reference = image_of(project, &unit.service, &project["services"][&unit.service]);
+            let reference = project.image_of(&unit.service);
             let known = settings.images.get(&reference).map(|image| &image.id);
-            let recorded = self.0.get(name_of(&unit.workload)).and_then(|current| current.tagged.as_ref());
+            let recorded = self.0.get(unit.workload.name()).and_then(|current| current.tagged.as_ref());
 
             if let Some(id) = if has_runtime { known } else { recorded.or(known) } {
-                unit.workload["metadata"]["annotations"][TAGGED_IMAGE] = json!(id);
+                unit.manifest.set_annotation(TAGGED_IMAGE, id);
             }
         }
     }
 
     /// Gives the workloads of earlier releases their own record, before `up` overwrites the one in the settings.
-    pub async fn complete_records(&self, namespace: &Namespace, workloads: &[Value]) -> Result<()> {
-        for workload in workloads.iter().filter(|workload| annotation(workload, TAGGED_IMAGE).is_empty()) {
-            if let Some(id) = self.0.get(name_of(workload)).and_then(|current| current.tagged.as_ref()) {
-                namespace.patch_metadata(workload, json!({"annotations": {TAGGED_IMAGE: id}})).await?;
+    pub async fn complete_records(&self, namespace: &Namespace, workloads: &[Workload]) -> Result<()> {
+        for workload in workloads.iter().filter(|workload| workload.annotation(TAGGED_IMAGE).is_empty()) {
+            if let Some(id) = self.0.get(workload.name()).and_then(|current| current.tagged.as_ref()) {
+                changes::annotate(&namespace.api, workload, json!({TAGGED_IMAGE: id})).await?;
             }
         }
         Ok(())
@@ -122,15 +130,20 @@ impl CurrentImages {
 }
 
 /// A workload's image, and its record of the tag's.
-fn of_workload(workload: &Value) -> (&str, &str) {
-    (pins::image_in(workload.at("spec.template")), annotation(workload, TAGGED_IMAGE))
+fn of_workload(workload: &Workload) -> (&str, &str) {
+    (image_in(&workload.template.spec), workload.annotation(TAGGED_IMAGE))
 }
 
 /// Reads what the images declare that the services of `part` keep. Only with `may_pull` does it fetch a missing one.
-pub async fn inspect(runtime: &impl Runtime, part: &Value, may_pull: bool, facts: &mut Facts) -> Result<()> {
-    for (name, service) in part.entries("services") {
+pub async fn inspect(
+    runtime: &impl Runtime,
+    part: &Project,
+    may_pull: bool,
+    facts: &mut Facts,
+) -> Result<()> {
+    for (name, service) in &part.services {
         let Some(image) = facts.kept_images.get(name).cloned() else { continue };
-        let reference = image_of(part, name, service);
+        let reference = part.image_of(name);
 
         let is_missing = runtime.id(&image).await?.is_none();
         if is_missing && !image.contains('@') {
@@ -144,8 +157,8 @@ pub async fn inspect(runtime: &impl Runtime, part: &Value, may_pull: bool, facts
             pulled.with_context(|| format!("service {name}: pull {image}; --pull takes the newest"))?;
         }
 
-        let mut pinned = json!({"services": {name: service}});
-        pinned["services"][name]["image"] = json!(image);
+        let services = [(name.clone(), Service { image: image.clone(), ..service.clone() })].into();
+        let pinned = Project { services, ..Project::default() };
         images::inspect(runtime, &pinned, &mut facts.settings.images).await?;
 
         let id = |name: &str| facts.settings.images.get(name).map(|image| &image.id);
@@ -159,35 +172,38 @@ pub async fn inspect(runtime: &impl Runtime, part: &Value, may_pull: bool, facts
 }
 
 /// The annotations of the namespace by which these workloads' images outlast `down`.
-pub fn remembered(workloads: &[Value]) -> Map<String, Value> {
-    let remember = |workload: &Value| {
+pub fn remembered(workloads: &[Workload]) -> Map<String, Value> {
+    let remember = |workload: &Workload| {
         let (image, tagged) = of_workload(workload);
-        (format!("{IMAGE_PREFIX}{}", name_of(workload)), json!(format!("{image} {tagged}")))
+        (format!("{IMAGE_PREFIX}{}", workload.name()), json!(format!("{image} {tagged}")))
     };
-    workloads.iter().filter(|workload| !is_one_off(workload)).map(remember).collect()
+    workloads.iter().filter(|workload| !workload.is_one_off()).map(remember).collect()
 }
 
 /// Removes what `record`, the Namespace object, remembers of the services that have their workloads again.
-pub async fn forget(namespace: &Namespace, record: &Value, plan: &Plan) -> Result<()> {
-    let keys = plan.units.iter().map(|unit| format!("{IMAGE_PREFIX}{}", name_of(&unit.workload)));
+pub async fn forget(namespace: &Namespace, record: &Object, plan: &Plan) -> Result<()> {
+    let keys = plan.units.iter().map(|unit| format!("{IMAGE_PREFIX}{}", unit.workload.name()));
     let obsolete: Map<String, Value> =
-        keys.filter(|key| !annotation(record, key).is_empty()).map(|key| (key, Value::Null)).collect();
+        keys.filter(|key| !record.annotation(key).is_empty()).map(|key| (key, Value::Null)).collect();
 
     if obsolete.is_empty() {
         return Ok(());
     }
-    namespace.patch_metadata(record, json!({"annotations": obsolete})).await
+    namespace.remember(obsolete).await
 }
 
 #[cfg(test)]
 mod tests {
     use clap::{Args, FromArgMatches};
+    use k8s_openapi::api::core::v1;
 
     use super::*;
+    use crate::testing::{self, typed};
 
-    fn workload(image: &str, tagged: &str) -> Value {
+    fn workload(image: &str, tagged: &str) -> Workload {
         let template = json!({"spec": {"containers": [{"image": image}]}});
-        json!({"metadata": {"name": "web", "annotations": {TAGGED_IMAGE: tagged}}, "spec": {"template": template}})
+        let metadata = json!({"name": "web", "annotations": {"compose.isopod.io/tagged-image": tagged}});
+        testing::workload(json!({"metadata": metadata, "spec": {"template": template}}))
     }
 
     /// The settings while the tag `app` means the image `id`.
@@ -197,8 +213,8 @@ mod tests {
         serde_json::from_value(stored).unwrap()
     }
 
-    fn project() -> Value {
-        json!({"name": "blog", "services": {"web": {"image": "app"}}})
+    fn project() -> Project {
+        testing::project(json!({"name": "blog", "services": {"web": {"image": "app"}}}))
     }
 
     fn refresh(flags: &str) -> Refresh {
@@ -223,16 +239,17 @@ mod tests {
             ("app@good", "", "fixed", "", true, false),
         ] {
             let workloads = [workload(image, tagged_then)];
-            let after_down = json!({"metadata": {"annotations": remembered(&workloads)}});
+            let after_down: v1::Namespace =
+                typed(json!({"metadata": {"annotations": remembered(&workloads)}}));
 
-            for (record, workloads) in [(&Value::Null, &workloads[..]), (&after_down, &[][..])] {
+            for (record, workloads) in [(&Default::default(), &workloads[..]), (&after_down, &[][..])] {
                 let current = CurrentImages::new(&project(), record, workloads, &settings("bad"));
                 let kept =
                     current.kept(&project(), None, &settings(tagged_now), &refresh(flags), has_runtime);
                 assert_eq!(
                     kept.get("web").map(String::as_str),
                     is_kept.then_some(image),
-                    "{image} {tagged_then} {tagged_now} {flags} {record}"
+                    "{image} {tagged_then} {tagged_now} {flags} {record:?}"
                 );
             }
         }
@@ -240,12 +257,11 @@ mod tests {
 
     #[test]
     fn the_stored_records_are_read() {
-        let record =
-            json!({"metadata": {"annotations": {"image.compose.isopod.io/web": "app@sha256:1 sha256:2"}}});
-        let mut live = workload("app@sha256:1", "");
-        live["metadata"]["annotations"] = json!({"compose.isopod.io/tagged-image": "sha256:2"});
+        let annotations = json!({"image.compose.isopod.io/web": "app@sha256:1 sha256:2"});
+        let record: v1::Namespace = typed(json!({"metadata": {"annotations": annotations}}));
+        let live = workload("app@sha256:1", "sha256:2");
 
-        for (record, workloads) in [(record, vec![]), (Value::Null, vec![live])] {
+        for (record, workloads) in [(record, vec![]), (Default::default(), vec![live])] {
             let current = CurrentImages::new(&project(), &record, &workloads, &Settings::default());
             assert_eq!(
                 current.0["web"],

@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read;
 use futures::stream::FuturesUnordered;
 use futures::{AsyncBufReadExt, StreamExt};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::LogParams;
-use serde_json::Value;
 
+use super::changes::POLL_INTERVAL;
 use super::exec::replicas;
-use super::namespace::{Namespace, POLL_INTERVAL, WORKLOADS};
-use super::state::{container_status, is_stopped};
-use crate::names::{SERVICE_LABEL, annotation, label, name_of, service_of};
+use super::project::Namespace;
+use super::state::{container_id, is_stopped};
+use crate::names::{SERVICE_LABEL, object_name};
+use crate::object::{Meta, service_of};
 
 #[derive(Debug, clap::Args)]
 #[group(skip)]
@@ -61,9 +61,9 @@ fn time(text: &str) -> Result<Timestamp> {
 }
 
 /// A container that has crashed or finished still has its log.
-fn replica_with_log(pods: Vec<Value>, service: &str, index: Option<usize>) -> Result<Value> {
+fn replica_with_log(pods: Vec<Pod>, service: &str, index: Option<usize>) -> Result<Pod> {
     let mut pods = replicas(pods, service, index)?.into_iter();
-    pods.find(|pod| !container_status(pod).text("containerID").is_empty())
+    pods.find(|pod| !container_id(pod).is_empty())
         .with_context(|| format!("this replica of the service {service} has not run yet"))
 }
 
@@ -71,26 +71,31 @@ impl Logs {
     pub async fn run(&self, namespace: &Namespace) -> Result<()> {
         if self.index.is_some() {
             ensure!(self.services.len() == 1, "--index needs exactly one service");
-            let pod = replica_with_log(namespace.pods(&[]).await?, &self.services[0], self.index)?;
+            let pod = replica_with_log(namespace.pods().await?, &self.services[0], self.index)?;
             return self.copy(namespace, pod).await;
         }
 
         // The right to read logs does not include that to list workloads.
-        let workloads = namespace.list(&WORKLOADS).await.unwrap_or_default();
+        let workloads = namespace.workloads().await.unwrap_or_default();
         for service in workloads.iter().filter(|workload| is_stopped(workload)).map(service_of) {
             if self.services.is_empty() || self.services.iter().any(|name| name == service) {
                 terminal::note!("note: {service} is stopped, and its log was removed with its pod");
             }
         }
 
-        let mut pods = namespace.pods(&self.services).await?;
-        let chosen: BTreeSet<String> = pods.iter().map(|pod| label(pod, SERVICE_LABEL).to_owned()).collect();
+        let mut pods = namespace.pods().await?;
+        let chosen: Vec<String> = self.services.iter().map(|service| object_name(service)).collect();
+        for (service, member) in self.services.iter().zip(&chosen) {
+            let exists = pods.iter().any(|pod| pod.member() == member);
+            ensure!(exists, "the project has no container of a service {service}");
+        }
+
         // A container without an ID has not run yet.
         let mut seen = BTreeSet::from([String::new()]);
         let mut streams = FuturesUnordered::new();
         loop {
-            pods.retain(|pod| self.services.is_empty() || chosen.contains(label(pod, SERVICE_LABEL)));
-            pods.retain(|pod| seen.insert(container_status(pod).text("containerID").to_owned()));
+            pods.retain(|pod| chosen.is_empty() || chosen.iter().any(|member| member == pod.member()));
+            pods.retain(|pod| seen.insert(container_id(pod).to_owned()));
             if !self.follow {
                 for pod in pods {
                     self.copy(namespace, pod).await?;
@@ -107,22 +112,21 @@ impl Logs {
             }
             terminal::check_written()?;
             tokio::time::sleep_until(next_look).await;
-            pods = namespace.pods(&[]).await?;
+            pods = namespace.pods().await?;
         }
     }
 
-    async fn copy(&self, namespace: &Namespace, pod: Value) -> Result<()> {
-        let service = annotation(&pod, SERVICE_LABEL);
+    async fn copy(&self, namespace: &Namespace, pod: Pod) -> Result<()> {
+        let service = pod.annotation(SERVICE_LABEL);
         let options = LogParams {
-            container: Some(label(&pod, SERVICE_LABEL).to_owned()),
+            container: Some(pod.member().to_owned()),
             follow: self.follow,
             tail_lines: (self.tail != ALL_LINES).then_some(self.tail.into()),
             since_time: self.since,
             timestamps: true,
             ..LogParams::default()
         };
-        let pods = kube::Api::<Pod>::namespaced(namespace.api.kube().clone(), &namespace.name);
-        let stream = pods.log_stream(name_of(&pod), &options).await;
+        let stream = super::streams::pods(namespace).log_stream(pod.name(), &options).await;
         let mut stream = Box::pin(stream.with_context(|| format!("read the log of {service}"))?);
 
         let prefix = if self.no_log_prefix { String::new() } else { format!("{service} | ") };
@@ -151,16 +155,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::testing::typed;
 
     #[test]
     fn a_crashed_replica_has_a_log_and_one_that_never_ran_has_none() {
         let pods = [("web-1", None), ("web-0", Some("containerd://a"))].map(|(name, id)| {
-            json!({"metadata": {"name": name, "labels": {SERVICE_LABEL: "web"}},
-                "status": {"containerStatuses": [{"name": "web", "containerID": id, "state": {"waiting": {}}}]}})
-});
+            typed::<Pod>(json!({"metadata": {"name": name, "labels": {SERVICE_LABEL: "web"}},
+                "status": {"containerStatuses": [{"name": "web", "containerID": id, "state": {"waiting": {}}}]}}))
+        });
         let replica = |index| replica_with_log(pods.to_vec(), "web", Some(index));
 
-        assert_eq!(name_of(&replica(1).unwrap()), "web-0");
+        assert_eq!(replica(1).unwrap().name(), "web-0");
         assert!(replica(2).is_err() && replica(3).is_err());
     }
 }

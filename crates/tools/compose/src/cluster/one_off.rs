@@ -5,16 +5,20 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use api::value::{Read, Write};
+use api::value::Write;
+use client::Resource;
+use k8s_openapi::api::core::v1::{self, PersistentVolumeClaim, Pod, PodSpec, Secret};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::namespace::{ACCESSORIES, CLAIM, Namespace, POLL_INTERVAL};
-use super::state::{self, State, container_status, has_ended};
+use super::changes::{self, POLL_INTERVAL, explain, find_live};
+use super::project::Namespace;
+use super::state::{self, State, has_ended};
 use super::streams;
 use crate::convert::{helper_container, literal};
-use crate::model::{Image, Plan, texts};
-use crate::names::{ONE_OFF, SERVICE_LABEL, label, name_of, object_name, owner_of_anonymous};
+use crate::model::{Image, Plan};
+use crate::names::{ONE_OFF, object_name, owner_of_anonymous};
+use crate::object::{Meta, Object, of_kind};
 
 const GATE: &str = "/.isopod-run";
 /// After this time, the cluster removes an ended container of `--rm` for which no command waits.
@@ -32,9 +36,10 @@ pub struct OneOff<'a> {
 }
 
 impl OneOff<'_> {
-    fn owns(&self, object: &Value) -> bool {
-        label(object, SERVICE_LABEL) == self.name
-            || object["kind"] == CLAIM && owner_of_anonymous(name_of(object)) == Some(self.name)
+    fn owns(&self, object: &impl Meta) -> bool {
+        object.member() == self.name
+            || object.kind() == "PersistentVolumeClaim"
+                && owner_of_anonymous(object.name()) == Some(self.name)
     }
 
     /// Marks the copy's objects, and suspends its Job.
@@ -44,7 +49,7 @@ impl OneOff<'_> {
             .iter_mut()
             .find(|unit| unit.service == self.name)
             .context("the service was not converted")?;
-        let spec = &mut unit.workload["spec"];
+        let spec = &mut unit.manifest.body["spec"];
         spec["suspend"] = json!(true);
         // An evicted command must not run a second time.
         spec.remove("podFailurePolicy");
@@ -54,15 +59,17 @@ impl OneOff<'_> {
         spec["template"]["metadata"]["labels"][ONE_OFF] = json!(object_name(self.service));
 
         if self.is_attached {
-            let mut environments = unit.secrets.iter().map(|secret| &secret["stringData"]);
-            let preload = environments.find_map(|variables| variables["LD_PRELOAD"].as_str());
-            add_gate(&mut spec["template"]["spec"], image, preload)?;
+            let secrets = of_kind::<Secret>(&unit.secrets)?;
+            let preload = secrets.iter().find_map(|secret| secret.string_data.as_ref()?.get("LD_PRELOAD"));
+            let mut pod = unit.workload.template.spec.clone().unwrap_or_default();
+            add_gate(&mut pod, image, preload)?;
+            spec["template"]["spec"] = json!(pod);
         }
 
         let claims = plan.claims.iter_mut().map(|claim| &mut claim.object);
-        let objects = claims.chain(&mut plan.network).chain(&mut unit.secrets).chain([&mut unit.workload]);
-        for object in objects.filter(|object| self.owns(object)) {
-            object["metadata"]["labels"][ONE_OFF] = json!(object_name(self.service));
+        let objects = claims.chain(&mut plan.network).chain(&mut unit.secrets).chain([&mut unit.manifest]);
+        for object in objects.filter(|object| self.owns(&**object)) {
+            object.set_label(ONE_OFF, object_name(self.service));
         }
         Ok(())
     }
@@ -87,48 +94,55 @@ impl OneOff<'_> {
 
         // A command that has only lost its connection goes on.
         if is_cancelled || !has_started || self.is_removed && self.is_attached && outcome.is_ok() {
-            namespace.delete(namespace.get("Job", self.name).await?.as_slice()).await?;
-            namespace.delete(&self.accessories(namespace).await?).await?;
+            let api = &namespace.api;
+            let job = self.job(namespace).await?.map(|job| job.workload()).transpose()?;
+            changes::delete(api, job.as_slice()).await?;
+            changes::delete(api, &self.accessories(namespace).await?).await?;
         }
         outcome
     }
 
-    async fn accessories(&self, namespace: &Namespace) -> Result<Vec<Value>> {
-        let mut objects = namespace.list(&[&ACCESSORIES[..], &[CLAIM]].concat()).await?;
+    async fn job(&self, namespace: &Namespace) -> Result<Option<Object>> {
+        find_live(&namespace.api, &Object::new("batch/v1", "Job", &namespace.name, self.name, Value::Null))
+            .await
+    }
+
+    async fn accessories(&self, namespace: &Namespace) -> Result<Vec<Object>> {
+        let mut objects = namespace.accessories().await?;
+        let claims = Resource::of::<PersistentVolumeClaim>();
+        objects.extend(namespace.api.list_selected::<Object>(&claims, &namespace.selection()).await?);
         objects.retain(|object| self.owns(object));
         Ok(objects)
     }
 
     /// Returns the pod, once its container has started.
-    async fn start(&self, namespace: &Namespace) -> Result<Value> {
-        let job = namespace.get("Job", self.name).await?.context("the Job was deleted")?;
-        let owner = json!({"apiVersion": "batch/v1", "kind": "Job", "name": self.name, "uid": job.text("metadata.uid")});
+    async fn start(&self, namespace: &Namespace) -> Result<Pod> {
+        let api = &namespace.api;
+        let job = self.job(namespace).await?.context("the Job was deleted")?;
         for object in self.accessories(namespace).await? {
-            if self.is_removed || object["kind"] != CLAIM {
-                namespace.patch_metadata(&object, json!({"ownerReferences": [owner]})).await?;
+            if self.is_removed || object.kind != "PersistentVolumeClaim" {
+                changes::patch(api, &object, json!({"metadata": {"ownerReferences": [job.as_owner()]}}))
+                    .await?;
             }
         }
-        namespace.patch(&job, &json!({"spec": {"suspend": false}})).await?;
+        changes::patch(api, &job, json!({"spec": {"suspend": false}})).await?;
 
         let begun = Instant::now();
         loop {
-            let pod =
-                namespace.list(&["Pod"]).await?.into_iter().find(|pod| self.owns(pod)).unwrap_or_default();
-            let end = container_status(&pod).at("state.terminated");
-            if state::is_running(&pod)
-                || !self.is_attached && end.is_object() && end["reason"] != "StartError"
-            {
+            let pod = namespace.pods().await?.into_iter().find(|pod| self.owns(pod)).unwrap_or_default();
+            let has_run = state::exit(&pod).is_some_and(|exit| exit.reason.as_deref() != Some("StartError"));
+            if state::is_running(&pod) || !self.is_attached && has_run {
                 return Ok(pod);
             }
 
             let may_start =
                 !has_ended(&pod) && state::of_pod(&pod) != State::Failed && begun.elapsed() < self.timeout;
-            ensure!(may_start, "the container did not start:\n{}", namespace.explain(&job).await);
+            ensure!(may_start, "the container did not start:\n{}", explain(api, &job).await);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn follow(&self, namespace: &Namespace, pod: &Value) -> Result<i32> {
+    async fn follow(&self, namespace: &Namespace, pod: &Pod) -> Result<i32> {
         if !self.is_attached {
             terminal::print_line!("{}", self.name);
             return Ok(0);
@@ -137,31 +151,27 @@ impl OneOff<'_> {
         let status = streams::attach(namespace, pod, self.has_terminal, b"\n").await;
         let status =
             status.with_context(|| format!("lost the output of {}, which may still run", self.name))?;
-        ensure!(
-            status["status"] == "Success",
-            "failed to attach to {}: {}",
-            self.name,
-            status.text("message")
-        );
+        let message = status.message.unwrap_or_default();
+        ensure!(status.status.as_deref() == Some("Success"), "failed to attach to {}: {message}", self.name);
 
         // A command may close its output long before it ends.
         loop {
-            let live = namespace.live(pod).await?.context("the container was removed")?;
-            if let Some(code) = container_status(&live).maybe_int("state.terminated.exitCode") {
-                return Ok(code as i32);
+            let live = namespace.api.refresh(pod).await?.context("the container was removed")?;
+            if let Some(exit) = state::exit(&live) {
+                return Ok(exit.exit_code);
             }
-            ensure!(!has_ended(&live), "the container was lost:\n{}", namespace.explain(&live).await);
+            ensure!(!has_ended(&live), "the container was lost:\n{}", explain(&namespace.api, &live).await);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 /// `preload` is the service's `LD_PRELOAD`, which must not reach the helper.
-fn add_gate(pod: &mut Value, image: Option<&Image>, preload: Option<&str>) -> Result<()> {
+fn add_gate(pod: &mut PodSpec, image: Option<&Image>, preload: Option<&String>) -> Result<()> {
     let launch = image.and_then(|image| image.launch.as_ref());
-    let container = &mut pod["containers"][0];
-    let mut entrypoint: Vec<String> = texts(&container["command"]).map(String::from).collect();
-    let mut arguments: Vec<String> = texts(&container["args"]).map(String::from).collect();
+    let container = pod.containers.first_mut().context("the service has no container")?;
+    let mut entrypoint = container.command.take().unwrap_or_default();
+    let mut arguments = container.args.take().unwrap_or_default();
     if entrypoint.is_empty() {
         let launch = launch.context(
             "the image's entrypoint is unknown. Pass --entrypoint, or run this as root on the node",
@@ -176,30 +186,30 @@ fn add_gate(pod: &mut Value, image: Option<&Image>, preload: Option<&str>) -> Re
         "neither the service nor its image has a command"
     );
 
-    let append = |object: &mut Value, key: &str, item: Value| {
-        object[key] = object.list(key).iter().cloned().chain([item]).collect();
-    };
-    let preload = preload.or(launch.map(|launch| launch.preload.as_str())).unwrap_or_default();
+    let preload = preload.or(launch.map(|launch| &launch.preload)).map_or("", String::as_str);
     if !preload.is_empty() {
-        append(container, "env", json!({"name": "LD_PRELOAD"}));
+        let unset = v1::EnvVar { name: "LD_PRELOAD".into(), ..v1::EnvVar::default() };
+        container.env.get_or_insert_default().push(unset);
     }
-    container["command"] = json!(compose_init::command(GATE, &["gate", &literal(preload)]));
-    container["args"] = json!([entrypoint, arguments].concat());
-    container["stdin"] = json!(true);
-    container["stdinOnce"] = json!(true);
-    append(container, "volumeMounts", json!({"name": "isopod-run", "mountPath": GATE, "readOnly": true}));
+    container.command = Some(compose_init::command(GATE, &["gate", &literal(preload)]));
+    container.args = Some([entrypoint, arguments].concat());
+    container.stdin = Some(true);
+    container.stdin_once = Some(true);
+    let mount = json!({"name": "isopod-run", "mountPath": GATE, "readOnly": true});
+    container.volume_mounts.get_or_insert_default().push(client::view(&mount)?);
 
     let mut installer = helper_container("isopod-run", &["install", GATE]);
     installer["image"] = json!(compose_init::GATE_IMAGE);
     installer["volumeMounts"] = json!([{"name": "isopod-run", "mountPath": GATE}]);
-    append(pod, "initContainers", installer);
-    append(pod, "volumes", json!({"name": "isopod-run", "emptyDir": {}}));
+    pod.init_containers.get_or_insert_default().push(client::view(&installer)?);
+    pod.volumes.get_or_insert_default().push(client::view(&json!({"name": "isopod-run", "emptyDir": {}}))?);
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::typed;
 
     #[test]
     fn the_gate_starts_what_the_runtime_would_have_started() {
@@ -212,10 +222,10 @@ mod tests {
             (json!({"args": ["migrate"]}), json!(["/entry", "migrate"])),
             (json!({"command": ["sh"]}), json!(["sh"])),
         ] {
-            let mut pod = json!({"containers": [container]});
+            let mut pod = typed(json!({"containers": [container]}));
             add_gate(&mut pod, Some(&image), None).unwrap();
-            assert_eq!(pod["containers"][0]["args"], expected);
+            assert_eq!(json!(pod.containers[0].args), expected);
         }
-        assert!(add_gate(&mut json!({"containers": [{"args": ["migrate"]}]}), None, None).is_err());
+        assert!(add_gate(&mut typed(json!({"containers": [{"args": ["migrate"]}]})), None, None).is_err());
     }
 }

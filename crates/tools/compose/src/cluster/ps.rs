@@ -1,14 +1,13 @@
 //! The table of a project's containers and their addresses.
 
 use anyhow::Result;
-use api::value::Read;
+use k8s_openapi::api::core::v1::{self, Pod};
+use k8s_openapi::api::networking::v1::Ingress;
 use serde_json::{Value, json};
 
-use super::namespace::{Namespace, WORKLOADS};
-use super::preflight::host_ports;
-use super::state::{container_status, has_ended, has_finished, is_running, is_stopped};
-use crate::names::{SERVICE_LABEL, annotation, is_one_off, label, name_of};
-use crate::pins;
+use super::project::Namespace;
+use super::state::{self, container_status, has_ended, is_running, is_stopped};
+use crate::object::{Meta, host_ports, image_in, main_container, service_of};
 
 #[derive(PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 pub struct Container {
@@ -25,7 +24,7 @@ pub struct Container {
     health: &'static str,
     /// Unknown without a pod.
     #[serde(skip)]
-    exit_code: Option<i64>,
+    exit_code: Option<i32>,
 }
 
 impl Container {
@@ -38,18 +37,17 @@ impl Container {
     }
 }
 
-fn health(pod: &Value) -> &'static str {
-    match is_running(pod) && pod["spec"]["containers"][0].has("readinessProbe") {
-        true if container_status(pod).flag("ready") => "healthy",
-        true => "unhealthy",
-        false => "",
+fn health(pod: &Pod) -> &'static str {
+    let has_check = main_container(&pod.spec).is_some_and(|container| container.readiness_probe.is_some());
+    match container_status(pod).filter(|_| has_check && is_running(pod)) {
+        Some(status) if status.ready => "healthy",
+        Some(_) => "unhealthy",
+        None => "",
     }
 }
 
-fn exit_code(pod: &Value) -> Option<i64> {
-    let status = container_status(pod);
-    let current = is_running(pod).then_some(0).or(status.maybe_int("state.terminated.exitCode"));
-    current.or(status.maybe_int("lastState.terminated.exitCode"))
+fn exit_code(pod: &Pod) -> Option<i32> {
+    if is_running(pod) { Some(0) } else { Some(state::last_exit(container_status(pod)?)?.exit_code) }
 }
 
 /// A container's state, in Docker's words.
@@ -63,15 +61,14 @@ pub enum Phase {
     Running,
 }
 
-fn phase(pod: &Value) -> Phase {
-    let status = container_status(pod);
+fn phase(pod: &Pod) -> Phase {
     if has_ended(pod) {
         Phase::Exited
-    } else if pod.has("metadata.deletionTimestamp") {
+    } else if pod.is_being_deleted() {
         Phase::Removing
     } else if is_running(pod) {
         Phase::Running
-    } else if status.has("state.terminated") || status.has("lastState.terminated") {
+    } else if exit_code(pod).is_some() {
         Phase::Restarting
     } else {
         Phase::Created
@@ -79,39 +76,35 @@ fn phase(pod: &Value) -> Phase {
 }
 
 pub async fn list(namespace: &Namespace) -> Result<Vec<Container>> {
-    let pods = namespace.pods(&[]).await?;
-    let routes = namespace.list(&["Ingress", "Service"]).await?;
+    let pods = namespace.pods().await?;
+    let ingresses = namespace.own().await?;
+    let services = namespace.own().await?;
 
     let mut containers = Vec::new();
-    for workload in namespace.list(&WORKLOADS).await? {
-        let service = annotation(workload.at("spec.template"), SERVICE_LABEL);
-        let own: Vec<&Value> =
-            pods.iter().filter(|pod| label(pod, SERVICE_LABEL) == name_of(&workload)).collect();
+    for workload in namespace.workloads().await? {
+        let service = service_of(&workload);
+        let own: Vec<&Pod> = pods.iter().filter(|pod| pod.member() == workload.name()).collect();
         if own.is_empty() {
             containers.push(Container {
                 service: service.into(),
                 pod: None,
-                is_one_off: is_one_off(&workload),
-                state: if is_stopped(&workload) || has_finished(&workload) {
-                    Phase::Exited
-                } else {
-                    Phase::Created
-                },
+                is_one_off: workload.is_one_off(),
+                state: if state::is_idle(&workload) { Phase::Exited } else { Phase::Created },
                 status: if is_stopped(&workload) { "stopped" } else { "no pod" }.into(),
                 addresses: Vec::new(),
-                image: pins::image_in(workload.at("spec.template")).into(),
+                image: image_in(&workload.template.spec).into(),
                 health: "",
                 exit_code: None,
             });
         }
         containers.extend(own.iter().map(|pod| Container {
             service: service.into(),
-            pod: Some(name_of(pod).into()),
-            is_one_off: is_one_off(&workload),
+            pod: Some(pod.name().into()),
+            is_one_off: workload.is_one_off(),
             state: phase(pod),
             status: status(pod),
-            addresses: addresses(pod, &routes),
-            image: pins::image_in(pod).into(),
+            addresses: addresses(pod, &ingresses, &services),
+            image: image_in(&pod.spec).into(),
             health: health(pod),
             exit_code: exit_code(pod),
         }));
@@ -134,51 +127,55 @@ pub fn table(containers: &[Container]) -> String {
     terminal::table(rows)
 }
 
-fn status(pod: &Value) -> String {
-    let container = container_status(pod);
-    if let Some(code) = container.maybe_int("state.terminated.exitCode") {
-        return format!("exited ({code})");
+fn status(pod: &Pod) -> String {
+    match (state::exit(pod), health(pod)) {
+        (Some(exit), _) => format!("exited ({})", exit.exit_code),
+        _ if pod.is_being_deleted() => "stopping".into(),
+        (None, "") if is_running(pod) => "running".into(),
+        (None, "") => container_status(pod).and_then(state::waiting_reason).unwrap_or("pending").into(),
+        (None, health) => format!("running ({health})"),
     }
-
-    let status = match (container.has("state.running"), pod["spec"]["containers"][0].has("readinessProbe")) {
-        _ if pod.has("metadata.deletionTimestamp") => "stopping",
-        (true, false) => "running",
-        (true, true) if container.flag("ready") => "running (healthy)",
-        (true, true) => "running (unhealthy)",
-        (false, _) => container.at("state.waiting.reason").as_str().unwrap_or("pending"),
-    };
-    status.to_owned()
 }
 
-/// The address at which a port is published, as in a URL.
-pub fn host_of(pod: &Value, port: &Value) -> String {
-    let ip = port["hostIP"].as_str().unwrap_or(pod.text("status.hostIP"));
-    if ip.contains(':') { format!("[{ip}]") } else { ip.to_owned() }
-}
-
-fn addresses(pod: &Value, routes: &[Value]) -> Vec<String> {
-    let mapping = |port: &Value, outer: &str, inner: &str| {
-        let ip = host_of(pod, port);
-        format!("{ip}:{}->{}/{}", port[outer], port[inner], port.text("protocol").to_lowercase())
+/// The ports that a pod publishes: the node's address with its port, the container's port, and the protocol.
+pub fn published(pod: &Pod, services: &[v1::Service]) -> Vec<(String, i32, String)> {
+    let of_node = pod.status.as_ref().and_then(|status| status.host_ip.as_ref());
+    let entry = |ip: Option<&String>, outer: Option<i32>, inner: i32, protocol: &Option<String>| {
+        let ip = ip.or(of_node).map_or("", String::as_str);
+        let host = if ip.contains(':') { format!("[{ip}]") } else { ip.to_owned() };
+        Some((format!("{host}:{}", outer?), inner, protocol.as_ref()?.to_lowercase()))
     };
 
+    let own = services.iter().filter(|service| service.member() == pod.member());
+    let node_ports = own.filter_map(|service| service.spec.as_ref()?.ports.as_ref()).flatten();
+    host_ports(&pod.spec)
+        .filter_map(|port| entry(port.host_ip.as_ref(), port.host_port, port.container_port, &port.protocol))
+        .chain(node_ports.filter_map(|port| entry(None, port.node_port, port.port, &port.protocol)))
+        .collect()
+}
+
+fn addresses(pod: &Pod, ingresses: &[Ingress], services: &[v1::Service]) -> Vec<String> {
     let mut addresses = Vec::new();
-    for route in routes.iter().filter(|route| label(route, SERVICE_LABEL) == label(pod, SERVICE_LABEL)) {
-        let scheme = if route.has("spec.tls") { "https" } else { "http" };
-        for rule in route.list("spec.rules") {
-            let paths = rule.list("http.paths").iter().map(|path| path.text("path"));
-            addresses.extend(paths.map(|path| format!("{scheme}://{}{path}", rule.text("host"))));
+    for spec in ingresses.iter().filter(|ingress| ingress.member() == pod.member()).flat_map(|own| &own.spec)
+    {
+        let scheme = if spec.tls.is_some() { "https" } else { "http" };
+        for rule in spec.rules.iter().flatten() {
+            let host = rule.host.as_deref().unwrap_or_default();
+            let paths = rule.http.iter().flat_map(|http| &http.paths).flat_map(|path| &path.path);
+            addresses.extend(paths.map(|path| format!("{scheme}://{host}{path}")));
         }
-        let node_ports = route.list("spec.ports").iter().filter(|port| port.has("nodePort"));
-        addresses.extend(node_ports.map(|port| mapping(port, "nodePort", "port")));
     }
-    addresses.extend(host_ports(pod).map(|port| mapping(port, "hostPort", "containerPort")));
+
+    let ports = published(pod, services).into_iter();
+    addresses.extend(ports.map(|(address, port, protocol)| format!("{address}->{port}/{protocol}")));
     addresses
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::names::SERVICE_LABEL;
+    use crate::testing::typed;
 
     #[test]
     fn health_and_exit_code_are_those_of_the_latest_run() {
@@ -191,6 +188,7 @@ mod tests {
             let status = json!({"name": "db", "state": state, "ready": ready, "lastState": {"terminated": {"exitCode": 1}}});
             let pod = json!({"metadata": {"labels": {SERVICE_LABEL: "db"}},
                 "spec": {"containers": [{"readinessProbe": {}}]}, "status": {"containerStatuses": [status]}});
+            let pod = typed(pod);
             assert_eq!((health(&pod), exit_code(&pod)), expected);
         }
     }

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use api::value::Read;
-use serde_json::Value;
+use application::Workload;
+use k8s_openapi::api::core::v1::Pod;
 
-use super::namespace::{Namespace, POLL_INTERVAL, WORKLOADS};
+use super::changes::{POLL_INTERVAL, explain};
+use super::project::Namespace;
 use super::state::{self, State};
-use crate::names::id;
+use crate::file::Dependencies;
 
 /// A container without a health check is ready at once, even if it is about to crash.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
@@ -27,9 +28,8 @@ pub struct Rollout<'a> {
 
 pub struct Member<'a> {
     pub service: &'a str,
-    pub workload: &'a Value,
-    /// Compose's `depends_on`.
-    pub dependencies: &'a Value,
+    pub workload: &'a Workload,
+    pub dependencies: Dependencies,
     /// How long a container may run without passing its health check.
     pub health_timeout: Duration,
 }
@@ -65,7 +65,7 @@ impl Change {
 struct Progress {
     state: State,
     since: Instant,
-    restarts: i64,
+    restarts: i32,
     change: Change,
 }
 
@@ -82,7 +82,8 @@ impl Rollout<'_> {
             for (index, member) in self.members.iter().enumerate() {
                 if !started.contains_key(member.service) && self.awaited(member, &started).is_none() {
                     let restarts = started.iter().any(|(name, other)| {
-                        other.change.is_new_container() && member.dependencies[*name].flag("restart")
+                        other.change.is_new_container()
+                            && member.dependencies.get(*name).is_some_and(|entry| entry.restart)
                     });
                     let change = act(index, restarts).await?;
                     (self.report)(&format!("{}: {}", member.service, change.word()));
@@ -118,22 +119,21 @@ impl Rollout<'_> {
     }
 
     /// A dependency whose condition is not met.
-    fn awaited<'u>(&self, member: &Member<'u>, started: &Started<'_>) -> Option<&'u str> {
-        let mut dependencies = member.dependencies.as_object().into_iter().flatten();
-        let unmet = dependencies.find(|(name, dependency)| match started.get(name.as_str()) {
-            Some(other) if other.state == State::Failed => dependency["required"] != false,
-            Some(other) => !other.state.meets(dependency.text("condition")),
+    fn awaited<'u>(&self, member: &'u Member<'_>, started: &Started<'_>) -> Option<&'u str> {
+        let unmet = member.dependencies.iter().find(|(name, dependency)| match started.get(name.as_str()) {
+            Some(other) if other.state == State::Failed => dependency.required != Some(false),
+            Some(other) => !other.state.meets(&dependency.condition),
             None => self.members.iter().any(|other| other.service == *name),
         });
         unmet.map(|(name, _)| name.as_str())
     }
 
     async fn observe(&self, started: &mut Started<'_>) -> Result<()> {
-        let workloads = self.namespace.list(&WORKLOADS).await?;
-        let pods = self.namespace.list(&["Pod"]).await?;
+        let workloads = self.namespace.workloads().await?;
+        let pods = self.namespace.own::<Pod>().await?;
         for member in &self.members {
             let Some(progress) = started.get_mut(member.service) else { continue };
-            let workload = workloads.iter().find(|workload| id(workload) == id(member.workload));
+            let workload = workloads.iter().find(|workload| workload.object == member.workload.object);
             let is_overdue = progress.since.elapsed().saturating_sub(REPORTING_TIME) > member.health_timeout;
             let state = match (
                 progress.state,
@@ -162,7 +162,10 @@ impl Rollout<'_> {
             let reason = match started.get(member.service) {
                 Some(progress) if progress.state >= State::Ready => continue,
                 Some(_) => {
-                    format!("is not ready:\n{}", self.namespace.explain(member.workload).await.trim_end())
+                    format!(
+                        "is not ready:\n{}",
+                        explain(&self.namespace.api, member.workload).await.trim_end()
+                    )
                 }
                 None => format!(
                     "was not started: it waits for {}",

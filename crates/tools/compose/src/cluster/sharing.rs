@@ -3,61 +3,54 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
-use api::value::Read;
+use application::Workload;
+use client::{Resource, Selection};
 use cluster_dns::names::ALIASES_ANNOTATION;
-use serde_json::Value;
+use compose_pod::Extras;
+use k8s_openapi::api::core::v1::{self, PersistentVolumeClaim, Pod, PodSpec};
 
-use super::namespace::{CLAIM, Namespace, WORKLOADS};
+use super::project::{Namespace, all_projects, list_workloads};
 use super::volumes::COPYING;
-use crate::model::{Facts, KnownVolume, Plan, Settings};
-use crate::names::{
-    PROJECT_LABEL, SERVICE_LABEL, SETTINGS, VOLUME_NAME, annotation, extras, label, name_of, service_of,
-};
+use crate::model::{Facts, KnownVolume, Plan};
+use crate::names::{PROJECT_LABEL, VOLUME_NAME};
+use crate::object::{Meta, claims_of, extras, service_of, volumes_in};
 
-fn namespace_of(object: &Value) -> &str {
-    object.text("metadata.namespace")
+/// Selects the objects of all other projects, and others that only have such a label.
+fn other_projects(namespace: &Namespace) -> Selection {
+    Selection::all().with_labels(format!("{PROJECT_LABEL},{PROJECT_LABEL}!={}", namespace.name))
 }
 
-async fn of_other_projects(namespace: &Namespace, kinds: &[&str]) -> Result<Vec<Value>> {
-    let mut objects = Vec::new();
-    for kind in kinds {
-        objects.extend(namespace.list_everywhere(kind).await?);
-    }
-    objects.retain(|object| label(object, PROJECT_LABEL) == namespace_of(object) && !namespace.owns(object));
-    Ok(objects)
+fn is_in_its_project(object: &impl Meta) -> bool {
+    object.label(PROJECT_LABEL) == object.namespace()
 }
 
 /// Adds the volumes and containers of the projects on the node in `facts`.
 pub async fn survey(namespace: &Namespace, facts: &mut Facts) -> Result<()> {
-    let mut projects = BTreeMap::new();
-    for other in namespace.list_everywhere("Namespace").await? {
-        let settings: Settings = serde_json::from_str(annotation(&other, SETTINGS)).unwrap_or_default();
-        let is_near = settings.node == facts.settings.node || namespace.owns(&other);
-        if is_near && label(&other, PROJECT_LABEL) == name_of(&other) {
-            projects.insert(name_of(&other).to_owned(), settings.project);
-        }
-    }
+    let api = &namespace.api;
+    let near =
+        all_projects(api).await?.into_iter().filter(|(_, settings)| settings.node == facts.settings.node);
+    let mut projects: BTreeMap<String, String> = near.map(|(other, _)| (other.name, other.project)).collect();
+    projects.insert(namespace.name.clone(), namespace.project.clone());
 
-    for claim in namespace.list_everywhere(CLAIM).await? {
-        let Some(project) = projects.get(namespace_of(&claim)) else { continue };
+    for claim in api.list_objects::<PersistentVolumeClaim>(&Selection::all()).await? {
+        let Some(project) = projects.get(claim.namespace()) else { continue };
         facts.volumes.push(KnownVolume {
             project: project.clone(),
-            namespace: namespace_of(&claim).to_owned(),
-            claim: name_of(&claim).to_owned(),
-            docker_name: claim["metadata"]["annotations"][VOLUME_NAME].as_str().map(str::to_owned),
-            is_usable: annotation(&claim, COPYING).is_empty() && !claim.has("metadata.deletionTimestamp"),
+            namespace: claim.namespace().to_owned(),
+            claim: claim.name().to_owned(),
+            docker_name: claim.metadata.annotations.as_ref().and_then(|all| all.get(VOLUME_NAME)).cloned(),
+            is_usable: claim.annotation(COPYING).is_empty() && !claim.is_being_deleted(),
         });
     }
 
-    let services = of_other_projects(namespace, &["Service"]).await?;
-    let workloads = of_other_projects(namespace, &WORKLOADS).await?;
-    for workload in workloads.iter().filter(|workload| projects.contains_key(namespace_of(workload))) {
-        let own = services.iter().filter(|service| {
-            namespace_of(service) == namespace_of(workload)
-                && label(service, SERVICE_LABEL) == name_of(workload)
-        });
+    let services = api.list_objects::<v1::Service>(&other_projects(namespace)).await?;
+    let mut workloads = list_workloads(api, &other_projects(namespace)).await?;
+    workloads.retain(|workload| is_in_its_project(workload) && projects.contains_key(workload.namespace()));
+    for workload in &workloads {
+        let own = services.iter().filter(|service| service.namespace() == workload.namespace());
+        let own = own.filter(|service| is_in_its_project(*service) && service.member() == workload.name());
         let names = own.flat_map(|service| {
-            annotation(service, ALIASES_ANNOTATION).split_terminator(',').chain([name_of(service)])
+            service.annotation(ALIASES_ANNOTATION).split_terminator(',').chain([service.name()])
         });
         for name in names.collect::<BTreeSet<&str>>() {
             facts.containers.entry(name.to_owned()).or_default().push(workload.clone());
@@ -66,38 +59,36 @@ pub async fn survey(namespace: &Namespace, facts: &mut Facts) -> Result<()> {
     Ok(())
 }
 
+/// The claims of other projects that a pod mounts, each after its namespace.
+fn borrowed_claims(spec: &Option<PodSpec>) -> impl Iterator<Item = (&str, &str)> {
+    volumes_in(spec).filter_map(|volume| compose_pod::claim_at(&volume.host_path.as_ref()?.path))
+}
+
 /// The project's claims that other projects' services mount, running or stopped, each with one of those projects.
 pub async fn lent_claims(namespace: &Namespace) -> Result<BTreeMap<String, String>> {
+    let selection = other_projects(namespace);
+    let mut users = list_workloads(&namespace.api, &selection).await?;
+    for pod in namespace.api.list_selected(&Resource::of::<Pod>(), &selection).await? {
+        users.push(Workload::decode(&pod)?);
+    }
+
     let mut lent = BTreeMap::new();
-    for user in of_other_projects(namespace, &[&WORKLOADS[..], &["Pod"]].concat()).await? {
-        let volumes = user.list("spec.template.spec.volumes").iter().chain(user.list("spec.volumes"));
-        for (owner, claim) in volumes.filter_map(|volume| compose_pod::claim_at(volume.text("hostPath.path")))
-        {
-            if owner == namespace.name {
-                lent.insert(claim.to_owned(), namespace_of(&user).to_owned());
-            }
-        }
+    for user in users.iter().filter(|user| is_in_its_project(*user)) {
+        let own = borrowed_claims(&user.template.spec).filter(|(owner, _)| *owner == namespace.name);
+        lent.extend(own.map(|(_, claim)| (claim.to_owned(), user.namespace().to_owned())));
     }
     Ok(lent)
 }
 
 /// Objects if a service would get a new, empty volume after another project's claim that it mounts was deleted.
-pub fn lost_volume(live: &Value, planned: &Value, known: &[KnownVolume]) -> Option<String> {
-    const VOLUMES: &str = "spec.template.spec.volumes";
+pub fn lost_volume(live: &Workload, planned: &Workload, known: &[KnownVolume]) -> Option<String> {
     let exists = |owner: &str, claim: &str| {
         known.iter().any(|volume| volume.namespace == owner && volume.claim == claim)
     };
+    let (owner, claim) = borrowed_claims(&live.template.spec).find(|(owner, claim)| !exists(owner, claim))?;
 
-    let mut borrowed =
-        live.list(VOLUMES).iter().filter_map(|volume| compose_pod::claim_at(volume.text("hostPath.path")));
-    let (owner, claim) = borrowed.find(|(owner, claim)| !exists(owner, claim))?;
-
-    let mut own = planned
-        .list(VOLUMES)
-        .iter()
-        .filter_map(|volume| volume.at("persistentVolumeClaim.claimName").as_str());
     let service = service_of(planned);
-    own.any(|name| !exists(namespace_of(planned), name)).then(|| {
+    claims_of(planned).any(|name| !exists(planned.namespace(), name)).then(|| {
         format!(
             "service {service}: volumes: {claim} of the project {owner} is gone from this node. \
              To bring it back, run isopod compose stop in each project that mounts it, \
@@ -108,11 +99,11 @@ pub fn lost_volume(live: &Value, planned: &Value, known: &[KnownVolume]) -> Opti
 }
 
 /// The devices that the node lacks, and the fixed addresses that are taken.
-pub fn problems(plan: &Plan, facts: &Facts) -> Vec<String> {
+pub fn problems(plan: &Plan, facts: &Facts) -> Result<Vec<String>> {
     let mut problems = Vec::new();
-    let mut others: Vec<&Value> = facts.containers.values().flatten().collect();
+    let mut others: Vec<&Workload> = facts.containers.values().flatten().collect();
     for unit in &plan.units {
-        let own = extras(&unit.workload);
+        let own = extras(&unit.workload)?;
         for device in own.devices.iter().filter(|_| facts.is_local) {
             if std::fs::exists(&device.source).is_ok_and(|exists| !exists) {
                 problems.push(format!("service {}: devices: {} does not exist", unit.service, device.source));
@@ -123,13 +114,13 @@ pub fn problems(plan: &Plan, facts: &Facts) -> Vec<String> {
             own.addresses.iter().flat_map(|(network, all)| all.iter().map(move |one| (network, one)))
         {
             let has_it =
-                |other: &Value| extras(other).addresses.get(network).is_some_and(|all| all.contains(address));
-            if let Some(other) = others.iter().find(|other| has_it(other)) {
-                let holder = format!("{} of the project {}", name_of(other), namespace_of(other));
+                |other: Extras| other.addresses.get(network).is_some_and(|all| all.contains(address));
+            if let Some(other) = others.iter().find(|other| extras(other).is_ok_and(has_it)) {
+                let holder = format!("{} of the project {}", other.name(), other.namespace());
                 problems.push(format!("service {}: networks: {address} is taken by {holder}", unit.service));
             }
         }
         others.push(&unit.workload);
     }
-    problems
+    Ok(problems)
 }

@@ -4,13 +4,16 @@ use std::path::{Component, Path};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use api::value::{Read, Write};
-use serde_json::{Value, json};
+use application::Workload;
+use client::JsonApi;
+use k8s_openapi::api::core::v1::{self, Pod};
+use serde_json::json;
 
-use super::namespace::{Namespace, POLL_INTERVAL};
+use super::changes::{POLL_INTERVAL, explain, find_live};
 use super::state::{has_ended, is_running};
-use crate::convert::helper_container;
-use crate::names::{SERVICE_LABEL, digest, name_of};
+use crate::convert::{helper_container, helper_pod};
+use crate::names::{SERVICE_LABEL, digest};
+use crate::object::{Meta, Object, mounts_in, volumes_in};
 
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 /// Ends the pod of a command that was interrupted.
@@ -19,26 +22,24 @@ const LIFETIME_SECONDS: u32 = 6 * 3600;
 const PROVIDED: &str = "/run/isopod-compose";
 
 /// Fails unless everything at `path` outlasts the service's container.
-pub fn pod(workload: &Value, path: &str) -> Result<Value> {
+pub fn pod(workload: &Workload, path: &str) -> Result<Object> {
     let path = Path::new("/").join(path);
     ensure!(!path.components().any(|part| part == Component::ParentDir), "write the path without ..");
 
-    let original = workload.at("spec.template.spec");
-    let all = original["containers"][0].list("volumeMounts");
-    let above = all.iter().filter(|mount| path.starts_with(mount.text("mountPath")));
-    let nearest = above.max_by_key(|mount| mount.text("mountPath").len()).with_context(|| {
+    let original = &workload.template.spec;
+    let above = mounts_in(original).filter(|mount| path.starts_with(&mount.mount_path));
+    let nearest = above.max_by_key(|mount| mount.mount_path.len()).with_context(|| {
         format!(
             "{} is in no volume, and a service keeps no other files while it does not run",
             path.display()
         )
     })?;
-    let is_needed =
-        |mount: &&Value| *mount == nearest || Path::new(mount.text("mountPath")).starts_with(&path);
-    let mut mounts: Vec<Value> = all.iter().filter(is_needed).cloned().collect();
-    mounts.iter_mut().for_each(|mount| mount["readOnly"] = json!(true));
+    let mut mounts = Vec::from_iter(mounts_in(original).cloned());
+    mounts.retain(|mount| mount == nearest || Path::new(&mount.mount_path).starts_with(&path));
+    mounts.iter_mut().for_each(|mount| mount.read_only = Some(true));
 
-    let mut volumes = original.list("volumes").to_vec();
-    volumes.retain(|volume| mounts.iter().any(|mount| mount["name"] == volume["name"]));
+    let mut volumes = Vec::from_iter(volumes_in(original).cloned());
+    volumes.retain(|volume| mounts.iter().any(|mount| mount.name == volume.name));
     ensure!(
         volumes.iter().all(is_lasting),
         "{} has files that only a container of the service can reach. Start it, or use run -v",
@@ -48,33 +49,31 @@ pub fn pod(workload: &Value, path: &str) -> Result<Value> {
     let name = format!("isopod-cp-{}", digest(&jiff::Timestamp::now().to_string()));
     let mut container = helper_container(&name, &["idle"]);
     container["volumeMounts"] = json!(mounts);
-    let mut spec = json!({"restartPolicy": "Never", "automountServiceAccountToken": false,
-        "activeDeadlineSeconds": LIFETIME_SECONDS, "terminationGracePeriodSeconds": 1,
-        "containers": [container], "volumes": volumes});
-    spec.copy_from(original, "affinity");
+    let spec = json!({"activeDeadlineSeconds": LIFETIME_SECONDS, "terminationGracePeriodSeconds": 1,
+        "volumes": volumes, "affinity": original.as_ref().map(|spec| &spec.affinity)});
 
-    let owner = json!({"apiVersion": workload["apiVersion"], "kind": workload["kind"], "name": name_of(workload),
-        "uid": workload.text("metadata.uid")});
-    let metadata = json!({"name": name, "labels": {SERVICE_LABEL: name}, "ownerReferences": [owner]});
-    Ok(json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}))
+    let mut pod = helper_pod(workload.namespace(), &name, container, spec);
+    pod.set_label(SERVICE_LABEL, name);
+    pod.metadata.owner_references = Some(vec![workload.as_owner()]);
+    Ok(pod)
 }
 
-fn is_lasting(volume: &Value) -> bool {
-    volume.has("persistentVolumeClaim")
-        || volume.has("hostPath") && !volume.text("hostPath.path").starts_with(PROVIDED)
+fn is_lasting(volume: &v1::Volume) -> bool {
+    volume.persistent_volume_claim.is_some()
+        || volume.host_path.as_ref().is_some_and(|host| !host.path.starts_with(PROVIDED))
 }
 
 /// Returns the pod once it runs.
-pub async fn started(namespace: &Namespace, pod: &Value) -> Result<Value> {
+pub async fn started(api: &JsonApi, pod: &Object) -> Result<Pod> {
     let begun = Instant::now();
     loop {
-        let live = namespace.live(pod).await?.context("the pod for the copy was deleted")?;
+        let live = find_live(api, pod).await?.context("the pod for the copy was deleted")?;
         if is_running(&live) {
             return Ok(live);
         }
 
         let may_start = !has_ended(&live) && begun.elapsed() < START_TIMEOUT;
-        ensure!(may_start, "the pod for the copy did not start:\n{}", namespace.explain(pod).await);
+        ensure!(may_start, "the pod for the copy did not start:\n{}", explain(api, pod).await);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -82,6 +81,7 @@ pub async fn started(namespace: &Namespace, pod: &Value) -> Result<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing;
 
     #[test]
     fn only_files_that_outlast_the_container_are_offered() {
@@ -90,10 +90,14 @@ mod tests {
         let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}},
             {"name": "photos", "hostPath": {"path": "/srv"}}, {"name": "cache", "emptyDir": {}}]);
         let spec = json!({"containers": [{"volumeMounts": mounts}], "volumes": volumes});
-        let workload = json!({"spec": {"template": {"spec": spec}}});
+        let workload = testing::workload(json!({"spec": {"template": {"spec": spec}}}));
 
         for (path, count) in [("data/file", 1), ("/data/a/.", 2), ("/data/a/photos/cat", 1)] {
-            assert_eq!(pod(&workload, path).unwrap().list("spec.volumes").len(), count, "{path}");
+            assert_eq!(
+                pod(&workload, path).unwrap().body["spec"]["volumes"].as_array().unwrap().len(),
+                count,
+                "{path}"
+            );
         }
         for path in ["/", "/database", "/data", "/data/cache/a", "/data/../etc"] {
             assert!(pod(&workload, path).is_err(), "{path}");

@@ -5,14 +5,14 @@ use std::io::{IsTerminal, stdin, stdout};
 use anyhow::{Context, Result};
 use futures::SinkExt;
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
 use kube::api::{AttachParams, AttachedProcess, TerminalSize};
 use rustix::termios::{self, OptionalActions, Termios};
-use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::namespace::Namespace;
-use crate::names::{SERVICE_LABEL, label, name_of};
+use super::project::Namespace;
+use crate::object::Meta;
 
 /// Restores the terminal when it is dropped.
 struct RawMode(Termios);
@@ -44,41 +44,33 @@ pub fn is_terminal() -> bool {
     stdin().is_terminal() && stdout().is_terminal()
 }
 
-fn pods(namespace: &Namespace) -> kube::Api<Pod> {
+/// For the requests that stream.
+pub fn pods(namespace: &Namespace) -> kube::Api<Pod> {
     kube::Api::namespaced(namespace.api.kube().clone(), &namespace.name)
 }
 
-fn options(pod: &Value, has_terminal: bool) -> AttachParams {
-    AttachParams::default()
-        .container(label(pod, SERVICE_LABEL))
-        .stdin(true)
-        .tty(has_terminal)
-        .stderr(!has_terminal)
+fn options(pod: &Pod, has_terminal: bool) -> AttachParams {
+    AttachParams::default().container(pod.member()).stdin(true).tty(has_terminal).stderr(!has_terminal)
 }
 
 /// Runs a further process, and returns the Status with which it ends.
 pub async fn exec(
     namespace: &Namespace,
-    pod: &Value,
+    pod: &Pod,
     has_terminal: bool,
     command: &[String],
-) -> Result<Value> {
-    let process = pods(namespace).exec(name_of(pod), command.to_vec(), &options(pod, has_terminal)).await?;
+) -> Result<Status> {
+    let process = pods(namespace).exec(pod.name(), command.to_vec(), &options(pod, has_terminal)).await?;
     connect(process, has_terminal, b"").await
 }
 
 /// Joins the main process, whose input begins with `greeting`. Returns the Status with which the connection ends.
-pub async fn attach(
-    namespace: &Namespace,
-    pod: &Value,
-    has_terminal: bool,
-    greeting: &[u8],
-) -> Result<Value> {
-    let process = pods(namespace).attach(name_of(pod), &options(pod, has_terminal)).await?;
+pub async fn attach(namespace: &Namespace, pod: &Pod, has_terminal: bool, greeting: &[u8]) -> Result<Status> {
+    let process = pods(namespace).attach(pod.name(), &options(pod, has_terminal)).await?;
     connect(process, has_terminal, greeting).await
 }
 
-async fn connect(mut process: AttachedProcess, has_terminal: bool, greeting: &[u8]) -> Result<Value> {
+async fn connect(mut process: AttachedProcess, has_terminal: bool, greeting: &[u8]) -> Result<Status> {
     let status = process.take_status().context("the command has no status")?;
     let mut input = process.stdin().context("the command has no input")?;
     input.write_all(greeting).await?;
@@ -101,5 +93,5 @@ async fn connect(mut process: AttachedProcess, has_terminal: bool, greeting: &[u
         relay(process.stderr(), tokio::io::stderr())
     )?;
 
-    Ok(serde_json::to_value(status.await.context("the connection to the container broke")?)?)
+    status.await.context("the connection to the container broke")
 }

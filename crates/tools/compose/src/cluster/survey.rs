@@ -3,27 +3,33 @@
 use std::net::UdpSocket;
 
 use anyhow::{Context, Result};
-use api::value::Read;
+use client::Selection;
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::Node;
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{self, Node};
+use k8s_openapi::api::networking::v1::ServiceCIDR;
 
-use super::namespace::Namespace;
-use super::state::has_condition;
+use super::project::Namespace;
 use crate::machine::Machine;
-use crate::model::{Facts, texts};
-use crate::names::{label, name_of};
+use crate::model::Facts;
+use crate::object::Meta;
 
-fn addresses(node: &Value) -> impl Iterator<Item = String> {
-    let internal = node.list("status.addresses").iter().filter(|address| address["type"] == "InternalIP");
-    internal.map(|address| address.text("address").to_owned())
+fn addresses(node: &Node) -> impl Iterator<Item = String> {
+    let all = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    all.filter(|address| address.type_ == "InternalIP").map(|address| address.address.clone())
+}
+
+fn conditions(node: &Node) -> impl Iterator<Item = &v1::NodeCondition> {
+    node.status.iter().flat_map(|status| status.conditions.iter().flatten())
+}
+
+fn system(node: &Node) -> Option<&v1::NodeSystemInfo> {
+    node.status.as_ref()?.node_info.as_ref()
 }
 
 /// The address of the node's pod bridge, which outlasts a change of the machine's address. Other networks than flannel's
 /// may have no such bridge.
 fn bridge_address(node: &Node) -> Option<String> {
-    let mut conditions = node.status.as_ref()?.conditions.iter().flatten();
-    conditions.find(|condition| condition.reason.as_deref() == Some("FlannelIsUp"))?;
+    conditions(node).find(|condition| condition.reason.as_deref() == Some("FlannelIsUp"))?;
 
     let ranges =
         node.spec.as_ref()?.pod_cidrs.iter().flatten().filter_map(|range| range.parse::<IpNet>().ok());
@@ -31,54 +37,50 @@ fn bridge_address(node: &Node) -> Option<String> {
     range.hosts().find(|address| *address != range.network()).map(|address| address.to_string())
 }
 
-/// Also returns whether the node is on this machine.
-pub async fn survey(
-    machine: &impl Machine,
-    namespace: &Namespace,
-    chosen: Option<String>,
-) -> Result<(Facts, bool)> {
+/// `chosen` is the node that the user has named.
+pub async fn survey(machine: &impl Machine, namespace: &Namespace, chosen: Option<String>) -> Result<Facts> {
     let mut settings = namespace.settings().await?.unwrap_or_default();
-    let nodes = namespace.list_everywhere("Node").await?;
+    let nodes = namespace.api.list_objects::<Node>(&Selection::all()).await?;
     let boot =
         std::fs::read_to_string("/proc/sys/kernel/random/boot_id").context("read this machine's boot ID")?;
     // A container has the boot ID of its host, but files of its own.
-    let is_local = |node: &Value| {
+    let is_local = |node: &Node| {
         let has_address = || addresses(node).any(|address| UdpSocket::bind((address, 0)).is_ok());
-        node.text("status.nodeInfo.bootID") == boot.trim()
-            && (has_address() || machine.has_node(name_of(node)))
+        system(node).is_some_and(|system| system.boot_id == boot.trim())
+            && (has_address() || machine.has_node(node.name()))
     };
 
     let node = match chosen.or(settings.node) {
         Some(name) => {
-            let node = nodes.iter().find(|node| name_of(node) == name);
+            let node = nodes.iter().find(|node| node.name() == name);
             Some(node.with_context(|| format!("there is no node {name}. Choose one with --node"))?)
         }
         None => nodes.iter().min_by_key(|node| {
-            let is_tainted =
-                node.list("spec.taints").iter().any(|taint| taint["effect"] != "PreferNoSchedule");
-            (!is_local(node), !has_condition(node, "Ready"), is_tainted)
+            let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+            let is_ready =
+                conditions(node).any(|condition| condition.type_ == "Ready" && condition.status == "True");
+            (!is_local(node), !is_ready, taints.any(|taint| taint.effect != "PreferNoSchedule"))
         }),
     };
-    settings.node = node.map(|node| name_of(node).to_owned());
+    settings.node = node.map(|node| node.name().to_owned());
     tracing::debug!(node = ?settings.node, "chose the project's node");
 
-    let ranges = namespace.list_everywhere("ServiceCIDR").await?;
-    let ranges = ranges.iter().flat_map(|range| texts(range.at("spec.cidrs")));
+    let ranges = namespace.api.list_objects::<ServiceCIDR>(&Selection::all()).await?;
+    let ranges = ranges.into_iter().filter_map(|range| range.spec?.cidrs).flatten();
     let node_address = node.and_then(|node| addresses(node).next());
-    let typed_node = node.map(apimachinery::object::typed::<Node>).transpose().context("read the node")?;
     let mut facts = Facts {
         settings,
-        host_gateway: typed_node.as_ref().and_then(bridge_address).or(node_address.clone()),
+        host_gateway: node.and_then(bridge_address).or(node_address.clone()),
         node_address,
-        node_architecture: node.map(|node| node.text("status.nodeInfo.architecture").to_owned()),
+        node_architecture: node.and_then(system).map(|system| system.architecture.clone()),
         node_addresses: nodes.iter().flat_map(addresses).collect(),
         service_ranges: ranges.filter_map(|range| range.parse().ok()).collect(),
         is_local: node.is_some_and(is_local),
-        has_nvidia_runtime: node.is_some_and(|node| label(node, "runtime.isopod.io/nvidia") == "true"),
+        has_nvidia_runtime: node.is_some_and(|node| node.label("runtime.isopod.io/nvidia") == "true"),
         ..Facts::default()
     };
     super::sharing::survey(namespace, &mut facts).await?;
-    Ok((facts, node.is_some_and(is_local)))
+    Ok(facts)
 }
 
 #[cfg(test)]

@@ -4,19 +4,22 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
-use api::value::Read;
-use serde_json::{Value, json};
+use application::Workload;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::networking::v1::Ingress;
+use serde_json::json;
 use terminal::print_line;
 
 use super::anonymous::Renewal;
-use super::namespace::{ACCESSORIES, CLAIM, Namespace, WORKLOADS};
+use super::changes::{self, find_live};
+use super::project::Namespace;
 use super::rollout::{Change, Member, Rollout};
-use super::state::{self, State, has_finished, is_stopped, revision};
-use super::{addresses, https, kept_images, power, ps, volumes};
+use super::state::{self, State, is_stopped};
+use super::{addresses, files, https, kept_images, power, ps, volumes};
+use crate::file::Dependencies;
 use crate::model::{Plan, Site, Unit};
-use crate::names::{
-    LAST_COMMAND, SERVICE_LABEL, STOPPED, annotation, id, is_one_off, label, name_of, object_name, service_of,
-};
+use crate::names::{LAST_COMMAND, REVISION, STOPPED, object_name};
+use crate::object::{Meta, Object, image_in, revision, service_of};
 use crate::pins;
 use crate::selection::Services;
 
@@ -47,14 +50,13 @@ impl Manner {
     /// What `up` would do to a service, or `None` if it stays as it is.
     fn verb(
         &self,
-        planned: &Value,
-        live: Option<&Value>,
-        pods: &[Value],
+        planned: &Workload,
+        live: Option<&Workload>,
+        pods: &[Pod],
         restarts: bool,
     ) -> Option<&'static str> {
         let Some(live) = live else { return Some("Create") };
-        let is_idle =
-            is_stopped(live) || has_finished(live) || state::of_workload(live, pods) == State::Failed;
+        let is_idle = state::is_idle(live) || state::of_workload(live, pods) == State::Failed;
 
         if !self.keeps_existing && revision(live) != revision(planned) {
             Some("Update")
@@ -65,7 +67,7 @@ impl Manner {
         } else if is_idle {
             Some("Start")
         } else {
-            (live.maybe_int("spec.replicas") != planned.maybe_int("spec.replicas")).then_some("Scale")
+            (live.desired_pods != planned.desired_pods).then_some("Scale")
         }
     }
 }
@@ -73,32 +75,36 @@ impl Manner {
 impl Up<'_> {
     pub async fn run(&self) -> Result<()> {
         let namespace = self.namespace;
+        let api = &namespace.api;
         let mut record = self.plan.namespace.clone();
-        record["metadata"]["annotations"][LAST_COMMAND] = json!(format!("up {}", jiff::Timestamp::now()));
-        let record = namespace.apply(&record).await?;
+        record.set_annotation(LAST_COMMAND, format!("up {}", jiff::Timestamp::now()));
+        let record = changes::apply(api, &record).await?;
 
-        let kept = if self.manner.keeps_existing { namespace.list(&WORKLOADS).await? } else { Vec::new() };
+        let kept = if self.manner.keeps_existing { namespace.workloads().await? } else { Vec::new() };
         // A renamed service must have left its volumes and ports before its successor starts.
-        self.prune(&WORKLOADS, &kept).await?;
+        self.prune(namespace.workloads().await?, &kept).await?;
         self.renewal.run(namespace).await?;
         volumes::create(namespace, self.plan, self.copies, self.timeout).await?;
 
-        addresses::reclaim(namespace, &record, &self.plan.network).await?;
-        for object in self.plan.network.iter().filter(|object| owner_among(&kept, object).is_none()) {
-            let is_headless = |service: &Value| service.text("spec.clusterIP") == "None";
-            let in_the_way =
-                namespace.live(object).await?.filter(|live| is_headless(live) != is_headless(object));
-            namespace.delete(in_the_way.as_slice()).await?;
-            namespace.apply(object).await?;
+        let network = self.plan.network.iter().filter(|object| owner_among(&kept, *object).is_none());
+        for service in network.clone().filter(|object| object.kind == "Service") {
+            addresses::prepare(api, &record, service).await?;
+        }
+        for object in network {
+            changes::apply(api, object).await?;
         }
         // A route that has gained a protection which the Ingress lacks must close, even if a service fails to start.
-        self.prune(&["Ingress"], &kept).await?;
+        self.prune(namespace.own::<Ingress>().await?, &kept).await?;
 
         let members = self.plan.units.iter().map(|unit| Member {
-            service: &unit.service,
             workload: owner_among(&kept, &unit.workload).unwrap_or(&unit.workload),
-            dependencies: if self.manner.leaves_stopped { &Value::Null } else { &unit.dependencies },
+            dependencies: if self.manner.leaves_stopped {
+                Dependencies::new()
+            } else {
+                unit.dependencies.clone()
+            },
             health_timeout: unit.health_timeout,
+            service: &unit.service,
         });
         let act = async |index: usize, restarts: bool| {
             let unit = &self.plan.units[index];
@@ -111,48 +117,49 @@ impl Up<'_> {
             .run(act)
             .await?;
         kept_images::forget(namespace, &record, self.plan).await?;
-        self.prune(&ACCESSORIES, &kept).await
+        self.prune(namespace.accessories().await?, &kept).await
     }
 
     /// A sentence for each thing that [`Up::run`] would change. It changes nothing.
     pub async fn preview(&self) -> Result<Vec<String>> {
         let namespace = self.namespace;
-        let kept = if self.manner.keeps_existing { namespace.list(&WORKLOADS).await? } else { Vec::new() };
+        let api = &namespace.api;
+        let workloads = namespace.workloads().await?;
+        let kept = if self.manner.keeps_existing { &workloads[..] } else { &[] };
 
-        let obsolete = self.obsolete(&[&WORKLOADS[..], &ACCESSORIES].concat(), &kept).await?;
-        let mut steps: Vec<String> =
-            obsolete.iter().map(|object| format!("Remove {}.", id(object))).collect();
+        let obsolete =
+            self.obsolete(workloads.clone(), kept).into_iter().map(|workload| workload.reference());
+        let obsolete = obsolete.chain(self.obsolete(namespace.accessories().await?, kept));
+        let mut steps: Vec<String> = obsolete.map(|object| format!("Remove {}.", object.id())).collect();
 
         for claim in self.plan.claims.iter().map(|claim| &claim.object) {
-            if namespace.live(claim).await?.is_none() {
-                steps.push(format!("Create the volume {}.", name_of(claim)));
+            if find_live::<Object>(api, claim).await?.is_none() {
+                steps.push(format!("Create the volume {}.", claim.name()));
             }
         }
 
-        for object in self.plan.network.iter().filter(|object| owner_among(&kept, object).is_none()) {
-            let verb = match namespace.live(object).await? {
+        for object in self.plan.network.iter().filter(|object| owner_among(kept, *object).is_none()) {
+            let verb = match find_live(api, object).await? {
                 None => Some("Create"),
-                Some(live) => namespace.would_change(object, live).await?.then_some("Update"),
+                Some(live) => changes::would_change(api, object, live).await?.then_some("Update"),
             };
-            steps.extend(verb.map(|verb| format!("{verb} {}.", id(object))));
+            steps.extend(verb.map(|verb| format!("{verb} {}.", object.id())));
         }
 
-        let pods = namespace.list(&["Pod"]).await?;
+        let pods = namespace.own::<Pod>().await?;
         let mut verbs = Vec::new();
         for unit in &self.plan.units {
-            let live = match owner_among(&kept, &unit.workload) {
-                Some(live) => Some(live.clone()),
-                None => namespace.live(&unit.workload).await?,
-            };
+            let live = owner_among(kept, &unit.workload)
+                .or(workloads.iter().find(|live| live.object == unit.workload.object));
             let restarts = self.manner.forced.contains(&unit.service)
-                || !self.manner.keeps_existing && super::files::differ(namespace, &unit.secrets).await?;
-            verbs.push((unit, self.manner.verb(&unit.workload, live.as_ref(), &pods, restarts)));
+                || !self.manner.keeps_existing && files::differ(api, &unit.secrets).await?;
+            verbs.push((unit, self.manner.verb(&unit.workload, live, &pods, restarts)));
         }
 
         for (unit, verb) in &verbs {
             let follows = verbs.iter().any(|(other, verb)| {
                 matches!(verb, Some("Create" | "Update" | "Restart"))
-                    && unit.dependencies[&other.service].flag("restart")
+                    && unit.dependencies.get(&other.service).is_some_and(|dependency| dependency.restart)
             });
             let verb = verb.or((follows && !self.manner.keeps_existing).then_some("Restart"));
             steps.extend(verb.map(|verb| format!("{verb} the service {}.", unit.service)));
@@ -165,10 +172,10 @@ impl Up<'_> {
         let namespace = self.namespace;
         self.note_running_jobs().await?;
         if self.all_services.iter().all(|service| self.is_planned(service)) {
-            for claim in self.unplanned(&[CLAIM]).await? {
+            for claim in self.unplanned(namespace.own::<PersistentVolumeClaim>().await?) {
                 terminal::note!(
                     "note: volume {}: it is kept, though none of these services uses it",
-                    name_of(&claim)
+                    claim.name()
                 );
             }
         }
@@ -185,45 +192,43 @@ impl Up<'_> {
     }
 
     /// The project's objects that belong neither to the plan nor to a service that stays as it is.
-    async fn unplanned(&self, kinds: &[&str]) -> Result<Vec<Value>> {
-        let planned: BTreeSet<String> = self.plan.objects().map(id).collect();
+    fn unplanned<T: Meta>(&self, mut objects: Vec<T>) -> Vec<T> {
+        let planned: BTreeSet<String> = self.plan.objects().map(Meta::id).collect();
         let inactive = self.all_services.iter().filter(|name| !self.is_planned(name));
         let inactive: BTreeSet<String> = inactive.map(|name| object_name(name)).collect();
 
-        let mut objects = self.namespace.list(kinds).await?;
         objects.retain(|object| {
-            !is_one_off(object)
-                && !planned.contains(&id(object))
-                && !inactive.contains(label(object, SERVICE_LABEL))
+            !object.is_one_off() && !planned.contains(&object.id()) && !inactive.contains(object.member())
         });
-        Ok(objects)
+        objects
     }
 
     fn is_planned(&self, service: &str) -> bool {
         self.plan.units.iter().any(|unit| unit.service == service)
     }
 
-    /// The objects of these kinds that are to be removed.
-    async fn obsolete(&self, kinds: &[&str], kept: &[Value]) -> Result<Vec<Value>> {
-        let mut objects = self.unplanned(kinds).await?;
+    /// The objects that are to be removed.
+    fn obsolete<T: Meta>(&self, mut objects: Vec<T>, kept: &[Workload]) -> Vec<T> {
         objects.retain(|object| {
             !owner_among(kept, object).is_some_and(|owner| self.is_planned(service_of(owner)))
         });
-        Ok(objects)
+        self.unplanned(objects)
     }
 
-    async fn prune(&self, kinds: &[&str], kept: &[Value]) -> Result<()> {
-        let objects = self.obsolete(kinds, kept).await?;
-        objects.iter().for_each(|object| (self.report)(&format!("removing {}", id(object))));
-        self.namespace.delete(&objects).await
+    async fn prune(&self, objects: Vec<impl Meta>, kept: &[Workload]) -> Result<()> {
+        let objects = self.obsolete(objects, kept);
+        objects.iter().for_each(|object| (self.report)(&format!("removing {}", object.id())));
+        changes::delete(&self.namespace.api, &objects).await
     }
 
     async fn note_running_jobs(&self) -> Result<()> {
-        for job in self.namespace.list(&["Job"]).await?.iter().filter(|job| job.int("status.active") > 0) {
-            let service = service_of(job);
-            let awaits =
-                |unit: &Unit| unit.dependencies[service]["condition"] == "service_completed_successfully";
-            if self.is_planned(service) && !self.plan.units.iter().any(awaits) {
+        let workloads = self.namespace.workloads().await?;
+        for service in
+            workloads.iter().filter(|job| job.kind() == "Job" && !state::is_idle(job)).map(service_of)
+        {
+            let mut entries = self.plan.units.iter().filter_map(|unit| unit.dependencies.get(service));
+            let is_awaited = entries.any(|entry| entry.condition == "service_completed_successfully");
+            if self.is_planned(service) && !is_awaited {
                 terminal::note!(
                     "note: service {service}: restart: the service runs only once. To keep it running, set restart: unless-stopped"
                 );
@@ -233,17 +238,15 @@ impl Up<'_> {
     }
 
     /// Starts a service as it is. Only the number of its replicas follows the plan.
-    async fn keep(&self, unit: &Unit, live: &Value) -> Result<Change> {
+    async fn keep(&self, unit: &Unit, live: &Workload) -> Result<Change> {
         if self.manner.leaves_stopped {
             return Ok(Change::Unchanged);
         }
 
         let change = power::start(self.namespace, live).await?;
-        if let Some((now, wanted)) =
-            live.maybe_int("spec.replicas").zip(unit.workload.maybe_int("spec.replicas"))
-            && now != wanted
-        {
-            self.namespace.patch(live, &json!({"spec": {"replicas": wanted}})).await?;
+        let wanted = unit.workload.desired_pods;
+        if live.kind() != "Job" && unit.workload.kind() != "Job" && live.desired_pods != wanted {
+            changes::patch(&self.namespace.api, live, json!({"spec": {"replicas": wanted}})).await?;
             return Ok(Change::Started);
         }
         Ok(change)
@@ -251,42 +254,42 @@ impl Up<'_> {
 
     async fn apply(&self, unit: &Unit, restarts: bool) -> Result<Change> {
         let namespace = self.namespace;
-        let live = namespace.live(&unit.workload).await?;
+        let api = &namespace.api;
+        let live = find_live::<Object>(api, &unit.manifest).await?.map(|live| live.workload()).transpose()?;
         let is_current = live.as_ref().is_some_and(|live| revision(live) == revision(&unit.workload));
-        let restarts = restarts || is_current && super::files::differ(namespace, &unit.secrets).await?;
-        let is_idle = live.as_ref().is_some_and(|live| is_stopped(live) || has_finished(live));
+        let restarts = restarts || is_current && files::differ(api, &unit.secrets).await?;
+        let is_idle = live.as_ref().is_some_and(state::is_idle);
 
-        let mut workload = unit.workload.clone();
+        let mut manifest = unit.manifest.clone();
         if self.manner.leaves_stopped {
             if is_current && !restarts {
                 return Ok(Change::Unchanged);
             }
             power::stop(namespace, live.as_slice(), None).await?;
-            power::mark_stopped(&unit.workload, &mut workload);
+            power::mark_stopped(&unit.workload, &mut manifest);
         }
 
         // As in Docker, a service that has ended runs again: the files that it mounts may have changed.
         let obsolete = live.clone().filter(|live| {
-            live.has("metadata.deletionTimestamp")
-                || live["kind"] == "Job" && (restarts || is_idle || !is_current)
+            live.is_being_deleted() || live.kind() == "Job" && (restarts || is_idle || !is_current)
         });
-        namespace.delete(obsolete.as_slice()).await?;
+        changes::delete(api, obsolete.as_slice()).await?;
 
-        let mut pods = namespace.list(&["Pod"]).await?;
+        let mut pods = namespace.own::<Pod>().await?;
         for secret in &unit.secrets {
-            namespace.apply(secret).await?;
+            changes::apply(api, secret).await?;
         }
 
-        if let Some(job) = live.as_ref().filter(|live| live["kind"] == "Job" && obsolete.is_none()) {
+        if let Some(job) = live.as_ref().filter(|live| live.kind() == "Job" && obsolete.is_none()) {
             // It has the same image, perhaps by another name, which cannot be changed.
-            pins::set_image(&mut workload["spec"]["template"], pins::image_in(job.at("spec.template")));
+            pins::set_image(&mut manifest.body["spec"]["template"], image_in(&job.template.spec));
         }
-        let applied = namespace.apply(&workload).await?;
-        if is_stopped(&workload) {
+        let applied = changes::apply(api, &manifest).await?.workload()?;
+        if is_stopped(&manifest.workload()?) {
             return Ok(Change::LeftStopped);
         }
-        if !annotation(&applied, STOPPED).is_empty() {
-            namespace.patch_metadata(&applied, json!({"annotations": {STOPPED: null}})).await?;
+        if !applied.annotation(STOPPED).is_empty() {
+            changes::annotate(api, &applied, json!({STOPPED: null})).await?;
         }
         if restarts && is_current && !is_idle && obsolete.is_none() {
             return power::restart(namespace, &applied, None).await;
@@ -294,40 +297,43 @@ impl Up<'_> {
 
         // A StatefulSet does not replace a pod that is not ready, and a crashed container may wait minutes to restart.
         pods.retain(|pod| {
-            let is_outdated = applied["kind"] == "StatefulSet" && revision(pod) != revision(&applied);
-            label(pod, SERVICE_LABEL) == name_of(&applied)
-                && (is_outdated || state::of_pod(pod) == State::Failed)
+            let is_outdated =
+                applied.kind() == "StatefulSet" && pod.annotation(REVISION) != revision(&applied);
+            pod.member() == applied.name() && (is_outdated || state::of_pod(pod) == State::Failed)
         });
-        namespace.delete(&pods).await?;
+        changes::delete(api, &pods).await?;
 
         Ok(match live {
             None => Change::Created,
             Some(_) if !is_current => Change::Updated,
             Some(_) if is_idle && !restarts => Change::Started,
             Some(_) if obsolete.is_some() || !pods.is_empty() => Change::Restarted,
-            Some(live) if live["spec"] != applied["spec"] => Change::Updated,
+            Some(live) if live.template != applied.template || live.desired_pods != applied.desired_pods => {
+                Change::Updated
+            }
             Some(_) => Change::Unchanged,
         })
     }
 }
 
 /// The workload of the service that an object belongs to.
-fn owner_among<'a>(workloads: &'a [Value], object: &Value) -> Option<&'a Value> {
-    workloads.iter().find(|workload| name_of(workload) == label(object, SERVICE_LABEL))
+fn owner_among<'a>(workloads: &'a [Workload], object: &impl Meta) -> Option<&'a Workload> {
+    workloads.iter().find(|workload| workload.name() == object.member())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::names::REVISION;
 
     #[test]
     fn a_dry_run_names_only_the_services_that_would_change() {
-        let workload = |revision: &str, replicas: i64| {
+        let manifest = |revision: &str, replicas: i64| {
             let template = json!({"metadata": {"annotations": {REVISION: revision}}});
-            json!({"kind": "Deployment", "spec": {"replicas": replicas, "template": template}})
+            let spec = json!({"replicas": replicas, "template": template});
+            Object::new("apps/v1", "Deployment", "", "", json!({"spec": spec}))
         };
-        let mut stopped = workload("a", 1);
+        let workload = |revision, replicas| manifest(revision, replicas).workload().unwrap();
+        let mut stopped = manifest("a", 1);
         power::mark_stopped(&workload("a", 1), &mut stopped);
 
         for (live, restarts, expected) in [
@@ -336,7 +342,7 @@ mod tests {
             (Some(workload("a", 1)), true, Some("Restart")),
             (Some(workload("b", 1)), false, Some("Update")),
             (Some(workload("a", 2)), false, Some("Scale")),
-            (Some(stopped), false, Some("Start")),
+            (stopped.workload().ok(), false, Some("Start")),
         ] {
             assert_eq!(
                 Manner::default().verb(&workload("a", 1), live.as_ref(), &[], restarts),

@@ -4,15 +4,18 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use api::value::Read;
-use serde_json::{Value, json};
+use k8s_openapi::api::core::v1::{self, Pod};
+use serde_json::json;
 
 use super::anonymous::note_of_new_image;
-use super::namespace::{Namespace, POLL_INTERVAL};
-use crate::convert::helper_container;
+use super::changes::{self, POLL_INTERVAL, explain, find_live};
+use super::project::Namespace;
+use super::state::pod_phase;
+use crate::convert::{helper_container, helper_pod};
 use crate::engine::Engine;
 use crate::model::Plan;
-use crate::names::{EXTERNAL, LAST_IMAGE, VOLUME_NAME, annotation, name_of};
+use crate::names::{EXTERNAL, LAST_IMAGE, VOLUME_NAME};
+use crate::object::{Meta, Object};
 
 /// On a claim from its creation until its copy is complete. No service starts on such a claim.
 pub const COPYING: &str = "compose.isopod.io/copying";
@@ -24,10 +27,10 @@ pub type Copies = BTreeMap<String, String>;
 pub async fn find_copies(namespace: &Namespace, plan: &Plan, is_wanted: bool) -> Result<Copies> {
     let mut copies = Copies::new();
     for claim in &plan.claims {
-        let name = name_of(&claim.object);
+        let name = claim.object.name();
         let Some(docker_name) = &claim.docker_name else { continue };
-        let live = namespace.live(&claim.object).await?;
-        if live.as_ref().is_some_and(|live| annotation(live, COPYING).is_empty()) {
+        let live = find_live::<Object>(&namespace.api, &claim.object).await?;
+        if live.as_ref().is_some_and(|live| live.annotation(COPYING).is_empty()) {
             if is_wanted {
                 terminal::note!("note: volume {name}: it exists already, so nothing is copied into it");
             }
@@ -44,7 +47,7 @@ pub async fn find_copies(namespace: &Namespace, plan: &Plan, is_wanted: bool) ->
             _ if live.is_some() => {
                 bail!("volume {name}: the copy of {docker_name} is incomplete. Finish it with --copy-volumes")
             }
-            _ if !annotation(&claim.object, EXTERNAL).is_empty() => bail!(
+            _ if !claim.object.annotation(EXTERNAL).is_empty() => bail!(
                 "volume {name}: external: no project on this node has it. Run up in the project that defines it, copy Docker's {docker_name} with --copy-volumes, or create the claim"
             ),
             Ok(Some(_)) => terminal::note!(
@@ -60,21 +63,22 @@ pub async fn find_copies(namespace: &Namespace, plan: &Plan, is_wanted: bool) ->
 }
 
 pub async fn create(namespace: &Namespace, plan: &Plan, copies: &Copies, timeout: Duration) -> Result<()> {
+    let api = &namespace.api;
     for claim in &plan.claims {
         let mut object = claim.object.clone();
-        if let Some(directory) = copies.get(name_of(&object)) {
+        if let Some(directory) = copies.get(object.name()) {
             discard_unwatched_copy(namespace, &object, &copier(plan, &object, directory)).await?;
-            object["metadata"]["annotations"][COPYING] = json!("true");
+            object.set_annotation(COPYING, "true");
         }
         let image = claim.anonymous.as_ref().map(|volume| &volume.image);
         if let Some(image) = image {
-            object["metadata"]["annotations"][LAST_IMAGE] = json!(image);
+            object.set_annotation(LAST_IMAGE, image);
         }
 
-        match namespace.live(&object).await? {
-            None => drop(namespace.apply(&object).await?),
+        match find_live::<Object>(api, &object).await? {
+            None => drop(changes::apply(api, &object).await?),
             Some(live) => {
-                let last_used = annotation(&live, LAST_IMAGE);
+                let last_used = live.annotation(LAST_IMAGE);
                 if let Some(note) =
                     claim.anonymous.as_ref().and_then(|volume| note_of_new_image(volume, last_used))
                 {
@@ -83,78 +87,80 @@ pub async fn create(namespace: &Namespace, plan: &Plan, copies: &Copies, timeout
 
                 let mut annotations = json!({VOLUME_NAME: claim.docker_name, LAST_IMAGE: image});
                 if namespace.owns(&live) {
-                    annotations[EXTERNAL] = object["metadata"]["annotations"][EXTERNAL].clone();
+                    annotations[EXTERNAL] =
+                        json!(Some(object.annotation(EXTERNAL)).filter(|mark| !mark.is_empty()));
                 }
-                namespace.patch_metadata(&live, json!({"annotations": annotations})).await?;
+                changes::annotate(api, &live, annotations).await?;
             }
         }
     }
 
     for claim in plan.claims.iter().map(|claim| &claim.object) {
-        let name = name_of(claim);
+        let name = claim.name();
         let Some(directory) = copies.get(name) else { continue };
         terminal::note!("copying {directory} into the volume {name}");
         run(namespace, &copier(plan, claim, directory), timeout)
             .await
             .with_context(|| format!("volume {name}"))?;
-        namespace.patch_metadata(claim, json!({"annotations": {COPYING: null}})).await?;
+        changes::annotate(api, claim, json!({COPYING: null})).await?;
     }
     Ok(())
 }
 
 /// The pod of an interrupted `up` goes on copying, and Docker may have written to the original during or after that.
-async fn discard_unwatched_copy(namespace: &Namespace, claim: &Value, pod: &Value) -> Result<()> {
-    let unfinished = namespace.live(claim).await?.filter(|live| !annotation(live, COPYING).is_empty());
+async fn discard_unwatched_copy(namespace: &Namespace, claim: &Object, pod: &Object) -> Result<()> {
+    let unfinished =
+        find_live::<Object>(&namespace.api, claim).await?.filter(|live| !live.annotation(COPYING).is_empty());
     let Some(claim) = unfinished else { return Ok(()) };
-    let pod = namespace.live(pod).await?.filter(|live| namespace.owns(live));
+    let pod = find_live::<Pod>(&namespace.api, pod).await?.filter(|live| namespace.owns(live));
     // The next pod removes a failed copy, which may have filled the disk, without the trash.
-    if pod.as_ref().is_some_and(|pod| pod.text("status.phase") == "Failed") {
+    if pod.as_ref().is_some_and(|pod| pod_phase(pod) == "Failed") {
         return Ok(());
     }
 
-    terminal::note!("note: volume {}: its copy was interrupted, and starts again", name_of(&claim));
-    namespace.delete(pod.as_slice()).await?;
-    namespace.delete(&[claim]).await
+    terminal::note!("note: volume {}: its copy was interrupted, and starts again", claim.name());
+    changes::delete(&namespace.api, pod.as_slice()).await?;
+    changes::delete(&namespace.api, &[claim]).await
 }
 
-fn copier(plan: &Plan, claim: &Value, directory: &str) -> Value {
+fn copier(plan: &Plan, claim: &Object, directory: &str) -> Object {
     let mut container = helper_container("copy", &["seed", "/from", "/to"]);
     container["volumeMounts"] =
         json!([{"name": "from", "mountPath": "/from", "readOnly": true}, {"name": "to", "mountPath": "/to"}]);
     let spec = json!({
-        "restartPolicy": "Never",
-        "automountServiceAccountToken": false,
         "terminationGracePeriodSeconds": 1,
-        "affinity": plan.units.first().map(|unit| unit.workload.at("spec.template.spec.affinity")),
-        "containers": [container],
+        "affinity": plan.units.first().and_then(|unit| unit.workload.template.spec.as_ref()?.affinity.as_ref()),
         "volumes": [
             {"name": "from", "hostPath": {"path": directory, "type": "Directory"}},
-            {"name": "to", "persistentVolumeClaim": {"claimName": name_of(claim)}},
+            {"name": "to", "persistentVolumeClaim": {"claimName": claim.name()}},
         ],
     });
-    let metadata =
-        json!({"name": format!("isopod-copy-{}", name_of(claim)), "labels": claim.at("metadata.labels")});
-    json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+    let mut pod = helper_pod(claim.namespace(), &format!("isopod-copy-{}", claim.name()), container, spec);
+    pod.metadata.labels.clone_from(&claim.metadata.labels);
+    pod
 }
 
 /// `timeout` limits only the pod's start.
-async fn run(namespace: &Namespace, pod: &Value, timeout: Duration) -> Result<()> {
+async fn run(namespace: &Namespace, pod: &Object, timeout: Duration) -> Result<()> {
+    let api = &namespace.api;
     let begun = Instant::now();
     // No pod is admitted into a new namespace before that account exists.
-    while namespace.get("ServiceAccount", "default").await?.is_none() && begun.elapsed() < timeout {
+    let account = || api.find_object::<v1::ServiceAccount>(Some(&namespace.name), "default");
+    while account().await?.is_none() && begun.elapsed() < timeout {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    namespace.delete(namespace.live(pod).await?.filter(|live| namespace.owns(live)).as_slice()).await?;
-    namespace.apply(pod).await?;
+    let earlier = find_live::<Pod>(api, pod).await?.filter(|live| namespace.owns(live));
+    changes::delete(api, earlier.as_slice()).await?;
+    changes::apply(api, pod).await?;
 
     loop {
-        let live = namespace.live(pod).await?.context("the copying pod was deleted")?;
-        let phase = live.text("status.phase");
+        let live: Pod = find_live(api, pod).await?.context("the copying pod was deleted")?;
+        let phase = pod_phase(&live);
         if phase == "Succeeded" {
-            return namespace.delete(&[live]).await;
+            return changes::delete(api, &[live]).await;
         }
         let is_working = phase == "Running" || phase == "Pending" && begun.elapsed() < timeout;
-        ensure!(is_working, "the copy failed:\n{}", namespace.explain(pod).await);
+        ensure!(is_working, "the copy failed:\n{}", explain(api, pod).await);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,16 +1,15 @@
 //! `convert`, and the steps that `up` shares with it.
 
 use anyhow::{Result, anyhow, ensure};
-use api::value::Read;
-use serde_json::Value;
+use serde_json::json;
 
-use crate::cluster::namespace::Namespace;
+use crate::cluster::project::Namespace;
 use crate::cluster::survey::survey;
 use crate::convert::convert;
+use crate::file::Project;
 use crate::images;
 use crate::machine::{Machine, Runtime};
 use crate::model::{Facts, Finding, Plan, Site};
-use crate::names::image_of;
 use crate::selection::{self, Services};
 use crate::source::Source;
 
@@ -43,7 +42,7 @@ pub fn refuse<'a>(findings: impl Iterator<Item = &'a Finding>) -> Result<()> {
 
 /// Updates the facts with what the node knows of the images.
 pub async fn inspect_images(
-    project: &Value,
+    project: &Project,
     facts: &mut Facts,
     runtime: Option<&impl Runtime>,
 ) -> Result<()> {
@@ -62,15 +61,13 @@ pub async fn inspect_images(
 }
 
 /// The services whose images no `up` has inspected.
-pub fn with_unknown_images<'a>(project: &'a Value, facts: &Facts) -> Vec<&'a str> {
-    let unknown = project
-        .entries("services")
-        .filter(|(name, service)| !facts.settings.images.contains_key(&image_of(project, name, service)));
-    unknown.map(|(name, _)| name.as_str()).collect()
+pub fn with_unknown_images<'a>(project: &'a Project, facts: &Facts) -> Vec<&'a str> {
+    let names = project.services.keys().map(String::as_str);
+    names.filter(|name| !facts.settings.images.contains_key(&project.image_of(name))).collect()
 }
 
 /// Converts, and reports the findings.
-pub fn plan(project: &Value, chosen: &Services, facts: &Facts) -> Result<Plan> {
+pub fn plan(project: &Project, chosen: &Services, facts: &Facts) -> Result<Plan> {
     let mut plan = convert(project, facts);
     selection::narrow(&mut plan, chosen);
 
@@ -80,9 +77,9 @@ pub fn plan(project: &Value, chosen: &Services, facts: &Facts) -> Result<Plan> {
 }
 
 impl Conversion {
-    pub fn add_facts(&self, project: &Value, facts: &mut Facts) -> Result<()> {
+    pub fn add_facts(&self, project: &Project, facts: &mut Facts) -> Result<()> {
         let settings = &mut facts.settings;
-        settings.project = project.text("name").to_owned();
+        settings.project = project.name.clone();
         if !self.hosts.is_empty() {
             settings.sites.clear();
             settings.traefik_labels = self.hosts.iter().any(|text| text == "traefik");
@@ -90,7 +87,7 @@ impl Conversion {
         for text in self.hosts.iter().filter(|text| !matches!(text.as_str(), "none" | "traefik")) {
             let site: Site = text.parse().map_err(|error| anyhow!("--host {text}: {error}"))?;
             ensure!(
-                project["services"][&site.service].is_object(),
+                project.services.contains_key(&site.service),
                 "--host {text}: there is no service {}",
                 site.service
             );
@@ -101,23 +98,20 @@ impl Conversion {
 
     pub async fn print(&self, machine: &impl Machine, source: &Source) -> Result<()> {
         let project = source.project()?;
-        let (mut facts, is_local) = match machine.connect().await {
-            Ok(kube) => {
-                survey(machine, &Namespace::new(kube, project.text("name")), self.node.clone()).await?
-            }
+        let mut facts = match Namespace::connect(machine, &project.name).await {
+            Ok(namespace) => survey(machine, &namespace, self.node.clone()).await?,
             Err(_) => {
                 terminal::note!("note: no cluster is reachable, so the default service CIDR is assumed");
                 let mut facts =
                     Facts { service_ranges: vec![DEFAULT_SERVICE_RANGE.parse()?], ..Facts::default() };
                 facts.settings.node = self.node.clone();
-                (facts, false)
+                facts
             }
         };
         self.add_facts(&project, &mut facts)?;
         source.read_files(&project, &mut facts)?;
 
-        let runtime =
-            facts.settings.node.as_deref().filter(|_| is_local).and_then(|node| machine.runtime(node));
+        let runtime = facts.runtime(machine);
         inspect_images(&project, &mut facts, runtime.as_ref()).await?;
         // The objects may be meant for another cluster.
         facts.settings.pins.clear();
@@ -125,7 +119,7 @@ impl Conversion {
 
         let plan = plan(&project, &selection::named(&project, &[])?, &facts)?;
         for object in [&plan.namespace].into_iter().chain(plan.objects()) {
-            let yaml = apimachinery::codec::yaml::write(object);
+            let yaml = apimachinery::codec::yaml::write(&json!(object));
             terminal::write_bytes(format!("---\n{}\n", yaml.strip_suffix('\n').unwrap_or(&yaml)).as_bytes());
         }
         Ok(())

@@ -1,14 +1,11 @@
 //! `pull` and `build`. They move an image's tag, and the services keep their images until the next `up`.
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read;
-use serde_json::{Value, json};
 
-use crate::cluster::namespace::Namespace;
+use crate::cluster::project::Namespace;
 use crate::cluster::survey::survey;
+use crate::file::{self, Project, Service};
 use crate::machine::{Machine, NEEDS_NODE, Runtime};
-use crate::model::texts;
-use crate::names::image_of;
 use crate::source::{Source, assignment};
 use crate::{images, selection};
 
@@ -59,14 +56,15 @@ pub struct Build {
     services: Vec<String>,
 }
 
-async fn runtime<M: Machine>(machine: &M, project: &Value) -> Result<M::Runtime> {
-    let namespace = Namespace::new(machine.connect().await?, project.text("name"));
-    let (facts, is_local) = survey(machine, &namespace, None).await?;
-    let node = facts.settings.node.filter(|_| is_local);
-    node.and_then(|node| machine.runtime(&node)).with_context(|| format!("pull and build {NEEDS_NODE}"))
+async fn runtime<M: Machine>(machine: &M, project: &Project) -> Result<M::Runtime> {
+    let namespace = Namespace::connect(machine, &project.name).await?;
+    survey(machine, &namespace, None)
+        .await?
+        .runtime(machine)
+        .with_context(|| format!("pull and build {NEEDS_NODE}"))
 }
 
-fn choose(project: &Value, names: &[String], with_dependencies: bool) -> Result<selection::Services> {
+fn choose(project: &Project, names: &[String], with_dependencies: bool) -> Result<selection::Services> {
     let named = selection::named(project, names)?;
     Ok(if with_dependencies { selection::with_dependencies(project, named) } else { named })
 }
@@ -79,15 +77,15 @@ impl Pull {
 
         let mut failed = Vec::new();
         for name in chosen {
-            let service = &project["services"][&name];
-            let image = image_of(&project, &name, service);
+            let service = &project.services[&name];
+            let image = project.image_of(&name);
             match self.pull(&runtime, service, &image).await {
                 Ok(_) if self.quiet => {}
                 Ok(outcome) => terminal::print_line!("{name}: {image}: {outcome}"),
                 Err(error) => {
                     terminal::note!("{name}: failed to pull {image}: {error:#}");
                     // As in Compose, an image that can be built need not be in a registry.
-                    failed.extend((!service.has("build")).then_some(name));
+                    failed.extend(service.build.is_none().then_some(name));
                 }
             }
         }
@@ -95,16 +93,16 @@ impl Pull {
         Ok(())
     }
 
-    async fn pull(&self, runtime: &impl Runtime, service: &Value, image: &str) -> Result<&'static str> {
+    async fn pull(&self, runtime: &impl Runtime, service: &Service, image: &str) -> Result<&'static str> {
         let before = runtime.id(image).await?;
         let is_latest =
             image.ends_with(":latest") || image.rsplit('/').next().is_some_and(|end| !end.contains(':'));
-        let is_skipped = match self.policy.as_deref().unwrap_or(service.text("pull_policy")) {
+        let is_skipped = match self.policy.as_deref().unwrap_or(&service.pull_policy) {
             "never" | "build" => true,
             "missing" | "if_not_present" => before.is_some() && !is_latest,
             _ => false,
         };
-        if is_skipped || !service.has("image") || self.ignore_buildable && service.has("build") {
+        if is_skipped || service.image.is_empty() || self.ignore_buildable && service.build.is_some() {
             return Ok("skipped");
         }
 
@@ -120,33 +118,27 @@ impl Build {
         let runtime = runtime(machine, &project).await?;
 
         for (name, service) in images::in_build_order(&project, &chosen) {
-            if !service.has("build") {
+            let Some(build) = &service.build else {
                 terminal::note!("{name}: skipped, because it has no build key");
                 continue;
-            }
+            };
 
-            let image = image_of(&project, name, service);
-            let built =
-                images::build(&runtime, source, &project, &self.with_flags(&service["build"]), &image).await;
+            let image = project.image_of(name);
+            let built = images::build(&runtime, source, &project, &self.with_flags(build), &image).await;
             built.with_context(|| format!("service {name}"))?;
             terminal::note!("{name}: {image}: built");
         }
         Ok(())
     }
 
-    fn with_flags(&self, build: &Value) -> Value {
+    fn with_flags(&self, build: &file::Build) -> file::Build {
         let mut changed = build.clone();
-        for (name, value) in self.build_arg.iter().filter_map(|text| assignment(text)) {
-            changed["args"][name] = json!(value);
-        }
-        for (key, is_set) in [("no_cache", self.no_cache), ("pull", self.pull), ("quiet", self.quiet)] {
-            if is_set {
-                changed[key] = json!(true);
-            }
-        }
-        if let Some(ssh) = &self.ssh {
-            changed["ssh"] = texts(&build["ssh"]).chain([ssh.as_str()]).collect();
-        }
+        let arguments = self.build_arg.iter().filter_map(|text| assignment(text));
+        changed.args.extend(arguments.map(|(name, value)| (name.to_owned(), Some(value))));
+        changed.no_cache |= self.no_cache;
+        changed.pull |= self.pull;
+        changed.quiet = self.quiet;
+        changed.ssh.extend(self.ssh.clone());
         changed
     }
 }

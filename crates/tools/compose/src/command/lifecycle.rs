@@ -1,17 +1,18 @@
 //! The commands that act on services as the last `up` left them. The file only selects and orders them.
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read;
+use application::Workload;
 use nix::sys::signal::Signal;
-use serde_json::{Value, json};
 use terminal::{Consent, print_line};
 
 use super::{Patience, open};
-use crate::cluster::namespace::{Namespace, WORKLOADS};
+use crate::cluster::project::Namespace;
 use crate::cluster::rollout::{Change, Member, Rollout};
 use crate::cluster::{down, exec, files, power, state};
+use crate::file::{Dependencies, Dependency, Project};
 use crate::machine::Machine;
-use crate::names::{CONDITIONS, DEPENDS_ON, annotation, is_one_off, name_of, service_of};
+use crate::names::{CONDITIONS, DEPENDS_ON, SERVICE_LABEL};
+use crate::object::{Meta, service_of};
 use crate::selection::{self, Services};
 use crate::source::Source;
 
@@ -95,22 +96,22 @@ fn signal(name: &str) -> Result<Signal> {
 struct Deployed {
     namespace: Namespace,
     /// The file, or what the workloads show of it.
-    project: Value,
-    workloads: Vec<Value>,
+    project: Project,
+    workloads: Vec<Workload>,
 }
 
 impl Deployed {
     async fn find(machine: &impl Machine, source: &Source, names: &[String]) -> Result<Deployed> {
         let (name, file) = source.name_and_file(|source| source.project_with(names))?;
         let namespace = open(machine, &name).await?;
-        let mut workloads = namespace.list(&WORKLOADS).await?;
-        workloads.retain(|workload| !is_one_off(workload));
+        let mut workloads = namespace.workloads().await?;
+        workloads.retain(|workload| !workload.is_one_off());
 
-        let project = file.unwrap_or_else(|| outline(&workloads));
+        let project = file.map_or_else(|| outline(&workloads), Ok)?;
         Ok(Deployed { namespace, project, workloads })
     }
 
-    fn workloads_of(&self, chosen: &Services) -> Vec<Value> {
+    fn workloads_of(&self, chosen: &Services) -> Vec<Workload> {
         self.workloads.iter().filter(|workload| chosen.contains(service_of(workload))).cloned().collect()
     }
 
@@ -120,7 +121,7 @@ impl Deployed {
         names: &[String],
         chosen: &Services,
         patience: &Patience,
-        act: impl AsyncFn(&Value) -> Result<Change>,
+        act: impl AsyncFn(&Workload) -> Result<Change>,
     ) -> Result<()> {
         let workloads = self.workloads_of(chosen);
         for name in chosen.iter().filter(|name| workloads.is_empty() || names.contains(name)) {
@@ -132,12 +133,8 @@ impl Deployed {
         let timeout = patience.wait_timeout;
         let members = workloads.iter().map(|workload| {
             let service = service_of(workload);
-            Member {
-                service,
-                workload,
-                dependencies: &self.project["services"][service]["depends_on"],
-                health_timeout: timeout,
-            }
+            let dependencies = self.project.services[service].depends_on.clone();
+            Member { service, workload, dependencies, health_timeout: timeout }
         });
         let rollout = Rollout {
             namespace: &self.namespace,
@@ -150,22 +147,26 @@ impl Deployed {
 }
 
 /// The services and their order, for a project that was chosen by its name alone.
-fn outline(workloads: &[Value]) -> Value {
-    let mut services = json!({});
+fn outline(workloads: &[Workload]) -> Result<Project> {
+    let mut project = Project::default();
     for workload in workloads {
-        // The workloads of releases before 0.4 have only the names of their dependencies.
-        let recorded: Value = serde_json::from_str(annotation(workload, CONDITIONS)).unwrap_or_default();
-        let mut dependencies = json!({});
-        for other in workloads {
-            if annotation(workload, DEPENDS_ON).split(',').any(|name| name == name_of(other)) {
-                let entry = recorded.get(service_of(other)).cloned();
-                dependencies[service_of(other)] =
-                    entry.unwrap_or_else(|| json!({"condition": "service_healthy"}));
+        let mut recorded: Dependencies = match workload.annotation(CONDITIONS) {
+            // The workloads of releases before 0.4 have only the names of their dependencies.
+            "" => Dependencies::new(),
+            text => {
+                serde_json::from_str(text).context(format!("{}: annotation {CONDITIONS}", workload.id()))?
             }
+        };
+
+        let service = project.services.entry(service_of(workload).into()).or_default();
+        let is_needed =
+            |other: &&Workload| workload.annotation(DEPENDS_ON).split(',').any(|name| name == other.name());
+        for other in workloads.iter().filter(is_needed).map(service_of) {
+            let assumed = Dependency { condition: "service_healthy".into(), ..Dependency::default() };
+            service.depends_on.insert(other.into(), recorded.remove(other).unwrap_or(assumed));
         }
-        services[service_of(workload)] = json!({"depends_on": dependencies});
     }
-    json!({"services": services})
+    Ok(project)
 }
 
 impl Stop {
@@ -187,7 +188,7 @@ impl Start {
         let named = selection::named(&deployed.project, &self.services)?;
         let chosen = selection::with_dependencies(&deployed.project, named);
 
-        let start = async |workload: &Value| {
+        let start = async |workload: &Workload| {
             let starts = power::would_start(&deployed.namespace, workload).await?;
             files::refresh(&deployed.namespace, &deployed.project, service_of(workload), starts).await?;
             power::start(&deployed.namespace, workload).await
@@ -201,11 +202,10 @@ impl Restart {
         let Stop { timeout, services } = &self.stop;
         let deployed = Deployed::find(machine, source, services).await?;
         let named = selection::named(&deployed.project, services)?;
-        let chosen = selection::with_dependents(&deployed.project, named, |entry| {
-            entry.flag("restart") && !self.no_deps
-        });
+        let chosen =
+            selection::with_dependents(&deployed.project, named, |entry| entry.restart && !self.no_deps);
 
-        let restart = async |workload: &Value| {
+        let restart = async |workload: &Workload| {
             files::refresh(&deployed.namespace, &deployed.project, service_of(workload), true).await?;
             power::restart(&deployed.namespace, workload, *timeout).await
         };
@@ -222,15 +222,15 @@ impl Kill {
 
         let deployed = Deployed::find(machine, source, &self.services).await?;
         let chosen = selection::named(&deployed.project, &self.services)?;
-        let mut pods = deployed.namespace.pods(&[]).await?;
-        pods.retain(|pod| chosen.contains(service_of(pod)) && state::is_running(pod));
+        let mut pods = deployed.namespace.pods().await?;
+        pods.retain(|pod| chosen.contains(pod.annotation(SERVICE_LABEL)) && state::is_running(pod));
         ensure!(!pods.is_empty(), "none of these services is running");
 
         for pod in &pods {
             let container =
                 exec::local_container(machine, pod, "signals", "Or use exec SERVICE kill").await?;
             container.signal(self.signal)?;
-            print_line!("{}: sent {}", service_of(pod), self.signal);
+            print_line!("{}: sent {}", pod.annotation(SERVICE_LABEL), self.signal);
         }
         Ok(())
     }
@@ -239,13 +239,13 @@ impl Kill {
 /// The project, and all that its file names of it.
 async fn whole_scope(machine: &impl Machine, source: &Source) -> Result<(Namespace, down::Scope)> {
     let (name, file) = source.name_and_file(Source::whole_project)?;
-    Ok((Namespace::new(machine.connect().await?, &name), down::Scope { file, ..down::Scope::default() }))
+    Ok((Namespace::connect(machine, &name).await?, down::Scope { file, ..down::Scope::default() }))
 }
 
-async fn project_of(namespace: &Namespace, scope: &down::Scope) -> Result<Value> {
+async fn project_of(namespace: &Namespace, scope: &down::Scope) -> Result<Project> {
     match &scope.file {
         Some(file) => Ok(file.clone()),
-        None => Ok(outline(&namespace.list(&WORKLOADS).await?)),
+        None => outline(&namespace.workloads().await?),
     }
 }
 
@@ -258,7 +258,7 @@ impl Down {
 
         if let Some(file) = scope.file.as_ref().filter(|_| self.remove_orphans || self.volumes) {
             scope.unread = source.all_services(file)?;
-            scope.unread.retain(|service| !file["services"][service].is_object());
+            scope.unread.retain(|service| !file.services.contains_key(service));
         }
 
         if !self.stop.services.is_empty() {
@@ -284,8 +284,10 @@ impl Remove {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
-    use crate::names::SERVICE_LABEL;
+    use crate::testing;
 
     #[test]
     fn without_the_file_a_service_waits_for_its_migration_but_not_for_the_end_of_other_jobs() {
@@ -293,22 +295,34 @@ mod tests {
             "db": {"condition": "service_started"}});
         let project = json!({"name": "shop", "services": {"db_migrate": {"image": "a"},
             "db": {"image": "a", "restart": "no"}, "web": {"image": "a", "depends_on": depends_on}}});
-        let plan = crate::convert::convert(&project, &crate::model::Facts::default());
-        let workloads: Vec<Value> = plan.units.into_iter().map(|unit| unit.workload).collect();
+        let plan = crate::convert::convert(&testing::project(project), &crate::model::Facts::default());
+        let workloads: Vec<Workload> = plan.units.into_iter().map(|unit| unit.workload).collect();
 
-        assert_eq!(outline(&workloads)["services"]["web"]["depends_on"], depends_on);
+        assert_eq!(json!(outline(&workloads).unwrap().services["web"].depends_on), depends_on);
     }
 
     #[test]
     fn stored_dependencies_are_read_with_and_without_their_conditions() {
-        let db = json!({"metadata": {"name": "db", "annotations": {SERVICE_LABEL: "db"}}});
+        let workload = |name: &str, annotations: Value| {
+            let template = json!({"metadata": {"annotations": {SERVICE_LABEL: name}}});
+            testing::workload(
+                json!({"metadata": {"name": name, "annotations": annotations}, "spec": {"template": template}}),
+            )
+        };
         for (stored, want) in [
-            (Some(r#"{"db":{"condition":"service_started"}}"#), "service_started"),
-            (None, "service_healthy"),
+            (r#"{"db":{"condition":"service_started"}}"#, Some("service_started")),
+            ("", Some("service_healthy")),
+            ("[", None),
         ] {
-            let web = json!({"metadata": {"name": "web", "annotations": {SERVICE_LABEL: "web",
-                "compose.isopod.io/depends-on": "db", "compose.isopod.io/conditions": stored}}});
-            assert_eq!(outline(&[db.clone(), web]).text("services.web.depends_on.db.condition"), want);
+            let web = workload(
+                "web",
+                json!({"compose.isopod.io/depends-on": "db", "compose.isopod.io/conditions": stored}),
+            );
+            let project = outline(&[workload("db", json!({})), web]).ok();
+            assert_eq!(
+                project.as_ref().map(|project| &*project.services["web"].depends_on["db"].condition),
+                want
+            );
         }
     }
 }

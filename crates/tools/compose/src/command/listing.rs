@@ -3,18 +3,17 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read;
+use client::JsonApi;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde::Serialize;
-use serde_json::Value;
 use terminal::{Output, print_line};
 
 use crate::cluster::exec;
-use crate::cluster::namespace::{CLAIM, Namespace, WORKLOADS};
-use crate::cluster::preflight::host_ports;
+use crate::cluster::project::{Namespace, all_projects};
 use crate::cluster::ps::{self, Phase};
 use crate::machine::Machine;
-use crate::names::{EXTERNAL, SERVICE_LABEL, annotation, label, service_of};
-use crate::pins;
+use crate::names::EXTERNAL;
+use crate::object::{Meta, image_in, service_of};
 
 #[derive(Debug, clap::Args)]
 pub struct Containers {
@@ -98,21 +97,21 @@ struct Project {
 }
 
 /// Whether `down --volumes` has anything left to delete. It keeps external volumes, and the namespace.
-fn has_own_volume(claims: &[Value]) -> bool {
-    claims.iter().any(|claim| annotation(claim, EXTERNAL).is_empty())
+fn has_own_volume(claims: &[PersistentVolumeClaim]) -> bool {
+    claims.iter().any(|claim| claim.annotation(EXTERNAL).is_empty())
 }
 
 impl Projects {
     pub async fn run(&self, machine: &impl Machine) -> Result<()> {
         let mut projects = Vec::new();
-        for (namespace, settings) in Namespace::all_projects(&machine.connect().await?).await? {
+        for (namespace, settings) in all_projects(&JsonApi::new(machine.connect().await?)).await? {
             let mut counts: BTreeMap<Phase, usize> = BTreeMap::new();
             for container in ps::list(&namespace).await? {
                 *counts.entry(container.state).or_default() += 1;
             }
 
             let is_listed = match self.all {
-                true => !counts.is_empty() || has_own_volume(&namespace.list(&[CLAIM]).await?),
+                true => !counts.is_empty() || has_own_volume(&namespace.own().await?),
                 false => counts.keys().any(|state| *state != Phase::Exited),
             };
             if is_listed {
@@ -155,12 +154,12 @@ struct ServiceImage<'a> {
 
 impl Images {
     pub async fn run(&self, namespace: &Namespace) -> Result<()> {
-        let workloads = namespace.list(&WORKLOADS).await?;
+        let workloads = namespace.workloads().await?;
         let mut images: Vec<ServiceImage<'_>> = workloads
             .iter()
             .map(|workload| ServiceImage {
                 service: service_of(workload),
-                image: pins::image_in(workload.at("spec.template")),
+                image: image_in(&workload.template.spec),
             })
             .filter(|row| self.services.is_empty() || self.services.iter().any(|name| name == row.service))
             .collect();
@@ -188,29 +187,15 @@ pub struct Port {
 
 impl Port {
     pub async fn run(&self, namespace: &Namespace) -> Result<()> {
-        let pod = exec::running_pods(namespace, &self.service, None).await?.remove(0);
-        let mut services = namespace.list(&["Service"]).await?;
-        services.retain(|service| label(service, SERVICE_LABEL) == label(&pod, SERVICE_LABEL));
-        ensure!(
-            !pod.flag("spec.hostNetwork"),
-            "{} is on the host's network, and publishes nothing",
-            self.service
-        );
+        let Port { protocol, service, port } = self;
+        let pod = exec::running_pods(namespace, service, None).await?.remove(0);
+        let is_on_host = pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
+        ensure!(!is_on_host, "{service} is on the host's network, and publishes nothing");
 
-        let node_ports = services
-            .iter()
-            .flat_map(|service| service.list("spec.ports"))
-            .filter(|port| port.has("nodePort"));
-        let mut published = host_ports(&pod)
-            .map(|port| (port, "hostPort", "containerPort"))
-            .chain(node_ports.map(|port| (port, "nodePort", "port")));
-        let (port, outer, _) = published
-            .find(|(port, _, inner)| {
-                port[*inner] == self.port && port.text("protocol").eq_ignore_ascii_case(&self.protocol)
-            })
-            .with_context(|| format!("{} does not publish {}/{}", self.service, self.port, self.protocol))?;
-
-        print_line!("{}:{}", ps::host_of(&pod, port), port[outer]);
+        let mut published = ps::published(&pod, &namespace.own().await?).into_iter();
+        let found = published.find(|(_, inner, kind)| *inner == i32::from(*port) && kind == protocol);
+        let (address, ..) = found.with_context(|| format!("{service} does not publish {port}/{protocol}"))?;
+        print_line!("{address}");
         Ok(())
     }
 }
@@ -220,11 +205,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::testing::{claim, typed};
 
     #[test]
     fn only_its_own_volumes_keep_a_removed_project_listed() {
-        assert!(has_own_volume(&[json!({"metadata": {"name": "data"}})]));
-        assert!(!has_own_volume(&[json!({"metadata": {"annotations": {EXTERNAL: "true"}}})]));
+        assert!(has_own_volume(&[claim("data")]));
+        assert!(!has_own_volume(&[typed(json!({"metadata": {"annotations": {EXTERNAL: "true"}}}))]));
         assert!(!has_own_volume(&[]));
     }
 }

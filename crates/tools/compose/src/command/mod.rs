@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 
-use crate::cluster::namespace::Namespace;
+use crate::cluster::project::Namespace;
 use crate::cluster::{cp, exec, logs};
 use crate::machine::Machine;
 use crate::source::{LongSource, Source, print_version};
@@ -122,6 +122,7 @@ impl Arguments {
     /// Returns the exit code. The caller must end the process: `exec` may leave a thread that reads standard input.
     pub async fn run(self, machine: &impl Machine) -> Result<i32> {
         let common = self.source;
+        let project = async |source: Source| open(machine, &common.clone().and(source).name()?).await;
         match self.command {
             Command::Up(With { source, flags }) => Box::pin(flags.run(machine, &common.and(source))).await?,
             Command::Down(With { source, flags }) => flags.run(machine, &common.and(source)).await?,
@@ -134,23 +135,13 @@ impl Arguments {
             Command::Build(With { source, flags }) => flags.run(machine, &common.and(source)).await?,
             Command::Convert(With { source, flags }) => flags.print(machine, &common.and(source)).await?,
             Command::Ls(flags) => flags.run(machine).await?,
-            Command::Cp(With { source, flags }) => {
-                flags.run(machine, &open(machine, &common.and(source).name()?).await?).await?
-            }
-            Command::Logs(With { source, flags }) => {
-                flags.run(&open(machine, &common.and(source).name()?).await?).await?
-            }
-            Command::Ps(With { source, flags }) => {
-                flags.run(&open(machine, &common.and(source).name()?).await?).await?
-            }
-            Command::Images(With { source, flags }) => {
-                flags.run(&open(machine, &common.and(source).name()?).await?).await?
-            }
-            Command::Port(With { source, flags }) => {
-                flags.run(&open(machine, &common.and(source).name()?).await?).await?
-            }
+            Command::Cp(With { source, flags }) => flags.run(machine, &project(source).await?).await?,
+            Command::Logs(With { source, flags }) => flags.run(&project(source.into()).await?).await?,
+            Command::Ps(With { source, flags }) => flags.run(&project(source).await?).await?,
+            Command::Images(With { source, flags }) => flags.run(&project(source).await?).await?,
+            Command::Port(With { source, flags }) => flags.run(&project(source).await?).await?,
             Command::Exec(With { source, flags }) => {
-                return flags.run(machine, &open(machine, &common.and(source).name()?).await?).await;
+                return flags.run(machine, &project(source).await?).await;
             }
             Command::Run(With { source, flags }) => {
                 return Box::pin(flags.run(machine, &common.and(source))).await;
@@ -166,7 +157,7 @@ impl Arguments {
 }
 
 async fn open(machine: &impl Machine, name: &str) -> Result<Namespace> {
-    let namespace = Namespace::new(machine.connect().await?, name);
+    let namespace = Namespace::connect(machine, name).await?;
     ensure!(
         namespace.settings().await?.is_some(),
         "there is no project {name}. Start it with isopod compose up"

@@ -1,8 +1,7 @@
 //! `run`: adds a changed copy of a service to the project, and brings that up with its dependencies.
 
 use anyhow::{Result, ensure};
-use api::value::{Read, Write};
-use serde_json::{Value, json};
+use serde_json::json;
 use terminal::Consent;
 
 use super::Patience;
@@ -11,9 +10,10 @@ use super::up::Request;
 use crate::cluster::one_off::OneOff;
 use crate::cluster::streams;
 use crate::cluster::up::Manner;
+use crate::file::{Healthcheck, Mount, Project, Scalar, Service};
 use crate::images::Refresh;
 use crate::machine::Machine;
-use crate::names::{digest, image_of, object_name};
+use crate::names::{digest, object_name};
 use crate::selection::{self, Services};
 use crate::source::{Source, assignment};
 
@@ -88,9 +88,9 @@ impl Run {
         let has_terminal = !self.no_tty && streams::is_terminal();
         let mut copy = copy_of(&project, service, self.service_ports);
         self.apply_flags(&project, &mut copy)?;
-        copy["tty"] = json!(has_terminal);
-        let image = copy.text("image").to_owned();
-        project["services"][&name] = copy;
+        copy.tty = Some(has_terminal);
+        let image = copy.image.clone();
+        project.services.insert(name.clone(), copy);
 
         let alone = Services::from([name.clone()]);
         let request = Request {
@@ -124,86 +124,76 @@ impl Run {
         one_off.run(&prepared.namespace, up.run()).await
     }
 
-    fn apply_flags(&self, project: &Value, service: &mut Value) -> Result<()> {
+    fn apply_flags(&self, project: &Project, service: &mut Service) -> Result<()> {
         let given = Source::long_syntax(
             &json!({"image": "none", "entrypoint": self.entrypoint, "env_file": self.env_from_file,
             "labels": self.label, "volumes": self.volume, "ports": self.publish, "cap_add": self.cap_add, "cap_drop": self.cap_drop}),
         )?;
-        for mount in
-            given.list("volumes").iter().filter(|mount| mount["type"] == "volume" && mount.has("source"))
-        {
-            let name = mount.text("source");
-            ensure!(
-                project["volumes"][name].is_object(),
-                "--volume: no service of the file uses a volume {name}"
-            );
+        for Mount { source, .. } in given.volumes.iter().filter(|mount| mount.kind == "volume") {
+            let is_known = source.is_empty() || project.volumes.contains_key(source);
+            ensure!(is_known, "--volume: no service of the file uses a volume {source}");
         }
 
-        for (key, opposite) in [("cap_add", "cap_drop"), ("cap_drop", "cap_add")] {
-            if let Some(Value::Array(capabilities)) = service.find_mut(key) {
-                capabilities.retain(|capability| !given.list(opposite).contains(capability));
-            }
-        }
-        for key in ["volumes", "ports", "cap_add", "cap_drop"].into_iter().filter(|key| given.has(key)) {
-            service[key] = json!([service.list(key), given.list(key)].concat());
-        }
-        for key in ["environment", "labels"] {
-            given.entries(key).for_each(|(name, value)| service[key][name] = value.clone());
-        }
+        service.cap_add.retain(|capability| !given.cap_drop.contains(capability));
+        service.cap_drop.retain(|capability| !given.cap_add.contains(capability));
+        service.cap_add.extend(given.cap_add);
+        service.cap_drop.extend(given.cap_drop);
+        service.volumes.extend(given.volumes);
+        service.ports.extend(given.ports);
+        service.labels.extend(given.labels);
+        service.unread_keys.extend(given.unread_keys);
+        service.environment.extend(given.environment);
         for (name, value) in self.env.iter().filter_map(|text| assignment(text)) {
-            service["environment"][name] = json!(value);
+            service.environment.insert(name.into(), Some(Scalar(value)));
         }
-        for (key, value) in [("user", &self.user), ("working_dir", &self.workdir)] {
-            if let Some(value) = value {
-                service[key] = json!(value);
-            }
-        }
+        service.user = self.user.clone().unwrap_or(service.user.clone());
+        service.working_dir = self.workdir.clone().or(service.working_dir.take());
 
         let command = &self.words[1..];
         if self.entrypoint.is_some() {
-            service["entrypoint"] = json!(given.list("entrypoint"));
+            service.entrypoint = Some(given.entrypoint.unwrap_or_default());
         }
         if self.entrypoint.is_some() || !command.is_empty() {
-            service["command"] = json!(command.strip_prefix(&["--".to_owned()]).unwrap_or(command));
+            service.command = Some(command.strip_prefix(&["--".to_owned()]).unwrap_or(command).to_vec());
         }
         Ok(())
     }
 }
 
 /// A service that runs once, and takes neither names, addresses nor requests from the original.
-fn copy_of(project: &Value, name: &str, keeps_ports: bool) -> Value {
-    let original = &project["services"][name];
-    let mut copy = original.clone();
-    for key in ["container_name", "scale", "deploy.replicas", "deploy.restart_policy"] {
-        copy.remove(key);
-    }
-    if !keeps_ports {
-        copy.remove("ports");
-    }
-    for (network, _) in original.entries("networks") {
-        copy["networks"][network] = Value::Null;
-    }
-    if let Some(Value::Object(labels)) = copy.find_mut("labels") {
-        labels.retain(|key, _| !key.starts_with("traefik."));
-    }
+fn copy_of(project: &Project, name: &str, keeps_ports: bool) -> Service {
+    let mut copy = Service {
+        container_name: None,
+        healthcheck: Healthcheck { disable: true, ..Healthcheck::default() },
+        image: project.image_of(name),
+        restart: "no".into(),
+        scale: Some(1),
+        ..project.services[name].clone()
+    };
+    copy.deploy.restart_policy = Default::default();
+    copy.ports.retain(|_| keeps_ports);
+    copy.networks.values_mut().for_each(|membership| *membership = None);
+    copy.labels.retain(|key, _| !key.starts_with("traefik."));
 
-    copy["image"] = json!(image_of(project, name, original));
-    copy["restart"] = json!("no");
-    copy["healthcheck"] = json!({"disable": true});
+    let dropped = ["networks.", "healthcheck.", "deploy.restart_policy."];
+    copy.unread_keys.retain(|key| !dropped.iter().any(|start| key.starts_with(start)));
     copy
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::project;
 
     #[test]
     fn the_copy_has_the_image_and_networks_but_gets_no_requests() {
         let web = json!({"build": {}, "container_name": "site", "restart": "always", "ports": [{"target": 80}],
             "networks": {"proxy": {"aliases": ["www"]}}, "labels": {"traefik.enable": "true"}});
 
-        let expected = json!({"build": {}, "image": "docker.io/library/shop-web", "restart": "no",
-            "networks": {"proxy": null}, "labels": {}, "healthcheck": {"disable": true}});
-        assert_eq!(copy_of(&json!({"name": "shop", "services": {"web": web}}), "web", false), expected);
+        let copy = copy_of(&project(json!({"name": "shop", "services": {"web": web}})), "web", false);
+
+        assert_eq!((&*copy.image, &*copy.restart), ("docker.io/library/shop-web", "no"));
+        assert!(copy.container_name.is_none() && copy.ports.is_empty() && copy.labels.is_empty());
+        assert!(copy.networks["proxy"].is_none() && copy.healthcheck.disable);
     }
 }

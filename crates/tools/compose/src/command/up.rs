@@ -5,23 +5,24 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use api::value::Read;
-use serde_json::{Value, json};
+use application::Workload;
 use terminal::{Consent, Steps, print_line};
 
 use super::Patience;
 use super::conversion::{Conversion, inspect_images, plan, refuse, with_unknown_images};
 use crate::cluster::anonymous::Renewal;
 use crate::cluster::kept_images::{self, CurrentImages};
-use crate::cluster::namespace::{Namespace, WORKLOADS};
+use crate::cluster::project::Namespace;
 use crate::cluster::survey::survey;
 use crate::cluster::up::{Manner, Up};
 use crate::cluster::{bind_sources, collection, preflight, volumes};
 use crate::convert::convert;
+use crate::file::Project;
 use crate::images::{self, PullPolicy, Refresh};
 use crate::machine::{Machine, NEEDS_NODE, Runtime};
-use crate::model::{Facts, Finding, Plan, Settings, creates_source, is_engine_socket};
-use crate::names::{id, image_of, is_one_off, name_of, object_name, service_of};
+use crate::model::{Facts, Finding, Plan, Settings};
+use crate::names::object_name;
+use crate::object::{Meta, image_in, service_of};
 use crate::pins;
 use crate::selection::{self, Services};
 use crate::source::Source;
@@ -82,8 +83,10 @@ impl UpFlags {
         let chosen =
             if self.no_deps { named.clone() } else { selection::with_dependencies(&project, named.clone()) };
         for (service, replicas) in &self.scale {
-            ensure!(chosen.contains(service), "--scale: {service} is not among the services to start");
-            project["services"][service]["scale"] = json!(replicas);
+            let scaled = project.services.get_mut(service).filter(|_| chosen.contains(service));
+            let scaled =
+                scaled.with_context(|| format!("--scale: {service} is not among the services to start"))?;
+            scaled.scale = Some(i32::from(*replicas));
         }
 
         let is_forced = |name: &&String| {
@@ -131,11 +134,11 @@ impl UpFlags {
 
 /// `None` if a profile cannot be read, so that any image may still be in use.
 fn images_of_all_profiles(
-    project: &Value,
+    project: &Project,
     all_services: &[String],
-    read_whole: impl FnOnce() -> Result<Value>,
+    read_whole: impl FnOnce() -> Result<Project>,
 ) -> Result<Option<BTreeSet<String>>> {
-    let is_complete = |project: &Value| all_services.iter().all(|name| project["services"][name].is_object());
+    let is_complete = |project: &Project| all_services.iter().all(|name| project.services.contains_key(name));
     let mut references = images::references(project);
     if is_complete(project) {
         return Ok(Some(references));
@@ -147,7 +150,7 @@ fn images_of_all_profiles(
 }
 
 /// The step of the plan for a user on the project's node who has probably forgotten sudo.
-fn warning_without_root(project: &Value, facts: &Facts, has_runtime: bool) -> Option<String> {
+fn warning_without_root(project: &Project, facts: &Facts, has_runtime: bool) -> Option<String> {
     let unknown = with_unknown_images(project, facts);
     (facts.is_local && !has_runtime && !unknown.is_empty()).then(|| {
         format!(
@@ -160,7 +163,7 @@ fn warning_without_root(project: &Value, facts: &Facts, has_runtime: bool) -> Op
 /// What to bring up.
 pub struct Request<'a> {
     pub source: &'a Source,
-    pub project: &'a Value,
+    pub project: &'a Project,
     pub chosen: Services,
     /// The services that get new anonymous volumes.
     pub renewed: Services,
@@ -219,16 +222,17 @@ impl Request<'_> {
     pub async fn prepare<M: Machine>(&self, machine: &M) -> Result<Prepared<M::Runtime>> {
         let Request { source, project, .. } = *self;
         let part = selection::part(project, &self.chosen);
-        let namespace = Namespace::new(machine.connect().await?, project.text("name"));
-        let (mut facts, is_local) = survey(machine, &namespace, self.conversion.node.clone()).await?;
+        let namespace = Namespace::connect(machine, &project.name).await?;
+        let mut facts = survey(machine, &namespace, self.conversion.node.clone()).await?;
+        let is_local = facts.is_local;
         ensure!(facts.settings.node.is_some(), "the cluster has no node");
         ensure!(is_local || !self.copy_volumes, "--copy-volumes must run on the project's node");
         self.conversion.add_facts(project, &mut facts)?;
         source.read_files(&part, &mut facts)?;
 
         let mut all_services = source.all_services(project)?;
-        let mut workloads = namespace.list(&WORKLOADS).await?;
-        workloads.retain(|workload| !is_one_off(workload));
+        let mut workloads = namespace.workloads().await?;
+        workloads.retain(|workload| !workload.is_one_off());
         if facts.settings.origin != source.origin()? && !self.remove_orphans {
             preflight::check_same_application(&workloads, &all_services, &facts.settings.origin)?;
         }
@@ -239,14 +243,13 @@ impl Request<'_> {
         self.record_files(&mut facts.settings, is_local)?;
 
         // What does not depend on the images is refused before minutes are spent on them.
-        let runtime =
-            facts.settings.node.as_deref().filter(|_| is_local).and_then(|node| machine.runtime(node));
+        let runtime = facts.runtime(machine);
         let mut draft = convert(project, &facts);
         selection::narrow(&mut draft, &self.chosen);
         draft
             .findings
             .retain(|finding| !["user", "group_add", "healthcheck"].contains(&finding.key.as_str()));
-        draft.findings.extend(self.check_machine(&part, &facts, is_local, runtime.is_some()));
+        draft.findings.extend(self.check_machine(&part, &facts, runtime.is_some()));
         refuse(draft.findings.iter())?;
 
         let renewal = Renewal::find(&namespace, project, &self.renewed, &self.chosen).await?;
@@ -260,8 +263,10 @@ impl Request<'_> {
             self.approve(&machine.cluster_name(), &part, &all_services, &workloads, &warnings)?;
         }
 
-        let record = namespace.get("Namespace", &namespace.name).await?.unwrap_or_default();
+        let record = namespace.record().await?.unwrap_or_default();
         let current = CurrentImages::new(project, &record, &workloads, &facts.settings);
+        facts.workloads.clone_from(&workloads);
+        facts.earlier_pins = pins::known(&facts.settings);
         self.provide_images(runtime.as_ref(), &part, &all_services, &current, &mut facts).await?;
 
         let mut plan = if pending.is_empty() {
@@ -282,7 +287,7 @@ impl Request<'_> {
 
         let own = [&facts.settings.files[..], &facts.settings.mounts[..]].concat();
         if let Some(node) = facts.settings.node.as_deref().filter(|_| is_local && !is_dry_run)
-            && let Err(error) = machine.declare_files(node, name_of(&plan.namespace), &own)
+            && let Err(error) = machine.declare_files(node, plan.namespace.name(), &own)
         {
             terminal::note!(
                 "note: backups save the project's own files only once up has run as root: {error:#}"
@@ -294,8 +299,7 @@ impl Request<'_> {
             current.complete_records(&namespace, &workloads).await?;
         }
 
-        let running =
-            workloads.iter().map(|workload| pins::image_in(workload.at("spec.template")).to_owned());
+        let running = workloads.iter().map(|workload| image_in(&workload.template.spec).to_owned());
         let earlier_images = running.chain(current.names()).collect();
         Ok(Prepared {
             namespace,
@@ -332,7 +336,7 @@ impl Request<'_> {
     async fn provide_images(
         &self,
         runtime: Option<&impl Runtime>,
-        part: &Value,
+        part: &Project,
         all_services: &[String],
         current: &CurrentImages,
         facts: &mut Facts,
@@ -371,74 +375,57 @@ impl Request<'_> {
     fn approve(
         &self,
         cluster: &str,
-        project: &Value,
+        project: &Project,
         all_services: &[String],
-        workloads: &[Value],
+        workloads: &[Workload],
         warnings: &[String],
     ) -> Result<()> {
         let is_named =
-            |workload: &Value| all_services.iter().any(|name| object_name(name) == name_of(workload));
+            |workload: &Workload| all_services.iter().any(|name| object_name(name) == workload.name());
         let removed = workloads.iter().filter(|workload| !is_named(workload));
         let mut steps: Vec<String> = removed
-            .map(|workload| format!("Remove {}, which the file does not name.", id(workload)))
+            .map(|workload| format!("Remove {}, which the file does not name.", workload.id()))
             .collect();
         steps.extend_from_slice(warnings);
         let consent = Consent { yes: self.consent.yes || steps.is_empty(), ..self.consent };
 
-        let services: Vec<&str> = project.entries("services").map(|(name, _)| name.as_str()).collect();
-        steps.push(format!(
-            "Start or update in the project {}: {}.",
-            project.text("name"),
-            services.join(", ")
-        ));
+        let services: Vec<&str> = project.services.keys().map(String::as_str).collect();
+        steps.push(format!("Start or update in the project {}: {}.", project.name, services.join(", ")));
         consent.approve(cluster, &Steps::new("Go ahead?", steps)).map(drop)
     }
 
     /// The keys that need more of this machine than it has.
-    fn check_machine(
-        &self,
-        project: &Value,
-        facts: &Facts,
-        is_local: bool,
-        has_runtime: bool,
-    ) -> Vec<Finding> {
+    fn check_machine(&self, project: &Project, facts: &Facts, has_runtime: bool) -> Vec<Finding> {
         let mut findings = Vec::new();
-        for (name, service) in project.entries("services") {
-            let mut refuse = |key: &str, text: String| {
-                findings.push(Finding {
-                    owner: format!("service {name}"),
-                    key: key.into(),
-                    text,
-                    is_refusal: true,
-                });
-            };
-            let is_built = facts.settings.images.contains_key(&image_of(project, name, service));
-            let refreshes = matches!(service.text("pull_policy"), "always" | "build");
+        for (name, service) in &project.services {
+            let mut refuse =
+                |key: &str, text: &str| findings.push(Finding::refusal(format!("service {name}"), key, text));
+            let is_built = facts.settings.images.contains_key(&project.image_of(name));
+            let refreshes = matches!(service.pull_policy.as_str(), "always" | "build");
             for (key, needs_runtime) in
-                [("build", service.has("build") && !is_built), ("pull_policy", refreshes)]
+                [("build", service.build.is_some() && !is_built), ("pull_policy", refreshes)]
             {
                 if needs_runtime && !has_runtime {
                     refuse(
                         key,
-                        "run up as root on the project's node, with ISOPOD_RUN_DIR if it has a --run-dir"
-                            .into(),
+                        "run up as root on the project's node, with ISOPOD_RUN_DIR if it has a --run-dir",
                     );
                 }
             }
 
-            for mount in service.list("volumes").iter().filter(|mount| mount["type"] == "bind") {
-                let path = mount.text("source");
-                if !is_local && self.conversion.node.is_none() && self.one_off.is_none() {
+            for mount in service.bind_mounts() {
+                let path = &mount.source;
+                if !facts.is_local && self.conversion.node.is_none() && self.one_off.is_none() {
                     refuse(
                         "volumes",
-                        format!("the node is another machine. If {path} is there too, pass --node"),
+                        &format!("the node is another machine. If {path} is there too, pass --node"),
                     );
-                } else if is_local
-                    && !creates_source(mount)
-                    && !is_engine_socket(mount)
+                } else if facts.is_local
+                    && !mount.creates_source()
+                    && !mount.is_engine_socket()
                     && Path::new(path).try_exists().is_ok_and(|exists| !exists)
                 {
-                    refuse("volumes", format!("{path} does not exist"));
+                    refuse("volumes", &format!("{path} does not exist"));
                 }
             }
         }
@@ -448,14 +435,17 @@ impl Request<'_> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::testing::project;
 
     #[test]
     fn no_image_counts_as_unused_while_a_profile_cannot_be_read() {
-        let active = json!({"services": {"web": {"image": "a"}}});
-        let whole = json!({"services": {"web": {"image": "a"}, "tool": {"image": "b"}}});
+        let active = project(json!({"services": {"web": {"image": "a"}}}));
+        let whole = project(json!({"services": {"web": {"image": "a"}, "tool": {"image": "b"}}}));
         let all = ["web", "tool"].map(String::from);
-        let used = |read: &Value| images_of_all_profiles(&active, &all, || Ok(read.clone())).unwrap();
+        let used = |read: &Project| images_of_all_profiles(&active, &all, || Ok(read.clone())).unwrap();
 
         assert_eq!(used(&whole), Some(["a", "b"].map(String::from).into()));
         assert_eq!(used(&active), None);
@@ -463,7 +453,7 @@ mod tests {
 
     #[test]
     fn a_user_without_root_is_warned_until_root_has_inspected_the_images() {
-        let project = json!({"services": {"db": {"image": "a"}}});
+        let project = project(json!({"services": {"db": {"image": "a"}}}));
         let mut facts = Facts { is_local: true, ..Facts::default() };
         assert!(warning_without_root(&project, &facts, false).is_some());
         assert_eq!(warning_without_root(&project, &facts, true), None);

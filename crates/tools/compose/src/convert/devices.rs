@@ -2,10 +2,10 @@
 
 use api::value::Read;
 use compose_pod::{Device, DeviceRule};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::draft::{Draft, push};
-use crate::model::{scalar, texts};
+use crate::file::{DeviceMapping, GpuRequest, Syntax};
 
 /// The capabilities of NVIDIA's driver.
 const NVIDIA_CAPABILITIES: [&str; 7] =
@@ -14,22 +14,25 @@ const NVIDIA_CAPABILITIES: [&str; 7] =
 /// Returns the devices that a privileged service only needs to have mounted.
 pub fn add(draft: &mut Draft<'_>) -> Vec<Device> {
     let service = draft.service;
-    for text in texts(&service["device_cgroup_rules"]) {
+    for text in &service.device_cgroup_rules {
         match parse_rule(text) {
             Some(rule) => draft.extras.device_rules.push(rule),
             None => draft.refuse("device_cgroup_rules", format!("{text} is not a rule such as c 189:* rwm")),
         }
     }
 
-    if service["gpus"] == "all" {
-        add_gpus(draft, "gpus", &Value::Null);
+    match &service.gpus {
+        Some(Syntax::Long(requests)) => requests.iter().for_each(|request| add_gpus(draft, "gpus", request)),
+        Some(Syntax::Short(word)) if word == "all" => add_gpus(draft, "gpus", &GpuRequest::default()),
+        Some(Syntax::Short(word)) => draft.refuse("gpus", format!("{word} is neither all nor a list")),
+        None => {}
     }
-    for key in ["gpus", "deploy.resources.reservations.devices"] {
-        service.list(key).iter().for_each(|request| add_gpus(draft, key, request));
+    for request in &service.deploy.resources.reservations.devices {
+        add_gpus(draft, "deploy.resources.reservations.devices", request);
     }
 
     let mut mounted = Vec::new();
-    for device in service.list("devices").iter().map(parse_device) {
+    for device in service.devices.iter().map(parse_device) {
         let is_path = device.source.starts_with('/');
         if !is_path && device.source.contains('=') {
             draft.extras.cdi_devices.push(device.source);
@@ -38,7 +41,7 @@ pub fn add(draft: &mut Draft<'_>) -> Vec<Device> {
                 "devices",
                 format!("{} needs an absolute path, and permissions among rwm", device.source),
             );
-        } else if service.flag("privileged") {
+        } else if service.privileged {
             mounted.push(device);
         } else {
             draft.extras.devices.push(device);
@@ -51,11 +54,11 @@ fn is_access(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|letter| "rwm".contains(letter))
 }
 
-fn parse_device(device: &Value) -> Device {
+fn parse_device(device: &Syntax<String, DeviceMapping>) -> Device {
     // Older releases of Compose print the short syntax, and newer ones take the `r` of `/dev/a:r` for a target.
-    let parts: Vec<&str> = match device.as_str() {
-        Some(text) => text.split(':').collect(),
-        None => ["source", "target", "permissions"].map(|field| device.text(field)).into(),
+    let parts: Vec<&str> = match device {
+        Syntax::Short(text) => text.split(':').collect(),
+        Syntax::Long(long) => vec![&long.source, &long.target, &long.permissions],
     };
     let mut rest = parts[1..].iter().copied().filter(|part| !part.is_empty()).peekable();
     Device {
@@ -75,13 +78,13 @@ fn parse_rule(text: &str) -> Option<DeviceRule> {
 }
 
 /// As in Docker, services share a GPU; a device plugin would give it to one of them.
-fn add_gpus(draft: &mut Draft<'_>, key: &str, request: &Value) {
-    let mut ids: Vec<String> = request.list("device_ids").iter().map(scalar).collect();
-    let mut capabilities: Vec<&str> = texts(&request["capabilities"]).collect();
+fn add_gpus(draft: &mut Draft<'_>, key: &str, request: &GpuRequest) {
+    let mut ids: Vec<String> = request.device_ids.iter().map(|id| id.0.clone()).collect();
+    let mut capabilities: Vec<&str> = request.capabilities.iter().map(String::as_str).collect();
     capabilities.retain(|name| !matches!(*name, "gpu" | "nvidia"));
     let is_known =
-        capabilities.iter().all(|name| NVIDIA_CAPABILITIES.contains(name)) && !request.has("options");
-    match request.text("driver") {
+        capabilities.iter().all(|name| NVIDIA_CAPABILITIES.contains(name)) && request.options.is_none();
+    match request.driver.as_str() {
         "cdi" if !ids.is_empty() => return draft.extras.cdi_devices.extend(ids),
         "" | "nvidia" if is_known => {}
         _ => {
@@ -93,7 +96,7 @@ fn add_gpus(draft: &mut Draft<'_>, key: &str, request: &Value) {
     }
 
     if ids.is_empty() {
-        ids = match scalar(&request["count"]).parse::<u8>() {
+        ids = match request.count.0.parse::<u8>() {
             Ok(count) if count > 0 => (0..count).map(|index| index.to_string()).collect(),
             _ => vec!["all".into()],
         };

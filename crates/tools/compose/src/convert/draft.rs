@@ -1,33 +1,41 @@
 //! A service while it is converted.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use api::value::Read;
 use compose_pod::Extras;
 use serde_json::{Value, json};
 
+use crate::file::{Project, Service};
 use crate::model::{Facts, Finding, Image, Plan, Site};
-use crate::names::{PROJECT_LABEL, SERVICE_LABEL, image_of, object_name};
+use crate::names::{PROJECT_LABEL, SERVICE_LABEL, object_name};
+use crate::object::Object;
 
 /// Where containers of the user's image find `compose-init`.
 pub const HELPER: &str = "/.isopod";
 
 pub struct Draft<'a> {
-    pub project: &'a Value,
+    pub project: &'a Project,
     pub facts: &'a Facts,
     /// As in the file.
     pub name: &'a str,
-    pub service: &'a Value,
+    pub service: &'a Service,
     /// `None` if the node's image could not be inspected.
     pub image: Option<&'a Image>,
     pub plan: &'a mut Plan,
 
-    pub labels: Value,
+    pub labels: BTreeMap<String, String>,
     /// The pod's spec, without `container` and `setup`.
     pub pod: Value,
     pub container: Value,
     /// The init container of `compose-init`. It is left out if it gets no steps.
     pub setup: Value,
-    pub secrets: Vec<Value>,
+    pub secrets: Vec<Object>,
     pub writes_data: bool,
+    pub has_health_check: bool,
+    /// When Docker would call a container unhealthy whose check has never passed.
+    pub health_timeout: Duration,
     pub extras: Extras,
     /// For something other than the `extras`.
     pub needs_host_access: bool,
@@ -59,22 +67,26 @@ pub fn helper_container(name: &str, step: &[&str]) -> Value {
     container
 }
 
-/// A duration of Compose's, rounded up.
-pub fn seconds(value: &Value) -> Option<u64> {
-    Some(apimachinery::duration::parse(value.as_str()?)?.as_secs_f64().ceil() as u64)
+/// A pod that runs one helper container once. `spec` has its further fields.
+pub fn helper_pod(namespace: &str, name: &str, container: Value, mut spec: Value) -> Object {
+    spec["containers"] = json!([container]);
+    spec["restartPolicy"] = json!("Never");
+    spec["automountServiceAccountToken"] = json!(false);
+    Object::new("v1", "Pod", namespace, name, json!({"spec": spec}))
 }
 
 impl<'a> Draft<'a> {
     pub fn new(
-        project: &'a Value,
+        project: &'a Project,
         facts: &'a Facts,
         name: &'a str,
-        service: &'a Value,
+        service: &'a Service,
         plan: &'a mut Plan,
     ) -> Self {
-        let image = image_of(project, name, service);
-        let is_local = service.has("build") || service["pull_policy"] == "never";
+        let image = project.image_of(name);
+        let is_local = service.build.is_some() || service.pull_policy == "never";
         let policy = if is_local { "Never" } else { "IfNotPresent" };
+        let labels = [(PROJECT_LABEL, project.name.as_str()), (SERVICE_LABEL, name)];
         Draft {
             project,
             facts,
@@ -82,12 +94,14 @@ impl<'a> Draft<'a> {
             service,
             image: facts.image(name, &image),
             plan,
-            labels: json!({PROJECT_LABEL: object_name(project.text("name")), SERVICE_LABEL: object_name(name)}),
+            labels: labels.map(|(key, name)| (key.to_owned(), object_name(name))).into(),
             pod: json!({"enableServiceLinks": false, "automountServiceAccountToken": false}),
             container: json!({"name": object_name(name), "image": image, "imagePullPolicy": policy}),
             setup: helper_container("isopod-setup", &[]),
             secrets: Vec::new(),
             writes_data: false,
+            has_health_check: false,
+            health_timeout: Duration::ZERO,
             extras: Extras::default(),
             needs_host_access: false,
             shares_host_network: false,
@@ -120,26 +134,27 @@ impl<'a> Draft<'a> {
         }
     }
 
-    pub fn replicas(&self) -> i64 {
-        self.service.maybe_int("scale").or(self.service.maybe_int("deploy.replicas")).unwrap_or(1)
-    }
-
     pub fn sites(&self) -> Vec<&'a Site> {
         self.facts.settings.sites.iter().filter(|site| site.service == self.name).collect()
     }
 
     pub fn uses_host_network(&self) -> bool {
-        self.service["network_mode"] == "host" || self.shares_host_network
+        self.service.network_mode == "host" || self.shares_host_network
     }
 
     /// An object of this service. `body` has its fields besides the metadata.
-    pub fn object(&self, api_version: &str, kind: &str, name: &str, mut body: Value) -> Value {
-        let project = &self.labels[PROJECT_LABEL];
-        body["apiVersion"] = json!(api_version);
-        body["kind"] = json!(kind);
-        body["metadata"] = json!({"name": name, "namespace": project,
-            "labels": {PROJECT_LABEL: project, SERVICE_LABEL: object_name(self.name)}});
-        body
+    pub fn object(&self, api_version: &str, kind: &str, name: &str, body: Value) -> Object {
+        let mut object = Object::new(api_version, kind, &self.labels[PROJECT_LABEL], name, body);
+        object.set_label(PROJECT_LABEL, &self.labels[PROJECT_LABEL]);
+        object.set_label(SERVICE_LABEL, object_name(self.name));
+        object
+    }
+
+    /// Adds a Secret unless the service has the same one already.
+    pub fn add_secret(&mut self, secret: Object) {
+        if !self.secrets.contains(&secret) {
+            self.secrets.push(secret);
+        }
     }
 
     /// Adds a volume to the pod unless it has one of this name.

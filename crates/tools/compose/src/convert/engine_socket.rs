@@ -1,7 +1,5 @@
 //! What becomes of a service that mounts Docker's socket.
 
-use api::value::Read;
-
 use super::draft::Draft;
 
 /// Parts of images' names, what such a program cannot do, and what replaces it.
@@ -25,7 +23,7 @@ const PROGRAMS: [(&str, &str, &str); 7] = [
 
 /// Reports the consequences, and returns whether there is a socket to mount.
 pub fn check(draft: &mut Draft<'_>, path: &str) -> bool {
-    let image = draft.service.text("image");
+    let image = &draft.service.image;
     let known = PROGRAMS.iter().find(|(names, ..)| names.split(' ').any(|name| image.contains(name)));
     let (_, loss, replacement) = known.unwrap_or(&(
         "",

@@ -21,22 +21,24 @@ mod workload;
 
 use std::collections::BTreeMap;
 
-use api::value::Read;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use self::draft::Draft;
-pub use self::draft::{helper_container, literal};
+use crate::file::Project;
 use crate::model::{Facts, Finding, Plan};
-use crate::names::{PROJECT_LABEL, SETTINGS, id, object_name};
+use crate::names::{PROJECT_LABEL, SETTINGS, object_name};
+use crate::object::{Meta, Object};
 
-pub fn convert(project: &Value, facts: &Facts) -> Plan {
-    let name = object_name(project.text("name"));
-    let metadata = json!({"name": name, "labels": {PROJECT_LABEL: name},
-        "annotations": {SETTINGS: json!(facts.settings).to_string()}});
-    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
+pub use self::draft::{helper_container, helper_pod, literal};
+
+pub fn convert(project: &Project, facts: &Facts) -> Plan {
+    let name = object_name(&project.name);
+    let mut namespace = Object::new("v1", "Namespace", "", &name, json!({}));
+    namespace.set_label(PROJECT_LABEL, name);
+    namespace.set_annotation(SETTINGS, json!(facts.settings).to_string());
     let mut plan = Plan { namespace, findings: keys::check(project), ..Plan::default() };
 
-    for (name, service) in project.entries("services") {
+    for (name, service) in &project.services {
         let mut draft = Draft::new(project, facts, name, service, &mut plan);
         shared_network::add(&mut draft);
         process::add(&mut draft);
@@ -48,10 +50,10 @@ pub fn convert(project: &Value, facts: &Facts) -> Plan {
     }
 
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
-    plan.objects().for_each(|object| *counts.entry(id(object)).or_default() += 1);
+    plan.objects().for_each(|object| *counts.entry(object.id()).or_default() += 1);
     for (owner, _) in counts.into_iter().filter(|(_, count)| *count > 1) {
-        let text = "several names of the project lead to this one. Rename one of them".into();
-        plan.findings.insert(Finding { owner, key: "name".into(), text, is_refusal: true });
+        let text = "several names of the project lead to this one. Rename one of them";
+        plan.findings.insert(Finding::refusal(owner, "name", text));
     }
     plan
 }

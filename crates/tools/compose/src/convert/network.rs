@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::value::Read;
 use apimachinery::validation::{is_dns1123_label, is_dns1123_subdomain};
 use cluster_dns::names::ALIASES_ANNOTATION;
 use compose_pod::{NETWORKS, Networks};
@@ -12,7 +11,7 @@ use serde_json::{Value, json};
 use super::draft::{Draft, push};
 use super::ports::{HOST_BINDING, OpenPorts, Port, is_internal, service_port};
 use super::resolver;
-use crate::model::{scalar, texts};
+use crate::file::{Membership, Network, Project, Scalar, Service};
 use crate::names::{NETWORK_LABEL_PREFIX, PROJECT_LABEL, digest, object_name};
 
 /// Has kube-proxy forward undeclared ports too. A headless Service would also allow that, but its address changes with
@@ -20,7 +19,7 @@ use crate::names::{NETWORK_LABEL_PREFIX, PROJECT_LABEL, digest, object_name};
 const ALL_PORTS: &str = "isopod.io/all-ports";
 
 pub fn add(draft: &mut Draft<'_>, open: &OpenPorts) {
-    for link in texts(&draft.service["external_links"]) {
+    for link in &draft.service.external_links {
         if let Some((container, alias)) = link.split_once(':').filter(|(container, alias)| container != alias)
         {
             draft.refuse(
@@ -30,7 +29,7 @@ pub fn add(draft: &mut Draft<'_>, open: &OpenPorts) {
         }
     }
 
-    match draft.service.text("network_mode") {
+    match draft.service.network_mode.as_str() {
         _ if draft.uses_host_network() => {
             draft.pod["hostNetwork"] = json!(true);
             draft.pod["dnsPolicy"] = json!("ClusterFirstWithHostNet");
@@ -64,48 +63,45 @@ fn add_sites_of_client(draft: &mut Draft<'_>, open: &OpenPorts) {
 }
 
 /// As in Docker, projects share a network by naming it alike.
-fn network_name<'a>(project: &'a Value, key: &'a str) -> &'a str {
-    project["networks"][key]["name"].as_str().unwrap_or(key)
+fn network_name<'a>(project: &'a Project, key: &'a str) -> &'a str {
+    project.networks.get(key).and_then(|network| network.name.as_deref()).unwrap_or(key)
 }
 
 /// `common` are the names that count on all of the service's networks.
 fn names_by_network(draft: &Draft<'_>, common: &[&str]) -> Networks {
-    let networks = draft.service.entries("networks").map(|(key, membership)| {
-        let names = texts(&membership["aliases"]).chain(common.iter().copied()).map(str::to_lowercase);
+    let networks = draft.service.networks.iter().map(|(key, membership)| {
+        let aliases = membership.iter().flat_map(|membership| &membership.aliases).map(String::as_str);
+        let names = aliases.chain(common.iter().copied()).map(str::to_lowercase);
         (network_name(draft.project, key).to_owned(), names.collect())
     });
     networks.collect()
 }
 
 /// The names that the file gives a service, in lower case.
-fn names_of(project: &Value, name: &str) -> BTreeSet<String> {
-    let service = &project["services"][name];
-    let aliases = service.entries("networks").flat_map(|(_, network)| texts(&network["aliases"]));
-    let links = project.entries("services").flat_map(|(_, other)| texts(&other["links"]));
+fn names_of(project: &Project, name: &str, service: &Service) -> BTreeSet<String> {
+    let aliases = service.networks.values().flatten().flat_map(|membership| &membership.aliases);
+    let links = project.services.values().flat_map(|other| &other.links);
     let links = links.filter_map(|link| link.strip_prefix(name)?.strip_prefix(':'));
-    aliases
-        .chain(links)
-        .chain(service["container_name"].as_str())
-        .chain([name])
-        .map(str::to_lowercase)
-        .collect()
+    let own = aliases.chain(&service.container_name).map(String::as_str);
+    own.chain(links).chain([name]).map(str::to_lowercase).collect()
 }
 
 fn add_services(draft: &mut Draft<'_>, open: &OpenPorts, nameservers: &[Nameserver]) {
     let project = draft.project;
     let own = draft.name;
-    let mut names = names_of(project, own);
-    let mut hostname = draft.service["hostname"].as_str().map(str::to_lowercase);
-    for (other, service) in project.entries("services").filter(|(other, _)| *other != own) {
-        let taken = names_of(project, other);
-        hostname.take_if(|name| taken.contains(name) || service.text("hostname").eq_ignore_ascii_case(name));
+    let mut names = names_of(project, own, draft.service);
+    let mut hostname = draft.service.hostname.as_deref().map(str::to_lowercase);
+    for (other, service) in project.services.iter().filter(|(other, _)| *other != own) {
+        let taken = names_of(project, other, service);
+        let others = service.hostname.as_deref().unwrap_or_default();
+        hostname.take_if(|name| taken.contains(name) || others.eq_ignore_ascii_case(name));
         // A Service has one owner. Cluster DNS answers for a shared name from the networks.
         names.retain(|name| !taken.contains(name));
     }
 
-    let numbered = format!("{}-{own}-1", project.text("name")).to_lowercase();
+    let numbered = format!("{}-{own}-1", project.name).to_lowercase();
     let common =
-        [Some(own), Some(numbered.as_str()), draft.service["container_name"].as_str(), hostname.as_deref()];
+        [Some(own), Some(numbered.as_str()), draft.service.container_name.as_deref(), hostname.as_deref()];
     let networks = names_by_network(draft, &common.into_iter().flatten().collect::<Vec<_>>());
     names.extend(hostname);
     names.insert(object_name(draft.name));
@@ -121,7 +117,7 @@ fn add_services(draft: &mut Draft<'_>, open: &OpenPorts, nameservers: &[Nameserv
     // Docker does not hide an unhealthy container.
     let mut spec =
         json!({"selector": draft.network_selector(), "publishNotReadyAddresses": true, "ports": ports});
-    if draft.replicas() > 1 || draft.uses_host_network() {
+    if draft.service.replicas() > 1 || draft.uses_host_network() {
         spec["clusterIP"] = json!("None");
     }
 
@@ -131,10 +127,10 @@ fn add_services(draft: &mut Draft<'_>, open: &OpenPorts, nameservers: &[Nameserv
     for name in valid {
         let mut service = draft.object("v1", "Service", &name, json!({"spec": spec}));
         if name == object_name(draft.name) {
-            service["metadata"]["annotations"] =
-                json!({ALIASES_ANNOTATION: aliases.join(","), NETWORKS: json!(networks).to_string()});
+            service.set_annotation(ALIASES_ANNOTATION, aliases.join(","));
+            service.set_annotation(NETWORKS, json!(networks).to_string());
             if !nameservers.is_empty() {
-                service["metadata"]["annotations"][NAMESERVERS] = json!(json!(nameservers).to_string());
+                service.set_annotation(NAMESERVERS, json!(nameservers).to_string());
             }
         }
         draft.plan.network.push(service);
@@ -144,18 +140,16 @@ fn add_services(draft: &mut Draft<'_>, open: &OpenPorts, nameservers: &[Nameserv
 /// By default the service's name, so that a program can listen on that name.
 fn add_hostname(draft: &mut Draft<'_>) {
     let service = draft.service;
-    let is_given = service.has("hostname") || service.has("domainname");
+    let is_given = service.hostname.is_some() || service.domainname.is_some();
     if draft.uses_host_network() && is_given {
         draft.note("hostname", "on the host's network, the container has the host's name");
     }
-    if draft.uses_host_network() || !is_given && draft.replicas() > 1 {
+    if draft.uses_host_network() || !is_given && draft.service.replicas() > 1 {
         return;
     }
 
-    let parts = [service["hostname"].as_str().unwrap_or(draft.name)]
-        .into_iter()
-        .chain(service["domainname"].as_str());
-    let mut name = parts.collect::<Vec<_>>().join(".");
+    let host = service.hostname.as_deref().unwrap_or(draft.name);
+    let mut name = service.domainname.as_ref().map_or(host.to_owned(), |domain| format!("{host}.{domain}"));
     if !is_dns1123_subdomain(&name) || name.len() > 63 {
         name = object_name(&name);
         if is_given {
@@ -166,19 +160,13 @@ fn add_hostname(draft: &mut Draft<'_>) {
 }
 
 fn add_extra_hosts(draft: &mut Draft<'_>) {
-    let service = draft.service;
-    // Older releases of Compose print a map, or separate by a colon.
-    let listed = texts(&service["extra_hosts"]).filter_map(|entry| entry.split_once(['=', ':']));
-    let mapped =
-        service.entries("extra_hosts").filter_map(|(host, address)| Some((host.as_str(), address.as_str()?)));
-
     // A node has its bridge only while it has pods with addresses of their own.
     let facts = draft.facts;
     let gateway = if draft.uses_host_network() { Some("127.0.0.1") } else { facts.host_gateway.as_deref() };
 
     let mut hosts: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for (host, address) in listed.chain(mapped) {
-        match if address == "host-gateway" { gateway } else { Some(address) } {
+    for (host, address) in &draft.service.extra_hosts {
+        match if address == "host-gateway" { gateway } else { Some(address.as_str()) } {
             Some(address) => hosts.entry(address).or_default().push(host.to_lowercase()),
             None => draft.refuse("extra_hosts", "host-gateway is the node's address, and no node is known"),
         }
@@ -191,21 +179,18 @@ fn add_extra_hosts(draft: &mut Draft<'_>) {
 /// Labels the pod with its networks, and returns the peers that they give it.
 fn join_networks(draft: &mut Draft<'_>) -> Vec<Value> {
     let mut peers = vec![json!({"podSelector": {"matchLabels": draft.selector()}})];
-    let bridge = matches!(draft.service.text("network_mode"), "bridge" | "default").then_some("bridge");
-    for key in draft.service.entries("networks").map(|(key, _)| key.as_str()).chain(bridge) {
-        let network = &draft.project["networks"][key];
-        if !matches!(network.text("driver"), "" | "bridge" | "overlay") {
-            draft.refuse(
-                "networks",
-                format!("the driver {} of {key} is not supported", network.text("driver")),
-            );
+    let bridge = matches!(draft.service.network_mode.as_str(), "bridge" | "default").then_some("bridge");
+    for key in draft.service.networks.keys().map(String::as_str).chain(bridge) {
+        let network = draft.project.networks.get(key).cloned().unwrap_or_default();
+        if !matches!(network.driver.as_str(), "" | "bridge" | "overlay") {
+            draft.refuse("networks", format!("the driver {} of {key} is not supported", network.driver));
         }
 
         let name = network_name(draft.project, key);
         let label = format!("{NETWORK_LABEL_PREFIX}{}-{}", object_name(name), digest(name));
-        draft.labels[&label] = json!("true");
+        draft.labels.insert(label.clone(), "true".into());
         add_fixed_addresses(draft, key, &label);
-        if !members_can_talk(draft, key) {
+        if !members_can_talk(draft, key, &network) {
             continue;
         }
         peers.push(json!({"podSelector": {"matchLabels": {label: "true"}},
@@ -215,28 +200,31 @@ fn join_networks(draft: &mut Draft<'_>) -> Vec<Value> {
 }
 
 fn add_fixed_addresses(draft: &mut Draft<'_>, network: &str, label: &str) {
-    for field in ["ipv4_address", "ipv6_address"] {
-        let key = format!("networks.{field}");
-        let Some(text) = draft.service["networks"][network][field].as_str() else { continue };
+    let Some(Some(Membership { ipv4_address, ipv6_address, .. })) = draft.service.networks.get(network)
+    else {
+        return;
+    };
+    for (key, text) in [("networks.ipv4_address", ipv4_address), ("networks.ipv6_address", ipv6_address)] {
+        let Some(text) = text else { continue };
         match text.parse() {
-            Ok(_) if draft.replicas() > 1 => draft.refuse(&key, "replicas cannot share an address"),
+            Ok(_) if draft.service.replicas() > 1 => draft.refuse(key, "replicas cannot share an address"),
             Ok(address) => {
                 draft.extras.addresses.entry(label.to_owned()).or_default().push(address);
                 let text = format!(
                     "only the containers on {network} know it as {text}, and it must listen on all addresses"
                 );
-                draft.note(&key, text);
+                draft.note(key, text);
             }
-            Err(_) => draft.refuse(&key, format!("{text} is not an address")),
+            Err(_) => draft.refuse(key, format!("{text} is not an address")),
         }
     }
 }
 
 /// Reads a network's `driver_opts`, and reports those without effect.
-fn members_can_talk(draft: &mut Draft<'_>, network: &str) -> bool {
+fn members_can_talk(draft: &mut Draft<'_>, network: &str, definition: &Network) -> bool {
     let mut can_talk = true;
-    for (option, value) in draft.project["networks"][network].entries("driver_opts") {
-        match (option.trim_start_matches("com.docker.network."), scalar(value).as_str()) {
+    for (option, Scalar(value)) in &definition.driver_opts {
+        match (option.trim_start_matches("com.docker.network."), value.as_str()) {
             (_, address) if option == HOST_BINDING && address.parse::<std::net::IpAddr>().is_ok() => {}
             ("bridge.enable_icc" | "bridge.enable_ip_masquerade", "true" | "1") => {}
             ("bridge.enable_icc", "false" | "0") => can_talk = false,
@@ -294,11 +282,7 @@ fn rules_for_outside(draft: &Draft<'_>, open: &OpenPorts) -> Vec<Value> {
 }
 
 fn push_policy(draft: &mut Draft<'_>, spec: Value) {
-    let policy = draft.object(
-        "networking.k8s.io/v1",
-        "NetworkPolicy",
-        &object_name(draft.name),
-        json!({"spec": spec}),
-    );
+    let name = object_name(draft.name);
+    let policy = draft.object("networking.k8s.io/v1", "NetworkPolicy", &name, json!({"spec": spec}));
     draft.plan.network.push(policy);
 }

@@ -1,13 +1,14 @@
 //! How a service is reached from outside: published ports, and the Ingresses of `--host`.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
-use api::value::Read;
 use serde_json::{Value, json};
 
 use super::draft::{Draft, helper_container, push};
-use crate::model::scalar;
+use crate::file::PortMapping;
 use crate::names::object_name;
+use crate::object::Object;
 
 /// A network's option: the address of the ports that are published without one.
 pub const HOST_BINDING: &str = "com.docker.network.bridge.host_binding_ipv4";
@@ -30,30 +31,28 @@ pub fn service_port((number, protocol): &Port) -> Value {
 
 /// Whether the service has no way to or from the outside.
 pub fn is_internal(draft: &Draft<'_>) -> bool {
-    match draft.service.text("network_mode") {
-        "" => draft
-            .service
-            .entries("networks")
-            .all(|(name, _)| draft.project["networks"][name].flag("internal")),
+    let is_closed = |key: &String| draft.project.networks.get(key).is_some_and(|network| network.internal);
+    match draft.service.network_mode.as_str() {
+        "" => draft.service.networks.keys().all(is_closed),
         mode => mode == "none",
     }
 }
 
-fn target(port: &Value) -> Port {
-    (port.int("target"), port["protocol"].as_str().unwrap_or("tcp").to_uppercase())
+fn target(port: &PortMapping) -> Port {
+    (port.target, port.protocol.as_deref().unwrap_or("tcp").to_uppercase())
 }
 
-fn parse(text: String) -> Option<Port> {
-    let (number, protocol) = text.split_once('/').unwrap_or((&text, "tcp"));
+fn parse(text: &str) -> Option<Port> {
+    let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     Some((number.parse().ok()?, protocol.to_uppercase()))
 }
 
 pub fn add(draft: &mut Draft<'_>) -> OpenPorts {
     let service = draft.service;
     let declared: [BTreeSet<Port>; 3] = [
-        service.list("ports").iter().map(target).collect(),
-        service.list("expose").iter().map(scalar).filter_map(parse).collect(),
-        draft.image.iter().flat_map(|image| image.ports.clone()).filter_map(parse).collect(),
+        service.ports.iter().map(target).collect(),
+        service.expose.iter().filter_map(|port| parse(&port.0)).collect(),
+        draft.image.iter().flat_map(|image| &image.ports).filter_map(|port| parse(port)).collect(),
     ];
 
     let mut open =
@@ -66,7 +65,8 @@ pub fn add(draft: &mut Draft<'_>) -> OpenPorts {
             );
             continue;
         };
-        add_ingress(draft, &site.host, port);
+        let ingress = ingress(draft, &site.host, (&site.host, "/", "Prefix"), port, true);
+        draft.plan.network.push(ingress);
         open.sites.insert((port, "TCP".into()));
     }
 
@@ -76,7 +76,7 @@ pub fn add(draft: &mut Draft<'_>) -> OpenPorts {
 
     if !draft.uses_host_network() && !is_internal(draft) {
         open.public = publish(draft);
-    } else if service.has("ports") {
+    } else if !service.ports.is_empty() {
         draft.note("ports", "as in Docker, nothing is published from the host's network or an internal one");
     }
     open
@@ -95,41 +95,38 @@ fn http_port(declared: &[BTreeSet<Port>]) -> Option<i64> {
     Some(80)
 }
 
-fn add_ingress(draft: &mut Draft<'_>, host: &str, port: i64) {
+/// An Ingress to a port of the service. `rule` has the host, the path and its type.
+pub fn ingress(draft: &Draft<'_>, name: &str, rule: (&str, &str, &str), port: i64, has_tls: bool) -> Object {
+    let (host, path, kind) = rule;
     let backend = json!({"service": {"name": object_name(draft.name), "port": {"number": port}}});
-    let spec = json!({
-        "tls": [{"hosts": [host], "secretName": format!("{host}-tls")}],
-        "rules": [{"host": host, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}}],
-    });
-    let ingress = draft.object("networking.k8s.io/v1", "Ingress", host, json!({"spec": spec}));
-    draft.plan.network.push(ingress);
+    let paths = json!([{"path": path, "pathType": kind, "backend": backend}]);
+    let mut spec = json!({"rules": [{"host": host, "http": {"paths": paths}}]});
+    if has_tls {
+        spec["tls"] = json!([{"hosts": [host], "secretName": format!("{host}-tls")}]);
+    }
+    draft.object("networking.k8s.io/v1", "Ingress", name, json!({"spec": spec}))
 }
 
 /// Returns the ports that other machines may reach.
 fn publish(draft: &mut Draft<'_>) -> BTreeSet<Port> {
-    let mut networks = draft.service.entries("networks").map(|(key, _)| &draft.project["networks"][key]);
-    let default_address = networks.find_map(|network| network["driver_opts"][HOST_BINDING].as_str());
+    let mut networks = draft.service.networks.keys().filter_map(|key| draft.project.networks.get(key));
+    let default_address = networks.find_map(|network| Some(&network.driver_opts.get(HOST_BINDING)?.0));
     let has_ingress = !draft.facts.settings.sites.is_empty() || draft.facts.settings.traefik_labels;
 
     let mut public = BTreeSet::new();
     let mut unnumbered = BTreeSet::new();
     let mut mappings = BTreeSet::new();
-    for port in draft.service.list("ports") {
+    for port in &draft.service.ports {
         let target = target(port);
-        let address = port["host_ip"]
-            .as_str()
-            .or(default_address)
-            .unwrap_or_default()
-            .parse::<std::net::IpAddr>()
-            .ok()
-            .filter(|ip| !ip.is_unspecified());
-        let published = scalar(&port["published"]);
+        let address = port.host_ip.as_ref().or(default_address).and_then(|ip| ip.parse::<IpAddr>().ok());
+        let address = address.filter(|ip| !ip.is_unspecified());
+        let published = &port.published.0;
         let number = published.split('-').next().and_then(|first| first.parse::<u16>().ok()).unwrap_or(0);
 
         if matches!(number, 80 | 443) && target.1 == "TCP" && has_ingress {
             if draft.has_site
                 || draft.facts.settings.traefik_labels
-                    && draft.service.text("image").split([':', '@']).any(|name| name.ends_with("traefik"))
+                    && draft.service.image.split([':', '@']).any(|name| name.ends_with("traefik"))
             {
                 draft.note("ports", format!("port {number} is served by the Ingress, for --host"));
             } else {
@@ -148,7 +145,7 @@ fn publish(draft: &mut Draft<'_>) -> BTreeSet<Port> {
                 draft.refuse("ports", "a port on one address needs a number on the host")
             }
             0 => unnumbered.extend([target]),
-            _ if draft.replicas() > 1 => draft.refuse(
+            _ if draft.service.replicas() > 1 => draft.refuse(
                 "ports",
                 "replicas cannot share a port of the host. Leave its number out, or use --host",
             ),

@@ -2,18 +2,21 @@
 
 use std::time::Duration;
 
-use api::value::Read;
 use pod_options::ulimits::Ulimit;
 use serde_json::{Map, Value, json};
 
-use super::draft::{Draft, HELPER, literal, push, seconds};
-use crate::model::{parse_signal, scalar, texts};
+use super::draft::{Draft, HELPER, literal, push};
+use crate::file::{Healthcheck, Resources, Scalar, Service, Syntax};
+use crate::model::parse_signal;
 use crate::names::object_name;
 
 pub fn add(draft: &mut Draft<'_>) {
-    for (key, field) in [("working_dir", "workingDir"), ("tty", "tty"), ("stdin_open", "stdin")] {
-        if draft.service.has(key) {
-            draft.container[field] = draft.service[key].clone();
+    let Service { working_dir, tty, stdin_open, .. } = draft.service;
+    for (field, value) in
+        [("workingDir", json!(working_dir)), ("tty", json!(tty)), ("stdin", json!(stdin_open))]
+    {
+        if !value.is_null() {
+            draft.container[field] = value;
         }
     }
 
@@ -28,7 +31,7 @@ pub fn add(draft: &mut Draft<'_>) {
 }
 
 fn check_image(draft: &mut Draft<'_>) {
-    let platform = draft.service.text("platform");
+    let platform = &draft.service.platform;
     let mut parts = platform.split('/');
     let is_linux = matches!(parts.next(), Some("" | "linux"));
     let wanted = parts.next().map(|name| name.replace("x86_64", "amd64").replace("aarch64", "arm64"));
@@ -36,22 +39,23 @@ fn check_image(draft: &mut Draft<'_>) {
         draft.refuse("platform", format!("the node does not run {platform}"));
     }
 
-    match draft.service.text("pull_policy") {
-        "always" if draft.service.has("build") => draft.note("pull_policy", "the image is built, not pulled"),
+    match draft.service.pull_policy.as_str() {
+        "always" if draft.service.build.is_some() => {
+            draft.note("pull_policy", "the image is built, not pulled")
+        }
         "" | "always" | "never" | "missing" | "if_not_present" | "build" => {}
         _ => draft.note("pull_policy", "an image is pulled again only with --pull"),
     }
 }
 
 fn add_ulimits(draft: &mut Draft<'_>) {
-    let service = draft.service;
-    for (name, value) in service.entries("ulimits") {
-        // One number sets both limits. Compose leaves out a limit of 0.
-        let number = |field: &str| match if value.is_object() { &value[field] } else { value } {
-            Value::Null => Some(0),
-            given => scalar(given).parse().ok(),
+    for (name, limits) in &draft.service.ulimits {
+        let number = |limit: Option<&Scalar>| limit.map_or(Some(0), |limit| limit.0.parse().ok());
+        let (soft, hard) = match limits {
+            Syntax::Short(both) => (Some(both), Some(both)),
+            Syntax::Long(pair) => (pair.soft.as_ref(), pair.hard.as_ref()),
         };
-        let Some((soft, hard)) = number("soft").zip(number("hard")) else {
+        let Some((soft, hard)) = number(soft).zip(number(hard)) else {
             draft.refuse("ulimits", format!("the limits of {name} must be numbers"));
             continue;
         };
@@ -66,9 +70,10 @@ fn add_ulimits(draft: &mut Draft<'_>) {
 
 fn add_command(draft: &mut Draft<'_>) {
     let service = draft.service;
-    let mut entrypoint: Vec<String> = texts(&service["entrypoint"]).map(literal).collect();
-    let mut command: Vec<String> = texts(&service["command"]).map(literal).collect();
-    if service.has("entrypoint") && entrypoint.concat().is_empty() {
+    let words = |list: &Option<Vec<String>>| Vec::from_iter(list.iter().flatten().map(|word| literal(word)));
+    let mut entrypoint = words(&service.entrypoint);
+    let mut command = words(&service.command);
+    if service.entrypoint.is_some() && entrypoint.concat().is_empty() {
         entrypoint = std::mem::take(&mut command);
         if entrypoint.is_empty() {
             draft.refuse("entrypoint", "an empty entrypoint needs a command");
@@ -85,11 +90,12 @@ fn add_command(draft: &mut Draft<'_>) {
 /// Variables often hold passwords, so all whose names allow it go into a Secret.
 fn add_environment(draft: &mut Draft<'_>) {
     let mut data = Map::new();
-    for (name, value) in draft.service.entries("environment").filter(|(_, value)| !value.is_null()) {
+    for (name, value) in &draft.service.environment {
+        let Some(Scalar(value)) = value else { continue };
         if !name.starts_with('.') && name.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) {
-            data.insert(name.clone(), json!(scalar(value)));
+            data.insert(name.clone(), json!(value));
         } else {
-            push(&mut draft.container["env"], json!({"name": name, "value": literal(&scalar(value))}));
+            push(&mut draft.container["env"], json!({"name": name, "value": literal(value)}));
         }
     }
 
@@ -102,23 +108,24 @@ fn add_environment(draft: &mut Draft<'_>) {
 
 fn add_resources(draft: &mut Draft<'_>) {
     let service = draft.service;
-    let number = |path: &str| scalar(service.at(path)).parse::<f64>().ok().filter(|number| *number > 0.0);
+    let Resources { limits, reservations } = &service.deploy.resources;
+    let number = |value: &Scalar| value.0.parse::<f64>().ok().filter(|number| *number > 0.0);
     let cores = |cores: f64| format!("{:.0}m", (cores * 1000.0).max(1.0));
     let bytes = |bytes: f64| format!("{bytes:.0}");
-    let quota = number("cpu_quota").map(|quota| quota / number("cpu_period").unwrap_or(100_000.0));
-    draft.extras.pids_limit =
-        number("deploy.resources.limits.pids").or(number("pids_limit")).map(|limit| limit as u32);
+    let quota =
+        number(&service.cpu_quota).map(|quota| quota / number(&service.cpu_period).unwrap_or(100_000.0));
+    draft.extras.pids_limit = number(&limits.pids).or(number(&service.pids_limit)).map(|limit| limit as u32);
 
     for (resource, limit, request) in [
         (
             "cpu",
-            number("deploy.resources.limits.cpus").or(number("cpus")).or(quota).map(cores),
-            number("deploy.resources.reservations.cpus").map(cores),
+            number(&limits.cpus).or(number(&service.cpus)).or(quota).map(cores),
+            number(&reservations.cpus).map(cores),
         ),
         (
             "memory",
-            number("deploy.resources.limits.memory").or(number("mem_limit")).map(bytes),
-            number("deploy.resources.reservations.memory").or(number("mem_reservation")).map(bytes),
+            number(&limits.memory).or(number(&service.mem_limit)).map(bytes),
+            number(&reservations.memory).or(number(&service.mem_reservation)).map(bytes),
         ),
     ] {
         if let Some(limit) = limit {
@@ -132,28 +139,42 @@ fn add_resources(draft: &mut Draft<'_>) {
     }
 }
 
-/// A key of the service's health check, or else of its image's.
-fn health<'a>(draft: &Draft<'a>, key: &str) -> &'a Value {
-    let own = &draft.service["healthcheck"][key];
-    draft.image.filter(|_| own.is_null()).map_or(own, |image| &image.healthcheck[key])
+/// A duration of Compose's, rounded up.
+fn seconds(text: Option<&String>) -> Option<u64> {
+    Some(apimachinery::duration::parse(text?)?.as_secs_f64().ceil() as u64)
 }
 
-fn health_seconds(draft: &Draft<'_>, key: &str, default: u64) -> u64 {
-    seconds(health(draft, key)).filter(|seconds| *seconds > 0).unwrap_or(default)
-}
-
+/// Each key of the health check is the service's, or else its image's.
 fn add_probes(draft: &mut Draft<'_>) {
-    let mut test = texts(health(draft, "test"));
+    let own = &draft.service.healthcheck;
+    let stored = draft.image.map_or(&Value::Null, |image| &image.healthcheck);
+    let of_image = match <Option<Healthcheck> as serde::Deserialize>::deserialize(stored) {
+        Ok(check) => check.unwrap_or_default(),
+        Err(error) => return draft.refuse("healthcheck", format!("cannot read the image's check: {error}")),
+    };
+    let duration = |key: fn(&Healthcheck) -> &Option<String>, default: u64| {
+        seconds(key(own).as_ref().or(key(&of_image).as_ref()))
+            .filter(|seconds| *seconds > 0)
+            .unwrap_or(default)
+    };
+    let start_period = duration(|check| &check.start_period, 0);
+    draft.health_timeout = Duration::from_secs(start_period);
+
+    let mut test = own.test.as_ref().or(of_image.test.as_ref()).into_iter().flatten().map(String::as_str);
     let command: Vec<String> = match test.next() {
-        _ if draft.service.flag("healthcheck.disable") => return,
+        _ if own.disable => return,
         Some("CMD") => test.map(literal).collect(),
         Some("CMD-SHELL") => ["/bin/sh", "-c"].into_iter().chain(test).map(literal).collect(),
         _ => return,
     };
 
-    let interval = health_seconds(draft, "interval", 30);
-    let timeout = health_seconds(draft, "timeout", 30);
-    let retries = health(draft, "retries").as_u64().filter(|retries| *retries > 0).unwrap_or(3);
+    let interval = duration(|check| &check.interval, 30);
+    let timeout = duration(|check| &check.timeout, 30);
+    let retries = own.retries.or(of_image.retries).filter(|retries| *retries > 0).unwrap_or(3);
+    draft.has_health_check = true;
+    draft.health_timeout =
+        Duration::from_secs(interval.saturating_mul(retries).saturating_add(start_period + timeout));
+
     let probe = |period: u64, failures: u64| {
         json!({"exec": {"command": command}, "periodSeconds": period, "timeoutSeconds": timeout,
             "failureThreshold": failures})
@@ -161,26 +182,18 @@ fn add_probes(draft: &mut Draft<'_>) {
     draft.container["readinessProbe"] = probe(interval, retries);
 
     // This probe only shortens the wait for the first success. It never gives up, which would restart the container.
-    let start_interval = health_seconds(draft, "start_interval", 5);
+    let start_interval = duration(|check| &check.start_interval, 5);
     if start_interval < interval {
         draft.container["startupProbe"] = probe(start_interval, i32::MAX as u64);
     }
 }
 
-/// When Docker would call a container unhealthy whose check has never passed.
-pub fn health_timeout(draft: &Draft<'_>) -> Duration {
-    let probe = |field: &str| draft.container["readinessProbe"][field].as_u64().unwrap_or(0);
-    let failures = probe("periodSeconds").saturating_mul(probe("failureThreshold"));
-    Duration::from_secs(
-        failures.saturating_add(health_seconds(draft, "start_period", 0) + probe("timeoutSeconds")),
-    )
-}
-
 fn add_hooks(draft: &mut Draft<'_>) {
-    for (key, field) in [("post_start", "postStart"), ("pre_stop", "preStop")] {
-        match draft.service.list(key) {
+    let Service { post_start, pre_stop, .. } = draft.service;
+    for (key, field, hooks) in [("post_start", "postStart", post_start), ("pre_stop", "preStop", pre_stop)] {
+        match &hooks[..] {
             [] => {}
-            [hook] => draft.container["lifecycle"][field] = json!({"exec": {"command": hook["command"]}}),
+            [hook] => draft.container["lifecycle"][field] = json!({"exec": {"command": hook.command}}),
             _ => draft.refuse(key, "a container has one such hook. Join the commands"),
         }
     }
@@ -190,9 +203,9 @@ fn add_stop_signal(draft: &mut Draft<'_>) {
     let service = draft.service;
     // With 0, a pod's successor could start before the pod has ended.
     draft.pod["terminationGracePeriodSeconds"] =
-        json!(seconds(&service["stop_grace_period"]).unwrap_or(10).max(1));
+        json!(seconds(service.stop_grace_period.as_ref()).unwrap_or(10).max(1));
 
-    let Some(name) = service["stop_signal"].as_str() else { return };
+    let Some(name) = &service.stop_signal else { return };
     let Some(signal) = parse_signal(name) else {
         return draft.refuse("stop_signal", format!("{name} cannot be sent"));
     };
@@ -200,11 +213,11 @@ fn add_stop_signal(draft: &mut Draft<'_>) {
     if draft.image.is_some_and(|image| parse_signal(&image.stop_signal) == Some(signal)) {
         return;
     }
-    if service.has("pre_stop") || service.has("pid") {
+    if !service.pre_stop.is_empty() || !service.pid.is_empty() {
         return draft.refuse("stop_signal", "it cannot be combined with pre_stop or pid");
     }
 
-    let lowest_pid = if service.flag("init") { "2" } else { "1" };
+    let lowest_pid = if service.init { "2" } else { "1" };
     let mount = draft.helper_mount();
     push(&mut draft.container["volumeMounts"], mount);
     let command = compose_init::command(HELPER, &["stop", signal.as_str(), lowest_pid]);

@@ -5,14 +5,15 @@
 
 use std::net::IpAddr;
 
-use api::value::Read;
+use application::Workload;
 use pod_options::Nameserver;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::draft::{Draft, push};
 use super::shared_network::{has_clients, is_vpn};
-use crate::model::texts;
-use crate::names::{extras, name_of, object_name};
+use crate::file::Membership;
+use crate::names::object_name;
+use crate::object::{Meta, extras};
 
 /// As many as a `resolv.conf` takes.
 const SERVERS_MAX: usize = 3;
@@ -53,11 +54,11 @@ pub fn add(draft: &mut Draft<'_>) -> Vec<Nameserver> {
 
 fn add_settings(draft: &mut Draft<'_>) {
     let service = draft.service;
-    if service.has("dns_search") {
-        draft.pod["dnsConfig"]["searches"] = service["dns_search"].clone();
+    if !service.dns_search.is_empty() {
+        draft.pod["dnsConfig"]["searches"] = json!(service.dns_search);
     }
 
-    for option in texts(&service["dns_opt"]) {
+    for option in &service.dns_opt {
         let option = match option.split_once(':') {
             Some((name, value)) => json!({"name": name, "value": value}),
             None => json!({"name": option}),
@@ -67,9 +68,8 @@ fn add_settings(draft: &mut Draft<'_>) {
 }
 
 fn read_servers(draft: &mut Draft<'_>) -> Vec<IpAddr> {
-    let service = draft.service;
     let mut addresses = Vec::new();
-    for text in texts(&service["dns"]) {
+    for text in &draft.service.dns {
         match text.parse() {
             Ok(_) if addresses.len() == SERVERS_MAX => {
                 draft.note("dns", format!("only the first {SERVERS_MAX} servers are asked"));
@@ -84,31 +84,29 @@ fn read_servers(draft: &mut Draft<'_>) -> Vec<IpAddr> {
 /// A fixed address exists only inside pods, so its service stands for it. `None` for the container itself: a DNS server
 /// that passes names on to its own resolver would get them back without end.
 fn as_seen_from_node(draft: &Draft<'_>, address: IpAddr) -> Option<Nameserver> {
-    let is_fixed = |network: &Value| {
-        ["ipv4_address", "ipv6_address"].iter().any(|field| network.text(field).parse() == Ok(address))
+    let is_fixed = |network: &Membership| {
+        network.ipv4_address.iter().chain(&network.ipv6_address).any(|fixed| fixed.parse() == Ok(address))
     };
-    let mut own_project = draft.project.entries("services");
-    let holder =
-        own_project.find(|(_, service)| service.entries("networks").any(|(_, network)| is_fixed(network)));
+    let mut own_project = draft.project.services.iter();
+    let holder = own_project.find(|(_, service)| service.networks.values().flatten().any(is_fixed));
 
     if address.is_loopback() || holder.is_some_and(|(name, _)| name == draft.name) {
         return None;
     }
     if let Some((name, _)) = holder {
-        let namespace = object_name(draft.project.text("name"));
+        let namespace = object_name(&draft.project.name);
         return Some(Nameserver::Member { namespace, service: object_name(name) });
     }
 
     // A pod has a label for each of its networks.
     let is_there = |(label, fixed): (&String, &Vec<IpAddr>)| {
-        draft.labels.get(label).is_some() && fixed.contains(&address)
+        draft.labels.contains_key(label) && fixed.contains(&address)
     };
-    let mut other_projects = draft.facts.containers.values().flatten();
-    Some(match other_projects.find(|workload| extras(workload).addresses.iter().any(is_there)) {
-        Some(workload) => Nameserver::Member {
-            namespace: workload.text("metadata.namespace").to_owned(),
-            service: name_of(workload).to_owned(),
-        },
+    let has_it = |other: &&Workload| extras(other).is_ok_and(|extras| extras.addresses.iter().any(is_there));
+    Some(match draft.facts.containers.values().flatten().find(has_it) {
+        Some(other) => {
+            Nameserver::Member { namespace: other.namespace().into(), service: other.name().into() }
+        }
         None => Nameserver::Address(address),
     })
 }

@@ -1,10 +1,9 @@
 //! A service's user, privileges and kernel namespaces.
 
-use api::value::Read;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::draft::{Draft, add_step, push};
-use crate::model::{scalar, texts};
+use crate::file::Scalar;
 
 pub fn add(draft: &mut Draft<'_>) {
     add_privileges(draft);
@@ -16,20 +15,20 @@ pub fn add(draft: &mut Draft<'_>) {
 fn add_privileges(draft: &mut Draft<'_>) {
     let service = draft.service;
     // Docker filters system calls by default, and Kubernetes does not.
-    let mut context = match service.flag("privileged") {
+    let mut context = match service.privileged {
         true => json!({"privileged": true}),
         false => json!({"seccompProfile": {"type": "RuntimeDefault"}}),
     };
-    if service.flag("read_only") {
+    if service.read_only {
         context["readOnlyRootFilesystem"] = json!(true);
     }
-    for (key, field) in [("cap_add", "add"), ("cap_drop", "drop")] {
-        for name in texts(&service[key]) {
+    for (names, field) in [(&service.cap_add, "add"), (&service.cap_drop, "drop")] {
+        for name in names {
             push(&mut context["capabilities"][field], json!(name.to_uppercase().trim_start_matches("CAP_")));
         }
     }
 
-    for option in texts(&service["security_opt"]) {
+    for option in &service.security_opt {
         match option.split_once([':', '=']).unwrap_or((option, "true")) {
             ("no-new-privileges", "true") => context["allowPrivilegeEscalation"] = json!(false),
             ("no-new-privileges", "false") | ("apparmor", "docker-default") => {}
@@ -44,26 +43,26 @@ fn add_privileges(draft: &mut Draft<'_>) {
     }
     draft.container["securityContext"] = context;
 
-    if !matches!(service.text("runtime"), "" | "runc") {
-        draft.pod["runtimeClassName"] = service["runtime"].clone();
+    if !matches!(service.runtime.as_str(), "" | "runc") {
+        draft.pod["runtimeClassName"] = json!(service.runtime);
     }
 }
 
 fn add_accounts(draft: &mut Draft<'_>) {
     let service = draft.service;
-    let (user, group) = service.text("user").split_once(':').unwrap_or((service.text("user"), ""));
+    let (user, group) = service.user.split_once(':').unwrap_or((&service.user, ""));
     for (name, field, is_group) in [(user, "runAsUser", false), (group, "runAsGroup", true)] {
         if !name.is_empty() {
-            draft.container["securityContext"][field] = account(draft, "user", name, is_group);
+            draft.container["securityContext"][field] = json!(account(draft, "user", name, is_group));
         }
     }
-    for group in service.list("group_add") {
-        let number = account(draft, "group_add", &scalar(group), true);
-        push(&mut draft.pod["securityContext"]["supplementalGroups"], number);
+    for group in &service.group_add {
+        let Some(number) = account(draft, "group_add", &group.0, true) else { continue };
+        push(&mut draft.pod["securityContext"]["supplementalGroups"], json!(number));
     }
 }
 
-fn account(draft: &mut Draft<'_>, key: &str, name: &str, is_group: bool) -> Value {
+fn account(draft: &mut Draft<'_>, key: &str, name: &str, is_group: bool) -> Option<u32> {
     let table = draft.image.map(|image| if is_group { &image.groups } else { &image.users });
     let number =
         name.parse::<u32>().ok().or((name == "root").then_some(0)).or_else(|| table?.get(name).copied());
@@ -75,13 +74,13 @@ fn account(draft: &mut Draft<'_>, key: &str, name: &str, is_group: bool) -> Valu
             format!("{name} must be looked up in the image. Write its number, or run up as root on the node"),
         ),
     }
-    json!(number)
+    number
 }
 
 fn add_namespaces(draft: &mut Draft<'_>) {
     let service = draft.service;
-    for (key, field) in [("pid", "hostPID"), ("ipc", "hostIPC")] {
-        match service.text(key) {
+    for (key, mode, field) in [("pid", &service.pid, "hostPID"), ("ipc", &service.ipc, "hostIPC")] {
+        match mode.as_str() {
             "" | "private" | "shareable" => {}
             "host" => draft.pod[field] = json!(true),
             other => {
@@ -89,12 +88,12 @@ fn add_namespaces(draft: &mut Draft<'_>) {
             }
         }
     }
-    if !matches!(service.text("userns_mode"), "" | "host") {
+    if !matches!(service.userns_mode.as_str(), "" | "host") {
         draft.refuse("userns_mode", "only host is supported");
     }
 
     // The sandbox is then process 1, and reaps orphans.
-    if service.flag("init") && !service.has("pid") {
+    if service.init && service.pid.is_empty() {
         draft.pod["shareProcessNamespace"] = json!(true);
     }
 }
@@ -102,20 +101,17 @@ fn add_namespaces(draft: &mut Draft<'_>) {
 /// A kubelet admits only a few parameters, so a privileged init container sets them. Docker's rule applies: a parameter
 /// must belong to a namespace of the container's own.
 fn add_sysctls(draft: &mut Draft<'_>) {
-    for (name, value) in draft.service.entries("sysctls") {
+    for (name, Scalar(value)) in &draft.service.sysctls {
         let is_ipc = ["kernel.msg", "kernel.sem", "kernel.shm", "fs.mqueue."]
             .iter()
             .any(|start| name.starts_with(start));
         if name.starts_with("net.") && draft.extras.network_of.is_some() {
             draft.refuse("sysctls", format!("set {name} on the service that owns the network"));
-        } else if is_ipc && draft.service["ipc"] != "host"
+        } else if is_ipc && draft.service.ipc != "host"
             || name.starts_with("net.") && !draft.uses_host_network()
         {
             draft.setup["securityContext"] = json!({"privileged": true});
-            add_step(
-                &mut draft.setup,
-                &["write", &format!("/proc/sys/{}", name.replace('.', "/")), &scalar(value)],
-            );
+            add_step(&mut draft.setup, &["write", &format!("/proc/sys/{}", name.replace('.', "/")), value]);
         } else {
             draft.refuse("sysctls", format!("{name} would change the whole machine. Set it there"));
         }

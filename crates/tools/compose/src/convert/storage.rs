@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::draft::{Draft, HELPER, add_step, push};
 use super::{devices, engine_socket, volume_sources};
-use crate::model::{creates_source, is_engine_socket, scalar, texts};
-use crate::names::{SOURCE_FILE, digest, file_secret, image_of};
+use crate::file::{FileReference, Mount, Scalar, Syntax, TmpfsOptions};
+use crate::names::{SOURCE_FILE, digest, file_secret};
 
 pub fn add(draft: &mut Draft<'_>) {
     let mut seeder = json!({"name": "isopod-seed", "image": draft.container["image"], "command": compose_init::command(HELPER, &[]),
@@ -18,11 +18,11 @@ pub fn add(draft: &mut Draft<'_>) {
         "env": [{"name": "LD_PRELOAD"}]});
 
     let mut mounts = mounts_of(draft, draft.name);
-    mounts.extend(temporary_mounts(draft));
-    for (target, mount) in &mounts {
-        draft.writes_data |= mount["type"] != "tmpfs" && !mount.flag("read_only");
-        match mount.text("type") {
-            "volume" => add_volume(draft, target, mount, &mut seeder),
+    mounts.extend(temporary_mounts(draft).into_iter().map(|(target, mount)| (target, (draft.name, mount))));
+    for (target, (owner, mount)) in &mounts {
+        draft.writes_data |= mount.kind != "tmpfs" && !mount.read_only;
+        match mount.kind.as_str() {
+            "volume" => add_volume(draft, target, owner, mount, &mut seeder),
             "bind" => add_bind(draft, target, mount),
             "tmpfs" => add_tmpfs(draft, target, mount),
             other => draft.refuse("volumes", format!("the type {other} is not supported")),
@@ -34,12 +34,10 @@ pub fn add(draft: &mut Draft<'_>) {
     }
 
     for device in devices::add(draft) {
-        attach(draft, json!({"hostPath": {"path": device.source}}), &device.target, &Value::Null);
+        attach(draft, json!({"hostPath": {"path": device.source}}), &device.target, &Mount::default());
     }
-    for (section, directory) in [("secrets", "/run/secrets"), ("configs", "")] {
-        for reference in draft.service.list(section) {
-            add_file(draft, section, directory, reference);
-        }
+    for (section, reference) in draft.service.files() {
+        add_file(draft, section, reference);
     }
 }
 
@@ -47,53 +45,47 @@ fn clean(path: &str) -> String {
     path.split('/').filter(|part| !matches!(*part, "" | ".")).map(|part| format!("/{part}")).collect()
 }
 
-/// A service's mounts by target, with those of its image and of `volumes_from`. Each names its service as `owner`.
-/// Compose has refused cycles.
-fn mounts_of(draft: &mut Draft<'_>, name: &str) -> BTreeMap<String, Value> {
-    let service = &draft.project["services"][name];
+/// A service's mounts by target, with those of its image and of `volumes_from`. Each comes after the service that
+/// declares it. Compose has refused cycles.
+fn mounts_of<'a>(draft: &mut Draft<'a>, name: &'a str) -> BTreeMap<String, (&'a str, Mount)> {
     let mut mounts = BTreeMap::new();
-    if let Some(image) = draft.facts.image(name, &image_of(draft.project, name, service)) {
-        mounts.extend(
-            image.volumes.iter().map(|target| (clean(target), json!({"type": "volume", "owner": name}))),
-        );
+    let Some(service) = draft.project.services.get(name) else { return mounts };
+    if let Some(image) = draft.facts.image(name, &draft.project.image_of(name)) {
+        let anonymous = Mount { kind: "volume".into(), ..Mount::default() };
+        mounts.extend(image.volumes.iter().map(|target| (clean(target), (name, anonymous.clone()))));
     }
 
-    for from in texts(&service["volumes_from"]) {
+    for from in &service.volumes_from {
         let (other, mode) = from.split_once(':').unwrap_or((from, ""));
-        if draft.project["services"][other].is_null() {
+        if !draft.project.services.contains_key(other) {
             draft.refuse("volumes_from", format!("{from} is not a service of the project"));
         }
-        for (target, mut mount) in
-            mounts_of(draft, other).into_iter().filter(|(_, mount)| mount["type"] != "tmpfs")
-        {
-            mount["read_only"] = json!(mode == "ro" || mount.flag("read_only"));
-            mounts.insert(target, mount);
-        }
+        let mut lent = mounts_of(draft, other);
+        lent.retain(|_, (_, mount)| mount.kind != "tmpfs");
+        lent.values_mut().for_each(|(_, mount)| mount.read_only |= mode == "ro");
+        mounts.extend(lent);
     }
 
-    for mut mount in service.list("volumes").iter().cloned() {
-        mount["owner"] = json!(name);
-        mounts.insert(clean(mount.text("target")), mount);
-    }
+    mounts.extend(service.volumes.iter().map(|mount| (clean(&mount.target), (name, mount.clone()))));
     mounts
 }
 
 /// `tmpfs` and `shm_size`, in the long syntax of `volumes`.
-fn temporary_mounts(draft: &mut Draft<'_>) -> Vec<(String, Value)> {
-    let service = draft.service;
-    let mut mounts = Vec::new();
-    if service.has("shm_size") {
-        mounts.push(("/dev/shm".into(), json!({"type": "tmpfs", "tmpfs": {"size": service["shm_size"]}})));
-    }
+fn temporary_mounts(draft: &mut Draft<'_>) -> Vec<(String, Mount)> {
+    let tmpfs =
+        |size| Mount { kind: "tmpfs".into(), tmpfs: TmpfsOptions { size, mode: None }, ..Mount::default() };
+    let mut mounts =
+        Vec::from_iter(draft.service.shm_size.clone().map(|size| ("/dev/shm".to_owned(), tmpfs(Some(size)))));
 
-    for entry in texts(&service["tmpfs"]) {
+    for entry in &draft.service.tmpfs {
         let (target, options) = entry.split_once(':').unwrap_or((entry, ""));
-        let mut mount = json!({"type": "tmpfs"});
+        let mut mount = tmpfs(None);
         for option in options.split_terminator(',') {
             match option.split_once('=').unwrap_or((option, "")) {
                 ("rw" | "exec", _) => {}
-                ("ro", _) => mount["read_only"] = json!(true),
-                (key @ ("size" | "mode"), value) => mount["tmpfs"][key] = json!(value),
+                ("ro", _) => mount.read_only = true,
+                ("size", size) => mount.tmpfs.size = Some(Scalar(size.into())),
+                ("mode", mode) => mount.tmpfs.mode = Some(Scalar(mode.into())),
                 _ => draft.note("tmpfs", format!("{target} is mounted without {option}")),
             }
         }
@@ -103,7 +95,7 @@ fn temporary_mounts(draft: &mut Draft<'_>) -> Vec<(String, Value)> {
 }
 
 /// Mounts a source into the service's container, and returns the name of its volume.
-fn attach(draft: &mut Draft<'_>, source: Value, target: &str, mount: &Value) -> String {
+fn attach(draft: &mut Draft<'_>, source: Value, target: &str, mount: &Mount) -> String {
     // A pod may list a claim only once.
     let borrowed = source.at("hostPath.path").as_str().filter(|path| compose_pod::claim_at(path).is_some());
     let claim = source.at("persistentVolumeClaim.claimName").as_str().or(borrowed);
@@ -114,58 +106,59 @@ fn attach(draft: &mut Draft<'_>, source: Value, target: &str, mount: &Value) -> 
     draft.add_volume(&name, source);
 
     let mut entry = json!({"name": name, "mountPath": target});
-    if mount.flag("read_only") {
+    if mount.read_only {
         entry["readOnly"] = json!(true);
     }
-    if mount.has("volume.subpath") {
-        entry["subPath"] = mount.at("volume.subpath").clone();
+    if let Some(path) = &mount.volume.subpath {
+        entry["subPath"] = json!(path);
     }
-    match mount.text("bind.propagation").trim_start_matches('r') {
+    let propagation = mount.bind.as_ref().and_then(|bind| bind.propagation.as_deref());
+    match propagation.unwrap_or_default().trim_start_matches('r') {
         "" | "private" => {}
         "slave" => entry["mountPropagation"] = json!("HostToContainer"),
-        _ if draft.service.flag("privileged") => entry["mountPropagation"] = json!("Bidirectional"),
+        _ if draft.service.privileged => entry["mountPropagation"] = json!("Bidirectional"),
         _ => draft.refuse("volumes.bind.propagation", "shared mounts need privileged: true"),
     }
     push(&mut draft.container["volumeMounts"], entry);
     name
 }
 
-fn add_volume(draft: &mut Draft<'_>, target: &str, mount: &Value, seeder: &mut Value) {
-    let source = volume_sources::of(draft, target, mount);
+fn add_volume(draft: &mut Draft<'_>, target: &str, owner: &str, mount: &Mount, seeder: &mut Value) {
+    let definition = draft.project.volumes.get(&mount.source).cloned().unwrap_or_default();
+    let source = volume_sources::of(draft, &mount.source, &definition, owner, target);
     // To fill a share that the service only reads, the pod would have to write to it.
-    let stays_unwritten = volume_sources::has_option(&draft.project["volumes"][mount.text("source")], "ro")
-        || source.has("flexVolume") && mount.flag("read_only");
-    let mut mount = mount.clone();
-    mount["read_only"] = json!(stays_unwritten || mount.flag("read_only"));
+    let stays_unwritten =
+        volume_sources::has_option(&definition, "ro") || source.has("flexVolume") && mount.read_only;
+    let mount = Mount { read_only: stays_unwritten || mount.read_only, ..mount.clone() };
 
     let name = attach(draft, source, target, &mount);
-    if !stays_unwritten && !mount.flag("volume.nocopy") && !mount.has("volume.subpath") {
+    if !stays_unwritten && !mount.volume.nocopy && mount.volume.subpath.is_none() {
         let path = format!("/.isopod-volumes/{}", digest(target));
         push(&mut seeder["volumeMounts"], json!({"name": name, "mountPath": path}));
         add_step(seeder, &["seed", target, &path]);
     }
 }
 
-fn add_bind(draft: &mut Draft<'_>, target: &str, mount: &Value) {
-    let path = mount.text("source");
-    if is_engine_socket(mount) && !engine_socket::check(draft, path) {
+fn add_bind(draft: &mut Draft<'_>, target: &str, mount: &Mount) {
+    let path = &mount.source;
+    if mount.is_engine_socket() && !engine_socket::check(draft, path) {
         return;
     }
 
     let mut source = json!({"hostPath": {"path": path}});
-    if creates_source(mount) && !draft.facts.bound_files.contains(path) {
+    if mount.creates_source() && !draft.facts.bound_files.contains(path) {
         source["hostPath"]["type"] = json!("DirectoryOrCreate");
     }
     attach(draft, source, target, mount);
 }
 
-fn add_tmpfs(draft: &mut Draft<'_>, target: &str, mount: &Value) {
-    if mount.has("tmpfs.mode") {
+fn add_tmpfs(draft: &mut Draft<'_>, target: &str, mount: &Mount) {
+    if mount.tmpfs.mode.is_some() {
         draft.note("tmpfs", format!("{target} is writable for all users, whatever its mode"));
     }
 
     let mut source = json!({"emptyDir": {"medium": "Memory"}});
-    let size = scalar(mount.at("tmpfs.size")).to_uppercase();
+    let size = mount.tmpfs.size.as_ref().map(|size| size.0.to_uppercase()).unwrap_or_default();
     if !size.is_empty() {
         let suffix = if size.ends_with(['K', 'M', 'G']) { "i" } else { "" };
         source["emptyDir"]["sizeLimit"] = json!(format!("{size}{suffix}"));
@@ -173,51 +166,45 @@ fn add_tmpfs(draft: &mut Draft<'_>, target: &str, mount: &Value) {
     attach(draft, source, target, mount);
 }
 
-fn add_file(draft: &mut Draft<'_>, section: &str, directory: &str, reference: &Value) {
-    let key = reference.text("source");
-    let target = match reference["target"].as_str().unwrap_or(key) {
-        absolute if absolute.starts_with('/') => absolute.to_owned(),
-        relative => format!("{directory}/{relative}"),
+fn add_file(draft: &mut Draft<'_>, section: &str, reference: &FileReference) {
+    let FileReference { source: key, uid, gid, mode, .. } = reference;
+    let path = draft.project.file(section, key).file;
+    let target = match reference.target.as_ref().unwrap_or(key) {
+        absolute if absolute.starts_with('/') => absolute.clone(),
+        relative if section == "secrets" => format!("/run/secrets/{relative}"),
+        relative => format!("/{relative}"),
     };
+    let mut mount = Mount { read_only: true, ..Mount::default() };
     let Some(file) = draft.facts.files.get(&format!("{section}.{key}")) else {
-        if ["uid", "gid", "mode"].iter().any(|field| reference.has(field)) {
-            draft.note(
-                section,
-                format!("{key} is mounted from the machine, with the owner and mode that it has there"),
-            );
+        if uid.is_some() || gid.is_some() || mode.is_some() {
+            let text =
+                format!("{key} is mounted from the machine, with the owner and mode that it has there");
+            draft.note(section, text);
         }
-        let source = json!({"hostPath": {"path": draft.project[section][key]["file"]}});
-        attach(draft, source, &target, &json!({"read_only": true}));
+        attach(draft, json!({"hostPath": {"path": path}}), &target, &mount);
         return;
     };
 
-    let number = |field: &str, radix: u32, default: u32| match &reference[field] {
-        Value::Null => Some(default),
-        Value::String(text) => u32::from_str_radix(text, radix).ok(),
-        other => other.as_u64()?.try_into().ok(),
+    let number = |given: &Option<Scalar>, default: u32| given.as_ref().map_or(Ok(default), |id| id.0.parse());
+    let mode = match mode {
+        Some(Syntax::Short(number)) => Ok(*number),
+        Some(Syntax::Long(octal)) => u32::from_str_radix(octal, 8),
+        None => Ok(file.mode),
     };
-    let (Some(mode), Some(uid), Some(gid)) =
-        (number("mode", 8, file.mode), number("uid", 10, file.uid), number("gid", 10, file.gid))
-    else {
+    let (Ok(mode), Ok(uid), Ok(gid)) = (mode, number(uid, file.uid), number(gid, file.gid)) else {
         return draft.refuse(section, format!("the uid, gid and mode of {key} must be numbers"));
     };
 
     let name = file_secret(draft.name, section, key);
-    let mut secret = draft.object(
-        "v1",
-        "Secret",
-        &name,
-        json!({"data": {"content": BASE64_STANDARD.encode(&file.bytes)}}),
-    );
-    if let Some(path) = draft.project[section][key]["file"].as_str() {
-        secret["metadata"]["annotations"][SOURCE_FILE] = json!(path);
+    let data = json!({"content": BASE64_STANDARD.encode(&file.bytes)});
+    let mut secret = draft.object("v1", "Secret", &name, json!({"data": data}));
+    if let Some(path) = path {
+        secret.set_annotation(SOURCE_FILE, path);
     }
-    if !draft.secrets.contains(&secret) {
-        draft.secrets.push(secret);
-    }
+    draft.add_secret(secret);
 
     let source = json!({"secret": {"secretName": name, "defaultMode": mode}});
-    let mount = json!({"read_only": true, "volume": {"subpath": "content"}});
+    mount.volume.subpath = Some("content".into());
     if (uid, gid) == (0, 0) {
         attach(draft, source, &target, &mount);
         return;

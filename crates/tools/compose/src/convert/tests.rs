@@ -1,8 +1,13 @@
 //! Projects as `compose config --format json` prints them.
 
+use api::value::Read;
+use apimachinery::codec::{Strictness, normalize};
+use serde_json::Value;
+
 use super::*;
 use crate::model::{File, Image, KnownVolume, Settings};
-use crate::names::REVISION;
+use crate::names::REVISION_IMAGE;
+use crate::object::revision;
 
 fn plan_with(mut services: Value, facts: &Facts) -> Plan {
     for service in services.as_object_mut().unwrap().values_mut() {
@@ -15,19 +20,27 @@ fn plan_with(mut services: Value, facts: &Facts) -> Plan {
         "volumes": {"db_data": {"name": "shop_db_data"}, "db-data": {"name": "shop_db-data"},
             "media": {"name": "media"}, "pages": {"name": "wiki_pages", "external": true},
             "nas": {"name": "shop_nas", "driver_opts": {"type": "cifs", "device": "//nas/a", "o": "ro,password=hunter2"}}}});
-    convert(&project, facts)
+    let plan = convert(&crate::testing::project(project), facts);
+
+    // The objects are built as JSON, so each test also checks them against the API's schema.
+    for object in plan.objects().chain([&plan.namespace]) {
+        let (group, version) = object.api_version.split_once('/').unwrap_or(("", &object.api_version));
+        let schema = apimachinery::schema::for_kind(group, version, &object.kind).unwrap();
+        normalize(&json!(object), schema, Strictness::Strict).unwrap();
+    }
+    plan
 }
 
 fn plan(services: Value) -> Plan {
     plan_with(services, &Facts::default())
 }
 
-fn find<'a>(plan: &'a Plan, wanted: &str) -> &'a Value {
-    plan.objects().find(|object| id(object) == wanted).expect(wanted)
+fn find<'a>(plan: &'a Plan, wanted: &str) -> &'a Object {
+    plan.objects().find(|object| object.id() == wanted).expect(wanted)
 }
 
 fn pod(plan: &Plan) -> &Value {
-    plan.units[0].workload.at("spec.template.spec")
+    plan.units[0].manifest.body.at("spec.template.spec")
 }
 
 fn refusals(plan: &Plan) -> Vec<String> {
@@ -67,7 +80,13 @@ fn keys_become_fields_of_the_container() {
 #[test]
 fn what_cannot_be_honoured_is_named_with_its_service() {
     for (service, key) in [
-        (json!({"from_the_future": 1}), "from_the_future"),
+        (json!({"from_the_future": 1, "x-mine": 1, "unset": false}), "from_the_future"),
+        (json!({"networks": {"default": {"interface_name": "a"}}}), "networks.interface_name"),
+        (
+            json!({"deploy": {"resources": {"reservations": {"pids": 1}}}}),
+            "deploy.resources.reservations.pids",
+        ),
+        (json!({"healthcheck": {"test": ["CMD", "x"], "retries": 1_u64 << 40}}), "values"),
         (json!({"networks": {"default": {"ipv4_address": "10.0.0"}}}), "networks.ipv4_address"),
         (json!({"device_cgroup_rules": ["c 1 rw"]}), "device_cgroup_rules"),
         (json!({"gpus": [{"driver": "other"}]}), "gpus"),
@@ -89,8 +108,9 @@ fn what_cannot_be_honoured_is_named_with_its_service() {
 }
 
 fn extras(plan: &Plan) -> Value {
-    let text = crate::names::annotation(plan.units[0].workload.at("spec.template"), compose_pod::EXTRAS);
-    serde_json::from_str(text).unwrap_or_default()
+    let text =
+        plan.units[0].manifest.body.at("spec.template.metadata.annotations")[compose_pod::EXTRAS].as_str();
+    serde_json::from_str(text.unwrap_or("null")).unwrap()
 }
 
 #[test]
@@ -113,7 +133,7 @@ fn cluster_dns_asks_the_chosen_servers_and_finds_a_fixed_address_by_its_service(
     let plan = plan(json!({"a": {"dns": ["172.20.0.2", "192.0.2.53"]},
         "b": {"dns": ["127.0.0.1", "172.20.0.2"], "networks": {"default": {"ipv4_address": "172.20.0.2"}}},
         "c": {"dns": ["192.0.2.53"], "network_mode": "host"}}));
-    let servers = |service| crate::names::annotation(find(&plan, service), pod_options::NAMESERVERS);
+    let servers = |service| find(&plan, service).annotation(pod_options::NAMESERVERS);
 
     let expected = json!([{"namespace": "shop", "service": "b"}, "192.0.2.53"]);
     assert_eq!(serde_json::from_str::<Value>(servers("service/a")).unwrap(), expected);
@@ -121,7 +141,7 @@ fn cluster_dns_asks_the_chosen_servers_and_finds_a_fixed_address_by_its_service(
     assert!(!pod(&plan).has("dnsConfig"));
 
     assert_eq!([servers("service/b"), servers("service/c")], ["", ""]);
-    let on_host = plan.units[2].workload.at("spec.template.spec");
+    let on_host = plan.units[2].manifest.body.at("spec.template.spec");
     assert_eq!(on_host["dnsPolicy"], "None");
     assert_eq!(on_host["dnsConfig"]["nameservers"], json!(["192.0.2.53"]));
 }
@@ -172,9 +192,9 @@ fn a_volume_of_another_project_is_shared_unless_this_one_has_its_own() {
 #[test]
 fn the_password_of_a_share_is_only_in_a_secret() {
     let plan = plan(json!({"a": {"volumes": [volume("nas", "/a")]}}));
-    assert_eq!(find(&plan, "secret/a.volumes.nas")["stringData"]["options"], "ro,password=hunter2");
+    assert_eq!(find(&plan, "secret/a.volumes.nas").body["stringData"]["options"], "ro,password=hunter2");
     assert_eq!(pod(&plan)["volumes"][0].text("flexVolume.options.device"), "//nas/a");
-    assert!(!plan.units[0].workload.to_string().contains("hunter2"));
+    assert!(!plan.units[0].manifest.body.to_string().contains("hunter2"));
 }
 
 #[test]
@@ -233,13 +253,13 @@ fn a_host_of_traefik_is_published_on_request_and_only_with_all_its_protection() 
         facts.settings.traefik_labels = is_wanted;
 
         let plan = plan_with(json!({"a": {"labels": labels, "expose": ["81"]}}), &facts);
-        plan.network.into_iter().filter(|object| object["kind"] == "Ingress").collect::<Vec<_>>()
+        plan.network.into_iter().filter(|object| object.kind == "Ingress").collect::<Vec<_>>()
     };
 
     let published = ingresses(true, "services.a.loadbalancer.server.port", "82");
     let restriction = json!({"nginx.ingress.kubernetes.io/whitelist-source-range": "10.0.0.0/8"});
-    assert_eq!(published[0]["metadata"]["annotations"], restriction);
-    assert!(published[1].to_string().contains(r#""number":82"#));
+    assert_eq!(json!(published[0].metadata.annotations), restriction);
+    assert!(published[1].body.to_string().contains(r#""number":82"#));
     assert_eq!(ingresses(true, "routers.a.priority", "999").len(), 1);
     assert!(ingresses(false, "routers.a.priority", "1").is_empty());
 
@@ -279,12 +299,12 @@ fn scripts_run_once_and_writers_never_overlap() {
         (json!({"volumes": [volume("db_data", "/data")]}), "StatefulSet"),
         (json!({"volumes": [{"type": "bind", "source": "/x", "target": "/x"}]}), "StatefulSet"),
     ] {
-        assert_eq!(plan(json!({"a": service})).units[0].workload["kind"], kind, "{service}");
+        assert_eq!(plan(json!({"a": service})).units[0].manifest.kind, kind, "{service}");
     }
 
     let awaited =
         plan(json!({"a": {}, "b": {"depends_on": {"a": {"condition": "service_completed_successfully"}}}}));
-    assert_eq!(find(&awaited, "job/a")["spec"]["backoffLimit"], 0);
+    assert_eq!(find(&awaited, "job/a").body["spec"]["backoffLimit"], 0);
 }
 
 #[test]
@@ -292,21 +312,19 @@ fn the_environment_is_kept_exactly_and_its_change_restarts_only_its_service() {
     let printed = crate::source::parse(r#"{"A": "$$$$ $$(B)\n", "UNSET": null}"#).unwrap();
     let before = plan(json!({"a": {"environment": printed}, "b": {}}));
     let after = plan(json!({"a": {"environment": {"A": ""}}, "b": {}}));
-    let revision =
-        |plan: &Plan| plan.units[0].workload.at("spec.template.metadata.annotations")[REVISION].clone();
 
-    assert_eq!(find(&before, "secret/a.environment")["stringData"], json!({"A": "$$ $(B)\n"}));
-    assert_ne!(revision(&before), revision(&after));
-    assert_eq!(before.units[1].workload, after.units[1].workload);
+    assert_eq!(find(&before, "secret/a.environment").body["stringData"], json!({"A": "$$ $(B)\n"}));
+    assert_ne!(revision(&before.units[0].workload), revision(&after.units[0].workload));
+    assert_eq!(before.units[1].manifest, after.units[1].manifest);
 }
 
 #[test]
 fn every_name_resolves_and_no_object_is_shared() {
     let named = plan(json!({"My_DB": {"container_name": "sql"}, "web": {"links": ["My_DB:db.lan"]}}));
-    let annotations = find(&named, "service/my-db").at("metadata.annotations");
+    let annotations = json!(find(&named, "service/my-db").metadata.annotations);
     assert_eq!(annotations["isopod.io/dns-aliases"], "db.lan,my_db,shop-my_db-1");
     assert_eq!(annotations[compose_pod::NETWORKS], r#"{"shop_default":["my_db","shop-my_db-1","sql"]}"#);
-    assert_eq!(find(&named, "service/sql")["spec"], find(&named, "service/my-db")["spec"]);
+    assert_eq!(find(&named, "service/sql").body["spec"], find(&named, "service/my-db").body["spec"]);
 
     assert!(refusals(&plan(json!({"a_b": {}, "a-b": {}}))).contains(&"service/a-b: name".into()));
     let volumes = plan(json!({"a": {"volumes": [volume("db_data", "/a"), volume("db-data", "/b")]}}));
@@ -321,11 +339,11 @@ fn private_ports_and_internal_networks_stay_closed() {
 
     assert_eq!(pod(&plan)["containers"][0]["ports"][0]["hostIP"], "127.0.0.1");
     assert_eq!(
-        find(&plan, "networkpolicy/a")["spec"]["ingress"][1]["ports"],
+        find(&plan, "networkpolicy/a").body["spec"]["ingress"][1]["ports"],
         json!([{"port": 2, "protocol": "TCP"}])
     );
-    assert_eq!(find(&plan, "networkpolicy/b")["spec"]["policyTypes"], json!(["Ingress", "Egress"]));
-    assert!(!find(&plan, "deployment/b").to_string().contains("hostPort"));
+    assert_eq!(find(&plan, "networkpolicy/b").body["spec"]["policyTypes"], json!(["Ingress", "Egress"]));
+    assert!(!find(&plan, "deployment/b").body.to_string().contains("hostPort"));
 }
 
 #[test]
@@ -337,11 +355,11 @@ fn stored_settings_give_the_same_claims_user_and_site() {
     let services = json!({"db": {"user": "sql", "volumes": [volume("db_data", "/data")]}, "dump": {"volumes_from": ["db"]}});
     let plan = plan_with(services, &facts);
 
-    let claims: Vec<&str> = plan.claims.iter().map(|claim| claim.object.text("metadata.name")).collect();
+    let claims: Vec<&str> = plan.claims.iter().map(|claim| claim.object.name()).collect();
     assert_eq!(claims, ["db-data", "db-c06682b718"]);
     assert_eq!(pod(&plan)["containers"][0]["securityContext"]["runAsUser"], 70);
     assert_eq!(pod(&plan)["containers"][0]["readinessProbe"]["periodSeconds"], 2);
-    assert!(find(&plan, "ingress/a.lan").to_string().contains(r#""number":81"#));
+    assert!(find(&plan, "ingress/a.lan").body.to_string().contains(r#""number":81"#));
 }
 
 #[test]
@@ -350,7 +368,7 @@ fn a_new_image_or_secret_changes_the_pod() {
         let mut facts = Facts::default();
         facts.settings.images.insert("app".into(), Image { id: image.into(), ..Image::default() });
         facts.files.insert("secrets.key".into(), File { bytes: secret.into(), mode: 0o444, uid: 0, gid: 0 });
-        plan_with(json!({"a": {"secrets": [{"source": "key"}]}}), &facts).units.remove(0).workload
+        plan_with(json!({"a": {"secrets": [{"source": "key"}]}}), &facts).units.remove(0).manifest
     };
     assert_ne!(workload("1", "a"), workload("2", "a"));
     assert_ne!(workload("1", "a"), workload("1", "b"));
@@ -368,9 +386,7 @@ fn a_service_runs_its_pinned_image_and_a_new_pin_repeats_no_script() {
     let images: Vec<&str> = containers.map(|container| container.text("image")).collect();
     assert_eq!(images, [compose_init::IMAGE, "app@sha256:1", "app@sha256:1"]);
 
-    let revision =
-        |plan: &Plan| plan.units[0].workload.at("spec.template.metadata.annotations")[REVISION].clone();
-    assert_eq!(revision(&pinned), revision(&plan(services)));
+    assert_eq!(revision(&pinned.units[0].workload), revision(&plan(services).units[0].workload));
 }
 
 #[test]
@@ -410,7 +426,37 @@ fn password_hashes_in_labels_reach_only_secrets() {
             Facts { settings: Settings { traefik_labels, ..Settings::default() }, ..Facts::default() };
         let plan = plan_with(json!({"web": {"labels": labels}}), &facts);
 
-        let holders = plan.objects().filter(|object| object.to_string().contains("hunter2"));
-        assert_eq!(Vec::from_iter(holders.map(|object| object.text("kind"))), want);
+        let holders = plan.objects().filter(|object| json!(object).to_string().contains("hunter2"));
+        assert_eq!(Vec::from_iter(holders.map(|object| object.kind())), want);
     }
+}
+
+#[test]
+fn an_updated_service_keeps_its_revision_until_something_else_changes() {
+    let up = |version: &str, variable: &str, live: Option<&Object>, knows_first: bool| {
+        let mut facts = Facts::default();
+        facts.settings.images.insert("app".into(), Image { id: version.into(), ..Image::default() });
+        facts.settings.pins.insert("app".into(), format!("app@{version}"));
+        facts.workloads.extend(live.map(|live| live.workload().unwrap()));
+        facts.earlier_pins.extend(knows_first.then(|| ("app@1".into(), "1".into())));
+        let service = json!({"restart": "always", "environment": {"A": variable}});
+        plan_with(json!({"a": service}), &facts).units.remove(0).manifest
+    };
+    let first = up("1", "a", None, false);
+    let mut updated = first.clone();
+    crate::pins::set_image(&mut updated.body["spec"]["template"], "app@2");
+
+    let second = up("2", "a", Some(&updated), true);
+    assert_eq!((&second.body, second.annotation(REVISION_IMAGE)), (&updated.body, "app@1 1"));
+    assert_eq!(up("2", "a", Some(&second), false), second);
+    assert_eq!(up("1", "a", Some(&first), true), first);
+    for (version, variable) in [("2", "b"), ("3", "a")] {
+        assert_eq!(up(version, variable, Some(&second), true), up(version, variable, None, false));
+    }
+}
+
+#[test]
+fn a_release_does_not_change_the_revision_of_an_unchanged_service() {
+    let plan = plan(json!({"a": {"environment": {"A": "b"}, "volumes": [volume("db_data", "/data")]}}));
+    assert_eq!(revision(&plan.units[0].workload), "fbec9f5929");
 }

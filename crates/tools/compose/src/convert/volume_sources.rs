@@ -1,11 +1,12 @@
 //! Where the files of a volume are: in a claim of this project or of another, or in what its `driver_opts` mount.
 
-use api::value::Read;
 use serde_json::{Value, json};
 
 use super::draft::Draft;
+use crate::file::{Service, Volume};
 use crate::model::{Anonymous, Claim, KnownVolume};
-use crate::names::{EXTERNAL, PROJECT_LABEL, VOLUME_NAME, claim_name, digest, image_of, object_name};
+use crate::names::{EXTERNAL, PROJECT_LABEL, VOLUME_NAME, digest, object_name};
+use crate::object::Object;
 
 /// Compose's volumes have no size, and `local-path` enforces this one on disks with project quotas. Listings
 /// recognize it by `backup::Volume::is_placeholder_capacity`.
@@ -13,34 +14,36 @@ const CLAIM_SIZE: &str = "1Ti";
 /// On the node's own tmpfs.
 const SHARED_MEMORY: &str = "/run/isopod-compose/tmpfs";
 
-/// The source of the pod's volume.
-pub fn of(draft: &mut Draft<'_>, target: &str, mount: &Value) -> Value {
-    let key = mount.text("source");
-    let definition = &draft.project["volumes"][key];
-    if !matches!(definition.text("driver"), "" | "local") {
+/// The source of the pod's volume. `key` is empty for an anonymous one, which the service `owner` has at `target`.
+pub fn of(draft: &mut Draft<'_>, key: &str, definition: &Volume, owner: &str, target: &str) -> Value {
+    if !matches!(definition.driver.as_str(), "" | "local") {
         draft.refuse(
             "volumes",
             format!("{key} needs a plugin of Docker. Mount it on the machine, and use a bind mount"),
         );
         json!({})
-    } else if definition.entries("driver_opts").next().is_some() {
+    } else if !definition.driver_opts.is_empty() {
         mounted(draft, key, definition)
-    } else if key.is_empty() && draft.replicas() > 1 {
+    } else if key.is_empty() && draft.service.replicas() > 1 {
         draft.note("volumes", format!("each replica's files in {target} last only as long as its pod"));
         json!({"emptyDir": {}})
     } else if let Some(other) = lender(draft, definition) {
         json!({"hostPath": {"path": compose_pod::claim_path(&other.namespace, &other.claim), "type": "Directory"}})
     } else {
-        json!({"persistentVolumeClaim": {"claimName": add_claim(draft, target, mount, definition)}})
+        json!({"persistentVolumeClaim": {"claimName": add_claim(draft, definition, owner, target)}})
     }
 }
 
-pub fn has_option(definition: &Value, wanted: &str) -> bool {
-    definition.text("driver_opts.o").split(',').any(|option| option.trim() == wanted)
+fn driver_option<'a>(definition: &'a Volume, name: &str) -> &'a str {
+    definition.driver_opts.get(name).map_or("", |value| &value.0)
 }
 
-fn mounted(draft: &mut Draft<'_>, key: &str, definition: &Value) -> Value {
-    let [kind, device, options] = ["type", "device", "o"].map(|name| definition["driver_opts"].text(name));
+pub fn has_option(definition: &Volume, wanted: &str) -> bool {
+    driver_option(definition, "o").split(',').any(|option| option.trim() == wanted)
+}
+
+fn mounted(draft: &mut Draft<'_>, key: &str, definition: &Volume) -> Value {
+    let [kind, device, options] = ["type", "device", "o"].map(|name| driver_option(definition, name));
     if has_option(definition, "bind") || has_option(definition, "rbind") {
         for option in
             options.split(',').filter(|option| !["bind", "rbind", "rw", "ro"].contains(&option.trim()))
@@ -51,17 +54,17 @@ fn mounted(draft: &mut Draft<'_>, key: &str, definition: &Value) -> Value {
     }
 
     let has_others =
-        definition.entries("driver_opts").any(|(name, _)| !["type", "device", "o"].contains(&name.as_str()));
+        definition.driver_opts.keys().any(|name| !["type", "device", "o"].contains(&name.as_str()));
     if kind.is_empty() || device.is_empty() || has_others {
         draft.refuse("volumes", format!("the driver_opts of {key} must be type, device and perhaps o"));
     }
 
-    let uses_it = |service: &Value| {
-        service.has("volumes_from") || service.list("volumes").iter().any(|mount| mount["source"] == key)
+    let uses_it = |service: &&Service| {
+        !service.volumes_from.is_empty() || service.volumes.iter().any(|mount| mount.source == key)
     };
-    let users = draft.project.entries("services").filter(|(_, service)| uses_it(service)).count();
-    if kind == "tmpfs" && (users > 1 || draft.replicas() > 1) {
-        let path = format!("{SHARED_MEMORY}/{}", digest(definition.text("name")));
+    let users = draft.project.services.values().filter(uses_it).count();
+    if kind == "tmpfs" && (users > 1 || draft.service.replicas() > 1) {
+        let path = format!("{SHARED_MEMORY}/{}", digest(&definition.name));
         draft.note(
             "volumes",
             format!("{key} is shared, so it is the directory {path} until a reboot, without its options"),
@@ -72,18 +75,16 @@ fn mounted(draft: &mut Draft<'_>, key: &str, definition: &Value) -> Value {
     // The options may hold a password.
     let name = format!("{}.volumes.{}", object_name(draft.name), object_name(key));
     let secret = draft.object("v1", "Secret", &name, json!({"stringData": {"options": options}}));
-    if !draft.secrets.contains(&secret) {
-        draft.secrets.push(secret);
-    }
+    draft.add_secret(secret);
     draft.needs_host_access = true;
     json!({"flexVolume": {"driver": compose_pod::MOUNT_DRIVER, "fsType": kind, "options": {"device": device},
         "secretRef": {"name": name}}})
 }
 
 /// The claim of another project that is this volume. A volume belongs to the project that named it first.
-fn lender<'a>(draft: &mut Draft<'a>, definition: &Value) -> Option<&'a KnownVolume> {
-    let name = definition["name"].as_str()?;
-    let claim = claim_name(draft.project, name);
+fn lender<'a>(draft: &mut Draft<'a>, definition: &Volume) -> Option<&'a KnownVolume> {
+    let name = Some(definition.name.as_str()).filter(|name| !name.is_empty())?;
+    let claim = draft.project.claim_name(name);
     let (own, others): (Vec<&KnownVolume>, Vec<&KnownVolume>) =
         draft.facts.volumes.iter().partition(|volume| draft.labels[PROJECT_LABEL] == volume.namespace);
     let holders: Vec<&KnownVolume> = others.iter().copied().filter(|volume| volume.is_called(name)).collect();
@@ -130,32 +131,31 @@ fn lender<'a>(draft: &mut Draft<'a>, definition: &Value) -> Option<&'a KnownVolu
     None
 }
 
-fn add_claim(draft: &mut Draft<'_>, target: &str, mount: &Value, definition: &Value) -> String {
-    let docker_name = definition["name"].as_str().map(str::to_owned);
+fn add_claim(draft: &mut Draft<'_>, definition: &Volume, owner: &str, target: &str) -> String {
+    let docker_name = Some(definition.name.clone()).filter(|name| !name.is_empty());
     let name = match &docker_name {
-        Some(name) => claim_name(draft.project, name),
-        None => format!("{}-{}", object_name(mount.text("owner")), digest(target)),
+        Some(name) => draft.project.claim_name(name),
+        None => format!("{}-{}", object_name(owner), digest(target)),
     };
 
+    let namespace = &draft.labels[PROJECT_LABEL];
     let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": CLAIM_SIZE}}});
-    let mut object = draft.object("v1", "PersistentVolumeClaim", &name, json!({"spec": spec}));
-    object["metadata"]["labels"] = json!({PROJECT_LABEL: draft.labels[PROJECT_LABEL]});
+    let mut object = Object::new("v1", "PersistentVolumeClaim", namespace, &name, json!({"spec": spec}));
+    object.set_label(PROJECT_LABEL, namespace);
     if let Some(name) = &docker_name {
-        object["metadata"]["annotations"][VOLUME_NAME] = json!(name);
+        object.set_annotation(VOLUME_NAME, name);
     }
-    if definition.flag("external") {
-        object["metadata"]["annotations"][EXTERNAL] = json!("true");
+    if definition.external {
+        object.set_annotation(EXTERNAL, "true");
     }
 
     if !draft.plan.claims.iter().any(|claim| claim.object == object) {
-        let anonymous = docker_name.is_none().then(|| anonymous(draft, mount.text("owner"), target));
+        let anonymous = docker_name.is_none().then(|| {
+            let reference = draft.project.image_of(owner);
+            let image = draft.facts.image(owner, &reference).map_or(reference, |image| image.id.clone());
+            Anonymous { service: owner.to_owned(), target: target.to_owned(), image }
+        });
         draft.plan.claims.push(Claim { object, docker_name, anonymous });
     }
     name
-}
-
-fn anonymous(draft: &Draft<'_>, service: &str, target: &str) -> Anonymous {
-    let name = image_of(draft.project, service, &draft.project["services"][service]);
-    let image = draft.facts.image(service, &name).map(|image| image.id.clone()).unwrap_or(name);
-    Anonymous { service: service.to_owned(), target: target.to_owned(), image }
 }

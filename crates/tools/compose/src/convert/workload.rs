@@ -1,14 +1,15 @@
 //! Chooses the controller of a service's pods, and completes their template.
 
-use api::value::{Read, Write};
+use api::value::Read;
 use apimachinery::validation::qualified_name;
 use compose_pod::{EXTRAS, Extras, HOST_ACCESS};
 use serde_json::{Value, json};
 
 use super::draft::{Draft, push};
-use super::process::health_timeout;
-use crate::model::{Unit, texts};
-use crate::names::{CONDITIONS, DEPENDS_ON, REVISION, SERVICE_LABEL, digest, object_name};
+use crate::file::Service;
+use crate::model::Unit;
+use crate::names::{CONDITIONS, DEPENDS_ON, REVISION, REVISION_IMAGE, SERVICE_LABEL, digest, object_name};
+use crate::object::{Meta, image_in, revision};
 use crate::pins;
 
 /// The commands of base images. What they run is up to their arguments.
@@ -17,7 +18,7 @@ const INTERPRETERS: [&str; 6] = ["sh", "bash", "node", "bun", "python", "python3
 const LOGIN_LABELS: [&str; 5] = ["basicauth", "basic_auth", "digestauth", "auth.basic", "auth.digest"];
 
 pub fn finish(mut draft: Draft<'_>) {
-    if is_awaited(&draft, "service_healthy") && !draft.container.has("readinessProbe") {
+    if is_awaited(&draft, "service_healthy") && !draft.has_health_check {
         match draft.image {
             Some(_) => {
                 draft.refuse("healthcheck", "another service waits for it to be healthy, but it has no check")
@@ -29,7 +30,7 @@ pub fn finish(mut draft: Draft<'_>) {
 
     let retries = job_retries(&mut draft);
     let selector = json!({"matchLabels": draft.selector()});
-    let replicas = draft.replicas();
+    let replicas = draft.service.replicas();
     let (api_version, kind, mut spec) = match retries {
         Some(retries) => {
             draft.pod["restartPolicy"] = json!("Never");
@@ -52,54 +53,79 @@ pub fn finish(mut draft: Draft<'_>) {
     };
 
     let mut template = template(&mut draft);
-    let unpinned = template.clone();
-    if let Some(pinned) = draft.facts.pin(draft.name, pins::image_in(&unpinned)) {
-        pins::set_image(&mut template, pinned);
-    }
+    let reference = draft.project.image_of(draft.name);
+    let image = draft.facts.pin(draft.name, &reference).unwrap_or(&reference);
 
     // Where a file came from is no reason to replace a container.
     let mut secrets = draft.secrets.clone();
-    for secret in &mut secrets {
-        secret["metadata"].remove("annotations");
-    }
+    secrets.iter_mut().for_each(|secret| secret.metadata.annotations = None);
 
     // A Job cannot be changed, so all of its spec counts. But another name for its image must not make it run again.
-    let counted = if retries.is_some() { &unpinned } else { &template };
-    let inputs = json!([counted, secrets, draft.image.map(|image| &image.id), retries.map(|_| &spec)]);
-    template["metadata"]["annotations"][REVISION] = json!(digest(&inputs.to_string()));
+    let revision_with = |image: &str, id: Option<&str>| {
+        let mut counted = template.clone();
+        if retries.is_none() {
+            pins::set_image(&mut counted, image);
+        }
+        digest(&json!([counted, secrets, id, retries.map(|_| &spec)]).to_string())
+    };
+    let earlier = image_of_revision(&draft, image, revision_with).filter(|_| retries.is_none());
+    let revision = match earlier {
+        Some((pin, id)) => revision_with(pin, Some(id)),
+        None => revision_with(image, draft.image.map(|image| image.id.as_str())),
+    };
+    pins::set_image(&mut template, image);
+    template["metadata"]["annotations"][REVISION] = json!(revision);
     spec["template"] = template;
 
-    let mut workload = draft.object(api_version, kind, &object_name(draft.name), json!({"spec": spec}));
-    let dependencies: Vec<String> =
-        draft.service.entries("depends_on").map(|(name, _)| object_name(name)).collect();
+    let mut manifest = draft.object(api_version, kind, &object_name(draft.name), json!({"spec": spec}));
+    if let Some((pin, id)) = earlier.filter(|(pin, _)| pin != image) {
+        manifest.set_annotation(REVISION_IMAGE, format!("{pin} {id}"));
+    }
+    let dependencies = draft.service.depends_on.clone();
     if !dependencies.is_empty() {
-        workload["metadata"]["annotations"][DEPENDS_ON] = json!(dependencies.join(","));
-        workload["metadata"]["annotations"][CONDITIONS] = json!(draft.service["depends_on"].to_string());
+        let names: Vec<String> = dependencies.keys().map(|name| object_name(name)).collect();
+        manifest.set_annotation(DEPENDS_ON, names.join(","));
+        manifest.set_annotation(CONDITIONS, json!(dependencies).to_string());
     }
 
-    let unit = Unit {
-        service: draft.name.to_owned(),
-        workload,
-        dependencies: draft.service["depends_on"].clone(),
-        health_timeout: health_timeout(&draft),
-        secrets: draft.secrets,
+    let workload = match manifest.workload() {
+        Ok(workload) => workload,
+        Err(error) => return draft.refuse("values", format!("one is out of Kubernetes' range: {error}")),
     };
-    draft.plan.units.push(unit);
+    let Draft { name, secrets, health_timeout, plan, .. } = draft;
+    plan.units.push(Unit { service: name.into(), secrets, manifest, workload, dependencies, health_timeout });
+}
+
+/// The pin and ID of the image that gives the live revision, if the service runs `image` already.
+///
+/// `isopod update` replaces a workload's image and leaves its revision. That revision stays until something else
+/// changes, because a new one would restart the service.
+fn image_of_revision<'a>(
+    draft: &Draft<'a>,
+    image: &str,
+    revision_with: impl Fn(&str, Option<&str>) -> String,
+) -> Option<(&'a str, &'a str)> {
+    let live = draft.facts.workloads.iter().find(|workload| workload.name() == object_name(draft.name))?;
+    if image_in(&live.template.spec) != image || !pins::is_pin(image) {
+        return None;
+    }
+
+    let recorded = live.annotation(REVISION_IMAGE).split_once(' ');
+    let known = draft.facts.earlier_pins.iter().map(|(pin, id)| (pin.as_str(), id.as_str()));
+    recorded.into_iter().chain(known).find(|&(pin, id)| revision_with(pin, Some(id)) == revision(live))
 }
 
 fn is_awaited(draft: &Draft<'_>, condition: &str) -> bool {
-    draft
-        .project
-        .entries("services")
-        .any(|(_, other)| other["depends_on"][draft.name]["condition"] == condition)
+    let mut entries = draft.project.services.values().filter_map(|other| other.depends_on.get(draft.name));
+    entries.any(|dependency| dependency.condition == condition)
 }
 
 /// How often a service that may finish is retried; `None` for one that is kept running.
 fn job_retries(draft: &mut Draft<'_>) -> Option<i64> {
-    let service = draft.service;
-    let policy = service.at("deploy.restart_policy.condition").as_str().unwrap_or(service.text("restart"));
+    let Service { deploy, restart, .. } = draft.service;
+    let policy = deploy.restart_policy.condition.as_ref().unwrap_or(restart);
     let (policy, limit) = policy.split_once(':').unwrap_or((policy, ""));
-    let limit: Option<i64> = limit.parse().ok().or(service.maybe_int("deploy.restart_policy.max_attempts"));
+    let limit: Option<i64> = limit.parse().ok().or(deploy.restart_policy.max_attempts);
     let must_finish = is_awaited(draft, "service_completed_successfully");
 
     match policy {
@@ -118,10 +144,9 @@ fn job_retries(draft: &mut Draft<'_>) -> Option<i64> {
 /// Most files leave `restart` out, for servers as for scripts. In doubt it is a script, which must not run twice.
 fn is_server(draft: &Draft<'_>) -> bool {
     let service = draft.service;
-    let has_check = service.has("healthcheck.test") && draft.container.has("readinessProbe");
-    service.has("ports")
-        || service.has("expose")
-        || has_check
+    !service.ports.is_empty()
+        || !service.expose.is_empty()
+        || service.healthcheck.test.is_some() && draft.has_health_check
         || draft.has_site
         || super::shared_network::has_clients(draft)
         || is_awaited(draft, "service_healthy")
@@ -130,7 +155,7 @@ fn is_server(draft: &Draft<'_>) -> bool {
 
 /// Whether the service starts the program for which its image has `EXPOSE`, with nothing but options or a file.
 fn runs_server_of_image(draft: &Draft<'_>) -> bool {
-    let command: Vec<&str> = texts(&draft.service["command"]).collect();
+    let command: Vec<&str> = draft.service.command.iter().flatten().map(String::as_str).collect();
     let is_default = |word: &str| draft.image.is_some_and(|image| image.program == word);
     let keeps_program = match command[..] {
         [] => true,
@@ -141,7 +166,7 @@ fn runs_server_of_image(draft: &Draft<'_>) -> bool {
     };
 
     let has_server = draft.image.is_none_or(|image| !image.ports.is_empty() && !image.inherits_ports);
-    has_server && keeps_program && !draft.service.has("entrypoint")
+    has_server && keeps_program && draft.service.entrypoint.is_none()
 }
 
 /// Whether a label sets up a proxy's password check. Annotations are open to users who may not read Secrets.
@@ -152,8 +177,8 @@ fn configures_login(label: &str) -> bool {
 
 fn template(draft: &mut Draft<'_>) -> Value {
     let mut annotations = json!({});
-    for key in ["labels", "annotations"] {
-        for (name, value) in draft.service.entries(key) {
+    for (key, entries) in [("labels", &draft.service.labels), ("annotations", &draft.service.annotations)] {
+        for (name, value) in entries {
             if key == "labels" && configures_login(name) {
                 let is_for_ingress = draft.facts.settings.traefik_labels && name.starts_with("traefik.http.");
                 if !is_for_ingress {
@@ -163,7 +188,7 @@ fn template(draft: &mut Draft<'_>) -> Value {
             }
 
             match qualified_name(name).is_empty() {
-                true => annotations[name] = value.clone(),
+                true => annotations[name] = json!(value),
                 false => {
                     draft.note(key, format!("{name} is left out: it is not a valid name of an annotation"))
                 }
@@ -171,7 +196,7 @@ fn template(draft: &mut Draft<'_>) -> Value {
         }
     }
     annotations[SERVICE_LABEL] = json!(draft.name);
-    annotations["kubectl.kubernetes.io/default-container"] = draft.container["name"].clone();
+    annotations["kubectl.kubernetes.io/default-container"] = json!(object_name(draft.name));
 
     if draft.extras != Extras::default() {
         annotations[EXTRAS] = json!(json!(draft.extras).to_string());

@@ -2,7 +2,8 @@
 
 use api::value::Read;
 use application::compose::{
-    FIELD_MANAGER, LAST_COMMAND, LOCAL_PREFIX, ONE_OFF, REVISION, SETTINGS, STOPPED, Settings, TAGGED_IMAGE,
+    FIELD_MANAGER, LAST_COMMAND, LOCAL_PREFIX, ONE_OFF, REVISION, REVISION_IMAGE, SETTINGS, STOPPED,
+    Settings, TAGGED_IMAGE,
 };
 use application::{Deployer, DeployerKind};
 use history::{Action, Entry};
@@ -56,7 +57,7 @@ fn started(workload: &Value) -> Value {
 /// An object without the fields that distinguish a stopped service from a running one, and one `up` from the next.
 pub(super) fn without_run_state(object: &Value) -> Value {
     let mut object = started(object);
-    remove(&mut object, "/metadata/annotations", &[TAGGED_IMAGE]);
+    remove(&mut object, "/metadata/annotations", &[REVISION_IMAGE, TAGGED_IMAGE]);
     if kind(&object) == JOB && is_member(&object) {
         remove(&mut object, "/spec", &["suspend"]);
     }
@@ -93,7 +94,7 @@ pub(super) fn revert_of_settings(stored: &Value, live: &Value) -> Option<Revert>
 
 /// Whether a changed field only records other changes, and would not help the reader of a plan.
 pub fn is_bookkeeping(path: &str) -> bool {
-    [SETTINGS, REVISION].iter().any(|key| path.ends_with(&format!("[{key}]")))
+    [SETTINGS, REVISION, REVISION_IMAGE].iter().any(|key| path.ends_with(&format!("[{key}]")))
 }
 
 fn image(workload: &Value) -> &str {

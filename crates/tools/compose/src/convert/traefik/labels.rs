@@ -2,23 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use api::value::Read;
-use serde_json::Value;
-
-use crate::model::scalar;
+use crate::file::Service;
 
 /// By their keys in lower case, since Traefik ignores the case.
 pub type Options = BTreeMap<String, String>;
 
 /// A service's `routers`, `services` or `middlewares`, by name.
-pub fn defined(service: &Value, kind: &str) -> BTreeMap<String, Options> {
+pub fn defined(service: &Service, kind: &str) -> BTreeMap<String, Options> {
     let prefix = format!("traefik.http.{kind}.");
     let mut found: BTreeMap<String, Options> = BTreeMap::new();
-    for (key, value) in service.entries("labels") {
+    for (key, value) in &service.labels {
         if let Some((name, option)) =
             key.to_lowercase().strip_prefix(&prefix).and_then(|rest| rest.split_once('.'))
         {
-            found.entry(name.into()).or_default().insert(option.into(), scalar(value));
+            found.entry(name.into()).or_default().insert(option.into(), value.clone());
         }
     }
     found

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail, ensure};
-use api::value::Read;
-use serde_json::Value;
 
 use super::labels::{defined, items, key_of};
+use crate::file::Project;
 
 /// Ends a cycle of chains.
 const MIDDLEWARES_MAX: usize = 32;
@@ -21,14 +20,13 @@ pub struct Effects {
 }
 
 /// Fails unless every option of every middleware in the list can be honoured.
-pub fn effects(project: &Value, list: &str) -> Result<Effects> {
+pub fn effects(project: &Project, list: &str) -> Result<Effects> {
     let mut effects = Effects::default();
     let mut pending: Vec<String> = items(list).map(key_of).collect();
     for _ in 0..MIDDLEWARES_MAX {
         let Some(name) = pending.pop() else { return Ok(effects) };
-        let services = project.entries("services");
-        let mut definitions =
-            services.filter_map(|(_, service)| defined(service, "middlewares").remove(&name));
+        let services = project.services.values();
+        let mut definitions = services.filter_map(|service| defined(service, "middlewares").remove(&name));
         let Some(options) = definitions.next() else {
             bail!("the middleware {name} is not defined in this project")
         };

@@ -14,15 +14,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 
 use anyhow::{Context, Result, bail, ensure};
-use api::value::Read;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use self::labels::{Options, defined, get, items, key_of};
 use self::middlewares::Effects;
 use self::rule::Match;
 use super::draft::Draft;
+use crate::file::Service;
 use crate::model::Site;
-use crate::names::{digest, object_name};
+use crate::names::digest;
 
 const PLAIN_ENTRY_POINTS: [&str; 2] = ["web", "http"];
 const SECURE_ENTRY_POINTS: [&str; 4] = ["websecure", "web-secure", "web-secured", "https"];
@@ -35,11 +35,9 @@ struct Route {
     effects: Effects,
 }
 
-fn routers(service: &Value) -> BTreeMap<String, Options> {
-    let is_off = service.entries("labels").any(|(key, value)| {
-        key.eq_ignore_ascii_case("traefik.enable")
-            && !crate::model::scalar(value).eq_ignore_ascii_case("true")
-    });
+fn routers(service: &Service) -> BTreeMap<String, Options> {
+    let mut switches = service.labels.iter().filter(|(key, _)| key.eq_ignore_ascii_case("traefik.enable"));
+    let is_off = switches.any(|(_, value)| !value.eq_ignore_ascii_case("true"));
     if is_off { BTreeMap::new() } else { defined(service, "routers") }
 }
 
@@ -52,10 +50,10 @@ fn has_tls(router: &Options) -> bool {
 pub fn add(draft: &mut Draft<'_>, exposed: Option<i64>) -> BTreeSet<i64> {
     let routers = routers(draft.service);
     let others = ["traefik.tcp.", "traefik.udp.", "traefik.frontend."];
-    if draft.service.entries("labels").any(|(key, _)| others.iter().any(|prefix| key.starts_with(prefix))) {
+    if draft.service.labels.keys().any(|key| others.iter().any(|prefix| key.starts_with(prefix))) {
         draft.note("labels", "routes for TCP, UDP and Traefik 1 are not published. Use ports or --host");
     }
-    if routers.is_empty() && draft.service["labels"]["traefik.enable"] == "true" {
+    if routers.is_empty() && draft.service.label("traefik.enable") == "true" {
         draft.note("labels", "without a router's rule, Traefik's labels publish no site. Use --host");
     }
     if !routers.is_empty() && !draft.facts.settings.traefik_labels {
@@ -171,7 +169,7 @@ fn route(draft: &Draft<'_>, place: Match, router: &Options, exposed: Option<i64>
     })
 }
 
-fn backend(service: &Value, reference: &str) -> Result<Options> {
+fn backend(service: &Service, reference: &str) -> Result<Options> {
     let mut backends = defined(service, "services");
     if !reference.is_empty() {
         return backends
@@ -200,15 +198,10 @@ fn add_ingress(draft: &mut Draft<'_>, route: &Route, is_secure: bool) {
         annotations.extend([("auth-type", "basic".into()), ("auth-secret", name)]);
     }
 
-    let backend = json!({"service": {"name": object_name(draft.name), "port": {"number": route.port}}});
-    let mut spec = json!({"rules": [{"host": host, "http": {"paths": [{"path": path, "pathType": kind, "backend": backend}]}}]});
-    if is_secure {
-        spec["tls"] = json!([{"hosts": [host], "secretName": format!("{host}-tls")}]);
-    }
-
-    let mut ingress = draft.object("networking.k8s.io/v1", "Ingress", &name, json!({"spec": spec}));
+    let mut ingress =
+        super::ports::ingress(draft, &name, (host, path, kind), route.port.get().into(), is_secure);
     for (key, value) in annotations {
-        ingress["metadata"]["annotations"][format!("{ANNOTATION_PREFIX}{key}")] = json!(value);
+        ingress.set_annotation(&format!("{ANNOTATION_PREFIX}{key}"), value);
     }
     draft.plan.network.push(ingress);
 }
