@@ -1,6 +1,9 @@
 //! Requests by path, with JSON in both directions, for commands and tools that handle objects of any kind.
 //!
-//! Callers put names into paths with [`crate::path`] or [`Resource::object_path`].
+//! Callers put names into paths with [`crate::path`] or [`Resource::object_path`]. The methods in `objects` find the
+//! path themselves.
+
+mod objects;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+pub use self::objects::{Kind, view};
 use crate::Resource;
 use crate::path::{query_value, segment};
 
@@ -36,6 +40,9 @@ pub enum ApiError {
     Request(Box<kube::Error>),
     #[error("the API server's answer cannot be read: {0}")]
     Malformed(serde_json::Error),
+    /// An object does not have the fields of its kind.
+    #[error("{object} cannot be decoded: {error}")]
+    Undecodable { object: String, error: serde_json::Error },
     #[error("the server does not serve the kind {kind} in {api_version}")]
     NotServed { api_version: String, kind: String },
 }
@@ -218,8 +225,8 @@ impl JsonApi {
         let mut pages = self.pages(path);
         let mut objects = Vec::new();
         while let Some(page) = pages.next().await? {
-            for object in page {
-                objects.push(serde_json::from_value(object).map_err(ApiError::Malformed)?);
+            for object in &page {
+                objects.push(view(object)?);
             }
         }
         Ok(objects)

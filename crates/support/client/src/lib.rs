@@ -53,7 +53,7 @@ pub use error::ClientError;
 pub use event_recorder::{EventRecorder, EventType, reference, reference_to};
 pub use informer::{Delta, Informer, NAMESPACE_INDEX, OWNER_INDEX, RawInformer, SERVICE_INDEX};
 pub use informers::Informers;
-pub use json_api::{ApiError, JsonApi, Pages, unless_absent};
+pub use json_api::{ApiError, JsonApi, Kind, Pages, unless_absent, view};
 pub use leader_election::{LeaderElection, LeaderElector};
 pub use outbound::system_authorities;
 pub use projection::Projection;
