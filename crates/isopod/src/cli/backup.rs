@@ -8,7 +8,7 @@ use admin_api::Request;
 use anyhow::{Context, Result, bail, ensure};
 use backup::restore::Machine;
 use backup::settings::Settings;
-use backup::{Api, CreateOptions, ListOptions, MoveOptions};
+use backup::{Connection, CreateOptions, ListOptions, MoveOptions};
 use host::run_dir::{self, Record};
 use terminal::print_line;
 use tokio::runtime::Handle;
@@ -45,10 +45,20 @@ pub async fn run(installation: &Installation, command: Command) -> Result<()> {
 
     // The patterns name all fields, so that no new option can be left out of a request.
     let request = match &command {
-        Command::Create(CreateOptions { application: None, namespace: None, init, if_due: false }) => {
-            Request::CreateBackup { init: *init }
-        }
-        Command::Create(CreateOptions { application: Some(name), namespace, init: false, if_due: false }) => {
+        Command::Create(CreateOptions {
+            application: None,
+            namespace: None,
+            with: _,
+            init,
+            if_due: false,
+        }) => Request::CreateBackup { init: *init },
+        Command::Create(CreateOptions {
+            application: Some(name),
+            namespace,
+            with,
+            init: false,
+            if_due: false,
+        }) if with.is_empty() => {
             Request::BackUpApplication { name: name.clone(), namespace: namespace.clone() }
         }
         Command::List(ListOptions { backup, output }) => {
@@ -124,7 +134,7 @@ pub async fn complete_interrupted(installation: &Installation) -> Result<()> {
 
 /// The lines of `isopod status`.
 pub async fn summary(config: kube::Config) -> Result<Vec<String>> {
-    Ok(match tokio::task::spawn_blocking(|| backup::status::describe(&Api::new(config)?)).await? {
+    Ok(match tokio::task::spawn_blocking(|| backup::status::describe(&Connection::new(config)?)).await? {
         Ok(lines) => lines,
         // A worker's identity may not read them.
         Err(error)
@@ -179,11 +189,12 @@ impl ThisServer {
 }
 
 impl backup::Server for ThisServer {
-    fn snapshot(&self, api: &Api) -> Result<Option<File>> {
+    fn snapshot(&self, api: &Connection) -> Result<Option<File>> {
         if !self.flags.datastore_endpoint.is_empty() || !self.flags.data_dir.join("etcd").exists() {
             return Ok(None);
         }
-        let saved = api.post(snapshots::PATH, &serde_json::json!({"name": snapshots::FOR_BACKUP}))?;
+        let saved = Handle::current()
+            .block_on(api.post(snapshots::PATH, &serde_json::json!({"name": snapshots::FOR_BACKUP})))?;
         let saved: snapshots::Saved = serde_json::from_value(saved)?;
         let path = &saved.snapshot.path;
         let file = File::open(path).with_context(|| format!("read {}", path.display()))?;
@@ -278,13 +289,13 @@ impl Machine for ThisServer {
         Ok(Record::read(&self.flags.run_dir)?.and_then(|record| record.node).map(|node| node.name))
     }
 
-    fn connect(&self) -> Result<Api> {
+    fn connect(&self) -> Result<Connection> {
         ensure!(
             self.is_running(),
             "no server runs on this machine. Start it with {}",
             undo::advice::isopod("up")
         );
         let kubeconfig = client::kubeconfig::read(&self.flags.write_kubeconfig)?;
-        Api::new(Handle::current().block_on(client::kubeconfig::config(kubeconfig))?)
+        Connection::new(Handle::current().block_on(client::kubeconfig::config(kubeconfig))?)
     }
 }

@@ -5,14 +5,14 @@ use std::path::Path;
 
 use anyhow::Result;
 use application::{Application, Data, Listing, Storage};
-use client::JsonApi;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Api, block_on};
+use crate::connection::Connection;
 use crate::inventory::{Inventory, Objects, Place, State};
 use crate::roots::Root;
 use crate::status::Status;
 use crate::volumes::normalized;
+use crate::wait::Wait;
 
 /// The claims and host paths that a backup or a restore of an application concerns.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -30,30 +30,25 @@ impl ApplicationData {
         ApplicationData { application: name.clone(), namespace: namespace.clone(), ..Default::default() }
     }
 
-    /// All that the application has in its own namespace, and the files that define a Compose project.
-    pub(crate) fn all(application: &Application) -> ApplicationData {
-        let mut all = ApplicationData::empty(application);
-        for data in &application.data {
+    /// All that the `members` have in their namespace, and the files that define a Compose project. It is named after
+    /// the first.
+    pub(crate) fn all(members: &[&Application]) -> ApplicationData {
+        let mut all = ApplicationData::empty(members[0]);
+        for data in members.iter().flat_map(|member| &member.data) {
             all.add(&data.storage);
         }
-        all.host_paths.extend(application.project.iter().flat_map(|project| project.files.clone()));
+        let projects = members.iter().filter_map(|member| member.project.as_ref());
+        all.host_paths.extend(projects.flat_map(|project| project.files.clone()));
         all
     }
 
-    /// What the application and its `companions` write to, and what can be rolled back without harm to the other
-    /// applications in `listing`. Also returns a sentence for each place that is left out for their sake.
-    pub fn own(
-        listing: &Listing,
-        application: &Application,
-        companions: &[&Application],
-    ) -> (ApplicationData, Vec<String>) {
-        let members = [&[application], companions].concat();
-        let is_member = |other: &&Application| members.iter().any(|member| std::ptr::eq(*member, *other));
-
-        let mut own = ApplicationData::empty(application);
+    /// What the `members` write to, and what can be rolled back without harm to the other applications in `listing`.
+    /// Also returns a sentence for each place that is left out for their sake.
+    pub fn own(listing: &Listing, members: &[&Application]) -> (ApplicationData, Vec<String>) {
+        let mut own = ApplicationData::empty(members[0]);
         let mut left_out = Vec::new();
         for data in members.iter().flat_map(|member| &member.data).filter(|data| is_written(data)) {
-            let mut others = listing.applications.iter().filter(|other| !is_member(other));
+            let mut others = listing.applications.iter().filter(|other| !is_among(members, other));
             let sharer = others.find(|other| other.data.iter().any(|theirs| is_written_within(theirs, data)));
 
             if let Some(Application { namespace, name, .. }) = sharer {
@@ -79,13 +74,18 @@ impl ApplicationData {
         self.claims.is_empty() && self.host_paths.is_empty()
     }
 
+    /// The claims and host paths, for a message.
+    pub fn places(&self) -> String {
+        Vec::from_iter(self.claims.iter().chain(&self.host_paths).map(String::as_str)).join(", ")
+    }
+
     /// Names the application in a backup's tags, which restic divides at commas.
     pub(crate) fn label(&self) -> String {
         format!("{}/{}", self.namespace, self.application).replace(',', "%2C")
     }
 
     /// Removes what backups do not save, and returns a sentence for each such place.
-    pub fn keep_covered(&mut self, api: &Api) -> Result<Vec<String>> {
+    pub fn keep_covered(&mut self, api: &Connection) -> Result<Vec<String>> {
         let mut objects = Objects::read(api)?;
         objects.try_templates(api);
         let inventory = Inventory::of(&objects, &Status::load(api)?.inventory);
@@ -134,6 +134,10 @@ impl ApplicationData {
     }
 }
 
+pub(crate) fn is_among(applications: &[&Application], wanted: &Application) -> bool {
+    applications.iter().any(|application| std::ptr::eq(*application, wanted))
+}
+
 /// Data without mounts is that of a stopped project, or only init containers use it.
 fn is_written(data: &Data) -> bool {
     data.mounts.is_empty() || data.mounts.iter().any(|mount| !mount.is_read_only)
@@ -151,8 +155,8 @@ fn is_written_within(theirs: &Data, own: &Data) -> bool {
 }
 
 /// The applications of all namespaces.
-pub(crate) fn read_applications(api: &Api) -> Result<Listing> {
-    let listing = block_on(application::list(&JsonApi::new(api.kube.clone()), None))?;
+pub(crate) fn read_applications(api: &Connection) -> Result<Listing> {
+    let listing = application::list(api, None).wait()?;
     for unread in &listing.unread {
         terminal::note!(
             "warning: cannot read the {}, so applications may lack parts: {}",
@@ -218,9 +222,9 @@ mod tests {
             let applications =
                 vec![with_path("player", "/srv/films", false), with_path("other", path, is_read_only)];
             let listing = Listing { applications, ..Listing::default() };
-            let companions = Vec::from_iter(listing.applications.get(1).filter(|_| is_companion));
+            let members = Vec::from_iter(listing.applications.iter().take(1 + usize::from(is_companion)));
 
-            let (own, left_out) = ApplicationData::own(&listing, &listing.applications[0], &companions);
+            let (own, left_out) = ApplicationData::own(&listing, &members);
             assert_eq!([own.host_paths.contains("/srv/films"), left_out.is_empty()], [returns; 2], "{path}");
         }
     }

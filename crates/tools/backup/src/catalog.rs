@@ -15,6 +15,8 @@ use crate::roots::Root;
 use crate::volumes::short_hash;
 
 pub const LATEST: &str = "latest";
+/// How a backup's name begins.
+const NAME_FORMAT: &str = "%Y%m%d-%H%M%S";
 /// The tag with the name of an application's backup. Earlier releases know only `backup`, and so cannot take it for one
 /// of the whole cluster.
 const APPLICATION_BACKUP: &str = "application-backup";
@@ -62,10 +64,16 @@ pub struct Backup {
     pub snapshots: Vec<Snapshot>,
 }
 
+/// When the backup of this name began, to the second.
+pub fn time_in_name(name: &str) -> Option<Timestamp> {
+    let time = jiff::civil::DateTime::strptime(NAME_FORMAT, name.rsplit_once('-')?.0).ok()?;
+    jiff::tz::Offset::UTC.to_timestamp(time).ok()
+}
+
 impl Backup {
     pub fn begin(lineage: Lineage, began: Timestamp) -> Backup {
         let unique = short_hash(&[&lineage.cluster, &began.to_string()]);
-        let name = format!("{}-{}", began.strftime("%Y%m%d-%H%M%S"), &unique[..4]);
+        let name = format!("{}-{}", began.strftime(NAME_FORMAT), &unique[..4]);
         Backup { name, lineage, began, application: None, snapshots: Vec::new() }
     }
 
@@ -323,19 +331,22 @@ impl Catalog {
         Ok(backup)
     }
 
-    /// The newest backup of only this application, and its namespace.
-    pub fn newest_of_application(&self, namespace: Option<&str>, name: &str) -> Option<(&Backup, &str)> {
-        self.finished().rev().find_map(|backup| {
-            let (scope, saved) = backup.application.as_deref()?.split_once('/')?;
-            (saved == name && namespace.is_none_or(|namespace| namespace == scope)).then_some((backup, scope))
+    /// The newest backup of only this application.
+    pub fn newest_of_application(&self, namespace: Option<&str>, name: &str) -> Option<&Backup> {
+        self.finished().rfind(|backup| {
+            let label = backup.application.as_deref().and_then(|label| label.split_once('/'));
+            label.is_some_and(|(scope, saved)| {
+                saved == name && namespace.is_none_or(|namespace| namespace == scope)
+            })
         })
     }
 
     /// The newest backup of any one application in the namespace, if it is newer than `chosen`.
-    pub fn newer_of_an_application(&self, chosen: &Backup, namespace: &str) -> Option<&Backup> {
+    pub fn newer_of_an_application(&self, chosen: Option<&Backup>, namespace: &str) -> Option<&Backup> {
         self.finished().rfind(|backup| {
             let label = backup.application.as_deref().and_then(|label| label.split_once('/'));
-            backup.began > chosen.began && label.is_some_and(|(scope, _)| scope == namespace)
+            chosen.is_none_or(|chosen| backup.began > chosen.began)
+                && label.is_some_and(|(scope, _)| scope == namespace)
         })
     }
 
@@ -439,15 +450,15 @@ pub mod tests {
     #[test]
     fn a_deleted_applications_backup_is_found_by_its_name() {
         let catalog = Catalog::of([1, 2].map(|number| of_application(number, "manual=true")).concat());
-        let found = |scope, name| {
-            catalog.newest_of_application(scope, name).map(|(backup, scope)| (backup.name.as_str(), scope))
-        };
+        let found =
+            |scope, name| catalog.newest_of_application(scope, name).map(|backup| backup.name.as_str());
 
-        assert_eq!([found(None, "blog"), found(Some("home"), "blog")], [Some(("2", "home")); 2]);
+        assert_eq!([found(None, "blog"), found(Some("home"), "blog")], [Some("2"); 2]);
         assert_eq!([found(None, "wiki"), found(Some("work"), "blog")], [None; 2]);
 
-        let newer =
-            |at: usize| catalog.newer_of_an_application(&catalog.0[at], "home").map(|backup| &*backup.name);
+        let newer = |at: usize| {
+            catalog.newer_of_an_application(catalog.0.get(at), "home").map(|backup| &*backup.name)
+        };
         assert_eq!([newer(0), newer(1)], [Some("2"), None]);
     }
 

@@ -12,18 +12,21 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read as _;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{APIGroupList, APIResourceList};
 use serde_json::Value;
+use undo::object::{name, namespace};
 
-use crate::api::{Api, NAMESPACES, name, namespace};
+use crate::connection::Connection;
 use crate::index::Index;
 use crate::settings::{self, Settings};
+use crate::wait::Wait;
 
 pub const SNAPSHOT: &str = "snapshot.tar.gz";
 pub const SETTINGS: &str = "settings.json";
 pub const FILES: &str = "files";
 pub const USER_DIRECTORIES: [&str; 3] = ["manifests", "images", "static"];
 const OBJECTS: &str = "objects";
+const NAMESPACES: &str = "/api/v1/namespaces";
 /// Larger files that a flag names are no configuration.
 const INPUT_BYTES_MAX: u64 = 1 << 20;
 const USER_DIRECTORY_DEPTH: usize = 16;
@@ -49,39 +52,35 @@ impl<'a> Writer<'a> {
     }
 
     /// Adds the objects of all namespaces. They come first, so that a reader can stop after them.
-    pub fn add_objects(&mut self, api: &Api, index: &mut Index) -> Result<()> {
+    pub fn add_objects(&mut self, api: &Connection, index: &mut Index) -> Result<()> {
         self.add_collection(api, NAMESPACES, index)?;
         self.add_group(api, &["/api/v1".to_owned()], index)?;
 
-        for group in api.require("/apis")?.list("groups") {
-            let versions = std::iter::once(&group["preferredVersion"]).chain(group.list("versions"));
+        for group in client::view::<APIGroupList>(&api.get("/apis").wait()?)?.groups {
+            let versions = group.preferred_version.iter().chain(&group.versions);
             let mut paths: Vec<String> =
-                versions.map(|version| format!("/apis/{}", version.text("groupVersion"))).collect();
+                versions.map(|version| format!("/apis/{}", version.group_version)).collect();
             paths.dedup();
             // An extension's server or webhook that is down must not prevent the backup of everything else.
             if let Err(error) = self.add_group(api, &paths, index) {
-                index.failures.push(format!(
-                    "a restored namespace would lack objects of {}: {error:#}",
-                    group.text("name")
-                ));
+                index
+                    .failures
+                    .push(format!("a restored namespace would lack objects of {}: {error:#}", group.name));
             }
         }
         Ok(())
     }
 
-    fn add_group(&mut self, api: &Api, versions: &[String], index: &mut Index) -> Result<()> {
+    fn add_group(&mut self, api: &Connection, versions: &[String], index: &mut Index) -> Result<()> {
         let mut seen = BTreeSet::from(["events".to_owned()]);
         // Metrics are not stored, and their servers are often down.
         for version in versions.iter().filter(|version| !version.contains("metrics.k8s.io/")) {
-            for resource in api.require(version)?.list("resources") {
-                let plural = resource.text("name");
-                let is_stored = ["list", "create"]
-                    .iter()
-                    .all(|verb| resource.list("verbs").iter().any(|has| has == verb));
-                if resource["namespaced"] == true
-                    && is_stored
-                    && !plural.contains('/')
-                    && seen.insert(plural.to_owned())
+            let list = api.get(version).wait().with_context(|| format!("GET {version}"))?;
+            for resource in client::view::<APIResourceList>(&list)?.resources {
+                let plural = resource.name.as_str();
+                let is_stored =
+                    ["list", "create"].iter().all(|verb| resource.verbs.iter().any(|has| has == verb));
+                if resource.namespaced && is_stored && !plural.contains('/') && seen.insert(plural.to_owned())
                 {
                     self.add_collection(api, &format!("{version}/{plural}"), index)?;
                 }
@@ -90,9 +89,10 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    fn add_collection(&mut self, api: &Api, path: &str, index: &mut Index) -> Result<()> {
+    fn add_collection(&mut self, api: &Connection, path: &str, index: &mut Index) -> Result<()> {
         let mut page = 0;
-        api.pages(path, |objects| {
+        let mut pages = api.pages(path);
+        while let Some(objects) = pages.next().wait().with_context(|| format!("GET {path}"))? {
             page += 1;
             let mut by_namespace: BTreeMap<&str, Vec<&Value>> = BTreeMap::new();
             for object in &objects {
@@ -104,13 +104,14 @@ impl<'a> Writer<'a> {
             by_namespace.retain(|name, _| self.only_namespace.as_deref().is_none_or(|only| only == *name));
             index.objects += by_namespace.values().map(|objects| objects.len() as u64).sum::<u64>();
 
-            by_namespace.iter().try_for_each(|(namespace, objects)| {
+            for (namespace, objects) in by_namespace {
                 self.add_bytes(
                     &format!("{OBJECTS}/{namespace}{path}-{page}.json"),
-                    &serde_json::to_vec(objects)?,
-                )
-            })
-        })
+                    &serde_json::to_vec(&objects)?,
+                )?;
+            }
+        }
+        Ok(())
     }
 
     pub fn finish(
@@ -206,7 +207,7 @@ mod tests {
     #[test]
     fn the_first_format_is_read_and_its_objects_are_not_unpacked() {
         let objects = read_objects(RELEASED, |_| true).unwrap();
-        let found = objects.iter().map(|object| (object.text("kind"), name(object)));
+        let found = objects.iter().map(|object| (undo::object::kind(object).1, name(object)));
         assert!(found.eq([("Namespace", "shop"), ("PersistentVolumeClaim", "db")]));
 
         let directory = tempfile::tempdir().unwrap();

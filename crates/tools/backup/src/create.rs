@@ -16,10 +16,10 @@ use undo::advice;
 use volume_copy::Images;
 
 pub use self::application::save_before_update;
-use crate::api::Api;
 use crate::application_data::ApplicationData;
 use crate::catalog::{BROKEN_UPLOADS, Backup, Catalog, MANUAL, UNCOVERED};
 use crate::config::Config;
+use crate::connection::Connection;
 use crate::index::{self, Index};
 use crate::lineage::Lineage;
 use crate::lock::{Loan, Lock, Overtaken, TransferLock};
@@ -37,6 +37,9 @@ pub struct CreateOptions {
     /// The application's namespace [default: any]
     #[arg(long, short, requires = "application")]
     pub namespace: Option<String>,
+    /// Save the data of this application of the namespace too, such as a shared database; may be repeated
+    #[arg(long, value_name = "APPLICATION", requires = "application")]
+    pub with: Vec<String>,
     /// Create the repository although one that this cluster used there has disappeared
     #[arg(long)]
     pub init: bool,
@@ -48,7 +51,7 @@ pub struct CreateOptions {
 /// What a backup takes from the server that it runs on.
 pub trait Server {
     /// A new snapshot of the store; `None` if that is external.
-    fn snapshot(&self, api: &Api) -> Result<Option<File>>;
+    fn snapshot(&self, api: &Connection) -> Result<Option<File>>;
     fn settings(&self) -> Result<Settings>;
 }
 
@@ -56,9 +59,9 @@ pub trait Server {
 ///
 /// Restores do not wait for the upload. What was read meanwhile may be half restored, so the backup then ends. It does
 /// not start again at once, because its hooks could overwrite a restored dump.
-pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateOptions) -> Result<()> {
+pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &CreateOptions) -> Result<()> {
     if let Some(name) = &options.application {
-        return application::create(config, api, options.namespace.as_deref(), name);
+        return application::create(config, api, options, name);
     }
 
     let restic = &Restic::new(config)?;
@@ -141,7 +144,7 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
 }
 
 /// Ends a backup that a restore has overtaken. That is no fault of the backups, unless it makes them overdue.
-fn give_way(api: &Api, options: &CreateOptions) -> Result<()> {
+fn give_way(api: &Connection, options: &CreateOptions) -> Result<()> {
     Status::record_restore(api)?;
     ensure!(
         options.if_due,
@@ -153,7 +156,7 @@ fn give_way(api: &Api, options: &CreateOptions) -> Result<()> {
 
 struct Run<'a> {
     config: &'a Config,
-    api: &'a Api,
+    api: &'a Connection,
     restic: &'a Restic,
     backup: Backup,
     /// `None` if the whole cluster is saved.
@@ -173,7 +176,7 @@ struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    fn new(config: &'a Config, api: &'a Api, restic: &'a Restic, backup: Backup) -> Run<'a> {
+    fn new(config: &'a Config, api: &'a Connection, restic: &'a Restic, backup: Backup) -> Run<'a> {
         Run {
             config,
             api,

@@ -5,9 +5,9 @@ use jiff::Timestamp;
 use terminal::{Consent, Steps, WithoutTerminal};
 use undo::advice;
 
-use crate::api::Api;
 use crate::catalog::{Backup, Catalog};
 use crate::config::Config;
+use crate::connection::Connection;
 use crate::lineage::Lineage;
 use crate::lock::{Loan, Lock, Overtaken, RepositoryUse, TransferLock};
 use crate::output::say;
@@ -31,7 +31,12 @@ pub struct DeleteOptions {
 }
 
 /// `api` is that of the server on this machine, if one runs.
-pub fn delete(config: &Config, api: Option<&Api>, cluster: &str, options: &DeleteOptions) -> Result<()> {
+pub fn delete(
+    config: &Config,
+    api: Option<&Connection>,
+    cluster: &str,
+    options: &DeleteOptions,
+) -> Result<()> {
     let restic = Restic::new(config)?;
     let catalog = Catalog::read(&restic)?;
     let chosen = choose(&catalog, options)?;
@@ -53,6 +58,7 @@ pub fn delete(config: &Config, api: Option<&Api>, cluster: &str, options: &Delet
     chosen.iter().for_each(|backup| say!("deleted the backup {}", backup.name));
 
     if let Some(api) = api {
+        crate::application_status::forget(api, &chosen)?;
         update_status(api, &restic, &chosen)?;
     }
 
@@ -74,10 +80,11 @@ pub fn delete(config: &Config, api: Option<&Api>, cluster: &str, options: &Delet
 pub(crate) fn prune_until_restore(
     config: &Config,
     restic: &Restic,
-    loan: Option<(&Api, &Loan)>,
+    loan: Option<(&Connection, &Loan)>,
 ) -> Result<bool> {
-    let is_overtaken =
-        |(api, loan): (&Api, &Loan)| loan.check_unused(api).is_err_and(|error| error.is::<Overtaken>());
+    let is_overtaken = |(api, loan): (&Connection, &Loan)| {
+        loan.check_unused(api).is_err_and(|error| error.is::<Overtaken>())
+    };
     let is_done =
         restic.prune_until(&[], || RepositoryUse::is_awaited(config) || loan.is_some_and(is_overtaken))?;
 
@@ -140,7 +147,7 @@ fn describe(catalog: &Catalog, chosen: &[&Backup]) -> Vec<String> {
 }
 
 /// The status must not vouch for a backup that is gone.
-fn update_status(api: &Api, restic: &Restic, deleted: &[&Backup]) -> Result<()> {
+fn update_status(api: &Connection, restic: &Restic, deleted: &[&Backup]) -> Result<()> {
     let mut status = Status::load(api)?;
     if !status.is_usual(&restic.location()) || !status.has_used(&restic.location()) {
         return Ok(());

@@ -6,13 +6,13 @@
 use std::io::{self, Read, Write};
 
 use anyhow::{Context, Result};
-use api::value::Read as _;
 use serde_json::{Value, json};
+use undo::typed::{Node, Pod};
 use volume_copy::{Images, client};
 
-use crate::api::Api;
+use crate::connection::Connection;
 use crate::output::say;
-use crate::volumes::{pod_spec, short_hash};
+use crate::volumes::short_hash;
 
 const OCI_INDEX: &str = "index.json";
 const OCI_INDEX_BYTES_MAX: u64 = 4 << 20;
@@ -24,15 +24,16 @@ pub fn file(node: &str) -> String {
 }
 
 /// The imported images in a Node's status, which lists only the largest.
-pub fn reported(node: &Value) -> Vec<String> {
-    let images = node.list("status.images").iter().map(|image| image.list("names"));
-    let has_digest = |names: &[Value]| names.iter().filter_map(Value::as_str).any(|name| name.contains('@'));
-    let names = images.filter(|names| !has_digest(names)).flatten().filter_map(Value::as_str);
+pub fn reported(node: &Node) -> Vec<String> {
+    let images = node.status.iter().flat_map(|status| status.images.iter().flatten());
+    let names = images.filter_map(|image| image.names.as_ref());
     names
+        .filter(|names| !names.iter().any(|name| name.contains('@')))
+        .flatten()
         .filter(|name| {
             !name.starts_with("isopod.local/pause:") && !name.starts_with("isopod.local/compose-init:")
         })
-        .map(str::to_owned)
+        .cloned()
         .collect()
 }
 
@@ -42,14 +43,11 @@ pub fn not_among(present: &Images, saved: &Images) -> Vec<String> {
     present.imported.iter().filter(|name| !is_saved(name)).cloned().collect()
 }
 
-/// Whether a pod or workload names an image, given by its full name. Mirror pods do not count: nodes write those.
-pub fn is_used_by(image: &str, object: &Value) -> bool {
-    let is_mirror = object["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_string();
-    let Some(spec) = pod_spec(object).filter(|_| !is_mirror) else { return false };
-
-    let containers = spec.list("containers").iter().chain(spec.list("initContainers"));
-    let volumes = spec.list("volumes").iter().map(|volume| volume.text("image.reference"));
-    containers.map(|container| container.text("image")).chain(volumes).any(|written| {
+/// Whether a pod or template names an image, given by its full name. Mirror pods do not count: nodes write those.
+pub fn is_used_by(image: &str, pod: &Pod) -> bool {
+    let containers = pod.containers().filter_map(|container| container.image.as_deref());
+    let volumes = pod.volumes().iter().filter_map(|volume| volume.image.as_ref()?.reference.as_deref());
+    containers.chain(volumes).filter(|_| !pod.is_mirror()).any(|written| {
         let written = written.strip_prefix("docker.io/").unwrap_or(written);
         let short = ["", "docker.io/", "docker.io/library/"]
             .into_iter()
@@ -59,7 +57,7 @@ pub fn is_used_by(image: &str, object: &Value) -> bool {
 }
 
 /// Those of the images that a node lacks.
-pub fn lacking(api: &Api, node: &str, mut names: Vec<String>) -> Result<Vec<String>> {
+pub fn lacking(api: &Connection, node: &str, mut names: Vec<String>) -> Result<Vec<String>> {
     if !names.is_empty() {
         let present = client::images(api.connect(node)?)?
             .context("the node cannot take images; upgrade Isopod there")?;
@@ -68,7 +66,7 @@ pub fn lacking(api: &Api, node: &str, mut names: Vec<String>) -> Result<Vec<Stri
     Ok(names)
 }
 
-pub fn import(api: &Api, node: &str, names: &[String], archive: impl Read) -> Result<()> {
+pub fn import(api: &Connection, node: &str, names: &[String], archive: impl Read) -> Result<()> {
     client::import_images(api.connect(node)?, |out| select(archive, names, out))?;
     names.iter().for_each(|name| say!("imported the image {name} on {node}"));
     Ok(())
@@ -101,8 +99,11 @@ fn select(archive: impl Read, names: &[String], out: &mut dyn Write) -> io::Resu
 
     let mut manifests = Vec::new();
     for name in names {
-        let found =
-            index.list("manifests").iter().find(|manifest| manifest["annotations"][IMAGE_NAME] == *name);
+        let found = index["manifests"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|manifest| manifest["annotations"][IMAGE_NAME] == *name);
         let found = found.ok_or_else(|| io::Error::other(format!("the archive lacks the image {name}")))?;
         manifests
             .push(json!({"mediaType": found["mediaType"], "digest": found["digest"], "size": found["size"],
@@ -120,6 +121,7 @@ fn select(archive: impl Read, names: &[String], out: &mut dyn Write) -> io::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::typed;
 
     #[test]
     fn short_names_of_images_are_recognized() {
@@ -131,7 +133,7 @@ mod tests {
             ("app:1", "example.org/app:1", false),
             ("app:1", "docker.io/library/app:10", false),
         ] {
-            let workload = json!({"spec": {"template": {"spec": {"containers": [{"image": written}]}}}});
+            let workload = typed(json!({"spec": {"containers": [{"image": written}]}}));
             assert_eq!(is_used_by(image, &workload), is_same, "{written} {image}");
         }
     }

@@ -5,9 +5,9 @@ use serde_json::{Value, json};
 use terminal::size;
 use undo::advice;
 
-use crate::api::Api;
 use crate::catalog::{Backup, Catalog, LATEST, SINGLE_FILES, State};
 use crate::config::Config;
+use crate::connection::Connection;
 use crate::files::Files;
 use crate::index::{Content, Index};
 use crate::lineage::Lineage;
@@ -25,13 +25,13 @@ pub struct ListOptions {
 }
 
 /// Where a server answers, [`LATEST`] is the latest backup of its cluster.
-fn select<'a>(catalog: &'a Catalog, api: Option<&Api>, name: &str) -> Result<&'a Backup> {
+fn select<'a>(catalog: &'a Catalog, api: Option<&Connection>, name: &str) -> Result<&'a Backup> {
     let own = api.filter(|_| name == LATEST).and_then(|api| Lineage::load(api).ok());
     catalog.select(name, own.as_ref())
 }
 
 /// Lists all backups, or what one of them holds.
-pub fn list(config: &Config, api: Option<&Api>, options: &ListOptions) -> Result<()> {
+pub fn list(config: &Config, api: Option<&Connection>, options: &ListOptions) -> Result<()> {
     let restic = Restic::new(config)?;
     let catalog = Catalog::read(&restic)?;
     if let Some(name) = &options.backup {
@@ -127,7 +127,7 @@ fn details(backup: &Backup, index: &Index) -> Value {
 }
 
 /// Reads all of the repository's data, or that of one backup.
-pub fn verify(config: &Config, api: Option<&Api>, name: Option<&str>) -> Result<()> {
+pub fn verify(config: &Config, api: Option<&Connection>, name: Option<&str>) -> Result<()> {
     let restic = Restic::new(config)?;
     let _reading = RepositoryUse::read(config)?;
     let catalog = Catalog::read(&restic)?;
@@ -152,7 +152,7 @@ pub fn verify(config: &Config, api: Option<&Api>, name: Option<&str>) -> Result<
 }
 
 /// Keeps damage in the list of a running cluster's problems, until the whole repository is found intact.
-fn record(api: Option<&Api>, restic: &Restic, is_intact: bool) {
+fn record(api: Option<&Connection>, restic: &Restic, is_intact: bool) {
     if let Some(api) = api
         && let Err(error) = Status::record_verification(api, &restic.location(), is_intact)
     {

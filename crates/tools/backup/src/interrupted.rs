@@ -11,8 +11,8 @@ use client::{Client, Selection};
 use k8s_openapi::api::core::v1::ConfigMap;
 use tokio::sync::Notify;
 
-use crate::api::Api;
 use crate::config::Config;
+use crate::connection::Connection;
 use crate::lock::Lock;
 use crate::rebind::{self, JOURNAL, Journal};
 
@@ -59,7 +59,7 @@ async fn run(command: Command) -> Result<()> {
 
 /// Waits until no command holds the lock, and completes the journal if one is left. A move then ends on the old node,
 /// unless all files had arrived.
-pub fn complete(config: &Config, api: &Api) -> Result<()> {
+pub fn complete(config: &Config, api: &Connection) -> Result<()> {
     ensure!(!config.restore_marker().exists(), "the restore of this cluster is unfinished");
     let lock = Lock::reserve(api, config)?;
     let Some(journal) = Journal::load(api, &lock)? else { return Ok(()) };

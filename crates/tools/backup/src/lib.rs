@@ -10,18 +10,20 @@
 //! original, and `retention` picks the expired backups (pure). `inventory` lists the places where pods keep files,
 //! for all that report on backups. `mounts` reaches CSI and NFS volumes, which have no path of their own.
 //!
+//! Objects of known kinds are read through `undo::typed`, which keeps them whole, and those that make pods through
+//! `workloads`. `members` finds the applications whose data belongs together.
+//!
 //! A restore gathers facts in `survey`, decides in `plan` (pure), and acts in `execute`. `rebind` replaces
 //! PersistentVolumes by a journal. If the command is killed, the next one or `interrupted` completes it.
 
-mod api;
 mod application_data;
+pub mod application_status;
 mod catalog;
 mod cluster_archive;
 mod config;
+mod connection;
 mod create;
 mod delete;
-#[cfg(test)]
-mod fake_api;
 mod files;
 mod identity;
 mod images;
@@ -31,12 +33,15 @@ pub mod interrupted;
 mod inventory;
 mod lineage;
 mod lock;
+mod members;
 mod mounts;
 mod move_volume;
 mod node_volumes;
 mod output;
+mod pods;
 mod projects;
 mod rebind;
+mod records;
 mod restic;
 pub mod restore;
 mod retention;
@@ -46,15 +51,21 @@ mod scratch;
 pub mod settings;
 pub mod status;
 mod summary;
+#[cfg(test)]
+mod testing;
 mod volumes;
+mod wait;
+mod workloads;
 
-pub use self::api::Api;
 pub use application_data::{ApplicationData, find_application};
+pub use catalog::time_in_name;
 pub use config::{Config, Flags};
+pub use connection::Connection;
 pub use create::{CreateOptions, Server, create, save_before_update};
 pub use delete::{DeleteOptions, delete};
 pub use inspect::{ListOptions, check, list, verify};
 pub use inventory::Objects;
+pub use members::Members;
 pub use move_volume::{MoveOptions, approve_move, move_volumes};
 pub use node_volumes::{NodeVolume, node_volumes};
 pub use projects::declare_project_file;

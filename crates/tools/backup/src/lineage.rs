@@ -3,12 +3,14 @@
 use anyhow::{Context, Result};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
+use undo::typed::Namespace;
 
-use crate::api::{Api, uid};
+use crate::connection::Connection;
 use crate::volumes::short_hash;
+use crate::wait::Wait;
 
-const HOLDER: &str = "/api/v1/namespaces/kube-system";
+const HOLDER: &str = "kube-system";
 const ANNOTATION: &str = "isopod.io/backup-lineage";
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -19,27 +21,32 @@ pub struct Lineage {
     pub ancestors: Vec<(String, Timestamp)>,
 }
 
+/// The [`Lineage::root`] of the running cluster.
+pub fn cluster_id(api: &Connection) -> Result<String> {
+    Ok(api.get_object::<Namespace>(None, HOLDER).wait()?.uid().to_owned())
+}
+
 impl Lineage {
     pub fn original(cluster: &str) -> Lineage {
         Lineage { cluster: cluster.to_owned(), ancestors: Vec::new() }
     }
 
-    pub fn load(api: &Api) -> Result<Lineage> {
-        Lineage::of(&api.require(HOLDER)?)
+    pub fn load(api: &Connection) -> Result<Lineage> {
+        Lineage::of(&api.get_object(None, HOLDER).wait()?)
     }
 
     /// `holder` is the namespace `kube-system`.
-    pub fn of(holder: &Value) -> Result<Lineage> {
-        match holder["metadata"]["annotations"][ANNOTATION].as_str() {
+    pub fn of(holder: &Namespace) -> Result<Lineage> {
+        match holder.annotation(ANNOTATION) {
             Some(text) => serde_json::from_str(text)
                 .with_context(|| format!("read the annotation {ANNOTATION} of the namespace kube-system")),
-            None => Ok(Lineage::original(uid(holder))),
+            None => Ok(Lineage::original(holder.uid())),
         }
     }
 
-    pub fn save(&self, api: &Api) -> Result<()> {
+    pub fn save(&self, api: &Connection) -> Result<()> {
         let patch = json!({"metadata": {"annotations": {ANNOTATION: serde_json::to_string(self)?}}});
-        api.patch(HOLDER, &patch).map(drop)
+        Ok(api.patch_named::<Namespace>(None, HOLDER, &patch).wait().map(drop)?)
     }
 
     /// For the cluster that is restored `now` from this one's backup of `began`.

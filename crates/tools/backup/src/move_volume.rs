@@ -7,6 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use terminal::{Consent, Progress, Steps};
 use undo::advice;
+use undo::typed::{Node, PersistentVolume, Pod};
 use volume_copy::client::{self, Archive, Download, Upload, exists};
 use volume_copy::listing::Listing;
 use volume_copy::mirror::Mirror;
@@ -14,17 +15,17 @@ use volume_copy::source::Source;
 use volume_copy::target::{NewVolume, Target};
 use volume_copy::{Place, Report};
 
-use crate::api::{
-    Api, SYSTEM_CONFIG_MAPS, VOLUMES, claim_path, controller, is_terminating, name, namespace, wait_until,
-};
 use crate::config::Config;
-use crate::images;
+use crate::connection::Connection;
 use crate::lock::{Lock, TransferLock};
 use crate::output::say;
 use crate::projects::{self, is_service};
-use crate::rebind::{self, Journal, users};
+use crate::rebind::{self, Journal, find_claim, users};
 use crate::roots::name_on_node;
 use crate::volumes::{Volume, short_hash};
+use crate::wait::{Wait, wait_until};
+use crate::workloads::Workload;
+use crate::{images, records};
 
 const SCHEDULING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
@@ -44,10 +45,10 @@ pub struct MoveOptions {
 }
 
 /// Shows the plan and asks. Returns whether [`move_volumes`] should follow.
-pub fn approve_move(api: &Api, cluster: &str, options: &MoveOptions) -> Result<bool> {
+pub fn approve_move(api: &Connection, cluster: &str, options: &MoveOptions) -> Result<bool> {
     let to = &options.to;
     let mut steps = Vec::new();
-    if api.get(&format!("{SYSTEM_CONFIG_MAPS}/{}", rebind::JOURNAL))?.is_some() {
+    if records::load(api, rebind::JOURNAL)?.is_some() {
         // Its PersistentVolumes may be missing, so nothing can be checked yet.
         steps.push("complete the move or restore that was interrupted, or wait for its end".to_owned());
         steps.push(format!("move {} to {to}, and restart the pods there", options.claims.join(", ")));
@@ -57,15 +58,15 @@ pub fn approve_move(api: &Api, cluster: &str, options: &MoveOptions) -> Result<b
         for pod in users(api, &volumes)? {
             steps.push(format!(
                 "stop the pod {}/{} for the last changes, and start it on {to}",
-                namespace(&pod),
-                name(&pod)
+                pod.namespace(),
+                pod.name()
             ));
         }
         for project in moving_projects(api, &volumes, to)? {
             steps.push(format!("restart all running services of the Compose project {project} on {to}"));
         }
         for volume in &volumes {
-            let policy = volume.0["spec"]["persistentVolumeReclaimPolicy"].as_str().unwrap_or("Retain");
+            let policy = volume.reclaim_policy();
             steps.push(format!(
                 "release {} on {}, whose reclaim policy is {policy}",
                 volume.path(),
@@ -77,9 +78,9 @@ pub fn approve_move(api: &Api, cluster: &str, options: &MoveOptions) -> Result<b
 }
 
 /// The volumes that must move, and the node that gets them.
-fn prepare(api: &Api, options: &MoveOptions) -> Result<(Vec<Volume>, Value)> {
+fn prepare(api: &Connection, options: &MoveOptions) -> Result<(Vec<Volume>, Node)> {
     let target = api.ready_node(&options.to)?;
-    let all: Vec<Volume> = api.list(VOLUMES)?.iter().filter_map(Volume::of).collect();
+    let all: Vec<Volume> = api.list_all::<PersistentVolume>().wait()?.iter().filter_map(Volume::of).collect();
     let volumes = chosen(api, &all, options)?;
     let rewrites = crate::status::Status::load(api)?.rewrites;
     if let Some(volume) = volumes.iter().find(|volume| rewrites.contains_key(volume.name())) {
@@ -91,7 +92,7 @@ fn prepare(api: &Api, options: &MoveOptions) -> Result<(Vec<Volume>, Value)> {
     Ok((volumes, target))
 }
 
-pub fn move_volumes(config: &Config, api: &Api, options: &MoveOptions) -> Result<()> {
+pub fn move_volumes(config: &Config, api: &Connection, options: &MoveOptions) -> Result<()> {
     let _transfers = TransferLock::take(api, config)?;
     let lock = Lock::take(api, config)?;
     rebind::complete(api, &lock)?;
@@ -126,7 +127,7 @@ pub fn move_volumes(config: &Config, api: &Api, options: &MoveOptions) -> Result
         say!("moved {volume} from {} to {}", volume.node(), options.to);
     }
     let scheduled = wait_until("they are scheduled", SCHEDULING_TIMEOUT, || {
-        Ok(users(api, &volumes)?.iter().all(|pod| pod["spec"]["nodeName"] == options.to))
+        Ok(users(api, &volumes)?.iter().all(|pod| pod.is_on(&options.to)))
     });
     scheduled.with_context(|| {
         format!(
@@ -137,27 +138,26 @@ pub fn move_volumes(config: &Config, api: &Api, options: &MoveOptions) -> Result
     })
 }
 
-fn chosen(api: &Api, all: &[Volume], options: &MoveOptions) -> Result<Vec<Volume>> {
+fn chosen(api: &Connection, all: &[Volume], options: &MoveOptions) -> Result<Vec<Volume>> {
     let mut chosen = Vec::new();
     for written in &options.claims {
         let (namespace, name) = match written.split_once('/') {
             Some(("pvc" | "persistentvolumeclaim", name)) => (&*options.namespace, name),
             parts => parts.unwrap_or((&options.namespace, written)),
         };
-        let claim = api
-            .get(&claim_path(namespace, name)?)?
+        let claim = find_claim(api, (namespace, name))?
             .with_context(|| format!("there is no claim {namespace}/{name}"))?;
         ensure!(
-            !is_terminating(&claim),
+            !claim.is_terminating(),
             "the claim {namespace}/{name} is being deleted, and would go as soon as its pods stop"
         );
-        let volume = all.iter().find(|volume| {
-            claim["spec"]["volumeName"] == volume.name() && volume.claim() == (namespace, name)
-        });
+        let volume = all
+            .iter()
+            .find(|volume| claim.volume_name() == volume.name() && volume.claim() == (namespace, name));
         let volume = volume
             .with_context(|| format!("the claim {namespace}/{name} is not bound to a local-path volume"))?;
         ensure!(
-            controller(&claim).is_none_or(|owner| owner["kind"] != "Pod"),
+            !claim.is_controlled_by("Pod"),
             "the claim {volume} belongs to a pod, and would be deleted with it"
         );
 
@@ -173,28 +173,24 @@ fn chosen(api: &Api, all: &[Volume], options: &MoveOptions) -> Result<Vec<Volume
 }
 
 /// Refuses, before any pod is stopped, what cannot work.
-fn check(api: &Api, volumes: &[Volume], all: &[Volume], target: &Value) -> Result<()> {
-    ensure!(
-        target["spec"]["unschedulable"] != true,
-        "node {} is cordoned, so no pod would start there",
-        name(target)
-    );
-    let projects = moving_projects(api, volumes, name(target))?;
+fn check(api: &Connection, volumes: &[Volume], all: &[Volume], target: &Node) -> Result<()> {
+    ensure!(!target.is_cordoned(), "node {} is cordoned, so no pod would start there", target.name());
+    let projects = moving_projects(api, volumes, target.name())?;
     for mut pod in users(api, volumes)? {
-        if projects.contains(namespace(&pod)) && is_service(&pod) && controller(&pod).is_some() {
-            pod["spec"]["affinity"].take();
+        if projects.contains(pod.namespace()) && is_service(&pod) && pod.controller().is_some() {
+            pod.edit(|pod| pod.spec.get_or_insert_default().affinity = None);
         }
         if let Some(why) = rebind::obstacle(&pod, target) {
             bail!("{why}");
         }
         for other in all.iter().filter(|other| {
-            other.is_used_by(&pod) && other.node() != name(target) && !volumes.contains(other)
+            other.is_used_by(&pod) && other.node() != target.name() && !volumes.contains(other)
         }) {
-            let claim = api.get(&claim_path(other.claim().0, other.claim().1)?)?.unwrap_or_default();
+            let claim = find_claim(api, other.claim())?.unwrap_or_default();
             ensure!(
-                claim["spec"]["volumeName"] != other.name(),
+                claim.volume_name() != other.name(),
                 "the pod {} also uses {other}. Name that claim too",
-                name(&pod)
+                pod.name()
             );
         }
     }
@@ -205,21 +201,23 @@ fn check(api: &Api, volumes: &[Volume], all: &[Volume], target: &Value) -> Resul
         ensure!(is_there, "{}: {} is missing on {}", remedy(), volume.path(), volume.node());
     }
     // Any answer shows that the target can take volumes.
-    exists(api.connect(name(target))?, &Path::new("/").join(volumes[0].directory()))?;
+    exists(api.connect(target.name())?, &Path::new("/").join(volumes[0].directory()))?;
     Ok(())
 }
 
-fn moving_projects(api: &Api, volumes: &[Volume], target: &str) -> Result<BTreeSet<String>> {
-    let all = api.list(VOLUMES)?;
+fn moving_projects(api: &Connection, volumes: &[Volume], target: &str) -> Result<BTreeSet<String>> {
+    let all = api.list_all::<PersistentVolume>().wait()?;
     let bound: Vec<Volume> =
-        all.iter().filter(|volume| volume["status"]["phase"] == "Bound").filter_map(Volume::of).collect();
-    projects::following(&[api.workloads()?, projects::jobs(api)?].concat(), volumes, &bound, target)
+        all.iter().filter(|volume| volume.phase() == "Bound").filter_map(Volume::of).collect();
+    let mut workloads = Workload::read_lasting(api)?;
+    workloads.extend(Workload::among(&Vec::from_iter(projects::jobs(api)?.into_iter().map(Value::from)))?);
+    projects::following(&workloads, volumes, &bound, target)
 }
 
 /// Gives the target the imported images that the volume's pods run, and the other services of their Compose project.
-fn copy_images(api: &Api, volume: &Volume, target: &str) -> Result<()> {
-    let mut pods = api.list(crate::api::PODS)?;
-    pods.retain(|pod| volume.is_used_by(pod) || is_service(pod) && namespace(pod) == volume.claim().0);
+fn copy_images(api: &Connection, volume: &Volume, target: &str) -> Result<()> {
+    let mut pods = api.list_all::<Pod>().wait()?;
+    pods.retain(|pod| volume.is_used_by(pod) || is_service(pod) && pod.namespace() == volume.claim().0);
     let present = client::images(api.connect(volume.node())?)?;
     let mut names = present.with_context(|| format!("upgrade Isopod on {}", volume.node()))?.imported;
     names.retain(|image| pods.iter().any(|pod| images::is_used_by(image, pod)));
@@ -233,10 +231,10 @@ fn copy_images(api: &Api, volume: &Volume, target: &str) -> Result<()> {
 }
 
 struct Move<'a> {
-    api: &'a Api,
+    api: &'a Connection,
     lock: &'a Lock,
     volumes: &'a [Volume],
-    target: &'a Value,
+    target: &'a Node,
     /// Tells this attempt's directories from those of earlier ones, which are out of date.
     suffix: String,
 }
@@ -265,7 +263,7 @@ impl Transfer<'_> {
     }
 
     /// Sends the last changes, once the pods are stopped. Returns the volumes in their new places.
-    fn finish(mut self, target: &Value) -> Result<Vec<Volume>> {
+    fn finish(mut self, target: &Node) -> Result<Vec<Volume>> {
         check_unused(self.volumes[0], &self.source.capture(&mut self.listings, false)?)?;
         self.send_changes()?;
 
@@ -301,8 +299,8 @@ impl Move<'_> {
         for (volume, listing) in volumes.iter().zip(&listings) {
             let upload =
                 Upload { name: &self.directory(volume), bytes: listing.room(), capacity: volume.capacity() };
-            let created = Target::new_volume(self.api.connect(name(self.target))?, &upload);
-            match created.with_context(|| format!("cannot copy {volume} to {}", name(self.target)))? {
+            let created = Target::new_volume(self.api.connect(self.target.name())?, &upload);
+            match created.with_context(|| format!("cannot copy {volume} to {}", self.target.name()))? {
                 NewVolume::Empty(target) => mirrors.push(Mirror::new(target)),
                 NewVolume::Exists(placed) => bail!("{} exists already", placed.path.display()),
                 NewVolume::Unsupported => return Ok(None),
@@ -329,9 +327,9 @@ impl Move<'_> {
         };
         let released = self.volumes.iter().map(abandoned_copy).collect();
         let mut journal = Journal { volumes: self.volumes.to_vec(), released, ..Journal::default() };
-        let projects = moving_projects(self.api, self.volumes, name(self.target))?;
+        let projects = moving_projects(self.api, self.volumes, self.target.name())?;
         journal.jobs = projects::running_jobs(self.api)?;
-        journal.jobs.retain(|job| projects.contains(namespace(job)));
+        journal.jobs.retain(|job| projects.contains(job.namespace()));
         journal.save(self.api, self.lock)?;
 
         rebind::stop_pods(self.api, self.lock, &mut journal)?;
@@ -353,8 +351,11 @@ impl Move<'_> {
         }
 
         for job in &mut journal.jobs {
-            job["spec"]["template"]["spec"]["affinity"]["nodeAffinity"] =
-                projects::affinity_for(name(self.target));
+            job.edit(|job| {
+                let pod = job.spec.get_or_insert_default().template.spec.get_or_insert_default();
+                pod.affinity.get_or_insert_default().node_affinity =
+                    Some(projects::affinity_for(self.target.name()));
+            });
         }
         journal.projects = projects.into_iter().collect();
         journal.released = self.volumes.iter().map(|volume| self.released(volume)).collect();
@@ -364,9 +365,9 @@ impl Move<'_> {
     /// Without its receipt, a repeated restore or undo would replace the files of a claim that it has filled already.
     fn copy_receipt(&self, old: &Volume, new: &Volume) -> Result<()> {
         let listing = self.api.local_volumes(old.node())?;
-        let mut entries = listing["volumes"].as_array().into_iter().flatten();
-        let entry = entries.find(|entry| entry["name"] == old.directory());
-        let Some(receipt) = entry.and_then(|entry| entry["receipt"].as_str()) else { return Ok(()) };
+        let Some(receipt) = listing.find(old.directory()).and_then(|listed| listed.receipt.as_deref()) else {
+            return Ok(());
+        };
 
         let is_kept =
             client::set_receipt(self.api.connect(new.node())?, Place::Volume(new.path().into()), receipt)?;
@@ -381,8 +382,8 @@ impl Move<'_> {
             download.next_archive().with_context(|| format!("cannot read {volume}"))?;
         let progress = Progress::bytes(&volume.to_string(), Some(bytes));
         let upload = Upload { name: &self.directory(volume), bytes, capacity: volume.capacity() };
-        let placed = upload.send(self.api.connect(name(self.target))?, &mut progress.reader(&mut archive));
-        let placed = placed.with_context(|| format!("cannot copy {volume} to {}", name(self.target)))?;
+        let placed = upload.send(self.api.connect(self.target.name())?, &mut progress.reader(&mut archive));
+        let placed = placed.with_context(|| format!("cannot copy {volume} to {}", self.target.name()))?;
 
         let report = archive.report().with_context(|| format!("{} exists already", placed.path.display()))?;
         check_unused(volume, report)?;
@@ -393,8 +394,10 @@ impl Move<'_> {
     /// A second PersistentVolume for the directory, as if its claim had been deleted.
     fn released(&self, volume: &Volume) -> Volume {
         let mut released = volume.clone();
-        released.0["metadata"]["name"] = format!("{}-left{}", volume.name(), self.suffix).into();
-        released.0["spec"]["claimRef"]["uid"] = "moved".into();
+        released.0.edit(|object| {
+            object.metadata.name = Some(format!("{}-left{}", volume.name(), self.suffix));
+            object.spec.get_or_insert_default().claim_ref.get_or_insert_default().uid = Some("moved".into());
+        });
         released
     }
 }

@@ -2,7 +2,6 @@
 
 use serde::Serialize;
 
-use crate::api::name;
 use crate::inventory::{Inventory, Objects, Place, Rule};
 use crate::roots::Root;
 use crate::status::{Status, VolumeBackup};
@@ -45,10 +44,10 @@ fn only_node<'a>(place: &'a Place, objects: &'a Objects) -> Option<&'a str> {
     }
 
     // A driver may keep its volumes on a node's own disks.
-    let object = objects.volumes.iter().find(|volume| name(volume) == place.key)?;
-    object["spec"].get("nodeAffinity")?;
+    let object = objects.volumes.iter().find(|volume| volume.name() == place.key)?;
+    object.spec().node_affinity.as_ref()?;
     let volume = Volume::stored(object);
     let mut allowed = objects.nodes.iter().filter(|node| volume.may_be_on(node));
     let first = allowed.next()?;
-    allowed.next().is_none().then(|| name(first))
+    allowed.next().is_none().then(|| first.name())
 }

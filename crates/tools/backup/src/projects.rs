@@ -6,17 +6,23 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use application::compose::SETTINGS;
 pub use application::compose::Settings as Project;
+use client::{Resource, unless_absent};
 use compose_pod::PROJECT_LABEL;
+use k8s_openapi::api::core::v1::{NodeAffinity, NodeSelector, NodeSelectorTerm};
 use serde_json::{Value, json};
+use undo::typed::{Job, Namespace, Node, Pod};
 use volume_copy::host_paths;
 
-use crate::api::{Api, NAMESPACES, controller, is_terminating, name, namespace};
+use crate::connection::Connection;
 use crate::inventory::system::is_interface;
-use crate::volumes::{Volume, host_mounts, pod_template};
+use crate::pods::delete_pod;
+use crate::volumes::{Volume, equals, host_mounts};
+use crate::wait::{CONTROLLER_TIMEOUT, Wait, wait_until};
+use crate::workloads::Workload;
 
 /// Whether a pod or its template is that of a Compose service.
-pub fn is_service(pod: &Value) -> bool {
-    pod["metadata"]["labels"][PROJECT_LABEL].is_string()
+pub fn is_service(pod: &Pod) -> bool {
+    pod.label(PROJECT_LABEL).is_some()
 }
 
 /// Records on a node of this machine that a file belongs to the project in `namespace`, so that backups save it.
@@ -27,45 +33,53 @@ pub fn declare_project_file(data_dir: &Path, namespace: &str, file: &str) -> Res
 }
 
 /// The services of all projects that run only once.
-pub fn jobs(api: &Api) -> Result<Vec<Value>> {
-    let mut jobs = api.list("/apis/batch/v1/jobs")?;
-    jobs.retain(|job| is_service(&job["spec"]["template"]) && !is_terminating(job));
+pub fn jobs(api: &Connection) -> Result<Vec<Job>> {
+    let mut jobs = api.list_all::<Job>().wait()?;
+    jobs.retain(|job| {
+        let project = job
+            .spec
+            .as_ref()
+            .and_then(|spec| undo::typed::label(spec.template.metadata.as_ref()?, PROJECT_LABEL));
+        project.is_some() && !job.is_terminating()
+    });
     Ok(jobs)
 }
 
 /// Those that have not ended. Each would fail for good if its pod were merely stopped.
-pub fn running_jobs(api: &Api) -> Result<Vec<Value>> {
-    Ok(jobs(api)?.into_iter().filter(|job| job["status"]["active"].as_u64() > Some(0)).collect())
+pub fn running_jobs(api: &Connection) -> Result<Vec<Job>> {
+    let is_active = |job: &Job| job.status.as_ref().is_some_and(|status| status.active > Some(0));
+    Ok(jobs(api)?.into_iter().filter(is_active).collect())
 }
 
-/// The node affinity of a project's pods.
-pub fn affinity_for(node: &str) -> Value {
-    let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
-    json!({"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}})
+/// The node affinity that ties a pod to one node, as a project's pods have it.
+pub fn affinity_for(node: &str) -> NodeAffinity {
+    let term =
+        NodeSelectorTerm { match_fields: Some(vec![equals("metadata.name", node)]), match_expressions: None };
+    let required = Some(NodeSelector { node_selector_terms: vec![term] });
+    NodeAffinity { required_during_scheduling_ignored_during_execution: required, ..NodeAffinity::default() }
 }
 
 /// The namespaces of the projects that follow the `moving` volumes to `target`. Fails if one would leave files behind.
 pub fn following(
-    workloads: &[Value],
+    workloads: &[Workload],
     moving: &[Volume],
     bound: &[Volume],
     target: &str,
 ) -> Result<BTreeSet<String>> {
-    let services = workloads.iter().filter_map(|workload| Some((workload, pod_template(workload)?)));
     let mut projects = BTreeSet::new();
 
-    for (workload, template) in services.filter(|(_, template)| is_service(template)) {
-        let project = namespace(workload);
+    for workload in workloads.iter().filter(|workload| is_service(&workload.pod)) {
+        let project = workload.pod.namespace();
         let is_own = |volume: &&Volume| volume.claim().0 == project;
         if !moving.iter().any(|volume| is_own(&volume)) {
             continue;
         }
 
         let ties_it = |path: &str| !is_interface(path) || compose_pod::claim_at(path).is_some();
-        if let Some(mount) = host_mounts(&template["spec"]).iter().find(|mount| ties_it(&mount.path)) {
+        if let Some(mount) = host_mounts(&workload.pod).iter().find(|mount| ties_it(&mount.path)) {
             bail!(
                 "the Compose project {project} cannot leave its node, because {} mounts {}",
-                name(workload),
+                workload.name(),
                 mount.path
             );
         }
@@ -81,63 +95,61 @@ pub fn following(
 }
 
 /// Ties a project's services to another node. It can be repeated. Jobs cannot be changed, and stay as they are.
-pub fn repin(api: &Api, namespace: &str, node: &str) -> Result<()> {
-    let path = format!("{NAMESPACES}/{}", client::path::segment(namespace)?);
-    let scope = api.get(&path)?.unwrap_or_default();
-    let Some(settings) = scope["metadata"]["annotations"][SETTINGS].as_str() else { return Ok(()) };
+pub fn repin(api: &Connection, namespace: &str, node: &str) -> Result<()> {
+    let scope = api.find_object::<Namespace>(None, namespace).wait()?.unwrap_or_default();
+    let Some(settings) = scope.annotation(SETTINGS) else { return Ok(()) };
 
     let affinity = affinity_for(node);
     let patch = json!({"spec": {"template": {"spec": {"affinity": {"nodeAffinity": affinity}}}}});
     for plural in ["deployments", "statefulsets"] {
-        let collection = format!("/apis/apps/v1/namespaces/{namespace}/{plural}");
-        for workload in
-            api.list(&collection)?.iter().filter(|workload| is_service(&workload["spec"]["template"]))
-        {
-            api.patch(&format!("{collection}/{}", name(workload)), &patch)?;
+        let resource = Resource::new("apps", "v1", plural);
+        let workloads = Workload::among(&api.list(&resource.path(Some(namespace))).wait()?)?;
+        for workload in workloads.iter().filter(|workload| is_service(&workload.pod)) {
+            unless_absent(
+                api.merge_patch(&resource.object_path(Some(namespace), workload.name())?, &patch).wait(),
+            )?;
         }
     }
 
-    let nodes = api.list("/api/v1/nodes")?;
-    let is_orphan = |pod: &Value| {
-        pod["spec"]["nodeName"].as_str().is_some_and(|own| nodes.iter().all(|node| name(node) != own))
+    let nodes = api.list_all::<Node>().wait()?;
+    let has_kubelet = |pod: &Pod| nodes.iter().any(|node| pod.is_on(node.name()));
+    let is_stale = |pod: &Pod| {
+        let is_orphan = pod.node().is_some() && !has_kubelet(pod);
+        is_service(pod)
+            && (pod.is_controlled_by("StatefulSet") || pod.is_controlled_by("ReplicaSet") && is_orphan)
+            && pod.spec().affinity.as_ref().and_then(|own| own.node_affinity.as_ref()) != Some(&affinity)
     };
 
     // A StatefulSet does not replace a pod that has never become ready. A Deployment with `Recreate` waits for the end
     // of its old pod, which no kubelet confirms.
-    crate::api::wait_until("the project's pods are replaced", crate::api::CONTROLLER_TIMEOUT, || {
-        let mut stale = api.list(&format!("{path}/pods"))?;
-        stale.retain(|pod| {
-            is_service(pod)
-                && controller(pod).is_some_and(|owner| {
-                    owner["kind"] == "StatefulSet" || (owner["kind"] == "ReplicaSet" && is_orphan(pod))
-                })
-                && pod["spec"]["affinity"]["nodeAffinity"] != affinity
-        });
-        for pod in &stale {
-            let has_kubelet =
-                pod["spec"]["nodeName"].as_str().map(|node| api.node(node)).transpose()?.flatten().is_some();
-            api.delete_pod(pod, (!has_kubelet).then_some(0))?;
-        }
+    wait_until("the project's pods are replaced", CONTROLLER_TIMEOUT, || {
+        let mut stale = api.list_in::<Pod>(namespace).wait()?;
+        stale.retain(is_stale);
+        stale.iter().try_for_each(|pod| delete_pod(api, pod, (!has_kubelet(pod)).then_some(0)))?;
         Ok(stale.is_empty())
     })?;
 
+    // The settings of a later release keep the keys that this one does not know.
     let mut settings: serde_json::Map<String, Value> = serde_json::from_str(settings)?;
     if let Some(Value::String(former)) = settings.insert("node".into(), node.into())
         && api.node(&former)?.is_some()
     {
         settings.entry("filesNode").or_insert(former.into());
     }
-    api.patch(&path, &json!({"metadata": {"annotations": {SETTINGS: json!(settings).to_string()}}})).map(drop)
+    api.patch_object(&scope, &json!({"metadata": {"annotations": {SETTINGS: json!(settings).to_string()}}}))
+        .wait()?;
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::typed;
 
     #[test]
     fn a_project_moves_only_with_all_its_files() {
         let volumes = ["a", "b"].map(|name| {
-            Volume(json!({"metadata": {"name": name}, "spec": {"claimRef": {"namespace": "shop"}}}))
+            Volume(typed(json!({"metadata": {"name": name}, "spec": {"claimRef": {"namespace": "shop"}}})))
         });
 
         for (path, moving, follows) in [
@@ -149,7 +161,8 @@ mod tests {
         ] {
             let service = json!({"metadata": {"namespace": "shop", "labels": {PROJECT_LABEL: "shop"}},
                 "spec": {"containers": [], "volumes": [{"hostPath": {"path": path}}]}});
-            let projects = following(&[service], &volumes[..moving], &volumes, "target");
+            let projects =
+                following(&Workload::among(&[service]).unwrap(), &volumes[..moving], &volumes, "target");
             assert_eq!(projects.ok().map(|projects| projects.len()), follows);
         }
     }

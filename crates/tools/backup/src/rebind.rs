@@ -6,26 +6,25 @@
 mod claims;
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read as _;
-use apimachinery::object::typed;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 pub use claims::NewClaim;
-use k8s_openapi::api::core::v1::{Node, PodSpec};
+use k8s_openapi::api::core::v1::ConfigMap;
 use pod_rules::placement;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use undo::typed::{Claim, Job, Node, PersistentVolume, Pod};
 
-use crate::api::{
-    Api, CONTROLLER_TIMEOUT, PODS, SYSTEM_CONFIG_MAPS, VOLUMES, claim_path, controller, is_terminating, name,
-    namespace, uid, wait_until,
-};
+use crate::connection::Connection;
 use crate::lock::Lock;
 use crate::output::say;
+use crate::pods::{await_deletion, delete_pod, stop_all, stop_timeout};
+use crate::records;
+use crate::records::SYSTEM;
 use crate::volumes::Volume;
+use crate::wait::{CONTROLLER_TIMEOUT, Wait, wait_until};
 
 pub const JOURNAL: &str = "isopod-volume-move";
 
@@ -37,28 +36,29 @@ pub struct Journal {
     /// Each is the other copy of the entry at its position in `volumes`.
     pub released: Vec<Volume>,
     /// Pods that no controller would create again.
-    pub pods: Vec<Value>,
+    pub pods: Vec<Pod>,
     /// The namespaces of the Compose projects that run wherever their `volumes` are.
     #[serde(default)]
     pub projects: Vec<String>,
     /// The Jobs of Compose services that were running. Each is replaced, because a Job can neither resume nor move.
     #[serde(default)]
-    pub jobs: Vec<Value>,
+    pub jobs: Vec<Job>,
     /// The claims that give up their volumes.
     #[serde(default)]
     pub claims: Vec<NewClaim>,
 }
 
 impl Journal {
-    pub fn load(api: &Api, lock: &Lock) -> Result<Option<Journal>> {
-        let stored = api.get(&format!("{SYSTEM_CONFIG_MAPS}/{JOURNAL}"))?;
+    pub fn load(api: &Connection, lock: &Lock) -> Result<Option<Journal>> {
+        let stored = records::load(api, JOURNAL)?;
         stored.map(|stored| Journal::verified(&stored, &lock.journal_key).with_context(failed)).transpose()
     }
 
-    pub fn save(&self, api: &Api, lock: &Lock) -> Result<()> {
+    pub fn save(&self, api: &Connection, lock: &Lock) -> Result<()> {
         lock.check()?;
-        let config_map = api.store(JOURNAL, json!({}))?;
-        api.store(JOURNAL, self.signed(uid(&config_map), &lock.journal_key)?).map(drop)
+        let config_map = records::store(api, JOURNAL, json!({}))?;
+        let uid = config_map.metadata.uid.unwrap_or_default();
+        records::store(api, JOURNAL, self.signed(&uid, &lock.journal_key)?).map(drop)
     }
 
     /// A journal is carried out as an administrator, so the right to write a ConfigMap must not suffice to make one. The
@@ -69,11 +69,14 @@ impl Journal {
         Ok(json!({"journal": journal, "signature": signature}))
     }
 
-    fn verified(config_map: &Value, key: &hmac::Key) -> Result<Journal> {
-        let Some(journal) = config_map["data"]["journal"].as_str() else { return Ok(Journal::default()) };
-        let signature = BASE64_STANDARD.decode(config_map.text("data.signature")).unwrap_or_default();
+    fn verified(config_map: &ConfigMap, key: &hmac::Key) -> Result<Journal> {
+        let Some(journal) = records::entry(config_map, "journal") else { return Ok(Journal::default()) };
+        let signature =
+            records::entry(config_map, "signature").and_then(|text| BASE64_STANDARD.decode(text).ok());
+        let signature = signature.unwrap_or_default();
+        let uid = config_map.metadata.uid.as_deref().unwrap_or_default();
         ensure!(
-            hmac::verify(key, format!("{}\n{journal}", uid(config_map)).as_bytes(), &signature).is_ok(),
+            hmac::verify(key, format!("{uid}\n{journal}").as_bytes(), &signature).is_ok(),
             "no server wrote it, or the cluster's CA has changed since. Create those of its volumes that are yours, and delete it"
         );
         Ok(serde_json::from_str(journal)?)
@@ -87,12 +90,17 @@ impl Journal {
                 (_, Some(false)) => {}
                 (Some(true), _) => self.released.push(other),
                 (Some(false), Some(true)) => {
-                    other.0["metadata"]["name"] = kept.name().into();
-                    other.0["spec"]["claimRef"] = kept.0["spec"]["claimRef"].clone();
+                    other.0.edit(|volume| {
+                        volume.metadata.name.clone_from(&kept.metadata.name);
+                        volume.spec.get_or_insert_default().claim_ref.clone_from(&kept.spec().claim_ref);
+                    });
                     *kept = other;
                 }
                 _ => {
-                    other.0["spec"]["persistentVolumeReclaimPolicy"] = "Retain".into();
+                    let policy = Some("Retain".to_owned());
+                    other.0.edit(|volume| {
+                        volume.spec.get_or_insert_default().persistent_volume_reclaim_policy = policy
+                    });
                     self.released.push(other);
                 }
             }
@@ -100,8 +108,8 @@ impl Journal {
     }
 }
 
-pub fn users(api: &Api, volumes: &[Volume]) -> Result<Vec<Value>> {
-    let mut pods = api.list(PODS)?;
+pub fn users(api: &Connection, volumes: &[Volume]) -> Result<Vec<Pod>> {
+    let mut pods = api.list_all::<Pod>().wait()?;
     pods.retain(|pod| volumes.iter().any(|volume| volume.is_used_by(pod)));
     Ok(pods)
 }
@@ -109,30 +117,25 @@ pub fn users(api: &Api, volumes: &[Volume]) -> Result<Vec<Value>> {
 /// Stops the pods on the volumes of a saved journal, until [`complete`].
 ///
 /// Their controllers' new pods wait for the claims, so no workload has to be scaled down.
-pub fn stop_pods(api: &Api, lock: &Lock, journal: &mut Journal) -> Result<()> {
+pub fn stop_pods(api: &Connection, lock: &Lock, journal: &mut Journal) -> Result<()> {
     for volume in &journal.volumes {
         withdraw(api, volume)?;
-        let claim = claim_path(volume.claim().0, volume.claim().1)?;
+        let (namespace, claim) = volume.claim();
         wait_until(&format!("the claim {volume} takes no pods"), CONTROLLER_TIMEOUT, || {
-            Ok(api.require(&claim)?["status"]["phase"] != "Bound")
+            Ok(api.get_object::<Claim>(Some(namespace), claim).wait()?.phase() != "Bound")
         })?;
     }
 
     let mut pods = users(api, &journal.volumes)?;
-    pods.retain(|pod| pod["spec"]["nodeName"].is_string());
-    journal.pods = pods.iter().filter(|pod| controller(pod).is_none()).cloned().collect();
+    pods.retain(|pod| pod.node().is_some());
+    journal.pods = pods.iter().filter(|pod| pod.controller().is_none()).cloned().collect();
     journal.save(api, lock)?;
 
-    for pod in &pods {
-        say!("stopping the pod {}", name(pod));
-        // Without a grace period, the object would go before its containers have stopped.
-        api.delete_pod(pod, (pod["spec"]["terminationGracePeriodSeconds"] == 0).then_some(1))?;
-    }
-    pods.iter().try_for_each(|pod| await_deletion(api, pod))
+    stop_all(api, &pods)
 }
 
 /// Makes the cluster match the saved journal, if there is one, and deletes that.
-pub fn complete(api: &Api, lock: &Lock) -> Result<()> {
+pub fn complete(api: &Connection, lock: &Lock) -> Result<()> {
     let Some(mut journal) = Journal::load(api, lock)? else { return Ok(()) };
     journal.adapt(|volume| {
         volume_copy::client::exists(api.connect(volume.node()).ok()?, Path::new(volume.path())).ok()
@@ -140,7 +143,7 @@ pub fn complete(api: &Api, lock: &Lock) -> Result<()> {
 
     lock.check()?;
     apply(api, journal).with_context(failed)?;
-    api.delete(&format!("{SYSTEM_CONFIG_MAPS}/{JOURNAL}"))
+    Ok(api.delete_named::<ConfigMap>(SYSTEM, JOURNAL).wait().map(drop)?)
 }
 
 fn failed() -> String {
@@ -148,7 +151,7 @@ fn failed() -> String {
 }
 
 /// Makes the cluster match a journal, which need not have been saved.
-pub fn apply(api: &Api, journal: Journal) -> Result<()> {
+pub fn apply(api: &Connection, journal: Journal) -> Result<()> {
     claims::replace(api, &journal.claims, &journal.pods)?;
 
     for volume in journal.volumes.iter().chain(&journal.released) {
@@ -165,15 +168,15 @@ pub fn apply(api: &Api, journal: Journal) -> Result<()> {
     }
 
     journal.jobs.iter().try_for_each(|job| delete_job(api, job))?;
-    api.recreate(journal.jobs)?;
+    recreate(api, journal.jobs)?;
 
     // A pod that was assigned to the old node meanwhile would wait there for ever.
-    for pod in api.list(PODS)? {
-        let Some(node) = pod["spec"]["nodeName"].as_str() else { continue };
-        if controller(&pod).is_some()
+    for pod in api.list_all::<Pod>().wait()? {
+        let Some(node) = pod.node() else { continue };
+        if pod.controller().is_some()
             && journal.volumes.iter().any(|volume| volume.is_used_by(&pod) && volume.node() != node)
         {
-            api.delete_pod(&pod, None)?;
+            delete_pod(api, &pod, None)?;
         }
     }
 
@@ -181,108 +184,123 @@ pub fn apply(api: &Api, journal: Journal) -> Result<()> {
         await_deletion(api, pod)?;
         say!(
             "the pod {}/{} has no controller, and is created again unless it exists",
-            namespace(pod),
-            name(pod)
+            pod.namespace(),
+            pod.name()
         );
     }
     // Where no volume has moved, a pod returns to the node that has its host paths.
     let place = |pod| if journal.volumes.is_empty() { pod } else { unassigned(pod) };
-    api.recreate(journal.pods.into_iter().map(place).collect()).map(drop)
+    recreate(api, journal.pods.into_iter().map(place)).map(drop)
+}
+
+/// Creates those of the stored objects that do not exist. Returns how many it has created.
+pub fn recreate(api: &Connection, stored: impl IntoIterator<Item = impl Into<Value>>) -> Result<usize> {
+    let selection = undo::recreate::select(stored.into_iter().map(Into::into).collect());
+    let report = undo::recreate::create(api, &selection.objects).wait();
+    report.notes.iter().for_each(|note| say!("note: {note}"));
+
+    let failed = report.failed.iter().map(|(id, error)| format!("\n  {id}: {error}"));
+    let held_back = report.held_back.iter().map(|id| format!("\n  {id}: it may need one of those"));
+    let problems: String = failed.chain(held_back).collect();
+    ensure!(
+        problems.is_empty(),
+        "some objects were not created; remove the cause and repeat the command:{problems}"
+    );
+    Ok(report.created.len())
 }
 
 /// Waits until this very Job and its pods are gone.
-fn delete_job(api: &Api, job: &Value) -> Result<()> {
-    let path = format!("/apis/batch/v1/namespaces/{}/jobs/{}", namespace(job), name(job));
-    let is_gone = || anyhow::Ok(api.get(&path)?.is_none_or(|live| uid(&live) != uid(job)));
-    if !is_gone()? {
-        api.delete(&format!("{path}?propagationPolicy=Foreground"))?;
-    }
-    wait_until(&format!("the Job {} has stopped", name(job)), stop_timeout(&job["spec"]["template"]), is_gone)
+fn delete_job(api: &Connection, job: &Job) -> Result<()> {
+    api.delete_object(job, json!({"propagationPolicy": "Foreground"})).wait()?;
+
+    let grace =
+        job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()?.termination_grace_period_seconds);
+    wait_until(&format!("the Job {} has stopped", job.name()), stop_timeout(grace), || {
+        Ok(api.refresh(job).wait()?.is_none())
+    })
 }
 
-fn stop_timeout(pod: &Value) -> Duration {
-    let grace = pod["spec"]["terminationGracePeriodSeconds"].as_u64().unwrap_or_default();
-    Duration::from_secs(grace).saturating_add(CONTROLLER_TIMEOUT)
-}
-
-fn install(api: &Api, volume: &Volume) -> Result<()> {
-    let path = format!("{VOLUMES}/{}", volume.name());
-    let live = api.get(&path)?.filter(|live| !is_terminating(live)).map(Volume);
+fn install(api: &Connection, volume: &Volume) -> Result<()> {
+    let live = api.find_object::<PersistentVolume>(None, volume.name()).wait()?;
+    let live = live.filter(|live| !live.is_terminating()).map(Volume);
     if live.is_some_and(|live| (live.node(), live.path()) == (volume.node(), volume.path())) {
         // An interrupted `withdraw` may have removed them.
-        return api
-            .patch(&path, &json!({"metadata": {"finalizers": volume.0["metadata"]["finalizers"]}}))
-            .map(drop);
+        return patch_volume(
+            api,
+            volume.name(),
+            json!({"metadata": {"finalizers": volume.metadata.finalizers}}),
+        )
+        .map(drop);
     }
 
     withdraw(api, volume)?;
-    api.post(VOLUMES, &volume.0).map(drop)
+    api.create_object(&volume.0).wait()?;
+    Ok(())
+}
+
+/// Sends a merge patch to a PersistentVolume. Returns whether that exists.
+pub fn patch_volume(api: &Connection, name: &str, patch: Value) -> Result<bool> {
+    Ok(api.patch_named::<PersistentVolume>(None, name, &patch).wait()?)
+}
+
+/// As [`patch_volume`], for a claim.
+pub fn patch_claim(api: &Connection, (namespace, name): (&str, &str), patch: Value) -> Result<bool> {
+    Ok(api.patch_named::<Claim>(Some(namespace), name, &patch).wait()?)
+}
+
+pub fn find_claim(api: &Connection, (namespace, name): (&str, &str)) -> Result<Option<Claim>> {
+    Ok(api.find_object(Some(namespace), name).wait()?)
 }
 
 /// Deletes a PersistentVolume but not its directory, which the provisioner deletes only under its finalizer. No pod can
 /// start on the claim then.
-pub fn withdraw(api: &Api, volume: &Volume) -> Result<()> {
-    let path = format!("{VOLUMES}/{}", volume.name());
+pub fn withdraw(api: &Connection, volume: &Volume) -> Result<()> {
     // A controller adds its own finalizer again until the deletion has begun.
     wait_until(&format!("the PersistentVolume {} is gone", volume.name()), CONTROLLER_TIMEOUT, || {
-        let exists = api.patch(&path, &json!({"metadata": {"finalizers": null}}))?.is_some();
+        let exists = patch_volume(api, volume.name(), json!({"metadata": {"finalizers": null}}))?;
         if exists {
-            api.delete(&path)?;
+            api.delete_named::<PersistentVolume>(None, volume.name()).wait()?;
         }
         Ok(!exists)
     })
 }
 
-fn await_binding(api: &Api, volume: &Volume) -> Result<()> {
-    let Ok(path) = claim_path(volume.claim().0, volume.claim().1) else { return Ok(()) };
-    let claim = || {
-        anyhow::Ok(
-            api.get(&path)?.filter(|claim| claim["metadata"]["uid"] == volume.0["spec"]["claimRef"]["uid"]),
-        )
-    };
+fn await_binding(api: &Connection, volume: &Volume) -> Result<()> {
+    if volume.claim().1.is_empty() {
+        return Ok(());
+    }
+
+    let claim =
+        || anyhow::Ok(find_claim(api, volume.claim())?.filter(|claim| claim.uid() == volume.claim_uid()));
     if claim()?.is_some() {
-        api.patch(
-            &path,
-            &json!({"metadata": {"annotations": {"volume.kubernetes.io/selected-node": volume.node()}}}),
-        )?;
+        let annotations = json!({"volume.kubernetes.io/selected-node": volume.node()});
+        patch_claim(api, volume.claim(), json!({"metadata": {"annotations": annotations}}))?;
     }
     wait_until(&format!("the claim {volume} is bound"), CONTROLLER_TIMEOUT, || {
-        Ok(claim()?.is_none_or(|claim| claim["status"]["phase"] == "Bound"))
-    })
-}
-
-/// Waits until a pod is gone, if it is being deleted.
-pub fn await_deletion(api: &Api, pod: &Value) -> Result<()> {
-    wait_until(&format!("the pod {} has stopped", name(pod)), stop_timeout(pod), || {
-        Ok(api.same_pod(pod)?.is_none_or(|live| !is_terminating(&live)))
+        Ok(claim()?.is_none_or(|claim| claim.phase() == "Bound"))
     })
 }
 
 /// The pod without its node, so that the scheduler puts it where its volumes are.
-pub fn unassigned(mut pod: Value) -> Value {
-    if let Some(spec) = pod["spec"].as_object_mut() {
-        spec.remove("nodeName");
-    }
+pub fn unassigned(mut pod: Pod) -> Pod {
+    pod.edit(|pod| pod.spec.get_or_insert_default().node_name = None);
     pod
 }
 
 /// Why the pod's own rules keep it off a node.
-pub fn obstacle(pod: &Value, node: &Value) -> Option<String> {
-    let spec: PodSpec = typed(&pod["spec"]).ok()?;
-    let target: Node = typed(node).ok()?;
-    let taints = target.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-    let tolerations = spec.tolerations.as_deref().unwrap_or_default();
+pub fn obstacle(pod: &Pod, node: &Node) -> Option<String> {
+    let tolerations = pod.spec().tolerations.as_deref().unwrap_or_default();
 
-    let why = if placement::selects(&spec, &target) {
-        let taint = placement::untolerated(tolerations, taints, &["NoSchedule", "NoExecute"])?;
+    let why = if placement::selects(pod.spec(), node) {
+        let taint = placement::untolerated(tolerations, node.taints(), &["NoSchedule", "NoExecute"])?;
         format!("it does not tolerate the taint {}", taint.key)
     } else {
         "its nodeSelector or node affinity excludes that node".to_owned()
     };
-    Some(format!("the pod {}/{} cannot run on {}: {why}", namespace(pod), name(pod), name(node)))
+    Some(format!("the pod {}/{} cannot run on {}: {why}", pod.namespace(), pod.name(), node.name()))
 }
 
-pub fn warn_of_obstacles(volume: &Volume, pods: &[Value], node: &Value) {
+pub fn warn_of_obstacles(volume: &Volume, pods: &[Pod], node: &Node) {
     for why in pods.iter().filter(|pod| volume.is_used_by(pod)).filter_map(|pod| obstacle(pod, node)) {
         say!("warning: {why}");
     }
@@ -291,13 +309,14 @@ pub fn warn_of_obstacles(volume: &Volume, pods: &[Value], node: &Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::typed;
 
     #[test]
     fn a_journal_that_is_forged_or_used_again_is_refused() {
         let key = |secret: &str| hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
         for (secret, uid, is_accepted) in [("ca", "1", true), ("guess", "1", false), ("ca", "0", false)] {
             let data = Journal::default().signed(uid, &key(secret)).unwrap();
-            let stored = json!({"metadata": {"uid": "1"}, "data": data});
+            let stored = typed(json!({"metadata": {"uid": "1"}, "data": data}));
             assert_eq!(Journal::verified(&stored, &key("ca")).is_ok(), is_accepted);
         }
     }
@@ -305,7 +324,9 @@ mod tests {
     #[test]
     fn a_stale_journal_never_discards_the_only_copy() {
         let volume = |path: &str| {
-            Volume(json!({"spec": {"local": {"path": path}, "persistentVolumeReclaimPolicy": "Delete"}}))
+            Volume(typed(
+                json!({"spec": {"local": {"path": path}, "persistentVolumeReclaimPolicy": "Delete"}}),
+            ))
         };
         for (has_old, kept, policy) in
             [(Some(true), "old", Some("Delete")), (Some(false), "new", None), (None, "old", Some("Retain"))]
@@ -313,8 +334,7 @@ mod tests {
             let mut journal =
                 Journal { volumes: vec![volume("old")], released: vec![volume("new")], ..Journal::default() };
             journal.adapt(|volume| if volume.path() == "old" { has_old } else { Some(true) });
-            let released =
-                journal.released.first().map(|other| other.0.text("spec.persistentVolumeReclaimPolicy"));
+            let released = journal.released.first().map(|other| other.reclaim_policy());
             assert_eq!((journal.volumes[0].path(), released), (kept, policy));
         }
     }
@@ -330,7 +350,7 @@ mod tests {
     fn the_new_claims_of_a_stored_journal_are_read() {
         let stored = r#"{"volumes":[],"released":[],"pods":[],"claims":[{"replaces":"1","claim":{"metadata":{"name":"db"}}}]}"#;
         let journal: Journal = serde_json::from_str(stored).unwrap();
-        assert_eq!([&*journal.claims[0].replaces, name(&journal.claims[0].claim)], ["1", "db"]);
+        assert_eq!([&*journal.claims[0].replaces, journal.claims[0].claim.name()], ["1", "db"]);
     }
 
     #[test]
@@ -338,6 +358,6 @@ mod tests {
         let stored = r#"{"volumes":[],"released":[],"pods":[],"projects":["shop"],"jobs":[{"metadata":{"name":"bot"}}]}"#;
         let journal: Journal = serde_json::from_str(stored).unwrap();
         assert_eq!(journal.projects, ["shop"]);
-        assert_eq!(name(&journal.jobs[0]), "bot");
+        assert_eq!(journal.jobs[0].name(), "bot");
     }
 }

@@ -118,7 +118,7 @@ impl fmt::Display for Root {
 
 /// How to ask a node for a new directory of this volume, so that it lies where the volume's StorageClass says.
 pub fn name_on_node(volume: &Volume, directory: &str) -> String {
-    let class_directory = volume.0["metadata"]["annotations"][NODE_PATH].as_str().unwrap_or_default();
+    let class_directory = volume.annotation(NODE_PATH).unwrap_or_default();
     Path::new(class_directory).join(directory).to_string_lossy().into_owned()
 }
 

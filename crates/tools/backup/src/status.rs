@@ -4,21 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use api::value::Read as _;
 use apimachinery::cron::Schedule;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use undo::advice;
+use undo::typed::{Claim, PersistentVolume};
 
-use crate::api::{Api, SYSTEM_CONFIG_MAPS, name};
 use crate::catalog::Backup;
+use crate::connection::Connection;
 use crate::index::Index;
 use crate::inventory::{Entry, State};
 pub use crate::rebind::JOURNAL;
 pub use crate::summary::{describe, newer_files};
-use crate::volumes;
+use crate::{records, volumes};
 
 /// In the namespace `kube-system`.
 pub const CONFIG_MAP: &str = "isopod-backup";
@@ -142,28 +143,39 @@ pub struct VolumeBackup {
 }
 
 impl Status {
+    /// A ConfigMap that cannot be read is reported as a failure.
     pub fn of(config_map: &Value) -> Status {
-        let status = serde_json::from_str(config_map.text("data.status")).unwrap_or_else(|error| Status {
+        client::view(config_map).map_or_else(Status::damaged, |config_map| Status::stored_in(&config_map))
+    }
+
+    fn stored_in(config_map: &ConfigMap) -> Status {
+        let status = serde_json::from_str(records::entry(config_map, "status").unwrap_or_default());
+        let damaged_repository = records::entry(config_map, "damagedRepository").map(str::to_owned);
+        Status { damaged_repository, ..status.unwrap_or_else(Status::damaged) }
+    }
+
+    fn damaged(error: impl std::fmt::Display) -> Status {
+        Status {
             failure: Some(format!("the ConfigMap kube-system/{CONFIG_MAP} is damaged: {error}")),
             ..Status::default()
-        });
-        Status {
-            damaged_repository: config_map["data"]["damagedRepository"].as_str().map(str::to_owned),
-            ..status
         }
     }
 
     /// Does nothing unless `repository` is the one that this cluster's backups go to.
-    pub(crate) fn record_verification(api: &Api, repository: &str, is_intact: bool) -> Result<()> {
+    pub(crate) fn record_verification(api: &Connection, repository: &str, is_intact: bool) -> Result<()> {
         let status = Status::load(api)?;
         if status.is_usual(repository) && status.has_used(repository) {
-            api.store(CONFIG_MAP, json!({"damagedRepository": (!is_intact).then_some(repository)}))?;
+            records::store(
+                api,
+                CONFIG_MAP,
+                json!({"damagedRepository": (!is_intact).then_some(repository)}),
+            )?;
         }
         Ok(())
     }
 
     /// Postpones a backup that is due by now. Its hooks could overwrite a dump that the user has yet to load.
-    pub(crate) fn record_restore(api: &Api) -> Result<()> {
+    pub(crate) fn record_restore(api: &Connection) -> Result<()> {
         Status { last_restore: Some(Timestamp::now()), ..Status::load(api)? }.save(api)
     }
 
@@ -171,16 +183,12 @@ impl Status {
         json!({"status": json!(self).to_string()})
     }
 
-    pub fn load(api: &Api) -> Result<Status> {
-        Ok(api
-            .get(&format!("{SYSTEM_CONFIG_MAPS}/{CONFIG_MAP}"))?
-            .as_ref()
-            .map(Status::of)
-            .unwrap_or_default())
+    pub fn load(api: &Connection) -> Result<Status> {
+        Ok(records::load(api, CONFIG_MAP)?.as_ref().map(Status::stored_in).unwrap_or_default())
     }
 
-    pub(crate) fn save(&self, api: &Api) -> Result<()> {
-        api.store(CONFIG_MAP, self.data()).map(drop)
+    pub(crate) fn save(&self, api: &Connection) -> Result<()> {
+        records::store(api, CONFIG_MAP, self.data()).map(drop)
     }
 
     pub(crate) fn record_backup(&mut self, backup: &Backup, index: &Index, repository: String) {
@@ -374,10 +382,17 @@ impl Status {
 
     /// For a PersistentVolume and its claim.
     pub fn of_volume(&self, volume: &Value, claim: &Value) -> VolumeBackup {
-        let mut backup = self.of_place(name(volume));
-        if volumes::has_opted_out(claim) {
+        let (volume, claim) = match (PersistentVolume::new(volume.clone()), Claim::new(claim.clone())) {
+            (Ok(volume), Ok(claim)) => (volumes::Volume::stored(&volume), claim),
+            (Err(error), _) | (_, Err(error)) => {
+                return VolumeBackup { time: None, remark: Some(error.to_string()) };
+            }
+        };
+
+        let mut backup = self.of_place(volume.name());
+        if volumes::has_opted_out(&claim.metadata) {
             backup.remark = Some("its claim opts out".into());
-        } else if self.inconsistent.contains(&volumes::Volume::stored(volume).to_string()) {
+        } else if self.inconsistent.contains(&volume.to_string()) {
             backup.remark.get_or_insert("the copy is not consistent".into());
         }
         backup
@@ -483,6 +498,7 @@ mod tests {
     use crate::catalog::tests::day;
     use crate::index::SavedVolume;
     use crate::lineage::Lineage;
+    use crate::testing::typed;
 
     fn stored() -> Status {
         Status::of(
@@ -586,7 +602,7 @@ mod tests {
     #[test]
     fn a_torn_copy_is_a_problem_and_no_success() {
         let report = volume_copy::Report { inconsistent: Some("no room".into()), ..Default::default() };
-        let volume = volumes::Volume(json!({"metadata": {"name": "pvc-1"}}));
+        let volume = volumes::Volume(typed(json!({"metadata": {"name": "pvc-1"}})));
         let saved = SavedVolume { volume, content: crate::index::Content { report, ..Default::default() } };
         let index = Index { volumes: vec![saved], ..Index::default() };
         let mut status = stored();

@@ -1,30 +1,32 @@
 //! The lines of `isopod status`: the cluster's inventory as it is now, beside what the latest backup holds.
 
 use anyhow::Result;
-use api::value::Read as _;
+use client::ApiError;
 use jiff::Timestamp;
 use serde_json::Value;
+use undo::local_volumes::LocalVolumes;
+use undo::typed::Node;
 
-use crate::api::{Api, SYSTEM_CONFIG_MAPS, is_ready, name};
+use crate::connection::Connection;
 use crate::inventory::{Inventory, Objects, Place, Rule, State};
 use crate::lineage::Lineage;
 use crate::output::count_places;
-use crate::rebind;
 use crate::restore::RESTORED_FROM;
 use crate::status::Status;
 use crate::volumes::{Volume, is_directory_of};
+use crate::{rebind, records};
 
 const NAMES_SHOWN: usize = 5;
 
 /// None for a cluster that has neither backups nor volumes.
-pub fn describe(api: &Api) -> Result<Vec<String>> {
+pub fn describe(api: &Connection) -> Result<Vec<String>> {
     let status = Status::load(api)?;
     let objects = Objects::read(api)?;
 
     let problems = status.problems(Timestamp::now());
     let mut lines = Vec::from_iter(problems.values().map(|problem| format!("PROBLEM: the {problem}")));
     lines.extend(describe_places(&status, &Inventory::of(&objects, &status.inventory)));
-    if api.get(&format!("{SYSTEM_CONFIG_MAPS}/{}", rebind::JOURNAL))?.is_some() {
+    if records::load(api, rebind::JOURNAL)?.is_some() {
         lines.push(
             "PROBLEM: a volume is being moved or restored. If that command was interrupted, repeat it".into(),
         );
@@ -63,10 +65,10 @@ fn describe_places(status: &Status, inventory: &Inventory) -> Vec<String> {
 }
 
 /// After a restore, nodes may have volumes that the cluster does not know, with newer files than the backup's.
-fn describe_stray_directories(api: &Api, objects: &Objects) -> Result<Vec<String>> {
+fn describe_stray_directories(api: &Connection, objects: &Objects) -> Result<Vec<String>> {
     let volumes: Vec<Volume> = objects.volumes.iter().filter_map(Volume::of).collect();
     let was_restored = !Lineage::load(api)?.ancestors.is_empty();
-    let nodes = objects.nodes.iter().filter(|node| is_ready(node)).map(name);
+    let nodes = objects.nodes.iter().filter(|node| node.is_ready()).map(Node::name);
 
     let mut lines = Vec::new();
     for node in nodes.filter(|node| was_restored || has_left(&volumes, node)) {
@@ -84,7 +86,7 @@ fn describe_stray_directories(api: &Api, objects: &Objects) -> Result<Vec<String
 /// The volume that had a stray directory before its restore. A fresh installation has claims of the same names.
 fn former_owner<'a>(volumes: &'a [Volume], node: &str, path: &str) -> Option<&'a Volume> {
     volumes.iter().filter(|volume| volume.is_named_in(path)).find(|volume| {
-        let origin = volume.0["metadata"]["annotations"][RESTORED_FROM].as_str().unwrap_or_default();
+        let origin = volume.annotation(RESTORED_FROM).unwrap_or_default();
         is_directory_of(volume.name(), path)
             || volume.left_behind() == Some((node, path))
             || origin.split_once('/').is_some_and(|(_, original)| is_directory_of(original, path))
@@ -103,24 +105,34 @@ fn describe_newer(volume: &Volume, node: &str, path: &str) -> String {
 }
 
 /// Describes the directories in a node's listing that restored PersistentVolumes have left behind.
-pub fn newer_files(system_namespace: &Value, volumes: &[Value], node: &str, listing: &Value) -> Vec<String> {
-    let volumes: Vec<Volume> = volumes.iter().filter_map(Volume::of).collect();
-    let is_original = Lineage::of(system_namespace).is_ok_and(|lineage| lineage.ancestors.is_empty());
+pub fn newer_files(
+    system_namespace: &Value,
+    volumes: &[Value],
+    node: &str,
+    listing: &Value,
+) -> Result<Vec<String>, ApiError> {
+    let volumes: Vec<Volume> =
+        volumes.iter().filter_map(|volume| Volume::read(volume).transpose()).collect::<Result<_, _>>()?;
+    let is_original =
+        Lineage::of(&client::view(system_namespace)?).is_ok_and(|lineage| lineage.ancestors.is_empty());
     if is_original && !has_left(&volumes, node) {
-        return Vec::new();
+        return Ok(Vec::new());
     }
 
+    let listing: LocalVolumes = client::view(listing)?;
+
     let describe = |path| Some(describe_newer(former_owner(&volumes, node, path)?, node, path));
-    stray_directories(node, listing, &volumes).into_iter().filter_map(describe).collect()
+    Ok(stray_directories(node, &listing, &volumes).into_iter().filter_map(describe).collect())
 }
 
 /// The paths in a node's listing that belong to none of the `volumes`.
-pub fn stray_directories<'a>(node: &str, listing: &'a Value, volumes: &[Volume]) -> Vec<&'a str> {
-    let is_stray = |entry: &&Value| {
-        entry.text("name").starts_with("pvc-")
-            && !volumes.iter().any(|volume| volume.node() == node && entry["name"] == volume.directory())
+pub fn stray_directories<'a>(node: &str, listing: &'a LocalVolumes, volumes: &[Volume]) -> Vec<&'a str> {
+    let is_used = |directory: &str| {
+        volumes.iter().any(|volume| volume.node() == node && volume.directory() == directory)
     };
-    listing.list("volumes").iter().filter(is_stray).map(|entry| entry.text("path")).collect()
+    let stray =
+        listing.volumes.iter().filter(|listed| listed.name.starts_with("pvc-") && !is_used(&listed.name));
+    stray.map(|listed| listed.path.as_str()).collect()
 }
 
 #[cfg(test)]
@@ -128,12 +140,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::testing::typed;
 
     #[test]
     fn the_directory_of_a_fresh_installation_is_not_called_newer() {
         let volumes =
-            [Volume(json!({"metadata": {"name": "pvc-2", "annotations": {RESTORED_FROM: "b/pvc-1"}},
-            "spec": {"claimRef": {"namespace": "shop", "name": "data"}}}))];
+            [Volume(typed(json!({"metadata": {"name": "pvc-2", "annotations": {RESTORED_FROM: "b/pvc-1"}},
+            "spec": {"claimRef": {"namespace": "shop", "name": "data"}}})))];
 
         for (name, is_own) in [("pvc-1", true), ("pvc-2", true), ("pvc-3", false)] {
             assert_eq!(

@@ -3,126 +3,125 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use api::value::Read as _;
-use apimachinery::object::typed;
 use apimachinery::quantity::Quantity;
-use k8s_openapi::api::core::v1::{Node, PodSpec};
-use pod_rules::placement;
+use k8s_openapi::api::core::v1::{
+    self, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, VolumeNodeAffinity,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pod_rules::placement::{self, NodeView};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use sha2::{Digest, Sha256};
+use undo::typed::{
+    LOCAL_PATH, Node, PROVISIONED_BY, PROVISIONER_FINALIZER, PersistentVolume, Pod, VOLUME_NODE, annotation,
+    label,
+};
 pub(crate) use volume_copy::occupant::is_directory_of;
 
-use crate::api::{name, namespace};
 use crate::inventory::system::is_system;
 
-const NODE: &str = "local.path.provisioner/selected-node";
-const HOSTNAME: &str = "kubernetes.io/hostname";
+pub const HOSTNAME: &str = "kubernetes.io/hostname";
 /// As a label or an annotation of a claim, with the value `true` or `false`.
 const BACKUP: &str = "isopod.io/backup";
 const VELERO_EXCLUDE: &str = "velero.io/exclude-from-backup";
 /// On a PersistentVolume: `NODE:PATH` of the directory that a restore has replaced, because its node seemed lost.
 pub const LEFT_BEHIND: &str = "isopod.io/left-behind";
 const FILE_NAME_BYTES_MAX: usize = 255;
-/// Where a pod or a workload has the spec of a pod.
-pub const POD_SPECS: [&str; 3] = ["/spec", "/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
 
 /// A PersistentVolume, usually of the `local-path` provisioner. It is displayed as its claim.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Volume(pub Value);
+pub struct Volume(pub PersistentVolume);
+
+impl std::ops::Deref for Volume {
+    type Target = PersistentVolume;
+
+    fn deref(&self) -> &PersistentVolume {
+        &self.0
+    }
+}
 
 impl Volume {
     /// `None` unless it is a `local-path` volume.
-    pub fn of(object: &Value) -> Option<Volume> {
-        let is_local_path =
-            object["metadata"]["annotations"]["pv.kubernetes.io/provisioned-by"] == "rancher.io/local-path";
-        is_local_path.then(|| Volume::stored(object)).filter(|volume| !volume.node().is_empty())
+    pub(crate) fn of(object: &PersistentVolume) -> Option<Volume> {
+        object.local_path_node().map(|_| Volume::stored(object))
+    }
+
+    /// Decodes a PersistentVolume. `None` unless it is a `local-path` volume.
+    pub fn read(object: &Value) -> Result<Option<Volume>, client::ApiError> {
+        Ok(Volume::of(&PersistentVolume::new(object.clone())?))
     }
 
     /// A `local-path` volume that takes the files of a host path. It has yet to be placed and to get a claim.
     pub(crate) fn for_copy(name: &str, node: &str) -> Volume {
-        let annotations = json!({"pv.kubernetes.io/provisioned-by": "rancher.io/local-path", NODE: node});
-        let finalizers = ["external-provisioner.volume.kubernetes.io/finalizer"];
-        Volume::stored(
-            &json!({"metadata": {"name": name, "annotations": annotations, "finalizers": finalizers},
-            "spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Pi"}, "storageClassName": "local-path",
-                "persistentVolumeReclaimPolicy": "Delete", "hostPath": {"type": "Directory"}}}),
-        )
+        let annotations = [(PROVISIONED_BY, LOCAL_PATH), (VOLUME_NODE, node)];
+        let metadata = ObjectMeta {
+            name: Some(name.into()),
+            annotations: Some(annotations.map(|(key, value)| (key.to_owned(), value.to_owned())).into()),
+            finalizers: Some(vec![PROVISIONER_FINALIZER.into()]),
+            ..ObjectMeta::default()
+        };
+        let size = k8s_openapi::apimachinery::pkg::api::resource::Quantity("1Pi".into());
+        let spec = v1::PersistentVolumeSpec {
+            access_modes: Some(vec!["ReadWriteOnce".into()]),
+            capacity: Some([("storage".into(), size)].into()),
+            storage_class_name: Some("local-path".into()),
+            persistent_volume_reclaim_policy: Some("Delete".into()),
+            host_path: Some(v1::HostPathVolumeSource {
+                path: String::new(),
+                type_: Some("Directory".into()),
+            }),
+            ..Default::default()
+        };
+        Volume(v1::PersistentVolume { metadata, spec: Some(spec), status: None }.into())
     }
 
     /// Keeps what it takes to create the object again.
-    pub(crate) fn stored(object: &Value) -> Volume {
-        let metadata = &object["metadata"];
-        Volume(json!({
-            "apiVersion": "v1",
-            "kind": "PersistentVolume",
-            "metadata": {"name": metadata["name"], "labels": metadata["labels"], "annotations": metadata["annotations"],
-                "finalizers": metadata["finalizers"]},
-            "spec": object["spec"],
-        }))
-    }
-
-    pub fn name(&self) -> &str {
-        name(&self.0)
+    pub(crate) fn stored(object: &PersistentVolume) -> Volume {
+        let mut stored = object.clone();
+        stored.edit(|volume| {
+            let ObjectMeta { name, labels, annotations, finalizers, .. } =
+                std::mem::take(&mut volume.metadata);
+            volume.metadata = ObjectMeta { name, labels, annotations, finalizers, ..ObjectMeta::default() };
+            volume.status = None;
+        });
+        Volume(stored)
     }
 
     pub fn node(&self) -> &str {
-        self.0.at("metadata.annotations")[NODE].as_str().unwrap_or_default()
+        self.annotation(VOLUME_NODE).unwrap_or_default()
     }
 
-    /// Whether it is a CSI or NFS file system, which a node has only while a pod mounts it. Its [`Volume::path`] is empty.
+    /// Whether it is a CSI or NFS file system, which a node has only while a pod mounts it. Its path is empty.
     pub(crate) fn needs_mount(&self) -> bool {
-        let spec = &self.0["spec"];
-        (spec["csi"].is_object() || spec["nfs"].is_object()) && spec["volumeMode"] != "Block"
+        (self.spec().csi.is_some() || self.spec().nfs.is_some()) && !self.is_block_device()
+    }
+
+    pub(crate) fn is_block_device(&self) -> bool {
+        self.spec().volume_mode.as_deref() == Some("Block")
     }
 
     /// Whether its StorageClass has made it, and can make another.
     pub(crate) fn is_provisioned(&self) -> bool {
-        self.0["metadata"]["annotations"]["pv.kubernetes.io/provisioned-by"].is_string()
+        self.annotation(PROVISIONED_BY).is_some()
     }
 
     /// Whether it is NFS, or existing storage that a CSI driver shares among machines. Either may be a whole NAS.
     pub(crate) fn is_share(&self) -> bool {
-        let mut modes = self.0.list("spec.accessModes").iter();
-        let is_shared = modes.any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany");
-        self.0["spec"]["nfs"].is_object() || self.needs_mount() && is_shared && !self.is_provisioned()
+        let is_shared =
+            self.access_modes().iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany");
+        self.spec().nfs.is_some() || self.needs_mount() && is_shared && !self.is_provisioned()
     }
 
-    /// The same volume, with the node through which its files are reached.
-    pub(crate) fn mounted_on(&self, node: &str) -> Volume {
+    /// The same volume, with the node through which its files are reached, or without one.
+    pub(crate) fn mounted_on(&self, node: Option<&str>) -> Volume {
         let mut object = self.0.clone();
-        object["metadata"]["annotations"][NODE] = node.into();
+        object.annotate(VOLUME_NODE, node);
         Volume(object)
-    }
-
-    /// Takes back [`Volume::mounted_on`].
-    pub(crate) fn unmounted(&self) -> Volume {
-        let mut object = self.0.clone();
-        undo::object::remove(&mut object, "/metadata/annotations", &[NODE]);
-        Volume(object)
-    }
-
-    fn source(&self) -> &'static str {
-        if self.0["spec"]["local"].is_object() { "local" } else { "hostPath" }
-    }
-
-    pub fn path(&self) -> &str {
-        self.0["spec"][self.source()].text("path")
-    }
-
-    pub fn directory(&self) -> &str {
-        self.path().rsplit('/').next().unwrap_or_default()
-    }
-
-    /// The namespace and name of its claim.
-    pub fn claim(&self) -> (&str, &str) {
-        let claim = &self.0["spec"]["claimRef"];
-        (claim.text("namespace"), claim.text("name"))
     }
 
     /// The node and the path in [`LEFT_BEHIND`].
     pub fn left_behind(&self) -> Option<(&str, &str)> {
-        self.0["metadata"]["annotations"][LEFT_BEHIND].as_str()?.split_once(':')
+        self.annotation(LEFT_BEHIND)?.split_once(':')
     }
 
     /// Whether this capacity of a `local-path` volume stands for "no size", which the API cannot express. Compose
@@ -132,7 +131,12 @@ impl Volume {
     }
 
     pub fn capacity(&self) -> u64 {
-        Quantity::parse(self.0.text("spec.capacity.storage")).map_or(0, |size| size.value().max(0) as u64)
+        let size = self
+            .spec()
+            .capacity
+            .as_ref()
+            .and_then(|capacity| Quantity::parse(&capacity.get("storage")?.0).ok());
+        size.map_or(0, |size| size.value().max(0) as u64)
     }
 
     /// A name for its directory, of the provisioner's form. With a suffix, no earlier copy on a node is taken for it.
@@ -154,26 +158,29 @@ impl Volume {
     }
 
     /// The same volume in a directory of another node.
-    pub fn placed(&self, node: &Value, path: &Path) -> Volume {
-        let host = node["metadata"]["labels"][HOSTNAME].as_str().unwrap_or(name(node));
-        let mut object = self.0.clone();
-        object["metadata"]["annotations"][NODE] = name(node).into();
-        object["spec"][self.source()]["path"] = path.to_string_lossy().into();
-        object["spec"]["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [
-            {"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": [host]}]}]}});
-        Volume(object)
+    pub fn placed(&self, node: &Node, path: &Path) -> Volume {
+        let host = node.label(HOSTNAME).unwrap_or(node.name());
+        let term =
+            NodeSelectorTerm { match_expressions: Some(vec![equals(HOSTNAME, host)]), match_fields: None };
+        let affinity =
+            VolumeNodeAffinity { required: Some(NodeSelector { node_selector_terms: vec![term] }) };
+
+        let mut placed = self.mounted_on(Some(node.name()));
+        placed.0.set_path(&path.to_string_lossy());
+        placed.0.edit(|volume| volume.spec.get_or_insert_default().node_affinity = Some(affinity));
+        placed
     }
 
     /// Whether its node affinity allows the node.
-    pub(crate) fn may_be_on(&self, node: &Value) -> bool {
-        let required = json!({"requiredDuringSchedulingIgnoredDuringExecution": self.0["spec"]["nodeAffinity"]["required"]});
-        let spec = typed(&json!({"containers": [], "affinity": {"nodeAffinity": required}})).ok();
-        spec.zip(typed(node).ok())
-            .is_some_and(|(spec, node): (PodSpec, Node)| placement::selects(&spec, &node))
+    pub(crate) fn may_be_on(&self, node: &Node) -> bool {
+        let required = self.spec().node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref());
+        let labels = node.metadata.labels.clone().unwrap_or_default();
+        let matches = |term| placement::term_matches(term, NodeView { name: node.name(), labels: &labels });
+        required.is_none_or(|required| required.node_selector_terms.iter().any(matches))
     }
 
     /// Whether the pod has the volume's claim, and has not ended.
-    pub fn is_used_by(&self, pod: &Value) -> bool {
+    pub fn is_used_by(&self, pod: &Pod) -> bool {
         claims_of(pod).any(|claim| claim == self.claim())
     }
 }
@@ -182,7 +189,7 @@ impl fmt::Display for Volume {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.claim() {
             (_, "") => f.write_str(self.name()),
-            (namespace, name) if self.0["status"]["phase"] == "Released" => {
+            (namespace, name) if self.phase() == "Released" => {
                 write!(f, "{namespace}/{name} (released)")
             }
             (namespace, name) => write!(f, "{namespace}/{name}"),
@@ -190,54 +197,28 @@ impl fmt::Display for Volume {
     }
 }
 
-/// The spec of a pod, or of the pods that a workload makes.
-pub fn pod_spec(object: &Value) -> Option<&Value> {
-    pod_template(object).map(|template| &template["spec"])
-}
-
-/// A pod itself, or the template of a workload.
-pub fn pod_template(object: &Value) -> Option<&Value> {
-    let mut templates =
-        POD_SPECS.into_iter().filter_map(|place| object.pointer(place.strip_suffix("/spec")?));
-    templates.find(|template| template["spec"]["containers"].is_array())
-}
-
-pub fn is_pod(object: &Value) -> bool {
-    object["apiVersion"] == "v1" && object["kind"] == "Pod"
-}
-
-pub fn is_claim(object: &Value) -> bool {
-    object["apiVersion"] == "v1" && object["kind"] == "PersistentVolumeClaim"
-}
-
-/// Whether a container of the pod has been started, and so has its volumes.
-pub fn is_running(pod: &Value) -> bool {
-    pod["status"]["phase"] == "Running"
-        || pod
-            .list("status.initContainerStatuses")
-            .iter()
-            .any(|status| status["state"]["running"].is_object())
+/// The requirement that a node's label or field has this value.
+pub fn equals(key: &str, value: &str) -> NodeSelectorRequirement {
+    NodeSelectorRequirement { key: key.into(), operator: "In".into(), values: Some(vec![value.into()]) }
 }
 
 /// With those that a Compose service mounts from other projects.
-pub fn claims_of(pod: &Value) -> impl Iterator<Item = (&str, &str)> {
-    let has_ended = matches!(pod.text("status.phase"), "Succeeded" | "Failed");
-    let volumes = pod.list("spec.volumes").iter().filter(move |_| !has_ended);
-    volumes.filter_map(|volume| match volume["persistentVolumeClaim"]["claimName"].as_str() {
-        Some(claim) => Some((namespace(pod), claim)),
-        None => compose_pod::claim_at(volume.text("hostPath.path")),
+pub fn claims_of(pod: &Pod) -> impl Iterator<Item = (&str, &str)> {
+    let volumes = pod.volumes().iter().filter(|_| !pod.has_ended());
+    volumes.filter_map(|volume| match &volume.persistent_volume_claim {
+        Some(source) => Some((pod.namespace(), source.claim_name.as_str())),
+        None => compose_pod::claim_at(&volume.host_path.as_ref()?.path),
     })
 }
 
-pub fn has_opted_in(claim: &Value) -> bool {
-    claim["metadata"]["labels"][BACKUP] == "true" || claim["metadata"]["annotations"][BACKUP] == "true"
+/// Takes the metadata of a claim or a PersistentVolume, as [`has_opted_out`] does.
+pub fn has_opted_in(owner: &ObjectMeta) -> bool {
+    [label(owner, BACKUP), annotation(owner, BACKUP)].contains(&Some("true"))
 }
 
-pub fn has_opted_out(claim: &Value) -> bool {
-    let metadata = &claim["metadata"];
-    metadata["labels"][BACKUP] == "false"
-        || metadata["annotations"][BACKUP] == "false"
-        || metadata["labels"][VELERO_EXCLUDE] == "true"
+pub fn has_opted_out(owner: &ObjectMeta) -> bool {
+    [label(owner, BACKUP), annotation(owner, BACKUP)].contains(&Some("false"))
+        || label(owner, VELERO_EXCLUDE) == Some("true")
 }
 
 /// 32 hexadecimal digits that follow from the parts.
@@ -266,48 +247,49 @@ impl HostMount {
     }
 }
 
-fn is_written(spec: &Value, volume: &Value) -> bool {
-    let containers = spec.list("containers").iter().chain(spec.list("initContainers"));
-    let mut mounts = containers.flat_map(|container| container.list("volumeMounts"));
-    mounts.any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true)
+fn is_written(pod: &Pod, volume: &v1::Volume) -> bool {
+    let mut mounts = pod.containers().flat_map(|container| container.volume_mounts.iter().flatten());
+    mounts.any(|mount| mount.name == volume.name && mount.read_only != Some(true))
 }
 
-pub fn host_mounts(spec: &Value) -> Vec<HostMount> {
-    let mount = |volume: &Value| {
+pub fn host_mounts(pod: &Pod) -> Vec<HostMount> {
+    let mount = |volume: &v1::Volume| {
+        let source = volume.host_path.as_ref()?;
         Some(HostMount {
-            path: normalized(volume["hostPath"]["path"].as_str()?),
-            is_writable: is_written(spec, volume),
-            is_special: matches!(volume.text("hostPath.type"), "Socket" | "CharDevice" | "BlockDevice"),
+            path: normalized(&source.path),
+            is_writable: is_written(pod, volume),
+            is_special: matches!(source.type_.as_deref(), Some("Socket" | "CharDevice" | "BlockDevice")),
         })
     };
-    spec.list("volumes").iter().filter_map(mount).collect()
+    pod.volumes().iter().filter_map(mount).collect()
 }
 
 /// The kind, and the path or else the name, of the network volumes that a pod's spec names directly and writes to.
-pub fn writable_on_network(spec: &Value) -> impl Iterator<Item = (&'static str, &str)> {
-    spec.list("volumes").iter().filter(|volume| is_written(spec, volume)).filter_map(|volume| {
-        let mount = &volume["flexVolume"];
-        if mount["driver"] == compose_pod::MOUNT_DRIVER {
-            let device = mount.text("options.device");
-            let keeps_files = mount["fsType"] != "tmpfs" && mount["readOnly"] != true;
-            return keeps_files.then(|| ("share", device.rsplit(':').next().unwrap_or(device)));
-        }
-
-        let kind = ["nfs", "iscsi"]
-            .into_iter()
-            .find(|kind| volume[kind].is_object() && volume[kind]["readOnly"] != true)?;
-        Some((kind, volume[kind]["path"].as_str().unwrap_or(volume.text("name"))))
+pub fn writable_on_network(pod: &Pod) -> impl Iterator<Item = (&'static str, &str)> {
+    pod.volumes().iter().filter(|volume| is_written(pod, volume)).filter_map(|volume| {
+        let (kind, path, read_only) = match (&volume.flex_volume, &volume.nfs, &volume.iscsi) {
+            (Some(mount), _, _)
+                if mount.driver == compose_pod::MOUNT_DRIVER && mount.fs_type.as_deref() != Some("tmpfs") =>
+            {
+                let device =
+                    mount.options.as_ref().and_then(|options| options.get("device")?.rsplit(':').next());
+                ("share", device.unwrap_or_default(), mount.read_only)
+            }
+            (_, Some(share), _) => ("nfs", share.path.as_str(), share.read_only),
+            (_, _, Some(target)) => ("iscsi", volume.name.as_str(), target.read_only),
+            _ => return None,
+        };
+        (read_only != Some(true)).then_some((kind, path))
     })
 }
 
 /// The lasting storage that a pod's spec names directly and mounts for writing, such as `hostPath /srv`.
-pub fn writable_without_claim(spec: &Value) -> Vec<String> {
-    let on_host = host_mounts(spec).into_iter().filter(|mount| mount.is_writable);
-    let on_network = writable_on_network(spec).map(|(kind, path)| format!("{kind} {path}"));
+pub fn writable_without_claim(pod: &Pod) -> Vec<String> {
+    let on_host = host_mounts(pod).into_iter().filter(|mount| mount.is_writable);
+    let on_network = writable_on_network(pod).map(|(kind, path)| format!("{kind} {path}"));
     on_host.map(|mount| format!("hostPath {}", mount.path)).chain(on_network).collect()
 }
 
-pub fn is_being_reclaimed(volume: &Value) -> bool {
-    matches!(volume.text("status.phase"), "Released" | "Failed")
-        && volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
+pub fn is_being_reclaimed(volume: &PersistentVolume) -> bool {
+    matches!(volume.phase(), "Released" | "Failed") && volume.reclaim_policy() == "Delete"
 }

@@ -32,6 +32,7 @@ pub async fn check(api: &JsonApi, system_namespace: &Value, listings: &Listings,
     let volumes = findings.read("persistentvolumes", "disk/", volumes).unwrap_or_default();
     for (node, listing) in listings {
         let directories = newer_files(system_namespace, &volumes, node, listing);
+        let directories = findings.read("restored volumes", "disk/", directories).unwrap_or_default();
         if !directories.is_empty() {
             let text = format!("Node {node} has files that may be newer than those of a restored volume.");
             let step = Step::broken("newer-files", Object::new("Node", None, node), text);

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use client::JsonApi;
 use jiff::Timestamp;
 use serde_json::Value;
 use terminal::{Consent, WithoutTerminal, note, print_line, printable};
 
-use crate::cluster::Cluster;
 use crate::error::{Error, cannot};
 use crate::execute::execute;
 use crate::object::Id;
@@ -113,7 +113,7 @@ impl Arguments {
             }
             _ => return Err(Error::Refused("name one object as KIND/NAME, such as namespace/shop".into())),
         };
-        Ok(Target { to: self.to, values_from: self.values_from.clone(), ..target })
+        Ok(Target { to: self.to.or(target.to), values_from: self.values_from.clone(), ..target })
     }
 
     fn wait_timeout(&self, plan: &Plan) -> Duration {
@@ -132,9 +132,15 @@ impl Arguments {
         refill: impl AsyncFnOnce(Vec<Refill>) -> anyhow::Result<Vec<Value>>,
     ) -> anyhow::Result<()> {
         let target = self.target(&kube).await?;
-        let cluster = Cluster::new(kube.clone());
+        let api = JsonApi::new(kube.clone());
 
-        let mut plan = plan_when_settled(&kube, &cluster, &target).await?;
+        let mut plan = plan_when_settled(&kube, &api, &target).await?;
+        plan.restore =
+            target.application.as_ref().and_then(|own| crate::images::restore_after(&plan.reverts, own));
+        plan.warnings.extend(plan.restore.iter().map(|command| {
+            format!("if the update has migrated the data, the old images may not start. Then run: {command}")
+        }));
+
         let proposal = Proposal {
             steps: plan.lines(),
             losses: &plan.losses,
@@ -145,47 +151,42 @@ impl Arguments {
         if !self.consent.approve(cluster_name, &proposal)? {
             // An earlier run may have been interrupted, or have given up, while it waited for the workloads.
             if let Some(objects) = plan.application.as_ref().filter(|_| !self.consent.dry_run)
-                && !self.await_workloads(&cluster, &plan, objects).await?
+                && !self.await_workloads(&api, &plan, objects).await?
             {
-                return Err(Error::NotReady.into());
+                return Err(not_ready(&plan).into());
             }
             return Ok(());
         }
 
-        plan.values.write(&cluster).await?;
+        plan.values.write(&api).await?;
         plan.values.ways_back().iter().for_each(|line| print(line));
 
         let mut restarted =
             if plan.refills.is_empty() { Vec::new() } else { refill(plan.refills.clone()).await? };
         let patience = self.wait_timeout(&plan);
-        let (report, refreshed) = execute(&cluster, &mut plan, patience).await?;
+        let (report, refreshed) = execute(&api, &mut plan, patience).await?;
         print_report(&report)?;
         restarted.extend(refreshed);
-        Ok(self.check(&cluster, plan, restarted).await?)
+        Ok(self.check(&api, plan, restarted).await?)
     }
 
     /// Prints how the workloads among `objects` are, and returns whether all are ready.
-    async fn await_workloads(
-        &self,
-        cluster: &Cluster,
-        plan: &Plan,
-        objects: &[Value],
-    ) -> Result<bool, Error> {
+    async fn await_workloads(&self, api: &JsonApi, plan: &Plan, objects: &[Value]) -> Result<bool, Error> {
         let limit = self.wait_timeout(plan);
         if plan.application.is_some() {
             note!("Waiting for the workloads, for at most {} seconds", limit.as_secs());
         }
 
-        let readiness = outcome::await_readiness(cluster, objects, limit).await;
+        let readiness = outcome::await_readiness(api, objects, limit).await;
         let readiness = readiness.map_err(cannot("check the workloads".into()))?;
         readiness.lines().iter().for_each(|line| print(line));
         Ok(readiness.unready.is_empty())
     }
 
     /// Says "Done" only if all claims have their files.
-    async fn check(&self, cluster: &Cluster, plan: Plan, restarted: Vec<Value>) -> Result<(), Error> {
+    async fn check(&self, api: &JsonApi, plan: Plan, restarted: Vec<Value>) -> Result<(), Error> {
         let unbound =
-            outcome::await_binding(cluster, &plan.claims).await.map_err(cannot("check the claims".into()))?;
+            outcome::await_binding(api, &plan.claims).await.map_err(cannot("check the claims".into()))?;
         for id in &unbound {
             print(&format!("The files of {id} are not back: it is not bound to its volume"));
         }
@@ -199,14 +200,17 @@ impl Arguments {
         objects.sort_by_key(Id::of);
         objects.dedup_by_key(|object| Id::of(object));
         if plan.deployer.is_some() {
-            watch_reverts(cluster, &plan).await?;
+            watch_reverts(api, &plan).await?;
         }
-        let is_ready = self.await_workloads(cluster, &plan, &objects).await?;
+        let is_ready = self.await_workloads(api, &plan, &objects).await?;
 
         // A controller that deploys from Git may have pruned a claim during the wait.
         for claim in &plan.claims {
-            let id = Id::of(claim);
-            let live = cluster.get(claim).await.map_err(cannot(format!("check {id}")))?;
+            let id = Id::of(claim.json());
+            let live = api
+                .find_object(Some(claim.namespace()), claim.name())
+                .await
+                .map_err(cannot(format!("check {id}")))?;
             if !live.is_some_and(|live| outcome::is_bound(claim, &live)) {
                 print(&format!(
                     "{id} has lost its volume again. If Argo CD or Flux manages it, pause that first"
@@ -215,10 +219,10 @@ impl Arguments {
             }
         }
 
-        plan.values.check(cluster).await?;
-        check_reverts(cluster, &plan).await?;
+        plan.values.check(api).await?;
+        check_reverts(api, &plan).await?;
         if plan.application.is_some() && !is_ready {
-            return Err(Error::NotReady);
+            return Err(not_ready(&plan));
         }
 
         if let Some(deployer) = plan.deployer.as_ref().filter(|_| !plan.reverts.is_empty()) {
@@ -237,11 +241,17 @@ impl Arguments {
     }
 }
 
+fn not_ready(plan: &Plan) -> Error {
+    Error::NotReady(
+        plan.restore.clone().unwrap_or_else(|| format!("see {}", crate::advice::isopod("backup list"))),
+    )
+}
+
 /// Fails if somebody has overwritten a reverted object.
-async fn check_reverts(cluster: &Cluster, plan: &Plan) -> Result<(), Error> {
+async fn check_reverts(api: &JsonApi, plan: &Plan) -> Result<(), Error> {
     for planned in &plan.reverts {
         let id = Id::of(&planned.live);
-        let live = cluster.get(&planned.live).await.map_err(cannot(format!("check {id}")))?;
+        let live = api.live(&planned.live).await.map_err(cannot(format!("check {id}")))?;
         if live.is_none_or(|live| planned.is_overwritten(live)) {
             return Err(match &plan.deployer {
                 Some(deployer) => {
@@ -255,11 +265,11 @@ async fn check_reverts(cluster: &Cluster, plan: &Plan) -> Result<(), Error> {
 }
 
 /// Gives a deploying controller the time to notice the reverts.
-async fn watch_reverts(cluster: &Cluster, plan: &Plan) -> Result<(), Error> {
+async fn watch_reverts(api: &JsonApi, plan: &Plan) -> Result<(), Error> {
     let began = Instant::now();
     while !plan.reverts.is_empty() && began.elapsed() < DEPLOYER_WATCH {
         tokio::time::sleep(POLL_INTERVAL).await;
-        check_reverts(cluster, plan).await?;
+        check_reverts(api, plan).await?;
     }
     Ok(())
 }
@@ -288,11 +298,11 @@ fn print_report(report: &Report) -> Result<(), Error> {
 }
 
 /// Makes the plan, once the deletions that it depends on have finished.
-async fn plan_when_settled(kube: &kube::Client, cluster: &Cluster, target: &Target) -> Result<Plan, Error> {
+async fn plan_when_settled(kube: &kube::Client, api: &JsonApi, target: &Target) -> Result<Plan, Error> {
     let began = Instant::now();
     let mut last_reason = String::new();
     loop {
-        match survey(cluster, Records::new(kube.clone()), target).await.and_then(Plan::new) {
+        match survey(api, Records::new(kube.clone()), target).await.and_then(Plan::new) {
             Err(Error::Busy(reason)) if began.elapsed() < DELETION_TIMEOUT => {
                 if reason != last_reason {
                     note!("Waiting: {}", printable(&reason));

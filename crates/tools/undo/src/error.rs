@@ -1,8 +1,25 @@
 //! Why an undo did not happen, or not completely.
 
 use application::Deployer;
+use client::ApiError;
 
-use crate::cluster;
+/// Why one step has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    #[error(transparent)]
+    Api(#[from] ApiError),
+    #[error("somebody else changed it meanwhile")]
+    Changed,
+    #[error(
+        "it is not ready, so its ready pods keep their old values. Find the cause with isopod why, and then delete them"
+    )]
+    NotReady,
+    #[error("a pod has not stopped in time")]
+    NotStopped,
+    /// An object of the same name is in the way.
+    #[error("{0}")]
+    Occupied(&'static str),
+}
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -15,13 +32,16 @@ pub enum Error {
     #[error(transparent)]
     History(#[from] history::Error),
     #[error("cannot {action}: {error}")]
-    Cluster { action: String, error: cluster::Error },
+    Cluster { action: String, error: Failure },
+    #[error(transparent)]
+    Api(#[from] ApiError),
     #[error("the undo is incomplete. Remove the cause and run the same command again")]
     Incomplete,
+    /// Has the command that restores their data, or that lists the backups.
     #[error(
-        "the objects are back, but not all workloads are ready. If the change has migrated their data, restore that from a backup"
+        "the objects are back, but not all workloads are ready. If the change has migrated their data, that has to return too: {0}"
     )]
-    NotReady,
+    NotReady(String),
     #[error(
         "{0} has been changed back already. Pause whatever manages it, such as Argo CD, and repeat the command"
     )]
@@ -31,6 +51,6 @@ pub enum Error {
 }
 
 /// Names the action that a failed request was for, as in "cannot read pod/web".
-pub fn cannot(action: String) -> impl FnOnce(cluster::Error) -> Error {
-    |error| Error::Cluster { action, error }
+pub fn cannot<E: Into<Failure>>(action: String) -> impl FnOnce(E) -> Error {
+    |error| Error::Cluster { action, error: error.into() }
 }

@@ -3,35 +3,34 @@
 use std::time::Duration;
 
 use api::value::Read;
-use http::Method;
+use client::JsonApi;
 use serde_json::Value;
 
-use crate::cluster::{self, Cluster};
-use crate::error::{Error, cannot};
-use crate::object::{Id, NAMESPACE, is_terminating, kind, name};
-use crate::plan::volumes::{Directory, PATH_FIELDS, reservation};
+use crate::error::{Error, Failure, cannot};
+use crate::local_volumes::LocalVolumes;
+use crate::object::{Id, NAMESPACE, kind};
+use crate::plan::volumes::Directory;
 use crate::plan::{Plan, Revert};
 use crate::recreate::managers::hand_back;
 use crate::recreate::{self, Report};
-use crate::rollout;
 use crate::timeline::REVERT_MANAGER;
+use crate::typed::PersistentVolume;
 use crate::values::has_values;
+use crate::{rollout, writes};
 
 /// Also returns the workloads that it has restarted. Each of their pods gets `patience` to become ready.
 pub async fn execute(
-    cluster: &Cluster,
+    api: &JsonApi,
     plan: &mut Plan,
     patience: Duration,
 ) -> Result<(Report, Vec<Value>), Error> {
     for (claim, directory) in &plan.directories {
-        recover(cluster, directory, &mut plan.objects)
+        recover(api, directory, &mut plan.objects)
             .await
             .map_err(cannot(format!("recover the files of {claim}")))?;
     }
     for (claim, volume) in &plan.reservations {
-        reserve(cluster, volume, claim)
-            .await
-            .map_err(cannot(format!("reserve the volume {}", name(volume))))?;
+        reserve(api, volume, claim).await.map_err(cannot(format!("reserve the volume {}", volume.name())))?;
     }
 
     // A renamed service must have left its volumes and ports before its predecessor starts.
@@ -39,87 +38,89 @@ pub async fn execute(
         live.has("spec.template") || plan.objects.iter().any(|stored| Id::of(stored) == Id::of(live))
     };
     let (in_the_way, leftovers): (Vec<&Value>, Vec<&Value>) = plan.removals.iter().partition(is_in_the_way);
-    rollout::remove(cluster, &in_the_way).await.map_err(cannot("remove what the change has added".into()))?;
+    rollout::remove(api, &in_the_way).await.map_err(cannot("remove what the change has added".into()))?;
 
     // No pod may start with the values that are being taken back.
-    let failed = |planned: &Revert| cannot(format!("revert {}", Id::of(&planned.live)));
+    let failed = |planned: &Revert| cannot::<Failure>(format!("revert {}", Id::of(&planned.live)));
     let (settings, others): (Vec<&Revert>, Vec<&Revert>) = plan
         .reverts
         .iter()
         .partition(|planned| has_values(&planned.live) || kind(&planned.live) == NAMESPACE);
     let mut reverted = Vec::new();
     for planned in settings {
-        reverted.push((planned, revert(cluster, planned).await.map_err(failed(planned))?));
+        reverted.push((planned, revert(api, planned).await.map_err(failed(planned))?));
     }
 
-    let mut report = recreate::create(cluster, &plan.objects).await;
+    let mut report = recreate::create(api, &plan.objects).await;
     if !report.failed.is_empty() {
         report.held_back.extend(others.iter().map(|planned| Id::of(&planned.live)));
         return Ok((report, Vec::new()));
     }
 
     for planned in others {
-        reverted.push((planned, revert(cluster, planned).await.map_err(failed(planned))?));
+        reverted.push((planned, revert(api, planned).await.map_err(failed(planned))?));
     }
 
     // An object counts as unfinished until its pods have restarted.
     for (planned, live) in &reverted {
-        rollout::replace_stuck_pods(cluster, live).await.map_err(failed(planned))?;
+        rollout::replace_stuck_pods(api, &Id::of(live))
+            .await
+            .map_err(Failure::from)
+            .map_err(failed(planned))?;
     }
-    let restarted = plan.values.restart(cluster, patience).await?;
-    rollout::remove(cluster, &leftovers).await.map_err(cannot("remove what the change has added".into()))?;
+    let restarted = plan.values.restart(api, patience).await?;
+    rollout::remove(api, &leftovers).await.map_err(cannot("remove what the change has added".into()))?;
     for (planned, live) in reverted {
-        release_fields(cluster, &planned.earlier, live).await.map_err(failed(planned))?;
+        release_fields(api, &planned.earlier, live).await.map_err(failed(planned))?;
     }
     Ok((report, restarted))
 }
 
 /// Takes a directory out of the trash, and points its volume among `objects` to it: the data directory may have moved.
-async fn recover(
-    cluster: &Cluster,
-    directory: &Directory,
-    objects: &mut [Value],
-) -> Result<(), cluster::Error> {
-    let answer = cluster.request(Method::POST, &directory.restore_path()?, None).await?;
+async fn recover(api: &JsonApi, directory: &Directory, objects: &mut [Value]) -> Result<(), Failure> {
+    let restored = LocalVolumes::restore(api, &directory.node, &directory.name).await?;
 
-    for volume in objects.iter_mut().filter(|object| Directory::of(object).as_ref() == Some(directory)) {
-        for field in PATH_FIELDS {
-            if let Some(path) = volume.pointer_mut(field) {
-                *path = answer["path"].clone();
-            }
+    for object in objects {
+        if let Some(mut volume) = PersistentVolume::of(object)?
+            && Directory::of(&volume).as_ref() == Some(directory)
+        {
+            volume.set_path(&restored.path);
+            *object = volume.into();
         }
     }
     Ok(())
 }
 
-async fn reserve(cluster: &Cluster, volume: &Value, claim: &Id) -> Result<(), cluster::Error> {
-    let edit = |live: &mut Value| {
-        if live["spec"] != volume["spec"] || is_terminating(live) {
-            return Err(cluster::Error::Changed);
+async fn reserve(api: &JsonApi, volume: &PersistentVolume, claim: &Id) -> Result<(), Failure> {
+    let edit = |object: &mut Value| {
+        let mut live = PersistentVolume::new(object.clone())?;
+        if live.spec != volume.spec || live.is_terminating() {
+            return Err(Failure::Changed);
         }
-        live["spec"]["claimRef"] = reservation(claim);
+        live.reserve_for((&claim.namespace, &claim.name));
+        *object = live.into();
         Ok(())
     };
-    let live = cluster.update(volume.clone(), "", REVERT_MANAGER, edit).await?;
-    release_fields(cluster, volume, live).await
+    let live = writes::update(api, volume.json().clone(), "", REVERT_MANAGER, edit).await?;
+    release_fields(api, volume.json(), live).await
 }
 
-async fn revert(cluster: &Cluster, planned: &Revert) -> Result<Value, cluster::Error> {
+async fn revert(api: &JsonApi, planned: &Revert) -> Result<Value, Failure> {
     let edit = |live: &mut Value| {
         let actual = Revert { earlier: planned.earlier.clone(), live: live.clone() };
         if actual.changes() != planned.changes() {
-            return Err(cluster::Error::Changed);
+            return Err(Failure::Changed);
         }
         *live = actual.desired();
         Ok(())
     };
-    cluster.update(planned.live.clone(), "", REVERT_MANAGER, edit).await
+    writes::update(api, planned.live.clone(), "", REVERT_MANAGER, edit).await
 }
 
-async fn release_fields(cluster: &Cluster, earlier: &Value, live: Value) -> Result<(), cluster::Error> {
+async fn release_fields(api: &JsonApi, earlier: &Value, live: Value) -> Result<(), Failure> {
     let edit = |live: &mut Value| {
         hand_back(earlier, live, REVERT_MANAGER);
         Ok(())
     };
-    cluster.update(live, "", REVERT_MANAGER, edit).await.map(drop)
+    writes::update(api, live, "", REVERT_MANAGER, edit).await.map(drop)
 }

@@ -10,10 +10,11 @@
 #![forbid(unsafe_code)]
 
 pub mod advice;
-pub mod cluster;
 mod command;
 mod error;
 mod execute;
+pub mod images;
+pub mod local_volumes;
 pub mod object;
 mod plan;
 mod records;
@@ -24,9 +25,11 @@ mod story;
 mod survey;
 mod target;
 mod timeline;
+pub mod typed;
 pub mod values;
+mod writes;
 
 pub use command::Arguments;
-pub use error::Error;
+pub use error::{Error, Failure};
 pub use plan::releases::omit_installed_releases;
 pub use plan::volumes::Refill;

@@ -76,7 +76,7 @@ pub(crate) fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     object["metadata"]["annotations"][key].as_str()
 }
 
-pub(crate) fn owners(object: &Value) -> &[Value] {
+pub fn owners(object: &Value) -> &[Value] {
     object.list("metadata.ownerReferences")
 }
 
@@ -138,6 +138,10 @@ pub(crate) mod testing {
             fields["metadata"]["namespace"] = "shop".into();
         }
         fields
+    }
+
+    pub fn typed<T: serde::de::DeserializeOwned>(object: Value) -> T {
+        client::view(&object).unwrap()
     }
 
     pub fn owned_by(mut object: Value, owner: &Value) -> Value {

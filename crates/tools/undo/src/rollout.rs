@@ -3,12 +3,15 @@
 use std::time::{Duration, Instant};
 
 use api::value::Read;
-use serde_json::Value;
+use client::{ApiError, JsonApi};
+use k8s_openapi::api::apps::v1::StatefulSet;
+use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, Error};
-use crate::object::{STATEFUL_SET, controller, core, kind, namespace, uid};
-use crate::recreate::outcome::is_ready;
+use crate::error::Failure;
+use crate::object::{Id, STATEFUL_SET, uid};
+use crate::recreate::outcome::spared_pods;
 use crate::timeline::REVERT_MANAGER;
+use crate::typed::Pod;
 
 /// For a controller to notice a change.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -18,15 +21,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Deletes the unready pods that a StatefulSet has of another revision than its template's. Its controller would wait
 /// for them to become ready before it replaces them. Other kinds of workloads need nothing.
-pub async fn replace_stuck_pods(cluster: &Cluster, workload: &Value) -> Result<(), Error> {
-    if kind(workload) != STATEFUL_SET {
+pub async fn replace_stuck_pods(api: &JsonApi, workload: &Id) -> Result<(), ApiError> {
+    if (workload.group.as_str(), workload.kind.as_str()) != STATEFUL_SET {
         return Ok(());
     }
 
     let began = Instant::now();
     let set = loop {
-        let Some(set) = cluster.get(workload).await? else { return Ok(()) };
-        if set.int("status.observedGeneration") >= set.int("metadata.generation") {
+        let found = api.find_object::<StatefulSet>(Some(&workload.namespace), &workload.name).await?;
+        let Some(set) = found else { return Ok(()) };
+        if set.status.as_ref().and_then(|status| status.observed_generation) >= set.metadata.generation {
             break set;
         }
         // The check of the workload's readiness reports a controller that does not run.
@@ -36,34 +40,33 @@ pub async fn replace_stuck_pods(cluster: &Cluster, workload: &Value) -> Result<(
         tokio::time::sleep(POLL_INTERVAL).await;
     };
 
-    let pods = match cluster.list(&core("Pod", namespace(&set), "")).await {
+    let pods = match api.list_in::<Pod>(&workload.namespace).await {
         // The right to change a workload does not include that to see its pods.
-        Err(Error::Refused { code: 403, .. }) => Vec::new(),
+        Err(ApiError::Refused { code: 403, .. }) => Vec::new(),
         pods => pods?,
     };
     for pod in pods.iter().filter(|pod| is_stuck(pod, &set)) {
-        tracing::debug!(pod = pod.text("metadata.name"), "deleting an unready pod of another revision");
-        cluster.delete(pod).await?;
+        tracing::debug!(pod = pod.name(), "deleting an unready pod of another revision");
+        api.delete_object(pod, Value::Null).await?;
     }
     Ok(())
 }
 
-fn is_stuck(pod: &Value, set: &Value) -> bool {
-    // These strategies leave pods of an earlier revision on purpose.
-    let spares_pods = set.text("spec.updateStrategy.type") == "OnDelete"
-        || set.int("spec.updateStrategy.rollingUpdate.partition") > 0;
+fn is_stuck(pod: &Pod, set: &StatefulSet) -> bool {
+    let revision = set.status.as_ref().and_then(|status| status.update_revision.as_deref());
 
-    !spares_pods
-        && controller(pod).is_some_and(|owner| owner["uid"] == uid(set))
-        && pod["metadata"]["labels"]["controller-revision-hash"] != set.text("status.updateRevision")
-        && is_ready(pod) == Some(false)
+    spared_pods(set) == 0
+        && pod.controller().is_some_and(|owner| set.metadata.uid.as_ref() == Some(&owner.uid))
+        && pod.label("controller-revision-hash") != revision
+        && !pod.is_ready()
 }
 
 /// Deletes these very objects, and waits until they and their pods are gone.
-pub(crate) async fn remove(cluster: &Cluster, objects: &[&Value]) -> Result<(), Error> {
+pub(crate) async fn remove(api: &JsonApi, objects: &[&Value]) -> Result<(), Failure> {
     for object in objects {
         let policy = if object.has("spec.template") { "Foreground" } else { "Background" };
-        cluster.delete_with(object, policy, REVERT_MANAGER).await?;
+        let path = format!("{}?fieldManager={REVERT_MANAGER}", api.path_of(object).await?);
+        api.delete_exactly(&path, uid(object), json!({"propagationPolicy": policy})).await?;
     }
 
     let began = Instant::now();
@@ -71,9 +74,9 @@ pub(crate) async fn remove(cluster: &Cluster, objects: &[&Value]) -> Result<(), 
         let grace = Duration::from_secs(
             object.int("spec.template.spec.terminationGracePeriodSeconds").unsigned_abs(),
         );
-        while cluster.get(object).await?.is_some_and(|live| uid(&live) == uid(object)) {
+        while api.live(object).await?.is_some_and(|live| uid(&live) == uid(object)) {
             if began.elapsed() > grace + DELETION_TIMEOUT {
-                return Err(Error::NotStopped);
+                return Err(Failure::NotStopped);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -83,10 +86,9 @@ pub(crate) async fn remove(cluster: &Cluster, objects: &[&Value]) -> Result<(), 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
 
     use super::*;
-    use crate::object::testing::{object, owned_by};
+    use crate::object::testing::{object, owned_by, typed};
 
     #[test]
     fn only_an_unready_pod_of_another_revision_is_stuck() {
@@ -103,8 +105,11 @@ mod tests {
                 "status": {"conditions": [{"type": "Ready", "status": ready}]}});
             let pod = object("v1 Pod db-0", fields);
 
-            assert!(!is_stuck(&pod, &set));
-            assert_eq!(is_stuck(&owned_by(pod, &set), &set), expected, "{strategy} {revision} {ready}");
+            let owned = typed(owned_by(pod.clone(), &set));
+            let set = typed(set);
+
+            assert!(!is_stuck(&typed(pod), &set));
+            assert_eq!(is_stuck(&owned, &set), expected, "{strategy} {revision} {ready}");
         }
     }
 }

@@ -1,16 +1,21 @@
 //! What the user's words mean: one object, or an application.
 
-use application::{Application, Deployer, DeployerKind, FindError};
+use application::{Application, Deployer, DeployerKind, FindError, ObjectRef, Objects};
+use client::{ApiError, JsonApi};
 use history::{Category, Entry, Query};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
+use serde_json::Value;
 
-use crate::advice;
-use crate::cluster::{self, Cluster};
 use crate::error::{Error, cannot};
-use crate::object::core;
+use crate::object::kind;
 use crate::records::Records;
 use crate::story::project;
+use crate::timeline::{self, COMMAND_DURATION};
+use crate::typed::Namespace;
+use crate::{advice, recreate};
 
+/// How long before its last workload the other objects of an application may have been deleted by the same command.
+const DELETION_MAX: SignedDuration = SignedDuration::from_mins(15);
 const WORKLOAD_KINDS: [&str; 4] = ["Deployment", "StatefulSet", "DaemonSet", "CronJob"];
 
 /// What the user asks to undo.
@@ -21,6 +26,8 @@ pub struct Target {
     pub namespace: String,
     pub name: String,
     pub application: Option<Application>,
+    /// Whether the application's workloads are gone, so that only the history knows it.
+    pub is_deleted: bool,
     pub to: Option<Timestamp>,
     pub values_from: Option<String>,
 }
@@ -36,6 +43,11 @@ pub fn project_in(namespace: &str) -> Application {
         deployer: Some(deployer),
         ..Application::default()
     }
+}
+
+/// Whether an object of any kind belongs to the application.
+pub fn includes(application: &Application, object: &Value) -> bool {
+    client::view(&object["metadata"]).is_ok_and(|metadata| application.includes(kind(object).1, &metadata))
 }
 
 impl Target {
@@ -60,76 +72,205 @@ impl Target {
         }
     }
 
-    /// The application of this name, or else the deleted workload or namespace that had it.
+    /// The application of this name, whether it exists or was deleted, or else the deleted namespace that had the name.
     pub async fn named(kube: &kube::Client, namespace: Option<&str>, name: &str) -> Result<Target, Error> {
-        let absence =
-            match history::applications(kube, namespace).await.and_then(|all| all.find(name).cloned()) {
-                Ok(application) => return Ok(Target::application(application)),
-                Err(FindError::NotFound(message)) => message,
-                Err(error) => return Err(Error::Refused(error.to_string())),
-            };
-
-        // A project that is down may have left nothing but its namespace.
-        let may_be_namespace = namespace.is_none_or(|namespace| namespace == name);
-        let record = match Cluster::new(kube.clone()).get(&core("Namespace", "", name)).await {
-            Err(cluster::Error::Refused { code: 403, .. }) => None,
-            answer => answer.map_err(cannot(format!("read namespace/{name}")))?,
+        let found = match history::applications(kube, namespace).await.and_then(|all| all.find(name).cloned())
+        {
+            Ok(application) if is_intact(&application) => return Ok(Target::application(application)),
+            Ok(remains) => Ok(remains),
+            Err(FindError::NotFound(absence)) => Err(absence),
+            Err(error) => return Err(Error::Refused(error.to_string())),
         };
-        if may_be_namespace && record.as_ref().is_some_and(project::is_member) {
+
+        let api = JsonApi::new(kube.clone());
+        let mut records = Records::new(kube.clone());
+        let scope = found.as_ref().map_or(namespace, |remains| Some(remains.namespace.as_str()));
+        let may_be_namespace = scope.is_none_or(|scope| scope == name);
+
+        // A project that is down may have left nothing but its namespace, which records each of its commands.
+        let namesake = if may_be_namespace { find_namespace(&api, name).await? } else { None };
+        if namesake.as_ref().is_some_and(|record| project::is_member(record.json())) {
             return Ok(Target::application(project_in(name)));
         }
 
-        let scope = namespace.unwrap_or(kube.default_namespace());
-        let is_gone = may_be_namespace && record.is_none_or(|record| crate::object::is_terminating(&record));
-        if !is_gone && let Some(advice) = deleted_application(kube, namespace, name).await? {
-            return Err(Error::Refused(advice));
+        let last = last_deleted_workload(&mut records, scope, kube.default_namespace(), name).await?;
+        if may_be_namespace
+            && namesake.is_none()
+            && let Some(end) = deletions(&mut records, "Namespace", "", name).await?.last()
+            && last.as_ref().is_none_or(|last| last.namespace != name && last.time < end.time)
+        {
+            return Ok(Target::object("namespace", "", name));
+        }
+        if let Some(last) = last {
+            return Target::deleted(&api, &mut records, name, &last).await;
+        }
+        found.map(Target::application).map_err(|absence| {
+            Error::Refused(format!("{absence}\nFor one object, write KIND/NAME, such as configmap/settings"))
+        })
+    }
+
+    /// What to undo so that `name` returns. `last` is the deletion of its last workload.
+    async fn deleted(
+        api: &JsonApi,
+        records: &mut Records,
+        name: &str,
+        last: &Entry,
+    ) -> Result<Target, Error> {
+        let scope = &last.namespace;
+        let workload = Target::object(&last.kind.to_lowercase(), scope, &last.name);
+        let since = Some(last.time - DELETION_MAX);
+        let around = Query { only: vec![Category::Deletions], since, ..Query::object("", scope, "") };
+        let entries = match records.read(around).await {
+            Err(Error::History(history::Error::Refused { code: 403, .. })) => return Ok(workload),
+            entries => entries?,
+        };
+
+        // The name may be that of one workload in a larger application.
+        let Some((application, began)) = deleted_application(name, last, &entries) else {
+            return Ok(workload);
+        };
+        let to = Some(began - SignedDuration::from_millis(1));
+
+        let is_gone = match api.find_object::<Namespace>(None, scope).await {
+            Ok(record) => record.is_none_or(|record| record.is_terminating()),
+            // Who may not read the namespace learns of its absence when the creation fails.
+            Err(_) => false,
+        };
+        if is_gone {
+            return Ok(Target {
+                to: to.filter(|_| !last.is_automatic()),
+                ..Target::object("namespace", "", scope)
+            });
         }
 
-        for kind in WORKLOAD_KINDS.into_iter().chain(is_gone.then_some("Namespace")) {
-            let deletions = Query { only: vec![Category::Deletions], ..Query::object(kind, scope, name) };
-            match Records::new(kube.clone()).read(deletions).await {
-                Ok(entries) if !entries.is_empty() => {
-                    return Ok(Target::object(&kind.to_lowercase(), scope, name));
-                }
-                Ok(_) | Err(Error::History(history::Error::Refused { code: 403, .. })) => {}
-                Err(error) => return Err(error),
-            }
+        // A controller has followed the deletion of something else, such as a HelmChart, and that has to return.
+        if last.is_automatic() {
+            let history = advice::isopod(&format!("history -n {scope}"));
+            return Err(Error::Refused(format!(
+                "nothing was changed: a controller has deleted {name} from the namespace {scope}, as it does after the \
+                 deletion of a HelmChart or an owner. Undo that instead. To find it, run: {history}"
+            )));
         }
-
-        let advice = if is_gone { deleted_application(kube, namespace, name).await? } else { None };
-        Err(Error::Refused(advice.unwrap_or_else(|| {
-            format!("{absence}\nFor one object, write KIND/NAME, such as configmap/settings")
-        })))
+        Ok(Target { is_deleted: true, to, ..Target::application(application) })
     }
 }
 
-/// How to bring back an application that a deployer such as Helm has removed, if the history has one of this name.
-async fn deleted_application(
-    kube: &kube::Client,
-    namespace: Option<&str>,
+/// False if only its claims are left, or if an interrupted undo has begun to bring it back.
+fn is_intact(application: &Application) -> bool {
+    let mut managers =
+        application.workloads.iter().flat_map(|workload| workload.metadata.managed_fields.iter().flatten());
+    !application.workloads.is_empty()
+        && managers.all(|entry| entry.manager.as_deref() != Some(recreate::MANAGER))
+}
+
+/// `None` also if it is being deleted, or if the user may not read it.
+async fn find_namespace(api: &JsonApi, name: &str) -> Result<Option<Namespace>, Error> {
+    let record = match api.find_object::<Namespace>(None, name).await {
+        Err(ApiError::Refused { code: 403, .. }) => None,
+        answer => answer.map_err(cannot(format!("read namespace/{name}")))?,
+    };
+    Ok(record.filter(|record| !record.is_terminating()))
+}
+
+/// Empty if the user may not read them.
+async fn deletions(
+    records: &mut Records,
+    kind: &str,
+    namespace: &str,
     name: &str,
-) -> Result<Option<String>, Error> {
-    let mut records = Records::new(kube.clone());
-    let mut deletions = Vec::new();
-    for kind in WORKLOAD_KINDS {
-        let all = Query::object(kind, namespace.unwrap_or_default(), "");
-        match records.read(Query { only: vec![Category::Deletions], ..all }).await {
-            Err(Error::History(history::Error::Refused { code: 403, .. })) => {}
-            entries => deletions.extend(entries?),
+) -> Result<Vec<Entry>, Error> {
+    match records
+        .read(Query { only: vec![Category::Deletions], ..Query::object(kind, namespace, name) })
+        .await
+    {
+        Err(Error::History(history::Error::Refused { code: 403, .. })) => Ok(Vec::new()),
+        entries => entries,
+    }
+}
+
+/// The beginning of the last deletion of a workload that has this name, or whose deployer has. Without a `scope`, those in
+/// the `usual` namespace come first.
+async fn last_deleted_workload(
+    records: &mut Records,
+    scope: Option<&str>,
+    usual: &str,
+    name: &str,
+) -> Result<Option<Entry>, Error> {
+    let is_meant = |entry: &Entry| {
+        let deployer = entry.before.as_ref().and_then(Deployer::of_object);
+        entry.name == name || deployer.is_some_and(|deployer| deployer.name.as_deref() == Some(name))
+    };
+
+    for namespace in scope.map_or(vec![usual, ""], |scope| vec![scope]) {
+        let mut entries = Vec::new();
+        for kind in WORKLOAD_KINDS {
+            entries.extend(deletions(records, kind, namespace, "").await?.into_iter().filter(is_meant));
+        }
+        entries.sort_by_key(|entry| (entry.time, entry.revision));
+        if let Some(last) = timeline::last_deletion(&entries) {
+            return Ok(Some(last.clone()));
         }
     }
+    Ok(None)
+}
 
-    let is_member = |entry: &&Entry| {
-        let deployer = entry.before.as_ref().and_then(Deployer::of_object);
-        deployer.is_some_and(|deployer| deployer.name.as_deref() == Some(name))
-    };
-    let Some(last) = deletions.iter().filter(is_member).max_by_key(|entry| entry.revision) else {
-        return Ok(None);
-    };
+/// The application `name` as the `deletions` of its namespace show it, and when the command began that made `last`.
+fn deleted_application(name: &str, last: &Entry, deletions: &[Entry]) -> Option<(Application, Timestamp)> {
+    let firsts = deletions.iter().filter(|entry| timeline::deletion(deletions, &entry.uid) == Some(*entry));
+    let listing =
+        application::derive(&Objects::from_values(firsts.filter_map(|entry| entry.before.as_ref())));
+    let workload = ObjectRef::new(&last.kind, &last.namespace, &last.name);
+    let application = listing.named(name).into_iter().find(|application| application.contains(&workload))?;
 
-    let scope = &last.namespace;
-    let next_step = history::command::how_to_undo(&records.history, last).await?;
-    let next_step =
-        next_step.unwrap_or_else(|| format!("see {}", advice::isopod(&format!("history -n {scope}"))));
-    Ok(Some(format!("the application {name} was deleted from the namespace {scope}; {next_step}")))
+    let is_own = |entry: &&Entry| {
+        entry.user == last.user && entry.before.as_ref().is_some_and(|object| includes(application, object))
+    };
+    let mut began = last.time;
+    for entry in deletions.iter().rev().filter(is_own) {
+        if (began - COMMAND_DURATION..began).contains(&entry.time) {
+            began = entry.time;
+        }
+    }
+    Some((application.clone(), began))
+}
+
+#[cfg(test)]
+mod tests {
+    use history::Action;
+    use serde_json::json;
+
+    use super::*;
+    use crate::object::testing::object;
+
+    #[test]
+    fn a_deleted_application_has_its_own_parts_and_begins_with_the_command_that_deleted_it() {
+        let labels = json!({"app": "web"});
+        let container = json!({"envFrom": [{"configMapRef": {"name": "old"}}]});
+        let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [container]}});
+        let deletions = [
+            (0, object("v1 ConfigMap old", json!({}))),
+            (55, object("v1 ConfigMap foreign", json!({}))),
+            (59, object("v1 Service front", json!({"spec": {"selector": labels}}))),
+            (60, object("apps/v1 Deployment web", json!({"spec": {"template": template}}))),
+        ]
+        .map(|(second, object)| {
+            let id = crate::object::Id::of(&object);
+            Entry {
+                action: Action::Deleted,
+                time: Timestamp::from_second(second).unwrap(),
+                uid: id.name.clone(),
+                kind: id.kind,
+                namespace: id.namespace,
+                name: id.name,
+                before: Some(object),
+                ..Entry::default()
+            }
+        });
+
+        let (application, began) = deleted_application("web", &deletions[3], &deletions).unwrap();
+        let members =
+            deletions.each_ref().map(|entry| includes(&application, entry.before.as_ref().unwrap()));
+        assert_eq!((members, began.as_second()), ([true, false, true, true], 59));
+        assert!(deleted_application("other", &deletions[3], &deletions).is_none());
+    }
 }

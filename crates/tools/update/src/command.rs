@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use application::Application;
-use backup::ApplicationData;
 use backup::status::Status;
+use backup::{Connection, Members};
 use clap::builder::Resettable;
 use client::JsonApi;
 use terminal::{Consent, Output};
@@ -12,9 +12,9 @@ use tokio::task::block_in_place;
 use crate::execute::Update;
 use crate::journal::Journal;
 use crate::lock::Lock;
-use crate::plan::{Backups, Plan, is_deployed_by_other};
+use crate::plan::{Backups, Choice, Plan, is_deployed_by_other};
 use crate::registry::Answers;
-use crate::survey::Survey;
+use crate::survey::{ImageUse, State, Survey};
 use crate::watch::Patience;
 use crate::{Config, UserLogins, listing, logins, registry};
 
@@ -23,24 +23,30 @@ use crate::{Config, UserLogins, listing, logins, registry};
 #[command(mut_arg("output", |flag| {
     flag.requires(Resettable::<clap::Id>::Reset).help("The format of the list, or of the plan in a dry run [default: text]")
 }))]
-#[command(mut_arg("dry_run", |flag| flag.requires("application")))]
+#[command(mut_arg("dry_run", |flag| flag.requires("target")))]
 #[command(mut_arg("yes", |flag| {
-    flag.requires("application").help("Do not ask, not even before the data of a failed update returns")
+    flag.requires("target").help("Do not ask, not even before the data of a failed update returns")
 }))]
 pub struct Arguments {
     /// The application to update [default: only list the newer images]
+    #[arg(group = "target")]
     application: Option<String>,
+    #[command(flatten)]
+    choice: Choice,
+    /// Update each Compose project and plain workload that has newer images, one after another
+    #[arg(long, group = "target", conflicts_with_all = ["output", "with"])]
+    all: bool,
     /// The namespace [default: all]
     #[arg(long, short)]
     namespace: Option<String>,
-    /// Back up and bring back the data of this application of the namespace too, such as a database; may be repeated
+    /// Back up and bring back the data of this application of the namespace too, such as a shared database; may be repeated
     #[arg(long, value_name = "APPLICATION", requires = "application")]
     with: Vec<String>,
     /// Make no backup, so that only the images can return
-    #[arg(long, requires = "application", conflicts_with = "with")]
+    #[arg(long, requires = "target", conflicts_with = "with")]
     no_backup: bool,
     /// If the update fails, bring back only the images
-    #[arg(long, requires = "application")]
+    #[arg(long, requires = "target")]
     keep_data: bool,
     #[command(flatten)]
     patience: Patience,
@@ -56,9 +62,12 @@ struct Context<'a, U> {
 }
 
 impl Arguments {
-    /// Lists the newer images, or updates one application. It needs a runtime with several threads.
+    /// Lists the newer images, or updates applications. It needs a runtime with several threads.
     pub async fn run(&self, config: &Config, user: &impl UserLogins) -> Result<()> {
         let context = Context { config, user, api: JsonApi::new(client::connect(config.kube.clone())?) };
+        if self.all {
+            return self.update_all(&context).await;
+        }
         let Some(name) = &self.application else { return self.list(&context).await };
         ensure!(
             self.consent.output.is_none() || self.consent.dry_run,
@@ -68,16 +77,51 @@ impl Arguments {
         let survey = context.survey(self.namespace.as_deref()).await?;
         let application = survey.listing.find(name)?;
         if is_deployed_by_other(application) {
-            let plan = Plan::new(&survey, application, &context.ask(&survey, &[application]).await);
+            let plan =
+                Plan::new(&survey, application, &context.ask(&survey, &[application]).await, &self.choice);
             return self.consent.approve(&config.cluster, &plan).map(drop);
         }
+        self.lock_and_update(&context, application).await
+    }
 
-        let namespace = &application.namespace;
-        if self.consent.dry_run {
-            return self.update(&context, namespace, name, None).await;
+    /// One that fails does not keep the others from being updated.
+    async fn update_all(&self, context: &Context<'_, impl UserLogins>) -> Result<()> {
+        let survey = context.survey(self.namespace.as_deref()).await?.complete()?;
+        let applications = &survey.listing.applications;
+        let unfinished = Journal::unfinished(&context.api, applications).await?;
+        let own =
+            Vec::from_iter(applications.iter().filter(|application| !is_deployed_by_other(application)));
+        let answers = context.ask(&survey, &own).await;
+
+        let mut failed = Vec::new();
+        for application in own {
+            let is_newer = |image: &ImageUse<'_>| matches!(image.state(&answers), State::Newer { .. });
+            let is_due = survey.images_of(application).iter().any(is_newer)
+                || unfinished.iter().any(|other| std::ptr::eq(*other, application));
+
+            if is_due && let Err(error) = self.lock_and_update(context, application).await {
+                let name = format!("{}/{}", application.namespace, application.name);
+                terminal::note!("error: {name}: {error:#}");
+                failed.push(name);
+            }
         }
-        let lock = Lock::take(&config.kube, &context.api, namespace).await?;
-        let outcome = self.update(&context, namespace, name, Some(&lock)).await;
+
+        self.list(context).await?;
+        ensure!(failed.is_empty(), "not updated: {}", failed.join(", "));
+        Ok(())
+    }
+
+    async fn lock_and_update(
+        &self,
+        context: &Context<'_, impl UserLogins>,
+        application: &Application,
+    ) -> Result<()> {
+        let Application { namespace, name, .. } = application;
+        if self.consent.dry_run {
+            return self.update(context, namespace, name, None).await;
+        }
+        let lock = Lock::take(&context.config.kube, &context.api, namespace).await?;
+        let outcome = self.update(context, namespace, name, Some(&lock)).await;
         lock.release().await;
         outcome
     }
@@ -86,6 +130,16 @@ impl Arguments {
         let survey = context.survey(self.namespace.as_deref()).await?;
         for unread in &survey.listing.unread {
             terminal::note!("warning: the {} were not checked: {}", unread.resource, unread.reason);
+        }
+
+        for Application { namespace, name, .. } in
+            Journal::unfinished(&context.api, &survey.listing.applications).await?
+        {
+            let command =
+                undo::advice::isopod(&format!("update -n {namespace} {}", terminal::shell_word(name)));
+            terminal::note!(
+                "warning: the update of {name} is unfinished. Unless it is still running, run: {command}"
+            );
         }
 
         let answers = context.ask(&survey, &Vec::from_iter(&survey.listing.applications)).await;
@@ -105,23 +159,24 @@ impl Arguments {
         let Context { config, user, ref api } = *context;
         // Applications of other namespaces may share its data and its tags.
         let survey = context.survey(None).await?.complete()?;
-        let names = std::iter::once(name).chain(self.with.iter().map(String::as_str));
-        let members = names.map(|name| backup::find_application(&survey.listing, Some(namespace), name));
-        let members: Vec<&Application> = members.collect::<Result<_>>()?;
+        let application = backup::find_application(&survey.listing, Some(namespace), name)?;
+        let members = Members::read(api, &survey.listing, application, &self.with).await?;
 
-        let interrupted = Journal::load(api, members[0]).await?;
+        let interrupted = Journal::load(api, application).await?;
+        let outdated_backup =
+            interrupted.as_ref().and_then(|journal| journal.outdated_backup(jiff::Timestamp::now()));
         let plan = match &interrupted {
-            Some(journal) => Plan::continuing(journal),
+            Some(journal) => Plan::continuing(journal, outdated_backup.as_deref()),
             None => self.plan(context, &survey, &members).await?,
         };
         let is_approved = self.consent.approve(&config.cluster, &plan)?;
         let Some(lock) = lock.filter(|_| is_approved) else { return Ok(()) };
 
         let Arguments { consent, patience, keep_data, .. } = *self;
-        let update = Update { config, api, lock, consent, patience, keeps_data: keep_data };
+        let update = Update { config, api, lock, consent, patience, keeps_data: keep_data, outdated_backup };
         let journal = match interrupted {
             Some(journal) => journal,
-            None => update.prepare(user, &survey, &members, plan).await?,
+            None => update.prepare(user, &survey, &members.all, plan).await?,
         };
         update.finish(journal).await
     }
@@ -130,16 +185,18 @@ impl Arguments {
         &self,
         context: &Context<'_, impl UserLogins>,
         survey: &Survey,
-        members: &[&Application],
+        members: &Members<'_>,
     ) -> Result<Plan> {
-        let mut plan = Plan::new(survey, members[0], &context.ask(survey, &members[..1]).await);
+        let application = members.all[0];
+        let mut plan =
+            Plan::new(survey, application, &context.ask(survey, &[application]).await, &self.choice);
         if !plan.acts() {
             return Ok(plan);
         }
 
-        let (mut data, mut left_out) = ApplicationData::own(&survey.listing, members[0], &members[1..]);
+        let (mut data, mut left_out) = backup::ApplicationData::own(&survey.listing, &members.all);
         let backups = block_in_place(|| {
-            let api = backup::Api::new(context.config.kube.clone())?;
+            let api = Connection::new(context.config.kube.clone())?;
             anyhow::Ok(if self.no_backup {
                 Backups::Declined
             } else if context.config.backups.is_some() {
@@ -153,7 +210,10 @@ impl Arguments {
         })?;
 
         plan.add_data(backups, data, left_out);
-        if members[0].deployer.is_none() {
+        if backups == Backups::Here {
+            plan.add_dependencies(members);
+        }
+        if application.deployer.is_none() {
             plan.warn_of_neighbours(survey, members);
         }
         Ok(plan)

@@ -5,7 +5,7 @@ use application::Application;
 use backup::restore::Handover;
 use backup::status::Status;
 use client::JsonApi;
-use terminal::{Consent, StandardStreams, Terminal as _, note, print_line, shell_word};
+use terminal::{Consent, StandardStreams, Terminal, note, print_line, shell_word};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use undo::advice;
@@ -27,6 +27,8 @@ pub struct Update<'a> {
     pub patience: Patience,
     /// Whether only the images return after a failure.
     pub keeps_data: bool,
+    /// See [`Journal::outdated_backup`]. Neither `--yes` nor an earlier answer covers the return of such data.
+    pub outdated_backup: Option<String>,
 }
 
 /// How an update has ended. After any error instead, its journal is still there.
@@ -53,7 +55,7 @@ impl Update<'_> {
 
             // Last, because a restore loses what is written between the backup and the update.
             if let Some(config) = self.config.backups.as_ref().filter(|_| !journal.data.is_empty()) {
-                let save = || backup::save_before_update(config, &self.backup_api()?, &journal.data);
+                let save = || backup::save_before_update(config, &self.connection()?, &journal.data);
                 journal.backup =
                     Some(block_in_place(save).context("back up its data (--no-backup does without)")?);
             }
@@ -117,11 +119,13 @@ impl Update<'_> {
             let returns_data = self.asks_for_data(journal)?;
             journal.phase = if returns_data { Phase::ReturningData } else { Phase::ReturningImages };
             self.record(journal).await?;
-        } else if self.keeps_data && journal.phase != Phase::ReturningImages {
+        } else if journal.phase != Phase::ReturningImages
+            && (self.keeps_data || self.outdated_backup.is_some() && !self.asks_for_data(journal)?)
+        {
             // The restore holds the pods back before the journal learns of it.
-            let status = block_in_place(|| Status::load(&self.backup_api()?))?;
+            let status = block_in_place(|| Status::load(&self.connection()?))?;
             let has_begun = journal.phase == Phase::Restoring || status.has_unfinished_restore();
-            ensure!(!has_begun, "the restore has begun, so --keep-data comes too late");
+            ensure!(!has_begun, "the restore has begun, so it is too late to keep the data");
             journal.phase = Phase::ReturningImages;
             self.record(journal).await?;
         }
@@ -161,13 +165,16 @@ impl Update<'_> {
         let changed =
             survey.workloads().filter(|workload| journal.changes.iter().any(|change| change.is_of(workload)));
         let is_running = changed.into_iter().any(|workload| workload.desired_pods > 0);
-        let verdict = if is_running {
+        let errors = if is_running { watch::lasting_errors(&survey, journal).await } else { Vec::new() };
+        let verdict = if !is_running {
+            "has the new images, but no pod has tried them"
+        } else if errors.is_empty() && !journal.baseline.addresses.is_empty() {
             "answers on the new images"
         } else {
-            "has the new images, but no pod has tried them"
+            "its pods are ready on the new images"
         };
         print_line!("{} is updated, and {verdict}:", journal.application);
-        for change in &journal.changes {
+        for change in journal.changes.iter().filter(|change| !change.is_internal()) {
             print_line!("  {}, container {}: {}", change.workload(), change.container, change.new);
             print_line!("    before: {}", change.old);
         }
@@ -178,15 +185,17 @@ impl Update<'_> {
         if let Some(command) = restore_command(journal) {
             print_line!("The data from before the update returns with: {command}");
         }
-        Ok(Ended::Updated)
+        Ok(match errors.is_empty() {
+            true => Ended::Updated,
+            false => {
+                Ended::Failed(format!("the new images stay, but have not helped: {}", errors.join(", ")))
+            }
+        })
     }
 
     fn asks_for_data(&self, journal: &Journal) -> Result<bool> {
         let Some(backup) = journal.backup.as_ref().filter(|_| !self.keeps_data) else { return Ok(false) };
-        let question = format!(
-            "The new version may have changed the data. Bring that back too, from backup {backup}? What was written since goes to the trash."
-        );
-        Ok(self.consent.yes || StandardStreams.confirm(&question).context("read the answer")?)
+        asks_for_data(&StandardStreams, self.consent, backup, self.outdated_backup.as_deref())
     }
 
     async fn set_old_images(&self, journal: &Journal, ending: Ending) -> Result<()> {
@@ -212,7 +221,7 @@ impl Update<'_> {
             Handover { while_stopped: &while_stopped, has_begun: journal.phase == Phase::Restoring };
         let cluster = &self.config.cluster;
         block_in_place(|| {
-            backup::restore::roll_back(config, &self.backup_api()?, cluster, name, &journal.data, &handover)
+            backup::restore::roll_back(config, &self.connection()?, cluster, name, &journal.data, &handover)
         })
         .context("cannot bring back the data (unless that has begun, --keep-data does without)")?;
         *journal = restoring;
@@ -221,7 +230,9 @@ impl Update<'_> {
 
     async fn check_old_images(&self, journal: &Journal) -> Result<Ended> {
         let data = match restore_command(journal) {
-            _ if journal.phase == Phase::Restoring => " with the data from before the update".to_owned(),
+            _ if journal.phase == Phase::Restoring => {
+                format!(" with the data from before the update in {}", journal.data.places())
+            }
             Some(command) => {
                 format!(". Its data is as the new version has left it. To bring that back, run: {command}")
             }
@@ -254,9 +265,35 @@ impl Update<'_> {
         }
     }
 
-    fn backup_api(&self) -> Result<backup::Api> {
-        backup::Api::new(self.config.kube.clone())
+    fn connection(&self) -> Result<backup::Connection> {
+        backup::Connection::new(self.config.kube.clone())
     }
+}
+
+/// Whether the data is to return from `backup`. `age` is that of an outdated one.
+fn asks_for_data(
+    terminal: &impl Terminal,
+    consent: Consent,
+    backup: &str,
+    age: Option<&str>,
+) -> Result<bool> {
+    let loss = match age {
+        None if consent.yes => return Ok(true),
+        None => "What was written since goes to the trash.".to_owned(),
+        Some(age) => {
+            ensure!(
+                !consent.yes && terminal.is_interactive(),
+                "the data was not brought back, because backup {backup} is {age} and all that was written since would \
+                 leave the application. To be asked, leave out --yes. To bring back only the images, add --keep-data"
+            );
+            format!("That backup is {age}, and ALL that was written since goes to the trash.")
+        }
+    };
+
+    let question = format!(
+        "The new version may have changed the data. Bring that back too, from backup {backup}? {loss}"
+    );
+    terminal.confirm(&question).context("read the answer")
 }
 
 fn is_project(survey: &Survey, journal: &Journal) -> bool {
@@ -281,7 +318,7 @@ fn arguments(journal: &Journal) -> String {
     format!("-n {} {}", journal.namespace, shell_word(&journal.application))
 }
 
-/// It names each place, because some may belong to the application's companions.
+/// It names each place, because the backup may lack some of the application's.
 fn restore_command(journal: &Journal) -> Option<String> {
     let claims = journal.data.claims.iter().map(|claim| format!(" --claim {claim}"));
     let paths = journal.data.host_paths.iter().map(|path| format!(" --bind-mount {}", shell_word(path)));
@@ -289,4 +326,26 @@ fn restore_command(journal: &Journal) -> Option<String> {
 
     let backup = journal.backup.as_ref()?;
     Some(advice::isopod(&format!("backup restore {backup} -n {}{places}", journal.namespace)))
+}
+
+#[cfg(test)]
+mod tests {
+    use terminal::Scripted;
+
+    use super::*;
+
+    #[test]
+    fn outdated_data_returns_only_if_a_person_agrees_again() {
+        for (consent, age, terminal, returns) in [
+            (Consent::YES, None, Scripted::pipe(false), Some(true)),
+            (Consent::YES, Some("3 days old"), Scripted::person(true), None),
+            (Consent::default(), Some("3 days old"), Scripted::pipe(true), None),
+            (Consent::default(), Some("3 days old"), Scripted::person(false), Some(false)),
+            (Consent::default(), Some("3 days old"), Scripted::person(true), Some(true)),
+        ] {
+            let answer = asks_for_data(&terminal, consent, "b", age);
+            assert!(answer.as_ref().err().is_none_or(|error| error.to_string().contains("3 days old")));
+            assert_eq!(answer.ok(), returns);
+        }
+    }
 }

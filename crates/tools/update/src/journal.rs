@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use application::Application;
 use backup::ApplicationData;
 use client::JsonApi;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -19,6 +20,8 @@ pub const MANAGER: &str = "isopod-update";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 const KEY: &str = "journal";
 const FORMAT: u32 = 1;
+/// For so long after the backup, the consent to an update includes the return of its data.
+const FRESH_MINUTES: i64 = 30;
 
 /// The new image of one container.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -79,6 +82,11 @@ impl Change {
         workload.object.kind == self.kind && workload.object.name == self.name
     }
 
+    /// Whether it is that of the init container with which Compose fills a service's volumes.
+    pub fn is_internal(&self) -> bool {
+        self.container == "isopod-seed"
+    }
+
     /// Such as `deployment/web`.
     pub fn workload(&self) -> String {
         format!("{}/{}", self.kind.to_lowercase(), self.name)
@@ -96,6 +104,25 @@ impl Journal {
         }
     }
 
+    /// For a command that continues this update: the age of its backup, if the application may have been in use since.
+    /// Once the restore has stopped the pods, they write nothing that it could take away.
+    pub fn outdated_backup(&self, now: Timestamp) -> Option<String> {
+        let backup = self
+            .backup
+            .as_deref()
+            .filter(|_| matches!(self.phase, Phase::Updating | Phase::ReturningData))?;
+        let Some(began) = backup::time_in_name(backup) else { return Some("of unknown age".into()) };
+
+        let age = now.duration_since(began).abs();
+        let (number, unit) = match age.as_mins() {
+            ..FRESH_MINUTES => return None,
+            minutes @ FRESH_MINUTES..120 => (minutes, "minute"),
+            120..2880 => (age.as_hours(), "hour"),
+            _ => (age.as_hours() / 24, "day"),
+        };
+        Some(format!("{} old", terminal::count(number as usize, unit)))
+    }
+
     /// Distinguishes its objects from those of other applications, whose names need not be valid for objects.
     pub fn id(&self) -> String {
         format!("{:.16}", format!("{:x}", Sha256::digest(format!("{}/{}", self.namespace, self.application))))
@@ -108,13 +135,30 @@ impl Journal {
     pub async fn load(api: &JsonApi, application: &Application) -> Result<Option<Journal>> {
         let name = Journal::new(application).name();
         let stored: Option<ConfigMap> =
-            api.find_as(&format!("{CONFIG_MAPS}/{name}")).await.context("look for an interrupted update")?;
+            api.find_object(Some("kube-system"), &name).await.context("look for an interrupted update")?;
         let Some(stored) = stored else { return Ok(None) };
 
         let text = stored.data.unwrap_or_default().remove(KEY).unwrap_or_default();
         Journal::parse(&text)
             .map(Some)
             .with_context(|| format!("cannot read the ConfigMap kube-system/{name}"))
+    }
+
+    /// Those of the `applications` whose updates are running or were interrupted. None if the user may not see that.
+    pub async fn unfinished<'a>(
+        api: &JsonApi,
+        applications: &'a [Application],
+    ) -> Result<Vec<&'a Application>> {
+        let stored = match api.list_in::<ConfigMap>("kube-system").await {
+            Err(error) if error.code() == Some(403) => Vec::new(),
+            stored => stored.context("look for interrupted updates")?,
+        };
+
+        let names = BTreeSet::from_iter(stored.into_iter().filter_map(|record| record.metadata.name));
+        Ok(applications
+            .iter()
+            .filter(|application| names.contains(&Journal::new(application).name()))
+            .collect())
     }
 
     fn parse(text: &str) -> Result<Journal> {
@@ -139,6 +183,21 @@ impl Journal {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_backup_is_outdated_after_half_an_hour_unless_its_restore_holds_the_pods_back() {
+        for (phase, now, age) in [
+            (Phase::Updating, "2027-01-01T12:29:00Z", None),
+            (Phase::Updating, "2027-01-01T12:45:00Z", Some("45 minutes old")),
+            (Phase::ReturningData, "2027-01-04T13:00:00Z", Some("3 days old")),
+            (Phase::Restoring, "2027-01-04T13:00:00Z", None),
+            (Phase::ReturningImages, "2027-01-04T13:00:00Z", None),
+        ] {
+            let journal =
+                Journal { phase, backup: Some("20270101-120000-ab12".into()), ..Journal::default() };
+            assert_eq!(journal.outdated_backup(now.parse().unwrap()).as_deref(), age, "{phase:?} {now}");
+        }
+    }
 
     #[test]
     fn the_first_format_is_found_and_read() {

@@ -22,6 +22,9 @@ struct Image<'a> {
     #[serde(flatten)]
     state: State,
     image: &'a str,
+    /// Whether the last update to the newer image was taken back.
+    #[serde(rename = "hasFailed", skip_serializing_if = "std::ops::Not::not")]
+    has_failed: bool,
 }
 
 pub fn items<'a>(survey: &'a Survey, answers: &Answers) -> Vec<Item<'a>> {
@@ -29,7 +32,12 @@ pub fn items<'a>(survey: &'a Survey, answers: &Answers) -> Vec<Item<'a>> {
         let images = survey.images_of(application).into_iter().map(|image| {
             let state = image.state(answers);
             let written = image.container.image.as_str();
-            Image { image: if state == State::DigestOnly { written } else { without_digest(written) }, state }
+            let has_failed = matches!(&state, State::Newer { to, .. } if image.has_failed_with(to));
+            Image {
+                image: if state == State::DigestOnly { written } else { without_digest(written) },
+                state,
+                has_failed,
+            }
         });
 
         let Application { namespace, name, deployer, .. } = application;
@@ -44,6 +52,9 @@ pub fn text(items: &[Item<'_>]) -> String {
     for item in items {
         for image in &item.images {
             let state = match &image.state {
+                State::Newer { to, .. } if image.has_failed => {
+                    format!("newer, but has failed: {}", short(to))
+                }
                 State::Newer { from, to } => format!("newer: {} -> {}", short(from), short(to)),
                 State::Unknown { reason } => format!("unknown: {reason}"),
                 State::Local => "local: it is from no registry".into(),

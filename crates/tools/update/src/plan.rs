@@ -1,7 +1,9 @@
 //! Decides what an update changes, and what forbids it. Pure.
 
+use std::collections::BTreeSet;
+
 use application::{Application, DeployerKind, Workload};
-use backup::ApplicationData;
+use backup::{ApplicationData, Members};
 use serde::Serialize;
 use terminal::WithoutTerminal;
 use undo::advice;
@@ -21,6 +23,17 @@ pub enum Backups {
     Declined,
 }
 
+// Which of an application's newer images are wanted. Clap would take a doc comment for the command's own.
+#[derive(Debug, Default, clap::Args)]
+pub struct Choice {
+    /// Update only these of its Compose services or workloads [default: all that no label holds back]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    /// Install an image again that has failed in the last update
+    #[arg(long, requires = "target")]
+    retry: bool,
+}
+
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Plan {
@@ -33,6 +46,8 @@ pub struct Plan {
     interrupted: Option<Phase>,
     /// The backup of that update.
     backup: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    notes: Vec<String>,
     warnings: Vec<String>,
     /// Whether its deployer must make the changes.
     is_deployed_by_other: bool,
@@ -47,7 +62,7 @@ pub fn is_deployed_by_other(application: &Application) -> bool {
 
 impl Plan {
     /// The plan for the images. [`Plan::add_data`] completes it.
-    pub fn new(survey: &Survey, application: &Application, answers: &Answers) -> Plan {
+    pub fn new(survey: &Survey, application: &Application, answers: &Answers, choice: &Choice) -> Plan {
         let mut plan = Plan {
             namespace: application.namespace.clone(),
             application: application.name.clone(),
@@ -55,11 +70,32 @@ impl Plan {
             ..Plan::default()
         };
 
+        let mut images = survey.images_of(application);
+        if let Some(name) = choice.services.iter().find(|name| !images.iter().any(|image| image.is_of(name)))
+        {
+            plan.refusal =
+                Some(format!("nothing was changed, because {} has no service {name}", plan.application));
+        }
+        images.retain(|image| {
+            choice.services.is_empty() || choice.services.iter().any(|name| image.is_of(name))
+        });
+
         let mut has_unknown = false;
-        for image in survey.images_of(application) {
+        for image in images {
             let name = without_digest(&image.container.image);
+            let hold = image.hold().filter(|_| choice.services.is_empty());
             let warning = match image.state(answers) {
+                State::Newer { .. } if hold.is_some() => format!(
+                    "{name} stays as it is unless you name {}, because of the label {}",
+                    image.workload.object.name,
+                    hold.unwrap_or_default()
+                ),
                 State::Newer { from, to } => {
+                    if !choice.retry && image.has_failed_with(&to) {
+                        plan.refusal = Some(format!(
+                            "nothing was changed, because the last update to this very {name} has failed. To try it again, add --retry"
+                        ));
+                    }
                     plan.changes.push(change(survey, application, &image, &from, &to));
                     plan.refusal = plan.refusal.or(obstacle(survey, application, &image));
                     continue;
@@ -88,7 +124,7 @@ impl Plan {
                 format!("backup create -n {} {}", plan.namespace, terminal::shell_word(&plan.application));
             plan.refusal = Some(format!(
                 "nothing was changed, because {deployer} deploys this application. {}. To save its data first, run: {}",
-                deployer.advice(),
+                deployer.where_to_change(),
                 advice::isopod(&backup)
             ));
         }
@@ -120,12 +156,22 @@ impl Plan {
         self.warnings.push(format!("the data cannot return, because {reason}. If the new version changes it, the old one may not read it"));
     }
 
-    /// Plain manifests do not say that the workload beside this one is its database.
-    pub fn warn_of_neighbours(&mut self, survey: &Survey, members: &[&Application]) {
+    /// Says why the data of other applications is, or is not, part of the update.
+    pub fn add_dependencies(&mut self, members: &Members<'_>) {
+        self.notes.extend(members.inclusions());
+        self.warnings.extend(
+            members
+                .omissions()
+                .map(|why| format!("{why}, so its data is not backed up. To include it, add --with NAME")),
+        );
+    }
+
+    /// An image may know its database's name without any setting.
+    pub fn warn_of_neighbours(&mut self, survey: &Survey, members: &Members<'_>) {
         let is_neighbour = |other: &&Application| {
-            other.namespace == self.namespace
-                && !other.data.is_empty()
-                && members.iter().all(|member| !std::ptr::eq(*member, *other))
+            let is_server =
+                other.addresses.is_empty() && other.parts.iter().any(|part| part.kind == "Service");
+            other.namespace == self.namespace && is_server && !other.data.is_empty() && !members.knows(other)
         };
         let neighbours = survey.listing.applications.iter().filter(is_neighbour);
         let names = Vec::from_iter(neighbours.map(|other| other.name.as_str()));
@@ -138,8 +184,12 @@ impl Plan {
         }
     }
 
-    pub fn continuing(journal: &Journal) -> Plan {
+    /// `age` is that of an outdated backup.
+    pub fn continuing(journal: &Journal, age: Option<&str>) -> Plan {
+        let warning = age
+            .map(|age| format!("the backup is {age}, so its data returns only if you agree to that again"));
         Plan {
+            warnings: Vec::from_iter(warning),
             namespace: journal.namespace.clone(),
             application: journal.application.clone(),
             changes: journal.changes.clone(),
@@ -151,8 +201,7 @@ impl Plan {
     }
 
     fn steps(&self) -> Vec<String> {
-        let places = Vec::from_iter(self.data.claims.iter().chain(&self.data.host_paths).map(String::as_str))
-            .join(", ");
+        let places = self.data.places();
         let backup = self.backup.as_deref().map(|name| format!(" from backup {name}")).unwrap_or_default();
 
         let mut steps = Vec::new();
@@ -191,7 +240,7 @@ impl terminal::Plan for Plan {
             (!self.changes.is_empty()).then(|| format!("{verb} of {namespace}/{application}:")),
         );
 
-        for change in &self.changes {
+        for change in self.changes.iter().filter(|change| !change.is_internal()) {
             let [old, new] =
                 [&change.old, &change.new].map(|image| short(digest_in(image).unwrap_or_default()));
             let what = match self.is_deployed_by_other {
@@ -204,6 +253,7 @@ impl terminal::Plan for Plan {
         if self.acts() {
             lines.extend(self.steps().iter().map(|step| format!("  - {step}")));
         }
+        lines.extend(self.notes.iter().map(|note| format!("note: {note}")));
         lines.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
         lines
     }
@@ -237,6 +287,10 @@ fn change(survey: &Survey, application: &Application, image: &ImageUse<'_>, from
                 && survey.images_of(other).iter().any(|theirs| theirs.reference == image.reference)
         });
 
+    let mut nodes = BTreeSet::from_iter(pods.filter_map(|pod| pod.spec.as_ref()?.node_name.clone()));
+    // A stopped project has no pod, and only on its node can the user's login be used.
+    nodes.extend(application.project.as_ref().and_then(|project| project.node.clone()));
+
     let is_of_project = application.deployer.is_some() && !is_deployed_by_other(application);
     Change {
         kind: workload.object.kind.clone(),
@@ -245,7 +299,7 @@ fn change(survey: &Survey, application: &Application, image: &ImageUse<'_>, from
         written: container.image.clone(),
         old: pinned(&container.image, from, is_of_project),
         new: pinned(&container.image, to, is_of_project),
-        nodes: pods.filter_map(|pod| pod.spec.as_ref()?.node_name.clone()).collect(),
+        nodes,
         moves_tag: application.deployer.is_none()
             && !is_shared
             && pull_policy(workload, &container.container) != "Always",
@@ -309,7 +363,29 @@ mod tests {
 
     fn plan(objects: &[Value], is_reachable: bool) -> Plan {
         let survey = survey(objects);
-        Plan::new(&survey, &survey.listing.applications[0], &answers(is_reachable))
+        Plan::new(&survey, &survey.listing.applications[0], &answers(is_reachable), &Choice::default())
+    }
+
+    #[test]
+    fn a_held_image_is_installed_only_by_name_and_a_failed_one_only_on_request() {
+        let (mut held, mut failed) = (outdated(), outdated());
+        held[0]["spec"]["template"]["metadata"]["annotations"] =
+            json!({"com.centurylinklabs.watchtower.enable": "false"});
+        failed[0]["metadata"]["annotations"] =
+            json!({"isopod.io/failed-images": "other@sha256:a app:1@sha256:new"});
+
+        for (objects, service, retry, acts, is_refused) in [
+            (&held, None, false, false, false),
+            (&held, Some("web"), false, true, false),
+            (&held, Some("typo"), false, false, true),
+            (&failed, None, false, false, true),
+            (&failed, None, true, true, false),
+        ] {
+            let (survey, choice) =
+                (survey(objects), Choice { services: Vec::from_iter(service.map(String::from)), retry });
+            let plan = Plan::new(&survey, &survey.listing.applications[0], &answers(true), &choice);
+            assert_eq!([plan.acts(), plan.refusal.is_some()], [acts, is_refused], "{choice:?}");
+        }
     }
 
     #[test]

@@ -4,12 +4,23 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use application::{Application, ContainerImage, Listing, Objects, Workload};
-use client::{JsonApi, Resource};
+use client::JsonApi;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodSpec};
 use serde::Serialize;
+use undo::typed::annotation;
 
 use crate::reference::{Reference, Tag, digest_in};
 use crate::registry::{Answers, Running};
+
+/// On a workload: the images of its last update, if that was taken back, with spaces between.
+pub const FAILED_IMAGES: &str = "isopod.io/failed-images";
+/// On the pods of a Compose service: its name as the file has it.
+const COMPOSE_SERVICE: &str = "compose.isopod.io/service";
+/// The labels that keep Watchtower from updating a container, with their values.
+const HOLDS: [(&str, &str); 2] = [
+    ("com.centurylinklabs.watchtower.enable", "false"),
+    ("com.centurylinklabs.watchtower.monitor-only", "true"),
+];
 
 /// The applications, and the objects from which they are derived.
 #[derive(Default)]
@@ -51,7 +62,7 @@ impl Survey {
 
     /// Also reads the nodes' architectures. Without the right to that, the images of all are compared.
     pub async fn with_architectures(mut self, api: &JsonApi) -> Survey {
-        let nodes: Vec<Node> = api.list_as(&Resource::of::<Node>().path(None)).await.unwrap_or_default();
+        let nodes: Vec<Node> = api.list_all().await.unwrap_or_default();
         let of_node = |node: Node| Some((node.metadata.name?, node.status?.node_info?.architecture));
         self.architectures = nodes.into_iter().filter_map(of_node).collect();
         self
@@ -143,6 +154,25 @@ impl Survey {
 }
 
 impl ImageUse<'_> {
+    /// Whether the workload's last update has led to this digest, and was taken back.
+    pub fn has_failed_with(&self, digest: &str) -> bool {
+        let failed = annotation(&self.workload.metadata, FAILED_IMAGES).unwrap_or_default();
+        failed.split(' ').any(|image| digest_in(image) == Some(digest))
+    }
+
+    /// The label by which the workload is updated only if it is named. Compose's labels are annotations of the pods.
+    pub fn hold(&self) -> Option<&'static str> {
+        let metadata = self.workload.template.metadata.as_ref()?;
+        HOLDS.into_iter().find(|(key, value)| annotation(metadata, key) == Some(*value)).map(|(key, _)| key)
+    }
+
+    /// Whether this is the name of its workload, or of its Compose service.
+    pub fn is_of(&self, name: &str) -> bool {
+        let metadata = self.workload.template.metadata.as_ref();
+        self.workload.object.name == name
+            || metadata.and_then(|metadata| annotation(metadata, COMPOSE_SERVICE)) == Some(name)
+    }
+
     /// `None` if asking a registry would be pointless.
     pub fn tag_to_ask(&self) -> Option<&Tag> {
         match &self.reference {

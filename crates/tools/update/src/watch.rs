@@ -28,10 +28,10 @@ const CRASHES_MIN: i32 = 3;
 #[group(skip)]
 pub struct Patience {
     /// How long the application may take to answer, for example to migrate its database
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = terminal::duration::positive, requires = "application")]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = terminal::duration::positive, requires = "target")]
     pub wait_timeout: Duration,
     /// How long it must then go on answering without a restart
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = terminal::duration::parse, requires = "application")]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = terminal::duration::parse, requires = "target")]
     pub watch: Duration,
 }
 
@@ -282,8 +282,27 @@ fn proxy_of(survey: &Survey, address: &Address) -> Option<IpAddr> {
     entries.iter().find_map(|entry| entry.ip.as_ref()?.parse().ok())
 }
 
-/// Fails without an answer, and with a server error. The request has no credentials, so any certificate will do.
+/// The application's addresses that were not watched, and that answer with a server error now. One that stays silent may
+/// be no web page at all.
+pub async fn lasting_errors(survey: &Survey, journal: &Journal) -> Vec<String> {
+    let own = survey.listing.named(&journal.application).into_iter().flat_map(|own| &own.addresses);
+    let mut errors = Vec::new();
+    for address in own.filter(|own| own.url.is_some() && !journal.baseline.addresses.contains(&key(own))) {
+        let error = request(survey, address).await.ok().filter(http::StatusCode::is_server_error);
+        errors.extend(error.map(|status| format!("{address} still answers {status}")));
+    }
+    errors
+}
+
+/// Fails without an answer, and with a server error.
 async fn visit(survey: &Survey, address: &Address) -> Result<()> {
+    let status = request(survey, address).await?;
+    anyhow::ensure!(!status.is_server_error(), "it answers {status}");
+    Ok(())
+}
+
+/// The request has no credentials, so any certificate will do.
+async fn request(survey: &Survey, address: &Address) -> Result<http::StatusCode> {
     let tls = Some(Arc::new(Trust::Anybody.tls_config()?));
     let client = outbound::Client::new(outbound::Config { tls, reuse: Reuse::Never, ..Default::default() });
 
@@ -294,9 +313,7 @@ async fn visit(survey: &Survey, address: &Address) -> Result<()> {
     }
 
     let response = tokio::time::timeout(REQUEST_TIMEOUT, client.send(request.body(Body::empty())?)).await;
-    let status = response.ok().context("it does not answer")??.status();
-    anyhow::ensure!(!status.is_server_error(), "it answers {status}");
-    Ok(())
+    Ok(response.ok().context("it does not answer")??.status())
 }
 
 #[cfg(test)]

@@ -1,18 +1,20 @@
 //! Changes the images of workloads, and ends the pods of a version that is taken back.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use application::Workload;
-use client::{JsonApi, Resource};
+use client::JsonApi;
 use k8s_openapi::api::apps::v1::ReplicaSet;
-use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::api::core::v1::PodSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
+use undo::images::{REPLACED_IMAGES, UPDATE_BACKUP};
+use undo::object::Id;
 
 use crate::journal::{Change, Journal, MANAGER};
-use crate::survey::{Survey, find_container, has_ended, pull_policy};
+use crate::survey::{FAILED_IMAGES, Survey, find_container, has_ended, pull_policy};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -57,17 +59,23 @@ pub async fn set_images(api: &JsonApi, survey: &Survey, journal: &Journal, versi
 
         let request = http::Request::patch(format!("{}?fieldManager={MANAGER}", workload.path()))
             .header(http::header::CONTENT_TYPE, "application/strategic-merge-patch+json")
-            .body(serde_json::to_vec(&patch(workload, &changes, version))?.into())?;
+            .body(
+                serde_json::to_vec(&patch(workload, &changes, version, journal.backup.as_deref()))?.into(),
+            )?;
         api.send(request).await.with_context(|| format!("change the images of {}", workload.object))?;
 
         let application::ObjectRef { kind, namespace, name } = &workload.object;
-        let id = json!({"apiVersion": workload.api_version(), "kind": kind, "metadata": {"namespace": namespace, "name": name}});
-        undo::rollout::replace_stuck_pods(&undo::cluster::Cluster::new(api.kube().clone()), &id).await?;
+        undo::rollout::replace_stuck_pods(api, &Id::new(("apps", kind), namespace, name)).await?;
     }
     Ok(())
 }
 
-fn patch(workload: &Workload, changes: &[&Change], version: Version) -> serde_json::Value {
+fn patch(
+    workload: &Workload,
+    changes: &[&Change],
+    version: Version,
+    backup: Option<&str>,
+) -> serde_json::Value {
     let mut spec = json!({});
     for (list, is_init) in [("containers", false), ("initContainers", true)] {
         let mut entries = Vec::new();
@@ -88,8 +96,25 @@ fn patch(workload: &Workload, changes: &[&Change], version: Version) -> serde_js
         }
     }
 
-    let patch = json!({"spec": {"template": {"spec": spec}}});
-    if workload.object.kind == "CronJob" { json!({"spec": {"jobTemplate": patch}}) } else { patch }
+    let mut patch = json!({"spec": {"template": {"spec": spec}}});
+    if workload.object.kind == "CronJob" {
+        patch = json!({"spec": {"jobTemplate": patch}});
+    }
+
+    let failed = Vec::from_iter(changes.iter().map(|change| change.new.as_str())).join(" ");
+    patch["metadata"]["annotations"] = match version {
+        Version::New => json!({UPDATE_BACKUP: backup, FAILED_IMAGES: null}),
+        Version::Old => json!({UPDATE_BACKUP: null, FAILED_IMAGES: failed}),
+    };
+
+    // The earlier template does not say which image its tag meant, and `isopod undo` needs that.
+    let unpinned = changes.iter().filter(|change| change.written != change.old);
+    let replaced: BTreeMap<&String, &String> =
+        unpinned.map(|change| (&change.written, &change.old)).collect();
+    if !replaced.is_empty() {
+        patch["metadata"]["annotations"][REPLACED_IMAGES] = json!(replaced).to_string().into();
+    }
+    patch
 }
 
 /// Which pods must end on the way back.
@@ -131,14 +156,9 @@ async fn try_ending(api: &JsonApi, journal: &Journal, ending: Ending) -> Result<
             |change: &&Change| owners().any(|owner| owner.kind == change.kind && owner.name == change.name);
         journal.changes.iter().filter(is_own).any(|change| ending.applies_to(change, spec))
     };
-    let path = |collection: &str, metadata: &ObjectMeta| {
-        format!("{collection}/{}", metadata.name.as_deref().unwrap_or_default())
-    };
-    let uid = |metadata: &ObjectMeta| metadata.uid.clone().unwrap_or_default();
     let mut is_done = has_settled;
 
-    let sets = Resource::of::<ReplicaSet>().path(namespace);
-    for set in api.list_as::<ReplicaSet>(&sets).await? {
+    for set in api.list_in::<ReplicaSet>(&journal.namespace).await? {
         let set_spec = &set.spec;
         let is_idle = set_spec.replicas == Some(0)
             && set
@@ -151,7 +171,7 @@ async fn try_ending(api: &JsonApi, journal: &Journal, ending: Ending) -> Result<
                 set_spec.template.as_ref().and_then(|template| template.spec.as_ref()),
             )
         {
-            api.merge_patch(&path(&sets, &set.metadata), &json!({"spec": {"replicas": 0}})).await?;
+            api.patch_object(&set, &json!({"spec": {"replicas": 0}})).await?;
             is_done = false;
         }
     }
@@ -162,9 +182,7 @@ async fn try_ending(api: &JsonApi, journal: &Journal, ending: Ending) -> Result<
         if !is_complete
             && is_ending(&job.metadata, job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()))
         {
-            let job_path = path(&Resource::of::<Job>().path(namespace), &job.metadata);
-            api.delete_exactly(&job_path, &uid(&job.metadata), json!({"propagationPolicy": "Foreground"}))
-                .await?;
+            api.delete_object(job, json!({"propagationPolicy": "Foreground"})).await?;
             is_done = false;
         }
     }
@@ -176,8 +194,7 @@ async fn try_ending(api: &JsonApi, journal: &Journal, ending: Ending) -> Result<
             // Without a grace period, the object would go before its containers.
             let grace =
                 pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds).unwrap_or(30).max(1);
-            let pod_path = path(&Resource::of::<Pod>().path(namespace), &pod.metadata);
-            api.delete_exactly(&pod_path, &uid(&pod.metadata), json!({"gracePeriodSeconds": grace})).await?;
+            api.delete_object(pod, json!({"gracePeriodSeconds": grace})).await?;
             is_done = false;
         }
     }
@@ -224,7 +241,7 @@ mod tests {
         objects[0]["spec"]["template"]["spec"]["containers"][0]["imagePullPolicy"] = "Always".into();
         let survey = survey(&objects);
         let spec = |version| {
-            patch(survey.workloads().next().unwrap(), &[&change()], version)["spec"]["template"]["spec"]
+            patch(survey.workloads().next().unwrap(), &[&change()], version, None)["spec"]["template"]["spec"]
                 .take()
         };
 
@@ -233,6 +250,14 @@ mod tests {
             json!({"containers": [{"name": "main", "image": "app:1@sha256:new"}]})
         );
         assert_eq!(spec(Version::Old)["containers"][0]["imagePullPolicy"], "IfNotPresent");
+    }
+
+    #[test]
+    fn the_workload_records_which_image_its_tag_meant() {
+        let survey = survey(&deployment("web", "app:1", ""));
+        let patch = patch(survey.workloads().next().unwrap(), &[&change()], Version::New, None);
+
+        assert_eq!(patch["metadata"]["annotations"][REPLACED_IMAGES], r#"{"app:1":"app:1@sha256:old"}"#);
     }
 
     #[test]

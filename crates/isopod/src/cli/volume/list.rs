@@ -25,13 +25,13 @@ struct Volume {
 }
 
 impl Volume {
-    fn of(object: &Value) -> Volume {
+    fn of(object: &Value) -> Result<Volume> {
         let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
         let claim = text("/spec/claimRef/namespace").zip(text("/spec/claimRef/name"));
         let capacity = text("/spec/capacity/storage").and_then(|text| Quantity::parse(&text).ok());
-        let local_path = backup::Volume::of(object);
+        let local_path = backup::Volume::read(object)?;
 
-        Volume {
+        Ok(Volume {
             volume: text("/metadata/name"),
             claim: claim.map(|(namespace, name)| format!("{namespace}/{name}")),
             phase: text("/status/phase"),
@@ -40,7 +40,7 @@ impl Volume {
             node: local_path.as_ref().map(|volume| volume.node().to_owned()),
             path: local_path.as_ref().map(|volume| volume.path().to_owned()),
             used_bytes: None,
-        }
+        })
     }
 
     fn is_on(&self, node: &str) -> bool {
@@ -71,7 +71,7 @@ impl Volume {
 
 pub async fn run(api: &JsonApi, only: Option<&str>, output: Output) -> Result<()> {
     let objects = api.list("/api/v1/persistentvolumes").await.context("list the volumes")?;
-    let mut volumes: Vec<Volume> = objects.iter().map(Volume::of).collect();
+    let mut volumes: Vec<Volume> = objects.iter().map(Volume::of).collect::<Result<_>>()?;
     volumes.retain(|volume| only.is_none_or(|node| volume.is_on(node)));
     volumes.sort_by(|a, b| a.claim.cmp(&b.claim));
 

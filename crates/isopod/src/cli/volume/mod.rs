@@ -6,7 +6,7 @@ pub mod trash;
 
 use admin_api::Request;
 use anyhow::Result;
-use backup::{Api, MoveOptions};
+use backup::{Connection, MoveOptions};
 use client::JsonApi;
 use terminal::Output;
 
@@ -51,7 +51,7 @@ async fn move_volumes(installation: &Installation, options: MoveOptions) -> Resu
 
     // This explains why a cluster does not answer.
     installation.client().await?;
-    let api = Api::new(installation.kube_config().await?)?;
+    let api = Connection::new(installation.kube_config().await?)?;
     let cluster = installation.name_for_plan();
     let planned = options.clone();
     let is_approved =

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::duration::human;
-use backup::Api;
+use backup::Connection;
 use backup::restore::bring_back::{self, Return};
 use client::path::segment;
 use client::{ApiError, JsonApi};
@@ -128,7 +128,7 @@ impl DeletedVolume {
     }
 
     /// `None` if the files have no claim or host path to go to.
-    fn plan_return(&self, api: &Api) -> Result<Option<Return>> {
+    fn plan_return(&self, api: &Connection) -> Result<Option<Return>> {
         let name = &self.directory.name;
         if let Some(volume) = &self.directory.persistent_volume {
             return Return::to_mounted(api, &self.node, name, volume).map(Some);
@@ -146,7 +146,7 @@ impl DeletedVolume {
             return Ok(self.change(api, Method::DELETE, "trash").await.map(drop)?);
         }
 
-        let api = Api::new(installation.kube_config().await?)?;
+        let api = Connection::new(installation.kube_config().await?)?;
         let DeletedVolume { node, directory, .. } = self.clone();
         tokio::task::spawn_blocking(move || {
             bring_back::erase(&api, &node, &directory.name, directory.persistent_volume.as_deref())
@@ -398,7 +398,7 @@ struct Restoration {
 }
 
 impl Restoration {
-    fn plan(api: &Api, volumes: Vec<DeletedVolume>, options: &RestoreOptions) -> Result<Restoration> {
+    fn plan(api: &Connection, volumes: Vec<DeletedVolume>, options: &RestoreOptions) -> Result<Restoration> {
         let gone = &options.volumes[..options.volumes.len() - volumes.len()];
         let mut plan = Restoration::default();
         for volume in volumes {
@@ -441,7 +441,7 @@ async fn restore(
     options: RestoreOptions,
 ) -> Result<()> {
     let consent = options.consent;
-    let blocking = Arc::new(Api::new(installation.kube_config().await?)?);
+    let blocking = Arc::new(Connection::new(installation.kube_config().await?)?);
     let planner = blocking.clone();
     let Restoration { returns, directories, steps } =
         tokio::task::spawn_blocking(move || Restoration::plan(&planner, volumes, &options)).await??;
@@ -469,13 +469,12 @@ async fn restore(
 
     if !returns.is_empty() {
         let workloads = tokio::task::spawn_blocking(move || bring_back::run(&blocking, &returns)).await??;
-        let cluster = undo::cluster::Cluster::new(installation.client().await?);
-        for line in await_readiness(&cluster, &workloads, READINESS_TIMEOUT).await?.lines() {
+        for line in await_readiness(api, &workloads, READINESS_TIMEOUT).await?.lines() {
             print_line!("{line}");
         }
 
         let namespaces = workloads.iter().map(undo::object::namespace).collect();
-        for line in undo::values::Live::read(&cluster, namespaces).await?.other_values(&workloads) {
+        for line in undo::values::Live::read(api, namespaces).await?.other_values(&workloads) {
             print_line!("warning: {line}");
         }
     }

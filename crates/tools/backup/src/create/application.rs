@@ -7,30 +7,53 @@ use anyhow::{Result, ensure};
 use jiff::Timestamp;
 
 use super::{CreateOptions, Run};
-use crate::api::Api;
 use crate::application_data::{ApplicationData, find_application, read_applications};
 use crate::catalog::Backup;
 use crate::config::Config;
+use crate::connection::Connection;
 use crate::lineage::Lineage;
-use crate::lock::{Lock, TransferLock};
+use crate::lock::{Lock, Overtaken, TransferLock};
+use crate::members::Members;
+use crate::output::say;
 use crate::restic::Restic;
 use crate::status::Status;
-use crate::{cluster_archive, index};
+use crate::wait::Wait;
+use crate::{application_status, cluster_archive, index};
 
-pub(super) fn create(config: &Config, api: &Api, namespace: Option<&str>, name: &str) -> Result<()> {
+const ATTEMPTS: usize = 3;
+
+pub(super) fn create(config: &Config, api: &Connection, options: &CreateOptions, name: &str) -> Result<()> {
     let listing = read_applications(api)?;
-    let data = ApplicationData::all(find_application(&listing, namespace, name)?);
+    let application = find_application(&listing, options.namespace.as_deref(), name)?;
+    let members = Members::read(api, &listing, application, &options.with).wait()?;
+    members.inclusions().for_each(|line| say!("note: {line}"));
+    members
+        .omissions()
+        .for_each(|why| say!("note: {why}, so its data is not saved. To include it, add --with NAME"));
+
+    let data = ApplicationData::all(&members.all);
     ensure!(!data.is_empty(), "the application {name} has neither volumes nor host paths to back up");
 
     save(config, api, &data, true).map(drop)
 }
 
 /// Saves the data before an update, and returns the name of the backup, which expires. Fails unless it is complete.
-pub fn save_before_update(config: &Config, api: &Api, data: &ApplicationData) -> Result<String> {
+pub fn save_before_update(config: &Config, api: &Connection, data: &ApplicationData) -> Result<String> {
     save(config, api, data, false)
 }
 
-fn save(config: &Config, api: &Api, data: &ApplicationData, is_manual: bool) -> Result<String> {
+/// Any restore in the cluster ends a running backup. The next attempt waits for that one.
+fn save(config: &Config, api: &Connection, data: &ApplicationData, is_manual: bool) -> Result<String> {
+    for _ in 0..ATTEMPTS {
+        match try_saving(config, api, data, is_manual) {
+            Err(error) if error.is::<Overtaken>() => say!("note: {Overtaken}"),
+            outcome => return outcome,
+        }
+    }
+    anyhow::bail!("other commands have kept interrupting the backup. Repeat this one once they have ended")
+}
+
+fn try_saving(config: &Config, api: &Connection, data: &ApplicationData, is_manual: bool) -> Result<String> {
     let restic = Restic::new(config)?;
     let _transfers = TransferLock::take(api, config)?;
     let lock = Lock::take(api, config)?;
@@ -51,5 +74,10 @@ fn save(config: &Config, api: &Api, data: &ApplicationData, is_manual: bool) -> 
     run.save_index(&earlier, &status, is_manual)?;
 
     run.conclude(Ok(()))?;
+    if status.is_usual(&restic.location())
+        && let Err(error) = application_status::record(api, &run.backup, &run.index, restic.location())
+    {
+        say!("note: the console will not show this backup: {error:#}");
+    }
     Ok(run.backup.name)
 }

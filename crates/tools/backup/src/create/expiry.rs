@@ -67,6 +67,7 @@ impl Run<'_> {
             crate::delete::forget(self.restic, &expired)?;
             expired.iter().for_each(|backup| say!("deleted the expired backup {}", backup.name));
             self.prune_deferred_since.get_or_insert(self.backup.began);
+            crate::application_status::forget(self.api, &expired)?;
         } else if policy.keeps_all() {
             // The repository may have become append-only.
             self.prune_deferred_since = None;

@@ -1,28 +1,28 @@
 //! Saves the nodes' imported images.
 
 use anyhow::{Result, ensure};
-use serde_json::Value;
+use undo::typed::Node;
 use volume_copy::client::{self, Download};
 
 use super::Run;
-use crate::api::{NODES, is_ready, name};
 use crate::images;
 use crate::index::{self, SavedImages};
 use crate::output::say;
 use crate::restic::WriteFailed;
+use crate::wait::Wait;
 
 impl Run<'_> {
     pub(super) fn save_images(&mut self) -> Result<()> {
-        let mut nodes = self.api.list(NODES)?;
-        nodes.sort_by_key(|node| name(node) != self.config.node_name);
-        self.index.nodes = nodes.iter().map(|node| name(node).to_owned()).collect();
+        let mut nodes = self.api.list_all::<Node>().wait()?;
+        nodes.sort_by_key(|node| node.name() != self.config.node_name);
+        self.index.nodes = nodes.iter().map(|node| node.name().to_owned()).collect();
 
         for node in &nodes {
             // A node that is down and had no images of its own leaves no gap.
             if let Err(error) = self.save_images_of(node)
                 && (error.is::<WriteFailed>() || !self.unsaved(images::reported(node)).is_empty())
             {
-                self.miss_images(name(node), error)?;
+                self.miss_images(node.name(), error)?;
             }
         }
         Ok(())
@@ -34,10 +34,10 @@ impl Run<'_> {
         names
     }
 
-    fn save_images_of(&mut self, object: &Value) -> Result<()> {
-        let node = name(object);
+    fn save_images_of(&mut self, object: &Node) -> Result<()> {
+        let node = object.name();
         let is_own = node == self.config.node_name;
-        ensure!(is_own || is_ready(object), "the node is not Ready");
+        ensure!(is_own || object.is_ready(), "the node is not Ready");
         let Some(present) = client::images(self.api.connect(node)?)? else {
             for image in self.unsaved(images::reported(object)) {
                 self.index.not_covered.push(format!("the image {image:?} on {node}: upgrade Isopod there"));

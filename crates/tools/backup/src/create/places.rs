@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use undo::typed::{PersistentVolume, Pod};
 use volume_copy::client::{self, exists};
 use volume_copy::exclusions::Exclusions;
 
 use super::{Run, tolerate};
-use crate::api::VOLUMES;
 use crate::catalog::Catalog;
 use crate::files::{self, Earlier, stored_listing};
 use crate::index::{Content, SavedPath, SavedVolume};
@@ -19,7 +19,8 @@ use crate::mounts::{self, Holder, Mount};
 use crate::output::say;
 use crate::roots::{HostPath, Root};
 use crate::status::Status;
-use crate::volumes::{Volume, is_running};
+use crate::volumes::Volume;
+use crate::wait::Wait;
 
 /// The inventory has to fit into a ConfigMap.
 const REASON_CHARS_MAX: usize = 200;
@@ -296,9 +297,9 @@ impl<'a> Run<'a> {
             "an empty file system has replaced it. Restore it, or put any file into it if it is meant to be empty"
         );
 
-        let pods = mounts::pods_in(self.api, volume.claim().0)?;
-        let mut users = pods.iter().filter(|pod| volume.is_used_by(pod) && is_running(pod));
-        let is_used_elsewhere = users.any(|pod| pod["spec"]["nodeName"] != volume.node());
+        let pods = self.api.list_in::<Pod>(volume.claim().0).wait()?;
+        let mut users = pods.iter().filter(|pod| volume.is_used_by(pod) && pod.is_running());
+        let is_used_elsewhere = users.any(|pod| !pod.is_on(volume.node()));
         Ok(Shape::Mount { identity: mount.identity(), is_used_elsewhere })
     }
 
@@ -376,7 +377,7 @@ impl<'a> Run<'a> {
             }
         }
         if let [Root::Volume(volume)] = roots
-            && self.api.get(&format!("{VOLUMES}/{}", volume.name()))?.is_none()
+            && self.api.find_object::<PersistentVolume>(None, volume.name()).wait()?.is_none()
         {
             self.index.inventory.retain(|entry| entry.key != volume.name());
             self.index.not_covered.push(format!("{volume}: it was deleted during the backup"));

@@ -35,8 +35,8 @@ use volume_copy::plan::{Comparison, spare_excluded};
 use volume_copy::target::{NewVolume, Target};
 
 use self::extract::Extraction;
-use crate::api::Api;
 use crate::catalog::Backup;
+use crate::connection::Connection;
 use crate::index::Content;
 use crate::inventory::current_exclusions;
 use crate::restic::Restic;
@@ -53,9 +53,9 @@ pub struct Files<'a> {
 /// A directory that is missing appears only once it is complete.
 pub enum Destination<'a> {
     /// An existing volume, or a host path.
-    Node(&'a Api, &'a Root),
+    Node(&'a Connection, &'a Root),
     /// The same, but the node keeps what is replaced or removed.
-    NodeWithTrash(&'a Api, &'a Root),
+    NodeWithTrash(&'a Connection, &'a Root),
     /// A path on this machine. A directory that has files already keeps its own owner and permissions.
     Local(&'a Path),
     /// The same, but what is replaced is moved aside within that directory.

@@ -17,6 +17,7 @@ use crate::catalog::Catalog;
 use crate::index::{self, Index, SavedPath};
 use crate::lineage::Lineage;
 use crate::roots::HostPath;
+use crate::testing::typed;
 use crate::volumes::Volume;
 
 /// The index and the volume of backups in each format. Its key is cheap to derive, which makes restic start quickly.
@@ -141,8 +142,8 @@ impl Setup {
             scripts: Mutex::default(),
             reserve: Mutex::default(),
         };
-        let root = Root::Volume(Volume(json!({"metadata": {"name": "pvc-1"},
-            "spec": {"local": {"path": "v"}, "claimRef": {"namespace": "test", "name": "data"}}})));
+        let root = Root::Volume(Volume(typed(json!({"metadata": {"name": "pvc-1"},
+            "spec": {"local": {"path": "v"}, "claimRef": {"namespace": "test", "name": "data"}}}))));
         Some(Setup { node: Arc::new(node), restic, root, requests: Mutex::default(), directory })
     }
 
@@ -584,7 +585,7 @@ fn a_backup_waits_while_another_process_has_locked_the_repository() {
     let script = "mkfifo new; restic key passwd --new-password-file new >/dev/null 2>&1 & echo $!";
     let holder = setup.shell(script);
     let is_locked = || Ok(!setup.restic.run(&["list", "--no-lock", "locks"])?.is_empty());
-    crate::api::wait_until("restic has its lock", std::time::Duration::from_secs(60), is_locked).unwrap();
+    crate::wait::wait_until("restic has its lock", std::time::Duration::from_secs(60), is_locked).unwrap();
 
     std::thread::scope(|scope| {
         let saving = scope.spawn(|| setup.save());

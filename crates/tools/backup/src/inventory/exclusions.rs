@@ -3,29 +3,28 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use api::value::Read as _;
-use serde_json::Value;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use undo::typed::Pod;
 use volume_copy::exclusions::{Exclusions, Pattern};
 
 use super::{EXCLUDE, Objects, Place};
-use crate::api::{name, namespace, uid};
 use crate::projects::Project;
 use crate::roots::Root;
-use crate::volumes::{has_opted_out, host_mounts, pod_template, writable_on_network};
+use crate::volumes::{has_opted_out, host_mounts, writable_on_network};
 
-fn entries(owner: &Value) -> impl Iterator<Item = &str> {
-    let list = owner["metadata"]["annotations"][EXCLUDE].as_str().unwrap_or_default();
+fn entries(owner: &ObjectMeta) -> impl Iterator<Item = &str> {
+    let list = undo::typed::annotation(owner, EXCLUDE).unwrap_or_default();
     list.split([',', '\n']).map(str::trim).filter(|entry| !entry.is_empty())
 }
 
 /// An entry of a pod or a namespace. In a Compose project, it may be relative to the project's directory.
-fn host_pattern(entry: &str, owners: &[&Value]) -> Result<Pattern, &'static str> {
+fn host_pattern(entry: &str, owners: &[&ObjectMeta]) -> Result<Pattern, &'static str> {
     let pattern = entry.parse()?;
     if entry.starts_with('/') {
         return Ok(pattern);
     }
 
-    let project = owners.iter().find_map(|owner| Project::of_object(owner));
+    let project = owners.iter().find_map(|owner| Project::of(owner));
     let project = project.filter(|project| project.directory().is_absolute());
     let project =
         project.ok_or("it is not an absolute path of the host. For a part of a PVC, annotate the PVC")?;
@@ -33,7 +32,7 @@ fn host_pattern(entry: &str, owners: &[&Value]) -> Result<Pattern, &'static str>
 }
 
 /// Whether a whole mount is excluded. `owners` are a pod or its template, and its namespace.
-pub fn is_excluded(owners: &[&Value], path: &str) -> bool {
+pub fn is_excluded(owners: &[&ObjectMeta], path: &str) -> bool {
     // Whoever excludes a mount of the whole machine does not mean all other mounts too, and `/` is no pattern.
     owners.iter().flat_map(|owner| entries(owner)).any(|entry| {
         Path::new(path) == Path::new(entry)
@@ -41,13 +40,8 @@ pub fn is_excluded(owners: &[&Value], path: &str) -> bool {
     })
 }
 
-fn templates_in<'a>(objects: &'a Objects, scope: &'a str) -> impl Iterator<Item = &'a Value> {
-    let all = objects.pods.iter().chain(&objects.workloads);
-    all.filter(move |object| namespace(object) == scope).filter_map(pod_template)
-}
-
-fn mounts(template: &Value, path: &str) -> bool {
-    host_mounts(&template["spec"]).iter().any(|mount| Path::new(path).starts_with(&mount.path))
+fn mounts(template: &Pod, path: &str) -> bool {
+    host_mounts(template).iter().any(|mount| Path::new(path).starts_with(&mount.path))
 }
 
 /// What each user of a place in one namespace wants left out of it. Those who want nothing of it saved have no say.
@@ -58,26 +52,24 @@ fn wishes_in(scope: &str, place: &Place, objects: &Objects) -> Vec<BTreeSet<Patt
     let mut wants_files = Vec::new();
 
     for volume in place.volumes.iter().chain(root.volume()).filter(|volume| volume.claim().0 == scope) {
-        let claim = objects.claims.iter().find(|claim| uid(claim) == volume.0.text("spec.claimRef.uid"));
-        let owners = [&volume.0, claim.unwrap_or(&Value::Null)];
-        patterns.extend(owners.into_iter().flat_map(entries).flat_map(str::parse::<Pattern>));
-        wants_files.push(!owners.into_iter().any(has_opted_out));
+        patterns.extend(objects.owners_of(volume).flat_map(entries).flat_map(str::parse::<Pattern>));
+        wants_files.push(!objects.owners_of(volume).any(has_opted_out));
     }
 
     if let Root::Host(host) = root {
-        let object = objects.namespaces.iter().find(|object| name(object) == scope).unwrap_or(&Value::Null);
-        let parts_of = |owner: &Value| -> BTreeSet<Pattern> {
+        let object = objects.scope(scope);
+        let parts_of = |owner: &ObjectMeta| -> BTreeSet<Pattern> {
             let parsed = entries(owner).flat_map(|entry| host_pattern(entry, &[object]));
             let partial = parsed.filter(|pattern| !pattern.covers(host.path.as_bytes()));
             partial.flat_map(|pattern| pattern.within(&host.path)).collect()
         };
         patterns.extend(parts_of(object));
 
-        for user in templates_in(objects, scope).filter(|user| mounts(user, &host.path)) {
-            if is_excluded(&[user, object], &host.path) {
+        for user in objects.templates_in(scope).filter(|user| mounts(user, &host.path)) {
+            if is_excluded(&[&user.metadata, object], &host.path) {
                 wants_files.push(false);
             } else {
-                wishes.push(parts_of(user).union(&patterns).cloned().collect());
+                wishes.push(parts_of(&user.metadata).union(&patterns).cloned().collect());
             }
         }
     }
@@ -111,26 +103,29 @@ pub fn warnings(places: &[Place], objects: &Objects) -> BTreeSet<String> {
         ));
     };
 
-    for owner in objects.claims.iter().chain(&objects.volumes) {
+    let claims = objects.claims.iter().map(|claim| (&claim.metadata, claim.key()));
+    for (owner, (scope, name)) in
+        claims.chain(objects.volumes.iter().map(|volume| (&volume.metadata, volume.key())))
+    {
         for entry in entries(owner) {
             if let Err(why) = entry.parse::<Pattern>() {
-                warn(entry, format!("{}/{}", namespace(owner), name(owner)).trim_start_matches('/'), why);
+                warn(entry, format!("{scope}/{name}").trim_start_matches('/'), why);
             }
         }
     }
 
     for scope in &objects.namespaces {
-        let templates: Vec<&Value> = templates_in(objects, name(scope)).collect();
-        let own = places.iter().filter(|place| place.namespaces.contains(name(scope)));
+        let templates: Vec<&Pod> = objects.templates_in(scope.name()).collect();
+        let own = places.iter().filter(|place| place.namespaces.contains(scope.name()));
         let roots = own.filter_map(|place| place.root.as_ref()).filter(|root| root.volume().is_none());
         let mut all_paths: Vec<String> = roots.map(|root| root.path().to_owned()).collect();
         all_paths.extend(templates.iter().flat_map(|template| paths_of(template)));
 
-        let owners = templates.iter().map(|template| (*template, paths_of(template), "a pod in"));
-        for (owner, paths, kind) in owners.chain([(scope, all_paths, "the namespace")]) {
+        let owners = templates.iter().map(|template| (&template.metadata, paths_of(template), "a pod in"));
+        for (owner, paths, kind) in owners.chain([(&scope.metadata, all_paths, "the namespace")]) {
             for entry in entries(owner) {
-                if let Err(why) = check_reach(entry, scope, &paths) {
-                    warn(entry, &format!("{kind} {}", name(scope)), why);
+                if let Err(why) = check_reach(entry, &scope.metadata, &paths) {
+                    warn(entry, &format!("{kind} {}", scope.name()), why);
                 }
             }
         }
@@ -148,12 +143,12 @@ pub fn warnings(places: &[Place], objects: &Objects) -> BTreeSet<String> {
     warnings
 }
 
-fn paths_of(template: &Value) -> Vec<String> {
-    let shares = writable_on_network(&template["spec"]).map(|(_, path)| path.to_owned());
-    host_mounts(&template["spec"]).into_iter().map(|mount| mount.path).chain(shares).collect()
+fn paths_of(template: &Pod) -> Vec<String> {
+    let shares = writable_on_network(template).map(|(_, path)| path.to_owned());
+    host_mounts(template).into_iter().map(|mount| mount.path).chain(shares).collect()
 }
 
-fn check_reach(entry: &str, scope: &Value, paths: &[String]) -> Result<(), &'static str> {
+fn check_reach(entry: &str, scope: &ObjectMeta, paths: &[String]) -> Result<(), &'static str> {
     if paths.iter().any(|path| Path::new(path) == Path::new(entry)) {
         return Ok(());
     }

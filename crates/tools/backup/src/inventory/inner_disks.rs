@@ -5,15 +5,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::Result;
-use serde_json::Value;
 use volume_copy::HostPathState;
 
 use super::places::{EXCLUDED, listed};
 use super::system::is_system;
 use super::{Entry, INCLUDE, Objects, Place, Rule, State, is_excluded};
-use crate::api::{name, namespace};
 use crate::roots::{HostPath, Root};
-use crate::volumes::pod_template;
 
 /// Whether `path` is within `directory`, and not the same.
 pub fn is_below(path: &str, directory: &str) -> bool {
@@ -65,11 +62,10 @@ pub fn find(
 }
 
 fn rule_of(path: &str, outer: &Place, objects: &Objects) -> Rule {
-    let scopes = objects.namespaces.iter().filter(|scope| outer.namespaces.contains(name(scope)));
+    let scopes = objects.namespaces.iter().filter(|scope| outer.namespaces.contains(scope.name()));
     let rules = scopes.map(|scope| {
-        let workloads =
-            objects.pods.iter().chain(&objects.workloads).filter(|object| namespace(object) == name(scope));
-        let owners: Vec<&Value> = workloads.filter_map(pod_template).chain([scope]).collect();
+        let templates = objects.templates_in(scope.name()).map(|template| &template.metadata);
+        let owners = Vec::from_iter(templates.chain([&scope.metadata]));
 
         if is_excluded(&owners, path) {
             Rule::Exclude(EXCLUDED.into())

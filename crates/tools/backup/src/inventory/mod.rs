@@ -13,58 +13,91 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::LazyLock;
 
 use anyhow::Result;
-use client::JsonApi;
 use client::pod_admission::{PodRefusal, try_workload};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use undo::typed::{Claim, Namespace, Node, PersistentVolume, Pod};
 use volume_copy::exclusions::Exclusions;
 
-use crate::api::{Api, CLAIMS, NAMESPACES, NODES, PODS, VOLUMES, block_on, name, namespace, uid};
+use crate::connection::Connection;
 use crate::roots::{HostPath, Root};
-use crate::volumes::{Volume, host_mounts, pod_template};
+use crate::volumes::{Volume, host_mounts};
+use crate::wait::Wait;
+use crate::workloads::Workload;
 pub use exclusions::is_excluded;
 pub use places::{EXCLUDE, INCLUDE};
 
 /// The objects from which an inventory is made.
 #[derive(Default)]
 pub struct Objects {
-    pub nodes: Vec<Value>,
-    pub namespaces: Vec<Value>,
-    pub volumes: Vec<Value>,
-    pub claims: Vec<Value>,
-    pub pods: Vec<Value>,
-    pub workloads: Vec<Value>,
+    pub nodes: Vec<Node>,
+    pub namespaces: Vec<Namespace>,
+    pub volumes: Vec<PersistentVolume>,
+    pub claims: Vec<Claim>,
+    pub pods: Vec<Pod>,
+    pub workloads: Vec<Workload>,
     /// By UID, why the cluster would refuse a workload's pods. Only [`Objects::try_templates`] fills it.
     pub refusals: BTreeMap<String, PodRefusal>,
 }
 
 impl Objects {
-    pub fn read(api: &Api) -> Result<Objects> {
+    pub fn read(api: &Connection) -> Result<Objects> {
         Ok(Objects {
-            nodes: api.list(NODES)?,
-            namespaces: api.list(NAMESPACES)?,
-            volumes: api.list(VOLUMES)?,
-            claims: api.list(CLAIMS)?,
-            pods: api.list(PODS)?,
-            workloads: api.workloads()?,
+            nodes: api.list_all().wait()?,
+            namespaces: api.list_all().wait()?,
+            volumes: api.list_all().wait()?,
+            claims: api.list_all().wait()?,
+            pods: api.list_all().wait()?,
+            workloads: Workload::read_lasting(api)?,
             refusals: BTreeMap::new(),
         })
     }
 
     /// Admission control checks pods and not templates, so a template alone must not put a host path into a backup.
-    pub fn try_templates(&mut self, api: &Api) {
-        let api = JsonApi::new(api.kube.clone());
-        let has_host_paths = |template: &Value| !host_mounts(&template["spec"]).is_empty();
-
+    pub fn try_templates(&mut self, api: &Connection) {
         for workload in &self.workloads {
-            if pod_template(workload).is_some_and(has_host_paths)
-                && let Err(refusal) = block_on(try_workload(&api, namespace(workload), workload))
+            if !host_mounts(&workload.pod).is_empty()
+                && let Err(refusal) = try_workload(api, workload.pod.namespace(), &workload.object).wait()
             {
-                self.refusals.insert(uid(workload).to_owned(), refusal);
+                self.refusals.insert(workload.uid().to_owned(), refusal);
             }
         }
+    }
+
+    /// The pods, and the templates of the workloads.
+    pub(crate) fn templates(&self) -> impl Iterator<Item = &Pod> {
+        self.pods.iter().chain(self.workloads.iter().map(|workload| &workload.pod))
+    }
+
+    pub(crate) fn templates_in<'a>(&'a self, scope: &'a str) -> impl Iterator<Item = &'a Pod> {
+        self.templates().filter(move |template| template.namespace() == scope)
+    }
+
+    /// The metadata of a namespace. It is empty if there is none of that name.
+    pub(crate) fn scope(&self, name: &str) -> &ObjectMeta {
+        static ABSENT: LazyLock<ObjectMeta> = LazyLock::new(ObjectMeta::default);
+        self.namespaces.iter().find(|scope| scope.name() == name).map_or(&ABSENT, |scope| &scope.metadata)
+    }
+
+    /// The claim that has this namespace and name now.
+    pub(crate) fn claim(&self, key: (&str, &str)) -> Option<&Claim> {
+        self.claims.iter().find(|claim| claim.key() == key)
+    }
+
+    /// The very claim to which a volume was bound.
+    pub(crate) fn claim_of(&self, volume: &PersistentVolume) -> Option<&Claim> {
+        self.claims.iter().find(|claim| claim.uid() == volume.claim_uid())
+    }
+
+    /// The metadata of a volume and of its claim, either of which may say what backups do with it.
+    pub(crate) fn owners_of<'a>(
+        &'a self,
+        volume: &'a PersistentVolume,
+    ) -> impl Iterator<Item = &'a ObjectMeta> {
+        self.claim_of(volume).map(|claim| &claim.metadata).into_iter().chain([&volume.metadata])
     }
 }
 
@@ -142,22 +175,20 @@ impl Place {
     }
 
     /// Whether a pod on its node can write to it, or mounts it. Its node runs that pod's hooks when it is saved.
-    pub fn is_used_by(&self, pod: &Value) -> bool {
-        let Some(root) = self.root.as_ref().filter(|root| pod["spec"]["nodeName"] == root.node()) else {
+    pub fn is_used_by(&self, pod: &Pod) -> bool {
+        let Some(root) = self.root.as_ref().filter(|root| pod.is_on(root.node())) else {
             return false;
         };
-        writes_to(pod, root, &self.volumes)
-            || host_mounts(&pod["spec"]).iter().any(|mount| mount.path == root.path())
+        writes_to(pod, root, &self.volumes) || host_mounts(pod).iter().any(|mount| mount.path == root.path())
     }
 }
 
 /// Whether a pod can write to `root`: directly, through a directory above or within it, or through `volumes`.
-pub fn writes_to(pod: &Value, root: &Root, volumes: &[Volume]) -> bool {
+pub fn writes_to(pod: &Pod, root: &Root, volumes: &[Volume]) -> bool {
     let has_claim = matches!(root, Root::Volume(volume) if volume.is_used_by(pod))
         || volumes.iter().any(|volume| volume.is_used_by(pod));
-    let has_mount =
-        host_mounts(&pod["spec"]).iter().any(|mount| mount.is_writable && mount.reaches(root.path()));
-    pod["spec"]["nodeName"] == root.node() && (has_claim || has_mount)
+    let has_mount = host_mounts(pod).iter().any(|mount| mount.is_writable && mount.reaches(root.path()));
+    pod.is_on(root.node()) && (has_claim || has_mount)
 }
 
 pub struct Inventory(pub Vec<Place>);
@@ -172,17 +203,16 @@ impl Inventory {
     pub fn refused_paths(&self, objects: &Objects) -> Vec<String> {
         let mut lines = Vec::new();
         for workload in &objects.workloads {
-            let Some(PodRefusal::PodSecurity(why)) = objects.refusals.get(uid(workload)) else { continue };
-            let Some(template) = pod_template(workload) else { continue };
-            let scope = namespace(workload);
+            let Some(PodRefusal::PodSecurity(why)) = objects.refusals.get(workload.uid()) else { continue };
+            let scope = workload.pod.namespace();
 
-            for mount in host_mounts(&template["spec"]) {
+            for mount in host_mounts(&workload.pod) {
                 if mount.is_writable && !system::is_interface(&mount.path) && !self.covers(scope, &mount.path)
                 {
                     lines.push(format!(
                         "{} for {scope}/{}: its pods are refused ({why:.200})",
                         mount.path,
-                        name(workload)
+                        workload.name()
                     ));
                 }
             }
@@ -200,14 +230,14 @@ impl Inventory {
 }
 
 /// What a backup would leave out of `root` now.
-pub fn current_exclusions(api: &Api, root: &Root) -> Result<Exclusions> {
+pub fn current_exclusions(api: &Connection, root: &Root) -> Result<Exclusions> {
     let objects = Objects::read(api)?;
     let place = Inventory::of(&objects, &[]).0.into_iter().find(|place| place.key == root.key());
     Ok(place.map(|place| exclusions::within(&place, &objects)).unwrap_or_default())
 }
 
 /// Divides places into the groups that are copied as of one instant: those of one pod, and of pods that share a place.
-pub fn groups(places: Vec<&Place>, pods: &[Value]) -> Vec<Vec<Root>> {
+pub fn groups(places: Vec<&Place>, pods: &[Pod]) -> Vec<Vec<Root>> {
     let mut groups: Vec<Vec<&Place>> = places.into_iter().map(|place| vec![place]).collect();
     for pod in pods {
         let is_mounted = |group: &mut Vec<&Place>| group.iter().any(|place| place.is_used_by(pod));

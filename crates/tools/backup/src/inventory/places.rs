@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use api::value::Read as _;
-use serde_json::Value;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use undo::typed::{Namespace, Node, PersistentVolume, Pod};
 
 use super::system::{is_chosen_by, is_interface, is_system};
 use super::{Entry, Objects, Place, PodRefusal, Rule, State, is_excluded};
-use crate::api::{controller, name, namespace, uid};
 use crate::projects::{self, Project};
 use crate::roots::{HostPath, Root};
 use crate::volumes::{
-    HostMount, Volume, has_opted_in, has_opted_out, host_mounts, is_being_reclaimed, is_pod, normalized,
-    pod_template, writable_on_network,
+    HostMount, Volume, has_opted_in, has_opted_out, host_mounts, is_being_reclaimed, normalized,
+    writable_on_network,
 };
+use crate::workloads::Workload;
 
 /// On a namespace or a pod: paths, separated by commas, whose mounts are saved.
 pub const INCLUDE: &str = "isopod.io/backup-include";
@@ -33,14 +33,15 @@ pub fn find(objects: &Objects, earlier: &[Entry]) -> Vec<Place> {
         .filter(|volume| !is_being_reclaimed(volume))
         .for_each(|volume| finder.add_volume(volume));
 
-    let (refused, admitted): (Vec<&Value>, Vec<&Value>) =
-        objects.workloads.iter().partition(|workload| objects.refusals.contains_key(uid(workload)));
+    let (refused, admitted): (Vec<&Workload>, Vec<&Workload>) =
+        objects.workloads.iter().partition(|workload| objects.refusals.contains_key(workload.uid()));
 
     // Pods first, because they know their nodes.
-    objects.pods.iter().chain(admitted).for_each(|workload| finder.add_mounts(workload));
+    objects.pods.iter().for_each(|pod| finder.add_mounts(pod, None));
+    admitted.into_iter().for_each(|workload| finder.add_mounts(&workload.pod, Some(workload)));
     objects.namespaces.iter().for_each(|scope| finder.add_project_files(scope));
     objects.namespaces.iter().for_each(|scope| finder.add_dormant_mounts(scope));
-    refused.into_iter().for_each(|workload| finder.add_mounts(workload));
+    refused.into_iter().for_each(|workload| finder.add_mounts(&workload.pod, Some(workload)));
 
     let mut places: Vec<Place> = finder.places.into_values().collect();
     places.sort_by(|a, b| a.label.cmp(&b.label));
@@ -82,11 +83,11 @@ impl Finder<'_> {
         self.add(host.key(), host.to_string(), Some(Root::Host(host)), namespace, rule)
     }
 
-    fn add_volume(&mut self, object: &Value) {
+    fn add_volume(&mut self, object: &PersistentVolume) {
+        let objects = self.objects;
         let mut volume = Volume::stored(object);
-        let claim = self.objects.claims.iter().find(|claim| uid(claim) == object.text("spec.claimRef.uid"));
-        let owners = [object, claim.unwrap_or(&Value::Null)];
-        let is_local_path = Volume::of(object).is_some();
+        let claim = objects.claim_of(object);
+        let is_local_path = object.local_path_node().is_some();
         if !is_local_path
             && claim.is_none()
             && !self.earlier.iter().any(|entry| entry.volumes.iter().any(|known| known == volume.name()))
@@ -95,11 +96,11 @@ impl Finder<'_> {
         }
 
         let nodes = if is_local_path { BTreeSet::new() } else { self.nodes_of_static(&volume) };
-        let rule = if owners.into_iter().any(has_opted_out) {
+        let rule = if objects.owners_of(object).any(has_opted_out) {
             Rule::Exclude("its claim opts out".into())
-        } else if controller(owners[1]).is_some_and(|owner| owner["kind"] == "Pod") {
+        } else if claim.is_some_and(|claim| claim.is_controlled_by("Pod")) {
             Rule::Exclude("it ends with its pod".into())
-        } else if object["spec"]["volumeMode"] == "Block" {
+        } else if volume.is_block_device() {
             Rule::Uncovered(
                 "it is a raw block device, which has no files. Save it otherwise, and annotate its claim with isopod.io/backup=false".into(),
             )
@@ -107,7 +108,7 @@ impl Finder<'_> {
             Rule::Uncovered(
                 "it is not a directory of a known node. Save it otherwise, and annotate its claim with isopod.io/backup=false".into(),
             )
-        } else if owners.into_iter().any(has_opted_in) {
+        } else if objects.owners_of(object).any(has_opted_in) {
             Rule::Requested
         } else if volume.is_share() {
             Rule::Uncovered(
@@ -120,15 +121,13 @@ impl Finder<'_> {
         };
 
         // Two volumes of one name would be mixed up, also in restic's tags.
-        let has_successor =
-            self.objects.claims.iter().any(|other| (namespace(other), name(other)) == volume.claim());
-        if is_local_path && has_successor && object["status"]["phase"] == "Released" {
-            volume.0["status"]["phase"] = "Released".into();
+        if is_local_path && objects.claim(volume.claim()).is_some() && object.phase() == "Released" {
+            volume.0.edit(|volume| volume.status.get_or_insert_default().phase = Some("Released".into()));
         }
 
         if volume.needs_mount() {
             let user = crate::mounts::best_user(volume.claim(), &self.objects.pods);
-            volume = volume.mounted_on(user.map_or("", |pod| pod.text("spec.nodeName")));
+            volume = volume.mounted_on(user.and_then(Pod::node).or(Some("")));
         }
 
         let (namespace, _) = volume.claim();
@@ -153,14 +152,13 @@ impl Finder<'_> {
         }
 
         let users = self.objects.pods.iter().filter(|pod| volume.is_used_by(pod));
-        let used: BTreeSet<String> =
-            users.filter_map(|pod| Some(pod["spec"]["nodeName"].as_str()?.to_owned())).collect();
-        let allowed: Vec<&Value> = self.objects.nodes.iter().filter(|node| volume.may_be_on(node)).collect();
+        let used: BTreeSet<String> = users.filter_map(|pod| Some(pod.node()?.to_owned())).collect();
+        let allowed: Vec<&Node> = self.objects.nodes.iter().filter(|node| volume.may_be_on(node)).collect();
         let known = self.earlier_nodes(&normalized(volume.path()), volume.claim().0);
 
         match allowed[..] {
             _ if !used.is_empty() => used,
-            [only] => [name(only).to_owned()].into(),
+            [only] => [only.name().to_owned()].into(),
             _ => known,
         }
     }
@@ -190,21 +188,20 @@ impl Finder<'_> {
         was_own && !belongs_to_others
     }
 
-    fn add_mounts(&mut self, workload: &Value) {
-        let Some(template) = pod_template(workload) else { return };
-        let namespace = namespace(workload);
-        let scope =
-            self.objects.namespaces.iter().find(|scope| name(scope) == namespace).unwrap_or(&Value::Null);
-        let project = Project::of_object(scope).filter(|_| projects::is_service(template));
-        let owners = [template, scope];
-        let refusal = self.objects.refusals.get(uid(workload));
+    /// `template` is that of `workload`, or else a pod.
+    fn add_mounts(&mut self, template: &Pod, workload: Option<&Workload>) {
+        let namespace = template.namespace();
+        let scope = self.objects.scope(namespace);
+        let project = Project::of(scope).filter(|_| projects::is_service(template));
+        let owners = [&template.metadata, scope];
+        let refusal = workload.and_then(|workload| self.objects.refusals.get(workload.uid()));
 
-        for mount in host_mounts(&template["spec"]) {
-            let Some(rule) = rule_of(&mount, owners, project.as_ref()) else { continue };
+        for mount in host_mounts(template) {
+            let Some(rule) = rule_of(&mount, template, scope, project.as_ref()) else { continue };
             let pinned = project.as_ref().and_then(|project| project.node.as_deref());
-            let nodes = match template["spec"]["nodeName"].as_str().or(pinned) {
+            let nodes = match template.node().or(pinned) {
                 Some(node) => [node.to_owned()].into(),
-                None if is_pod(workload) => BTreeSet::new(),
+                None if workload.is_none() => BTreeSet::new(),
                 None => self.nodes_of_stopped(&mount.path, namespace),
             };
             for node in nodes {
@@ -219,7 +216,7 @@ impl Finder<'_> {
             }
         }
 
-        for (kind, path) in writable_on_network(&template["spec"]) {
+        for (kind, path) in writable_on_network(template) {
             let rule = match is_excluded(&owners, path) {
                 true => Rule::Exclude(EXCLUDED.into()),
                 false => Rule::Uncovered(format!(
@@ -255,42 +252,40 @@ impl Finder<'_> {
             BTreeSet::new()
         } else if known.is_empty() {
             // A backup skips those that have no such path.
-            self.objects.nodes.iter().map(|node| name(node).to_owned()).collect()
+            self.objects.nodes.iter().map(|node| node.name().to_owned()).collect()
         } else {
             known
         }
     }
 
-    fn add_project_files(&mut self, scope: &Value) {
-        let Some(Project { node: Some(node), files_node, files, .. }) = Project::of_object(scope) else {
+    fn add_project_files(&mut self, scope: &Namespace) {
+        let Some(Project { node: Some(node), files_node, files, .. }) = Project::of(&scope.metadata) else {
             return;
         };
-        let exists = |wanted: &String| self.objects.nodes.iter().any(|node| name(node) == wanted);
+        let exists = |wanted: &String| self.objects.nodes.iter().any(|node| node.name() == wanted);
         let node = files_node.filter(exists).unwrap_or(node);
 
         for file in files.iter().filter(|file| Path::new(file).is_absolute()) {
-            let rule = match is_excluded(&[scope], file) {
+            let rule = match is_excluded(&[&scope.metadata], file) {
                 true => Rule::Exclude(EXCLUDED.into()),
-                false => Rule::ProjectFile { is_requested: is_included(&[scope], file) },
+                false => Rule::ProjectFile { is_requested: is_included(&[&scope.metadata], file) },
             };
-            self.add_host_path(&node, file, name(scope), rule);
+            self.add_host_path(&node, file, scope.name(), rule);
         }
     }
 
     /// `compose down` removes the workloads, but the project keeps its bind mounts as it keeps its volumes.
-    fn add_dormant_mounts(&mut self, scope: &Value) {
+    fn add_dormant_mounts(&mut self, scope: &Namespace) {
         let Finder { objects, earlier, .. } = *self;
-        let own =
-            objects.pods.iter().chain(&objects.workloads).filter(|object| namespace(object) == name(scope));
-        let is_up = own.filter_map(pod_template).any(projects::is_service);
-        let Some(Project { node: Some(node), mounts, .. }) = Project::of_object(scope) else {
+        let is_up = objects.templates_in(scope.name()).any(projects::is_service);
+        let Some(Project { node: Some(node), mounts, .. }) = Project::of(&scope.metadata) else {
             return;
         };
 
         // The last backup also knows what was included on request, and the mounts of other profiles.
         let saved = earlier.iter().filter(|entry| {
             !is_up
-                && entry.namespaces.contains(name(scope))
+                && entry.namespaces.contains(scope.name())
                 && entry.volumes.is_empty()
                 && !matches!(entry.state, State::Excluded(_))
         });
@@ -302,21 +297,22 @@ impl Finder<'_> {
             {
                 continue;
             }
-            let rule = match is_excluded(&[scope], path) {
+            let rule = match is_excluded(&[&scope.metadata], path) {
                 true => Rule::Exclude(EXCLUDED.into()),
-                false => Rule::Dormant { is_requested: is_included(&[scope], path) },
+                false => Rule::Dormant { is_requested: is_included(&[&scope.metadata], path) },
             };
-            self.add_host_path(&node, path, name(scope), rule);
+            self.add_host_path(&node, path, scope.name(), rule);
         }
     }
 }
 
-/// `None` if the pod keeps no files there. `owners` are the pod or its template, and its namespace.
-fn rule_of(mount: &HostMount, owners: [&Value; 2], project: Option<&Project>) -> Option<Rule> {
+/// `None` if the pod keeps no files there. `scope` is that of its namespace.
+fn rule_of(mount: &HostMount, pod: &Pod, scope: &ObjectMeta, project: Option<&Project>) -> Option<Rule> {
+    let owners = [&pod.metadata, scope];
     let path = &mount.path;
     let is_configuration = project.is_some_and(|project| project.contains(path));
     // A DaemonSet is made to start on new machines.
-    let is_agent = controller(owners[0]).is_some_and(|owner| owner["kind"] == "DaemonSet");
+    let is_agent = pod.is_controlled_by("DaemonSet");
     let keeps_files =
         (mount.is_writable || is_configuration) && !is_agent && !is_interface(path) && !mount.is_special;
 
@@ -335,11 +331,11 @@ fn rule_of(mount: &HostMount, owners: [&Value; 2], project: Option<&Project>) ->
     }
 }
 
-pub(super) fn listed<'a>(owners: &'a [&Value], annotation: &'a str) -> impl Iterator<Item = &'a Path> {
-    let lists = owners.iter().filter_map(move |owner| owner["metadata"]["annotations"][annotation].as_str());
+pub(super) fn listed<'a>(owners: &'a [&ObjectMeta], annotation: &'a str) -> impl Iterator<Item = &'a Path> {
+    let lists = owners.iter().filter_map(move |owner| undo::typed::annotation(owner, annotation));
     lists.flat_map(|list| list.split(',')).map(str::trim).filter(|path| !path.is_empty()).map(Path::new)
 }
 
-fn is_included(owners: &[&Value], path: &str) -> bool {
+fn is_included(owners: &[&ObjectMeta], path: &str) -> bool {
     listed(owners, INCLUDE).any(|chosen| is_chosen_by(path, chosen))
 }

@@ -1,27 +1,34 @@
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
+use crate::testing::typed;
 
-fn volume(claim: &str) -> Value {
+fn volume(claim: &str) -> PersistentVolume {
     let annotations = json!({"local.path.provisioner/selected-node": "n", "pv.kubernetes.io/provisioned-by": "rancher.io/local-path"});
-    json!({"metadata": {"name": claim, "annotations": annotations},
-        "spec": {"claimRef": {"namespace": "shop", "name": claim, "uid": claim}}})
+    typed(json!({"metadata": {"name": claim, "annotations": annotations},
+        "spec": {"claimRef": {"namespace": "shop", "name": claim, "uid": claim}}}))
+}
+
+/// A workload with the UID `1`.
+fn workload(namespace: &str, template: &Pod) -> Workload {
+    let object = json!({"metadata": {"namespace": namespace, "uid": "1"}, "spec": {"template": template}});
+    Workload::of(&object).unwrap().unwrap()
 }
 
 /// A pod of the namespace `shop`, with mounts such as `/srv` and `/srv:ro`.
-fn pod(paths: &[&str], labels: Value) -> Value {
+fn pod(paths: &[&str], labels: Value) -> Pod {
     let volumes: Value = paths
         .iter()
         .map(|path| json!({"name": path, "hostPath": {"path": path.trim_end_matches(":ro")}}))
         .collect();
     let mounts: Value =
         paths.iter().map(|path| json!({"name": path, "readOnly": path.ends_with(":ro")})).collect();
-    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": "shop", "labels": labels},
-        "spec": {"nodeName": "n", "volumes": volumes, "containers": [{"volumeMounts": mounts}]}})
+    typed(json!({"metadata": {"namespace": "shop", "labels": labels},
+        "spec": {"nodeName": "n", "volumes": volumes, "containers": [{"volumeMounts": mounts}]}}))
 }
 
-fn shop(annotations: Value) -> Vec<Value> {
-    vec![json!({"metadata": {"name": "shop", "annotations": annotations}})]
+fn shop(annotations: Value) -> Vec<Namespace> {
+    vec![typed(json!({"metadata": {"name": "shop", "annotations": annotations}}))]
 }
 
 fn verdicts(objects: &Objects, earlier: &[Entry]) -> Vec<String> {
@@ -43,9 +50,7 @@ fn a_dry_run_that_fails_for_another_reason_than_pod_security_is_a_problem_that_g
         let user = pod(&["/srv", "/cache"], Value::Null);
         let mut objects = Objects {
             namespaces: shop(json!({INCLUDE: "/srv", EXCLUDE: "/cache"})),
-            workloads: vec![
-                json!({"metadata": {"namespace": "shop", "uid": "1"}, "spec": {"template": user}}),
-            ],
+            workloads: vec![workload("shop", &user)],
             refusals: [("1".to_owned(), refusal(code, why))].into(),
             ..Objects::default()
         };
@@ -62,8 +67,7 @@ fn a_dry_run_that_fails_for_another_reason_than_pod_security_is_a_problem_that_g
 
 #[test]
 fn the_template_of_pods_that_the_cluster_refuses_adds_no_host_path() {
-    let spec = json!({"template": pod(&["/srv"], Value::Null), "volumeClaimTemplates": [{"metadata": {"name": "db"}}]});
-    let workload = json!({"metadata": {"namespace": "shop", "uid": "1"}, "spec": spec});
+    let workload = workload("shop", &pod(&["/srv"], Value::Null));
     let mut objects = Objects {
         namespaces: shop(json!({INCLUDE: "/srv"})),
         workloads: vec![workload],
@@ -85,7 +89,7 @@ fn the_template_of_pods_that_the_cluster_refuses_adds_no_host_path() {
 #[test]
 fn a_refused_template_gives_its_namespace_no_share_in_the_path_of_another() {
     let user = pod(&["/srv"], Value::Null);
-    let workload = json!({"metadata": {"namespace": "team", "uid": "1"}, "spec": {"template": user}});
+    let workload = workload("team", &user);
     let mut objects = Objects {
         namespaces: shop(json!({INCLUDE: "/srv"})),
         pods: vec![user],
@@ -122,24 +126,24 @@ fn the_files_of_a_moved_project_are_saved_from_its_first_node_while_that_exists(
         Objects { namespaces: shop(json!({"compose.isopod.io/settings": stored})), ..Objects::default() };
     assert_eq!(verdicts(&objects, &[]), ["save n:/srv/.env"]);
 
-    objects.nodes.push(json!({"metadata": {"name": "first"}}));
+    objects.nodes.push(typed(json!({"metadata": {"name": "first"}})));
     assert_eq!(verdicts(&objects, &[]), ["save first:/srv/.env"]);
 }
 
 #[test]
 fn every_volume_is_saved_excluded_or_a_problem() {
     let mut volumes = ["db", "retained", "cache", "velero", "nfs", "static"].map(volume);
-    volumes[4]["metadata"]["annotations"].take();
-    volumes[5]["metadata"]["annotations"].take();
-    volumes[5]["spec"]["local"]["path"] = "/mnt/photos/".into();
-    let claims = vec![
+    volumes[4..].iter_mut().for_each(|volume| volume.edit(|volume| volume.metadata.annotations = None));
+    volumes[5].set_path("/mnt/photos/");
+    let claims = [
         json!({"metadata": {"uid": "db"}}),
         json!({"metadata": {"uid": "nfs"}}),
         json!({"metadata": {"uid": "static"}}),
         json!({"metadata": {"uid": "cache", "annotations": {"isopod.io/backup": "false"}}}),
         json!({"metadata": {"uid": "velero", "labels": {"velero.io/exclude-from-backup": "true"}}}),
     ];
-    let nodes = vec![json!({"metadata": {"name": "n"}})];
+    let claims = claims.map(typed).into();
+    let nodes = vec![typed(json!({"metadata": {"name": "n"}}))];
 
     assert_eq!(
         verdicts(&Objects { volumes: volumes.into(), claims, nodes, ..Objects::default() }, &[]),
@@ -197,9 +201,7 @@ fn a_stored_entry_keeps_the_path_of_a_workload_whose_node_is_gone() {
         "volumes":["v"],"state":"saved"},{"key":"a","label":"a","namespaces":[],"state":{"problem":"torn"}},
         {"key":"b","label":"b","namespaces":[],"state":{"excluded":"a cache"}}]"#;
     let earlier: Vec<Entry> = serde_json::from_str(stored).unwrap();
-    let mut template = pod(&["/srv"], Value::Null);
-    template["spec"]["nodeName"].take();
-    let workloads = vec![json!({"metadata": {"namespace": "shop"}, "spec": {"template": template}})];
+    let workloads = vec![workload("shop", &crate::rebind::unassigned(pod(&["/srv"], Value::Null)))];
 
     let objects = Objects { namespaces: shop(json!({INCLUDE: "/srv"})), workloads, ..Objects::default() };
     assert_eq!(verdicts(&objects, &earlier), ["save gone:/srv"]);
@@ -210,10 +212,8 @@ fn a_stored_entry_keeps_the_path_of_a_workload_whose_node_is_gone() {
 fn places_that_pods_connect_are_copied_together() {
     let user = |claim: &str| {
         let mut pod = pod(&[if claim == "a" { "/srv" } else { "/srv:ro" }], Value::Null);
-        pod["spec"]["volumes"]
-            .as_array_mut()
-            .unwrap()
-            .push(json!({"persistentVolumeClaim": {"claimName": claim}}));
+        let volume = typed(json!({"persistentVolumeClaim": {"claimName": claim}}));
+        pod.edit(|pod| pod.spec.get_or_insert_default().volumes.get_or_insert_default().push(volume));
         pod
     };
     let objects = Objects {
@@ -231,9 +231,11 @@ fn places_that_pods_connect_are_copied_together() {
 #[test]
 fn a_released_volume_does_not_pass_for_the_claim_that_has_its_name_now() {
     let mut released = volume("db");
-    released["metadata"]["name"] = "old".into();
-    released["status"]["phase"] = "Released".into();
-    let claims = vec![json!({"metadata": {"namespace": "shop", "name": "db"}})];
+    released.edit(|volume| {
+        volume.metadata.name = Some("old".into());
+        volume.status.get_or_insert_default().phase = Some("Released".into());
+    });
+    let claims = vec![typed(json!({"metadata": {"namespace": "shop", "name": "db"}}))];
 
     let objects = Objects { volumes: vec![released, volume("db")], claims, ..Objects::default() };
     assert_eq!(verdicts(&objects, &[]), ["save shop/db", "save shop/db (released)"]);
@@ -277,11 +279,12 @@ fn csi_file_systems_are_saved_by_default_shares_on_request_and_raw_devices_never
         (json!({"csi": {}, "volumeMode": "Block"}), true, Some("raw block")),
     ] {
         let mut object = json!({"metadata": {"name": "pv"}, "spec": spec});
-        object["spec"]["claimRef"] = volume("db")["spec"]["claimRef"].take();
+        object["spec"]["claimRef"] = json!(volume("db").spec().claim_ref);
         let labels = json!({"isopod.io/backup": is_requested.then_some("true")});
-        let claims = vec![json!({"metadata": {"uid": "db", "labels": labels}})];
+        let claims = vec![typed(json!({"metadata": {"uid": "db", "labels": labels}}))];
 
-        let inventory = Inventory::of(&Objects { volumes: vec![object], claims, ..Objects::default() }, &[]);
+        let inventory =
+            Inventory::of(&Objects { volumes: vec![typed(object)], claims, ..Objects::default() }, &[]);
         assert!(!inventory.covers("shop", "/srv"));
         match (inventory.0[0].state_if_skipped(), expected) {
             (None, None) => assert!(inventory.0[0].root.is_some()),
@@ -300,7 +303,8 @@ fn excluded_parts(objects: &Objects) -> (String, Vec<String>) {
 
 #[test]
 fn a_claim_excludes_parts_of_its_volume_and_is_warned_of_a_malformed_pattern() {
-    let claims = vec![json!({"metadata": {"uid": "db", "annotations": {EXCLUDE: "/cache, ../a\n**/*.tmp"}}})];
+    let claims =
+        vec![typed(json!({"metadata": {"uid": "db", "annotations": {EXCLUDE: "/cache, ../a\n**/*.tmp"}}}))];
     let (parts, warnings) =
         excluded_parts(&Objects { volumes: vec![volume("db")], claims, ..Objects::default() });
 
@@ -311,7 +315,7 @@ fn a_claim_excludes_parts_of_its_volume_and_is_warned_of_a_malformed_pattern() {
 #[test]
 fn a_service_excludes_by_its_projects_directory_and_is_warned_of_a_path_in_no_mount() {
     let mut service = pod(&["/srv/p/library"], json!({"compose.isopod.io/project": "shop"}));
-    service["metadata"]["annotations"][EXCLUDE] = "./library/thumbs,/data/thumbs".into();
+    service.annotate(EXCLUDE, Some("./library/thumbs,/data/thumbs"));
     let namespaces = shop(json!({"compose.isopod.io/settings": r#"{"directory":"/srv/p"}"#}));
     let (parts, warnings) =
         excluded_parts(&Objects { namespaces, pods: vec![service], ..Objects::default() });
@@ -326,7 +330,9 @@ fn a_namespace_cannot_exclude_what_another_wants_saved() {
         [("", "", 1), ("/srv/a/b", "a/b", 1), ("/srv/a", "a", 0), ("/srv", "a", 0)]
     {
         let mut pods = vec![pod(&["/srv"], Value::Null); 2];
-        pods[1]["metadata"] = json!({"namespace": "team", "annotations": {EXCLUDE: of_team}});
+        pods[1].edit(|pod| {
+            pod.metadata = typed(json!({"namespace": "team", "annotations": {EXCLUDE: of_team}}))
+        });
         let namespaces = shop(json!({INCLUDE: "/srv", EXCLUDE: "/srv/a"}));
 
         let (parts, said) = excluded_parts(&Objects { namespaces, pods, ..Objects::default() });
@@ -337,8 +343,8 @@ fn a_namespace_cannot_exclude_what_another_wants_saved() {
 #[test]
 fn a_pod_cannot_exclude_what_another_wants_saved() {
     let mut pods = vec![pod(&["/srv"], Value::Null); 2];
-    pods[0]["metadata"]["annotations"][EXCLUDE] = "/srv/db,/srv/cache".into();
-    pods[1]["metadata"]["annotations"][EXCLUDE] = "/srv/cache".into();
+    pods[0].annotate(EXCLUDE, Some("/srv/db,/srv/cache"));
+    pods[1].annotate(EXCLUDE, Some("/srv/cache"));
     let namespaces = shop(json!({INCLUDE: "/srv"}));
 
     let (parts, said) = excluded_parts(&Objects { namespaces, pods, ..Objects::default() });

@@ -6,15 +6,19 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use client::{LeaderElection, LeaderElector};
+pub use k8s_openapi::api::coordination::v1::Lease as Record;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
-use crate::api::Api;
 use crate::config::Config;
+use crate::connection::Connection;
+use crate::lineage::cluster_id;
 use crate::output::say;
+use crate::records::SYSTEM;
+use crate::wait::Wait;
 
 const CLIENT: &str = "isopod-backup";
 const WAITING: &str = "waiting for another backup, restore or move to end";
@@ -24,9 +28,9 @@ pub const SERVER_DURATION: Duration = Duration::from_secs(90);
 
 /// Excludes the other processes on this server, as a Lease in the server's name excludes other servers. So a command
 /// that was killed can be repeated at once.
-pub fn lock_file(api: &Api, config: &Config, name: &str) -> Result<File> {
+pub fn lock_file(api: &Connection, config: &Config, name: &str) -> Result<File> {
     // The election would wait for ever for a server that is down.
-    api.cluster_id()?;
+    cluster_id(api)?;
 
     let path = config.state_dir()?.join(name);
     let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
@@ -47,7 +51,7 @@ pub struct Lease {
 
 impl Lease {
     /// If the command is killed, other holders wait for `duration`.
-    pub fn take(api: &Api, name: &'static str, holder: &str, duration: Duration) -> Result<Lease> {
+    pub fn take(api: &Connection, name: &'static str, holder: &str, duration: Duration) -> Result<Lease> {
         let election = LeaderElection {
             lease_duration: duration,
             renew_deadline: duration * 2 / 3,
@@ -85,7 +89,7 @@ impl Drop for Lease {
     }
 }
 
-/// The path of a Lease in the API.
-pub fn path(name: &str) -> String {
-    format!("/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/{name}")
+/// The object of a Lease, as it is now.
+pub fn find(api: &Connection, name: &str) -> Result<Option<Record>> {
+    Ok(api.find_object(SYSTEM, name).wait()?)
 }

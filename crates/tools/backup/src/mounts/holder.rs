@@ -5,22 +5,21 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use api::value::Read as _;
 use client::pod_admission::{PodRefusal, try_pod};
 use client::{ApiError, Client, JsonApi, Selection};
-use http::Method;
-use k8s_openapi::api::core::v1::Pod;
-use serde_json::{Value, json};
+use k8s_openapi::api::core::v1::{self, Event};
+use serde_json::json;
 use tokio::task::JoinHandle;
+use undo::typed::{Claim, Node, Pod};
 use volume_copy::mounted::HOLDER;
 
-use super::{Mount, best_user, is_for_one_pod, is_holder, placement, pods_in};
-use crate::api::{
-    Api, NAMESPACES, NODES, VOLUMES, block_on, claim_path, is_ready, name, namespace, pod_path,
-};
+use super::{Mount, best_user, is_for_one_pod, is_holder, placement};
+use crate::connection::Connection;
 use crate::output::say;
-use crate::rebind::await_deletion;
-use crate::volumes::{Volume, claims_of, is_running};
+use crate::pods::{await_deletion, delete_pod};
+use crate::projects::affinity_for;
+use crate::volumes::{Volume, claims_of};
+use crate::wait::Wait;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that lacks it mounts the volume all the same.
@@ -32,8 +31,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(120);
 
 /// A pod that keeps a claim's volume mounted until this is dropped. Servers delete those of a killed command.
 pub struct Holder<'a> {
-    api: &'a Api,
-    pod: Value,
+    api: &'a Connection,
+    pod: Pod,
     heartbeats: JoinHandle<()>,
 }
 
@@ -41,45 +40,43 @@ impl<'a> Holder<'a> {
     /// Without a `node`, it runs beside the claim's other pods, because most volumes attach to one node only. If
     /// there are none, a new volume is made where the claim's `stored_user` could run.
     pub fn start(
-        api: &'a Api,
-        claim: &Value,
+        api: &'a Connection,
+        claim: &Claim,
         node: Option<&str>,
-        stored_user: Option<&Value>,
+        stored_user: Option<&Pod>,
     ) -> Result<Holder<'a>> {
-        let mut nodes = api.list(NODES)?;
-        nodes.retain(is_ready);
-        let mut pods = pods_in(api, namespace(claim))?;
-        pods.retain(|pod| nodes.iter().any(|node| pod["spec"]["nodeName"] == name(node)));
-        if is_for_one_pod(claim) {
+        let mut nodes = api.list_all::<Node>().wait()?;
+        nodes.retain(Node::is_ready);
+        let mut pods = api.list_in::<Pod>(claim.namespace()).wait()?;
+        pods.retain(|pod| nodes.iter().any(|node| pod.is_on(node.name())));
+        if is_for_one_pod(claim.access_modes()) {
             delete_predecessors(api, claim, &pods)?;
         }
 
-        let user = best_user((namespace(claim), name(claim)), &pods);
-        let node = node.or(user.map(|pod| pod.text("spec.nodeName")));
-        let mut pod = holder_pod(claim, node, &nodes);
+        let user = best_user(claim.key(), &pods);
+        let node = node.or(user.and_then(Pod::node));
+        let mut pod = holder_pod(claim.key(), claim.phase() == "Bound", node, &nodes)?;
         if let Some(stored) = stored_user {
             placement::label(&mut pod, stored);
-            if node.is_none() && claim["status"]["phase"] != "Bound" {
+            if node.is_none() && claim.phase() != "Bound" {
                 placement::imitate(&mut pod, stored, &nodes);
             }
         }
 
-        let path = format!("{NAMESPACES}/{}/pods", namespace(claim));
-        let pod = create(pod, |pod| api.post(&path, pod))?;
-        let heartbeats = tokio::spawn(send_heartbeats(JsonApi::new(api.kube.clone()), pod_path(&pod)));
+        let pod = create(pod, |pod| Ok(api.create_object(pod).wait()?))?;
+        let heartbeats = tokio::spawn(send_heartbeats(JsonApi::clone(api), pod.clone()));
         Ok(Holder { api, pod, heartbeats })
     }
 
     /// Fails if a quota or a policy refuses a holder for this claim, which need not exist. It changes nothing.
-    pub fn check_admission(api: &Api, (scope, claim): (&str, &str)) -> Result<()> {
+    pub fn check_admission(api: &Connection, (scope, claim): (&str, &str)) -> Result<()> {
         // A namespace that has yet to be restored cannot be asked.
-        if api.get(&format!("{NAMESPACES}/{scope}/serviceaccounts/default"))?.is_none() {
+        if !super::has_default_account(api, scope)? {
             return Ok(());
         }
 
-        let pod = holder_pod(&json!({"metadata": {"name": claim}}), None, &[]);
-        let api = JsonApi::new(api.kube.clone());
-        create(pod, |pod| match block_on(try_pod(&api, scope, pod)) {
+        let pod = holder_pod((scope, claim), false, None, &[])?;
+        create(pod, |pod| match try_pod(api, scope, pod.json()).wait() {
             Err(PodRefusal::Other(error)) => Err(error.into()),
             outcome => Ok(outcome?),
         })
@@ -99,112 +96,122 @@ impl<'a> Holder<'a> {
 
     fn find_mount(&self) -> Result<Option<Mount>> {
         let api = self.api;
-        let pod = api.same_pod(&self.pod)?.context("the pod that was to mount it has been deleted")?;
+        let pod = api.refresh(&self.pod).wait()?.context("the pod that was to mount it has been deleted")?;
         let (scope, claim) = claims_of(&pod).next().with_context(|| {
-            format!("the pod that was to mount it has ended: {}", pod.text("status.message"))
+            let message = pod.status.as_ref().and_then(|status| status.message.as_deref());
+            format!("the pod that was to mount it has ended: {}", message.unwrap_or_default())
         })?;
 
-        let claim = api.require(&claim_path(scope, claim)?)?;
-        if claim["status"]["phase"] != "Bound" || pod["spec"]["nodeName"].is_null() {
+        let claim: Claim = api.get_object(Some(scope), claim).wait()?;
+        if claim.phase() != "Bound" || pod.node().is_none() {
             return Ok(None);
         }
 
         // Until its own mount is there, the node offers that of another pod. That must do if there can be only one.
-        let waiting = pod["status"]["containerStatuses"][0].text("state.waiting.reason");
-        if !is_running(&pod) && matches!(waiting, "" | "ContainerCreating") && !is_for_one_pod(&claim) {
+        let waiting =
+            pod.statuses().find_map(|status| status.state.as_ref()?.waiting.as_ref()?.reason.as_deref());
+        if !pod.is_running()
+            && matches!(waiting, None | Some("ContainerCreating"))
+            && !is_for_one_pod(claim.access_modes())
+        {
             return Ok(None);
         }
 
-        let volume = Volume::stored(&api.require(&format!("{VOLUMES}/{}", claim.text("spec.volumeName")))?);
+        let volume = Volume::stored(&api.get_object(None, claim.volume_name()).wait()?);
         ensure!(volume.needs_mount(), "its volume {} is no CSI or NFS file system", volume.name());
-        Mount::find(api, volume.mounted_on(pod.text("spec.nodeName")))
+        Mount::find(api, volume.mounted_on(pod.node()))
     }
 
     fn last_warning(&self) -> Option<String> {
-        let events = self.api.list(&format!("{NAMESPACES}/{}/events", namespace(&self.pod))).ok()?;
-        let is_own =
-            |event: &&Value| event["type"] == "Warning" && event["involvedObject"]["name"] == name(&self.pod);
-        Some(
-            events.iter().rfind(is_own)?.text("message").trim_end_matches('.').replace(char::is_control, " "),
-        )
+        let events = self.api.list_in::<Event>(self.pod.namespace()).wait().ok()?;
+        let is_own = |event: &Event| {
+            event.type_.as_deref() == Some("Warning") && event.involved_object.name == self.pod.metadata.name
+        };
+        Some(events.into_iter().rfind(is_own)?.message?.trim_end_matches('.').replace(char::is_control, " "))
     }
 }
 
 impl Drop for Holder<'_> {
     fn drop(&mut self) {
         self.heartbeats.abort();
-        if let Err(error) = self.api.delete_pod(&self.pod, None) {
-            say!("warning: failed to delete the pod {}/{}: {error:#}", namespace(&self.pod), name(&self.pod));
+        if let Err(error) = delete_pod(self.api, &self.pod, None) {
+            say!("warning: failed to {error:#}");
         }
     }
 }
 
-fn create<T>(mut pod: Value, send: impl Fn(&Value) -> Result<T>) -> Result<T> {
+fn create<T>(mut pod: Pod, send: impl Fn(&Pod) -> Result<T>) -> Result<T> {
     let created = send(&pod).or_else(|error| {
         if !matches!(error.downcast_ref(), Some(ApiError::Refused { code: 403, .. })) {
             return Err(error);
         }
         // A quota demands limits. Without one, they could only collide with a LimitRange or a full node.
-        pod["spec"]["containers"][0]["resources"] = json!({"limits": {"cpu": "100m", "memory": "32Mi"}});
+        let resources = client::view(&json!({"limits": {"cpu": "100m", "memory": "32Mi"}}))?;
+        pod.edit(|pod| pod.spec.get_or_insert_default().containers[0].resources = Some(resources));
         send(&pod)
     });
     created.context("cannot create a pod that mounts it")
 }
 
 /// The holder of an interrupted command would keep a volume for one pod from the repeated command.
-fn delete_predecessors(api: &Api, claim: &Value, pods: &[Value]) -> Result<()> {
-    let holds_it = |pod: &&Value| is_holder(pod) && claims_of(pod).any(|(_, used)| used == name(claim));
+fn delete_predecessors(api: &Connection, claim: &Claim, pods: &[Pod]) -> Result<()> {
+    let holds_it = |pod: &&Pod| is_holder(pod) && claims_of(pod).any(|(_, used)| used == claim.name());
     for pod in pods.iter().filter(holds_it) {
-        api.delete_pod(pod, None)?;
+        delete_pod(api, pod, None)?;
         await_deletion(api, pod)?;
     }
     Ok(())
 }
 
 /// It meets the Pod Security level `restricted`, and has no `fsGroup`, which would change the files.
-fn holder_pod(claim: &Value, node: Option<&str>, ready_nodes: &[Value]) -> Value {
+fn holder_pod(
+    (scope, claim): (&str, &str),
+    is_bound: bool,
+    node: Option<&str>,
+    ready_nodes: &[Node],
+) -> Result<Pod> {
     let security = json!({"runAsNonRoot": true, "runAsUser": 65535, "allowPrivilegeEscalation": false,
         "capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"}});
     let container = json!({"name": "holder", "image": IMAGE, "imagePullPolicy": "Never", "securityContext": security,
         "volumeMounts": [{"name": "data", "mountPath": "/data"}]});
-    let mut spec = json!({"containers": [container], "automountServiceAccountToken": false,
+    let mut spec: v1::PodSpec =
+        client::view(&json!({"containers": [container], "automountServiceAccountToken": false,
         "terminationGracePeriodSeconds": 1,
-        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name(claim)}}]});
+        "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]}))?;
 
     // A new volume must not be made on a node that applications avoid.
-    let is_bound = claim["status"]["phase"] == "Bound";
     if is_bound || node.is_some() {
-        let taints = ready_nodes.iter().flat_map(|node| node.list("spec.taints"));
-        spec["tolerations"] =
-            taints.map(|taint| json!({"key": taint["key"], "operator": "Exists"})).collect();
+        let tolerate = |taint: &v1::Taint| v1::Toleration {
+            key: Some(taint.key.clone()),
+            operator: Some("Exists".into()),
+            ..Default::default()
+        };
+        spec.tolerations = Some(ready_nodes.iter().flat_map(Node::taints).map(tolerate).collect());
     }
     match node {
-        Some(node) if is_bound => spec["nodeName"] = node.into(),
+        Some(node) if is_bound => spec.node_name = Some(node.into()),
         // Only the scheduler starts the provisioning.
-        Some(node) => {
-            spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] = json!(
-                {"nodeSelectorTerms": [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]}]});
-        }
+        Some(node) => spec.affinity.get_or_insert_default().node_affinity = Some(affinity_for(node)),
         None => {}
     }
 
-    json!({"apiVersion": "v1", "kind": "Pod", "spec": spec,
-        "metadata": {"generateName": "isopod-backup-", "labels": {HOLDER: "true"}}})
+    let metadata = json!({"namespace": scope, "generateName": "isopod-backup-", "labels": {HOLDER: "true"}});
+    Ok(Pod::new(json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}))?)
 }
 
-async fn send_heartbeats(api: JsonApi, path: String) {
+async fn send_heartbeats(api: JsonApi, pod: Pod) {
     for beat in 0..u64::MAX {
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         let patch = json!({"metadata": {"annotations": {HEARTBEAT: beat.to_string()}}});
-        if let Err(error) = api.request::<Value>(Method::PATCH, &path, Some(&patch)).await {
-            tracing::debug!(%error, path, "failed to renew a pod that holds a volume");
+        if let Err(error) = api.patch_object(&pod, &patch).await {
+            tracing::debug!(%error, pod = pod.name(), "failed to renew a pod that holds a volume");
         }
     }
 }
 
 /// Runs within each server. A holder whose command was killed would keep its volume from other nodes and pods.
 pub async fn delete_abandoned(client: &Client) -> Result<()> {
-    let holders = client.informer_selected::<Pod>(Selection::all().with_labels(HOLDER));
+    let holders = client.informer_selected::<v1::Pod>(Selection::all().with_labels(HOLDER));
     let mut earlier = BTreeSet::new();
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
@@ -214,7 +221,8 @@ pub async fn delete_abandoned(client: &Client) -> Result<()> {
         }));
 
         for (namespace, pod, _) in present.intersection(&earlier) {
-            if let Err(error) = client.namespaced::<Pod>(namespace).delete(pod, &Default::default()).await {
+            if let Err(error) = client.namespaced::<v1::Pod>(namespace).delete(pod, &Default::default()).await
+            {
                 tracing::warn!(namespace, pod, %error, "failed to delete the pod of an interrupted backup or restore");
             }
         }
@@ -224,8 +232,10 @@ pub async fn delete_abandoned(client: &Client) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
-    use crate::fake_api::with_api;
+    use crate::testing::with_api;
 
     #[test]
     fn a_dry_run_finds_a_full_quota_but_meets_one_that_demands_limits() {

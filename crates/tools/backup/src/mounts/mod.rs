@@ -7,18 +7,21 @@ pub mod sharing;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use api::value::Read as _;
 pub use holder::{Holder, delete_abandoned};
-use serde_json::{Value, json};
+use k8s_openapi::api::core::v1::ServiceAccount;
+use serde_json::json;
+use undo::typed::{Claim, Node, Pod};
 use volume_copy::HostPathState;
 use volume_copy::client::find_mounted;
 use volume_copy::mounted::{HOLDER, RESTORING};
 
-use crate::api::{Api, NAMESPACES, NODES, VOLUMES, claim_path, is_ready, is_terminating, name, wait_until};
+use crate::connection::Connection;
 use crate::identity;
+use crate::rebind::{find_claim, patch_claim, patch_volume};
 use crate::restic::WriteFailed;
 use crate::roots::Root;
-use crate::volumes::{Volume, claims_of, is_running, short_hash};
+use crate::volumes::{Volume, claims_of, short_hash};
+use crate::wait::{Wait, wait_until};
 
 pub const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
 /// On a PersistentVolume: the [`volume_copy::occupant::path_receipt`] of its last restore. No node can keep that, because
@@ -27,24 +30,25 @@ const RECEIPT: &str = "isopod.io/restore-receipt";
 /// The top directory of every ext4, XFS, Btrfs or ZFS file system has a fixed inode number up to this one.
 const TOP_INODE_MAX: u64 = 256;
 
-pub fn is_holder(pod: &Value) -> bool {
-    pod["metadata"]["labels"][HOLDER].is_string()
+pub fn is_holder(pod: &Pod) -> bool {
+    pod.label(HOLDER).is_some()
 }
 
 /// Whether pods wait until a restore has dealt with this claim.
-pub fn is_restoring(claim: &Value) -> bool {
-    claim["metadata"]["annotations"][RESTORING].is_string()
+pub fn is_restoring(claim: &Claim) -> bool {
+    claim.annotation(RESTORING).is_some()
 }
 
 /// The pod whose node is likeliest to have the volume of a claim.
-pub fn best_user<'a>(claim: (&str, &str), pods: &'a [Value]) -> Option<&'a Value> {
-    let placed = pods.iter().filter(|pod| !is_holder(pod) && pod["spec"]["nodeName"].is_string());
+pub fn best_user<'a>(claim: (&str, &str), pods: &'a [Pod]) -> Option<&'a Pod> {
+    let placed = pods.iter().filter(|pod| !is_holder(pod) && pod.node().is_some());
     let users = placed.filter(|pod| claims_of(pod).any(|used| used == claim));
-    users.max_by_key(|pod| (!is_terminating(pod), is_running(pod), is_ready(pod)))
+    users.max_by_key(|pod| (!pod.is_terminating(), pod.is_running(), pod.is_ready()))
 }
 
-pub fn pods_in(api: &Api, scope: &str) -> Result<Vec<Value>> {
-    api.list(&format!("{NAMESPACES}/{scope}/pods"))
+/// A new namespace admits no pod before a controller has given it that account.
+pub fn has_default_account(api: &Connection, scope: &str) -> Result<bool> {
+    Ok(api.find_object::<ServiceAccount>(Some(scope), "default").wait()?.is_some())
 }
 
 /// A volume that a node has mounted.
@@ -56,31 +60,33 @@ pub struct Mount {
 
 impl Mount {
     /// `None` unless the volume's node has it mounted. A dead mount is an error.
-    pub fn find(api: &Api, volume: Volume) -> Result<Option<Mount>> {
+    pub fn find(api: &Connection, volume: Volume) -> Result<Option<Mount>> {
         let state = find_mounted(api.connect(volume.node())?, volume.name())?;
         Ok(state.exists.then_some(Mount { volume, state }))
     }
 
     /// The mount of one of the claim's own pods.
-    pub fn of_user(api: &Api, volume: &Volume) -> Result<Option<Mount>> {
-        let pods = pods_in(api, volume.claim().0)?;
+    pub fn of_user(api: &Connection, volume: &Volume) -> Result<Option<Mount>> {
+        let pods = api.list_in::<Pod>(volume.claim().0).wait()?;
         // A Job's pod may well end before the copy does.
-        let lasts = |pod: &&Value| pod["spec"]["restartPolicy"] == "Always" || is_for_one_pod(&volume.0);
+        let lasts = |pod: &&Pod| {
+            pod.spec().restart_policy.as_deref() == Some("Always") || is_for_one_pod(volume.access_modes())
+        };
         match best_user(volume.claim(), &pods).filter(lasts) {
-            Some(pod) => Mount::find(api, volume.mounted_on(pod.text("spec.nodeName"))),
+            Some(pod) => Mount::find(api, volume.mounted_on(pod.node())),
             None => Ok(None),
         }
     }
 
     /// For a backup: the mount of a running pod, or else that of a new holder.
-    pub fn borrow<'a>(api: &'a Api, volume: &Volume, holders: &mut Vec<Holder<'a>>) -> Result<Mount> {
+    pub fn borrow<'a>(api: &'a Connection, volume: &Volume, holders: &mut Vec<Holder<'a>>) -> Result<Mount> {
         ensure!(!is_restoring(&claim_of(api, volume)?), "it waits for a restore");
         Mount::of_user(api, volume)?.map_or_else(|| Mount::hold(api, volume, None, holders), Ok)
     }
 
     /// A mount that outlasts the claim's pods, until `holders` are dropped.
     pub fn hold<'a>(
-        api: &'a Api,
+        api: &'a Connection,
         volume: &Volume,
         node: Option<&str>,
         holders: &mut Vec<Holder<'a>>,
@@ -92,13 +98,14 @@ impl Mount {
     }
 
     pub fn receipt(&self) -> Option<&str> {
-        self.volume.0["metadata"]["annotations"][RECEIPT].as_str()
+        self.volume.annotation(RECEIPT)
     }
 
     /// Distinguishes the file system from any other, also from a new one under the same name or address.
     pub fn identity(&self) -> String {
-        let spec = &self.volume.0["spec"];
-        let address = ["csi.driver", "csi.volumeHandle", "nfs.server", "nfs.path"].map(|key| spec.text(key));
+        let spec = self.volume.spec();
+        let (csi, nfs) = (spec.csi.clone().unwrap_or_default(), spec.nfs.clone().unwrap_or_default());
+        let address = [&csi.driver, &csi.volume_handle, &nfs.server, &nfs.path].map(String::as_str);
         let directory = self.state.identity.as_deref().unwrap_or_default();
         identity::with_witnesses(format!("{:.16}-{directory}", short_hash(&address)), &self.state.witnesses)
     }
@@ -121,39 +128,36 @@ impl Mount {
     }
 }
 
-/// Takes a claim or a PersistentVolume.
-fn is_for_one_pod(object: &Value) -> bool {
-    object["spec"]["accessModes"][0] == "ReadWriteOncePod"
+fn is_for_one_pod(access_modes: &[String]) -> bool {
+    access_modes.iter().any(|mode| mode == "ReadWriteOncePod")
 }
 
-pub fn claim_of(api: &Api, volume: &Volume) -> Result<Value> {
-    let (scope, claim) = volume.claim();
-    let claim =
-        api.get(&claim_path(scope, claim)?)?.filter(|claim| claim["spec"]["volumeName"] == volume.name());
+pub fn claim_of(api: &Connection, volume: &Volume) -> Result<Claim> {
+    let claim = find_claim(api, volume.claim())?.filter(|claim| claim.volume_name() == volume.name());
     claim.context("no claim has the volume any longer")
 }
 
-pub fn set_receipt(api: &Api, volume: &Volume, receipt: Option<String>) -> Result<()> {
+pub fn set_receipt(api: &Connection, volume: &Volume, receipt: Option<String>) -> Result<()> {
     let patch = json!({"metadata": {"annotations": {RECEIPT: receipt}}});
-    api.patch(&format!("{VOLUMES}/{}", volume.name()), &patch).map(drop)
+    patch_volume(api, volume.name(), patch).map(drop)
 }
 
 /// Keeps pods from starting on a claim, or lets them again.
-pub fn set_restoring(api: &Api, (scope, claim): (&str, &str), is_restoring: bool) -> Result<()> {
+pub fn set_restoring(api: &Connection, claim: (&str, &str), is_restoring: bool) -> Result<()> {
     let patch = json!({"metadata": {"annotations": {RESTORING: is_restoring.then_some("true")}}});
-    api.patch(&claim_path(scope, claim)?, &patch).map(drop)
+    patch_claim(api, claim, patch).map(drop)
 }
 
 /// Fails if one of the roots is mounted, and a node would start pods on it in spite of [`set_restoring`].
-pub fn check_nodes<'a>(api: &Api, roots: impl IntoIterator<Item = &'a Root>) -> Result<()> {
+pub fn check_nodes<'a>(api: &Connection, roots: impl IntoIterator<Item = &'a Root>) -> Result<()> {
     let Some(volume) = roots.into_iter().find_map(Root::mounted) else { return Ok(()) };
-    for node in api.list(NODES)?.iter().filter(|node| is_ready(node)) {
-        if let Ok(Err(error)) = api.connect(name(node)).map(|connection| find_mounted(connection, ""))
+    for node in api.list_all::<Node>().wait()?.iter().filter(|node| node.is_ready()) {
+        if let Ok(Err(error)) = api.connect(node.name()).map(|connection| find_mounted(connection, ""))
             && error.kind() == std::io::ErrorKind::Unsupported
         {
             bail!(
                 "node {} would start pods on {volume} during the restore; upgrade Isopod there",
-                name(node)
+                node.name()
             );
         }
     }
@@ -161,14 +165,14 @@ pub fn check_nodes<'a>(api: &Api, roots: impl IntoIterator<Item = &'a Root>) -> 
 }
 
 /// Waits for the holder of a volume whose pods were stopped. It may have had to wait for their end.
-pub fn await_handover(api: &Api, volume: &Volume) -> Result<()> {
+pub fn await_handover(api: &Connection, volume: &Volume) -> Result<()> {
     wait_until(&format!("{volume} is mounted"), MOUNT_TIMEOUT, || {
         Ok(Mount::find(api, volume.clone())?.is_some())
     })
 }
 
 /// A node that gives up a mount can only close the connection. This asks it why.
-pub fn explain(api: &Api, roots: &[Root], error: anyhow::Error) -> anyhow::Error {
+pub fn explain(api: &Connection, roots: &[Root], error: anyhow::Error) -> anyhow::Error {
     let mut volumes = roots.iter().filter_map(Root::mounted).filter(|_| !error.is::<WriteFailed>());
     let cause = volumes.find_map(|volume| match Mount::find(api, volume.clone()) {
         Ok(Some(_)) => None,

@@ -3,17 +3,17 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read as _;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
+use undo::typed::{Claim, Namespace, Pod};
 use volume_copy::mounted::{HOLDER, RESTORING};
 
-use super::await_deletion;
-use crate::api::{
-    Api, NAMESPACES, PODS, VOLUMES, claim_path, controller, is_terminating, name, namespace, uid,
-};
+use super::{find_claim, patch_claim, patch_volume};
+use crate::connection::Connection;
 use crate::output::say;
+use crate::pods::stop_all;
 use crate::volumes::claims_of;
+use crate::wait::Wait;
 
 /// Keeps the old claim until the moment of its replacement. Otherwise a StatefulSet would create an empty one during an
 /// interruption, and start its pod on that.
@@ -26,31 +26,26 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub struct NewClaim {
     /// The UID of the claim that has to go.
     pub replaces: String,
-    pub claim: Value,
+    pub claim: Claim,
 }
 
 /// The caller creates the `bare_pods` again.
-pub fn replace(api: &Api, claims: &[NewClaim], bare_pods: &[Value]) -> Result<()> {
+pub fn replace(api: &Connection, claims: &[NewClaim], bare_pods: &[Pod]) -> Result<()> {
     // No pod is scheduled on a claim that is being deleted, so no successor follows the old volume to its node.
     let mut deleted = Vec::new();
     for new in claims {
         if new.begin_deletion(api)? {
-            deleted.push((namespace(&new.claim), name(&new.claim)));
+            deleted.push(new.claim.key());
         }
     }
 
-    let mut pods = if deleted.is_empty() { Vec::new() } else { api.list(PODS)? };
+    let mut pods = if deleted.is_empty() { Vec::new() } else { api.list_all::<Pod>().wait()? };
     pods.retain(|pod| claims_of(pod).any(|used| deleted.contains(&used)));
     pods.retain(|pod| {
-        let returns = controller(pod).is_some() || bare_pods.iter().any(|bare| uid(bare) == uid(pod));
-        returns || pod["metadata"]["labels"][HOLDER].is_string()
+        let returns = pod.controller().is_some() || bare_pods.iter().any(|bare| bare.uid() == pod.uid());
+        returns || pod.label(HOLDER).is_some()
     });
-    for pod in &pods {
-        say!("stopping the pod {}/{}. If this command is interrupted, repeat it", namespace(pod), name(pod));
-        // Without a grace period, the object would go before its containers.
-        api.delete_pod(pod, (pod["spec"]["terminationGracePeriodSeconds"] == 0).then_some(1))?;
-    }
-    pods.iter().try_for_each(|pod| await_deletion(api, pod))?;
+    stop_all(api, &pods)?;
 
     for new in claims {
         let deadline = Instant::now() + CREATION_PATIENCE;
@@ -66,63 +61,58 @@ pub fn replace(api: &Api, claims: &[NewClaim], bare_pods: &[Value]) -> Result<()
 
 impl NewClaim {
     fn label(&self) -> String {
-        format!("{}/{}", namespace(&self.claim), name(&self.claim))
-    }
-
-    fn path(&self) -> Result<String> {
-        claim_path(namespace(&self.claim), name(&self.claim))
+        format!("{}/{}", self.claim.namespace(), self.claim.name())
     }
 
     /// Returns false if the old claim is gone already.
-    fn begin_deletion(&self, api: &Api) -> Result<bool> {
-        let path = self.path()?;
-        let Some(old) = api.get(&path)?.filter(|live| uid(live) == self.replaces) else { return Ok(false) };
+    fn begin_deletion(&self, api: &Connection) -> Result<bool> {
+        let found = find_claim(api, self.claim.key())?;
+        let Some(old) = found.filter(|live| live.uid() == self.replaces) else { return Ok(false) };
 
-        let volume = old.text("spec.volumeName");
-        api.patch(
-            &format!("{VOLUMES}/{volume}"),
-            &json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}),
-        )?;
+        let volume = old.volume_name();
+        patch_volume(api, volume, json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}))?;
         say!("the former volume of {} stays until you delete the PersistentVolume {volume}", self.label());
 
-        let mut finalizers = old.list("metadata.finalizers").to_vec();
-        if !is_terminating(&old) && !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
+        let mut finalizers = old.metadata.finalizers.clone().unwrap_or_default();
+        if !old.is_terminating() && !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
             finalizers.push(FINALIZER.into());
-            set_finalizers(api, &path, &old, &finalizers)?;
+            self.set_finalizers(api, &old, &finalizers)?;
         }
-        api.delete(&path).map(|()| true)
+        api.delete_named::<Claim>(Some(self.claim.namespace()), self.claim.name()).wait()?;
+        Ok(true)
     }
 
-    fn create(&self, api: &Api) -> Result<()> {
-        let path = self.path()?;
-        let scope = format!("{NAMESPACES}/{}", namespace(&self.claim));
-        let has_namespace = api.get(&scope)?.is_some_and(|live| !is_terminating(&live));
+    fn create(&self, api: &Connection) -> Result<()> {
+        let scope = api.find_object::<Namespace>(None, self.claim.namespace()).wait()?;
 
-        if let Some(live) = api.get(&path)? {
+        if let Some(live) = find_claim(api, self.claim.key())? {
             // A StatefulSet may have been quicker to create it.
-            if uid(&live) != self.replaces {
-                return api
-                    .patch(&path, &json!({"metadata": {"annotations": {RESTORING: "true"}}}))
-                    .map(drop);
+            if live.uid() != self.replaces {
+                return patch_claim(
+                    api,
+                    self.claim.key(),
+                    json!({"metadata": {"annotations": {RESTORING: "true"}}}),
+                )
+                .map(drop);
             }
 
             // The usual finalizer would also wait for pods that have ended.
-            let mut others = live.list("metadata.finalizers").to_vec();
+            let mut others = live.metadata.finalizers.clone().unwrap_or_default();
             others.retain(|finalizer| finalizer != FINALIZER && finalizer != "kubernetes.io/pvc-protection");
-            set_finalizers(api, &path, &live, &others)?;
-            ensure!(others.is_empty(), "its deletion waits for the finalizers {}", Value::from(others));
+            self.set_finalizers(api, &live, &others)?;
+            ensure!(others.is_empty(), "its deletion waits for the finalizers {}", others.join(", "));
         }
 
-        if has_namespace {
-            api.post(&format!("{scope}/persistentvolumeclaims"), &self.claim)?;
+        if scope.is_some_and(|scope| !scope.is_terminating()) {
+            api.create_object(&self.claim).wait()?;
         }
         Ok(())
     }
-}
 
-fn set_finalizers(api: &Api, path: &str, claim: &Value, finalizers: &[Value]) -> Result<()> {
-    let version = &claim["metadata"]["resourceVersion"];
-    api.patch(path, &json!({"metadata": {"resourceVersion": version, "finalizers": finalizers}})).map(drop)
+    fn set_finalizers(&self, api: &Connection, live: &Claim, finalizers: &[String]) -> Result<()> {
+        let metadata = json!({"resourceVersion": live.metadata.resource_version, "finalizers": finalizers});
+        patch_claim(api, self.claim.key(), json!({"metadata": metadata})).map(drop)
+    }
 }
 
 #[cfg(test)]
@@ -130,9 +120,10 @@ mod tests {
     use std::sync::Arc;
 
     use parking_lot::Mutex;
+    use serde_json::Value;
 
     use super::*;
-    use crate::fake_api::with_api;
+    use crate::testing::{typed, with_api};
 
     #[derive(Clone, Default)]
     struct Cluster {
@@ -153,7 +144,7 @@ mod tests {
                 ("GET", "shop") => {}
                 ("GET", "pods") => {
                     return Ok(
-                        json!({"kind": "PodList", "metadata": {}, "items": Vec::from_iter(&self.pod)}),
+                        json!({"apiVersion": "v1", "kind": "PodList", "metadata": {}, "items": Vec::from_iter(&self.pod)}),
                     );
                 }
                 ("GET", "app") => return self.pod.clone().ok_or(404),
@@ -190,7 +181,7 @@ mod tests {
             answer
         };
 
-        let claims = [NewClaim { replaces: "old".into(), claim: new_claim() }];
+        let claims = [NewClaim { replaces: "old".into(), claim: typed(new_claim()) }];
         with_api(answer, |api| replace(api, &claims, &[])).unwrap();
         states.lock().clone()
     }

@@ -116,7 +116,7 @@ mod tests {
 
         let is_locked = || restic.run(&["list", "--no-lock", "locks"]).map(|locks| !locks.is_empty());
         let _holder = restic.start_backup("file", &[], Stdio::piped()).unwrap();
-        crate::api::wait_until("restic has its lock", std::time::Duration::from_secs(300), is_locked)
+        crate::wait::wait_until("restic has its lock", std::time::Duration::from_secs(300), is_locked)
             .unwrap();
 
         restic.remove_own_locks_before(boot_time().unwrap()).unwrap();

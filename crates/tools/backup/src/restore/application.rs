@@ -4,62 +4,164 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
-use application::{Application, FindError, Storage};
+use application::{Application, FindError, Listing, Storage};
 use serde_json::Value;
 use terminal::shell_word;
 use undo::advice;
 
 use super::options::{Options, claim_name};
 use super::rollback::{self, Handover};
-use super::source::{Restore, Source};
+use super::source::{Restore, Source, read_objects};
 use super::{Machine, in_running_cluster};
-use crate::api::{Api, claim_path};
-use crate::application_data::{ApplicationData, find_application, read_applications};
-use crate::catalog::Catalog;
+use crate::application_data::{ApplicationData, find_application, is_among, read_applications};
+use crate::catalog::{Backup, Catalog, LATEST};
 use crate::config::Config;
+use crate::connection::Connection;
+use crate::index::Index;
 use crate::lineage::Lineage;
 use crate::lock::RepositoryUse;
+use crate::members::{Members, neighbours};
+use crate::rebind::find_claim;
 use crate::restic::Restic;
+use crate::wait::Wait;
 
 pub(super) fn run(config: &Config, machine: &dyn Machine, options: &Options, name: &str) -> Result<()> {
     let api = machine.connect()?;
     let listing = read_applications(&api)?;
     let application = find_application(&listing, options.namespace.as_deref(), name)
-        .map_err(|error| explain_absence(error, config, options, name))?;
-    let (data, left_out) = ApplicationData::own(&listing, application, &[]);
+        .map_err(|error| explain_absence(error, config, &api, options, name))?;
+    let options = with_stored_names(options, application);
 
-    let mut options = with_stored_names(options, application);
-    if !options.selects_files() {
+    let select = |source: &Source<'_>, options: &mut Options| {
+        if options.selects_files() {
+            return Ok(());
+        }
+
+        let members = saved_together(source, &listing, application);
+        let (data, left_out) = ApplicationData::own(&listing, &members);
         for line in left_out {
             terminal::note!("warning: not restored, unless you name it with --claim or --bind-mount: {line}");
         }
         warn_of_missing_files(config, application, &options.backup);
+        warn_of_dependencies(
+            &Members::read(&api, &listing, application, &[]).wait()?,
+            &members,
+            source.backup,
+        );
 
-        let secrets = application.parts.iter().filter(|part| part.kind == "Secret");
+        let secrets = members.iter().flat_map(|member| &member.parts).filter(|part| part.kind == "Secret");
         options.own_secrets = secrets.map(|secret| secret.name.clone()).collect();
+        refuse_deleted_claims(&api, source, &data)?;
+        select_saved(source, &data, options)
+    };
+    restore(config, &api, &machine.name(), &ApplicationData::all(&[application]), options, None, select)
+}
+
+/// The application, and the others whose data its own backup was made to include.
+fn saved_together<'a>(
+    source: &Source<'_>,
+    listing: &'a Listing,
+    application: &'a Application,
+) -> Vec<&'a Application> {
+    let own = ApplicationData::all(&[application]);
+    let mut members = vec![application];
+    if source.backup.application == Some(own.label()) {
+        let is_saved =
+            |other: &&Application| has_further_data(&source.index, &own, &ApplicationData::all(&[*other]));
+        members.extend(neighbours(listing, &[application]).filter(is_saved));
     }
-    restore(config, &api, &machine.name(), &data, options, None)
+    members
+}
+
+/// Whether the backup has a place of `other` that it would not have for the sake of `own` alone.
+fn has_further_data(index: &Index, own: &ApplicationData, other: &ApplicationData) -> bool {
+    let volumes = index.volumes.iter().map(|saved| &saved.volume).chain(&index.static_volumes);
+    let has_claim = |claim: &String| volumes.clone().any(|volume| volume.claim().1 == claim);
+
+    let outer = own
+        .host_paths
+        .iter()
+        .map(String::as_str)
+        .chain(index.static_volumes.iter().map(|volume| volume.path()));
+    let has_path = |path: &String| {
+        index.paths.iter().any(|saved| saved.host.path == *path)
+            && !outer.clone().any(|outer| Path::new(path).starts_with(outer))
+    };
+    other.claims.difference(&own.claims).any(has_claim) || other.host_paths.iter().any(has_path)
+}
+
+/// An application's files may not fit a database that keeps its newer state.
+fn warn_of_dependencies(found: &Members<'_>, restored: &[&Application], backup: &Backup) {
+    for Application { name, namespace, .. } in found.dependencies().filter(|other| !is_among(restored, other))
+    {
+        let command =
+            advice::isopod(&format!("backup restore {} -n {namespace} {}", backup.name, shell_word(name)));
+        let remedy = backup.is_of_whole_cluster().then(|| format!(". To roll that back too, run: {command}"));
+        terminal::note!(
+            "warning: {} seems to use {name}, whose data stays as it is{}",
+            restored[0].name,
+            remedy.unwrap_or_default()
+        );
+    }
 }
 
 /// A deleted application has no place to roll back. It returns with its namespace's objects.
-fn explain_absence(error: anyhow::Error, config: &Config, options: &Options, name: &str) -> anyhow::Error {
+fn explain_absence(
+    error: anyhow::Error,
+    config: &Config,
+    api: &Connection,
+    options: &Options,
+    name: &str,
+) -> anyhow::Error {
     if !matches!(error.downcast_ref(), Some(FindError::NotFound(_))) {
         return error;
     }
-    let catalog = match Restic::new(config).and_then(|restic| Catalog::read(&restic)) {
-        Ok(catalog) => catalog,
-        Err(unreadable) => return unreadable,
-    };
+    find_in_backups(config, api, options, name)
+        .map_or_else(|unreadable| unreadable, |advice| anyhow!("{error}\n{advice}"))
+}
 
-    let command = match catalog.newest_of_application(options.namespace.as_deref(), name) {
-        Some((backup, scope)) => format!("backup restore {} -n {scope}", backup.name),
-        None => format!(
-            "backup restore {} -n {}",
-            options.backup,
-            options.namespace.as_deref().unwrap_or("NAMESPACE")
-        ),
+/// A sentence about the application in the chosen backup. [`LATEST`] may also be one of only that application.
+fn find_in_backups(config: &Config, api: &Connection, options: &Options, name: &str) -> Result<String> {
+    let restic = Restic::new(config)?;
+    let catalog = Catalog::read(&restic)?;
+    let scope = options.namespace.as_deref();
+
+    let chosen = catalog.select(&options.backup, Some(&Lineage::load(api)?));
+    let mut candidates = match catalog.newest_of_application(scope, name).filter(|_| options.backup == LATEST)
+    {
+        Some(own) => chosen.into_iter().chain([own]).collect(),
+        None => vec![chosen?],
     };
-    anyhow!("{error}\nIf it was deleted, restore what its namespace lacks: {}", advice::isopod(&command))
+    candidates.sort_by_key(|backup| std::cmp::Reverse(backup.began));
+
+    for backup in &candidates {
+        let objects = read_objects(&restic, backup, |object| !undo::values::has_values(object))?;
+        if let Some(advice) = advise_on_deleted(&objects, scope, name, &backup.name) {
+            return Ok(advice);
+        }
+    }
+    Ok(format!("Backup {} has no application of that name either", candidates[0].name))
+}
+
+fn advise_on_deleted(saved: &[Value], scope: Option<&str>, name: &str, backup: &str) -> Option<String> {
+    let listing = application::derive(&application::Objects::from_values(saved));
+    let found =
+        listing.named(name).into_iter().filter(|found| scope.is_none_or(|scope| scope == found.namespace));
+
+    let commands =
+        Vec::from_iter(found.map(|found| restore_of_namespace(backup, &ApplicationData::all(&[found]))));
+    (!commands.is_empty()).then(|| {
+        format!(
+            "Backup {backup} has it. To restore what its namespace lacks, run: {}",
+            commands.join("\nor: ")
+        )
+    })
+}
+
+/// The command that brings back an application's deleted objects with their files.
+fn restore_of_namespace(backup: &str, saved: &ApplicationData) -> String {
+    let host_paths = if saved.host_paths.is_empty() { "" } else { " --host-paths" };
+    advice::isopod(&format!("backup restore {backup} -n {}{host_paths}", saved.namespace))
 }
 
 /// A rollback of the data leaves alone the files that define a Compose project.
@@ -84,7 +186,7 @@ fn warn_of_missing_files(config: &Config, application: &Application, backup: &st
 /// trash.
 pub fn roll_back(
     config: &Config,
-    api: &Api,
+    api: &Connection,
     cluster: &str,
     backup: &str,
     data: &ApplicationData,
@@ -92,16 +194,25 @@ pub fn roll_back(
 ) -> Result<()> {
     let options =
         Options { backup: backup.to_owned(), consent: terminal::Consent::YES, ..Options::default() };
-    restore(config, api, cluster, data, options, Some(handover))
+    let select = |source: &Source<'_>, options: &mut Options| {
+        // The plan of the update has named these claims.
+        let own = source.index.static_volumes.iter().filter(|volume| data.claims.contains(volume.claim().1));
+        let paths = own.map(|volume| volume.path()).filter(|path| !options.controls_machine(path));
+        options.host_paths = paths.map(Into::into).collect();
+        select_saved(source, data, options)
+    };
+    restore(config, api, cluster, data, options, Some(handover), select)
 }
 
+/// `select` chooses the places, once the backup is open.
 fn restore(
     config: &Config,
-    api: &Api,
+    api: &Connection,
     cluster: &str,
     data: &ApplicationData,
     options: Options,
     handover: Option<&Handover<'_>>,
+    select: impl FnOnce(&Source<'_>, &mut Options) -> Result<()>,
 ) -> Result<()> {
     let (application, namespace) = (Some(data.application.clone()), Some(data.namespace.clone()));
     let mut options = Options { application, namespace, ..options }.with_data_dirs(config)?;
@@ -115,43 +226,30 @@ fn restore(
         return rollback::extract(&source, cluster, directory, &options);
     }
 
-    if !options.selects_files() {
-        if handover.is_none() {
-            refuse_deleted_claims(api, &source, data)?;
-        }
-        select_saved(&source, data, &mut options)?;
-    }
-    if handover.is_some() {
-        // The plan of the update has named these claims.
-        let own = source.index.static_volumes.iter().filter(|volume| data.claims.contains(volume.claim().1));
-        let paths = own.map(|volume| volume.path()).filter(|path| !options.controls_machine(path));
-        options.host_paths = paths.map(Into::into).collect();
-    }
-
+    select(&source, &mut options)?;
     let act = |restore: &Restore<'_>| rollback::run(restore, cluster, handover);
     in_running_cluster(config, api, source, &options, act)
 }
 
 /// The backup decides what belongs to the application. A rollback cannot fill a claim that no longer exists.
-fn refuse_deleted_claims(api: &Api, source: &Source<'_>, data: &ApplicationData) -> Result<()> {
+fn refuse_deleted_claims(api: &Connection, source: &Source<'_>, data: &ApplicationData) -> Result<()> {
     let scope = &data.namespace;
     let saved = saved_data(&source.objects_of(scope)?, &data.application);
 
     let mut deleted = Vec::new();
     for claim in saved.claims.difference(&data.claims) {
-        if api.get(&claim_path(scope, claim)?)?.is_none() {
+        if find_claim(api, (scope, claim))?.is_none() {
             deleted.push(claim.as_str());
         }
     }
 
-    let host_paths = if saved.host_paths.is_empty() { "" } else { " --host-paths" };
     ensure!(
         deleted.is_empty(),
         "nothing was changed, because these claims of {} no longer exist: {}. To bring them back with their files, \
          run: {}",
         data.application,
         deleted.join(", "),
-        advice::isopod(&format!("backup restore {} -n {scope}{host_paths}", source.backup.name))
+        restore_of_namespace(&source.backup.name, &saved)
     );
     Ok(())
 }
@@ -159,7 +257,7 @@ fn refuse_deleted_claims(api: &Api, source: &Source<'_>, data: &ApplicationData)
 /// What the application had according to the saved objects of its namespace.
 fn saved_data(objects: &[Value], name: &str) -> ApplicationData {
     let listing = application::derive(&application::Objects::from_values(objects));
-    listing.named(name).first().map(|saved| ApplicationData::all(saved)).unwrap_or_default()
+    listing.named(name).first().map(|saved| ApplicationData::all(&[*saved])).unwrap_or_default()
 }
 
 /// Selects those of the application's claims and host paths that the backup has, with the disks inside them.
@@ -225,22 +323,45 @@ fn with_stored_names(options: &Options, application: &Application) -> Options {
 #[cfg(test)]
 mod tests {
     use application::Data;
+    use serde_json::json;
 
     use super::*;
+    use crate::testing::typed;
 
     #[test]
     fn the_saved_objects_show_which_claims_an_application_had() {
         let objects = [
-            serde_json::json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"namespace": "home", "name": "db"},
+            json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"namespace": "home", "name": "db"},
                 "spec": {"selector": {}, "template": {"spec": {
                     "containers": [{"name": "db", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}],
                     "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "db-data"}}]}}}}),
-            serde_json::json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
+            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
                 "metadata": {"namespace": "home", "name": "db-data"}}),
         ];
 
         assert_eq!(saved_data(&objects, "db").claims, ["db-data".to_owned()].into());
         assert!(saved_data(&objects, "web").is_empty());
+
+        assert!(
+            advise_on_deleted(&objects, None, "db", "7")
+                .unwrap()
+                .ends_with("isopod backup restore 7 -n home")
+        );
+        assert_eq!(advise_on_deleted(&objects, None, "typo", "7"), None);
+        assert_eq!(advise_on_deleted(&objects, Some("other"), "db", "7"), None);
+    }
+
+    #[test]
+    fn another_application_returns_too_if_its_data_is_in_the_backup_for_its_own_sake() {
+        let saved = |claim: &str| json!({"volume": {"spec": {"claimRef": {"name": claim}}}, "file": "f", "bytes": 1, "report": {}});
+        let index =
+            Index { volumes: ["html", "db"].map(|claim| typed(saved(claim))).into(), ..Index::default() };
+        let data =
+            |claim: &str| ApplicationData { claims: [claim.to_owned()].into(), ..ApplicationData::default() };
+
+        for (claim, returns) in [("db", true), ("html", false), ("unsaved", false)] {
+            assert_eq!(has_further_data(&index, &data("html"), &data(claim)), returns, "{claim}");
+        }
     }
 
     #[test]

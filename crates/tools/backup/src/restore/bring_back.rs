@@ -7,22 +7,25 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read as _;
 use serde_json::Value;
 use undo::advice;
+use undo::typed::{PersistentVolume, Pod};
 use volume_copy::aside::{BringBack, Replaced, Stage};
 use volume_copy::awaited::Hold;
 use volume_copy::client;
 
 use super::in_place;
 use super::plan::occupant::{Verdict, judge_directory};
-use crate::api::{Api, VOLUMES, claim_path, name, namespace};
+use crate::connection::Connection;
 use crate::mounts::{self, Holder, Mount};
 use crate::output::say;
+use crate::pods::stop_all;
 use crate::rebind;
+use crate::rebind::find_claim;
 use crate::roots::{HostPath, Root};
 use crate::status::Status;
 use crate::volumes::Volume;
+use crate::wait::Wait;
 
 /// Files in a node's trash, and the place that gets them. The node has confirmed that they fit.
 pub struct Return {
@@ -33,12 +36,12 @@ pub struct Return {
 
 impl Return {
     /// For replaced files of a host path.
-    pub fn to_host_path(api: &Api, node: &str, name: &str, path: &str) -> Result<Return> {
+    pub fn to_host_path(api: &Connection, node: &str, name: &str, path: &str) -> Result<Return> {
         Return::new(api, name, Root::Host(HostPath { node: node.into(), path: path.into() }))
     }
 
     /// For replaced files of a CSI or NFS volume.
-    pub fn to_mounted(api: &Api, node: &str, name: &str, volume: &str) -> Result<Return> {
+    pub fn to_mounted(api: &Connection, node: &str, name: &str, volume: &str) -> Result<Return> {
         let volume = find_volume(api, node, volume)?
             .with_context(|| format!("{name} was deleted with the volume {volume}"))?;
         ensure!(
@@ -52,15 +55,15 @@ impl Return {
 
     /// For a deleted volume's `directory`, or replaced files. `None` unless the claim has another `local-path` volume.
     pub fn to_claim(
-        api: &Api,
+        api: &Connection,
         node: &str,
         directory: &str,
         scope: &str,
         claim: &str,
     ) -> Result<Option<Return>> {
-        let live = api.get(&claim_path(scope, claim)?)?.filter(|live| live["status"]["phase"] == "Bound");
+        let live = find_claim(api, (scope, claim))?.filter(|live| live.phase() == "Bound");
         let Some(live) = live else { return Ok(None) };
-        let bound = api.require(&format!("{VOLUMES}/{}", live.text("spec.volumeName")))?;
+        let bound = api.get_object(None, live.volume_name()).wait()?;
         let Some(volume) =
             Volume::of(&bound).filter(|volume| judge_directory(volume, directory) == Verdict::Foreign)
         else {
@@ -75,9 +78,13 @@ impl Return {
         Return::new(api, directory, Root::Volume(volume)).map(Some)
     }
 
-    fn new(api: &Api, name: &str, root: Root) -> Result<Return> {
-        let keeps_source =
-            api.list(VOLUMES)?.iter().filter_map(Volume::of).any(|other| other.directory() == name);
+    fn new(api: &Connection, name: &str, root: Root) -> Result<Return> {
+        let keeps_source = api
+            .list_all::<PersistentVolume>()
+            .wait()?
+            .iter()
+            .filter_map(Volume::of)
+            .any(|other| other.directory() == name);
         let request = BringBack {
             name: name.into(),
             place: root.place(),
@@ -89,7 +96,7 @@ impl Return {
     }
 
     /// Fails, now and once the pods have stopped, if the place would get a mix of two states.
-    pub fn refuse_mix(&mut self, api: &Api) -> Result<()> {
+    pub fn refuse_mix(&mut self, api: &Connection) -> Result<()> {
         self.request.refuses_mix = true;
         if self.files.is_exact {
             return Ok(());
@@ -100,16 +107,16 @@ impl Return {
     }
 
     /// Whether an interrupted command has left pods waiting for the place.
-    pub fn is_awaited(&self, api: &Api) -> Result<bool> {
+    pub fn is_awaited(&self, api: &Connection) -> Result<bool> {
         in_place::is_held(api, &self.root)
     }
 }
 
-fn check(api: &Api, root: &Root, request: &BringBack) -> Result<Replaced> {
+fn check(api: &Connection, root: &Root, request: &BringBack) -> Result<Replaced> {
     if let Root::Volume(volume) = root
         && root.mounted().is_none()
     {
-        let live = Volume::stored(&api.require(&format!("{VOLUMES}/{}", volume.name()))?);
+        let live = api.get_object::<PersistentVolume>(None, volume.name()).wait()?;
         ensure!(live.path() == volume.path(), "{root} has moved meanwhile. Repeat the command");
     }
     let files = client::check_bring_back(api.connect(root.node())?, request)
@@ -123,13 +130,16 @@ fn check(api: &Api, root: &Root, request: &BringBack) -> Result<Replaced> {
     Ok(files)
 }
 
-fn find_volume(api: &Api, node: &str, volume: &str) -> Result<Option<Volume>> {
-    let live = api.get(&format!("{VOLUMES}/{}", ::client::path::segment(volume)?))?;
-    Ok(live.map(|live| Volume::stored(&live).mounted_on(node)))
+fn find_volume(api: &Connection, node: &str, volume: &str) -> Result<Option<Volume>> {
+    let live = api.find_object(None, volume).wait()?;
+    Ok(live.map(|live| Volume::stored(&live).mounted_on(Some(node))))
 }
 
 /// Mounts each volume on the node that has the record of its replaced files.
-fn mount_all<'a, 'v>(api: &'a Api, volumes: impl IntoIterator<Item = &'v Volume>) -> Result<Vec<Holder<'a>>> {
+fn mount_all<'a, 'v>(
+    api: &'a Connection,
+    volumes: impl IntoIterator<Item = &'v Volume>,
+) -> Result<Vec<Holder<'a>>> {
     let mut holders = Vec::new();
     for volume in volumes {
         let node = volume.node();
@@ -140,13 +150,13 @@ fn mount_all<'a, 'v>(api: &'a Api, volumes: impl IntoIterator<Item = &'v Volume>
     Ok(holders)
 }
 
-fn users(api: &Api, returns: &[Return]) -> Result<Vec<Value>> {
+fn users(api: &Connection, returns: &[Return]) -> Result<Vec<Pod>> {
     let pods = in_place::users_of(api, &Vec::from_iter(returns.iter().map(|planned| &planned.root)))?;
     in_place::refuse_static_pods(&pods).map(|()| pods)
 }
 
 /// A sentence for each thing that [`run`] would do.
-pub fn steps(api: &Api, returns: &[Return]) -> Result<Vec<String>> {
+pub fn steps(api: &Connection, returns: &[Return]) -> Result<Vec<String>> {
     let mut steps = Vec::new();
     for Return { root, files, .. } in returns {
         steps.push(format!(
@@ -166,12 +176,13 @@ pub fn steps(api: &Api, returns: &[Return]) -> Result<Vec<String>> {
     steps.extend(shared.iter().map(|warning| format!("Warning: {warning}.")));
 
     let pods = users(api, returns)?;
-    steps.extend(pods.iter().map(|pod| format!("Stop the pod {}/{} meanwhile.", namespace(pod), name(pod))));
+    steps
+        .extend(pods.iter().map(|pod| format!("Stop the pod {}/{} meanwhile.", pod.namespace(), pod.name())));
     Ok(steps)
 }
 
 /// Stops the pods, and has the nodes move the files. Returns the workloads of those pods.
-pub fn run(api: &Api, returns: &[Return]) -> Result<Vec<Value>> {
+pub fn run(api: &Connection, returns: &[Return]) -> Result<Vec<Value>> {
     let _lock = crate::lock::take_as_client(api)?;
     let pods = users(api, returns)?;
     mounts::check_nodes(api, returns.iter().map(|planned| &planned.root))?;
@@ -193,7 +204,7 @@ pub fn run(api: &Api, returns: &[Return]) -> Result<Vec<Value>> {
     Ok(workloads)
 }
 
-fn move_files(api: &Api, returns: &[Return], pods: &[Value], displaced: &mut Vec<String>) -> Result<()> {
+fn move_files(api: &Connection, returns: &[Return], pods: &[Pod], displaced: &mut Vec<String>) -> Result<()> {
     let rewrites = Status::load(api)?.rewrites;
     let held_for = |root: &Root| -> BTreeSet<String> {
         let abandoned =
@@ -213,13 +224,13 @@ fn move_files(api: &Api, returns: &[Return], pods: &[Value], displaced: &mut Vec
     let running = users(api, returns)?;
     let journal = in_place::journal_for(api, &running)?;
     for pod in &journal.pods {
-        let command = advice::isopod(&format!("undo -n {} pod/{}", namespace(pod), name(pod)));
+        let command = advice::isopod(&format!("undo -n {} pod/{}", pod.namespace(), pod.name()));
         say!(
             "no controller replaces the pod {}. If an interruption leaves it deleted, run: {command}",
-            name(pod)
+            pod.name()
         );
     }
-    in_place::delete_pods(api, &running)?;
+    stop_all(api, &running)?;
     rebind::apply(api, journal)?;
 
     for (position, Return { root, request, files }) in returns.iter().enumerate() {
@@ -254,7 +265,7 @@ fn move_files(api: &Api, returns: &[Return], pods: &[Value], displaced: &mut Vec
 }
 
 /// Erases the replaced files of a host path, or those in a CSI or NFS `volume`.
-pub fn erase(api: &Api, node: &str, name: &str, volume: Option<&str>) -> Result<()> {
+pub fn erase(api: &Connection, node: &str, name: &str, volume: Option<&str>) -> Result<()> {
     let volume = volume.map(|volume| find_volume(api, node, volume)).transpose()?.flatten();
     let _holders = mount_all(api, &volume)?;
     Ok(client::erase_replaced(api.connect(node)?, name)?)

@@ -6,12 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read as _;
 use data_dir::RESTORED_IMAGES;
-use serde_json::Value;
 use terminal::size;
 use terminal::{Consent, Steps, WithoutTerminal};
 use undo::advice;
+use undo::typed::{Node, Pod};
 use volume_copy::mounted::awaited_path;
 use volume_copy::{HostPathState, awaited};
 
@@ -19,17 +18,21 @@ use super::options::Options;
 use super::plan::{self, Plan, host_paths};
 use super::source::{Restore, Source};
 use super::{execute, hooks, images, mounted, survey};
-use crate::api::{Api, NODES, PODS, name, uid};
 use crate::cluster_archive::{self, FILES, SETTINGS, SNAPSHOT, USER_DIRECTORIES};
 use crate::config::{Config, make_private_directory};
+use crate::connection::Connection;
 use crate::index::{CLUSTER_FILE, IMAGES_FILE, Index};
+use crate::lineage::cluster_id;
 use crate::lock::Lock;
 use crate::output::say;
+use crate::pods::delete_pod;
 use crate::rebind;
 use crate::roots::HostPath;
 use crate::settings::{self, Settings};
 use crate::status::Status;
 use crate::volumes::Volume;
+use crate::wait::Wait;
+use crate::workloads::Workload;
 
 /// How long a node has to answer. An agent that lost its server pauses for up to 15 s between its attempts to connect.
 const NODE_PATIENCE: Duration = Duration::from_secs(40);
@@ -50,7 +53,7 @@ pub trait Machine {
     fn adopt(&self, settings: Settings) -> Result<()>;
     /// Does what `isopod up` does. Returns the name of its node, which it may have from the snapshot.
     fn start(&self) -> Result<Option<String>>;
-    fn connect(&self) -> Result<Api>;
+    fn connect(&self) -> Result<Connection>;
 }
 
 /// A restore whose snapshot is in place. It keeps what a repeated command must not forget.
@@ -122,7 +125,7 @@ pub fn approve(
 /// This machine's pods start with its server, before a plan can tell its node to hold them back.
 fn await_host_paths(config: &Config, source: &Source<'_>) -> Result<()> {
     let contents = survey::contents(source);
-    let mut paths = host_paths::used_by(source.workloads()?);
+    let mut paths = host_paths::used_by(source.workloads()?.iter().filter_map(Workload::pod_with_files));
     paths.extend(source.index.host_paths.iter().map(|path| crate::volumes::normalized(path)));
 
     for path in &paths {
@@ -141,7 +144,7 @@ fn hold_here(config: &Config, path: &str, hold: awaited::Hold) -> Result<()> {
 }
 
 /// Lets pods use the occupied paths that need no other files after all.
-fn release_occupied_paths(config: &Config, api: &Api, plan: &Plan) -> Result<()> {
+fn release_occupied_paths(config: &Config, api: &Connection, plan: &Plan) -> Result<()> {
     let rewrites = Status::load(api)?.rewrites;
     for path in unfinished(config)?.into_iter().flat_map(|marker| marker.occupied_paths) {
         let host = HostPath { node: config.node_name.clone(), path };
@@ -294,7 +297,7 @@ pub fn start_and_finish(
     let config = &Config { node_name, ..config.clone() };
     let api = &machine.connect().context(UNFINISHED)?;
     ensure!(
-        api.cluster_id()? == source.backup.lineage.root(),
+        cluster_id(api)? == source.backup.lineage.root(),
         "another cluster runs here by now; delete {}",
         config.restore_marker().display()
     );
@@ -389,33 +392,30 @@ fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
     let postponed = execute::begin(restore, plan)?;
     release_occupied_paths(config, api, plan)?;
     for lost in &plan.removed_nodes {
-        api.delete(&format!("{NODES}/{lost}"))?;
+        api.delete_named::<Node>(None, lost).wait()?;
         say!("removed node {lost}, which does not answer");
     }
 
-    let nodes = api.list(NODES)?;
-    let is_stranded = |pod: &Value| {
-        let assigned = pod.text("spec.nodeName");
-        !assigned.is_empty() && !nodes.iter().any(|node| name(node) == assigned)
-    };
+    let nodes = api.list_all::<Node>().wait()?;
+    let is_stranded = |pod: &Pod| pod.node().is_some() && !nodes.iter().any(|node| pod.is_on(node.name()));
     let target = options.to.as_ref().unwrap_or(&config.node_name);
-    if nodes.iter().any(|node| name(node) == target) {
-        images::restore(restore, target, &source.workloads()?.iter().collect::<Vec<_>>());
+    if nodes.iter().any(|node| node.name() == target) {
+        images::restore(restore, target, source.workloads()?.iter().map(|workload| &workload.pod));
     }
 
     // The hooks of pods that an earlier run has replaced do not run again.
     let pods = source.pods()?;
-    let present: Vec<String> = before.pods.iter().map(|live| uid(live).to_owned()).collect();
-    let returns = |pod: &Value| is_stranded(pod) && present.iter().any(|live| live == uid(pod));
+    let present: Vec<String> = before.pods.iter().map(|live| live.uid().to_owned()).collect();
+    let returns = |pod: &Pod| is_stranded(pod) && present.iter().any(|live| live == pod.uid());
     hooks::run_init(restore, target, &hooks::due(&pods, &[], returns));
-    for pod in api.list(PODS)?.iter().filter(|pod| is_stranded(pod)) {
-        api.delete_pod(pod, Some(0))?;
+    for pod in api.list_all::<Pod>().wait()?.iter().filter(|pod| is_stranded(pod)) {
+        delete_pod(api, pod, Some(0))?;
     }
 
     let mut restored = execute::mend_volumes(restore, plan, &pods)?;
     let due = hooks::due(&pods, &restored, returns);
     let stranded = pods.iter().filter(|pod| is_stranded(pod)).cloned().map(rebind::unassigned);
-    options.tolerate(api.recreate(stranded.collect())).inspect_err(|_| hooks::warn_of_skipped(&due))?;
+    options.tolerate(rebind::recreate(api, stranded)).inspect_err(|_| hooks::warn_of_skipped(&due))?;
     execute::finish(restore, plan, postponed)?;
     mounted::restore(restore, cluster, &plan.mounted, &pods, &mut restored, &mut before)?;
     hooks::run_post(restore, &hooks::due(&pods, &restored, returns), &restored, &before);
@@ -442,42 +442,40 @@ fn record(restore: &Restore<'_>) -> Result<()> {
     Ok(File::open(config.state_dir()?)?.sync_all()?)
 }
 
-fn shares_address(node: &Value, other: &Value) -> bool {
-    let mut addresses = node.list("status.addresses").iter();
-    addresses
-        .any(|address| address["type"] == "InternalIP" && other.list("status.addresses").contains(address))
+fn shares_address(node: &Node, other: &Node) -> bool {
+    node.internal_addresses().any(|address| other.internal_addresses().any(|theirs| theirs == address))
 }
 
 /// The names of the machines that are gone, and of the others, whose files are newer than the backup.
-fn sort_nodes(config: &Config, api: &Api, options: &Options) -> Result<(Vec<String>, Vec<String>)> {
+fn sort_nodes(config: &Config, api: &Connection, options: &Options) -> Result<(Vec<String>, Vec<String>)> {
     let own = api.node(&config.node_name)?.unwrap_or_default();
 
     let mut marker = unfinished(config)?.context("another command has finished the restore")?;
     marker.kept_nodes.extend(options.keep_node.iter().cloned());
     marker.save(config)?;
 
-    let mut others = api.list(NODES)?;
-    others.retain(|node| name(node) != config.node_name);
+    let mut others = api.list_all::<Node>().wait()?;
+    others.retain(|node| node.name() != config.node_name);
     let doubtful = others
         .iter()
-        .filter(|node| !marker.keeps_all_nodes && !marker.kept_nodes.iter().any(|kept| kept == name(node)));
+        .filter(|node| !marker.keeps_all_nodes && !marker.kept_nodes.iter().any(|kept| kept == node.name()));
     // This machine would answer for the one whose address it has taken.
-    let (mut lost, asked): (Vec<&Value>, Vec<&Value>) = doubtful.partition(|node| shares_address(node, &own));
+    let (mut lost, asked): (Vec<&Node>, Vec<&Node>) = doubtful.partition(|node| shares_address(node, &own));
     lost.extend(silent_nodes(asked, NODE_PATIENCE, |node| api.kubelet_answers(node))?);
 
-    let names = others.iter().map(|node| name(node).to_owned());
-    Ok(names.partition(|other| lost.iter().any(|node| name(node) == other)))
+    let names = others.iter().map(|node| node.name().to_owned());
+    Ok(names.partition(|other| lost.iter().any(|node| node.name() == other)))
 }
 
 /// The nodes that answer no probe, the last of which begins after `patience`.
 fn silent_nodes(
-    mut nodes: Vec<&Value>,
+    mut nodes: Vec<&Node>,
     patience: Duration,
-    mut answers: impl FnMut(&Value) -> Result<bool>,
-) -> Result<Vec<&Value>> {
+    mut answers: impl FnMut(&Node) -> Result<bool>,
+) -> Result<Vec<&Node>> {
     let began = Instant::now();
     for node in &nodes {
-        say!("waiting up to {} s for node {} to answer", patience.as_secs(), name(node));
+        say!("waiting up to {} s for node {} to answer", patience.as_secs(), node.name());
     }
 
     loop {
@@ -497,7 +495,10 @@ fn silent_nodes(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::testing::typed;
 
     #[test]
     fn the_first_format_of_an_unfinished_restore_is_read() {
@@ -530,7 +531,7 @@ mod tests {
 
     #[test]
     fn a_node_that_misses_a_probe_is_not_lost() {
-        let node = Value::Null;
+        let node = Node::default();
         let mut answers = [false, true].into_iter();
 
         assert!(
@@ -542,8 +543,8 @@ mod tests {
     #[test]
     fn each_volume_that_was_not_rolled_back_is_named_with_its_command() {
         let volumes = [("shop", "db"), ("shop", "photos"), ("wiki", "db")].map(|(scope, claim)| {
-            Volume(serde_json::json!({"metadata": {"name": format!("{scope}-{claim}")},
-                "spec": {"local": {"path": "/v"}, "claimRef": {"namespace": scope, "name": claim}}}))
+            Volume(typed(json!({"metadata": {"name": format!("{scope}-{claim}")},
+                "spec": {"local": {"path": "/v"}, "claimRef": {"namespace": scope, "name": claim}}})))
         });
         let saved = plan::Saved {
             place: volumes[2].clone(),
@@ -556,7 +557,7 @@ mod tests {
         let written = plan::Transfer {
             volume: volumes[2].clone(),
             origin: plan::Origin::Backup(saved),
-            node: Value::Null,
+            node: Node::default(),
         };
         let plan = Plan { lost_volumes: vec![written], ..Plan::default() };
 

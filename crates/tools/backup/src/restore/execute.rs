@@ -6,10 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use api::value::Read as _;
 use serde_json::{Value, json};
 use terminal::{Consent, WithoutTerminal};
+use undo::object::Id;
 use undo::recreate::outcome;
+use undo::typed::{PersistentVolume, Pod};
 
 use super::in_place::{self, Target};
 use super::options::Options;
@@ -17,13 +18,15 @@ use super::plan::{Plan, Transfer};
 use super::project_folders::MissingFolders;
 use super::source::{Restore, VolumeCopy};
 use super::{lost_volumes, occupied, survey};
-use crate::api::{Api, VOLUMES, block_on, name, namespace, wait_until};
+use crate::connection::Connection;
 use crate::files::Selection;
 use crate::output::say;
 use crate::projects;
-use crate::rebind::{self, Journal};
+use crate::rebind::{self, Journal, patch_volume};
 use crate::roots::{HostPath, Root};
 use crate::volumes::Volume;
+use crate::wait::{Wait, wait_until};
+use crate::workloads::Workload;
 
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -114,7 +117,7 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
         if found.is_admitted && !must_wait { targets.push(target) } else { postponed.push(target) }
     }
 
-    block_on(plan.values.write(&api.objects()))?;
+    plan.values.write(api).wait()?;
     source.ways_back.borrow_mut().extend(plan.values.ways_back().into_iter().chain(plan.next_step.clone()));
 
     for (saved, host) in &plan.adopted {
@@ -152,7 +155,7 @@ fn declare_again(restore: &Restore<'_>, saved: &HostPath) -> Result<()> {
 }
 
 /// Gives the claims that exist their files. Returns the volumes that have got the backup's.
-pub fn mend_volumes(restore: &Restore<'_>, plan: &Plan, stored_pods: &[Value]) -> Result<Vec<Volume>> {
+pub fn mend_volumes(restore: &Restore<'_>, plan: &Plan, stored_pods: &[Pod]) -> Result<Vec<Volume>> {
     let api = restore.api;
     if !plan.moved_volumes.is_empty() {
         Journal { volumes: plan.moved_volumes.clone(), ..Journal::default() }.save(api, restore.lock)?;
@@ -160,19 +163,16 @@ pub fn mend_volumes(restore: &Restore<'_>, plan: &Plan, stored_pods: &[Value]) -
     }
 
     for volume in &plan.reservations {
-        let path = format!("{VOLUMES}/{}", name(volume));
-        let live = api.require(&path)?;
+        let live: PersistentVolume = api.get_object(None, volume.name()).wait()?;
         ensure!(
-            live["spec"]["claimRef"] == volume["spec"]["claimRef"],
+            live.spec().claim_ref == volume.spec().claim_ref,
             "the volume {} has changed meanwhile",
-            name(volume)
+            volume.name()
         );
 
-        let metadata = json!({"resourceVersion": live["metadata"]["resourceVersion"]});
-        api.patch(
-            &path,
-            &json!({"metadata": metadata, "spec": {"claimRef": {"uid": null, "resourceVersion": null}}}),
-        )?;
+        let metadata = json!({"resourceVersion": live.metadata.resource_version});
+        let spec = json!({"claimRef": {"uid": null, "resourceVersion": null}});
+        patch_volume(api, volume.name(), json!({"metadata": metadata, "spec": spec}))?;
     }
 
     lost_volumes::execute(restore, &plan.lost_volumes, stored_pods)
@@ -211,7 +211,7 @@ pub fn check(restore: &Restore<'_>, plan: &Plan, workloads: &[Value]) -> Result<
 
     let mut absent = BTreeSet::new();
     for Transfer { volume, .. } in plan.new_volumes.iter().chain(&plan.lost_volumes) {
-        let live = api.get(&format!("{VOLUMES}/{}", volume.name()))?.map(Volume);
+        let live = api.find_object(None, volume.name()).wait()?.map(Volume);
         let has_directory = |live: Volume| {
             volume_copy::client::exists(api.connect(live.node()).ok()?, live.path().as_ref()).ok()
         };
@@ -231,8 +231,8 @@ pub fn check(restore: &Restore<'_>, plan: &Plan, workloads: &[Value]) -> Result<
     }
 
     let mut claims = plan.claims.clone();
-    claims.retain(|claim| !absent.contains(claim.text("spec.volumeName")));
-    let unbound = block_on(outcome::await_binding(&api.objects(), &claims))?;
+    claims.retain(|claim| !absent.contains(claim.volume_name()));
+    let unbound = outcome::await_binding(api, &claims).wait()?;
     gaps.extend(unbound.iter().map(|id| format!("{id} is not bound to its volume")));
     if source.damaged.get() > 0 {
         gaps.push(format!(
@@ -247,52 +247,55 @@ pub fn check(restore: &Restore<'_>, plan: &Plan, workloads: &[Value]) -> Result<
     let mut workloads = workloads.to_vec();
     for pod in &plan.stale_pods {
         if api
-            .same_pod(pod)?
+            .refresh(pod)
+            .wait()?
             .is_some_and(|live| !running_containers(&live).is_disjoint(&running_containers(pod)))
         {
             say!(
                 "Not ready: the pod {}/{} still runs on the lost directory. Save what it has open, and replace it",
-                namespace(pod),
-                name(pod)
+                pod.namespace(),
+                pod.name()
             );
             workloads.retain(|workload| !has_pod(workload, pod));
         }
     }
     report_readiness(api, options, &workloads)?;
-    block_on(plan.values.check(&api.objects()))?;
+    plan.values.check(api).wait()?;
     Ok(gaps.is_empty() && source.failed_hooks.borrow().is_empty())
 }
 
-fn running_containers(pod: &Value) -> BTreeSet<&str> {
-    let running =
-        pod.list("status.containerStatuses").iter().filter(|status| status["state"]["running"].is_object());
-    running.map(|status| status.text("containerID")).collect()
+fn running_containers(pod: &Pod) -> BTreeSet<&Option<String>> {
+    pod.running_containers().map(|status| &status.container_id).collect()
 }
 
-/// Whether the workload is that pod, or selects or owns it.
-pub fn has_pod(workload: &Value, pod: &Value) -> bool {
+/// Whether the workload, which may be of any kind, is that pod, or selects or owns it.
+pub fn has_pod(workload: &Value, pod: &Pod) -> bool {
+    let id = Id::of(workload);
     let matches = match workload["spec"]["selector"]["matchLabels"].as_object() {
-        Some(labels) => labels.iter().all(|(key, value)| pod["metadata"]["labels"][key] == *value),
-        None => name(workload) == name(pod),
+        Some(labels) => labels.iter().all(|(key, value)| pod.label(key) == value.as_str()),
+        None => id.name == pod.name(),
     };
     // A Job that was created again has another selector than the stored one.
-    let is_owner = crate::api::controller(pod).is_some_and(|owner| owner["name"] == name(workload));
-    (matches || is_owner) && namespace(workload) == namespace(pod)
+    let is_owner = pod.controller().is_some_and(|owner| owner.name == id.name);
+    (matches || is_owner) && id.namespace == pod.namespace()
 }
 
 /// The workloads and the pods without a controller that run in the `wanted` namespaces.
-pub fn live_workloads(api: &Api, wanted: impl Fn(&str) -> bool) -> Result<Vec<Value>> {
-    let mut workloads = api.list(crate::api::PODS)?;
-    workloads.retain(|pod| crate::api::controller(pod).is_none() && pod["status"]["phase"] != "Failed");
-    workloads.retain(|pod| !crate::mounts::is_holder(pod));
-    workloads.extend(api.workloads()?);
-    workloads.extend(projects::running_jobs(api)?);
-    workloads.retain(|workload| wanted(namespace(workload)));
+pub fn live_workloads(api: &Connection, wanted: impl Fn(&str) -> bool) -> Result<Vec<Value>> {
+    let mut pods = api.list_all::<Pod>().wait()?;
+    pods.retain(|pod| {
+        pod.controller().is_none() && pod.phase() != "Failed" && !crate::mounts::is_holder(pod)
+    });
+
+    let mut workloads = Vec::from_iter(pods.into_iter().map(Value::from));
+    workloads.extend(Workload::read_lasting(api)?.into_iter().map(|workload| workload.object));
+    workloads.extend(projects::running_jobs(api)?.into_iter().map(Value::from));
+    workloads.retain(|workload| wanted(undo::object::namespace(workload)));
     Ok(workloads)
 }
 
-pub fn report_readiness(api: &Api, options: &Options, workloads: &[Value]) -> Result<()> {
-    let readiness = block_on(outcome::await_readiness(&api.objects(), workloads, options.wait_timeout))?;
+pub fn report_readiness(api: &Connection, options: &Options, workloads: &[Value]) -> Result<()> {
+    let readiness = outcome::await_readiness(api, workloads, options.wait_timeout).wait()?;
     readiness.lines().iter().for_each(|line| say!("{line}"));
     Ok(())
 }

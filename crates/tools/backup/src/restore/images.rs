@@ -1,20 +1,19 @@
 //! Imports the images that restored workloads need.
 
 use anyhow::Result;
-use api::value::Read as _;
-use serde_json::Value;
+use undo::typed::{Node, Pod};
 
 use super::source::Restore;
-use crate::api::{NODES, PODS, is_ready, name};
 use crate::catalog::Backup;
 use crate::images::{import, is_used_by, lacking};
 use crate::index::{IMAGES_FILE, SavedImages};
 use crate::output::say;
-use crate::volumes::is_pod;
+use crate::wait::Wait;
 
 /// Gives a node the saved images that `workloads` name and it lacks. A failure is only a warning, as it must not keep
 /// data from being restored.
-pub fn restore(restore: &Restore<'_>, node: &str, workloads: &[&Value]) {
+pub fn restore<'a>(restore: &Restore<'_>, node: &str, workloads: impl IntoIterator<Item = &'a Pod>) {
+    let workloads = &Vec::from_iter(workloads);
     // Of several images with one name, the first is imported. That should be the one that the node had in this backup.
     let mut archives: Vec<_> = restore.source.images.iter().collect();
     archives.sort_by_key(|(backup, saved)| saved.node != node || backup.name != restore.source.backup.name);
@@ -28,16 +27,11 @@ pub fn restore(restore: &Restore<'_>, node: &str, workloads: &[&Value]) {
 
 /// Serves the pods that wait on any node: those without volumes go wherever the scheduler puts them.
 pub fn restore_for_pending(context: &Restore<'_>) -> Result<()> {
-    let mut pods = context.api.list(PODS)?;
-    let chosen = context.options.into.as_ref().or(context.options.namespace.as_ref());
-    pods.retain(|pod| {
-        pod["status"]["phase"] == "Pending"
-            && chosen.is_none_or(|chosen| pod["metadata"]["namespace"] == *chosen)
-    });
+    let mut pods = context.api.list_all::<Pod>().wait()?;
+    pods.retain(|pod| pod.phase() == "Pending" && context.options.covers(pod.namespace()));
 
-    for node in context.api.list(NODES)?.iter().filter(|node| is_ready(node)).map(name) {
-        let waiting: Vec<&Value> = pods.iter().filter(|pod| pod["spec"]["nodeName"] == node).collect();
-        restore(context, node, &waiting);
+    for node in context.api.list_all::<Node>().wait()?.iter().filter(|node| node.is_ready()).map(Node::name) {
+        restore(context, node, pods.iter().filter(|pod| pod.is_on(node)));
     }
     Ok(())
 }
@@ -47,7 +41,7 @@ fn restore_archive(
     backup: &Backup,
     saved: &SavedImages,
     node: &str,
-    workloads: &[&Value],
+    workloads: &[&Pod],
 ) -> Result<()> {
     let Restore { api, source, .. } = *restore;
     let mut names = saved.names.clone();
@@ -55,8 +49,8 @@ fn restore_archive(
 
     let mut names = lacking(api, node, names)?;
     if saved.file != IMAGES_FILE && !names.is_empty() {
-        let stored = source.workloads()?;
-        names.retain(|image| may_supply(&saved.node, image, stored));
+        let stored = source.pods()?;
+        names.retain(|image| may_supply(&saved.node, image, &stored));
     }
     if names.is_empty() {
         return Ok(());
@@ -65,18 +59,12 @@ fn restore_archive(
 }
 
 /// A node does not supply an image that only the pods of other nodes ran, or that one of those had from a registry.
-fn may_supply(node: &str, image: &str, stored: &[Value]) -> bool {
-    let pods = stored
-        .iter()
-        .filter(|pod| is_pod(pod) && pod["status"]["phase"] != "Pending" && is_used_by(image, pod));
-    let (own, others): (Vec<&Value>, Vec<&Value>) = pods.partition(|pod| pod["spec"]["nodeName"] == node);
+fn may_supply(node: &str, image: &str, stored: &[Pod]) -> bool {
+    let pods = stored.iter().filter(|pod| pod.phase() != "Pending" && is_used_by(image, pod));
+    let (own, others): (Vec<&Pod>, Vec<&Pod>) = pods.partition(|pod| pod.is_on(node));
 
-    let mut containers = others
-        .iter()
-        .flat_map(|pod| ["containerStatuses", "initContainerStatuses"].map(|list| pod["status"].list(list)))
-        .flatten();
-    let was_pulled =
-        containers.any(|container| container["image"] == image && container.text("imageID").contains('@'));
+    let mut containers = others.iter().flat_map(|pod| pod.statuses());
+    let was_pulled = containers.any(|container| container.image == image && container.image_id.contains('@'));
     others.is_empty() || !own.is_empty() && !was_pulled
 }
 
@@ -85,12 +73,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::testing::typed;
 
     #[test]
     fn a_node_does_not_supply_the_images_of_other_nodes_pods() {
-        let pod = |node: &str, phase: &str, id: &str| {
-            json!({"apiVersion": "v1", "kind": "Pod", "spec": {"nodeName": node, "containers": [{"image": "app"}]},
-                "status": {"phase": phase, "containerStatuses": [{"image": "app", "imageID": id}]}})
+        let pod = |node: &str, phase: &str, id: &str| -> Pod {
+            typed(json!({"spec": {"nodeName": node, "containers": [{"image": "app"}]},
+                "status": {"phase": phase, "containerStatuses": [{"image": "app", "imageID": id}]}}))
         };
         for (stored, is_allowed) in [
             (vec![], true),

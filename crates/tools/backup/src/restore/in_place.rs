@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::{Value, json};
+use serde_json::json;
+use undo::typed::{Claim, Namespace, PersistentVolume, Pod};
 use volume_copy::awaited::Hold;
 use volume_copy::{aside, client};
 
@@ -16,16 +17,18 @@ use super::occupied;
 use super::options::Options;
 use super::plan::occupant::{path_receipt, volume_receipt};
 use super::source::{RESTORED_FROM, Restore};
-use crate::api::{Api, NAMESPACES, PODS, VOLUMES, controller, is_terminating, name, namespace, uid};
+use crate::connection::Connection;
 use crate::files::{Changes, Destination, Files, Selection};
 use crate::inventory::writes_to;
 use crate::mounts::{self, Mount};
 use crate::output::say;
+use crate::pods::stop_all;
 use crate::projects::Project;
-use crate::rebind::{self, Journal};
+use crate::rebind::{self, Journal, patch_volume};
 use crate::roots::{HostPath, Root};
 use crate::status::Status;
-use crate::volumes::{Volume, host_mounts, is_running};
+use crate::volumes::{Volume, host_mounts};
+use crate::wait::Wait;
 
 #[derive(Clone)]
 pub struct Target<'a> {
@@ -41,8 +44,8 @@ pub fn everything() -> Selection {
 }
 
 /// Whether a claim still exists once its pods are stopped.
-pub fn outlasts_pods(claim: &Value) -> bool {
-    !is_terminating(claim) && controller(claim).is_none_or(|owner| owner["kind"] != "Pod")
+pub fn outlasts_pods(claim: &Claim) -> bool {
+    !claim.is_terminating() && !claim.is_controlled_by("Pod")
 }
 
 impl Target<'_> {
@@ -97,7 +100,13 @@ impl Target<'_> {
             return Ok(());
         }
 
-        for project in restore.api.list(NAMESPACES)?.iter().filter_map(Project::of_object) {
+        for project in restore
+            .api
+            .list_all::<Namespace>()
+            .wait()?
+            .iter()
+            .filter_map(|scope| Project::of(&scope.metadata))
+        {
             if project.files.iter().any(|file| Path::new(file).starts_with(&host.path)) {
                 let command = undo::advice::isopod("compose up");
                 say!(
@@ -164,7 +173,7 @@ impl Target<'_> {
             // An older node keeps no receipts, and without one a repeated restore would overwrite the files again.
             if !is_recorded && let Root::Volume(volume) = &self.root {
                 let patch = json!({"metadata": {"annotations": {RESTORED_FROM: receipt}}});
-                api.patch(&format!("{VOLUMES}/{}", volume.name()), &patch)?;
+                patch_volume(api, volume.name(), patch)?;
             }
         }
         Ok(())
@@ -191,13 +200,13 @@ pub enum Stop {
     RunningPods,
 }
 
-pub fn hold(api: &Api, node: &str, path: &str, hold: Hold) -> Result<()> {
+pub fn hold(api: &Connection, node: &str, path: &str, hold: Hold) -> Result<()> {
     client::hold(api.connect(node)?, Path::new(path), hold)
         .with_context(|| format!("cannot tell node {node} whether pods may use {path}"))
 }
 
 /// Whether pods wait for the place to get its files.
-pub fn is_held(api: &Api, root: &Root) -> Result<bool> {
+pub fn is_held(api: &Connection, root: &Root) -> Result<bool> {
     Ok(match root.mounted() {
         Some(volume) => mounts::is_restoring(&mounts::claim_of(api, volume)?),
         None => super::survey::find(api, &root.location())?.is_held,
@@ -205,26 +214,27 @@ pub fn is_held(api: &Api, root: &Root) -> Result<bool> {
 }
 
 /// The pods that write to one of the targets, or mount it or a part of it.
-pub fn users(api: &Api, targets: &[Target<'_>]) -> Result<Vec<Value>> {
+pub fn users(api: &Connection, targets: &[Target<'_>]) -> Result<Vec<Pod>> {
     users_of(api, &Vec::from_iter(targets.iter().map(|target| &target.root)))
 }
 
 /// As [`users`], for any places.
-pub fn users_of(api: &Api, roots: &[&Root]) -> Result<Vec<Value>> {
-    let volumes: Vec<Volume> = api.list(VOLUMES)?.iter().map(Volume::stored).collect();
-    let uses = |pod: &Value, root: &Root| {
+pub fn users_of(api: &Connection, roots: &[&Root]) -> Result<Vec<Pod>> {
+    let volumes: Vec<Volume> =
+        api.list_all::<PersistentVolume>().wait()?.iter().map(Volume::stored).collect();
+    let uses = |pod: &Pod, root: &Root| {
         if let Some(volume) = root.mounted() {
             return volume.is_used_by(pod) && !mounts::is_holder(pod);
         }
 
         let is_within = |path: &str| Path::new(path).starts_with(root.path());
-        let mounts = host_mounts(&pod["spec"]).iter().any(|mount| is_within(&mount.path))
+        let mounts = host_mounts(pod).iter().any(|mount| is_within(&mount.path))
             || volumes.iter().any(|volume| is_within(volume.path()) && volume.is_used_by(pod));
-        mounts && pod["spec"]["nodeName"] == root.node() || writes_to(pod, root, &[])
+        mounts && pod.is_on(root.node()) || writes_to(pod, root, &[])
     };
 
-    let mut pods = api.list(PODS)?;
-    pods.retain(|pod| pod["status"]["phase"] != "Succeeded" && pod["status"]["phase"] != "Failed");
+    let mut pods = api.list_all::<Pod>().wait()?;
+    pods.retain(|pod| !pod.has_ended());
     pods.retain(|pod| roots.iter().any(|root| uses(pod, root)));
     Ok(pods)
 }
@@ -291,27 +301,27 @@ pub fn report(
 }
 
 /// Deleting a static pod's object would not stop it.
-pub fn refuse_static_pods(pods: &[Value]) -> Result<()> {
-    if let Some(pod) = pods.iter().find(|pod| controller(pod).is_some_and(|owner| owner["kind"] == "Node")) {
-        anyhow::bail!("the static pod {} uses the files. Move its manifest away first", name(pod));
+pub fn refuse_static_pods(pods: &[Pod]) -> Result<()> {
+    if let Some(pod) = pods.iter().find(|pod| pod.is_controlled_by("Node")) {
+        anyhow::bail!("the static pod {} uses the files. Move its manifest away first", pod.name());
     }
     Ok(())
 }
 
 /// The place's own path, and those above it through which the pods can write to it.
-pub fn paths_to_hold(root: &Root, pods: &[Value]) -> Vec<String> {
+pub fn paths_to_hold(root: &Root, pods: &[Pod]) -> Vec<String> {
     if root.mounted().is_some() {
         return Vec::new();
     }
 
-    let mounts = pods.iter().flat_map(|pod| host_mounts(&pod["spec"]));
+    let mounts = pods.iter().flat_map(host_mounts);
     let above = mounts.filter(|mount| {
         mount.is_writable && mount.reaches(root.path()) && Path::new(root.path()).starts_with(&mount.path)
     });
     above.map(|mount| mount.path).chain([root.path().to_owned()]).collect()
 }
 
-fn hold_all(api: &Api, targets: &[Target<'_>], selection: &Selection, stop: Stop) -> Result<()> {
+fn hold_all(api: &Connection, targets: &[Target<'_>], selection: &Selection, stop: Stop) -> Result<()> {
     let pods = users(api, targets)?;
     refuse_static_pods(&pods)?;
 
@@ -343,33 +353,22 @@ fn stop_pods(restore: &Restore<'_>, targets: &[Target<'_>], stop: Stop) -> Resul
     let api = restore.api;
     let mut pods = users(api, targets)?;
     let displaces = targets.iter().any(|target| target.occupant.is_some());
-    pods.retain(|pod| stop == Stop::AllPods || displaces || is_running(pod));
+    pods.retain(|pod| stop == Stop::AllPods || displaces || pod.is_running());
 
     journal_for(api, &pods)?.save(api, restore.lock)?;
-    delete_pods(api, &pods)?;
+    stop_all(api, &pods)?;
     rebind::complete(api, restore.lock)
 }
 
 /// What no controller would create again after the deletion of these pods.
-pub fn journal_for(api: &Api, pods: &[Value]) -> Result<Journal> {
-    let bare = pods.iter().filter(|pod| controller(pod).is_none()).cloned().collect();
+pub fn journal_for(api: &Connection, pods: &[Pod]) -> Result<Journal> {
+    let bare = pods.iter().filter(|pod| pod.controller().is_none()).cloned().collect();
     let mut jobs = crate::projects::running_jobs(api)?;
-    jobs.retain(|job| pods.iter().filter_map(controller).any(|owner| owner["uid"] == uid(job)));
+    jobs.retain(|job| pods.iter().filter_map(Pod::controller).any(|owner| owner.uid == job.uid()));
     Ok(Journal { pods: bare, jobs, ..Journal::default() })
 }
 
-/// Returns once their containers have ended.
-pub fn delete_pods(api: &Api, pods: &[Value]) -> Result<()> {
-    for pod in pods {
-        say!("stopping the pod {}/{}. If this command is interrupted, repeat it", namespace(pod), name(pod));
-        // Without a grace period, the object would go before its containers.
-        api.delete_pod(pod, (pod["spec"]["terminationGracePeriodSeconds"] == 0).then_some(1))?;
-    }
-
-    pods.iter().try_for_each(|pod| rebind::await_deletion(api, pod))
-}
-
-fn release_all(api: &Api, targets: &[Target<'_>]) -> Result<()> {
+fn release_all(api: &Connection, targets: &[Target<'_>]) -> Result<()> {
     let mut status = Status::load(api)?;
     for Target { root, .. } in targets {
         for path in status.rewrites.remove(&root.key()).unwrap_or_default().held {
@@ -383,7 +382,7 @@ fn release_all(api: &Api, targets: &[Target<'_>]) -> Result<()> {
 }
 
 /// Lets pods use a path that keeps its files, although an earlier restore meant to move them aside.
-pub fn release_kept(api: &Api, host: &HostPath) -> Result<()> {
+pub fn release_kept(api: &Connection, host: &HostPath) -> Result<()> {
     let mut status = Status::load(api)?;
     for path in abandon(&mut status, host) {
         hold(api, &host.node, &path, Hold::Released)?;

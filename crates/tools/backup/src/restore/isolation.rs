@@ -1,10 +1,9 @@
 //! Rewrites the copy of a namespace so that it neither reaches nor displaces the original. Pure.
 
 use serde_json::{Value, json};
-use undo::object::{Id, is_custom, kind, remove};
+use undo::object::{Id, is_custom, kind, name, remove};
 
-use crate::api::name;
-use crate::volumes::{POD_SPECS, pod_spec};
+use crate::workloads::{POD_SPECS, pod_template};
 
 /// The NetworkPolicy that keeps a copy's connections within its namespace.
 pub const POLICY: &str = "isopod-isolated-copy";
@@ -37,7 +36,7 @@ pub fn isolate(objects: &mut Vec<Value>, namespace: &str) -> Vec<String> {
 }
 
 /// Leaves the copy only the API server's port on its node. The Ingress proxy there would lead to the original.
-pub fn limit_own_node(objects: &mut [Value], api_port: Option<u64>) {
+pub fn limit_own_node(objects: &mut [Value], api_port: Option<i32>) {
     let ports = api_port.map(|port| port.to_string()).unwrap_or_default();
     for policy in objects.iter_mut().filter(|object| kind(object) == NETWORK_POLICY && name(object) == POLICY)
     {
@@ -52,7 +51,7 @@ pub fn reason_to_omit(object: &Value) -> Option<&'static str> {
             Some("it could take the original's requests")
         }
         ("helm.cattle.io", _) => Some("Helm would install the original's settings"),
-        _ if pod_spec(object).is_some_and(|spec| spec["hostNetwork"] == true) => {
+        _ if pod_template(object).is_some_and(|pod| pod["spec"]["hostNetwork"] == true) => {
             Some("it uses the host's network")
         }
         _ => None,
@@ -99,7 +98,7 @@ fn confine(object: &mut Value) -> Option<&'static str> {
 
 /// With a priority, the copy could preempt pods of the original. Returns whether it had one.
 fn remove_priority(object: &mut Value) -> bool {
-    let has_class = pod_spec(object).is_some_and(|spec| spec["priorityClassName"].is_string());
+    let has_class = pod_template(object).is_some_and(|pod| pod["spec"]["priorityClassName"].is_string());
     for spec in POD_SPECS.iter().filter(|_| has_class) {
         remove(object, spec, &["priorityClassName", "priority", "preemptionPolicy"]);
     }

@@ -3,16 +3,18 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read as _;
-use serde_json::Value;
+use undo::local_volumes::{ListedDirectory, LocalVolumes};
+use undo::typed::Pod;
 
 use super::plan::{self, Origin, Transfer};
 use super::source::Restore;
 use super::{execute, hooks, images, mounted, survey};
-use crate::api::{Api, NODES, PODS, controller, name, namespace};
+use crate::connection::Connection;
 use crate::output::say;
+use crate::pods::delete_pod;
 use crate::rebind::{self, Journal};
 use crate::volumes::{LEFT_BEHIND, Volume};
+use crate::wait::Wait;
 
 pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     let Restore { api, source, options, .. } = *restore;
@@ -55,7 +57,7 @@ pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
 
 /// `stored_pods` are those of the backup: a pod without a controller is deleted with its Node. Returns the volumes that
 /// have got the backup's files.
-pub fn execute(restore: &Restore<'_>, lost: &[Transfer], stored_pods: &[Value]) -> Result<Vec<Volume>> {
+pub fn execute(restore: &Restore<'_>, lost: &[Transfer], stored_pods: &[Pod]) -> Result<Vec<Volume>> {
     let mut restored = Vec::new();
     for transfer in lost {
         mend(restore, transfer, stored_pods, &mut restored)
@@ -67,25 +69,24 @@ pub fn execute(restore: &Restore<'_>, lost: &[Transfer], stored_pods: &[Value]) 
 fn mend(
     restore: &Restore<'_>,
     transfer: &Transfer,
-    stored_pods: &[Value],
+    stored_pods: &[Pod],
     restored: &mut Vec<Volume>,
 ) -> Result<()> {
     let api = restore.api;
     let Transfer { volume, origin, node } = transfer;
-    let stays = name(node) == volume.node();
+    let stays = node.name() == volume.node();
 
-    let neighbours =
-        restore.source.workloads()?.iter().filter(|workload| namespace(workload) == volume.claim().0);
-    images::restore(restore, name(node), &neighbours.collect::<Vec<_>>());
+    let stored = restore.source.workloads()?.iter().map(|workload| &workload.pod);
+    images::restore(restore, node.name(), stored.filter(|pod| pod.namespace() == volume.claim().0));
 
     let placed = match origin {
         Origin::Trash => {
-            api.post(&format!("{}/restore", directory_route(transfer)?), &Value::Null)?;
+            LocalVolumes::restore(api, node.name(), volume.directory()).wait()?;
             say!("took {volume} from the trash of {}, whose files are newer than the backup", volume.node());
             return Ok(());
         }
         Origin::Directory(path) => {
-            say!("{volume} gets the directory {path}, which {} has already", name(node));
+            say!("{volume} gets the directory {path}, which {} has already", node.name());
             return point_to(restore, transfer, volume.placed(node, Path::new(path)), stored_pods);
         }
         Origin::Empty => Some(create_empty(api, transfer)?),
@@ -93,7 +94,7 @@ fn mend(
             // The init hook of a pod with several volumes runs before the first of them returns.
             let mut returning = hooks::due(stored_pods, std::slice::from_ref(volume), |_| false);
             returning.retain(|pod| !restored.iter().any(|earlier| earlier.is_used_by(pod)));
-            hooks::run_init(restore, name(node), &returning);
+            hooks::run_init(restore, node.name(), &returning);
 
             let copy = execute::copy_for(restore, transfer).context("the backup lacks a volume")?;
             let directory =
@@ -104,53 +105,50 @@ fn mend(
 
     let Some(mut placed) = placed.filter(|_| !stays) else { return Ok(()) };
     ensure!(api.node(volume.node())?.is_none(), "node {} has come back, and keeps {volume}", volume.node());
-    placed.0["metadata"]["annotations"][LEFT_BEHIND] = format!("{}:{}", volume.node(), volume.path()).into();
+    placed.0.annotate(LEFT_BEHIND, Some(&format!("{}:{}", volume.node(), volume.path())));
     say!("if {} still has its disk, newer files of {volume} stay there in {}", volume.node(), volume.path());
     point_to(restore, transfer, placed, stored_pods)
 }
 
-fn directory_route(Transfer { volume, node, .. }: &Transfer) -> Result<String> {
-    Ok(format!("{NODES}/{}/proxy/localVolumes/{}", name(node), client::path::segment(volume.directory())?))
-}
-
-fn create_empty(api: &Api, transfer: &Transfer) -> Result<Volume> {
+fn create_empty(api: &Connection, transfer: &Transfer) -> Result<Volume> {
     let Transfer { volume, node, .. } = transfer;
-    let mut route = format!("{}?size={}", directory_route(transfer)?, volume.capacity());
-    if let Some(root) = volume.0["metadata"]["annotations"][crate::roots::NODE_PATH].as_str() {
+    let mut route =
+        format!("{}?size={}", LocalVolumes::route(node.name(), volume.directory())?, volume.capacity());
+    if let Some(root) = volume.annotation(crate::roots::NODE_PATH) {
         route += &format!("&nodePath={}", client::path::query_value(root));
     }
 
-    let answer = api.put(&route)?;
-    let path = Path::new(answer.text("path"));
+    let created: ListedDirectory = api.request(http::Method::PUT, &route, None).wait()?;
+    let path = Path::new(&created.path);
     ensure!(
         path.ends_with(volume.directory()),
         "node {} has made another directory than that of {volume}",
-        name(node)
+        node.name()
     );
     say!("{volume} starts empty, because it opts out of backups");
     Ok(volume.placed(node, path))
 }
 
 /// Replaces the PersistentVolume, and the pods that wait for it on its former node.
-fn point_to(restore: &Restore<'_>, transfer: &Transfer, placed: Volume, stored_pods: &[Value]) -> Result<()> {
+fn point_to(restore: &Restore<'_>, transfer: &Transfer, placed: Volume, stored_pods: &[Pod]) -> Result<()> {
     let Restore { api, lock, .. } = *restore;
     let volume = &transfer.volume;
     let is_node_gone = api.node(volume.node())?.is_none();
 
-    let mut stranded = api.list(PODS)?;
-    stranded.retain(|pod| volume.is_used_by(pod) && pod["spec"]["nodeName"] == volume.node());
+    let mut stranded = api.list_all::<Pod>().wait()?;
+    stranded.retain(|pod| volume.is_used_by(pod) && pod.is_on(volume.node()));
     let known = stranded.iter().chain(stored_pods.iter().filter(|_| is_node_gone));
-    let mut pods: Vec<Value> =
-        known.filter(|pod| volume.is_used_by(pod) && controller(pod).is_none()).cloned().collect();
-    pods.sort_by(|a, b| name(a).cmp(name(b)));
-    pods.dedup_by(|a, b| name(a) == name(b));
+    let mut pods: Vec<Pod> =
+        known.filter(|pod| volume.is_used_by(pod) && pod.controller().is_none()).cloned().collect();
+    pods.sort_by(|a, b| a.name().cmp(b.name()));
+    pods.dedup_by(|a, b| a.name() == b.name());
 
     // Without a node, no kubelet will confirm their end.
-    stranded.iter().try_for_each(|pod| api.delete_pod(pod, is_node_gone.then_some(0)))?;
+    stranded.iter().try_for_each(|pod| delete_pod(api, pod, is_node_gone.then_some(0)))?;
     Journal { volumes: vec![placed], pods, ..Journal::default() }.save(api, lock)?;
     rebind::complete(api, lock)?;
 
-    let unpinned: Vec<Value> =
+    let unpinned: Vec<Pod> =
         stored_pods.iter().filter(|pod| !crate::projects::is_service(pod)).cloned().collect();
     rebind::warn_of_obstacles(volume, &unpinned, &transfer.node);
     Ok(())

@@ -31,17 +31,19 @@ pub use options::Options;
 pub use rollback::Handover;
 pub(crate) use source::RESTORED_FROM;
 use undo::advice;
+use undo::typed::PersistentVolume;
 
 pub use self::application::roll_back;
-use crate::api::{Api, VOLUMES};
 use crate::catalog::{Catalog, LATEST};
 use crate::config::Config;
+use crate::connection::Connection;
 use crate::lineage::Lineage;
 use crate::lock::{Lock, RepositoryUse};
 use crate::rebind;
 use crate::restic::Restic;
 use crate::status::Status;
 use crate::volumes::Volume;
+use crate::wait::Wait;
 use source::Source;
 
 /// Without a running server, restores the whole cluster and starts it. In a running cluster, restores a namespace or the
@@ -100,7 +102,17 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
     );
     let api = machine.connect()?;
     let own_cluster = Lineage::load(&api)?;
-    let backup = catalog.select(&options.backup, Some(&own_cluster))?;
+    let backup = catalog.select(&options.backup, Some(&own_cluster));
+    if let Some(scope) = options.namespace.as_deref().filter(|_| options.backup == LATEST)
+        && let Some(newer) = catalog.newer_of_an_application(backup.as_ref().ok().copied(), scope)
+    {
+        terminal::note!(
+            "note: backup {} has the newest files of an application in {scope}. For those, name it instead of {LATEST}",
+            newer.name
+        );
+    }
+
+    let backup = backup?;
     ensure!(
         options.namespace.is_some() || backup.lineage.root() == own_cluster.root(),
         "backup {} is of another cluster than the one that runs here. Restore a part of it with --namespace, or replace \
@@ -108,15 +120,6 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
         backup.name,
         advice::isopod("down")
     );
-
-    if let Some(scope) = options.namespace.as_deref().filter(|_| options.backup == LATEST)
-        && let Some(newer) = catalog.newer_of_an_application(backup, scope)
-    {
-        terminal::note!(
-            "note: backup {} has newer files of an application in {scope}. For those, name it",
-            newer.name
-        );
-    }
 
     let source = Source::open(&restic, &catalog, backup, options)?;
     in_running_cluster(config, &api, source, options, |restore| match &options.namespace {
@@ -129,7 +132,7 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
 /// Does what precedes and follows every restore into a running cluster.
 fn in_running_cluster(
     config: &Config,
-    api: &Api,
+    api: &Connection,
     mut source: Source<'_>,
     options: &Options,
     act: impl FnOnce(&source::Restore<'_>) -> Result<()>,
@@ -141,7 +144,10 @@ fn in_running_cluster(
     if options.is_copy() {
         source.add_paths_as_volumes();
     }
-    source.add_origins(source.catalog, api.list(VOLUMES)?.iter().filter_map(Volume::of).collect())?;
+    source.add_origins(
+        source.catalog,
+        api.list_all::<PersistentVolume>().wait()?.iter().filter_map(Volume::of).collect(),
+    )?;
 
     let outcome = act(&source::Restore { config, api, lock: &lock, source: &source, options });
 

@@ -4,10 +4,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read as _;
-use serde_json::{Value, json};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use terminal::{Steps, WithoutTerminal};
 use undo::advice;
+use undo::typed::{Claim, PersistentVolume, Pod, Whole};
 use volume_copy::mounted::RESTORING;
 
 use super::hooks;
@@ -15,7 +16,7 @@ use super::in_place::{self, Stop, Target};
 use super::options::Options;
 use super::plan::mounted::{Action, MountedClaim, ask_for_new_volume};
 use super::source::Restore;
-use crate::api::{Api, NAMESPACES, VOLUMES, claim_path, name, uid, wait_until};
+use crate::connection::Connection;
 use crate::files::{Destination, Selection};
 use crate::mounts::{self, Holder, MOUNT_TIMEOUT, Mount, best_user, sharing};
 use crate::output::say;
@@ -23,6 +24,7 @@ use crate::rebind::{self, Journal, NewClaim};
 use crate::roots::Root;
 use crate::status::Status;
 use crate::volumes::{Volume, claims_of};
+use crate::wait::{Wait, wait_until};
 
 const SCHEDULING_PATIENCE: Duration = Duration::from_secs(20);
 
@@ -48,7 +50,7 @@ pub fn check(restore: &Restore<'_>, claims: &[MountedClaim]) -> Result<()> {
     Ok(())
 }
 
-fn check_claim(api: &Api, claim: &MountedClaim) -> Result<()> {
+fn check_claim(api: &Connection, claim: &MountedClaim) -> Result<()> {
     let label = claim.label();
     Holder::check_admission(api, claim.key()).with_context(|| format!("cannot restore {label}"))?;
     if !claim.is_replaced {
@@ -56,20 +58,20 @@ fn check_claim(api: &Api, claim: &MountedClaim) -> Result<()> {
     }
 
     let live = live_claim(api, claim)?;
-    let class = live.text("spec.storageClassName");
+    let class = live.class();
     ensure!(
-        api.list("/apis/storage.k8s.io/v1/storageclasses")?.iter().any(|known| name(known) == class),
+        api.list_all::<Whole<StorageClass>>().wait()?.iter().any(|known| known.name() == class),
         "{label} needs the StorageClass {class:?} for a new volume. Create it, and repeat the command"
     );
 
     let root = Root::Volume(claim.saved.place.clone());
     for pod in in_place::users_of(api, &[&root])? {
-        let Some(node) = pod["spec"]["nodeName"].as_str() else { continue };
+        let Some(node) = pod.node() else { continue };
         ensure!(
-            api.node(node)?.is_none_or(|node| crate::api::is_ready(&node)),
+            api.node(node)?.is_none_or(|node| node.is_ready()),
             "the pod {} uses {label} and cannot be stopped, because its node is not Ready. If that machine is lost, \
              run {}, and repeat the command",
-            name(&pod),
+            pod.name(),
             advice::kubectl(&format!("delete node {node}"))
         );
     }
@@ -81,7 +83,7 @@ pub fn restore(
     restore: &Restore<'_>,
     cluster: &str,
     claims: &[MountedClaim],
-    stored_pods: &[Value],
+    stored_pods: &[Pod],
     restored: &mut Vec<Volume>,
     before: &mut hooks::Before,
 ) -> Result<()> {
@@ -131,22 +133,22 @@ pub fn restore(
     Ok(())
 }
 
-fn live_claim(api: &Api, claim: &MountedClaim) -> Result<Value> {
-    api.require(&claim_path(&claim.namespace, &claim.name)?)
+fn live_claim(api: &Connection, claim: &MountedClaim) -> Result<Claim> {
+    Ok(api.get_object(Some(&claim.namespace), &claim.name).wait()?)
 }
 
 /// Whether a running pod shows that the volume has its files, so that it needs no holder.
-fn is_in_order(api: &Api, claim: &MountedClaim, status: &Status) -> Result<bool> {
+fn is_in_order(api: &Connection, claim: &MountedClaim, status: &Status) -> Result<bool> {
     if claim.is_held {
         return Ok(false);
     }
 
-    let volume = api.require(&format!("{VOLUMES}/{}", live_claim(api, claim)?.text("spec.volumeName")))?;
+    let volume = api.get_object(None, live_claim(api, claim)?.volume_name()).wait()?;
     let Some(mount) = Mount::of_user(api, &Volume::stored(&volume))? else { return Ok(false) };
     Ok(claim.decide(&mount, status.rewrites.get(mount.volume.name()))? == Action::Keep)
 }
 
-fn keep(api: &Api, claim: &MountedClaim) -> Result<()> {
+fn keep(api: &Connection, claim: &MountedClaim) -> Result<()> {
     say!(
         "{} keeps the files that its volume has. For the backup's, use --claim {}",
         claim.label(),
@@ -158,18 +160,18 @@ fn keep(api: &Api, claim: &MountedClaim) -> Result<()> {
 fn start_holder<'a>(
     restore: &Restore<'a>,
     claim: &MountedClaim,
-    stored_pods: &[Value],
+    stored_pods: &[Pod],
     scheduled_by: Instant,
 ) -> Result<Holder<'a>> {
     let api = restore.api;
 
     // Without an application's pod, the scheduler places the holder alone.
     let stored_user = stored_pods.iter().find(|pod| claims_of(pod).any(|used| used == claim.key()));
-    let account = format!("{NAMESPACES}/{}/serviceaccounts/default", claim.namespace);
     let _ =
         wait_until("its pods have a node", scheduled_by.saturating_duration_since(Instant::now()), || {
-            let has_node = best_user(claim.key(), &mounts::pods_in(api, &claim.namespace)?).is_some();
-            Ok((has_node || stored_user.is_none() || !claim.is_held) && api.get(&account)?.is_some())
+            let has_node = best_user(claim.key(), &api.list_in(&claim.namespace).wait()?).is_some();
+            Ok((has_node || stored_user.is_none() || !claim.is_held)
+                && mounts::has_default_account(api, &claim.namespace)?)
         });
 
     say!("mounting the volume of {}", claim.label());
@@ -186,13 +188,23 @@ fn replace_claims(restore: &Restore<'_>, claims: &[MountedClaim]) -> Result<()> 
         check_claim(api, claim)?;
 
         let old = mounts::claim_of(api, &claim.saved.place)?;
-        let mut new = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": old["spec"]});
-        for field in ["namespace", "name", "labels", "annotations", "ownerReferences"] {
-            new["metadata"][field] = old["metadata"][field].clone();
-        }
+        let mut new = old.clone();
+        new.edit(|claim| {
+            let ObjectMeta { namespace, name, labels, annotations, owner_references, .. } =
+                std::mem::take(&mut claim.metadata);
+            claim.metadata = ObjectMeta {
+                namespace,
+                name,
+                labels,
+                annotations,
+                owner_references,
+                ..ObjectMeta::default()
+            };
+            claim.status = None;
+        });
         ask_for_new_volume(&mut new);
 
-        new_claims.push(NewClaim { replaces: uid(&old).into(), claim: new });
+        new_claims.push(NewClaim { replaces: old.uid().into(), claim: new });
         roots.push(Root::Volume(claim.saved.place.clone()));
     }
     if new_claims.is_empty() {
@@ -216,7 +228,7 @@ fn examine<'a>(
     let live = live_claim(api, claim)?;
     let mount = holder.await_mount(deadline).map_err(|error| {
         let saved = &claim.saved.place;
-        let is_replaceable = saved.is_provisioned() && live["spec"]["volumeName"] == saved.name();
+        let is_replaceable = saved.is_provisioned() && live.volume_name() == saved.name();
         let other =
             is_replaceable.then(|| format!(". If the volume is lost for good, add --new-volume {saved}"));
         anyhow::anyhow!("{error:#}. Repeat the restore once its storage works{}", other.unwrap_or_default())
@@ -242,8 +254,8 @@ fn examine<'a>(
     ensure!(in_place::outlasts_pods(&live), "the claim would be deleted as soon as its pods stop");
 
     if action == Action::Displace {
-        let volumes = api.list(VOLUMES)?;
-        if let Some(other) = volumes.iter().find(|other| sharing::shares_files(&mount.volume.0, other)) {
+        let volumes = api.list_all::<PersistentVolume>().wait()?;
+        if let Some(other) = volumes.iter().find(|other| sharing::shares_files(&mount.volume, other)) {
             anyhow::bail!(
                 "it shares its files with {}. To replace them for both, stop that claim's pods, and use --claim {}",
                 Volume::stored(other),
@@ -256,7 +268,7 @@ fn examine<'a>(
 }
 
 /// A pod's hook runs before the first of its volumes is written.
-fn run_init_hooks(restore: &Restore<'_>, volumes: &[Volume], stored_pods: &[Value], restored: &[Volume]) {
+fn run_init_hooks(restore: &Restore<'_>, volumes: &[Volume], stored_pods: &[Pod], restored: &[Volume]) {
     for pod in hooks::due(stored_pods, volumes, |_| false) {
         if let Some(volume) = volumes.iter().find(|volume| volume.is_used_by(pod))
             && !restored.iter().any(|earlier| earlier.is_used_by(pod))
@@ -269,7 +281,7 @@ fn run_init_hooks(restore: &Restore<'_>, volumes: &[Volume], stored_pods: &[Valu
 fn fill(
     restore: &Restore<'_>,
     work: &Work<'_>,
-    stored_pods: &[Value],
+    stored_pods: &[Pod],
     restored: &mut Vec<Volume>,
 ) -> Result<()> {
     let volumes = Vec::from_iter(work.target.root.volume().cloned());
@@ -290,7 +302,7 @@ fn displace(
     restore: &Restore<'_>,
     cluster: &str,
     works: &[Work<'_>],
-    stored_pods: &[Value],
+    stored_pods: &[Pod],
     restored: &[Volume],
 ) -> Result<Vec<Volume>> {
     let options = restore.options;

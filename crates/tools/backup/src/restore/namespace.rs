@@ -1,20 +1,26 @@
 //! Restores what a namespace lacks, or makes a copy of it.
 
 use anyhow::{Context, Result, anyhow, ensure};
-use api::value::Read as _;
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
+use undo::object::kind;
+use undo::typed::{Node, Pod};
 use undo::values::Live;
 
 use super::in_place::{self, Stop, Target};
 use super::plan::{self, Plan, Stored, Transfer};
 use super::source::{Restore, Source};
 use super::{execute, hooks, images, isolation, mounted, survey};
-use crate::api::{Api, NODES, PODS, block_on, claim_path, controller, is_ready, name, namespace};
+use crate::connection::Connection;
 use crate::output::say;
 use crate::rebind;
+use crate::rebind::patch_claim;
 use crate::roots::Root;
 use crate::status::Status;
-use crate::volumes::{Volume, claims_of, pod_spec};
+use crate::volumes::{Volume, claims_of};
+use crate::wait::Wait;
+use crate::workloads::Workload;
 
 pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
     let Restore { source, options, .. } = *restore;
@@ -24,15 +30,14 @@ pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
     }
 
     let mut contents = survey::contents(source);
-    contents.narrow(from, &objects, options);
+    contents.narrow(from, &objects, options)?;
 
     let mut stored = Stored::new(objects, from, &contents, options)?;
     if options.is_isolated() {
-        let service = restore.api.get("/api/v1/namespaces/default/services/kubernetes")?.unwrap_or_default();
-        isolation::limit_own_node(&mut stored.objects, service["spec"]["ports"][0]["targetPort"].as_u64());
+        isolation::limit_own_node(&mut stored.objects, api_port(restore.api)?);
     }
 
-    let live = block_on(Live::read(&restore.api.objects(), [stored.name.as_str()].into()))?;
+    let live = Live::read(restore.api, [stored.name.as_str()].into()).wait()?;
     if !options.values_of.is_empty() {
         return restore_values(restore, cluster, &Plan::of_values(&stored.objects, &live, options)?);
     }
@@ -68,6 +73,15 @@ pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
     Ok(())
 }
 
+/// The port on which the API server listens.
+fn api_port(api: &Connection) -> Result<Option<i32>> {
+    let service = api.find_object::<Service>(Some("default"), "kubernetes").wait()?;
+    Ok(match service.and_then(|service| service.spec?.ports?.into_iter().next()?.target_port) {
+        Some(IntOrString::Int(port)) => Some(port),
+        _ => None,
+    })
+}
+
 fn explain_absence(source: &Source<'_>, scope: &str) -> anyhow::Error {
     let absence = format!("backup {} has no namespace {scope}", source.backup.name);
     terminal::note!("{absence}; looking in the other backups");
@@ -93,7 +107,7 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<(
     }
 
     execute::begin(restore, plan)?;
-    let restarted = block_on(plan.values.restart(&restore.api.objects(), restore.options.wait_timeout))?;
+    let restarted = plan.values.restart(restore.api, restore.options.wait_timeout).wait()?;
     execute::check(restore, plan, &restarted)?;
     say!("restored the values of {}", restore.options.values_of.join(", "));
     Ok(())
@@ -155,7 +169,7 @@ fn carry_out(
     cluster: &str,
     plan: &Plan,
     refills: &[Target<'_>],
-    pods: &[Value],
+    pods: &[Pod],
 ) -> Result<(usize, usize)> {
     let api = restore.api;
     refills.iter().try_for_each(|target| target.verify(&in_place::everything(), restore.options))?;
@@ -166,14 +180,14 @@ fn carry_out(
     if restarting.iter().any(|pod| hooks::init_pod(pod).is_some()) {
         prepare_workloads(restore, &plan.objects, &restarting, &[])?;
     }
-    let earlier_pods = api.list(PODS)?;
+    let earlier_pods = api.list_all::<Pod>().wait()?;
     in_place::write(restore, refills, &in_place::everything(), Stop::AllPods)?;
 
     // Otherwise the provisioner could give such a claim an empty volume meanwhile.
     for claim in &plan.waiting_claims {
-        let patch = json!({"spec": {"volumeName": claim["spec"]["volumeName"]}});
-        api.patch(&claim_path(namespace(claim), name(claim))?, &patch).with_context(|| {
-            format!("cannot choose the volume of the claim {}. Repeat the command", name(claim))
+        let patch = json!({"spec": {"volumeName": claim.volume_name()}});
+        patch_claim(api, claim.key(), patch).with_context(|| {
+            format!("cannot choose the volume of the claim {}. Repeat the command", claim.name())
         })?;
     }
 
@@ -185,7 +199,7 @@ fn carry_out(
         restored.extend(sent.inspect_err(|_| hooks::warn_of_skipped(&restarting))?);
         rebind::warn_of_obstacles(volume, pods, node);
     }
-    objects.extend(restored.iter().map(|placed| placed.0.clone()));
+    objects.extend(restored.iter().map(|placed| placed.json().clone()));
 
     let mut before = hooks::Before::read(api)?;
     before.pods = earlier_pods;
@@ -196,10 +210,10 @@ fn carry_out(
         claims_of(pod).next().is_none() && !before.pods.iter().any(|live| hooks::succeeds(live, pod))
     }) {
         if !has_controller(api, pod)? {
-            absent.push(name(pod));
+            absent.push(pod.name());
         }
     }
-    let returns = |pod: &Value| absent.contains(&name(pod));
+    let returns = |pod: &Pod| absent.contains(&pod.name());
     let mut returning = hooks::due(pods, &restored, returns);
     returning.retain(|pod| !restarting.contains(pod));
     prepare_workloads(restore, &objects, &returning, &plan.new_volumes)?;
@@ -207,13 +221,13 @@ fn carry_out(
     restored.extend(execute::mend_volumes(restore, plan, pods)?);
 
     let due = hooks::due(pods, &restored, returns);
-    let created = api.recreate(objects).inspect_err(|_| hooks::warn_of_skipped(&due))?;
+    let created = rebind::recreate(api, objects).inspect_err(|_| hooks::warn_of_skipped(&due))?;
     execute::finish(restore, plan, postponed)?;
     images::restore_for_pending(restore)?;
     mounted::restore(restore, cluster, &plan.mounted, pods, &mut restored, &mut before)?;
     let replaced_later = restore_values_of_mounts(restore, cluster, plan, pods, &before.recreated)?;
     hooks::run_post(restore, &hooks::due(pods, &restored, returns), &restored, &before);
-    block_on(plan.values.restart(&api.objects(), restore.options.wait_timeout))?;
+    plan.values.restart(api, restore.options.wait_timeout).wait()?;
     Ok((created, plan.values.replaced() + replaced_later))
 }
 
@@ -223,12 +237,13 @@ fn restore_values_of_mounts(
     restore: &Restore<'_>,
     cluster: &str,
     plan: &Plan,
-    pods: &[Value],
+    pods: &[Pod],
     written: &[Volume],
 ) -> Result<usize> {
-    let claims = Vec::from_iter(written.iter().filter(|volume| volume.needs_mount()).map(Volume::claim));
-    let objects = restore.api.objects();
-    let live = block_on(Live::read(&objects, claims.iter().map(|(scope, _)| *scope).collect()))?;
+    let claims =
+        Vec::from_iter(written.iter().filter(|volume| volume.needs_mount()).map(|volume| volume.claim()));
+    let api = restore.api;
+    let live = Live::read(api, claims.iter().map(|(scope, _)| *scope).collect()).wait()?;
 
     let addition = plan.for_values_of_claims(&claims, pods, &live);
     if addition.values.replaced() == 0 || !execute::approve(restore.options.consent, cluster, &addition)? {
@@ -236,53 +251,46 @@ fn restore_values_of_mounts(
     }
 
     execute::begin(restore, &addition)?;
-    block_on(addition.values.restart(&objects, restore.options.wait_timeout))?;
-    block_on(addition.values.check(&objects))?;
+    addition.values.restart(api, restore.options.wait_timeout).wait()?;
+    addition.values.check(api).wait()?;
     Ok(addition.values.replaced())
 }
 
 /// Whether the controller of a stored pod exists. Then the restore does not bring that pod back.
-fn has_controller(api: &Api, pod: &Value) -> Result<bool> {
-    let Some(owner) =
-        controller(pod).filter(|owner| matches!(owner.text("apiVersion"), "apps/v1" | "batch/v1"))
-    else {
+fn has_controller(api: &Connection, pod: &Pod) -> Result<bool> {
+    let Some(owner) = pod.controller() else { return Ok(false) };
+    let Some((group @ ("apps" | "batch"), "v1")) = owner.api_version.split_once('/') else {
         return Ok(false);
     };
-    let plural = format!("{}s", owner.text("kind").to_lowercase());
-    let path = format!(
-        "/apis/{}/namespaces/{}/{}/{}",
-        owner.text("apiVersion"),
-        namespace(pod),
-        client::path::segment(&plural)?,
-        client::path::segment(owner.text("name"))?
-    );
-    Ok(api.get(&path)?.is_some())
+
+    let resource = client::Resource::new(group, "v1", format!("{}s", owner.kind.to_lowercase()));
+    Ok(api.find(&resource.object_path(Some(pod.namespace()), &owner.name)?).wait()?.is_some())
 }
 
 /// Imports the images of the workloads, and runs the init hooks of the `returning` pods.
 fn prepare_workloads(
     restore: &Restore<'_>,
     objects: &[Value],
-    returning: &[&Value],
+    returning: &[&Pod],
     new_volumes: &[Transfer],
 ) -> Result<()> {
-    let workloads: Vec<&Value> = objects.iter().filter(|object| pod_spec(object).is_some()).collect();
-    let mut nodes: Vec<String> = new_volumes.iter().map(|transfer| name(&transfer.node).to_owned()).collect();
+    let workloads = Workload::among(objects)?;
+    let mut nodes: Vec<String> = new_volumes.iter().map(|transfer| transfer.node.name().to_owned()).collect();
     // A pod without volumes may start on any node.
     if nodes.is_empty() || returning.iter().any(|pod| claims_of(pod).next().is_none()) {
-        let all = restore.api.list(NODES)?;
-        nodes.extend(all.iter().filter(|node| is_ready(node)).map(|node| name(node).to_owned()));
+        let all = restore.api.list_all::<Node>().wait()?;
+        nodes.extend(all.iter().filter(|node| node.is_ready()).map(|node| node.name().to_owned()));
     }
     for node in nodes.iter().collect::<std::collections::BTreeSet<_>>() {
-        images::restore(restore, node, &workloads);
+        images::restore(restore, node, workloads.iter().map(|workload| &workload.pod));
     }
 
     if returning.iter().any(|pod| hooks::init_pod(pod).is_some()) {
         let kinds = ["Namespace", "ServiceAccount", "Role", "RoleBinding", "Secret", "NetworkPolicy"];
-        let needed = objects.iter().filter(|object| {
-            kinds.contains(&object.text("kind")) && object["metadata"]["ownerReferences"].is_null()
-        });
-        restore.api.recreate(needed.cloned().collect())?;
+        let needed = objects
+            .iter()
+            .filter(|object| kinds.contains(&kind(object).1) && undo::object::owners(object).is_empty());
+        rebind::recreate(restore.api, needed.cloned())?;
         hooks::run_init(restore, nodes.first().unwrap_or(&restore.config.node_name), returning);
     }
     Ok(())

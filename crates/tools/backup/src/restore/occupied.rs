@@ -11,9 +11,10 @@ use super::plan::occupant::{self, Occupant, Verdict};
 use super::plan::{Contents, Facts};
 use super::source::{PathCopy, Restore, Source};
 use super::survey;
-use crate::api::{Api, SYSTEM_CONFIG_MAPS};
 use crate::config::Config;
+use crate::connection::Connection;
 use crate::files::{Destination, Selection};
+use crate::lineage::cluster_id;
 use crate::roots::{HostPath, Root};
 use crate::status::Status;
 
@@ -21,11 +22,11 @@ use crate::status::Status;
 const RECEIPTS: &str = "isopod-restored-paths";
 
 /// Lets later restores recognize what is at `host` now as the successor of the saved directory.
-pub fn record(api: &Api, copy: &PathCopy<'_>, host: &HostPath) -> Result<()> {
+pub fn record(api: &Connection, copy: &PathCopy<'_>, host: &HostPath) -> Result<()> {
     if let Some(present) = survey::find(api, host)?.identity {
         let receipt = occupant::path_receipt(copy.identity.as_deref(), &present);
         if !client::set_receipt(api.connect(&host.node)?, Root::Host(host.clone()).place(), &receipt)? {
-            api.store(RECEIPTS, json!({host.key(): receipt}))?;
+            crate::records::store(api, RECEIPTS, json!({host.key(): receipt}))?;
         }
     }
     Ok(())
@@ -34,9 +35,9 @@ pub fn record(api: &Api, copy: &PathCopy<'_>, host: &HostPath) -> Result<()> {
 /// Completes `facts`, which must have the states of the paths already.
 pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) -> Result<()> {
     let Restore { api, source, options, .. } = *restore;
-    facts.receipts = api.get(&format!("{SYSTEM_CONFIG_MAPS}/{RECEIPTS}"))?.unwrap_or_default()["data"].take();
+    facts.receipts = crate::records::load(api, RECEIPTS)?.and_then(|record| record.data).unwrap_or_default();
     facts.unfinished = Status::load(api)?.rewrites.into_keys().collect();
-    facts.mends_own_cluster = !options.is_whole_cluster && api.cluster_id()? == source.backup.lineage.root();
+    facts.mends_own_cluster = !options.is_whole_cluster && cluster_id(api)? == source.backup.lineage.root();
 
     let requested: Vec<_> = match &options.namespace {
         _ if options.is_copy() => Vec::new(),

@@ -2,17 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::value::Read as _;
+use anyhow::Result;
+use k8s_openapi::api::core::v1::PersistentVolumeClaimSpec;
 use serde_json::{Value, json};
-use undo::object::Id;
+use undo::object::{Id, controller, namespace};
+use undo::typed::{Claim, Pod};
 
 use super::plan::Contents;
-use crate::api::{controller, namespace};
 use crate::inventory::inner_disks::is_below;
-use crate::volumes::{
-    POD_SPECS, Volume, host_mounts, is_claim, is_pod, normalized, pod_spec, short_hash,
-    writable_without_claim,
-};
+use crate::volumes::{Volume, host_mounts, normalized, short_hash, writable_without_claim};
+use crate::workloads::{POD_SPECS, Workload};
 
 const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
@@ -23,27 +22,29 @@ pub fn separate(
     original: &str,
     contents: &Contents,
     is_isolated: bool,
-) -> Vec<String> {
+) -> Result<Vec<String>> {
     let saved: BTreeMap<&str, String> =
         contents.paths_in(original).map(|saved| (saved.place.path.as_str(), saved.place.key())).collect();
-    let borrowed = borrowed_volumes(objects, original, contents);
+    let borrowed = borrowed_volumes(&Pod::among(objects)?, original, contents);
     let mut claims = BTreeMap::new();
     let mut notes = BTreeSet::new();
 
     for object in objects.iter_mut() {
-        let volume = object.text("spec.volumeName");
-        if is_claim(object)
-            && let Some(saved) = contents.path_of(volume)
-        {
-            object["spec"] = claim_spec(&saved.place.key());
-        } else if is_claim(object) && !volume.is_empty() && contents.volume(volume).is_none() {
-            // The original's volume may be free to bind.
-            object["spec"]["volumeName"] = format!("copy-of-{volume:.200}").into();
+        if let Some(mut claim) = Claim::of(object)? {
+            let volume = claim.volume_name().to_owned();
+            if let Some(saved) = contents.path_of(&volume) {
+                let spec: PersistentVolumeClaimSpec = client::view(&claim_spec(&saved.place.key()))?;
+                claim.edit(|claim| claim.spec = Some(spec));
+            } else if !volume.is_empty() && contents.volume(&volume).is_none() {
+                // The original's volume may be free to bind.
+                claim.set_volume_name(&format!("copy-of-{volume:.200}"));
+            }
+            *object = claim.into();
         }
 
         let namespace = namespace(object).to_owned();
         for volume in pod_volumes(object) {
-            let path = normalized(volume.text("hostPath.path"));
+            let path = normalized(volume["hostPath"]["path"].as_str().unwrap_or_default());
             let (origin, spec) = match (borrowed.get(&path), saved.get(path.as_str())) {
                 (Some(shared), _) => (shared.to_string(), claim_spec_like(shared)),
                 (None, Some(key)) if contents.volume(key).is_some() => (path.clone(), claim_spec(key)),
@@ -61,14 +62,15 @@ pub fn separate(
         }
     }
 
+    let mut workloads = objects.iter().map(Workload::of).collect::<Result<Vec<_>>>()?.into_iter();
     objects.retain(|object| {
-        let Some(spec) = pod_spec(object) else { return true };
+        let Some(Workload { pod, .. }) = workloads.next().flatten() else { return true };
         // Even a read-only directory may hold a socket. The saved paths that are left are plain files.
         let is_harmless =
             |path: &str| !is_isolated || TIME_ZONE_FILES.contains(&path) || saved.contains_key(path);
-        let read = host_mounts(spec).into_iter().map(|mount| mount.path).find(|path| !is_harmless(path));
+        let read = host_mounts(&pod).into_iter().map(|mount| mount.path).find(|path| !is_harmless(path));
 
-        let why = match (writable_without_claim(spec).first(), read) {
+        let why = match (writable_without_claim(&pod).first(), read) {
             (Some(place), _) => format!("it would write to the original's {place}"),
             (None, Some(path)) => format!("it mounts {path}, which needs --no-isolation"),
             (None, None) => return true,
@@ -80,23 +82,22 @@ pub fn separate(
     });
 
     objects.extend(claims.into_values());
-    notes.into_iter().collect()
+    Ok(notes.into_iter().collect())
 }
 
 /// The saved volumes of other Compose projects, by the `hostPath` that stands for each. Only pods count, because a
 /// template can name any claim without passing admission control.
 pub fn borrowed_volumes<'a>(
-    objects: &[Value],
+    pods: &[Pod],
     original: &str,
     contents: &'a Contents,
 ) -> BTreeMap<String, &'a Volume> {
-    let mounts = objects.iter().filter(|object| is_pod(object)).flat_map(|pod| host_mounts(&pod["spec"]));
-    mounts
+    pods.iter()
+        .flat_map(host_mounts)
         .filter_map(|mount| {
             let claim = compose_pod::claim_at(&mount.path).filter(|(owner, _)| *owner != original)?;
             let mut volumes = contents.volumes.iter().map(|saved| &saved.place);
-            let volume = volumes
-                .find(|volume| volume.claim() == claim && volume.0["status"]["phase"] != "Released")?;
+            let volume = volumes.find(|volume| volume.claim() == claim && volume.phase() != "Released")?;
             Some((mount.path, volume))
         })
         .collect()
@@ -114,9 +115,9 @@ fn claim_spec(volume: &str) -> Value {
 
 /// A claim binds only to a volume that has its class, access modes and size.
 fn claim_spec_like(volume: &Volume) -> Value {
-    let spec = &volume.0["spec"];
-    json!({"accessModes": spec["accessModes"], "storageClassName": spec["storageClassName"], "volumeName": volume.name(),
-        "resources": {"requests": spec["capacity"]}})
+    let spec = volume.spec();
+    json!({"accessModes": spec.access_modes, "storageClassName": spec.storage_class_name, "volumeName": volume.name(),
+        "resources": {"requests": spec.capacity}})
 }
 
 fn pod_volumes(object: &mut Value) -> &mut [Value] {

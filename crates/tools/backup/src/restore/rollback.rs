@@ -4,26 +4,28 @@ use std::io;
 use std::path::{Component, Path};
 
 use anyhow::{Context, Result, bail, ensure};
-use api::value::Read as _;
 use serde::Serialize;
 use serde_json::Value;
 use terminal::WithoutTerminal;
 use undo::advice;
-use undo::object::Id;
+use undo::object::{Id, kind};
+use undo::typed::{Claim, Namespace, Pod};
 use undo::values::{Live, Returning, Values, has_values};
 
 use super::in_place::{self, Stop, Target};
 use super::options::Options;
 use super::source::{Restore, Source};
 use super::{execute, own_storage, survey};
-use crate::api::{Api, block_on, claim_path, name, namespace};
+use crate::connection::Connection;
 use crate::files::{Changes, Destination, Files, Selection};
 use crate::inventory::{Inventory, Objects};
 use crate::mounts::{self, Mount};
 use crate::projects::Project;
+use crate::rebind::find_claim;
 use crate::roots::{HostPath, Root};
 use crate::status::Status;
-use crate::volumes::{is_claim, normalized};
+use crate::volumes::normalized;
+use crate::wait::Wait;
 
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -275,7 +277,7 @@ pub fn run(restore: &Restore<'_>, cluster: &str, handover: Option<&Handover<'_>>
     let pods = if plan.stops_pods() { in_place::users(api, &targets)? } else { Vec::new() };
     plan.warnings.extend(restore.backup_warning());
     plan.warnings.extend(values.warnings.iter().cloned());
-    plan.stopped_pods = pods.iter().map(|pod| format!("{}/{}", namespace(pod), name(pod))).collect();
+    plan.stopped_pods = pods.iter().map(|pod| format!("{}/{}", pod.namespace(), pod.name())).collect();
     if !options.consent.approve(cluster, &plan)? {
         return Ok(());
     }
@@ -285,7 +287,7 @@ pub fn run(restore: &Restore<'_>, cluster: &str, handover: Option<&Handover<'_>>
         return targets.iter().try_for_each(|target| target.write(restore, &selection));
     }
     targets.iter().try_for_each(|target| target.verify(&selection, options))?;
-    block_on(values.write(&api.objects()))?;
+    values.write(api).wait()?;
     restore.source.ways_back.borrow_mut().extend(values.ways_back());
 
     let while_stopped = || handover.map_or(Ok(()), |handover| (handover.while_stopped)());
@@ -295,10 +297,10 @@ pub fn run(restore: &Restore<'_>, cluster: &str, handover: Option<&Handover<'_>>
         return Ok(());
     }
 
-    block_on(values.restart(&api.objects(), options.wait_timeout))?;
-    block_on(values.check(&api.objects()))?;
+    values.restart(api, options.wait_timeout).wait()?;
+    values.check(api).wait()?;
 
-    let workloads = execute::live_workloads(api, |scope| pods.iter().any(|pod| namespace(pod) == scope))?;
+    let workloads = execute::live_workloads(api, |scope| pods.iter().any(|pod| pod.namespace() == scope))?;
     execute::report_readiness(api, options, &workloads)
 }
 
@@ -310,7 +312,7 @@ fn changed_values(restore: &Restore<'_>, targets: &[Target<'_>]) -> Result<Value
     let mut saved = source.objects_of(from)?;
     undo::recreate::move_to_namespace(&mut saved, from, scope);
 
-    let live = block_on(Live::read(&api.objects(), [scope].into()))?;
+    let live = Live::read(api, [scope].into()).wait()?;
     let files = Returning {
         claims: options
             .claim
@@ -331,8 +333,7 @@ fn compare_values(
     own_secrets: &[String],
     remedy: impl Fn(&Value) -> String,
 ) -> Values {
-    let is_own =
-        |object: &Value| object["kind"] == "Secret" && own_secrets.iter().any(|own| own == name(object));
+    let is_own = |object: &Value| kind(object).1 == "Secret" && own_secrets.contains(&Id::of(object).name);
 
     let mut values = Values::default();
     for (wanted, files) in [(true, files), (false, &Returning::default())] {
@@ -343,7 +344,7 @@ fn compare_values(
 }
 
 /// Fails if the selection would let pods start on what another restore has left half written.
-fn is_unfinished(api: &Api, status: &Status, root: &Root, selection: &Selection) -> Result<bool> {
+fn is_unfinished(api: &Connection, status: &Status, root: &Root, selection: &Selection) -> Result<bool> {
     let begun = status.rewrites.get(&root.key());
     let is_unfinished = begun.is_some() || in_place::is_held(api, root)?;
 
@@ -367,7 +368,7 @@ fn targets<'a>(restore: &Restore<'a>, status: &Status) -> Result<Vec<Target<'a>>
     let mut targets = Vec::new();
     for claim in &options.claim {
         let files = files_of_claim(source, options, claim)?;
-        let live = api.get(&claim_path(scope, claim)?)?.with_context(|| {
+        let live = find_claim(api, (scope, claim))?.with_context(|| {
             format!("there is no claim {scope}/{claim}. Bring it back with isopod undo, or leave out --claim, or add --to-dir")
         })?;
         ensure!(
@@ -375,9 +376,9 @@ fn targets<'a>(restore: &Restore<'a>, status: &Status) -> Result<Vec<Target<'a>>
             "the claim {scope}/{claim} would be deleted as soon as its pods stop. To get the files, add --to-dir"
         );
 
-        let bound = live["spec"]["volumeName"].as_str().filter(|_| live["status"]["phase"] == "Bound");
+        let bound = Some(live.volume_name()).filter(|_| live.phase() == "Bound");
         ensure!(
-            live["status"]["phase"] != "Pending",
+            live.phase() != "Pending",
             "the claim {scope}/{claim} has no volume yet. Choose its node, and repeat this command: {}",
             advice::kubectl(&format!(
                 "-n {scope} annotate pvc {claim} volume.kubernetes.io/selected-node=NODE"
@@ -424,12 +425,13 @@ fn files_of_claim<'a>(source: &'a Source<'a>, options: &Options, claim: &str) ->
     let scope = options.namespace.as_deref().unwrap_or_default();
     let objects = source.objects_of(scope)?;
     let mut contents = survey::contents(source);
-    contents.narrow(scope, &objects, options);
+    contents.narrow(scope, &objects, options)?;
 
-    let stored = objects.iter().find(|object| is_claim(object) && name(object) == claim);
-    let mut volume = stored.map_or("", |claim| claim.text("spec.volumeName"));
+    let stored = Claim::among(&objects)?.into_iter().find(|stored| stored.name() == claim);
+    let mut volume = stored.as_ref().map_or("", Claim::volume_name);
     if stored.is_none() && options.is_copy() {
-        let mut borrowed = own_storage::borrowed_volumes(&objects, scope, &contents).into_iter();
+        let mut borrowed =
+            own_storage::borrowed_volumes(&Pod::among(&objects)?, scope, &contents).into_iter();
         volume = borrowed
             .find(|(path, _)| own_storage::claim_name(path) == claim)
             .map_or("", |(_, shared)| shared.name());
@@ -482,12 +484,12 @@ fn files_of_mount<'a>(
     let written = normalized(written);
     let mut contents = survey::contents(source);
     let objects = source.objects_of(scope)?;
-    let project = objects.iter().filter(|object| object["kind"] == "Namespace").find_map(Project::of_object);
+    let project = Namespace::among(&objects)?.iter().find_map(|stored| Project::of(&stored.metadata));
     let written = project.and_then(|project| in_project(&project, &written)).unwrap_or(written);
 
     // An administrator's directory may get what the namespace may not.
     if options.to_dir.is_none() {
-        contents.narrow(scope, &objects, options);
+        contents.narrow(scope, &objects, options)?;
         ensure!(
             !contents.denied.contains_key(&written),
             "no pod of the namespace {scope} had mounted {written} at the backup. To get its files, add --to-dir"

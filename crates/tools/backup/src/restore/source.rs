@@ -7,20 +7,23 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use terminal::size;
+use undo::object;
+use undo::typed::{Node, Pod};
 use volume_copy::client::Upload;
 
 use super::options::Options;
-use crate::api::{Api, name, namespace};
 use crate::catalog::{Backup, Catalog};
 use crate::cluster_archive;
 use crate::config::Config;
+use crate::connection::Connection;
 use crate::files::Files;
 use crate::index::{CLUSTER_FILE, Index, SavedImages, SavedPath, SavedVolume};
 use crate::lock::{Lock, TransferLock};
 use crate::output::say;
 use crate::restic::Restic;
 use crate::roots::{HostPath, name_on_node};
-use crate::volumes::{Volume, is_pod, pod_spec};
+use crate::volumes::Volume;
+use crate::workloads::{Workload, pod_template};
 
 /// On a PersistentVolume: the backup and the volume that it was made from.
 pub const RESTORED_FROM: &str = "isopod.io/restored-from";
@@ -54,7 +57,7 @@ pub struct Source<'a> {
     pub unwritten_mounts: RefCell<Vec<String>>,
     /// The server's come first.
     pub images: Vec<(&'a Backup, SavedImages)>,
-    workloads: OnceCell<Vec<Value>>,
+    workloads: OnceCell<Vec<Workload>>,
 }
 
 /// A volume's files in a backup.
@@ -114,7 +117,7 @@ impl<'a> Source<'a> {
         let mut copies: Vec<VolumeCopy<'a>> =
             index.volumes.iter().map(|saved| copy(backup, saved.clone())).collect();
 
-        let mut missing: Vec<&str> = index.missing.iter().map(Volume::name).collect();
+        let mut missing: Vec<&str> = index.missing.iter().map(|volume| volume.name()).collect();
         for earlier in catalog
             .finished()
             .rev()
@@ -174,9 +177,7 @@ impl<'a> Source<'a> {
     /// A volume that a restore made, and that has no copy of its own, gets the copy that it was made from.
     pub fn add_origins(&mut self, catalog: &'a Catalog, volumes: Vec<Volume>) -> Result<()> {
         for volume in volumes {
-            let origin = volume.0["metadata"]["annotations"][RESTORED_FROM]
-                .as_str()
-                .and_then(|origin| origin.split_once('/'));
+            let origin = volume.annotation(RESTORED_FROM).and_then(|origin| origin.split_once('/'));
             let Some((named, original)) = origin.filter(|_| self.copy_of(volume.name()).is_none()) else {
                 continue;
             };
@@ -227,7 +228,8 @@ impl<'a> Source<'a> {
 
     /// The newest other backup that has this namespace.
     pub fn other_with(&self, scope: &str) -> Option<&'a Backup> {
-        let is_wanted = |object: &Value| object["kind"] == "Namespace" && name(object) == scope;
+        let is_wanted =
+            |object: &Value| object::kind(object) == ("", "Namespace") && object::name(object) == scope;
         self.catalog.of_whole_clusters().rfind(|other| {
             other.name != self.backup.name
                 && read_objects(self.restic, other, is_wanted).is_ok_and(|found| !found.is_empty())
@@ -237,16 +239,17 @@ impl<'a> Source<'a> {
     /// The stored Namespace, and the objects in it.
     pub fn objects_of(&self, scope: &str) -> Result<Vec<Value>> {
         self.objects(|object| {
-            namespace(object) == scope || namespace(object).is_empty() && name(object) == scope
+            object::namespace(object) == scope
+                || object::namespace(object).is_empty() && object::name(object) == scope
         })
     }
 
     /// The stored pods, and the objects that make pods.
-    pub fn workloads(&self) -> Result<&[Value]> {
+    pub fn workloads(&self) -> Result<&[Workload]> {
         if let Some(workloads) = self.workloads.get() {
             return Ok(workloads);
         }
-        let workloads = self.objects(|object| pod_spec(object).is_some())?;
+        let workloads = Workload::among(&self.objects(|object| pod_template(object).is_some())?)?;
         Ok(self.workloads.get_or_init(|| workloads).as_slice())
     }
 
@@ -261,8 +264,13 @@ impl<'a> Source<'a> {
         }
     }
 
-    pub fn pods(&self) -> Result<Vec<Value>> {
-        Ok(self.workloads()?.iter().filter(|object| is_pod(object)).cloned().collect())
+    pub fn pods(&self) -> Result<Vec<Pod>> {
+        Ok(self
+            .workloads()?
+            .iter()
+            .filter(|workload| workload.is_pod())
+            .map(|workload| workload.pod.clone())
+            .collect())
     }
 
     /// Reads a copy once, unless the restore would go on without it anyway.
@@ -276,7 +284,7 @@ impl<'a> Source<'a> {
     }
 }
 
-fn read_objects(restic: &Restic, backup: &Backup, wanted: impl Fn(&Value) -> bool) -> Result<Vec<Value>> {
+pub fn read_objects(restic: &Restic, backup: &Backup, wanted: impl Fn(&Value) -> bool) -> Result<Vec<Value>> {
     let objects = cluster_archive::read_objects(restic.read(backup.snapshot(CLUSTER_FILE)?)?, wanted);
     objects.with_context(|| format!("cannot read the objects of backup {}", backup.name))
 }
@@ -340,7 +348,7 @@ fn newest_images<'a>(
 /// A restore into a running cluster.
 pub struct Restore<'a> {
     pub config: &'a Config,
-    pub api: &'a Api,
+    pub api: &'a Connection,
     pub lock: &'a Lock,
     pub source: &'a Source<'a>,
     pub options: &'a Options,
@@ -361,7 +369,7 @@ impl Restore<'_> {
         &self,
         copy: &VolumeCopy<'_>,
         volume: &Volume,
-        node: &Value,
+        node: &Node,
         directory: &str,
     ) -> Result<Option<Volume>> {
         let content = &copy.saved.content;
@@ -370,17 +378,17 @@ impl Restore<'_> {
             bytes: content.bytes,
             capacity: volume.capacity(),
         };
-        let connect = || self.api.connect(name(node));
+        let connect = || self.api.connect(node.name());
         let sent = copy.files(self.source.restic).create_volume(&connect, &upload, self.options.partial);
-        let sent = sent.with_context(|| format!("cannot restore {volume} on {}", name(node)));
+        let sent = sent.with_context(|| format!("cannot restore {volume} on {}", node.name()));
         let Some((placed, damaged)) = self.options.tolerate(sent)? else { return Ok(None) };
 
         if placed.existed {
-            say!("{volume} gets the directory {}, which {} has already", placed.path.display(), name(node));
+            say!("{volume} gets the directory {}, which {} has already", placed.path.display(), node.name());
         } else {
             say!(
                 "restored {volume} on {}: {}, as of {}",
-                name(node),
+                node.name(),
                 if damaged.count == 0 { size(content.bytes) } else { "the intact files".into() },
                 copy.backup.began.strftime("%F %R UTC")
             );

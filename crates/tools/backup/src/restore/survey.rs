@@ -4,23 +4,24 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use api::value::Read as _;
-use serde_json::Value;
+use client::ApiError;
 use undo::object::Id;
+use undo::typed::Node;
 use volume_copy::client::{exists, find_host_path};
 
 use super::occupied;
 use super::plan::occupant::{Verdict, judge_directory};
 use super::plan::{Contents, Facts, Saved, Stored, directory_for, host_paths};
 use super::source::{Restore, Source};
-use crate::api::{Api, block_on, is_ready, name};
 use crate::catalog::Backup;
+use crate::connection::Connection;
 use crate::files::{Destination, Selection};
 use crate::index::Content;
 use crate::inventory::Objects;
 use crate::roots::{HostPath, Root};
 use crate::summary::stray_directories;
 use crate::volumes::Volume;
+use crate::wait::Wait;
 
 pub fn contents(source: &Source<'_>) -> Contents {
     fn saved<T: Clone>(place: &T, backup: &Backup, content: &Content) -> Saved<T> {
@@ -66,7 +67,7 @@ pub fn facts(
 ) -> Result<Facts> {
     let Restore { config, api, options, .. } = *restore;
     let mut live = Objects::read(api)?;
-    live.nodes.retain(|node| !removed_nodes.iter().any(|removed| removed == name(node)));
+    live.nodes.retain(|node| !removed_nodes.iter().any(|removed| removed == node.name()));
     let volumes: Vec<Volume> = live.volumes.iter().filter_map(Volume::of).collect();
     let wanted: Vec<&Volume> = volumes.iter().filter(|volume| options.covers(volume.claim().0)).collect();
     let mut facts = Facts { own_node: config.node_name.clone(), removed_nodes, ..Facts::default() };
@@ -76,18 +77,18 @@ pub fn facts(
     for node in &live.nodes {
         match ask_for_volumes(api, node, &wanted, &mut facts) {
             Ok(()) => facts.paths.extend(paths.iter().filter_map(|path| {
-                let host = HostPath { node: name(node).to_owned(), path: path.clone() };
+                let host = HostPath { node: node.name().to_owned(), path: path.clone() };
                 let found = find(api, &host)
                     .inspect_err(|error| terminal::note!("warning: cannot look at {host}: {error:#}"));
                 Some((host, found.ok()?))
             })),
-            Err(error) => drop(facts.silent.insert(name(node).to_owned(), format!("{error:#}"))),
+            Err(error) => drop(facts.silent.insert(node.name().to_owned(), format!("{error:#}"))),
         }
     }
 
     occupied::examine(restore, contents, &mut facts)?;
 
-    let has_node = |volume: &Volume| live.nodes.iter().any(|node| name(node) == volume.node());
+    let has_node = |volume: &Volume| live.nodes.iter().any(|node| node.name() == volume.node());
     facts.lost.extend(wanted.into_iter().filter(|volume| !has_node(volume)).cloned());
     for volume in &facts.lost {
         let mut newer = Vec::new();
@@ -100,11 +101,10 @@ pub fn facts(
         facts.newer.insert(volume.name().to_owned(), newer);
     }
 
-    facts.classes = api.list("/apis/storage.k8s.io/v1/storageclasses")?;
-    let cluster = api.objects();
+    facts.classes = api.list_all().wait()?;
     for object in stored.iter().flat_map(|stored| &stored.objects) {
-        let present = match block_on(cluster.get(object)) {
-            Err(undo::cluster::Error::NotServed { .. }) => None,
+        let present = match api.live(object).wait() {
+            Err(ApiError::NotServed { .. }) => None,
             answer => answer?,
         };
         let Some(present) = present else { continue };
@@ -120,25 +120,25 @@ pub fn facts(
     Ok(Facts { live, ..facts })
 }
 
-pub fn find(api: &Api, host: &HostPath) -> Result<volume_copy::HostPathState> {
+pub fn find(api: &Connection, host: &HostPath) -> Result<volume_copy::HostPathState> {
     Ok(find_host_path(api.connect(&host.node)?, Path::new(&host.path))?)
 }
 
-fn ask_for_volumes(api: &Api, node: &Value, volumes: &[&Volume], facts: &mut Facts) -> Result<()> {
-    ensure!(is_ready(node), "it is not Ready");
-    let listing = api.local_volumes(name(node))?;
+fn ask_for_volumes(api: &Connection, node: &Node, volumes: &[&Volume], facts: &mut Facts) -> Result<()> {
+    ensure!(node.is_ready(), "it is not Ready");
+    let listing = api.local_volumes(node.name())?;
 
     let mut lost = Vec::new();
-    for volume in volumes.iter().copied().filter(|volume| volume.node() == name(node)) {
+    for volume in volumes.iter().copied().filter(|volume| volume.node() == node.name()) {
         // A volume from before a change of the node's directories is not listed.
-        let is_listed = listing.list("volumes").iter().any(|entry| entry["name"] == volume.directory());
-        if !is_listed && !exists(api.connect(name(node))?, Path::new(volume.path()))? {
+        let is_listed = listing.find(volume.directory()).is_some();
+        if !is_listed && !exists(api.connect(node.name())?, Path::new(volume.path()))? {
             lost.push(volume.clone());
         }
     }
 
     facts.lost.extend(lost);
-    facts.listings.insert(name(node).to_owned(), listing);
+    facts.listings.insert(node.name().to_owned(), listing);
     Ok(())
 }
 

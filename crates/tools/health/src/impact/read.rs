@@ -208,7 +208,6 @@ impl Answers {
         }
     }
 
-    /// Uses up the objects.
     fn arrange_volumes(&mut self, facts: &mut Facts) {
         let volumes = self.decode::<PersistentVolume>("volumes", "PersistentVolume");
         facts.bound_volumes.extend(volumes.into_iter().filter_map(|volume| {
@@ -218,21 +217,22 @@ impl Answers {
             (volume.status?.phase? == "Bound").then_some((claim, spec))
         }));
 
+        let objects = backup::Objects {
+            nodes: self.decode("volumes", "Node"),
+            namespaces: self.decode("volumes", "Namespace"),
+            volumes: self.decode("volumes", "PersistentVolume"),
+            claims: self.decode("volumes", "PersistentVolumeClaim"),
+            pods: self.decode("volumes", "Pod"),
+            ..backup::Objects::default()
+        };
+
         // With a part missing, a volume that has a backup could appear to have none.
         if self.failures.values().any(|subjects| subjects.contains("volumes")) {
             return;
         }
 
-        let mut take = |kind: &str| self.objects.remove(kind).unwrap_or_default();
-        let status = take("ConfigMap").first().map(Status::of).unwrap_or_default();
-        let objects = backup::Objects {
-            nodes: take("Node"),
-            namespaces: take("Namespace"),
-            volumes: take("PersistentVolume"),
-            claims: take("PersistentVolumeClaim"),
-            pods: take("Pod"),
-            ..backup::Objects::default()
-        };
+        let status =
+            self.objects.get("ConfigMap").and_then(|found| found.first()).map(Status::of).unwrap_or_default();
         facts.node_volumes = backup::node_volumes(&objects, &status);
     }
 }

@@ -3,7 +3,7 @@
 use history::FieldChange;
 
 use super::{Plan, Refill};
-use crate::object::{Id, NAMESPACE, SECRET, VOLUME, kind, name, namespace};
+use crate::object::{Id, NAMESPACE, SECRET, VOLUME, kind, namespace};
 use crate::recreate::Reason;
 use crate::recreate::select::is_finished_job;
 use crate::story::project;
@@ -24,7 +24,7 @@ impl Plan {
             step("recover", format!("the files of {claim} on the node {}", directory.node));
         }
         for (claim, volume) in &self.reservations {
-            step("reserve", format!("the volume {} for {claim}", name(volume)));
+            step("reserve", format!("the volume {} for {claim}", volume.name()));
         }
 
         for object in &self.removals {

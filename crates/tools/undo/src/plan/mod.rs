@@ -19,12 +19,11 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::error::Error;
-use crate::object::{
-    CLAIM, DEFINITION, Id, NAMESPACE, VOLUME, has_manager, is_terminating, kind, name, remove,
-};
+use crate::object::{CLAIM, DEFINITION, Id, NAMESPACE, VOLUME, has_manager, is_terminating, kind, name};
 use crate::records::is_withheld;
 use crate::recreate::{self, Reason, is_unfinished};
 use crate::timeline::{REVERT_MANAGER, local};
+use crate::typed::{Claim, PersistentVolume};
 use crate::values::{Live, Returning, Values};
 pub use revert::Revert;
 use volumes::{Directory, Recovery, Refill, VolumeFacts};
@@ -85,7 +84,7 @@ pub struct Plan {
     /// Directories to take out of the trash, each with the claim that it belongs to.
     pub directories: Vec<(Id, Directory)>,
     /// Released volumes, each to be reserved for the claim that returns.
-    pub reservations: Vec<(Id, Value)>,
+    pub reservations: Vec<(Id, PersistentVolume)>,
     /// For [`recreate::create`].
     pub objects: Vec<Value>,
     pub reverts: Vec<Revert>,
@@ -95,8 +94,10 @@ pub struct Plan {
     pub application: Option<Vec<Value>>,
     /// A controller that will overwrite the undo.
     pub deployer: Option<Deployer>,
+    /// The command that restores the data from before the update that is undone.
+    pub restore: Option<String>,
     /// The claims that must be bound afterwards to the volumes that they name.
-    pub claims: Vec<Value>,
+    pub claims: Vec<Claim>,
     /// Deleted objects whose names are in use again.
     pub kept: Vec<Id>,
     pub skipped: Vec<(Id, Reason)>,
@@ -168,10 +169,14 @@ impl Plan {
         if let Some((copy, present)) = &replacement {
             plan.values.replace(copy, present, &live);
         }
-        live.pods.retain(|pod| !plan.replaces_pod(pod));
+        live.pods.retain(|pod| !plan.replaces_pod(pod.json()));
         plan.add_values(related, &live, &saved_at);
 
-        if let Some((deployer, id)) = deployer.filter(|_| !plan.is_empty()) {
+        // No controller overwrites the files that return into a claim which it has created again.
+        let writes_objects = !plan.objects.is_empty() || !plan.reverts.is_empty();
+        let is_overwritten =
+            |id: &Id| writes_objects || id.kind != "PersistentVolumeClaim" && !plan.is_empty();
+        if let Some((deployer, id)) = deployer.filter(|(_, id)| is_overwritten(id)) {
             let (when, advice) = (deployer.when_it_overwrites(), deployer.advice());
             plan.warnings
                 .push(format!("{deployer} deploys {id}, and will overwrite this undo {when}. {advice}"));
@@ -253,37 +258,44 @@ impl Plan {
 
     fn add_volume(
         &mut self,
-        claim: &mut Value,
+        stored: &mut Value,
         live: Option<&Value>,
         facts: &VolumeFacts,
     ) -> Result<(), Error> {
-        let id = Id::of(claim);
-        let recovery = volumes::recovery(claim, live, facts)?;
-        if let (Recovery::Refill(_) | Recovery::Refilled, Some(live)) = (&recovery, live) {
-            claim["spec"]["volumeName"] = live["spec"]["volumeName"].clone();
+        let id = Id::of(stored);
+        let mut claim = Claim::new(stored.clone())?;
+        let live = live.cloned().map(Claim::new).transpose()?;
+
+        let recovery = volumes::recovery(&claim, live.as_ref(), facts)?;
+        match (&recovery, &live) {
+            (Recovery::Refill(_) | Recovery::Refilled, Some(live)) => {
+                claim.set_volume_name(live.volume_name())
+            }
+            (Recovery::Lost(_), _) => claim.set_volume_name(""),
+            _ => {}
         }
+        stored.clone_from(claim.json());
         if !matches!(recovery, Recovery::Postponed(_) | Recovery::Lost(_)) {
-            self.claims.push(claim.clone());
+            self.claims.push(claim);
         }
 
         match recovery {
             Recovery::InPlace | Recovery::Refilled => {}
-Recovery::Refill(Directory { node, name }) => self.refills.push(Refill { claim: id, node, directory: name }),
+            Recovery::Refill(Directory { node, name }) => {
+                self.refills.push(Refill { claim: id, node, directory: name });
+            }
             Recovery::Reserve(volume) => {
                 self.directories.extend(Directory::of(&volume).map(|directory| (id.clone(), directory)));
                 self.reservations.push((id, volume));
             }
             Recovery::Recreate(volume) => {
                 self.directories.extend(Directory::of(&volume).map(|directory| (id, directory)));
-                self.objects.push(volume);
+                self.objects.push(volume.into());
             }
             Recovery::Postponed(why) => self.losses.push(format!(
                 "{id} with its files yet: {why}. With --partial, the claim waits until you run this command again"
             )),
-            Recovery::Lost(why) => {
-                self.losses.push(format!("{LOST_FILES} {id}: {why}"));
-                remove(claim, "/spec", &["volumeName"]);
-            }
+            Recovery::Lost(why) => self.losses.push(format!("{LOST_FILES} {id}: {why}")),
         }
         Ok(())
     }

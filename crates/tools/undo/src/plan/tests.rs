@@ -1,7 +1,8 @@
 use serde_json::json;
 
 use super::*;
-use crate::object::testing::object;
+use crate::object::remove;
+use crate::object::testing::{object, typed};
 
 fn claim(volume: &str) -> Value {
     object("v1 PersistentVolumeClaim data", json!({"spec": {"volumeName": volume}}))
@@ -29,8 +30,8 @@ fn described(facts: Facts) -> String {
 
 #[test]
 fn a_claim_returns_with_its_data_or_the_plan_names_the_loss() {
-    let live = |volume| VolumeFacts { live: Some(volume), ..VolumeFacts::default() };
-    let gone = |volume| VolumeFacts { stored: Some(volume), ..VolumeFacts::default() };
+    let live = |volume| VolumeFacts { live: Some(typed(volume)), ..VolumeFacts::default() };
+    let gone = |volume| VolumeFacts { stored: Some(typed(volume)), ..VolumeFacts::default() };
     let trashed = VolumeFacts { files: Some("/trash/v".into()), ..gone(local_volume()) };
 
     for (present, volume, expected, is_lost) in [
@@ -72,7 +73,7 @@ fn a_recreated_claim_gets_the_deleted_files_once() {
         ("two", None, "isopod volume move -n shop data --to one"),
     ] {
         let volume = VolumeFacts {
-            stored: Some(local_volume()),
+            stored: Some(typed(local_volume())),
             files: Some("the trash".into()),
             successor: Some(Directory { node: node.into(), name: "new_shop_data".into() }),
             receipt: receipt.map(String::from),
@@ -104,7 +105,7 @@ fn a_plan_warns_of_a_controller_that_will_overwrite_it() {
 #[test]
 fn the_advice_for_a_recreated_claim_selects_the_old_one_by_its_time() {
     let volume = VolumeFacts {
-        stored: Some(volume("Retain", "data", "data")),
+        stored: Some(typed(volume("Retain", "data", "data"))),
         claim_deleted: "2026-05-01T22:00:00Z".parse().ok(),
         ..VolumeFacts::default()
     };
@@ -127,8 +128,8 @@ fn a_lost_claim_gets_only_a_volume_that_was_bound_to_it() {
         (volume("Retain", "data", "of-an-earlier-tenant"), false),
         (unclaimed, false),
     ] {
-        let facts = VolumeFacts { stored: Some(stored), ..VolumeFacts::default() };
-        let recovery = volumes::recovery(&lost, None, &facts).unwrap();
+        let facts = VolumeFacts { stored: Some(typed(stored)), ..VolumeFacts::default() };
+        let recovery = volumes::recovery(&typed(lost.clone()), None, &facts).unwrap();
         assert_eq!(matches!(recovery, Recovery::Recreate(_)), returns, "{recovery:?}");
     }
 }
@@ -199,7 +200,7 @@ fn a_stateful_set_needs_the_claims_of_all_its_ordinals() {
 #[test]
 fn a_claim_on_an_unreachable_node_keeps_waiting_for_its_volume() {
     let volume = VolumeFacts {
-        stored: Some(local_volume()),
+        stored: Some(typed(local_volume())),
         node_error: Some("down".into()),
         ..VolumeFacts::default()
     };
@@ -267,7 +268,7 @@ fn a_release_returns_as_it_was_before_helm_began_to_uninstall_it() {
 #[test]
 fn the_files_on_a_node_that_does_not_answer_are_not_reported_as_lost() {
     let volume = VolumeFacts {
-        stored: Some(local_volume()),
+        stored: Some(typed(local_volume())),
         node_error: Some("it is down".into()),
         ..VolumeFacts::default()
     };
@@ -282,7 +283,7 @@ fn the_files_on_a_node_that_does_not_answer_are_not_reported_as_lost() {
 #[test]
 fn a_half_moved_volume_does_not_pass_for_whole() {
     let volume = VolumeFacts {
-        stored: Some(local_volume()),
+        stored: Some(typed(local_volume())),
         files: Some("/volumes/v".into()),
         is_in_transit: true,
         ..VolumeFacts::default()

@@ -1,30 +1,24 @@
 //! How a claim gets its files back. Pure.
 
 use api::value::Read;
-use client::path::segment;
 use jiff::{SignedDuration, Timestamp};
-use serde_json::{Value, json};
+use serde_json::Value;
 use volume_copy::occupant::{Occupant, Verdict, judge};
 
 use super::references::pod_specs;
 use crate::error::Error;
-use crate::object::{
-    CLAIM, Id, STATEFUL_SET, annotation, created, has_manager, is_terminating, kind, name, namespace, uid,
-};
+use crate::object::{CLAIM, Id, STATEFUL_SET, created, has_manager, kind, name, namespace};
+use crate::typed::{Claim, PROVISIONER_FINALIZER, PersistentVolume};
 use crate::{advice, recreate, timeline};
 
-const PROVISIONER: &str = "rancher.io/local-path";
-const PROVISIONER_FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
-/// Where a volume of that provisioner has its path.
-pub const PATH_FIELDS: [&str; 2] = ["/spec/hostPath/path", "/spec/local/path"];
 /// The claims of only so many replicas of a StatefulSet are looked up one by one.
 const REPLICAS_MAX: u64 = 1000;
 
 #[derive(Clone, Debug, Default)]
 pub struct VolumeFacts {
-    pub live: Option<Value>,
+    pub live: Option<PersistentVolume>,
     /// The volume before its last deletion.
-    pub stored: Option<Value>,
+    pub stored: Option<PersistentVolume>,
     /// Where the node of a `local-path` volume has the directory now: its path, or "the trash".
     pub files: Option<String>,
     /// Whether the node has begun to give these files to another volume, and has not finished.
@@ -67,20 +61,9 @@ pub struct Directory {
 }
 
 impl Directory {
-    pub fn of(volume: &Value) -> Option<Directory> {
-        annotation(volume, "pv.kubernetes.io/provisioned-by").filter(|by| *by == PROVISIONER)?;
-        let node = annotation(volume, "local.path.provisioner/selected-node")?;
-        let path = PATH_FIELDS.iter().find_map(|field| volume.pointer(field)?.as_str())?;
-        Some(Directory { node: node.to_owned(), name: path.rsplit('/').next()?.to_owned() })
-    }
-
-    /// Where the kubelet lists its volumes and its trash.
-    pub fn list_path(&self) -> kube::Result<String> {
-        Ok(format!("/api/v1/nodes/{}/proxy/localVolumes", segment(&self.node)?))
-    }
-
-    pub fn restore_path(&self) -> kube::Result<String> {
-        Ok(format!("{}/{}/restore", self.list_path()?, segment(&self.name)?))
+    pub fn of(volume: &PersistentVolume) -> Option<Directory> {
+        let node = volume.local_path_node().filter(|_| !volume.path().is_empty())?;
+        Some(Directory { node: node.to_owned(), name: volume.directory().to_owned() })
     }
 }
 
@@ -89,9 +72,9 @@ pub enum Recovery {
     /// The volume is bound to the claim, or waits for it.
     InPlace,
     /// This volume exists, and has to be reserved for the claim.
-    Reserve(Value),
+    Reserve(PersistentVolume),
     /// The data exists, and this volume has to be created for it.
-    Recreate(Value),
+    Recreate(PersistentVolume),
     /// A new claim has another volume, which is to get the files in this directory.
     Refill(Directory),
     /// That has happened already.
@@ -111,22 +94,17 @@ pub fn is_retained(volume: &Value) -> bool {
     volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain"
 }
 
-/// A `claimRef` without a UID, which binds the next claim of that name and never counts as released.
-pub fn reservation(claim: &Id) -> Value {
-    json!({"apiVersion": "v1", "kind": claim.kind, "namespace": claim.namespace, "name": claim.name})
-}
-
 /// Decides about the volume of the deleted `claim`. `live_claim` is the claim that has its name now.
-pub fn recovery(claim: &Value, live_claim: Option<&Value>, facts: &VolumeFacts) -> Result<Recovery, Error> {
-    let volume_name = volume_of(claim).unwrap_or_default();
+pub fn recovery(claim: &Claim, live_claim: Option<&Claim>, facts: &VolumeFacts) -> Result<Recovery, Error> {
+    let volume_name = claim.volume_name();
     let lost = |why: String| Ok(Recovery::Lost(why));
     let Some(volume) = facts.live.as_ref().or(facts.stored.as_ref()) else {
         return lost(format!("the volume {volume_name} is gone, and the history lacks it"));
     };
 
     // Anybody can make a claim `Lost`, by naming a volume and adding the annotation of a completed binding.
-    let names_claim = |volume: &Value| volume["spec"]["claimRef"]["uid"] == uid(claim);
-    if claim["status"]["phase"] == "Lost" && !facts.live.iter().chain(&facts.stored).any(names_claim) {
+    let names_claim = |volume: &PersistentVolume| volume.claim_uid() == claim.uid();
+    if claim.phase() == "Lost" && !facts.live.iter().chain(&facts.stored).any(names_claim) {
         return lost(format!("the volume {volume_name} was not bound to it"));
     }
 
@@ -140,7 +118,7 @@ pub fn recovery(claim: &Value, live_claim: Option<&Value>, facts: &VolumeFacts) 
 
     // The files of a volume that exists are only copied. With a successor, the node decides whether the move can go on.
     if facts.is_in_transit && facts.live.is_none() && facts.successor.is_none() {
-        let undo = advice::isopod(&format!("undo -n {} {}", namespace(claim), Id::of(claim)));
+        let undo = advice::isopod(&format!("undo -n {} {}", claim.namespace(), Id::of(claim.json())));
         let finish = advice::isopod(&format!("trash restore {volume_name}"));
         return Ok(Recovery::Postponed(format!(
             "their move into a later claim of that name was interrupted, so its volume may have a part of them. \
@@ -154,9 +132,11 @@ pub fn recovery(claim: &Value, live_claim: Option<&Value>, facts: &VolumeFacts) 
         (Some(Directory { node, .. }), None) => {
             return lost(format!("they are not in the trash of the node {node}"));
         }
-        (None, _) if facts.live.is_some() || is_retained(volume) => format!("the volume {volume_name}"),
+        (None, _) if facts.live.is_some() || volume.reclaim_policy() == "Retain" => {
+            format!("the volume {volume_name}")
+        }
         (None, _) => {
-            let restore = advice::isopod(&format!("backup restore latest -n {}", namespace(claim)));
+            let restore = advice::isopod(&format!("backup restore latest -n {}", claim.namespace()));
             return lost(format!(
                 "the provisioner has deleted the volume {volume_name}, and only local-path volumes go to the trash. \
                  If a backup has them, run {restore}, or name an earlier backup if one was made since"
@@ -166,11 +146,12 @@ pub fn recovery(claim: &Value, live_claim: Option<&Value>, facts: &VolumeFacts) 
 
     // A new claim that has no volume yet binds to the one that is reserved for its name.
     let refill = directory.zip(facts.successor.as_ref());
-    if refill.is_none() && live_claim.and_then(volume_of).is_some_and(|other| other != volume_name) {
+    if refill.is_none() && live_claim.is_some_and(|live| !["", volume_name].contains(&live.volume_name())) {
         // Without a time, the command would bring back the new claim, which is then the last one deleted.
         let before = facts.claim_deleted.map(|time| timeline::local(time - SignedDuration::from_millis(1)));
         let time = before.as_deref().unwrap_or("TIME");
-        let command = advice::isopod(&format!("undo -n {} {} --to {time}", namespace(claim), Id::of(claim)));
+        let command =
+            advice::isopod(&format!("undo -n {} {} --to {time}", claim.namespace(), Id::of(claim.json())));
         return lost(format!(
             "a new claim has its name, and files move only between local-path volumes. The old files are in {place}. \
              To use them, pause whatever would create the claim again, such as Argo CD or Flux. \
@@ -179,30 +160,29 @@ pub fn recovery(claim: &Value, live_claim: Option<&Value>, facts: &VolumeFacts) 
         ));
     }
 
-    let holder = &volume["spec"]["claimRef"];
-    let is_for_claim = holder["namespace"] == namespace(claim) && holder["name"] == name(claim);
-    if !is_for_claim && !holder.is_null() {
-        let other = format!("{}/{}", holder.text("namespace"), holder.text("name"));
-        return lost(format!("the volume {volume_name} was given to the claim {other}"));
+    let is_free = volume.spec().claim_ref.is_none();
+    if !is_free && volume.claim() != claim.key() {
+        let (namespace, name) = volume.claim();
+        return lost(format!("the volume {volume_name} was given to the claim {namespace}/{name}"));
     }
 
     let refill = refill.map(|(old, present)| match old.node == present.node {
         true => Recovery::Refill(old),
-        false => Recovery::Lost(advice::move_claim(namespace(claim), name(claim), &old.node)),
+        false => Recovery::Lost(advice::move_claim(claim.namespace(), claim.name(), &old.node)),
     });
     if facts.live.is_none() {
         return Ok(refill.unwrap_or_else(|| Recovery::Recreate(returning(volume, claim))));
     }
 
-    let holder_uid = holder.text("uid");
-    let is_released = !holder_uid.is_empty() && live_claim.is_none_or(|live| uid(live) != holder_uid);
+    let holder_uid = volume.claim_uid();
+    let is_released = !holder_uid.is_empty() && live_claim.is_none_or(|live| live.uid() != holder_uid);
     // Its provisioner may be at work on it, and would take the data from under the new claim.
-    if is_terminating(volume) || is_released && !is_retained(volume) {
+    if volume.is_terminating() || is_released && volume.reclaim_policy() != "Retain" {
         return Err(Error::Busy(format!(
             "the volume {volume_name} is still being reclaimed. If that is stuck, set its reclaim policy to Retain"
         )));
     }
-    if holder.is_null() && volume["spec"]["persistentVolumeReclaimPolicy"] == "Recycle" {
+    if is_free && volume.reclaim_policy() == "Recycle" {
         return lost(format!("the volume {volume_name} has been recycled"));
     }
 
@@ -211,23 +191,24 @@ pub fn recovery(claim: &Value, live_claim: Option<&Value>, facts: &VolumeFacts) 
     }
 
     Ok(match &facts.stored {
-        _ if is_released || holder.is_null() => Recovery::Reserve(volume.clone()),
-        Some(stored) if has_manager(volume, recreate::MANAGER) => {
+        _ if is_released || is_free => Recovery::Reserve(volume.clone()),
+        Some(stored) if has_manager(volume.json(), recreate::MANAGER) => {
             Recovery::Recreate(returning(stored, claim))
         }
         _ => Recovery::InPlace,
     })
 }
 
-fn returning(stored: &Value, claim: &Value) -> Value {
+fn returning(stored: &PersistentVolume, claim: &Claim) -> PersistentVolume {
     let mut volume = stored.clone();
-    volume["spec"]["claimRef"] = reservation(&Id::of(claim));
+    volume.reserve_for(claim.key());
 
     // The provisioner removes its finalizer before it deletes a volume.
-    let finalizers = stored.list("metadata.finalizers");
-    let finalizer = Value::from(PROVISIONER_FINALIZER);
-    if Directory::of(stored).is_some() && !finalizers.contains(&finalizer) {
-        volume["metadata"]["finalizers"] = finalizers.iter().cloned().chain([finalizer]).collect();
+    let has_finalizer = stored.metadata.finalizers.iter().flatten().any(|own| own == PROVISIONER_FINALIZER);
+    if Directory::of(stored).is_some() && !has_finalizer {
+        volume.edit(|volume| {
+            volume.metadata.finalizers.get_or_insert_default().push(PROVISIONER_FINALIZER.into())
+        });
     }
     volume
 }

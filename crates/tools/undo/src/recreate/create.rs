@@ -2,16 +2,18 @@
 
 use std::time::{Duration, Instant};
 
+use client::{ApiError, JsonApi};
 use serde_json::{Value, json};
 
 use super::clean::{for_creation, release_allocations, returning_status};
 use super::managers::hand_back;
 use super::select::{Stage, is_finished_job, stage};
-use crate::cluster::{Cluster, Error};
+use crate::error::Failure;
 use crate::object::{
     CLAIM, Id, POD, SERVICE, controller, copy, has_manager, has_reported_status, is_terminating, kind, name,
     namespace, owners, uid,
 };
+use crate::writes;
 
 /// The field manager of an object from its creation until it is complete. By it, a second run recognizes what an
 /// interrupted one left.
@@ -29,7 +31,7 @@ pub struct Report {
     pub created: Vec<Id>,
     /// These existed, and were left as they are.
     pub existing: Vec<Id>,
-    pub failed: Vec<(Id, Error)>,
+    pub failed: Vec<(Id, Failure)>,
     /// Workloads and webhooks that were not tried, because something failed that they may need.
     pub held_back: Vec<Id>,
     /// Sentences about what came back differently.
@@ -52,19 +54,19 @@ fn is_blank_account(object: &Value) -> bool {
 
 /// Creates the objects of a [`Selection`](super::Selection) that do not exist. It goes on after a failure, but then starts
 /// no workload that might miss its data. It can be interrupted and repeated at any point.
-pub async fn create(cluster: &Cluster, objects: &[Value]) -> Report {
+pub async fn create(api: &JsonApi, objects: &[Value]) -> Report {
     let mut report = Report::default();
     let (webhooks, others): (Vec<&Value>, Vec<&Value>) =
         objects.iter().partition(|object| stage(object) == Stage::Webhook);
     let webhook_ids: Vec<Id> = webhooks.iter().copied().map(Id::of).collect();
 
     // A webhook may also refuse the updates that complete the other objects.
-    let created = create_all(cluster, others, &mut report).await;
-    let mut unfinished = complete_all(cluster, created, &webhook_ids, &mut report).await;
+    let created = create_all(api, others, &mut report).await;
+    let mut unfinished = complete_all(api, created, &webhook_ids, &mut report).await;
 
     if report.failed.is_empty() {
-        unfinished.extend(create_all(cluster, webhooks, &mut report).await);
-        unfinished = complete_all(cluster, unfinished, &[], &mut report).await;
+        unfinished.extend(create_all(api, webhooks, &mut report).await);
+        unfinished = complete_all(api, unfinished, &[], &mut report).await;
     } else {
         report.held_back.extend(webhook_ids);
     }
@@ -77,7 +79,7 @@ pub async fn create(cluster: &Cluster, objects: &[Value]) -> Report {
 /// Stored objects, each with the live one that is yet to be completed.
 type Unfinished<'a> = Vec<(&'a Value, Value)>;
 
-async fn create_all<'a>(cluster: &Cluster, objects: Vec<&'a Value>, report: &mut Report) -> Unfinished<'a> {
+async fn create_all<'a>(api: &JsonApi, objects: Vec<&'a Value>, report: &mut Report) -> Unfinished<'a> {
     let mut unfinished = Vec::new();
     let mut lacks_prerequisite = false;
     let mut last_creation = Instant::now();
@@ -89,10 +91,10 @@ async fn create_all<'a>(cluster: &Cluster, objects: Vec<&'a Value>, report: &mut
             continue;
         }
 
-        let mut outcome = create_one(cluster, stored, &mut report.notes).await;
+        let mut outcome = create_one(api, stored, &mut report.notes).await;
         while outcome.as_ref().is_err_and(may_pass) && last_creation.elapsed() < SETTLE_TIMEOUT {
             tokio::time::sleep(RETRY_INTERVAL).await;
-            outcome = create_one(cluster, stored, &mut report.notes).await;
+            outcome = create_one(api, stored, &mut report.notes).await;
         }
         match outcome {
             Ok(Some(live)) => {
@@ -101,7 +103,7 @@ async fn create_all<'a>(cluster: &Cluster, objects: Vec<&'a Value>, report: &mut
             }
             Ok(None) => report.existing.push(id),
             // The role `edit` may create a StatefulSet, but not its revisions.
-            Err(error @ Error::Refused { code: 403, .. })
+            Err(error @ Failure::Api(ApiError::Refused { code: 403, .. }))
                 if stage(stored) == Stage::Revision && controller(stored).is_some() =>
             {
                 report.notes.push(format!("{id} is missing from the rollout history: {error}"));
@@ -117,7 +119,7 @@ async fn create_all<'a>(cluster: &Cluster, objects: Vec<&'a Value>, report: &mut
 
 /// Returns the objects that have to wait, because an owner has failed or is among the `later` ones.
 async fn complete_all<'a>(
-    cluster: &Cluster,
+    api: &JsonApi,
     unfinished: Unfinished<'a>,
     later: &[Id],
     report: &mut Report,
@@ -135,7 +137,7 @@ async fn complete_all<'a>(
             continue;
         }
 
-        match complete(cluster, stored, live).await {
+        match complete(api, stored, live).await {
             Ok(()) => report.created.push(Id::of(stored)),
             Err(error) => report.failed.push((Id::of(stored), error)),
         }
@@ -143,33 +145,36 @@ async fn complete_all<'a>(
     waiting
 }
 
-fn may_pass(error: &Error) -> bool {
-    matches!(error, Error::NotServed { .. } | Error::Refused { code: 404 | 409 | 429 | 500.., .. })
+fn may_pass(error: &Failure) -> bool {
+    matches!(
+        error,
+        Failure::Api(ApiError::NotServed { .. } | ApiError::Refused { code: 404 | 409 | 429 | 500.., .. })
+    )
 }
 
 /// Returns the object if it is to be completed, and `None` if it is somebody else's or is complete.
 async fn create_one(
-    cluster: &Cluster,
+    api: &JsonApi,
     stored: &Value,
     notes: &mut Vec<String>,
-) -> Result<Option<Value>, Error> {
-    let live = match cluster.get(stored).await? {
-        Some(live) => resume(cluster, stored, live).await?,
-        None => Some(create_anew(cluster, stored, notes).await?),
+) -> Result<Option<Value>, Failure> {
+    let live = match api.live(stored).await? {
+        Some(live) => resume(api, stored, live).await?,
+        None => Some(create_anew(api, stored, notes).await?),
     };
 
     let Some(live) = live else { return Ok(None) };
-    restore_status(cluster, stored, live, notes).await.map(Some)
+    restore_status(api, stored, live, notes).await.map(Some)
 }
 
 /// Gives a custom resource its status back, unless its operator was quicker. That comes before any object gets its owners:
 /// an operator may rebuild a missing status only from objects that have none.
 async fn restore_status(
-    cluster: &Cluster,
+    api: &JsonApi,
     stored: &Value,
     live: Value,
     notes: &mut Vec<String>,
-) -> Result<Value, Error> {
+) -> Result<Value, Failure> {
     let Some(status) = returning_status(stored) else { return Ok(live) };
     let edit = |live: &mut Value| {
         if !has_reported_status(live) {
@@ -178,10 +183,10 @@ async fn restore_status(
         Ok(())
     };
 
-    match cluster.update(live.clone(), "/status", MANAGER, edit).await {
+    match writes::update(api, live.clone(), "/status", MANAGER, edit).await {
         // Without the subresource, the object was created with its status.
-        Err(Error::Refused { code: 404, .. }) => Ok(live),
-        Err(error @ Error::Refused { code: 400 | 403 | 422, .. }) => {
+        Err(Failure::Api(ApiError::Refused { code: 404, .. })) => Ok(live),
+        Err(error @ Failure::Api(ApiError::Refused { code: 400 | 403 | 422, .. })) => {
             notes.push(format!("{} is back without its status: {error}", Id::of(stored)));
             Ok(live)
         }
@@ -189,26 +194,26 @@ async fn restore_status(
     }
 }
 
-async fn create_anew(cluster: &Cluster, stored: &Value, notes: &mut Vec<String>) -> Result<Value, Error> {
+async fn create_anew(api: &JsonApi, stored: &Value, notes: &mut Vec<String>) -> Result<Value, Failure> {
     let mut object = for_creation(stored);
-    match cluster.create(&object, MANAGER).await {
-        Err(Error::Refused { code: 422, message }) if kind(stored) == SERVICE => {
+    match writes::create(api, &object, MANAGER).await {
+        Err(ApiError::Refused { code: 422, message }) if kind(stored) == SERVICE => {
             release_allocations(&mut object);
-            let live = cluster.create(&object, MANAGER).await?;
+            let live = writes::create(api, &object, MANAGER).await?;
             notes.push(format!("{} has a new address and new node ports: {message}", Id::of(stored)));
             Ok(live)
         }
-        answer => answer,
+        answer => Ok(answer?),
     }
 }
 
-async fn resume(cluster: &Cluster, stored: &Value, live: Value) -> Result<Option<Value>, Error> {
+async fn resume(api: &JsonApi, stored: &Value, live: Value) -> Result<Option<Value>, Failure> {
     let volume = &stored["spec"]["volumeName"];
     if kind(stored) == CLAIM && !volume.is_null() && live["spec"]["volumeName"] != *volume {
-        return Err(Error::Occupied("it exists, with another volume"));
+        return Err(Failure::Occupied("it exists, with another volume"));
     }
     if is_terminating(&live) {
-        return Err(Error::Occupied("it is still being deleted"));
+        return Err(Failure::Occupied("it is still being deleted"));
     }
     if !is_unfinished(stored, &live) {
         return Ok(None);
@@ -221,19 +226,19 @@ async fn resume(cluster: &Cluster, stored: &Value, live: Value) -> Result<Option
         }
         Ok(())
     };
-    cluster.update(live, "", MANAGER, fill_account).await.map(Some)
+    writes::update(api, live, "", MANAGER, fill_account).await.map(Some)
 }
 
-async fn complete(cluster: &Cluster, stored: &Value, mut live: Value) -> Result<(), Error> {
+async fn complete(api: &JsonApi, stored: &Value, mut live: Value) -> Result<(), Failure> {
     if is_finished_job(stored) {
         let finish = |live: &mut Value| {
             copy(stored, live, "", &["status"]);
             Ok(())
         };
-        live = cluster.update(live, "/status", MANAGER, finish).await?;
+        live = writes::update(api, live, "/status", MANAGER, finish).await?;
     }
 
-    let present_owners = present_owners(cluster, stored).await?;
+    let present_owners = present_owners(api, stored).await?;
     let attach = |live: &mut Value| {
         add_owners(live, &present_owners);
         if is_finished_job(stored) && is_finished_job(live) {
@@ -245,21 +250,21 @@ async fn complete(cluster: &Cluster, stored: &Value, mut live: Value) -> Result<
         hand_back(stored, live, MANAGER);
         Ok(())
     };
-    let outcome = match cluster.update(live, "", MANAGER, attach).await {
-        Ok(live) => cluster.update(live, "", MANAGER, release).await,
+    let outcome = match writes::update(api, live, "", MANAGER, attach).await {
+        Ok(live) => writes::update(api, live, "", MANAGER, release).await,
         failed => failed,
     };
 
     match outcome {
         // Controllers remove old revisions and expired Jobs at once.
-        Err(_) if stage(stored) > Stage::Other && cluster.get(stored).await?.is_none() => Ok(()),
+        Err(_) if stage(stored) > Stage::Other && api.live(stored).await?.is_none() => Ok(()),
         outcome => outcome.map(drop),
     }
 }
 
 /// The owner references of `stored` with the UIDs that the owners have now. Owners that are gone or going are left out,
 /// because the garbage collector would delete the object again.
-async fn present_owners(cluster: &Cluster, stored: &Value) -> Result<Vec<Value>, Error> {
+async fn present_owners(api: &JsonApi, stored: &Value) -> Result<Vec<Value>, Failure> {
     let mut references = Vec::new();
     // A pod owns a claim only in order to take it along when it ends.
     for reference in owners(stored).iter().filter(|owner| kind(stored) != CLAIM || kind(owner) != POD) {
@@ -268,8 +273,8 @@ async fn present_owners(cluster: &Cluster, stored: &Value) -> Result<Vec<Value>,
             "kind": reference["kind"],
             "metadata": {"namespace": namespace(stored), "name": reference["name"]},
         });
-        let owner = match cluster.get(&wanted).await {
-            Err(Error::NotServed { .. }) => None,
+        let owner = match api.live(&wanted).await {
+            Err(ApiError::NotServed { .. }) => None,
             answer => answer?,
         };
 

@@ -2,13 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use api::value::Read;
+use client::{ApiError, JsonApi, view};
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use k8s_openapi::api::batch::v1::Job;
 use serde_json::Value;
 
 use crate::advice;
-use crate::cluster::{Cluster, Error};
-use crate::object::{Id, JOB, POD, STATEFUL_SET, is_terminating, kind};
+use crate::object::{Id, JOB, POD, STATEFUL_SET, kind};
 use crate::recreate::select::is_finished_job;
+use crate::typed::{Claim, Pod};
 
 const BINDING_TIMEOUT: Duration = Duration::from_secs(120);
 /// A container without a probe is ready for a moment even if it fails at once.
@@ -16,14 +18,15 @@ const STEADY_FOR: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits until the claims are bound to the volumes that they name. Returns those that are not.
-pub async fn await_binding(cluster: &Cluster, claims: &[Value]) -> Result<Vec<Id>, Error> {
+pub async fn await_binding(api: &JsonApi, claims: &[Claim]) -> Result<Vec<Id>, ApiError> {
     let began = Instant::now();
     let mut unbound = Vec::new();
 
     for claim in claims {
-        while !cluster.get(claim).await?.is_some_and(|live| is_bound(claim, &live)) {
+        let (namespace, name) = claim.key();
+        while !api.find_object(Some(namespace), name).await?.is_some_and(|live| is_bound(claim, &live)) {
             if began.elapsed() > BINDING_TIMEOUT {
-                unbound.push(Id::of(claim));
+                unbound.push(Id::of(claim.json()));
                 break;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -33,10 +36,8 @@ pub async fn await_binding(cluster: &Cluster, claims: &[Value]) -> Result<Vec<Id
 }
 
 /// Whether `live` has the volume that `claim` names, and is not about to lose it.
-pub(crate) fn is_bound(claim: &Value, live: &Value) -> bool {
-    live["status"]["phase"] == "Bound"
-        && live["spec"]["volumeName"] == claim["spec"]["volumeName"]
-        && !is_terminating(live)
+pub(crate) fn is_bound(claim: &Claim, live: &Claim) -> bool {
+    live.phase() == "Bound" && live.volume_name() == claim.volume_name() && !live.is_terminating()
 }
 
 #[derive(Debug, Default)]
@@ -57,19 +58,19 @@ impl Readiness {
 
 /// Waits for at most `limit` until the workloads among `objects` are ready.
 pub async fn await_readiness(
-    cluster: &Cluster,
+    api: &JsonApi,
     objects: &[Value],
     limit: Duration,
-) -> Result<Readiness, Error> {
+) -> Result<Readiness, ApiError> {
     let workloads: Vec<&Value> =
-        objects.iter().filter(|object| is_ready(object).is_some() && !is_finished_job(object)).collect();
+        objects.iter().filter(|object| keeps_pods(object) && !is_finished_job(object)).collect();
     let began = Instant::now();
     let mut last_unready = began;
 
     loop {
         let mut readiness = Readiness::default();
         for workload in &workloads {
-            match cluster.get(workload).await?.as_ref().and_then(is_ready) {
+            match api.live(workload).await?.as_ref().map(is_ready).transpose()? {
                 Some(true) => readiness.ready += 1,
                 _ => readiness.unready.push(Id::of(workload)),
             }
@@ -85,37 +86,54 @@ pub async fn await_readiness(
     }
 }
 
-/// `None` for an object that keeps no pods running.
-pub(crate) fn is_ready(object: &Value) -> Option<bool> {
-    let replicas = object.maybe_int("spec.replicas").unwrap_or(1);
-    let is_observed = object.int("status.observedGeneration") >= object.int("metadata.generation");
-    let has_replicas =
-        object.int("status.readyReplicas") == replicas && object.int("status.replicas") == replicas;
-    // Some strategies leave pods of an earlier revision on purpose.
-    let strategy = &object["spec"]["updateStrategy"];
-    let spared = strategy["rollingUpdate"]["partition"].as_i64().unwrap_or(0);
-    let is_updated =
-        strategy["type"] == "OnDelete" || object.int("status.updatedReplicas") >= replicas - spared;
-
+/// Whether the object keeps pods running, or is a pod.
+pub(crate) fn keeps_pods(object: &Value) -> bool {
     match kind(object) {
-        ("apps", "Deployment") | STATEFUL_SET => Some(is_observed && has_replicas && is_updated),
-        ("apps", "DaemonSet") => {
-            let counts = [object.int("status.numberReady"), object.int("status.updatedNumberScheduled")];
-            Some(is_observed && counts == [object.int("status.desiredNumberScheduled"); 2])
-        }
-        JOB if object["spec"]["suspend"] != true => Some(
-            object["status"]["ready"].as_u64() > Some(0) || object["status"]["completionTime"].is_string(),
-        ),
-        POD => {
-            let says_ready =
-                |condition: &Value| condition["type"] == "Ready" && condition["status"] == "True";
-            Some(
-                object["status"]["phase"] == "Succeeded"
-                    || object.list("status.conditions").iter().any(says_ready),
-            )
-        }
-        _ => None,
+        ("apps", "Deployment" | "StatefulSet" | "DaemonSet") | POD => true,
+        JOB => object["spec"]["suspend"] != true,
+        _ => false,
     }
+}
+
+/// How many pods of an earlier revision the strategy leaves on purpose.
+pub(crate) fn spared_pods(set: &StatefulSet) -> i32 {
+    match &set.spec.update_strategy {
+        Some(strategy) if strategy.type_.as_deref() == Some("OnDelete") => i32::MAX,
+        strategy => strategy.as_ref().and_then(|own| own.rolling_update.as_ref()?.partition).unwrap_or(0),
+    }
+}
+
+/// Whether all pods of a workload are ready, and none of a replaced version is left.
+fn is_ready(workload: &Value) -> Result<bool, ApiError> {
+    Ok(match kind(workload) {
+        ("apps", "Deployment") => {
+            let Deployment { metadata, spec, status } = view(workload)?;
+            let status = status.unwrap_or_default();
+            let counts = [status.replicas, status.ready_replicas, status.updated_replicas];
+            status.observed_generation >= metadata.generation
+                && counts.map(Option::unwrap_or_default) == [spec.replicas.unwrap_or(1); 3]
+        }
+        STATEFUL_SET => {
+            let set: StatefulSet = view(workload)?;
+            let status = set.status.clone().unwrap_or_default();
+            let replicas = set.spec.replicas.unwrap_or(1);
+            status.observed_generation >= set.metadata.generation
+                && [status.replicas, status.ready_replicas.unwrap_or(0)] == [replicas; 2]
+                && status.updated_replicas.unwrap_or(0) >= replicas - spared_pods(&set)
+        }
+        ("apps", "DaemonSet") => {
+            let DaemonSet { metadata, status, .. } = view(workload)?;
+            let status = status.unwrap_or_default();
+            let counts = [status.number_ready, status.updated_number_scheduled.unwrap_or(0)];
+            status.observed_generation >= metadata.generation
+                && counts == [status.desired_number_scheduled; 2]
+        }
+        JOB => {
+            let Job { status, .. } = view(workload)?;
+            status.is_some_and(|status| status.ready > Some(0) || status.completion_time.is_some())
+        }
+        _ => Pod::of(workload)?.is_some_and(|pod| pod.phase() == "Succeeded" || pod.is_ready()),
+    })
 }
 
 #[cfg(test)]
@@ -123,16 +141,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::object::testing::object;
+    use crate::object::testing::{object, typed};
 
     #[test]
     fn a_claim_that_is_being_deleted_again_is_not_back() {
         let claim = json!({"spec": {"volumeName": "v"}, "status": {"phase": "Bound"}});
         let mut live = claim.clone();
-        assert!(is_bound(&claim, &live));
+        assert!(is_bound(&typed(claim.clone()), &typed(live.clone())));
 
         live["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
-        assert!(!is_bound(&claim, &live));
+        assert!(!is_bound(&typed(claim), &typed(live)));
     }
 
     #[test]
@@ -143,7 +161,7 @@ mod tests {
             let status = json!({"observedGeneration": observed, "replicas": replicas, "readyReplicas": ready, "updatedReplicas": 1});
             let web =
                 object("apps/v1 Deployment web", json!({"metadata": {"generation": 2}, "status": status}));
-            assert_eq!(is_ready(&web), Some(expected), "{web}");
+            assert_eq!(is_ready(&web).ok(), Some(expected), "{web}");
         }
     }
 
@@ -155,7 +173,7 @@ mod tests {
             (json!({"active": 1, "ready": 0}), false),
             (json!({"failed": 1}), false),
         ] {
-            assert_eq!(is_ready(&object("batch/v1 Job bot", json!({"status": status}))), Some(expected));
+            assert_eq!(is_ready(&object("batch/v1 Job bot", json!({"status": status}))).ok(), Some(expected));
         }
     }
 
@@ -168,7 +186,7 @@ mod tests {
         ] {
             let fields =
                 json!({"spec": {"updateStrategy": strategy}, "status": {"replicas": 1, "readyReplicas": 1}});
-            assert_eq!(is_ready(&object("apps/v1 StatefulSet db", fields)), Some(expected));
+            assert_eq!(is_ready(&object("apps/v1 StatefulSet db", fields)).ok(), Some(expected));
         }
     }
 }

@@ -13,10 +13,12 @@ use history::{Action, Entry};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
+use crate::images::with_replaced_images;
 use crate::object::{CLAIM, Id, JOB, NAMESPACE, SERVICE, has_manager, is_terminating, kind, remove, uid};
 use crate::plan::Revert;
 use crate::records::is_withheld;
-use crate::recreate::{self, clean::release_allocations, is_unfinished};
+use crate::recreate::clean::release_allocations;
+use crate::recreate::{self, is_unfinished};
 use crate::timeline::{self, BACKUP_CLIENT, COMMAND_DURATION, REVERT_MANAGER};
 
 /// The field manager of `isopod update`, which waits between its writes.
@@ -217,6 +219,7 @@ impl Story {
     }
 
     fn add_return(&self, stored: &Value, live: Option<&Value>, steps: &mut Steps) {
+        let stored = &live.map_or_else(|| stored.clone(), |live| with_replaced_images(stored, live));
         let earlier = project::returning_state(stored, live, self);
 
         match live {

@@ -2,19 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::value::Read;
 use application::{Application, Deployer, DeployerKind, ObjectRef};
+use client::ApiError;
 use history::{Action, Category, Entry};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use super::{Survey, Target, query};
 use crate::advice;
-use crate::cluster;
 use crate::error::{Error, cannot};
 use crate::object::{CLAIM, Id, NAMESPACE, controller, core, is_terminating, kind, name, namespace, uid};
 use crate::plan::{releases, still_terminating};
-use crate::recreate::outcome::is_ready;
+use crate::recreate::outcome::keeps_pods;
 use crate::story::{Story, project};
+use crate::target::includes;
 use crate::timeline::{self, COMMAND_DURATION, REVERT_MANAGER, local};
 
 /// The `apiVersion` and kind of the objects that return together.
@@ -37,11 +39,6 @@ fn is_project(application: &Application) -> bool {
     application.deployer.as_ref().is_some_and(|deployer| deployer.kind == DeployerKind::Compose)
 }
 
-fn includes(application: &Application, object: &Value) -> bool {
-    serde_json::from_value(object["metadata"].clone())
-        .is_ok_and(|metadata| application.includes(kind(object).1, &metadata))
-}
-
 /// Whether the object is one that the application's owner writes, as opposed to a controller or an issuer.
 fn is_member(application: &Application, object: &Value) -> bool {
     if is_project(application) {
@@ -55,6 +52,13 @@ fn is_member(application: &Application, object: &Value) -> bool {
     let is_generated =
         controller(object).is_some() && kind(object) != CLAIM || object["type"] == "kubernetes.io/tls";
     is_named || !is_generated && !releases::is_record(object) && includes(application, object)
+}
+
+/// Whether one of the application's workloads owns the object, as a Deployment does its revisions.
+fn is_made_by(application: &Application, object: &Value) -> bool {
+    controller(object).is_some_and(|owner| {
+        application.contains(&ObjectRef::new(kind(owner).1, namespace(object), owner.text("name")))
+    })
 }
 
 /// Helm keeps revisions of its own, and its next upgrade would start from the one that undo has taken back.
@@ -129,8 +133,7 @@ impl Survey<'_> {
         self.check_reach(&Target { to, ..Target::default() })?;
 
         let steps = story.steps(position, self.moment);
-        let has_workload =
-            steps.outcome.iter().any(|object| is_ready(object).is_some() || kind(object).0 == "batch");
+        let has_workload = steps.outcome.iter().any(|object| keeps_pods(object) || kind(object).0 == "batch");
         if !has_workload && (!steps.removals.is_empty() || !steps.added.is_empty()) {
             return Err(Error::Refused(format!(
                 "nothing was changed: {what} had no workload at {}, and undo removes no application. To see its changes, run: {history}",
@@ -169,6 +172,22 @@ impl Survey<'_> {
         Ok(steps.creations)
     }
 
+    /// Returns what was deleted of an application that has no workload left, since the target's time.
+    pub(super) async fn read_deleted_application(
+        &mut self,
+        application: &Application,
+        target: &Target,
+    ) -> Result<Vec<Value>, Error> {
+        let Application { name, namespace, .. } = application;
+        let is_foreign = |object: &Value| !includes(application, object) && !is_made_by(application, object);
+        let deleted = self.deleted_in_namespace_since(namespace, self.moment, is_foreign).await?;
+        self.check_reach(target)?;
+
+        self.facts.title =
+            format!("Bring back {name} in the namespace {namespace}, as it was at {}:", local(self.moment));
+        Ok(deleted)
+    }
+
     /// Also returns the writes of the namespace's other objects of the same kinds.
     async fn read_story(&mut self, application: &Application) -> Result<(Story, Vec<Entry>), Error> {
         let scope = &application.namespace;
@@ -185,9 +204,9 @@ impl Survey<'_> {
             }
 
             let sample = json!({"apiVersion": api_version, "kind": kind, "metadata": {"namespace": scope}});
-            match self.cluster.list(&sample).await {
+            match self.api.list(&self.api.collection_of(&sample).await?).await {
                 Ok(objects) => live.extend(objects),
-                Err(cluster::Error::Refused { code: 403, .. }) => {
+                Err(ApiError::Refused { code: 403, .. }) => {
                     self.facts
                         .losses
                         .push(format!("any earlier {kind}: you may not list that kind in {scope}"));
@@ -268,7 +287,7 @@ impl Survey<'_> {
 
         // Only the deployer's resource says whether it is paused, or a HelmChart. In doubt, the marks count.
         let scope = Some(namespace(object)).filter(|scope| !scope.is_empty());
-        let listing = application::list(self.cluster.api(), scope).await.unwrap_or_default();
+        let listing = application::list(self.api, scope).await.unwrap_or_default();
         let owner = listing.applications.into_iter().find(|application| {
             application.deployer.as_ref().is_some_and(|deployer| deployer.name == marks.name)
                 && includes(application, object)

@@ -7,14 +7,15 @@ mod values;
 use std::collections::BTreeSet;
 
 use api::value::Read;
+use client::{ApiError, JsonApi};
 use history::{Action, Category, Entry, Query};
-use http::Method;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use crate::advice;
-use crate::cluster::{self, Cluster};
 use crate::error::{Error, cannot};
+use crate::images::with_replaced_images;
+use crate::local_volumes::{ListedDirectory, LocalVolumes};
 use crate::object::{
     CLAIM, DEFINITION, HELM_NAMESPACE, Id, NAMESPACE, annotation, core, has_manager, is_custom,
     is_terminating, kind, namespace, uid,
@@ -26,12 +27,13 @@ use crate::recreate;
 use crate::story::project;
 use crate::target::{Target, project_in};
 use crate::timeline::{self, Goal, REVERT_MANAGER, local};
+use crate::typed::PersistentVolume;
 
 /// How far the clocks of servers may differ. Within this margin, revisions tell the order of writes.
 const CLOCK_MARGIN: SignedDuration = SignedDuration::from_secs(60);
 
 struct Survey<'a> {
-    cluster: &'a Cluster,
+    api: &'a JsonApi,
     records: Records,
     facts: Facts,
     /// The time to which the undo returns.
@@ -40,9 +42,9 @@ struct Survey<'a> {
     first_deletion: Option<Entry>,
 }
 
-pub async fn survey(cluster: &Cluster, records: Records, target: &Target) -> Result<Facts, Error> {
+pub async fn survey(api: &JsonApi, records: Records, target: &Target) -> Result<Facts, Error> {
     let mut survey = Survey {
-        cluster,
+        api,
         records,
         facts: Facts::default(),
         moment: target.to.unwrap_or(Timestamp::MAX),
@@ -55,6 +57,9 @@ pub async fn survey(cluster: &Cluster, records: Records, target: &Target) -> Res
     }
 
     let mut deleted = match &target.application {
+        Some(application) if target.is_deleted => {
+            survey.read_deleted_application(application, target).await?
+        }
         Some(application) => survey.read_application(application, target.to).await?,
         None => survey.read_past(target).await?,
     };
@@ -84,9 +89,9 @@ fn query(only: Category, kind: &str, namespace: &str, name: &str) -> Query {
 
 impl Survey<'_> {
     async fn look_up(&self, object: &Value) -> Result<Present, Error> {
-        match self.cluster.get(object).await {
+        match self.api.live(object).await {
             Ok(live) => Ok(live.map_or(Present::Absent, Present::Exists)),
-            Err(cluster::Error::NotServed { .. }) => Ok(Present::NotServed),
+            Err(ApiError::NotServed { .. }) => Ok(Present::NotServed),
             Err(error) => Err(cannot(format!("read {}", Id::of(object)))(error)),
         }
     }
@@ -211,7 +216,7 @@ impl Survey<'_> {
                     entries.iter().rfind(|entry| entry.revision < write.revision && !entry.is_automatic());
                 let since = previous.map_or(write.time - timeline::COMMAND_DURATION, |entry| entry.time);
                 self.note_changed_configuration(&earlier, target.to.unwrap_or(since)).await?;
-                self.facts.reverts.push(Revert { earlier, live });
+                self.facts.reverts.push(Revert { earlier: with_replaced_images(&earlier, &live), live });
                 return Ok(Vec::new());
             }
             // Deleting and creating is a common way to change an object.
@@ -281,7 +286,7 @@ impl Survey<'_> {
         if !namespace(root).is_empty() {
             // Who may not read the namespace learns of its absence when the creation fails.
             let scope = core("Namespace", "", namespace(root));
-            if matches!(self.cluster.get(&scope).await, Ok(None)) {
+            if matches!(self.api.live(&scope).await, Ok(None)) {
                 let scope = Id::of(&scope);
                 return Err(Error::Refused(format!(
                     "{scope} is gone. Create it, or run: {}",
@@ -332,12 +337,12 @@ impl Survey<'_> {
         &mut self,
         scope: &str,
         time: Timestamp,
-        is_planned: fn(&Value) -> bool,
+        is_planned: impl Fn(&Value) -> bool,
     ) -> Result<Vec<Value>, Error> {
         let since = Some(time + SignedDuration::from_millis(1));
         let mut inside =
             self.records.read(Query { since, ..query(Category::Changes, "", scope, "") }).await?;
-        inside.retain(|entry| !entry.before.as_ref().is_some_and(is_planned));
+        inside.retain(|entry| !entry.before.as_ref().is_some_and(&is_planned));
         self.first_deletion =
             inside.iter().find(|entry| entry.action.is_deletion() && !entry.is_automatic()).cloned();
 
@@ -416,14 +421,12 @@ impl Survey<'_> {
     /// Notes the directory of a claim that was created again.
     async fn read_successor(&self, live: &Value, facts: &mut VolumeFacts) -> Result<(), Error> {
         let Some(name) = volumes::volume_of(live) else { return Ok(()) };
-        let volume = self.get(&core("PersistentVolume", "", name)).await?;
-        let bound = volume.filter(|volume| volume["spec"]["claimRef"]["uid"] == uid(live));
-        let Some(directory) = bound.as_ref().and_then(Directory::of) else { return Ok(()) };
+        let volume = self.volume(name).await?.filter(|volume| volume.claim_uid() == uid(live));
+        let Some(directory) = volume.as_ref().and_then(Directory::of) else { return Ok(()) };
 
         match self.list_volumes(&directory).await {
             Ok(listing) => {
-                let entry = listing.list("volumes").iter().find(|entry| entry["name"] == directory.name);
-                facts.receipt = entry.and_then(|entry| entry["receipt"].as_str()).map(str::to_owned);
+                facts.receipt = listing.find(&directory.name).and_then(|listed| listed.receipt.clone())
             }
             Err(why) => facts.node_error = Some(why),
         }
@@ -431,17 +434,23 @@ impl Survey<'_> {
         Ok(())
     }
 
+    async fn volume(&self, name: &str) -> Result<Option<PersistentVolume>, Error> {
+        self.api.find_object(None, name).await.map_err(cannot(format!("read persistentvolume/{name}")))
+    }
+
     /// What the directory's node has, or a sentence that says why that is unknown.
-    async fn list_volumes(&self, directory: &Directory) -> Result<Value, String> {
-        let listing = async { self.cluster.request(Method::GET, &directory.list_path()?, None).await };
-        listing
-            .await
-            .map_err(|error| format!("the node {} does not list its volumes ({error})", directory.node))
+    async fn list_volumes(&self, Directory { node, .. }: &Directory) -> Result<LocalVolumes, String> {
+        let listing = LocalVolumes::read(self.api, node).await;
+        listing.map_err(|error| format!("the node {node} does not list its volumes ({error})"))
     }
 
     async fn read_volume(&mut self, volume: &str) -> Result<VolumeFacts, Error> {
-        let live = self.get(&core("PersistentVolume", "", volume)).await?;
-        let stored = self.last_deleted("PersistentVolume", "", volume).await?;
+        let live = self.volume(volume).await?;
+        let stored = self
+            .last_deleted("PersistentVolume", "", volume)
+            .await?
+            .map(PersistentVolume::new)
+            .transpose()?;
         let mut facts = VolumeFacts { live, stored, ..VolumeFacts::default() };
 
         if let Some(directory) = facts.live.as_ref().or(facts.stored.as_ref()).and_then(Directory::of)
@@ -449,11 +458,11 @@ impl Survey<'_> {
         {
             match self.list_volumes(&directory).await {
                 Ok(listing) => {
-                    let find =
-                        |list: &str| listing.list(list).iter().find(|entry| entry["name"] == directory.name);
-                    let in_place = find("volumes").map(|entry| entry.text("path"));
-                    facts.files = in_place.or(find("trash").map(|_| "the trash")).map(str::to_owned);
-                    facts.is_in_transit = find("replaced").is_some();
+                    let is_among =
+                        |list: &[ListedDirectory]| list.iter().any(|listed| listed.name == directory.name);
+                    let in_place = listing.find(&directory.name).map(|listed| listed.path.clone());
+                    facts.files = in_place.or(is_among(&listing.trash).then(|| "the trash".to_owned()));
+                    facts.is_in_transit = is_among(&listing.replaced);
                 }
                 Err(why) => facts.node_error = Some(why),
             }

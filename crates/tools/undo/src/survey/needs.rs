@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use client::ApiError;
 use history::{Category, Entry, Query};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
@@ -138,7 +139,7 @@ impl Survey<'_> {
         for workload in &workloads {
             for id in references::required(workload).into_iter().filter(|id| known.insert(id.clone())) {
                 let Id { kind, namespace, name, .. } = &id;
-                let live = match self.cluster.get(&core(kind, namespace, name)).await {
+                let live = match self.api.live(&core(kind, namespace, name)).await {
                     Ok(live) if live.as_ref().is_none_or(|live| has_manager(live, recreate::MANAGER)) => live,
                     // The right to change a workload does not include that to read what it uses.
                     _ => continue,
@@ -170,10 +171,12 @@ impl Survey<'_> {
     ) -> Result<(), Error> {
         for id in references::required(workload).into_iter().filter(|id| id.kind != "ServiceAccount") {
             let Id { group, kind, namespace, name } = &id;
-            let live = match self.cluster.get(&core(kind, namespace, name)).await {
+            let live = match self.api.live(&core(kind, namespace, name)).await {
                 Ok(Some(live)) => live,
-                Ok(None) | Err(crate::cluster::Error::Refused { code: 403, .. }) => continue,
-                Err(error) => return Err(Error::Cluster { action: format!("read {id}"), error }),
+                Ok(None) | Err(ApiError::Refused { code: 403, .. }) => continue,
+                Err(error) => {
+                    return Err(Error::Cluster { action: format!("read {id}"), error: error.into() });
+                }
             };
 
             let changes = Query { since: Some(since), ..query(Category::Changes, kind, namespace, name) };
@@ -223,7 +226,7 @@ impl Survey<'_> {
             if id.namespace.is_empty()
                 && !matches!(kind(object), NAMESPACE | VOLUME)
                 && known.insert(id.clone())
-                && !matches!(self.cluster.get(object).await, Ok(Some(_)))
+                && !matches!(self.api.live(object).await, Ok(Some(_)))
             {
                 self.facts
                     .warnings

@@ -13,6 +13,7 @@ use crate::plan::references::references;
 use crate::plan::{releases, volumes};
 use crate::records::names_secrets;
 use crate::timeline;
+use crate::typed::Pod;
 use crate::values::{Live, Versions, differ, has_values, reads};
 
 impl Survey<'_> {
@@ -27,7 +28,7 @@ impl Survey<'_> {
         let present = self.require(core(kind, &target.namespace, &target.name)).await?;
 
         self.facts.title = format!("Give {} the values saved in {}:", Id::of(&present), Id::of(&source));
-        self.facts.live = Live::read(self.cluster, [target.namespace.as_str()].into()).await?;
+        self.facts.live = Live::read(self.api, [target.namespace.as_str()].into()).await?;
         self.facts.replacement = Some((source, present));
         Ok(())
     }
@@ -43,7 +44,7 @@ impl Survey<'_> {
         let written = deleted.iter().chain(self.facts.reverts.iter().map(|revert| &revert.live));
         let namespaces =
             written.filter(|object| has_values(object) || kind(object) == CLAIM).map(namespace).collect();
-        let live = Live::read(self.cluster, namespaces).await?;
+        let live = Live::read(self.api, namespaces).await?;
 
         // Whoever names a single record wants it in the history that exists.
         if deleted.len() > 1 {
@@ -65,6 +66,7 @@ impl Survey<'_> {
         let (users, others): (Vec<&Value>, Vec<&Value>) = live
             .pods
             .iter()
+            .map(Pod::json)
             .partition(|pod| volumes::needed_claims(pod).iter().any(|claim| known.contains(&claim.id)));
 
         let own = self.earlier_values(&users, live, &mut known).await?;

@@ -16,12 +16,11 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 
 use crate::advice;
-use crate::object::{
-    CONFIG_MAP, Id, JOB, SECRET, annotation, controller, is_terminating, kind, name, namespace, uid,
-};
+use crate::object::{CONFIG_MAP, Id, SECRET, annotation, controller, kind, name, namespace, uid};
 use crate::plan::references::{pod_specs, references};
 use crate::plan::volumes::needed_claims;
 use crate::records::is_withheld;
+use crate::typed::Pod;
 
 const FIELDS: [&str; 2] = ["data", "binaryData"];
 /// On a copy: the name of the object that had these values.
@@ -43,7 +42,7 @@ const ISSUED_TYPES: [&str; 4] = [
 pub struct Live {
     /// Secrets and ConfigMaps.
     pub objects: Vec<Value>,
-    pub pods: Vec<Value>,
+    pub pods: Vec<Pod>,
     pub hides_pods: bool,
 }
 
@@ -112,7 +111,7 @@ pub struct Values {
     replacements: Vec<Replacement>,
     /// The objects that this command or an interrupted one replaces, each with the name of its copy.
     copies: Vec<(Id, String)>,
-    stale_pods: Vec<Value>,
+    stale_pods: Vec<Pod>,
     pub warnings: Vec<String>,
 }
 
@@ -157,22 +156,18 @@ pub(crate) fn reads(workload: &Value, id: &Id) -> bool {
 }
 
 /// Whether a pod has read its values, and goes on using them.
-fn has_started(pod: &Value) -> bool {
-    let has_run = |status: &Value| status["containerID"].is_string();
-    let mut statuses =
-        pod.list("status.initContainerStatuses").iter().chain(pod.list("status.containerStatuses"));
-    let phase = pod.text("status.phase");
-
-    !is_terminating(pod) && (phase == "Running" || phase == "Pending" && statuses.any(has_run))
+fn has_started(pod: &Pod) -> bool {
+    let has_run = pod.statuses().any(|status| status.container_id.is_some());
+    !pod.is_terminating() && (pod.phase() == "Running" || pod.phase() == "Pending" && has_run)
 }
 
 /// Nothing would replace a pod without a controller, and a Job would count a failure.
-fn can_restart(pod: &Value) -> bool {
-    controller(pod).is_some_and(|owner| kind(owner) != JOB)
+fn can_restart(pod: &Pod) -> bool {
+    pod.controller().is_some_and(|owner| owner.kind != "Job" || owner.api_version != "batch/v1")
 }
 
-fn started_with(pod: &Value, copy: &Value) -> bool {
-    annotation(copy, READERS).is_some_and(|readers| readers.split(',').any(|reader| reader == uid(pod)))
+fn started_with(pod: &Pod, copy: &Value) -> bool {
+    annotation(copy, READERS).is_some_and(|readers| readers.split(',').any(|reader| reader == pod.uid()))
 }
 
 fn way_back(id: &Id, copy: &str) -> String {
@@ -259,7 +254,7 @@ impl Values {
             self.replacements.push(replacement);
             self.warnings.extend(helm_warning(present));
             // Most programs read even a mounted password only when they start.
-            self.add_restarts(&id, live, |pod| reads(pod, &id));
+            self.add_restarts(&id, live, |pod| reads(pod.json(), &id));
             return;
         }
 
@@ -287,11 +282,11 @@ impl Values {
             Some(before) => FIELDS.iter().any(|field| before[field][key] != written[field][key]),
         };
         self.add_restarts(&id, live, |pod| {
-            references(pod).iter().any(|used| used.id == id && used.is_read_once && changes(used.key))
+            references(pod.json()).iter().any(|used| used.id == id && used.is_read_once && changes(used.key))
         });
     }
 
-    fn add_restarts(&mut self, id: &Id, live: &Live, is_stale: impl Fn(&Value) -> bool) {
+    fn add_restarts(&mut self, id: &Id, live: &Live, is_stale: impl Fn(&Pod) -> bool) {
         if live.hides_pods {
             self.warnings.push(format!("you may not list pods, so those that read {id} are not restarted"));
         }
@@ -300,7 +295,7 @@ impl Values {
             if !can_restart(pod) {
                 self.warnings.push(format!(
                     "{} keeps the values that it has read from {id} until you replace it",
-                    Id::of(pod)
+                    Id::of(pod.json())
                 ));
             } else if !self.stale_pods.contains(pod) {
                 self.stale_pods.push(pod.clone());
@@ -329,9 +324,9 @@ impl Values {
             ("replace", format!("the values of {id} with the saved ones. Its present values go to {copy}"))
         });
         let restarts = self.stale_pods.iter().map(|pod| {
-            let has_scratch = pod.list("spec.volumes").iter().any(|volume| volume["emptyDir"].is_object());
+            let has_scratch = pod.volumes().iter().any(|volume| volume.empty_dir.is_some());
             let loss = if has_scratch { ". That erases its emptyDir volumes" } else { "" };
-            ("restart", format!("{}, so that it reads the restored values{loss}", Id::of(pod)))
+            ("restart", format!("{}, so that it reads the restored values{loss}", Id::of(pod.json())))
         });
         replacements.chain(restarts).collect()
     }

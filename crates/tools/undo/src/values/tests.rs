@@ -2,7 +2,7 @@ use serde_json::json;
 
 use super::*;
 use crate::object::CLAIM;
-use crate::object::testing::{object, owned_by};
+use crate::object::testing::{object, owned_by, typed};
 
 fn secret(uid: &str, password: &str) -> Value {
     let mut secret = object("v1 Secret db", json!({"data": {"password": password, "user": "shop"}}));
@@ -57,7 +57,7 @@ fn only_a_recreated_secret_returns_with_the_files_and_other_differences_are_name
         (settings(old()), settings(new()), "data", 0, "configmap/db differs"),
         (with(old(), "data", "withheld"), new(), "data", 0, "not available"),
     ] {
-        let live = Live { objects: vec![present], pods: vec![database()], ..Live::default() };
+        let live = Live { objects: vec![present], pods: vec![typed(database())], ..Live::default() };
         let files = Returning { claims: [Id::new(CLAIM, "shop", claim)].into(), ..Returning::default() };
 
         let mut values = Values::default();
@@ -109,7 +109,7 @@ fn a_repeated_command_restarts_only_the_pods_that_the_copy_lists() {
             json!({"isopod.io/replaced-values-of": "db", "isopod.io/replaced-values-readers": readers});
         let fields = json!({"metadata": {"annotations": annotations}, "data": {"password": "tiger"}});
         let objects = vec![secret("new", "lion"), object("v1 Secret db-replaced-3", fields)];
-        let live = Live { objects, pods: vec![database()], ..Live::default() };
+        let live = Live { objects, pods: vec![typed(database())], ..Live::default() };
 
         let mut values = Values::default();
         values.compare(&[secret("old", "lion"), database()], &live, &Returning::default(), |_| String::new());
@@ -144,7 +144,7 @@ fn pods_restart_only_for_a_change_that_they_would_not_notice() {
         ),
         (owned_by(database(), &object("batch/v1 Job import", json!({}))), "until you replace it"),
     ] {
-        let live = Live { pods: vec![pod], ..Live::default() };
+        let live = Live { pods: vec![typed(pod)], ..Live::default() };
 
         let mut values = Values::default();
         values.refresh(&secret("old", "lion"), Some(&secret("old", "tiger")), &live);

@@ -5,7 +5,6 @@ use std::path::Path;
 use terminal::size;
 
 use super::{Contents, Origin, Plan, Saved, Transfer};
-use crate::api::name;
 use crate::inventory::Entry;
 use crate::restore::options::Options;
 use crate::roots::HostPath;
@@ -36,7 +35,7 @@ impl Plan {
             .extend(self.paths.iter().map(|(saved, target)| format!("write {target}: {}", saved.describe())));
 
         for Transfer { volume, origin, node } in self.new_volumes.iter().chain(&self.lost_volumes) {
-            let node = name(node);
+            let node = node.name();
             steps.push(match origin {
                 Origin::Backup(saved) => format!("restore {volume} on {node}: {}", saved.describe()),
                 Origin::Trash => format!("take {volume} from the trash of {node}"),
@@ -62,7 +61,7 @@ impl Plan {
         steps.extend(
             self.reservations
                 .iter()
-                .map(|volume| format!("bind the volume {} to its claim again", name(volume))),
+                .map(|volume| format!("bind the volume {} to its claim again", volume.name())),
         );
         steps.extend(self.created.iter().map(|id| format!("create {id}")));
         steps.extend(self.values.steps().iter().map(|(verb, what)| format!("{verb} {what}")));

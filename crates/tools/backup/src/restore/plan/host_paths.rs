@@ -5,43 +5,36 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::Result;
-use api::value::Read as _;
-use serde_json::Value;
+use undo::typed::{Namespace, Node, Pod};
 use volume_copy::HostPathState;
 use volume_copy::awaited::Hold;
 
 use super::occupant::Verdict;
 use super::{Contents, Planner, Saved, Stored, immovable};
-use crate::api::{controller, name, namespace};
 use crate::inventory::inner_disks::is_below;
 use crate::inventory::system::is_interface;
 use crate::inventory::{Objects, State, is_excluded, writes_to};
 use crate::projects::Project;
 use crate::roots::{HostPath, Root};
-use crate::volumes::{Volume, host_mounts, is_running, normalized, pod_spec, pod_template};
+use crate::volumes::{Volume, host_mounts, normalized};
+use crate::workloads::Workload;
 
-/// The host paths in which the workloads among `objects` expect their files.
-pub fn used_by<'a>(objects: impl IntoIterator<Item = &'a Value>) -> BTreeSet<String> {
-    // A DaemonSet is made to start on new machines, and a Deployment's old revisions run no pods.
-    let expects_files = |object: &&Value| {
-        object["kind"] != "DaemonSet"
-            && !controller(object)
-                .is_some_and(|owner| matches!(owner.text("kind"), "DaemonSet" | "Deployment"))
-    };
-
-    let mounts = objects.into_iter().filter(expects_files).filter_map(pod_spec).flat_map(host_mounts);
+/// The host paths in which these pods and templates expect their files. A DaemonSet is made to start on new machines.
+pub fn used_by<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> BTreeSet<String> {
+    let mounts = pods.into_iter().filter(|pod| !pod.is_controlled_by("DaemonSet")).flat_map(host_mounts);
     mounts.map(|mount| mount.path).filter(|path| !is_interface(path)).collect()
 }
 
 /// The paths that pods need after the restore, directly or through static volumes.
 pub fn expected(contents: &Contents, live: &Objects, stored: Option<&Stored>) -> BTreeSet<String> {
     let (mut paths, claims) = match stored {
-        Some(stored) => (used_by(&stored.objects), &stored.objects),
-        None => (used_by(live.pods.iter().chain(&live.workloads)), &live.claims),
+        Some(stored) => {
+            (used_by(stored.workloads.iter().filter_map(Workload::pod_with_files)), &stored.claims)
+        }
+        None => (used_by(live.templates()), &live.claims),
     };
 
-    let is_claimed =
-        |volume: &&Volume| claims.iter().any(|claim| claim["spec"]["volumeName"] == volume.name());
+    let is_claimed = |volume: &&Volume| claims.iter().any(|claim| claim.volume_name() == volume.name());
     paths.extend(contents.static_volumes.iter().filter(is_claimed).map(|volume| normalized(volume.path())));
     paths
 }
@@ -60,23 +53,23 @@ impl Planner<'_> {
         let Planner { contents, facts, options, .. } = *self;
         let expected = expected(contents, &facts.live, stored);
 
-        let returning = stored.iter().flat_map(|stored| &stored.objects);
-        let returning = returning.filter(|object| {
-            object["kind"] == "Namespace" && self.plan.created.contains(&undo::object::Id::of(object))
-        });
-        let scopes: Vec<&Value> = facts
+        let returning = stored.iter().flat_map(|stored| &stored.namespaces);
+        let returning =
+            returning.filter(|scope| self.plan.created.contains(&undo::object::Id::of(scope.json())));
+        let scopes: Vec<&Namespace> = facts
             .live
             .namespaces
             .iter()
-            .filter(|scope| options.covers(name(scope)))
+            .filter(|scope| options.covers(scope.name()))
             .chain(returning)
             .collect();
 
         let mut seen = BTreeSet::new();
         for scope in scopes {
             let pinned = self.add_project(scope)?;
-            for saved in
-                contents.paths_in(name(scope)).filter(|saved| !options.is_copy() && seen.insert(&saved.place))
+            for saved in contents
+                .paths_in(scope.name())
+                .filter(|saved| !options.is_copy() && seen.insert(&saved.place))
             {
                 self.add_saved_path(saved, pinned.as_deref(), expected.contains(&saved.place.path))?;
             }
@@ -127,8 +120,8 @@ impl Planner<'_> {
     }
 
     /// Returns the node of the namespace's Compose project, if it has one.
-    fn add_project(&mut self, scope: &Value) -> Result<Option<String>> {
-        let project = Project::of_object(scope).unwrap_or_default();
+    fn add_project(&mut self, scope: &Namespace) -> Result<Option<String>> {
+        let project = Project::of(&scope.metadata).unwrap_or_default();
         let is_compose_file = |file: &&String| {
             (file.ends_with(".yaml") || file.ends_with(".yml"))
                 && Path::new(file).parent() == Some(project.directory())
@@ -141,8 +134,8 @@ impl Planner<'_> {
             return Ok(Some(node));
         }
 
-        let node = name(self.target(&node)?).to_owned();
-        self.plan.moved_projects.push((name(scope).to_owned(), node.clone()));
+        let node = self.target(&node)?.name().to_owned();
+        self.plan.moved_projects.push((scope.name().to_owned(), node.clone()));
         Ok(Some(node))
     }
 
@@ -163,12 +156,12 @@ impl Planner<'_> {
     ) -> Result<()> {
         let Planner { contents, facts, options, .. } = *self;
         let HostPath { node: former, path } = &saved.place;
-        let present = facts.node(former).map(name);
+        let present = facts.node(former).map(Node::name);
         // The files that no pod mounts do not move with their project.
         let preferred = if is_needed { pinned.or(present) } else { present.or(pinned) };
         let node = match preferred {
             Some(node) => node,
-            None => name(self.target(former)?),
+            None => self.target(former)?.name(),
         };
         let target = HostPath { node: node.to_owned(), path: path.clone() };
         let Some(found) = facts.paths.get(&target) else {
@@ -310,7 +303,7 @@ impl Planner<'_> {
                 .live
                 .pods
                 .iter()
-                .any(|pod| is_running(pod) && writes_to(pod, &root, &contents.static_volumes))
+                .any(|pod| pod.is_running() && writes_to(pod, &root, &contents.static_volumes))
         };
         // An application that runs has its files, or has emptied the directory itself.
         if states().any(|(host, found)| found.exists && !found.is_held && is_in_use(host)) {
@@ -349,14 +342,14 @@ impl Planner<'_> {
     /// The inventory does not list what pods only read, so the annotations decide.
     fn is_excluded_by_a_user(&self, path: &str, stored: Option<&Stored>) -> bool {
         let live = &self.facts.live;
-        let stored = stored.map_or(&[][..], |stored| &stored.objects);
-        let scopes =
-            live.namespaces.iter().chain(stored.iter().filter(|object| object["kind"] == "Namespace"));
+        let scopes = live.namespaces.iter().chain(stored.into_iter().flat_map(|stored| &stored.namespaces));
+        let returning =
+            stored.into_iter().flat_map(|stored| &stored.workloads).filter_map(Workload::pod_with_files);
 
-        let workloads = stored.iter().chain(&live.pods).chain(&live.workloads);
-        workloads.filter(|workload| used_by([*workload]).contains(path)).any(|user| {
-            let own = scopes.clone().filter(|scope| name(scope) == namespace(user));
-            is_excluded(&own.chain(pod_template(user)).collect::<Vec<_>>(), path)
+        returning.chain(live.templates()).filter(|user| used_by([*user]).contains(path)).any(|user| {
+            let own =
+                scopes.clone().filter(|scope| scope.name() == user.namespace()).map(|scope| &scope.metadata);
+            is_excluded(&Vec::from_iter(own.chain([&user.metadata])), path)
         })
     }
 }

@@ -1,12 +1,10 @@
 //! The volumes whose claims exist and whose files do not. Whatever a node still has of them comes before the backup.
 
 use anyhow::Result;
-use api::value::Read as _;
 
 use super::occupant::{Verdict, judge_directory};
 use super::{Origin, Planner, Saved, Transfer};
-use crate::api::{name, uid};
-use crate::volumes::{Volume, has_opted_out, is_being_reclaimed, is_running, short_hash};
+use crate::volumes::{Volume, has_opted_out, is_being_reclaimed, short_hash};
 
 /// The name of a lost volume's directory on another node. It is the same at each attempt.
 pub fn directory_for(volume: &Volume, saved: &Saved<Volume>) -> String {
@@ -30,7 +28,7 @@ impl Planner<'_> {
     /// Names the directories that another volume of an equally named claim has left.
     fn note_namesakes(&mut self, wanted: &Volume) {
         for (node, listing) in &self.facts.listings {
-            for path in listing.list("volumes").iter().map(|entry| entry.text("path")) {
+            for path in listing.volumes.iter().map(|listed| listed.path.as_str()) {
                 if wanted.is_named_in(path) && judge_directory(wanted, path) == Verdict::Foreign {
                     self.plan.notes.push(format!(
                         "{wanted} does not get the files in {node}:{path}, which are another volume's. They stay there"
@@ -51,7 +49,7 @@ impl Planner<'_> {
         // Any node can make a directory of that name, and would get the claim's pods with their Secrets.
         let is_trusted = |node: &str| {
             options.keep_node.iter().any(|kept| kept == node)
-                || usual.as_ref().is_ok_and(|usual| name(usual) == node)
+                || usual.as_ref().is_ok_and(|usual| usual.name() == node)
         };
         if let [only] = newer
             && let Some(node) = facts.node(&only.node).filter(|_| is_trusted(&only.node))
@@ -70,16 +68,14 @@ impl Planner<'_> {
             return Ok(());
         }
 
-        let claim = facts.live.claims.iter().find(|claim| uid(claim) == volume.0.text("spec.claimRef.uid"));
+        let claim = facts.live.claim_of(&volume);
         let origin = if facts.trash().any(|entry| entry == (volume.node(), volume.directory())) {
             Origin::Trash
         } else if let Some(saved) = contents.volume(volume.name()) {
             Origin::Backup(saved.clone())
-        } else if claim.is_some_and(has_opted_out) || has_opted_out(&volume.0) {
+        } else if facts.live.owners_of(&volume).any(has_opted_out) {
             Origin::Empty
-        } else if claim
-            .is_none_or(|claim| crate::api::controller(claim).is_some_and(|owner| owner["kind"] == "Pod"))
-        {
+        } else if claim.is_none_or(|claim| claim.is_controlled_by("Pod")) {
             self.plan.notes.push(format!("{volume} is not in the backup, and no lasting claim needs it"));
             return Ok(());
         } else {
@@ -93,7 +89,7 @@ impl Planner<'_> {
             && facts.node(volume.node()).is_some()
             && !matches!(origin, Origin::Trash)
         {
-            let users = facts.live.pods.iter().filter(|pod| volume.is_used_by(pod) && is_running(pod));
+            let users = facts.live.pods.iter().filter(|pod| volume.is_used_by(pod) && pod.is_running());
             self.plan.stale_pods.extend(users.cloned());
         }
         self.plan.lost_volumes.push(Transfer { volume, origin, node: usual?.clone() });

@@ -14,16 +14,17 @@ pub mod values;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read as _;
 use jiff::Timestamp;
+use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::Value;
 use undo::advice;
+use undo::local_volumes::LocalVolumes;
 use undo::object::Id;
+use undo::typed::{Claim, Node, PersistentVolume, Pod, Whole};
 use volume_copy::HostPathState;
 use volume_copy::awaited::Hold;
 
 use super::options::Options;
-use crate::api::{is_ready, name};
 use crate::inventory::{Entry, Objects};
 use crate::roots::HostPath;
 use crate::volumes::Volume;
@@ -88,12 +89,12 @@ pub struct Facts {
     pub mends_own_cluster: bool,
     /// Without the nodes that this restore removes.
     pub live: Objects,
-    pub classes: Vec<Value>,
+    pub classes: Vec<Whole<StorageClass>>,
     pub removed_nodes: Vec<String>,
     /// The nodes that keep what they have. It is no failure if they do not answer.
     pub kept_nodes: Vec<String>,
     /// The volumes and the trash of each node that answers.
-    pub listings: BTreeMap<String, Value>,
+    pub listings: BTreeMap<String, LocalVolumes>,
     /// Why the other nodes do not.
     pub silent: BTreeMap<String, String>,
     /// The volumes whose node has been deleted or lacks their directory.
@@ -102,7 +103,7 @@ pub struct Facts {
     pub newer: BTreeMap<String, Vec<HostPath>>,
     pub paths: BTreeMap<HostPath, HostPathState>,
     /// By the key of a host path, the [`occupant::path_receipt`] of its last restore, unless its node has that.
-    pub receipts: Value,
+    pub receipts: BTreeMap<String, String>,
     /// The keys of the places that a restore has begun to write to.
     pub unfinished: BTreeSet<String>,
     /// Pairs of a saved path and a present one that has the same content.
@@ -118,7 +119,7 @@ pub struct Facts {
 impl Facts {
     /// Judges what was `found` at `target`.
     pub fn verdict(&self, wanted: &Saved<HostPath>, target: &HostPath, found: &HostPathState) -> Verdict {
-        let receipt = found.receipt.as_deref().or(self.receipts[target.key()].as_str());
+        let receipt = found.receipt.as_deref().or(self.receipts.get(&target.key()).map(String::as_str));
         occupant::judge(Occupant::HostPath {
             wanted: wanted.into(),
             found,
@@ -130,29 +131,25 @@ impl Facts {
         })
     }
 
-    fn node(&self, wanted: &str) -> Option<&Value> {
-        self.live.nodes.iter().find(|node| name(node) == wanted)
+    fn node(&self, wanted: &str) -> Option<&Node> {
+        self.live.nodes.iter().find(|node| node.name() == wanted)
     }
 
-    fn volume(&self, wanted: &str) -> Option<&Value> {
-        self.live.volumes.iter().find(|volume| name(volume) == wanted)
+    fn volume(&self, wanted: &str) -> Option<&PersistentVolume> {
+        self.live.volumes.iter().find(|volume| volume.name() == wanted)
     }
 
     /// Where a volume has got its files, if they are not its own.
     fn receipt<'a>(&'a self, volume: &'a Volume) -> Option<&'a str> {
-        let mut entries =
-            self.listings.get(volume.node()).into_iter().flat_map(|listing| listing.list("volumes"));
-        let on_node = entries
-            .find(|entry| entry["name"] == volume.directory())
-            .and_then(|entry| entry["receipt"].as_str());
-        on_node.or(volume.0["metadata"]["annotations"][super::RESTORED_FROM].as_str())
+        let listed = self.listings.get(volume.node()).and_then(|listing| listing.find(volume.directory()));
+        listed.and_then(|listed| listed.receipt.as_deref()).or(volume.annotation(super::RESTORED_FROM))
     }
 
     /// The nodes and names of the directories in the trash.
     fn trash(&self) -> impl Iterator<Item = (&str, &str)> {
         let listings = self.listings.iter();
         listings.flat_map(|(node, listing)| {
-            listing.list("trash").iter().map(|entry| (node.as_str(), entry.text("name")))
+            listing.trash.iter().map(|listed| (node.as_str(), listed.name.as_str()))
         })
     }
 }
@@ -172,7 +169,7 @@ pub enum Origin {
 pub struct Transfer {
     pub volume: Volume,
     pub origin: Origin,
-    pub node: Value,
+    pub node: Node,
 }
 
 impl Transfer {
@@ -204,7 +201,7 @@ pub struct Plan {
     /// For claims that the restore creates.
     pub new_volumes: Vec<Transfer>,
     /// The claims among `objects` that exist without a volume, and get one of `new_volumes`.
-    pub waiting_claims: Vec<Value>,
+    pub waiting_claims: Vec<Claim>,
     /// The volumes of recreated claims, each after the saved one whose files it gets.
     pub refills: Vec<(Saved<Volume>, Volume)>,
     /// Whether the present files of `refills` are erased.
@@ -221,17 +218,17 @@ pub struct Plan {
     pub lost_volumes: Vec<Transfer>,
     /// The pods that still run on the lost directories of those. They are not stopped, because the files that they have
     /// open may be newer than the backup.
-    pub stale_pods: Vec<Value>,
+    pub stale_pods: Vec<Pod>,
     /// Static volumes of lost nodes, as they must be.
     pub moved_volumes: Vec<Volume>,
     /// Released volumes, each to be kept for the claim that returns.
-    pub reservations: Vec<Value>,
+    pub reservations: Vec<PersistentVolume>,
     /// Those that exist stay as they are, except for `values`.
     pub objects: Vec<Value>,
     pub created: Vec<Id>,
     pub values: undo::values::Values,
     /// The claims among `objects` that must be bound afterwards.
-    pub claims: Vec<Value>,
+    pub claims: Vec<Claim>,
     /// The namespaces of Compose projects whose node is lost, each with its new node.
     pub moved_projects: Vec<(String, String)>,
     pub notes: Vec<String>,
@@ -281,11 +278,8 @@ pub fn decide(
 
 impl<'a> Planner<'a> {
     /// The node for files that were on `former`.
-    fn target(&self, former: &str) -> Result<&'a Value> {
-        let is_usable = self
-            .facts
-            .node(former)
-            .is_some_and(|node| is_ready(node) && node["spec"]["unschedulable"] != true);
+    fn target(&self, former: &str) -> Result<&'a Node> {
+        let is_usable = self.facts.node(former).is_some_and(|node| node.is_ready() && !node.is_cordoned());
         let chosen =
             self.options.to.as_deref().unwrap_or(if is_usable { former } else { &self.facts.own_node });
 
@@ -293,7 +287,7 @@ impl<'a> Planner<'a> {
             .facts
             .node(chosen)
             .with_context(|| format!("there is no node {chosen}. Name another with --to"))?;
-        ensure!(is_ready(node), "node {chosen} is not Ready");
+        ensure!(node.is_ready(), "node {chosen} is not Ready");
         Ok(node)
     }
 

@@ -1,17 +1,14 @@
 //! The claims whose saved volume is a CSI or NFS file system: which volume each gets, and whether its files stay.
 
 use anyhow::{Result, bail, ensure};
-use api::value::Read as _;
-use serde_json::Value;
+use k8s_openapi::api::storage::v1::StorageClass;
 use undo::advice;
-use undo::object::{Id, remove};
+use undo::typed::{Claim, PersistentVolume, Pod, Whole};
 use volume_copy::HostPathState;
 use volume_copy::mounted::RESTORING;
 use volume_copy::occupant::{Occupant, SavedPath, Verdict, judge};
 
-use super::namespace::reservation;
 use super::{Planner, Saved};
-use crate::api::{is_terminating, name, namespace};
 use crate::identity::{base, have_common_witness};
 use crate::mounts::sharing::shares_files;
 use crate::mounts::{Mount, best_user, is_restoring};
@@ -127,25 +124,28 @@ impl MountedClaim {
 }
 
 /// Makes a claim ask its StorageClass for an empty volume, on which no pod starts yet.
-pub fn ask_for_new_volume(claim: &mut Value) {
-    remove(claim, "/spec", &["volumeName", "dataSource", "dataSourceRef", "selector"]);
-    remove(claim, "/metadata/annotations", &BINDING_ANNOTATIONS);
-    claim["metadata"]["annotations"][RESTORING] = "true".into();
+pub fn ask_for_new_volume(claim: &mut Claim) {
+    claim.edit(|claim| {
+        let spec = claim.spec.get_or_insert_default();
+        (spec.volume_name, spec.data_source, spec.data_source_ref, spec.selector) = (None, None, None, None);
+    });
+    BINDING_ANNOTATIONS.into_iter().for_each(|key| claim.annotate(key, None));
+    claim.annotate(RESTORING, Some("true"));
 }
 
 impl Planner<'_> {
-    fn class_of(&self, claim: &Value) -> Option<&Value> {
-        self.facts.classes.iter().find(|class| name(class) == claim.text("spec.storageClassName"))
+    fn class_of(&self, claim: &Claim) -> Option<&Whole<StorageClass>> {
+        self.facts.classes.iter().find(|class| class.name() == claim.class())
     }
 
     /// Whether the files of the `saved` volume go to a `local-path` volume. A copy must not get the original's share.
-    pub(super) fn becomes_local(&self, claim: &Value, live: Option<&Value>, saved: &Volume) -> bool {
-        if let Some(bound) = live.and_then(|live| self.facts.volume(live.text("spec.volumeName"))) {
-            return Volume::of(bound).is_some();
+    pub(super) fn becomes_local(&self, claim: &Claim, live: Option<&Claim>, saved: &Volume) -> bool {
+        if let Some(bound) = live.and_then(|live| self.facts.volume(live.volume_name())) {
+            return bound.local_path_node().is_some();
         }
 
         let class = self.class_of(live.unwrap_or(claim));
-        let has_local_class = class.is_some_and(|class| class["provisioner"] == "rancher.io/local-path");
+        let has_local_class = class.is_some_and(|class| class.provisioner == undo::typed::LOCAL_PATH);
         match saved.is_provisioned() {
             true => has_local_class,
             false => self.options.is_copy() || has_local_class && live.is_some(),
@@ -153,60 +153,58 @@ impl Planner<'_> {
     }
 
     /// A `local-path` volume to which the claim binds.
-    pub(super) fn local_stand_in(&self, claim: &Value, saved: &Volume) -> Volume {
-        let live = self.facts.live.claims.iter().find(|live| Id::of(live) == Id::of(claim));
-        let spec = &live.unwrap_or(claim)["spec"];
+    pub(super) fn local_stand_in(&self, claim: &Claim, saved: &Volume) -> Volume {
+        let wanted = self.facts.live.claim(claim.key()).unwrap_or(claim).spec.clone().unwrap_or_default();
 
         let mut volume = Volume::for_copy(saved.name(), saved.node());
-        for field in ["accessModes", "storageClassName"] {
-            volume.0["spec"][field] = spec[field].clone();
-        }
+        volume.0.edit(|volume| {
+            let spec = volume.spec.get_or_insert_default();
+            spec.access_modes = wanted.access_modes;
+            spec.storage_class_name = wanted.storage_class_name;
+        });
         volume
     }
 
     /// For a stored claim of a namespace.
     pub(super) fn add_mounted_claim(
         &mut self,
-        claim: &mut Value,
-        live: Option<&Value>,
+        claim: &mut Claim,
+        live: Option<&Claim>,
         saved: &Saved<Volume>,
     ) -> Result<()> {
-        let label = format!("{}/{}", namespace(claim), name(claim));
+        let label = format!("{}/{}", claim.namespace(), claim.name());
         let wants_new = self.options.is_copy() || self.options.new_volume.contains(&label);
         let present = self.facts.volume(saved.place.name());
-        let is_own = |volume: &&Value| Volume::stored(volume).to_string() == label;
-        let survives = |volume: &&Value| {
-            !is_terminating(volume) && volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain"
-        };
+        let is_own = present.is_some_and(|volume| volume.claim() == claim.key());
+        let survives =
+            |volume: &&PersistentVolume| !volume.is_terminating() && volume.reclaim_policy() == "Retain";
 
         if let Some(live) = live {
-            claim["spec"]["volumeName"] = live["spec"]["volumeName"].clone();
-            self.add_mounted(live, saved, live["status"]["phase"] != "Bound");
+            claim.set_volume_name(live.volume_name());
+            self.add_mounted(live, saved, live.phase() != "Bound");
             return Ok(());
         }
 
-        if let Some(volume) = present.filter(is_own).filter(survives).filter(|_| !wants_new) {
+        if let Some(volume) = present.filter(survives).filter(|_| is_own && !wants_new) {
             self.plan.reservations.push(volume.clone());
         } else if saved.place.is_provisioned() {
             ensure!(
                 self.class_of(claim).is_some(),
                 "{label} needs the StorageClass {:?}. Install its driver, or create the claim with another class, and \
                  repeat the command",
-                claim.text("spec.storageClassName")
+                claim.class()
             );
             ask_for_new_volume(claim);
         } else if let Some(volume) = present {
             ensure!(
-                volume["spec"]["claimRef"].is_null(),
+                volume.spec().claim_ref.is_none(),
                 "the volume {} of {label} is not free. Create the claim with another volume, and repeat the command",
-                name(volume)
+                volume.name()
             );
         } else {
-            let mut volume = saved.place.unmounted().0;
+            let mut volume = saved.place.mounted_on(None).0;
             let mut sharers = self.facts.live.volumes.iter().filter(|other| shares_files(&volume, other));
-            if let Some(other) =
-                sharers.find(|other| other.text("spec.claimRef.namespace") != namespace(claim))
-            {
+            if let Some(other) = sharers.find(|other| other.claim().0 != claim.namespace()) {
                 bail!(
                     "{} uses the storage of {label}. If they are meant to share it, create the PersistentVolume {} \
                      yourself, and repeat the command",
@@ -215,11 +213,11 @@ impl Planner<'_> {
                 );
             }
 
-            volume["spec"]["claimRef"] = reservation(claim);
-            self.add_object(volume);
+            volume.reserve_for(claim.key());
+            self.add_object(volume.into());
         }
 
-        claim["metadata"]["annotations"][RESTORING] = "true".into();
+        claim.annotate(RESTORING, Some("true"));
         self.add_mounted(claim, saved, true);
         Ok(())
     }
@@ -230,9 +228,8 @@ impl Planner<'_> {
         for saved in contents.volumes.iter().filter(|saved| saved.place.needs_mount()) {
             let volume = &saved.place;
             let is_named = options.new_volume.contains(&volume.to_string());
-            let claim =
-                facts.live.claims.iter().find(|claim| (namespace(claim), name(claim)) == volume.claim());
-            let node = best_user(volume.claim(), &facts.live.pods).map(|pod| pod.text("spec.nodeName"));
+            let claim = facts.live.claim(volume.claim());
+            let node = best_user(volume.claim(), &facts.live.pods).and_then(Pod::node);
             let is_kept =
                 |node: &&str| facts.kept_nodes.iter().chain(&options.keep_node).any(|kept| kept == node);
 
@@ -242,7 +239,7 @@ impl Planner<'_> {
                 }
                 (Some(claim), _) if is_named || is_restoring(claim) => self.add_mounted(claim, saved, false),
                 (Some(_), Some(node)) => self.plan.notes.push(format!("node {node} keeps {volume}")),
-                (Some(claim), None) if claim["spec"]["volumeName"] == volume.name() => {
+                (Some(claim), None) if claim.volume_name() == volume.name() => {
                     self.add_mounted(claim, saved, options.is_whole_cluster);
                 }
                 (Some(claim), None) if options.is_whole_cluster => self.add_mounted(claim, saved, false),
@@ -251,11 +248,11 @@ impl Planner<'_> {
         }
     }
 
-    fn add_mounted(&mut self, claim: &Value, saved: &Saved<Volume>, must_wait: bool) {
-        let label = format!("{}/{}", namespace(claim), name(claim));
+    fn add_mounted(&mut self, claim: &Claim, saved: &Saved<Volume>, must_wait: bool) {
+        let label = format!("{}/{}", claim.namespace(), claim.name());
         // A repeated command must keep the volume that the first has made.
         let is_replaced =
-            self.options.new_volume.contains(&label) && claim["spec"]["volumeName"] == saved.place.name();
+            self.options.new_volume.contains(&label) && claim.volume_name() == saved.place.name();
         let is_held = must_wait || is_replaced || is_restoring(claim);
         if !is_held {
             self.plan.notes.push(format!(
@@ -264,8 +261,8 @@ impl Planner<'_> {
         }
 
         self.plan.mounted.push(MountedClaim {
-            namespace: namespace(claim).into(),
-            name: name(claim).into(),
+            namespace: claim.namespace().into(),
+            name: claim.name().into(),
             saved: saved.clone(),
             is_held,
             is_replaced,
@@ -280,11 +277,12 @@ mod tests {
     use super::super::{Contents, Facts, Plan, Stored};
     use super::*;
     use crate::restore::options::Options;
+    use crate::testing::typed;
 
     fn mount(handle: &str, file_system: &str, is_empty: bool) -> Mount {
         let spec = json!({"csi": {"volumeHandle": handle}, "claimRef": {"namespace": "shop", "name": "db"}});
         Mount {
-            volume: Volume::stored(&json!({"metadata": {"name": "pv"}, "spec": spec})),
+            volume: Volume(typed(json!({"metadata": {"name": "pv"}, "spec": spec}))),
             state: HostPathState {
                 exists: true,
                 is_empty,
@@ -337,8 +335,10 @@ mod tests {
     #[test]
     fn a_restored_volume_stays_by_the_first_format_of_its_receipt() {
         let mut mount = mount("b", "2", false);
-        mount.volume.0["metadata"]["annotations"]["isopod.io/restore-receipt"] =
-            "7f050c667527865e-2 from cf08e27bcbeffd07-1".into();
+        mount
+            .volume
+            .0
+            .annotate("isopod.io/restore-receipt", Some("7f050c667527865e-2 from cf08e27bcbeffd07-1"));
         assert_eq!(claim_in("shop").decide(&mount, None).unwrap(), Action::Keep);
     }
 
@@ -365,8 +365,8 @@ mod tests {
             let address = mount.identity();
             mount.state.is_network = true;
             mount.state.witnesses = present.split_whitespace().map(String::from).collect();
-            mount.volume.0["metadata"]["annotations"]["isopod.io/restore-receipt"] =
-                receipt.map(|receipt| receipt.replace('@', &address)).into();
+            let stored = receipt.map(|receipt| receipt.replace('@', &address));
+            mount.volume.0.annotate("isopod.io/restore-receipt", stored.as_deref());
             let mut claim = claim_in("shop");
             claim.saved.identity = Some(saved.replace('@', &address));
 
@@ -376,27 +376,33 @@ mod tests {
 
     fn plan(scope: &str, into: Option<&str>, is_provisioned: bool) -> Plan {
         let mut contents = Contents { volumes: vec![saved()], ..Contents::default() };
-        contents.volumes[0].place.0["metadata"]["annotations"]["pv.kubernetes.io/provisioned-by"] =
-            is_provisioned.then_some("driver").into();
+        contents.volumes[0]
+            .place
+            .0
+            .annotate("pv.kubernetes.io/provisioned-by", is_provisioned.then_some("driver"));
         let objects = vec![json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
             "metadata": {"namespace": scope, "name": "db"}, "spec": {"volumeName": "pv", "storageClassName": "csi"}})];
         let options =
             Options { namespace: Some(scope.into()), into: into.map(String::from), ..Options::default() };
-        let mut facts = Facts { classes: vec![json!({"metadata": {"name": "csi"}})], ..Facts::default() };
-        facts.live.nodes.push(json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}));
+        let mut facts =
+            Facts { classes: vec![typed(json!({"metadata": {"name": "csi"}}))], ..Facts::default() };
+        facts
+            .live
+            .nodes
+            .push(typed(json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}})));
 
-        contents.narrow(scope, &objects, &options);
+        contents.narrow(scope, &objects, &options).unwrap();
         let stored = Stored::new(objects, scope, &contents, &options).unwrap();
         super::super::decide(&contents, &facts, Some(&stored), &options).unwrap()
     }
 
     #[test]
     fn a_deleted_claim_returns_held_with_a_new_volume_or_its_static_one() {
-        let claim = &plan("shop", None, true).objects[0];
-        assert!(is_restoring(claim) && claim["spec"]["volumeName"].is_null());
+        let claim = typed(plan("shop", None, true).objects.remove(0));
+        assert!(is_restoring(&claim) && claim.volume_name().is_empty());
 
         let objects = plan("shop", None, false).objects;
-        assert!(name(&objects[0]) == "pv" && is_restoring(&objects[1]));
+        assert!(objects[0]["metadata"]["name"] == "pv" && is_restoring(&typed(objects[1].clone())));
     }
 
     #[test]

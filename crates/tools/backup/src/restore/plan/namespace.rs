@@ -1,20 +1,21 @@
 //! What a namespace lacks, or a copy of it. Objects that exist stay as they are.
 
 use anyhow::{Context, Result, ensure};
-use api::value::Read as _;
-use serde_json::{Value, json};
+use k8s_openapi::api::rbac::v1::RoleBinding;
+use serde_json::Value;
 use undo::advice;
-use undo::object::{Id, remove};
+use undo::object::Id;
+use undo::typed::{Claim, Namespace, PersistentVolume, Pod, Whole};
 use volume_copy::aside::VOLUME_PREFIX;
 
 use super::occupant::{Occupant, Verdict, judge, volume_receipt};
 use super::{Contents, Origin, Planner, Saved, Transfer};
-use crate::api::{is_terminating, name, namespace};
 use crate::rebind;
 use crate::restore::options::Options;
 use crate::restore::source::RESTORED_FROM;
 use crate::restore::{in_place, isolation, own_storage};
-use crate::volumes::{LEFT_BEHIND, Volume, has_opted_out, is_claim, is_pod, short_hash};
+use crate::volumes::{LEFT_BEHIND, Volume, has_opted_out, short_hash};
+use crate::workloads::Workload;
 
 /// A namespace of the backup, rewritten for the name under which it returns.
 pub struct Stored {
@@ -22,7 +23,11 @@ pub struct Stored {
     /// Those that can be created.
     pub objects: Vec<Value>,
     /// Also those that controllers make. They have the restore hooks.
-    pub pods: Vec<Value>,
+    pub pods: Vec<Pod>,
+    /// These three are views of `objects`.
+    pub(super) workloads: Vec<Workload>,
+    pub(super) claims: Vec<Claim>,
+    pub(super) namespaces: Vec<Namespace>,
     notes: Vec<String>,
 }
 
@@ -38,15 +43,23 @@ impl Stored {
 
         let mut notes = Vec::new();
         if options.is_copy() {
-            notes = own_storage::separate(&mut objects, from, contents, options.is_isolated());
+            notes = own_storage::separate(&mut objects, from, contents, options.is_isolated())?;
         }
-        let mut pods: Vec<Value> = objects.iter().filter(|object| is_pod(object)).cloned().collect();
+        let mut pods = Pod::among(&objects)?;
         let mut objects = undo::recreate::select(objects).objects;
         if options.is_isolated() {
             notes.extend(isolation::isolate(&mut objects, into));
-            pods.retain(|pod| isolation::reason_to_omit(pod).is_none());
+            pods.retain(|pod| isolation::reason_to_omit(pod.json()).is_none());
         }
-        Ok(Stored { name: into.to_owned(), objects, pods, notes })
+        Ok(Stored {
+            name: into.to_owned(),
+            workloads: Workload::among(&objects)?,
+            claims: Claim::among(&objects)?,
+            namespaces: Namespace::among(&objects)?,
+            objects,
+            pods,
+            notes,
+        })
     }
 }
 
@@ -55,28 +68,31 @@ impl Planner<'_> {
         let facts = self.facts;
         let into = &stored.name;
         ensure!(
-            !facts.live.namespaces.iter().any(|live| name(live) == into && is_terminating(live)),
+            !facts.live.namespaces.iter().any(|live| live.name() == into && live.is_terminating()),
             "the namespace {into} is still being deleted. Repeat the command when it is gone"
         );
         // The isolation covers a whole namespace, and must not cut off an application that runs there already.
         ensure!(
             !self.options.is_isolated()
                 || facts.existing.contains(&Id::new(isolation::NETWORK_POLICY, into, isolation::POLICY))
-                || !facts.live.pods.iter().any(|pod| namespace(pod) == into),
+                || !facts.live.pods.iter().any(|pod| pod.namespace() == into),
             "the namespace {into} has pods, which would be isolated with the copy. Choose a new namespace, or add \
              --no-isolation"
         );
 
         self.plan.notes.extend(stored.notes.iter().cloned());
         for mut object in stored.objects.iter().cloned() {
-            if is_claim(&object) {
-                self.add_claim(&mut object)?;
-            } else if is_pod(&object) {
-                let stays = !super::host_paths::used_by([&object]).is_empty()
-                    && facts.node(object.text("spec.nodeName")).is_some();
-                object = if stays { object } else { rebind::unassigned(object) };
+            if let Some(mut claim) = Claim::of(&object)? {
+                self.add_claim(&mut claim)?;
+                object = claim.into();
+            } else if let Some(pod) = Pod::of(&object)? {
+                let has_node = pod.node().is_some_and(|node| facts.node(node).is_some());
+                if !has_node || super::host_paths::used_by([&pod]).is_empty() {
+                    object = rebind::unassigned(pod).into();
+                }
+            } else if let Some(binding) = Whole::<RoleBinding>::of(&object)? {
+                self.warn_of_access(&binding);
             }
-            self.warn_of_access(&object);
             self.warn_of_changes(&object);
             self.add_object(object);
         }
@@ -96,17 +112,17 @@ impl Planner<'_> {
     }
 
     /// Deleting a RoleBinding is how access is revoked, and a backup cannot tell whether that was meant.
-    fn warn_of_access(&mut self, object: &Value) {
-        let id = Id::of(object);
-        if object["kind"] != "RoleBinding" || self.facts.existing.contains(&id) {
+    fn warn_of_access(&mut self, binding: &Whole<RoleBinding>) {
+        let id = Id::of(binding.json());
+        if self.facts.existing.contains(&id) {
             return;
         }
 
         let subjects: Vec<&str> =
-            object.list("subjects").iter().map(|subject| subject.text("name")).collect();
+            binding.subjects.iter().flatten().map(|subject| subject.name.as_str()).collect();
         self.plan.warnings.push(format!(
             "{id} gives the role {} to {} again. If that access was revoked, delete it afterwards",
-            object.text("roleRef.name"),
+            binding.role_ref.name,
             subjects.join(", "),
         ));
     }
@@ -117,13 +133,13 @@ impl Planner<'_> {
     }
 
     /// Sets the volume that a stored claim is to have.
-    fn add_claim(&mut self, claim: &mut Value) -> Result<()> {
+    fn add_claim(&mut self, claim: &mut Claim) -> Result<()> {
         let facts = self.facts;
-        let label = format!("{}/{}", namespace(claim), name(claim));
-        let original = claim.text("spec.volumeName").to_owned();
-        let live = facts.live.claims.iter().find(|live| Id::of(live) == Id::of(claim));
+        let label = format!("{}/{}", claim.namespace(), claim.name());
+        let original = claim.volume_name().to_owned();
+        let live = facts.live.claim(claim.key());
         // The backup may have caught it during another restore.
-        remove(claim, "/metadata/annotations", &[volume_copy::mounted::RESTORING]);
+        claim.annotate(volume_copy::mounted::RESTORING, None);
         let Some(saved) = self.contents.volume(&original) else {
             return self.add_claim_without_copy(claim, live, &label);
         };
@@ -134,9 +150,9 @@ impl Planner<'_> {
 
         let origin = volume_receipt(&self.contents.backup, &original);
         let unused = self.unused_name(&origin, &label);
-        let chosen = live.map(|live| live.text("spec.volumeName")).filter(|chosen| !chosen.is_empty());
+        let chosen = live.map(Claim::volume_name).filter(|chosen| !chosen.is_empty());
         let bound = chosen.unwrap_or(&unused);
-        claim["spec"]["volumeName"] = bound.into();
+        claim.set_volume_name(bound);
         self.plan.claims.push(claim.clone());
         if live.is_some() && chosen.is_none() {
             self.plan.waiting_claims.push(claim.clone());
@@ -151,9 +167,9 @@ impl Planner<'_> {
     }
 
     /// The claim keeps its volume, and that keeps its files only if they are those of the `saved` one.
-    fn add_existing_claim(&mut self, live: &Value, saved: &Saved<Volume>, label: &str) -> Result<()> {
+    fn add_existing_claim(&mut self, live: &Claim, saved: &Saved<Volume>, label: &str) -> Result<()> {
         let facts = self.facts;
-        let bound = live.text("spec.volumeName");
+        let bound = live.volume_name();
         let is_lost = facts.lost.iter().any(|lost| lost.name() == bound);
 
         if bound != saved.place.name() {
@@ -164,7 +180,7 @@ impl Planner<'_> {
                 format!(
                     "the claim {label} exists with another kind of volume. To replace its files, add --claim {}. Or \
                      restore into a new namespace with --into",
-                    name(live)
+                    live.name()
                 )
             })?;
             let verdict = judge(Occupant::Volume {
@@ -192,43 +208,41 @@ impl Planner<'_> {
         if !is_lost {
             self.plan.notes.push(format!(
                 "the claim {label} exists, and keeps the files that it has. For the backup's, add --claim {}",
-                name(live)
+                live.name()
             ));
         }
         Ok(())
     }
 
-    fn add_claim_without_copy(&mut self, claim: &mut Value, live: Option<&Value>, label: &str) -> Result<()> {
-        let original = claim.text("spec.volumeName").to_owned();
+    fn add_claim_without_copy(&mut self, claim: &mut Claim, live: Option<&Claim>, label: &str) -> Result<()> {
+        let original = claim.volume_name().to_owned();
         if let Some(live) = live {
-            claim["spec"]["volumeName"] = live["spec"]["volumeName"].clone();
+            claim.set_volume_name(live.volume_name());
         }
         if original.is_empty()
-            || live.is_some_and(|live| {
-                live["status"]["phase"] == "Bound" || live["spec"]["volumeName"] != original
-            })
+            || live.is_some_and(|live| live.phase() == "Bound" || live.volume_name() != original)
         {
             return Ok(());
         }
 
         let present = self.facts.volume(&original);
-        let is_own = |volume: &&Value| Volume::stored(volume).to_string() == label;
-        let is_retained = |volume: &&Value| volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain";
+        let is_own = |volume: &&PersistentVolume| volume.claim() == claim.key();
+        let is_retained = |volume: &&PersistentVolume| volume.reclaim_policy() == "Retain";
         let mut stored = self.contents.static_volumes.iter().map(|volume| &volume.0).filter(is_own);
 
         if let Some(volume) = present.filter(is_own).filter(is_retained) {
             self.plan.reservations.push(volume.clone());
             self.plan.claims.push(claim.clone());
-        } else if let Some(volume) = stored.find(|volume| name(volume) == original && present.is_none()) {
+        } else if let Some(volume) = stored.find(|volume| volume.name() == original && present.is_none()) {
             let volume = Volume::stored(volume);
             let mut volume = self.relocated(&volume)?.unwrap_or(volume).0;
-            volume["spec"]["claimRef"] = reservation(claim);
-            self.add_object(volume);
+            volume.reserve_for(claim.key());
+            self.add_object(volume.into());
             self.plan.claims.push(claim.clone());
-        } else if has_opted_out(claim) && live.is_none() {
+        } else if has_opted_out(&claim.metadata) && live.is_none() {
             self.plan.notes.push(format!("{label} starts empty, because it opts out of backups"));
-            claim["spec"]["volumeName"].take();
-        } else if present.is_some_and(|volume| volume["spec"]["claimRef"].is_null()) {
+            claim.set_volume_name("");
+        } else if present.is_some_and(|volume| volume.spec().claim_ref.is_none()) {
             self.plan.claims.push(claim.clone());
         } else {
             ensure!(
@@ -245,9 +259,7 @@ impl Planner<'_> {
     /// A name for a claim's new PersistentVolume. It is the same at each attempt, until a claim has used it.
     fn unused_name(&self, origin: &str, claim: &str) -> String {
         let is_used = |candidate: &str| match self.facts.volume(candidate) {
-            Some(volume) => {
-                volume["spec"]["claimRef"]["uid"].is_string() || Volume::stored(volume).to_string() != claim
-            }
+            Some(volume) => !volume.claim_uid().is_empty() || Volume::stored(volume).to_string() != claim,
             // An undo finds deleted files by this name.
             None => self.facts.trash().any(|(_, directory)| directory.starts_with(candidate)),
         };
@@ -259,15 +271,15 @@ impl Planner<'_> {
         format!("pvc-{hash}")
     }
 
-    fn add_new_volume(&mut self, claim: &Value, saved: &Saved<Volume>, origin: String) -> Result<()> {
+    fn add_new_volume(&mut self, claim: &Claim, saved: &Saved<Volume>, origin: String) -> Result<()> {
         let mut volume = match saved.place.needs_mount() {
             true => self.local_stand_in(claim, &saved.place),
             false => saved.place.clone(),
         };
-        volume.0["metadata"]["name"] = claim["spec"]["volumeName"].clone();
-        volume.0["metadata"]["annotations"][RESTORED_FROM] = origin.into();
-        volume.0["spec"]["claimRef"] = reservation(claim);
-        remove(&mut volume.0, "/metadata/annotations", &[LEFT_BEHIND]);
+        volume.0.edit(|volume| volume.metadata.name = Some(claim.volume_name().into()));
+        volume.0.annotate(RESTORED_FROM, Some(&origin));
+        volume.0.annotate(LEFT_BEHIND, None);
+        volume.0.reserve_for(claim.key());
 
         self.note_newer_files(&volume);
 
@@ -281,8 +293,8 @@ impl Planner<'_> {
             .facts
             .trash()
             .any(|(_, directory)| volume.is_named_in(directory) && !directory.starts_with(VOLUME_PREFIX));
-        let mut others = self.facts.live.volumes.iter().filter(|other| name(other) != volume.name());
-        let is_retained = others.any(|other| Volume::stored(other).claim() == volume.claim());
+        let mut others = self.facts.live.volumes.iter().filter(|other| other.name() != volume.name());
+        let is_retained = others.any(|other| other.claim() == volume.claim());
 
         if is_in_trash || is_retained {
             let place = if is_in_trash { "the trash" } else { "a released volume" };
@@ -293,9 +305,4 @@ impl Planner<'_> {
             ));
         }
     }
-}
-
-/// A `claimRef` without a UID, which binds the next claim of that name.
-pub(super) fn reservation(claim: &Value) -> Value {
-    json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": namespace(claim), "name": name(claim)})
 }

@@ -3,27 +3,32 @@
 
 use std::path::Path;
 
+use anyhow::Result;
 use serde_json::Value;
+use undo::typed::{Namespace, Pod};
 
 use super::Contents;
 use super::host_paths::used_by;
 use crate::projects::Project;
 use crate::restore::options::Options;
 use crate::restore::own_storage::borrowed_volumes;
-use crate::volumes::{host_mounts, is_pod, pod_spec};
+use crate::volumes::host_mounts;
+use crate::workloads::Workload;
 
 const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
 
 impl Contents {
     /// Leaves only the volumes and host paths of a namespace. `objects` are all that the backup has of that namespace.
-    pub fn narrow(&mut self, namespace: &str, objects: &[Value], options: &Options) {
+    pub fn narrow(&mut self, namespace: &str, objects: &[Value], options: &Options) -> Result<()> {
+        let pods = Pod::among(objects)?;
+        let scope = Namespace::among(objects)?.pop().unwrap_or_default();
         self.static_volumes.retain(|volume| volume.claim().0 == namespace);
-        self.narrow_inventory(namespace, objects, options);
+        self.narrow_inventory(namespace, &scope, &pods, &Workload::among(objects)?, options);
 
         let mut mounted: Vec<String> = Vec::new();
         if options.is_copy() {
             mounted.extend(self.paths_in(namespace).map(|saved| saved.place.key()));
-            let borrowed = borrowed_volumes(objects, namespace, self);
+            let borrowed = borrowed_volumes(&pods, namespace, self);
             mounted.extend(borrowed.values().map(|volume| volume.name().to_owned()));
         }
 
@@ -34,26 +39,33 @@ impl Contents {
                 || options.into.as_deref() == Some(owner)
                 || mounted.iter().any(|name| name == saved.place.name())
         });
+        Ok(())
     }
 
     /// The inventory alone proves nothing, because it can list a namespace for a template whose pods were refused.
-    fn narrow_inventory(&mut self, namespace: &str, objects: &[Value], options: &Options) {
-        let is_namespace = |object: &&Value| object["apiVersion"] == "v1" && object["kind"] == "Namespace";
-        let scope = objects.iter().find(is_namespace).unwrap_or(&Value::Null);
-        let project = Project::of_object(scope).unwrap_or_default();
+    fn narrow_inventory(
+        &mut self,
+        namespace: &str,
+        scope: &Namespace,
+        pods: &[Pod],
+        workloads: &[Workload],
+        options: &Options,
+    ) {
+        let project = Project::of(&scope.metadata).unwrap_or_default();
 
-        let mounts = objects.iter().filter(|object| is_pod(object)).flat_map(|pod| host_mounts(&pod["spec"]));
+        let mounts = pods.iter().flat_map(host_mounts);
         let mut granted: Vec<String> = mounts.map(|mount| mount.path).collect();
         granted.extend(self.static_volumes.iter().map(|volume| volume.path().to_owned()));
         granted.extend(project.mounts.into_iter().chain(project.files));
         granted.retain(|path| path.starts_with('/'));
 
         // Admission control still guards a path that returns to its place, but not the claim that a copy gets for it.
-        let needs_proof = options.is_copy()
-            || matches!(scope["metadata"]["labels"][POD_SECURITY].as_str(), Some("baseline" | "restricted"));
+        let needs_proof =
+            options.is_copy() || matches!(scope.label(POD_SECURITY), Some("baseline" | "restricted"));
 
-        let users = objects.iter().filter(|object| !used_by([*object]).is_empty());
-        let mounts = users.filter_map(pod_spec).flat_map(host_mounts);
+        let users =
+            workloads.iter().filter_map(Workload::pod_with_files).filter(|pod| !used_by([*pod]).is_empty());
+        let mounts = users.flat_map(host_mounts);
         let mut written: Vec<String> =
             mounts.filter(|mount| mount.is_writable).map(|mount| mount.path).collect();
         // Another node may have the same path for another namespace.

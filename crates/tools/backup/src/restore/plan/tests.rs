@@ -2,6 +2,8 @@ use serde_json::json;
 
 use super::*;
 use crate::inventory::State;
+use crate::testing::typed;
+use crate::workloads::Workload;
 
 fn saved<T>(place: T) -> Saved<T> {
     Saved {
@@ -36,20 +38,21 @@ fn pod(path: &str, is_read_only: bool) -> Value {
 /// The server `a`, the agent `b`, and the namespace `shop`.
 fn cluster() -> Facts {
     let node = |name| json!({"metadata": {"name": name}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
-    let namespaces = vec![json!({"metadata": {"name": "shop"}})];
-    let live = Objects { nodes: vec![node("a"), node("b")], namespaces, ..Objects::default() };
+    let namespaces = vec![typed(json!({"metadata": {"name": "shop"}}))];
+    let live = Objects { nodes: ["a", "b"].map(node).map(typed).into(), namespaces, ..Objects::default() };
     Facts { own_node: "a".into(), live, ..Facts::default() }
 }
 
 /// The claim `shop/data` has lost its directory on the node `a`.
 fn with_lost_volume() -> (Contents, Facts) {
     let mut volume = Volume::for_copy("pvc-1", "a");
-    volume.0["spec"]["hostPath"]["path"] = "/v/pvc-1_shop_data".into();
-    volume.0["spec"]["claimRef"] = json!({"namespace": "shop", "name": "data", "uid": "data"});
+    let claim = typed(json!({"namespace": "shop", "name": "data", "uid": "data"}));
+    volume.0.set_path("/v/pvc-1_shop_data");
+    volume.0.edit(|volume| volume.spec.get_or_insert_default().claim_ref = claim);
 
     let mut facts = Facts { lost: vec![volume.clone()], ..cluster() };
     facts.live.volumes.push(volume.0.clone());
-    facts.live.claims.push(object("PersistentVolumeClaim", "data", json!({"volumeName": "pvc-1"})));
+    facts.live.claims.push(typed(object("PersistentVolumeClaim", "data", json!({"volumeName": "pvc-1"}))));
     (Contents { volumes: vec![saved(volume)], ..Contents::default() }, facts)
 }
 
@@ -73,7 +76,7 @@ fn a_needed_path_that_is_absent_and_unsaved_is_a_gap_unless_it_was_excluded() {
         contents.paths.clear();
         contents.inventory[0].state = state;
         let mut facts = cluster();
-        facts.live.pods.push(pod("/srv", false));
+        facts.live.pods.push(typed(pod("/srv", false)));
         facts.paths.insert(host("a", "/srv"), HostPathState::default());
 
         assert_eq!(decide(&contents, &facts, None, &Options::default()).unwrap().gaps().len(), gaps);
@@ -88,7 +91,7 @@ fn whatever_a_node_has_of_a_lost_volume_comes_before_the_backup() {
     let plain = Options::default();
     assert!(steps(&facts, &plain).starts_with("restore shop/data on a"));
 
-    facts.listings.insert("a".into(), json!({"trash": [{"name": "pvc-1_shop_data"}]}));
+    facts.listings.insert("a".into(), typed(json!({"trash": [{"name": "pvc-1_shop_data"}]})));
     assert_eq!(steps(&facts, &plain), "take shop/data from the trash of a");
 
     facts.newer.insert("pvc-1".into(), vec![host("b", "/v/moved")]);
@@ -118,7 +121,7 @@ fn only_an_excluded_claim_gets_an_empty_directory() {
     let plan = |facts: &Facts| decide(&Contents::default(), facts, None, &Options::default()).unwrap();
     assert!(plan(&facts).steps().is_empty() && plan(&facts).gaps().len() == 1);
 
-    facts.live.claims[0]["metadata"]["annotations"] = json!({"isopod.io/backup": "false"});
+    facts.live.claims[0].annotate("isopod.io/backup", Some("false"));
     assert!(matches!(plan(&facts).lost_volumes[0].origin, Origin::Empty));
 }
 
@@ -138,7 +141,7 @@ fn a_host_path_is_written_only_if_the_user_allows_it() {
         ("/etc/cron.d", "/etc/cron.d", false, false, [1, 1, 0]),
     ] {
         let mut facts = cluster();
-        facts.live.pods.push(pod(path, false));
+        facts.live.pods.push(typed(pod(path, false)));
         facts.paths.insert(host("a", path), HostPathState { exists, is_empty, ..HostPathState::default() });
         let options = Options {
             host_paths: vec![allowed.into()],
@@ -184,11 +187,15 @@ fn a_whole_cluster_gets_the_host_paths_of_its_applications_by_default() {
     }
 }
 
+fn used_by(objects: &[Value]) -> BTreeSet<String> {
+    host_paths::used_by(Workload::among(objects).unwrap().iter().filter_map(Workload::pod_with_files))
+}
+
 #[test]
 fn only_the_paths_of_applications_are_expected() {
     let objects = [("StatefulSet", "/srv/data"), ("Job", "/run/lock"), ("DaemonSet", "/var/lib/agent")]
         .map(|(kind, path)| object(kind, "a", json!({"template": pod(path, false)})));
-    assert!(host_paths::used_by(&objects).iter().eq(["/srv/data"]));
+    assert!(used_by(&objects).iter().eq(["/srv/data"]));
 }
 
 #[test]
@@ -196,7 +203,7 @@ fn a_released_volume_returns_only_to_its_own_claim() {
     for (holder, into, reservations) in [("data", None, 1), ("other", None, 0), ("data", Some("copy"), 0)] {
         let spec = json!({"persistentVolumeReclaimPolicy": "Retain", "claimRef": {"namespace": "shop", "name": holder, "uid": "1"}});
         let mut facts = cluster();
-        facts.live.volumes.push(object("PersistentVolume", "static", spec));
+        facts.live.volumes.push(typed(object("PersistentVolume", "static", spec)));
         let options =
             Options { namespace: Some("shop".into()), into: into.map(Into::into), ..Options::default() };
         let claim = object("PersistentVolumeClaim", "data", json!({"volumeName": "static"}));
@@ -228,18 +235,18 @@ fn a_copy_gets_a_volume_for_a_saved_directory_and_no_other_host_path() {
 
         let plan = decide(&contents, &cluster(), Some(&stored), &options).unwrap();
         assert_eq!([stored.pods.len(), plan.new_volumes.len()], pods_and_volumes);
-        assert!(plan.paths.is_empty() && !host_paths::used_by(&plan.objects).contains("/saved"));
+        assert!(plan.paths.is_empty() && !used_by(&plan.objects).contains("/saved"));
     }
 }
 
 #[test]
 fn an_absent_path_that_pods_only_read_is_no_gap_once_it_is_excluded() {
     let mut facts = cluster();
-    facts.live.pods.push(pod("/films", true));
+    facts.live.pods.push(typed(pod("/films", true)));
     facts.paths.insert(host("a", "/films"), HostPathState::default());
 
     for (excluded, gaps) in [("/other", 1), ("/films", 0)] {
-        facts.live.namespaces[0]["metadata"]["annotations"] = json!({"isopod.io/backup-exclude": excluded});
+        facts.live.namespaces[0].annotate("isopod.io/backup-exclude", Some(excluded));
         let plan = decide(&Contents::default(), &facts, None, &Options::default()).unwrap();
         assert_eq!((plan.gaps().len(), plan.holds.len()), (gaps, 1));
     }
@@ -251,7 +258,7 @@ fn a_pod_is_suspected_of_using_a_lost_directory_unless_its_status_is_from_the_ba
     let mut user =
         object("Pod", "db", json!({"volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]}));
     user["status"]["phase"] = "Running".into();
-    facts.live.pods.push(user);
+    facts.live.pods.push(typed(user));
 
     for (is_whole_cluster, suspects) in [(false, 1), (true, 0)] {
         let options = Options { is_whole_cluster, ..Options::default() };
@@ -262,7 +269,7 @@ fn a_pod_is_suspected_of_using_a_lost_directory_unless_its_status_is_from_the_ba
 #[test]
 fn a_copy_gets_its_own_volume_for_another_projects_but_only_if_a_pod_had_it() {
     let (mut contents, _) = with_lost_volume();
-    contents.volumes[0].place.0["spec"]["claimRef"]["namespace"] = "wiki".into();
+    contents.volumes[0].place.0.reserve_for(("wiki", "data"));
     let options = Options { namespace: Some("shop".into()), into: Some("copy".into()), ..Options::default() };
     let borrower = pod(&compose_pod::claim_path("wiki", "data"), false);
     let template = object("Deployment", "app", json!({"template": borrower}));
@@ -285,19 +292,19 @@ fn plan_namespace(objects: Vec<Value>, contents: &Contents, facts: &Facts) -> Re
 #[test]
 fn a_recreated_claim_gets_the_saved_files_unless_it_provably_has_them() {
     let (mut contents, mut facts) = with_lost_volume();
-    let stored = facts.live.claims.clone();
+    let stored = vec![facts.live.claims[0].json().clone()];
     contents.backup = "b".into();
     facts.lost.clear();
-    facts.live.claims[0]["spec"]["volumeName"] = "pvc-2".into();
-    facts.live.volumes[0]["metadata"]["name"] = "pvc-2".into();
-    facts.live.volumes[0]["spec"]["hostPath"]["path"] = "/v/pvc-2_shop_data".into();
+    facts.live.claims[0].set_volume_name("pvc-2");
+    facts.live.volumes[0].edit(|volume| volume.metadata.name = Some("pvc-2".into()));
+    facts.live.volumes[0].set_path("/v/pvc-2_shop_data");
 
     for (receipt, refills) in
         [(None, 1), (Some("other/pvc-1"), 1), (Some("b/pvc-1"), 0), (Some("pvc-1_shop_data"), 0)]
     {
         facts
             .listings
-            .insert("a".into(), json!({"volumes": [{"name": "pvc-2_shop_data", "receipt": receipt}]}));
+            .insert("a".into(), typed(json!({"volumes": [{"name": "pvc-2_shop_data", "receipt": receipt}]})));
         assert_eq!(
             plan_namespace(stored.clone(), &contents, &facts).unwrap().refills.len(),
             refills,
@@ -305,10 +312,10 @@ fn a_recreated_claim_gets_the_saved_files_unless_it_provably_has_them() {
         );
     }
 
-    facts.live.volumes[0]["spec"]["claimRef"]["namespace"] = "another".into();
+    facts.live.volumes[0].reserve_for(("another", "data"));
     assert!(plan_namespace(stored.clone(), &contents, &facts).is_err());
 
-    facts.live.claims[0]["spec"] = json!({});
+    facts.live.claims[0].set_volume_name("");
     let plan = plan_namespace(stored, &contents, &facts).unwrap();
     assert_eq!([plan.waiting_claims.len(), plan.new_volumes.len()], [1, 1]);
 }
@@ -316,6 +323,7 @@ fn a_recreated_claim_gets_the_saved_files_unless_it_provably_has_them() {
 #[test]
 fn a_role_binding_returns_with_a_warning() {
     let mut binding = object("RoleBinding", "ann", Value::Null);
+    binding["apiVersion"] = "rbac.authorization.k8s.io/v1".into();
     binding["subjects"] = json!([{"name": "ann"}]);
 
     let plan = plan_namespace(vec![binding], &Contents::default(), &cluster()).unwrap();
@@ -340,9 +348,9 @@ fn files_in_a_host_path_stay_only_with_proof_or_on_request_and_are_never_overwri
     let data = host("a", "/srv/data");
     let written_displaced_gaps = |found: HostPathState, change: &dyn Fn(&mut Facts, &mut Options)| {
         let mut facts = cluster();
-        facts.live.pods.push(pod(&data.path, false));
+        facts.live.pods.push(typed(pod(&data.path, false)));
         facts.paths.insert(data.clone(), found);
-        facts.receipts = json!({data.key(): "restored from saved"});
+        facts.receipts = [(data.key(), "restored from saved".into())].into();
         let mut options = Options { is_whole_cluster: true, ..Options::default() };
         change(&mut facts, &mut options);
 
@@ -400,7 +408,7 @@ fn volumes_for(object: Value, mut contents: Contents, into: Option<&str>) -> usi
     let options =
         Options { namespace: Some("shop".into()), into: into.map(Into::into), ..Options::default() };
     let objects = vec![object];
-    contents.narrow("shop", &objects, &options);
+    contents.narrow("shop", &objects, &options).unwrap();
 
     let stored = Stored::new(objects, "shop", &contents, &options).unwrap();
     decide(&contents, &cluster(), Some(&stored), &options).unwrap().new_volumes.len()
@@ -412,7 +420,7 @@ fn a_claim_gets_only_a_volume_that_was_bound_in_its_namespace() {
         [("shop", None, 1), ("shop", Some("copy"), 1), ("hr", None, 0), ("hr", Some("copy"), 0)]
     {
         let (mut contents, _) = with_lost_volume();
-        contents.volumes[0].place.0["spec"]["claimRef"]["namespace"] = owner.into();
+        contents.volumes[0].place.0.reserve_for((owner, "data"));
         let claim = object("PersistentVolumeClaim", "data", json!({"volumeName": "pvc-1"}));
 
         assert_eq!(volumes_for(claim, contents, into), volumes, "{owner} {into:?}");
@@ -434,7 +442,7 @@ fn a_copy_gets_no_host_path_that_only_a_template_or_an_unbound_claim_names() {
         let mut contents = with_path(path.clone());
         contents.volumes.push(saved(Volume::for_copy(&path.key(), "a")));
         let spec = json!({"local": {"path": "/saved"}, "claimRef": {"namespace": owner, "name": "data"}});
-        contents.static_volumes.push(Volume(object("PersistentVolume", "static", spec)));
+        contents.static_volumes.push(Volume(typed(object("PersistentVolume", "static", spec))));
 
         assert_eq!(volumes_for(user.clone(), contents, Some("copy")), volumes, "{user}");
     }
@@ -466,7 +474,7 @@ fn a_saved_path_that_a_namespace_needs_and_does_not_get_is_a_gap() {
         let objects = vec![scope.clone(), workload];
         let mut contents = with_path(data.clone());
         contents.inventory[0].namespaces = [owner.to_owned()].into();
-        contents.narrow("shop", &objects, &options);
+        contents.narrow("shop", &objects, &options).unwrap();
         let facts = Facts { paths: [(data.clone(), found.clone())].into(), ..cluster() };
 
         let stored = Stored::new(objects, "shop", &contents, &options).unwrap();

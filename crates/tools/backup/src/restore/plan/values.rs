@@ -4,6 +4,7 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use undo::advice;
 use undo::object::Id;
+use undo::typed::Pod;
 use undo::values::{Live, Returning, has_values};
 
 use super::Plan;
@@ -47,8 +48,8 @@ impl Plan {
     }
 
     /// `pods` are the saved ones, which also show what an operator's workloads read.
-    pub fn add_values(&mut self, pods: &[Value], live: &Live, backup: &str, options: &Options) {
-        let saved = [self.objects.as_slice(), pods].concat();
+    pub fn add_values(&mut self, pods: &[Pod], live: &Live, backup: &str, options: &Options) {
+        let saved = Vec::from_iter(self.objects.iter().chain(pods.iter().map(Pod::json)).cloned());
         let files = self.returning();
         self.values.compare(&saved, live, &files, |object| remedy(backup, options, object));
 
@@ -79,8 +80,12 @@ impl Plan {
     }
 
     /// A further plan, for claims that have turned out to need the saved files. It repeats no warning of this one.
-    pub fn for_values_of_claims(&self, claims: &[(&str, &str)], pods: &[Value], live: &Live) -> Plan {
-        let saved = self.objects.iter().chain(pods).filter(|object| !self.values.replaces(&Id::of(object)));
+    pub fn for_values_of_claims(&self, claims: &[(&str, &str)], pods: &[Pod], live: &Live) -> Plan {
+        let saved = self
+            .objects
+            .iter()
+            .chain(pods.iter().map(Pod::json))
+            .filter(|object| !self.values.replaces(&Id::of(object)));
         let files =
             Returning { claims: claims.iter().copied().map(claim_id).collect(), ..Returning::default() };
 
@@ -108,6 +113,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::testing::typed;
 
     #[test]
     fn the_advice_on_a_projects_values_names_each_of_its_files_that_may_differ() {
@@ -140,7 +146,8 @@ mod tests {
         let pods =
             [json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": "shop", "name": "db"},
             "spec": {"containers": [{"envFrom": [{"secretRef": {"name": "db"}}]}],
-                "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]}})];
+                "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]}})]
+            .map(typed);
         let plan = Plan { objects: vec![secret("old")], ..Plan::default() };
         let live = Live { objects: vec![secret("new")], ..Live::default() };
 

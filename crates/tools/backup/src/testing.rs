@@ -1,17 +1,21 @@
-//! An API server on the loopback address, whose answers a test decides.
+//! For tests: typed objects, and an API server on the loopback address whose answers a test decides.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 
 use serde_json::{Value, json};
 
-use crate::api::Api;
+use crate::connection::Connection;
+
+pub fn typed<T: serde::de::DeserializeOwned>(object: Value) -> T {
+    client::view(&object).unwrap()
+}
 
 /// Runs `work` against a server whose `answer` gets each request's method, path and body, and returns an object or a
 /// status code.
 pub fn with_api<T>(
     mut answer: impl FnMut(&str, &str, Value) -> Result<Value, u16> + Send + 'static,
-    work: impl FnOnce(&Api) -> T,
+    work: impl FnOnce(&Connection) -> T,
 ) -> T {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -30,7 +34,7 @@ pub fn with_api<T>(
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _context = runtime.enter();
     let config = kube::Config::new(format!("http://{address}").parse().unwrap());
-    let outcome = work(&Api::new(config).unwrap());
+    let outcome = work(&Connection::new(config).unwrap());
 
     // A connection without a request ends the server.
     drop(TcpStream::connect(address));

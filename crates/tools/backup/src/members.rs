@@ -1,0 +1,218 @@
+//! The applications whose data is saved and returns together. With plain manifests, a database is an application of its
+//! own, and only the settings of its client show the connection.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, Result};
+use application::{Application, Listing, ObjectRef};
+use client::JsonApi;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+
+use crate::application_data::{find_application, is_among};
+
+/// The values of each ConfigMap and Secret.
+type Settings<'a> = BTreeMap<&'a ObjectRef, Vec<String>>;
+
+/// An application, with those that the user has named and those that only they use.
+pub struct Members<'a> {
+    /// The application comes first, and then those that the user has named.
+    pub all: Vec<&'a Application>,
+    named: usize,
+    /// What they use and others use too, so that a rollback could take away the work of those.
+    shared: Vec<&'a Application>,
+}
+
+impl<'a> Members<'a> {
+    /// `listing` is that of all namespaces, and `with` names further applications in that of the first.
+    pub async fn read(
+        api: &JsonApi,
+        listing: &'a Listing,
+        application: &'a Application,
+        with: &[String],
+    ) -> Result<Members<'a>> {
+        let mut named = vec![application];
+        for name in with {
+            named.push(find_application(listing, Some(&application.namespace), name)?);
+        }
+
+        let has_candidates = neighbours(listing, &named).any(|other| !other.data.is_empty());
+        let settings = if has_candidates { read_settings(api, listing).await? } else { Settings::new() };
+        Ok(Members::find(listing, named, &settings))
+    }
+
+    fn find(listing: &'a Listing, mut all: Vec<&'a Application>, settings: &Settings<'_>) -> Members<'a> {
+        let named = all.len();
+        loop {
+            let is_used = |server: &&Application| all.iter().any(|member| uses(member, server, settings));
+            let (private, shared): (Vec<&Application>, Vec<&Application>) =
+                neighbours(listing, &all).filter(is_used).partition(|server| {
+                    let mut strangers = listing.applications.iter().filter(|other| !is_among(&all, other));
+                    server.addresses.is_empty() && !strangers.any(|other| uses(other, server, settings))
+                });
+
+            if private.is_empty() {
+                return Members { all, named, shared };
+            }
+            all.extend(private);
+        }
+    }
+
+    /// Whether it is a member, or a member uses it.
+    pub fn knows(&self, other: &Application) -> bool {
+        is_among(&self.all, other) || is_among(&self.shared, other)
+    }
+
+    /// A sentence for each member with data that the user has not named.
+    pub fn inclusions(&self) -> impl Iterator<Item = String> {
+        let found = self.all[self.named..].iter().filter(|found| !found.data.is_empty());
+        found.map(|Application { name, .. }| {
+            format!(
+                "the data of {name} is included, because only the settings of {} lead to its Service",
+                self.all[0].name
+            )
+        })
+    }
+
+    /// The beginning of a sentence for each application with data that they use, and that is no member.
+    pub fn omissions(&self) -> impl Iterator<Item = String> {
+        let shared = self.shared.iter().filter(|shared| !shared.data.is_empty());
+        shared.map(|Application { name, .. }| {
+            format!("{} seems to use {name}, but others can reach that too", self.all[0].name)
+        })
+    }
+
+    /// The other applications with data that the first one uses, shared or not.
+    pub(crate) fn dependencies(&self) -> impl Iterator<Item = &'a Application> {
+        self.all[1..].iter().chain(&self.shared).copied().filter(|other| !other.data.is_empty())
+    }
+}
+
+/// The other applications in the namespace of the `members`.
+pub(crate) fn neighbours<'a>(
+    listing: &'a Listing,
+    members: &[&Application],
+) -> impl Iterator<Item = &'a Application> {
+    let is_neighbour =
+        move |other: &&Application| other.namespace == members[0].namespace && !is_among(members, other);
+    listing.applications.iter().filter(is_neighbour)
+}
+
+async fn read_settings<'a>(api: &JsonApi, listing: &'a Listing) -> Result<Settings<'a>> {
+    let mut settings = Settings::new();
+    for part in BTreeSet::from_iter(listing.applications.iter().flat_map(|application| &application.parts)) {
+        let (namespace, name) = (Some(part.namespace.as_str()), part.name.as_str());
+        let failed =
+            || format!("read {part} in {}, to find the databases of the application", part.namespace);
+
+        let values = match part.kind.as_str() {
+            "ConfigMap" => {
+                let found = api.find_object::<ConfigMap>(namespace, name).await.with_context(failed)?;
+                found.and_then(|found| found.data).unwrap_or_default().into_values().collect()
+            }
+            "Secret" => {
+                let found = api.find_object::<Secret>(namespace, name).await.with_context(failed)?;
+                let values = found.and_then(|found| found.data).unwrap_or_default().into_values();
+                values.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned()).collect()
+            }
+            _ => continue,
+        };
+        settings.insert(part, values);
+    }
+    Ok(settings)
+}
+
+/// Whether the variables, arguments or configuration of `client` name a Service of `server`.
+fn uses(client: &Application, server: &Application, settings: &Settings<'_>) -> bool {
+    let specs = client.workloads.iter().filter_map(|workload| workload.template.spec.as_ref());
+    let containers =
+        specs.flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+    let written = containers.flat_map(|container| {
+        let values = container.env.iter().flatten().filter_map(|variable| variable.value.as_ref());
+        values.chain(container.command.iter().chain(&container.args).flatten())
+    });
+    let mut texts = written.chain(client.parts.iter().filter_map(|part| settings.get(part)).flatten());
+
+    let services = server.parts.iter().filter(|part| part.kind == "Service" && !client.parts.contains(*part));
+    texts.any(|text| {
+        hosts_in(text).any(|host| services.clone().any(|service| leads_to(host, &client.namespace, service)))
+    })
+}
+
+/// The words that may be host names: not the parts of a path, nor the scheme of a URL.
+fn hosts_in(text: &str) -> impl Iterator<Item = &str> {
+    let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"-._".contains(letter);
+    let mut position = 0;
+
+    text.split_inclusive(is_separator).filter_map(move |piece| {
+        let word = piece.trim_end_matches(is_separator);
+        let (before, after) = (&text[..position], &text[position + word.len()..]);
+        position += piece.len();
+
+        let is_in_path = before.ends_with('/') && !before.ends_with("//");
+        (!word.is_empty() && !is_in_path && !after.starts_with("://")).then_some(word)
+    })
+}
+
+/// Whether a pod in `namespace` reaches the Service by this name, or one of the pods of a StatefulSet behind it.
+fn leads_to(host: &str, namespace: &str, service: &ObjectRef) -> bool {
+    let is_service = |labels: &[&str]| match *labels {
+        [name] => name == service.name && namespace == service.namespace,
+        [name, scope] | [name, scope, "svc", ..] => name == service.name && scope == service.namespace,
+        _ => false,
+    };
+
+    let labels: Vec<&str> = host.trim_end_matches('.').split('.').collect();
+    is_service(&labels)
+        || labels[0].ends_with(|letter: char| letter.is_ascii_digit()) && is_service(&labels[1..])
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// A Deployment in `home` with a claim and a Service, whose variable has this value.
+    fn application(name: &str, value: &str, node_port: Option<u16>) -> [Value; 2] {
+        let metadata = json!({"namespace": "home", "name": name});
+        let container =
+            json!({"env": [{"name": "A", "value": value}], "envFrom": [{"secretRef": {"name": name}}]});
+        let spec =
+            json!({"containers": [container], "volumes": [{"persistentVolumeClaim": {"claimName": name}}]});
+        [
+            json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata,
+                "spec": {"template": {"metadata": {"labels": {"app": name}}, "spec": spec}}}),
+            json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata,
+                "spec": {"selector": {"app": name}, "ports": [{"port": 1, "nodePort": node_port}]}}),
+        ]
+    }
+
+    #[test]
+    fn a_database_is_included_only_if_nobody_else_can_be_using_it() {
+        for (of_web, in_secret, of_wiki, node_port, members_and_shared) in [
+            ("db:3306", "", "", None, [2, 0]),
+            ("", "postgres://user:word@db.home.svc/blog", "", None, [2, 0]),
+            ("db-0.db", "", "", None, [2, 0]),
+            ("wiki", "", "db", None, [3, 0]),
+            ("db", "", "db", None, [1, 1]),
+            ("db", "", "", Some(30000), [1, 1]),
+            ("/var/db db://host db.other my-db db_name", "", "", None, [1, 0]),
+        ] {
+            let objects = [
+                application("web", of_web, None),
+                application("db", "", node_port),
+                application("wiki", of_wiki, None),
+            ];
+            let listing = application::derive(&application::Objects::from_values(objects.as_flattened()));
+            let secret = ObjectRef::new("Secret", "home", "web");
+            let settings = [(&secret, vec![in_secret.to_owned()])].into();
+
+            let members = Members::find(&listing, vec![listing.find("web").unwrap()], &settings);
+            assert_eq!(
+                [members.all.len(), members.omissions().count()],
+                members_and_shared,
+                "{of_web} {in_secret}"
+            );
+        }
+    }
+}

@@ -1,0 +1,387 @@
+//! Objects of known kinds, which are read through their types and stay whole.
+//!
+//! A type drops the fields that it does not know, such as those of a later Kubernetes. What is stored and created again
+//! must keep them, so a [`Whole`] has the JSON too, and sends and stores only that.
+
+use std::ops::Deref;
+use std::sync::LazyLock;
+
+use client::{ApiError, Kind};
+use k8s_openapi::Metadata;
+use k8s_openapi::api::core::v1::{self, Container, ContainerStatus, ObjectReference, PodSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Value, json};
+
+pub type Claim = Whole<v1::PersistentVolumeClaim>;
+pub type Job = Whole<k8s_openapi::api::batch::v1::Job>;
+pub type Namespace = Whole<v1::Namespace>;
+pub type Node = Whole<v1::Node>;
+pub type PersistentVolume = Whole<v1::PersistentVolume>;
+pub type Pod = Whole<v1::Pod>;
+
+/// The provisioner of volumes that are directories of a node.
+pub const LOCAL_PATH: &str = "rancher.io/local-path";
+/// On a PersistentVolume: its provisioner.
+pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+/// On a `local-path` volume: its node.
+pub const VOLUME_NODE: &str = "local.path.provisioner/selected-node";
+/// Only under this finalizer does the provisioner delete a volume's directory.
+pub const PROVISIONER_FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
+
+/// An object with all its fields. It dereferences to its typed view.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Whole<K> {
+    typed: Box<K>,
+    json: Value,
+}
+
+pub fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
+    metadata.annotations.as_ref()?.get(key).map(String::as_str)
+}
+
+pub fn label<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
+    metadata.labels.as_ref()?.get(key).map(String::as_str)
+}
+
+impl<K: Metadata<Ty = ObjectMeta> + Serialize + DeserializeOwned> Whole<K> {
+    pub fn new(json: Value) -> Result<Whole<K>, ApiError> {
+        Ok(Whole { typed: Box::new(client::view(&json)?), json })
+    }
+
+    /// `None` if the object is of another kind.
+    pub fn of(object: &Value) -> Result<Option<Whole<K>>, ApiError> {
+        (crate::object::kind(object) == (K::GROUP, K::KIND)).then(|| Whole::new(object.clone())).transpose()
+    }
+
+    /// The objects of this kind.
+    pub fn among(objects: &[Value]) -> Result<Vec<Whole<K>>, ApiError> {
+        objects.iter().filter_map(|object| Whole::of(object).transpose()).collect()
+    }
+
+    pub fn json(&self) -> &Value {
+        &self.json
+    }
+
+    /// Changes the object through its type. The fields that the type does not know stay.
+    pub fn edit(&mut self, change: impl FnOnce(&mut K)) {
+        let before = json!(self.typed);
+        change(&mut self.typed);
+        carry_over(&before, &json!(self.typed), &mut self.json);
+    }
+
+    pub fn name(&self) -> &str {
+        self.typed.metadata().name.as_deref().unwrap_or_default()
+    }
+
+    pub fn namespace(&self) -> &str {
+        self.typed.metadata().namespace.as_deref().unwrap_or_default()
+    }
+
+    /// Its namespace and name.
+    pub fn key(&self) -> (&str, &str) {
+        (self.namespace(), self.name())
+    }
+
+    pub fn uid(&self) -> &str {
+        self.typed.metadata().uid.as_deref().unwrap_or_default()
+    }
+
+    pub fn label(&self, key: &str) -> Option<&str> {
+        label(self.typed.metadata(), key)
+    }
+
+    pub fn annotation(&self, key: &str) -> Option<&str> {
+        annotation(self.typed.metadata(), key)
+    }
+
+    /// Sets an annotation, or removes it.
+    pub fn annotate(&mut self, key: &str, value: Option<&str>) {
+        self.edit(|object| {
+            let annotations = object.metadata_mut().annotations.get_or_insert_default();
+            match value {
+                Some(value) => annotations.insert(key.to_owned(), value.to_owned()),
+                None => annotations.remove(key),
+            };
+        });
+    }
+
+    pub fn controller(&self) -> Option<&OwnerReference> {
+        self.typed.metadata().owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
+    }
+
+    /// Whether its controller is of this kind.
+    pub fn is_controlled_by(&self, kind: &str) -> bool {
+        self.controller().is_some_and(|owner| owner.kind == kind)
+    }
+
+    pub fn is_terminating(&self) -> bool {
+        self.typed.metadata().deletion_timestamp.is_some()
+    }
+}
+
+/// Makes in `whole` the changes that lead from `before` to `after`.
+fn carry_over(before: &Value, after: &Value, whole: &mut Value) {
+    match (before, after, whole) {
+        _ if before == after => {}
+        (Value::Object(before), Value::Object(after), Value::Object(whole)) => {
+            whole.retain(|key, _| after.contains_key(key) || !before.contains_key(key));
+            for (key, value) in after.iter().filter(|(key, value)| before.get(*key) != Some(*value)) {
+                let field = whole.entry(key.as_str()).or_insert(Value::Null);
+                carry_over(before.get(key).unwrap_or(&Value::Null), value, field);
+            }
+        }
+        (_, _, whole) => *whole = after.clone(),
+    }
+}
+
+impl<K> Deref for Whole<K> {
+    type Target = K;
+
+    fn deref(&self) -> &K {
+        &self.typed
+    }
+}
+
+impl<K: Serialize> From<K> for Whole<K> {
+    fn from(typed: K) -> Whole<K> {
+        Whole { json: json!(typed), typed: Box::new(typed) }
+    }
+}
+
+impl<K> From<Whole<K>> for Value {
+    fn from(whole: Whole<K>) -> Value {
+        whole.json
+    }
+}
+
+impl<K> Serialize for Whole<K> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.json.serialize(serializer)
+    }
+}
+
+impl<'de, K: DeserializeOwned> Deserialize<'de> for Whole<K> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Whole<K>, D::Error> {
+        let json = Value::deserialize(deserializer)?;
+        Ok(Whole {
+            typed: Box::new(apimachinery::object::typed(&json).map_err(serde::de::Error::custom)?),
+            json,
+        })
+    }
+}
+
+impl<K: Kind> Kind for Whole<K> {
+    fn resource() -> client::Resource {
+        K::resource()
+    }
+
+    fn object_meta(&self) -> &ObjectMeta {
+        self.typed.object_meta()
+    }
+}
+
+impl Pod {
+    pub fn spec(&self) -> &PodSpec {
+        static EMPTY: LazyLock<PodSpec> = LazyLock::new(PodSpec::default);
+        self.spec.as_ref().unwrap_or(&EMPTY)
+    }
+
+    pub fn node(&self) -> Option<&str> {
+        self.spec().node_name.as_deref().filter(|node| !node.is_empty())
+    }
+
+    pub fn is_on(&self, node: &str) -> bool {
+        self.node() == Some(node)
+    }
+
+    /// With the init containers.
+    pub fn containers(&self) -> impl Iterator<Item = &Container> {
+        self.spec().containers.iter().chain(self.spec().init_containers.iter().flatten())
+    }
+
+    pub fn volumes(&self) -> &[v1::Volume] {
+        self.spec().volumes.as_deref().unwrap_or_default()
+    }
+
+    /// Those of init containers too.
+    pub fn statuses(&self) -> impl Iterator<Item = &ContainerStatus> {
+        let lists = self
+            .status
+            .iter()
+            .flat_map(|status| [&status.container_statuses, &status.init_container_statuses]);
+        lists.flatten().flatten()
+    }
+
+    /// The statuses of the containers that run now.
+    pub fn running_containers(&self) -> impl Iterator<Item = &ContainerStatus> {
+        self.statuses().filter(|status| status.state.as_ref().is_some_and(|state| state.running.is_some()))
+    }
+
+    pub fn phase(&self) -> &str {
+        self.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
+    }
+
+    /// Whether a container has been started, and so has its volumes.
+    pub fn is_running(&self) -> bool {
+        self.phase() == "Running" || self.running_containers().next().is_some()
+    }
+
+    pub fn has_ended(&self) -> bool {
+        matches!(self.phase(), "Succeeded" | "Failed")
+    }
+
+    pub fn is_ready(&self) -> bool {
+        let mut conditions = self.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+    }
+
+    /// Whether its node has written it, for a static pod.
+    pub fn is_mirror(&self) -> bool {
+        self.annotation("kubernetes.io/config.mirror").is_some()
+    }
+}
+
+impl Claim {
+    /// Empty until it has a volume, or waits for a certain one.
+    pub fn volume_name(&self) -> &str {
+        self.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default()
+    }
+
+    /// With an empty name, it takes any volume.
+    pub fn set_volume_name(&mut self, name: &str) {
+        let name = (!name.is_empty()).then(|| name.to_owned());
+        self.edit(|claim| claim.spec.get_or_insert_default().volume_name = name);
+    }
+
+    /// The name of its StorageClass.
+    pub fn class(&self) -> &str {
+        self.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default()
+    }
+
+    pub fn access_modes(&self) -> &[String] {
+        self.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default()
+    }
+
+    pub fn phase(&self) -> &str {
+        self.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
+    }
+}
+
+impl PersistentVolume {
+    pub fn spec(&self) -> &v1::PersistentVolumeSpec {
+        static EMPTY: LazyLock<v1::PersistentVolumeSpec> = LazyLock::new(Default::default);
+        self.spec.as_ref().unwrap_or(&EMPTY)
+    }
+
+    /// The namespace and name of its claim. Both are empty if it has none.
+    pub fn claim(&self) -> (&str, &str) {
+        let Some(claim) = &self.spec().claim_ref else { return ("", "") };
+        (claim.namespace.as_deref().unwrap_or_default(), claim.name.as_deref().unwrap_or_default())
+    }
+
+    /// Empty unless it has been bound.
+    pub fn claim_uid(&self) -> &str {
+        self.spec().claim_ref.as_ref().and_then(|claim| claim.uid.as_deref()).unwrap_or_default()
+    }
+
+    /// Gives it a `claimRef` without a UID, which binds the next claim of that name and never counts as released.
+    pub fn reserve_for(&mut self, (namespace, name): (&str, &str)) {
+        let claim = ObjectReference {
+            api_version: Some("v1".into()),
+            kind: Some("PersistentVolumeClaim".into()),
+            namespace: Some(namespace.into()),
+            name: Some(name.into()),
+            ..ObjectReference::default()
+        };
+        self.edit(|volume| volume.spec.get_or_insert_default().claim_ref = Some(claim));
+    }
+
+    pub fn reclaim_policy(&self) -> &str {
+        self.spec().persistent_volume_reclaim_policy.as_deref().unwrap_or_default()
+    }
+
+    pub fn access_modes(&self) -> &[String] {
+        self.spec().access_modes.as_deref().unwrap_or_default()
+    }
+
+    pub fn phase(&self) -> &str {
+        self.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
+    }
+
+    /// `None` unless it is a `local-path` volume.
+    pub fn local_path_node(&self) -> Option<&str> {
+        let is_local_path = self.annotation(PROVISIONED_BY) == Some(LOCAL_PATH);
+        self.annotation(VOLUME_NODE).filter(|node| is_local_path && !node.is_empty())
+    }
+
+    /// Empty unless it is a directory or a device of a node.
+    pub fn path(&self) -> &str {
+        let spec = self.spec();
+        let host_path = spec.host_path.as_ref().map(|source| source.path.as_str());
+        spec.local.as_ref().map(|source| source.path.as_str()).or(host_path).unwrap_or_default()
+    }
+
+    pub fn set_path(&mut self, path: &str) {
+        self.edit(|volume| {
+            let spec = volume.spec.get_or_insert_default();
+            match &mut spec.local {
+                Some(source) => source.path = path.to_owned(),
+                None => spec.host_path.get_or_insert_default().path = path.to_owned(),
+            }
+        });
+    }
+
+    /// The last part of its path.
+    pub fn directory(&self) -> &str {
+        self.path().rsplit('/').next().unwrap_or_default()
+    }
+}
+
+impl Node {
+    pub fn is_ready(&self) -> bool {
+        let mut conditions = self.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+    }
+
+    pub fn is_cordoned(&self) -> bool {
+        self.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true))
+    }
+
+    pub fn taints(&self) -> &[v1::Taint] {
+        self.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default()
+    }
+
+    pub fn internal_addresses(&self) -> impl Iterator<Item = &str> {
+        let addresses = self.status.iter().flat_map(|status| status.addresses.iter().flatten());
+        addresses.filter(|address| address.type_ == "InternalIP").map(|address| address.address.as_str())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fields_of_a_later_kubernetes_outlast_an_edit_and_being_stored() {
+        let volume = |path: &str, claim: Value| json!({"novel": 1, "spec": {"novel": [2], "local": {"path": path, "novel": 3}, "claimRef": claim}});
+        let mut whole = PersistentVolume::new(volume("/old", json!({"name": "db", "uid": "1"}))).unwrap();
+
+        whole.set_path("/new");
+        whole.reserve_for(("shop", "db"));
+        let stored: PersistentVolume = serde_json::from_value(json!(whole)).unwrap();
+
+        let claim =
+            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": "shop", "name": "db"});
+        assert_eq!((stored.json(), stored.path()), (&volume("/new", claim), "/new"));
+    }
+
+    #[test]
+    fn an_object_that_does_not_fit_its_kind_is_an_error_but_another_kind_is_left_out() {
+        let object = |kind: &str| json!({"apiVersion": "v1", "kind": kind, "spec": {"containers": 1}});
+
+        assert!(Pod::among(&[object("Service")]).unwrap().is_empty());
+        assert!(Pod::among(&[object("Pod")]).is_err());
+    }
+}
