@@ -15,5 +15,5 @@ pub use dialog::{Scripted, StandardStreams, Terminal};
 pub use format::{Format, Output};
 pub use plan::{Consent, Plan, Steps, WithoutTerminal};
 pub use progress::Progress;
-pub use streams::{check_written, write, write_bytes, write_note};
+pub use streams::{check_written, message, write, write_bytes, write_note};
 pub use text::{count, printable, shell_word, size, table};

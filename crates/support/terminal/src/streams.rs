@@ -1,14 +1,15 @@
 //! Standard output and standard error. A failed write must not leave work half done, so it fails the command only at
 //! its end. A reader that has left, as in `isopod status | head -1`, is no failure.
 //!
-//! Messages hold text that users, pods and servers have chosen. It is escaped here, so that it cannot steer a terminal.
+//! Messages hold text that users, pods and servers have chosen. It is escaped here, so that it cannot steer a terminal
+//! or pass for a message of its own.
 
 use std::fmt::Arguments;
 use std::io::{self, ErrorKind, Write};
 use std::sync::OnceLock;
 
 use crate::progress;
-use crate::text::escape;
+use crate::text::{escape, printable};
 
 /// The first failure to write to standard output.
 static FAILURE: OnceLock<io::Error> = OnceLock::new();
@@ -44,6 +45,32 @@ fn escaped(text: Arguments<'_>) -> String {
     escape(&text.to_string().replace("\r\n", "\n"), &['\n', '\t'])
 }
 
+/// The text of [`print_line!`] or [`note!`], whose format string is `template`.
+///
+/// A template of one line makes one message, whatever its values hold: a line break between double quotes is escaped,
+/// and any other is followed by an indent. A template with line breaks, or a lone `{}` as for a table, keeps its layout.
+#[doc(hidden)]
+pub fn message(template: &str, text: Arguments<'_>) -> String {
+    let text = text.to_string();
+    let is_lone_value = template.rfind('{') == Some(0) && template.ends_with('}');
+    if is_lone_value || template.contains('\n') || !text.contains('\n') {
+        return text;
+    }
+
+    let parts: Vec<&str> = text.split('"').collect();
+    let parts = parts.iter().enumerate().map(|(index, part)| {
+        let is_quoted = index % 2 == 1 && index + 1 < parts.len();
+        if is_quoted { printable(part) } else { (*part).to_owned() }
+    });
+    let text = Vec::from_iter(parts).join("\"");
+
+    let lines = text.lines().enumerate().map(|(index, line)| {
+        let keeps_its_place = index == 0 || line.is_empty() || line.starts_with("  ");
+        if keeps_its_place { line.to_owned() } else { format!("  {line}") }
+    });
+    Vec::from_iter(lines).join("\n")
+}
+
 /// Fails if some output was lost, for example on a full disk.
 pub fn check_written() -> anyhow::Result<()> {
     match FAILURE.get() {
@@ -56,13 +83,17 @@ pub fn check_written() -> anyhow::Result<()> {
 #[macro_export]
 macro_rules! print_line {
     () => { $crate::write(format_args!("\n")) };
-    ($($text:tt)*) => { $crate::write(format_args!("{}\n", format_args!($($text)*))) };
+    ($template:tt $($values:tt)*) => {
+        $crate::write(format_args!("{}\n", $crate::message($template, format_args!($template $($values)*))))
+    };
 }
 
 /// Prints a line on standard error, where it does not disturb a script that reads the result.
 #[macro_export]
 macro_rules! note {
-    ($($text:tt)*) => { $crate::write_note(format_args!("{}\n", format_args!($($text)*))) };
+    ($template:tt $($values:tt)*) => {
+        $crate::write_note(format_args!("{}\n", $crate::message($template, format_args!($template $($values)*))))
+    };
 }
 
 #[cfg(test)]
@@ -75,6 +106,27 @@ mod tests {
     fn text_keeps_its_lines_but_cannot_steer_the_terminal() {
         let text = "a\r\n\tb\x1b[2J\rc\u{202e}\n";
         assert_eq!(escaped(format_args!("{text}")), "a\n\tb\\u001b[2J\\rc\\u202e\n");
+    }
+
+    #[test]
+    fn a_value_cannot_begin_a_message_of_its_own() {
+        for (error, shown) in [
+            ("role \"a\nDone.\" not found", "role \"a\\nDone.\" not found"),
+            ("refused\nDone.", "refused\n  Done."),
+            ("a 5\" disk\r\nDone.", "a 5\" disk\n  Done."),
+            ("not ready:\n  - \"a\"\n  - \"b\"", "not ready:\n  - \"a\"\n  - \"b\""),
+        ] {
+            let printed = message("isopod: {error}", format_args!("isopod: {error}"));
+            assert_eq!(printed, format!("isopod: {shown}"));
+        }
+    }
+
+    #[test]
+    fn a_table_keeps_its_layout() {
+        let table = "\"a\nb\"";
+
+        assert_eq!(message("{table}", format_args!("{table}")), table);
+        assert_eq!(message("Rows:\n{table}", format_args!("Rows:\n{table}")), "Rows:\n\"a\nb\"");
     }
 
     #[test]

@@ -17,10 +17,8 @@ pub fn printable(text: &str) -> String {
 pub(crate) fn escape(text: &str, kept: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        let is_unsafe =
-            character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
         match character {
-            _ if !is_unsafe || kept.contains(&character) => escaped.push(character),
+            _ if !is_unsafe(character) || kept.contains(&character) => escaped.push(character),
             '\n' | '\r' | '\t' => escaped.extend(character.escape_default()),
             _ => escaped.push_str(&format!("\\u{:04x}", u32::from(character))),
         }
@@ -28,10 +26,18 @@ pub(crate) fn escape(text: &str, kept: &[char]) -> String {
     escaped
 }
 
-/// One argument of an advised command, in quotes if a shell would split or expand it.
+fn is_unsafe(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// One argument of an advised command, in quotes if a shell would split or expand it. It never takes a second line.
 pub fn shell_word(word: &str) -> String {
     if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=,@".contains(c)) {
         return word.to_owned();
+    }
+    if word.chars().any(is_unsafe) {
+        // Only in this kind of quotes does a shell turn the escapes back into the characters.
+        return format!("$'{}'", printable(&word.replace('\\', r"\\").replace('\'', r"\'")));
     }
     format!("'{}'", word.replace('\'', r"'\''"))
 }
@@ -84,6 +90,7 @@ mod tests {
     fn an_advised_argument_stays_one_word() {
         let words = ["/srv/a-b", "", "media old", "it's", "$(id)"];
         assert_eq!(words.map(shell_word), ["/srv/a-b", "''", "'media old'", r"'it'\''s'", "'$(id)'"]);
+        assert_eq!(shell_word("it's\nDone.\\"), r"$'it\'s\nDone.\\'");
     }
 
     #[test]
