@@ -121,15 +121,23 @@ impl Deployer {
 
     /// How to make a change last, as one sentence without its full stop.
     pub fn advice(&self) -> String {
+        let alternative = match self.kind {
+            _ if !self.overwrites_changes() => "",
+            DeployerKind::ArgoCd => ", or turn off its automated sync first",
+            DeployerKind::FluxKustomization | DeployerKind::FluxHelmRelease => ", or suspend it first",
+            _ => "",
+        };
+        format!("{}{alternative}", self.where_to_change())
+    }
+
+    /// As [`Deployer::advice`], for a command that does not act even while the controller is paused.
+    pub fn where_to_change(&self) -> String {
         match &self.kind {
             DeployerKind::Compose => "Change the Compose file, and run isopod compose up".into(),
             DeployerKind::Helm => "Change the release with helm upgrade or helm rollback".into(),
             DeployerKind::HelmChart => format!("Change the version or the values in {self}"),
-            DeployerKind::ArgoCd => {
-                "Make the change in its repository, or turn off its automated sync first".into()
-            }
-            DeployerKind::FluxKustomization | DeployerKind::FluxHelmRelease => {
-                "Make the change in its repository, or suspend it first".into()
+            DeployerKind::ArgoCd | DeployerKind::FluxKustomization | DeployerKind::FluxHelmRelease => {
+                "Make the change in its repository".into()
             }
             DeployerKind::Manifests => {
                 "Change the file in that directory, on every server that has it".into()

@@ -15,6 +15,7 @@ pub mod compose;
 mod data;
 mod deployer;
 mod derive;
+pub mod front_pages;
 mod gateway_api;
 mod listing;
 mod model;

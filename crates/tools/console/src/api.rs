@@ -14,7 +14,7 @@ use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use serde_json::{Value, json};
 
 use crate::reply::{self, Failure, Reply};
-use crate::{applications, front_pages, manifest, map, objects, sites, storage, usage};
+use crate::{applications, manifest, map, objects, sites, storage, usage};
 
 /// For an answer, or the beginning of a stream.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ pub async fn answer(
         match question {
             "cluster" => about(cluster, name).await,
             "applications" => Ok(reply::value(&applications::list(cluster, namespace).await?)),
-            "frontPages" => Ok(reply::value(&front_pages::check(cluster, namespace).await?)),
+            "frontPages" => Ok(reply::value(&applications::front_pages(cluster, namespace).await?)),
             "map" => Ok(reply::stream(map::watch(cluster, namespace).await?)),
             "problems" => {
                 Ok(reply::value(&json!(health::check(cluster, namespace, WHY).await.map_err(of_why)?)))

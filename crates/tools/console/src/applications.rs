@@ -3,13 +3,12 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use application::{Application, Data, ObjectRef, Storage};
+use application::{Application, Data, ObjectRef, Objects, Storage, front_pages};
 use backup::status::VolumeBackup;
 use client::{ApiError, JsonApi};
 use history::{Category, Entry, Page, Query};
 use serde_json::{Value, json};
 
-use crate::front_pages;
 use crate::objects::{key, key_to};
 use crate::storage::Backups;
 
@@ -40,6 +39,18 @@ pub async fn list(cluster: &kube::Client, namespace: Option<&str>) -> Result<Val
         "unread": Value::from_iter(listing.unread.iter().map(|unread| unread.resource.as_str())),
         "hasHistory": changes.is_some(),
     }))
+}
+
+/// For each workload's port behind a link: the status code, or null without an answer in HTTP.
+pub async fn front_pages(cluster: &kube::Client, namespace: Option<&str>) -> Result<Value, ApiError> {
+    let objects = Objects::read(&JsonApi::new(cluster.clone()), namespace).await?;
+    let listing = application::derive(&objects);
+    let pages = front_pages::request(cluster, &objects, &listing, "isopod-console").await;
+
+    let rows = pages.iter().map(|page| {
+        json!({"workload": key_to(&page.workload), "pod": page.pod, "url": page.url, "status": page.status})
+    });
+    Ok(rows.collect())
 }
 
 /// The changes by people and their tools, newest first. `None` if the server does not return them.

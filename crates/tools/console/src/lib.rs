@@ -3,7 +3,7 @@
 //! A request passes `guard`, and is then answered from `assets` or by one of the few questions in `api`. The browser never
 //! names a path or a method of the API server. The page itself is in `web/`.
 //!
-//! `applications`, `front_pages`, `map`, `usage`, `storage`, `sites` and `manifest` answer the questions. The page is
+//! `applications`, `map`, `usage`, `storage`, `sites` and `manifest` answer the questions. The page is
 //! plain JavaScript with JSDoc types and no build step: `cluster` holds the objects, `layout` links and places them
 //! (pure), and the other files each draw one part. Only `dom.js` makes elements, and never from markup.
 
@@ -12,7 +12,6 @@
 mod api;
 mod applications;
 mod assets;
-mod front_pages;
 mod guard;
 mod manifest;
 mod map;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use api::value::Read as _;
+use backup::application_status;
 use backup::status::{CONFIG_MAP, Status, VolumeBackup};
 use client::Resource;
 use futures::{StreamExt as _, stream};
@@ -86,19 +87,55 @@ fn disks_of(report: &Report) -> Vec<Value> {
     disks
 }
 
-/// `None` if the user may not read it.
-async fn backup_status(cluster: &kube::Client) -> Result<Option<Status>, client::ApiError> {
-    let path = core("configmaps").object_path(Some("kube-system"), CONFIG_MAP)?;
-    Ok(match objects::get(cluster, path).await? {
-        Ok(stored) => Some(Status::of(&stored)),
-        Err(Unread::NotServed) => Some(Status::default()),
-        Err(Unread::Forbidden) => None,
-    })
+/// The latest backup of the cluster, and that of each single application.
+struct Latest {
+    cluster: Status,
+    applications: Vec<Status>,
 }
 
-/// What the latest backup holds of the claims and host paths. Reading it asks no node.
+impl Latest {
+    /// `None` if the user may not read the cluster's.
+    async fn read(cluster: &kube::Client) -> Result<Option<Latest>, client::ApiError> {
+        let path = |name: &str| core("configmaps").object_path(Some("kube-system"), name);
+        let status = match objects::get(cluster, path(CONFIG_MAP)?).await? {
+            Ok(stored) => Status::of(&stored),
+            Err(Unread::NotServed) => Status::default(),
+            Err(Unread::Forbidden) => return Ok(None),
+        };
+
+        let mut applications = Vec::new();
+        if let Ok(stored) = objects::get(cluster, path(application_status::CONFIG_MAP)?).await? {
+            let stored = client::view(&stored)?;
+            applications.extend(application_status::statuses(&stored).map(|(_, status)| status));
+        }
+        Ok(Some(Latest { cluster: status, applications }))
+    }
+
+    /// The newest copy of one place. Without any, the cluster's status says why.
+    fn newest(&self, of: impl Fn(&Status) -> VolumeBackup) -> VolumeBackup {
+        let copies = self.applications.iter().map(&of);
+        copies.fold(of(&self.cluster), |newest, copy| if copy.time > newest.time { copy } else { newest })
+    }
+
+    fn of_volume(&self, volume: &Value, claim: &Value) -> VolumeBackup {
+        self.newest(|status| status.of_volume(volume, claim))
+    }
+
+    /// By their labels, the host paths that have no claim.
+    fn of_host_paths(&self, namespace: Option<&str>) -> BTreeMap<&str, VolumeBackup> {
+        let mut paths = BTreeMap::from_iter(self.cluster.of_host_paths(namespace));
+        for (label, copy) in self.applications.iter().flat_map(|status| status.of_host_paths(namespace)) {
+            if copy.time > paths.get(label).and_then(|known| known.time) {
+                paths.insert(label, copy);
+            }
+        }
+        paths
+    }
+}
+
+/// What the latest backups hold of the claims and host paths. Reading it asks no node.
 pub struct Backups {
-    status: Status,
+    latest: Latest,
     /// By the keys of the bound claims.
     claims: HashMap<String, VolumeBackup>,
 }
@@ -109,7 +146,7 @@ impl Backups {
         cluster: &kube::Client,
         namespace: Option<&str>,
     ) -> Result<Option<Backups>, client::ApiError> {
-        let Some(status) = backup_status(cluster).await? else { return Ok(None) };
+        let Some(latest) = Latest::read(cluster).await? else { return Ok(None) };
         let claims =
             objects::get(cluster, core("persistentvolumeclaims").path(namespace)).await?.unwrap_or_default();
         let volumes = objects::get(cluster, core("persistentvolumes").path(None)).await?.unwrap_or_default();
@@ -118,10 +155,10 @@ impl Backups {
             volumes.list("items").iter().map(|volume| (volume.text("metadata.name"), volume)).collect();
         let bound = claims.list("items").iter().filter_map(|claim| {
             let volume = volumes.get(claim.text("spec.volumeName"))?;
-            Some((key_of("PersistentVolumeClaim", claim), status.of_volume(volume, claim)))
+            Some((key_of("PersistentVolumeClaim", claim), latest.of_volume(volume, claim)))
         });
         let claims = bound.collect();
-        Ok(Some(Backups { status, claims }))
+        Ok(Some(Backups { latest, claims }))
     }
 
     /// `None` if the claim or its volume was not found.
@@ -131,7 +168,7 @@ impl Backups {
 
     /// For a path that a workload of this namespace mounts.
     pub fn of_host_path(&self, namespace: &str, path: &str) -> VolumeBackup {
-        self.status.of_host_path(namespace, path)
+        self.latest.newest(|status| status.of_host_path(namespace, path))
     }
 }
 
@@ -140,7 +177,7 @@ pub async fn volumes(cluster: &kube::Client, namespace: Option<&str>) -> Result<
     let claims =
         client::JsonApi::new(cluster.clone()).get(&core("persistentvolumeclaims").path(namespace)).await?;
     let volumes = objects::get(cluster, core("persistentvolumes").path(None)).await?.unwrap_or_default();
-    let backups = backup_status(cluster).await?;
+    let backups = Latest::read(cluster).await?;
     let reports =
         if claims.list("items").is_empty() { Reports::new() } else { reports(cluster, true).await? };
 
@@ -154,7 +191,7 @@ pub async fn volumes(cluster: &kube::Client, namespace: Option<&str>) -> Result<
     Ok(rows.into())
 }
 
-fn rows(claims: &[Value], volumes: &[Value], reports: &Reports, backups: Option<&Status>) -> Vec<Value> {
+fn rows(claims: &[Value], volumes: &[Value], reports: &Reports, backups: Option<&Latest>) -> Vec<Value> {
     let volumes: HashMap<_, _> =
         volumes.iter().map(|volume| (volume.text("metadata.name"), volume)).collect();
     let pods = reports.values().flat_map(|report| report.summary.list("pods"));
@@ -169,7 +206,8 @@ fn rows(claims: &[Value], volumes: &[Value], reports: &Reports, backups: Option<
     for claim in claims {
         let is_bound = claim.text("status.phase") == "Bound";
         let volume = volumes.get(claim.text("spec.volumeName")).copied().filter(|_| is_bound);
-        let local = volume.and_then(backup::Volume::of);
+        // The column of backups reports a volume that cannot be decoded.
+        let local = volume.and_then(|volume| backup::Volume::read(volume).ok()?);
         let name = (claim.text("metadata.namespace"), claim.text("metadata.name"));
         // The summary measures whole file systems, which may be larger than their claims.
         let file_system = mounted.get(&name).filter(|_| volume.is_some() && local.is_none());
@@ -214,6 +252,28 @@ mod tests {
         }
     }
 
+    fn status(time: &str, volume: &str) -> Status {
+        serde_json::from_value(json!({"lastBackup": time, "volumes": [volume]})).unwrap()
+    }
+
+    #[test]
+    fn the_newest_copy_counts_be_it_of_the_cluster_or_of_one_application() {
+        let [first, second, third] = ["2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z", "2026-01-03T00:00:00Z"];
+        let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"}});
+        let claim =
+            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "data"}});
+
+        for (cluster, of_application, expected) in [
+            (Status::default(), status(first, "v"), first),
+            (status(second, "v"), status(third, "v"), third),
+            (status(second, "v"), status(first, "v"), second),
+            (status(second, "v"), status(third, "other"), second),
+        ] {
+            let latest = Latest { cluster, applications: vec![of_application] };
+            assert_eq!(latest.of_volume(&volume, &claim).time, expected.parse().ok());
+        }
+    }
+
     #[test]
     fn each_disk_is_listed_once() {
         let disks = disks_of(&report());
@@ -235,9 +295,8 @@ mod tests {
         };
         let reports = Reports::from([("a".to_owned(), report())]);
         let row = |volume: Value, saved: &str| {
-            let status = json!({"lastBackup": "2026-01-02T03:30:00Z", "volumes": [saved]});
-            let status = Status::of(&json!({"data": {"status": status.to_string()}}));
-            let row = &rows(&claims, &[volume], &reports, Some(&status))[0];
+            let latest = Latest { cluster: status("2026-01-02T03:30:00Z", saved), applications: Vec::new() };
+            let row = &rows(&claims, &[volume], &reports, Some(&latest))[0];
             (row.maybe_int("used"), row.has("backup.time"))
         };
 
