@@ -1,33 +1,95 @@
 //! The part of the history that is about one application.
 
-use application::{Application, DeployerKind, FindError, Listing, ObjectRef};
-use client::JsonApi;
+use std::collections::BTreeSet;
 
+use application::{Application, DeployerKind, FindError, Listing, ObjectRef, Objects, derive};
+use client::{ApiError, JsonApi};
+
+use crate::client::{Client, Error};
+use crate::command::CommandError;
 use crate::entry::Entry;
+use crate::query::{Category, LIMIT_MAX, Query};
 
 /// The kinds whose objects are named after the workload that makes them.
 const GENERATED: [&str; 4] = ["Pod", "ReplicaSet", "ControllerRevision", "Job"];
 
+/// The kinds from which a deleted application is derived.
+const DEFINING: [&str; 7] =
+    ["Deployment", "StatefulSet", "DaemonSet", "CronJob", "Service", "Ingress", "PersistentVolumeClaim"];
+
 /// The applications of a namespace. Without one, those of the whole cluster, or else of the kubeconfig's namespace.
 pub async fn applications(kube: &kube::Client, namespace: Option<&str>) -> Result<Listing, FindError> {
+    Ok(derive(&read(kube, namespace).await?))
+}
+
+async fn read(kube: &kube::Client, namespace: Option<&str>) -> Result<Objects, ApiError> {
     let api = JsonApi::new(kube.clone());
-    match application::list(&api, namespace).await {
+    match Objects::read(&api, namespace).await {
         Err(error) if namespace.is_none() && error.code() == Some(403) => {
-            Ok(application::list(&api, Some(kube.default_namespace())).await?)
+            Objects::read(&api, Some(kube.default_namespace())).await
         }
-        answer => Ok(answer?),
+        answer => answer,
     }
+}
+
+/// The newest deletions of the kinds that define applications, each kind's newest first.
+async fn deletions(kube: &kube::Client, namespace: Option<&str>) -> Result<Vec<Entry>, Error> {
+    let client = Client::new(kube.clone());
+    let mut entries = Vec::new();
+
+    for kind in DEFINING {
+        let all = Query::object(kind, namespace.unwrap_or_default(), "");
+        let query = Query { only: vec![Category::Deletions], with_objects: true, limit: LIMIT_MAX, ..all };
+        match client.page(&query).await {
+            Err(Error::Refused { code: 403, .. }) => {}
+            page => entries.extend(page?.entries),
+        }
+    }
+    Ok(entries)
 }
 
 /// Chooses the entries of one application among those of its namespace.
 pub struct Filter {
     pub application: Application,
+    /// Whether none of its workloads is left.
+    pub is_deleted: bool,
     /// The names of the namespace's other workloads.
     neighbours: Vec<String>,
 }
 
 impl Filter {
-    pub fn new(listing: &Listing, name: &str) -> Result<Filter, FindError> {
+    /// For the application of this name, or else for the deleted one that had it.
+    pub async fn named(
+        kube: &kube::Client,
+        namespace: Option<&str>,
+        name: &str,
+    ) -> Result<Filter, CommandError> {
+        let unknown = |error| CommandError::Unknown(name.to_owned(), error);
+        let objects = read(kube, namespace).await.map_err(|error| unknown(error.into()))?;
+
+        let scope = match Filter::new(&derive(&objects), name) {
+            Ok(remains) if remains.application.workloads.is_empty() => Some(remains.application.namespace),
+            Err(FindError::NotFound(_)) => objects.namespace.clone(),
+            outcome => return outcome.map_err(unknown),
+        };
+        let deletions = deletions(kube, scope.as_deref()).await?;
+        Filter::of_deleted(objects, &deletions, name).map_err(unknown)
+    }
+
+    /// Derives the application as if the deleted objects were still there, each as its last deletion found it.
+    fn of_deleted(mut objects: Objects, deletions: &[Entry], name: &str) -> Result<Filter, FindError> {
+        let mut seen = BTreeSet::new();
+        for entry in deletions {
+            if let Some(object) = &entry.before
+                && seen.insert((&entry.kind, &entry.namespace, &entry.name))
+            {
+                objects.add(object);
+            }
+        }
+        Ok(Filter { is_deleted: true, ..Filter::new(&derive(&objects), name)? })
+    }
+
+    fn new(listing: &Listing, name: &str) -> Result<Filter, FindError> {
         let application = listing.find(name)?.clone();
         let all =
             listing.applications.iter().flat_map(|other| &other.workloads).map(|workload| &workload.object);
@@ -35,7 +97,7 @@ impl Filter {
             all.filter(|other| other.namespace == application.namespace && !application.contains(other));
 
         let neighbours = others.map(|other| other.name.clone()).collect();
-        Ok(Filter { application, neighbours })
+        Ok(Filter { application, is_deleted: false, neighbours })
     }
 
     fn deployer(&self) -> Option<&DeployerKind> {
@@ -85,7 +147,6 @@ impl Filter {
 
 #[cfg(test)]
 mod tests {
-    use application::{Objects, derive};
     use serde_json::json;
 
     use super::*;
@@ -113,5 +174,24 @@ mod tests {
                 Entry { kind: kind.into(), namespace: "shop".into(), name: name.into(), ..Entry::default() };
             assert_eq!(filter.selects(&entry), expected, "{kind}/{name}");
         }
+    }
+
+    #[test]
+    fn a_deleted_application_is_known_by_the_last_state_of_its_objects() {
+        let deletion = |name: &str, release: &str| {
+            let annotations = json!({"meta.helm.sh/release-name": release});
+            let before = json!({"apiVersion": "apps/v1", "kind": "Deployment",
+                "metadata": {"namespace": "shop", "name": name, "annotations": annotations},
+                "spec": {"selector": {}, "template": {}}});
+            let (kind, namespace) = ("Deployment".into(), "shop".into());
+            Entry { kind, namespace, name: name.into(), before: Some(before), ..Entry::default() }
+        };
+        let deletions = [deletion("web", "wiki"), deletion("db", "other"), deletion("web", "earlier")];
+        let named = |name| Filter::of_deleted(Objects::default(), &deletions, name);
+
+        let filter = named("wiki").unwrap();
+        assert_eq!(filter.application.namespace, "shop");
+        assert!(filter.is_deleted && filter.selects(&deletions[0]) && !filter.selects(&deletions[1]));
+        assert!(matches!(named("earlier"), Err(FindError::NotFound(_))));
     }
 }

@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 use jiff::{Timestamp, civil};
 use terminal::printable;
 
-use crate::applications::{Filter, applications};
+use crate::applications::Filter;
 use crate::client::{Client, Error};
 use crate::entry::{Action, Entry};
 use crate::query::{Category, LIMIT_MAX, Query};
@@ -142,9 +142,7 @@ impl Arguments {
         match self.answer(kube.clone(), query.clone(), None).await {
             // A word that is no kind may be the name of an application.
             Err(CommandError::History(Error::Refused { code: 400, .. })) if is_one_word => {
-                let listing = applications(&kube, self.namespace.as_deref()).await;
-                let filter = listing.and_then(|listing| Filter::new(&listing, &query.kind));
-                let filter = filter.map_err(|error| CommandError::Unknown(query.kind.clone(), error))?;
+                let filter = Filter::named(&kube, self.namespace.as_deref(), &query.kind).await?;
 
                 let namespace = filter.application.namespace.clone();
                 let query =
@@ -196,10 +194,10 @@ impl Arguments {
         entries.reverse();
         notes.sort();
         notes.dedup();
-        if let Some(filter) = filter {
+        if let Some(filter) = filter.filter(|filter| !filter.is_deleted) {
             let has_change = self.output.is_none() && hint::last_action(&entries).is_some();
             notes.extend(has_change.then(|| printable(&filter.hint())));
-        } else if self.namespace.is_some()
+        } else if (self.namespace.is_some() || filter.is_some())
             && self.output.is_none()
             && let Some(last) = hint::last_action(&entries)
         {

@@ -56,6 +56,8 @@ pub fn undo(last: &Entry, context: &[Entry], clock: impl Fn(Timestamp) -> String
         .iter()
         .filter(|entry| entry.revision <= last.revision && !entry.is_automatic())
         .filter(|entry| is_own(entry) || !is_controlled_pod(entry))
+        // `isopod compose down` notes the services' addresses there, between its deletions.
+        .filter(|entry| !(is_namespace(entry) && entry.action == Action::Changed && entry.client == "isopod"))
         .skip_while(|entry| is_namespace(last) && !(is_namespace(entry) && entry.action == Action::Deleting))
         .collect();
     if let Some(&newest) = writes.first() {
@@ -229,8 +231,15 @@ mod tests {
 
     #[test]
     fn the_hint_covers_the_workloads_for_which_compose_down_waited() {
-        let entries = [("StatefulSet", 1001), ("Service", 12_000), ("PersistentVolumeClaim", 12_100)]
-            .map(|(kind, time)| Entry { client: "isopod".into(), ..deleted(kind, "a", time) });
+        let mut entries = [
+            ("StatefulSet", 1001),
+            ("Namespace", 11_900),
+            ("Service", 12_000),
+            ("PersistentVolumeClaim", 12_100),
+        ]
+        .map(|(kind, time)| Entry { client: "isopod".into(), ..deleted(kind, "a", time) });
+        entries[1].action = Action::Changed;
+
         assert_eq!(hint(&entries), "isopod undo namespace/shop --to 1000");
     }
 }
