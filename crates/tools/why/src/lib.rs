@@ -117,7 +117,10 @@ fn follow_all(chain: &mut Chain<'_>, meanings: &Meanings<'_>, survey: &mut overv
     for application in &meanings.applications {
         checks::applications::check(chain, application)?;
     }
-    namespaces.into_iter().try_for_each(|question| ask(chain, question))?;
+    for question in namespaces {
+        ask(chain, question)?;
+        checks::applications::check_presence(chain, names::namespace_of(question).unwrap_or_default())?;
+    }
 
     // The check of an application looks closer than that of its namespace, which may have found nothing.
     if !meanings.applications.is_empty() {

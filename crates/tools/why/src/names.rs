@@ -74,9 +74,11 @@ pub fn resolve<'a>(facts: &'a Facts, name: &str, namespace: &str, elsewhere: boo
     for place in BTreeSet::from_iter(found.iter().filter_map(namespace_of)) {
         applications.extend(applications_named(facts, name, place, false)?);
     }
-    // An application without a deployer is only its workload, which has been found by the same name.
-    applications
-        .retain(|application| application.deployer.as_ref().is_some_and(|deployer| deployer.name.is_some()));
+    // An application without a deployer adds only its addresses to the workload, which the same name has found.
+    applications.retain(|application| {
+        let has_deployer = application.deployer.as_ref().is_some_and(|deployer| deployer.name.is_some());
+        has_deployer || !application.urls().is_empty()
+    });
 
     if found.is_empty() && applications.is_empty() && name.contains(['.', ':']) {
         found.push(Question::Url { url: format!("http://{name}/"), namespace: namespace.into() });
@@ -140,7 +142,7 @@ pub fn is_namespace(question: &Question) -> bool {
 }
 
 /// The namespace that a question is about, or that has its object.
-fn namespace_of(question: &Question) -> Option<&str> {
+pub fn namespace_of(question: &Question) -> Option<&str> {
     match question {
         Question::Object(object) if is_namespace(question) => Some(&object.name),
         Question::Object(object) => object.namespace.as_deref(),

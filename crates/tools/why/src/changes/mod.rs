@@ -112,12 +112,44 @@ pub async fn add(client: &kube::Client, facts: &mut Facts, mut steps: Vec<&mut S
     let _ = fetch::until_known(client, facts, blame_all).await;
 
     for step in steps {
-        let _ = fetch::until_known(client, facts, |facts| match offer_undo(facts, step) {
+        let _ = fetch::until_known(client, facts, |facts| match advise(facts, step) {
             Err(Stop::Wanted) => None,
             _ => Some(()),
         })
         .await;
     }
+}
+
+/// Names the way back. After a rollback that is the data's, because another one would return to the image that failed.
+fn advise(facts: &Facts, step: &mut Step) -> Flow {
+    let blames_image = step.changed.as_ref().is_some_and(|changed| changed.contains(" image "));
+    let may_be_data = blames_image && OF_ANY_INPUT.contains(&step.cause.unwrap_or_default());
+    let entries = if may_be_data { facts.history(&step.object, &[Category::Changes])? } else { Vec::new() };
+    let Some(update) = reverted_update(&entries) else { return offer_undo(facts, step) };
+
+    let age = span(facts.now.duration_since(update.time));
+    let list = undo::advice::isopod("backup list");
+    step.evidence.push(format!(
+        "Its image was taken back, but not its files. If the update of {age} ago has migrated them, restore a \
+         backup from before it: {list}"
+    ));
+    if let Some(deployer) = step.deployer.as_deref_mut() {
+        deployer.advice = None;
+    }
+    Ok(())
+}
+
+/// Among a workload's entries, the newest first: the change of an image that the last change of its pods has taken back.
+fn reverted_update(entries: &[Entry]) -> Option<&Entry> {
+    let is_of_pods = |entry: &&Entry| entry.changes.iter().any(|change| change.path.contains("ontainers["));
+    let mut changes = entries.iter().filter(is_of_pods);
+    let last = changes.next()?;
+
+    let is_taken_back = |update: &FieldChange| {
+        let is_reverse = |back: &FieldChange| (&back.path, &back.after) == (&update.path, &update.before);
+        update.path.ends_with("].image") && last.changes.iter().any(is_reverse)
+    };
+    changes.next().filter(|update| update.changes.iter().any(is_taken_back))
 }
 
 /// Helm and Git have their own ways back, but Compose has only `isopod undo`.
@@ -199,7 +231,15 @@ fn blame(facts: &Facts, step: &Step) -> Flow<Option<String>> {
             if spares_readiness(cause) && !suspects.iter().any(|entry| window.contains(entry.time)) {
                 window = Window { healthy: created.max(Some(facts.now - RECENT)), failed: None };
             }
-            suspects.retain(|entry| window.contains(entry.time));
+            // A field that was changed again since the failure no longer has the value that the window shows.
+            let in_window = suspects.iter().filter(|entry| window.contains(entry.time));
+            let paths =
+                Vec::from_iter(in_window.flat_map(|entry| &entry.changes).map(|change| change.path.clone()));
+            suspects.retain(|entry| {
+                let is_later = Some(entry.time) > window.healthy;
+                window.contains(entry.time)
+                    || is_later && entry.changes.iter().any(|change| paths.contains(&change.path))
+            });
         }
         "Service" if !cause.starts_with("missing-") => {
             // If the pods are newer than the change, it may as well be they that changed.
@@ -223,6 +263,14 @@ fn blame(facts: &Facts, step: &Step) -> Flow<Option<String>> {
                     }
                 })
             });
+
+            let selected = pods.iter().filter(|pod| own.is_some_and(|own| service::selects(own, pod)));
+            if let Some(pod) = selected.max_by_key(|pod| pod.time("metadata.creationTimestamp"))
+                && suspects.is_empty()
+                && cause == "wrong-target-port"
+            {
+                suspects = changes_of_port(facts, pod, step)?;
+            }
         }
         _ => suspects.truncate(1),
     }
@@ -232,6 +280,21 @@ fn blame(facts: &Facts, step: &Step) -> Flow<Option<String>> {
     let texts: Vec<String> =
         suspects.iter().take(CHANGES_MAX).map(|entry| describe(entry, &object.kind, facts.now)).collect();
     Ok((!texts.is_empty()).then(|| line(&texts.join(". "))))
+}
+
+/// The recent changes of a pod's settings to one of the ports that the step names.
+fn changes_of_port(facts: &Facts, pod: &Value, step: &Step) -> Flow<Vec<Entry>> {
+    let mut entries = changes_of_inputs(facts, pod)?;
+    entries.extend(facts.history(&pod::source(facts, pod)?, &[Category::Changes])?);
+
+    for entry in &mut entries {
+        entry.changes.retain(|change| {
+            let value = change.after.as_ref().map(Value::to_string).unwrap_or_default();
+            value.trim_matches('"').parse::<u16>().is_ok_and(|port| has_word(&step.text, &port.to_string()))
+        });
+    }
+    entries.retain(|entry| !entry.changes.is_empty() && facts.now.duration_since(entry.time) < RECENT);
+    Ok(entries)
 }
 
 /// The changes to those keys of ConfigMaps and Secrets that a pod has read.
@@ -282,9 +345,11 @@ fn describe(entry: &Entry, own_kind: &str, now: Timestamp) -> String {
     let by = format!("{} ago by {}", span(now.duration_since(entry.time)), entry.author());
     let object =
         if entry.kind == own_kind { String::new() } else { format!(" {} {}", entry.kind, entry.name) };
-    let mut fields: Vec<String> =
-        entry.changes.iter().take(FIELDS_MAX).map(|change| field(&entry.kind, change)).collect();
-    if let more @ 1.. = entry.changes.len().saturating_sub(FIELDS_MAX) {
+    let mut fields: Vec<String> = entry.changes.iter().map(|change| field(&entry.kind, change)).collect();
+    // Several containers may have got the same image.
+    fields.dedup();
+    if let more @ 1.. = fields.len().saturating_sub(FIELDS_MAX) {
+        fields.truncate(FIELDS_MAX);
         fields.push(format!("and {more} more"));
     }
 
@@ -313,7 +378,9 @@ fn field(kind: &str, change: &FieldChange) -> String {
 
     let text = |value: &Value| {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        if text.chars().count() > VALUE_MAX {
+        if let Some((image, digest)) = text.split_once("@sha256:") {
+            format!("{image}@{digest:.12}")
+        } else if text.chars().count() > VALUE_MAX {
             text.chars().take(VALUE_MAX).chain("...".chars()).collect()
         } else {
             text
@@ -365,6 +432,25 @@ mod tests {
                 bearing(entries, cause, |change| fields(cause).iter().any(|part| change.path.contains(part)));
             assert_eq!(kept.first().map(|entry| describe(entry, "", now)), want, "{cause}");
         }
+    }
+
+    #[test]
+    fn a_rollback_is_recognized_and_its_image_is_named_once() {
+        let image = |version: &str| Some(format!("app:{version}@sha256:{}", version.repeat(64)).into());
+        let change = |from: &str, to: &str| {
+            let of = |list: &str| FieldChange {
+                path: format!("spec.template.spec.{list}[web].image"),
+                before: image(from),
+                after: image(to),
+            };
+            Entry { changes: vec![of("containers"), of("initContainers")], ..Entry::default() }
+        };
+
+        assert_eq!(reverted_update(&[change("2", "1"), change("1", "2")]), Some(&change("1", "2")));
+        assert_eq!(reverted_update(&[change("2", "3"), change("1", "2")]), None);
+
+        let text = describe(&change("2", "1"), "", Timestamp::UNIX_EPOCH);
+        assert!(text.ends_with(": image app:2@222222222222 -> app:1@111111111111"), "{text}");
     }
 
     #[test]

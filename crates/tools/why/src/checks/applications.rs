@@ -5,9 +5,9 @@ use serde_json::Value;
 use terminal::shell_word;
 
 use super::{deployers, silence, url};
-use crate::answer::{Object, Verdict};
+use crate::answer::{Object, Step, Verdict};
 use crate::chain::{Chain, stopped, unknown};
-use crate::facts::{Flow, Stop};
+use crate::facts::{Flow, Optional, Stop};
 use crate::words::{capitalized, list};
 
 /// Claims, Services and routes have checks of their own. ConfigMaps and Secrets are checked by the pods that use them.
@@ -45,6 +45,19 @@ pub fn check(chain: &mut Chain<'_>, application: &Application) -> Flow {
     Ok(())
 }
 
+/// Says so if a namespace has no application, because whoever asks by its name may expect one there.
+pub fn check_presence(chain: &mut Chain<'_>, namespace: &str) -> Flow {
+    let Some(listing) = chain.facts.applications(namespace).optional()? else { return Ok(()) };
+
+    if listing.applications.is_empty() && listing.unread.is_empty() {
+        let id = Object::new("Namespace", None, namespace);
+        let step = stopped("not-deployed", id, format!("No application runs in {namespace}."));
+        let history = undo::advice::isopod(&format!("history -n {}", shell_word(namespace)));
+        chain.steps.push(step.fix(format!("If one was deleted, this shows how to bring it back: {history}")));
+    }
+    Ok(())
+}
+
 fn members(found: &mut Chain<'_>, application: &Application, id: &Object) -> Flow {
     let facts = found.facts;
     let workloads = application.workloads.iter().map(|workload| (&workload.object, false));
@@ -62,7 +75,9 @@ fn members(found: &mut Chain<'_>, application: &Application, id: &Object) -> Flo
             // A workload that names a missing claim reports that itself.
             Ok(()) | Err(Stop::Error(_)) => {}
         }
-        found.merge(branch.steps.into_iter().filter(|step| step.verdict > Verdict::Skipped));
+        // The Service of a Job has no pod most of the time, and the Job is checked by itself.
+        let is_finding = |step: &Step| step.verdict > Verdict::Skipped && step.cause != Some("not-running");
+        found.merge(branch.steps.into_iter().filter(is_finding));
     }
 
     // Few users may read the Gateway in front of their routes, and it is no part of the application.

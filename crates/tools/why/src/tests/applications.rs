@@ -14,6 +14,8 @@ async fn answer_with(client: &kube::Client, namespace: &str, question: &str, wor
 async fn an_application_is_examined_whole(cluster: &Cluster) {
     let admin = &cluster.admin;
     cluster.add_namespace("team").await;
+    answer_with(admin, "default", "team", "No application runs in team").await;
+
     let script = format!("put Deployment/front {HELM}\nput Deployment/back {HELM}");
     cluster.run("team", &format!("{script}\ncontainer Pod/other {{image: 'crash:1'}}")).await;
 

@@ -46,7 +46,7 @@ pub fn substitute(subject: &Subject<'_>, text: &str) -> String {
 }
 
 /// The hosts in URLs, in `HOST:PORT`, in the arguments of well-known clients and in resolvers' errors.
-fn parse(text: &str) -> Vec<(String, Option<u16>)> {
+pub fn parse(text: &str) -> Vec<(String, Option<u16>)> {
     static FORMS: LazyLock<[Regex; 5]> = LazyLock::new(|| {
         [
             r"(?<scheme>[a-z]+)://(?:\S*@)?HOST(?::(?<port>[\w$]+))?",

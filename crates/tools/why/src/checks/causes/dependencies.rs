@@ -48,7 +48,7 @@ pub fn check(subject: &Subject<'_>, found: &mut Findings) -> Flow {
                     .iter()
                     .any(|name| name.namespace == service.namespace() && name.service == service.name())
         });
-        let is_local = matches!(host, "localhost" | "127.0.0.1");
+        let is_local = is_localhost(host);
         let numeric =
             if is_local { "127.0.0.1" } else { target.map_or("", |service| service.text("spec.clusterIP")) };
 
@@ -187,8 +187,31 @@ fn own_service(subject: &Subject<'_>, own: &Value) -> Flow<Option<Step>> {
     Ok((!has_endpoint).then(|| subject.flaw("waits-for-itself", text).fix(fix)))
 }
 
+/// Whether a probe's command connects to this port of localhost. A probe means the container itself, and no Service.
+fn is_checked_by_probe(subject: &Subject<'_>, port: u16) -> bool {
+    let probes = ["readinessProbe", "livenessProbe", "startupProbe"].map(|field| subject.spec.at(field));
+    let commands = probes.map(|probe| addresses::substitute(subject, &probe.texts("exec.command").join(" ")));
+    let mut asked = commands.iter().flat_map(|command| addresses::parse(command));
+    asked.any(|(host, asked)| is_localhost(&host) && asked.unwrap_or(80) == port)
+}
+
+fn is_localhost(host: &str) -> bool {
+    matches!(host, "localhost" | "127.0.0.1")
+}
+
 fn localhost(subject: &Subject<'_>, address: &Address, services: &[Value]) -> Flow<Option<Step>> {
     let Some(port) = address.port else { return Ok(None) };
+    if is_checked_by_probe(subject, port) {
+        // Without any open port, the program has not come up, and the cause lies elsewhere.
+        return Ok(match listening::observe(subject.chain.facts, subject.pod, "TCP", port)? {
+            Listening::No(others) if !others.is_empty() => {
+                let text = format!("That is its own health check, but it listens on {}.", list(others));
+                Some(subject.flaw("connects-to-localhost", text).fix("Correct the port in the health check."))
+            }
+            _ => None,
+        });
+    }
+
     let offers = |service: &&Value| {
         service.namespace() == subject.pod.namespace()
             && !service::selects(service, subject.pod)
