@@ -1,12 +1,12 @@
-//! Service account tokens: the signature is checked once, the bound objects on every request.
+//! Service account tokens: the signature is checked now and then, the bound objects on every request.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use apimachinery::clock::Clock;
 use apimachinery::user::UserInfo;
-use parking_lot::Mutex;
 use sha2::Digest as _;
 
 use super::token_cache::Outcome;
@@ -15,9 +15,12 @@ use crate::interfaces::{Notes, Objects};
 use crate::metrics::Families;
 use crate::tokens::claims::Reference;
 use crate::tokens::{Claims, KeySet};
+use crate::ttl_cache::TtlCache;
 
-/// How many verified tokens are cached; the cache is cleared when it is full.
+/// How many verified tokens are cached.
 const CACHE_ENTRIES_MAX: usize = 10_000;
+/// A pod's token is valid for a year, but the pod may be gone in seconds.
+const CACHE_TTL: Duration = Duration::from_secs(10 * 60);
 /// The allowed clock skew, and how long tokens stay valid after their bound object's deletion timestamp.
 const LEEWAY_SECONDS: i64 = 60;
 
@@ -27,7 +30,7 @@ pub struct ServiceAccounts {
     issuers: Vec<String>,
     keys: KeySet,
     /// By the token's hash and the number of revocations of keys before it was verified.
-    verified: Mutex<HashMap<([u8; 32], u64), Arc<Claims>>>,
+    verified: TtlCache<([u8; 32], u64), Arc<Claims>>,
     valid: Arc<AtomicU64>,
     stale: Arc<AtomicU64>,
 }
@@ -42,11 +45,11 @@ impl ServiceAccounts {
     ) -> ServiceAccounts {
         let counter = |name, help| families.counter(name, help, &[]).cell(&[]);
         ServiceAccounts {
+            verified: TtlCache::new(CACHE_ENTRIES_MAX, clock.clone()),
             objects,
             clock,
             issuers,
             keys,
-            verified: Mutex::default(),
             valid: counter(
                 "serviceaccount_valid_tokens_total",
                 "[ALPHA] Uses of service account tokens that are not stale.",
@@ -61,17 +64,12 @@ impl ServiceAccounts {
     /// The account a token is for and those of `audiences` it is valid for; `None` for tokens of other issuers.
     pub fn authenticate(&self, token: &str, audiences: &[String], notes: &mut Notes) -> Outcome {
         let digest = (sha2::Sha256::digest(token.as_bytes()).into(), self.keys.revocations());
-        let known = self.verified.lock().get(&digest).cloned();
-        let claims = match known {
+        let claims = match self.verified.get(&digest) {
             Some(claims) => claims,
             None => {
                 let Some(claims) = Claims::verify(token, &self.issuers, &self.keys)? else { return Ok(None) };
                 let claims = Arc::new(claims);
-                let mut verified = self.verified.lock();
-                if verified.len() >= CACHE_ENTRIES_MAX {
-                    verified.clear();
-                }
-                verified.insert(digest, claims.clone());
+                self.verified.keep(digest, claims.clone(), CACHE_TTL);
                 claims
             }
         };
