@@ -94,7 +94,11 @@ impl PodVolumes {
 
     /// When the next token renewal or volume resync is due.
     pub fn refresh_at(&self) -> Option<Timestamp> {
-        self.tokens.values().map(|t| t.due(Timestamp::now())).chain(self.resync_at).min()
+        let now = Timestamp::now();
+        // After the clock went back, the resync must not wait until it has caught up.
+        let resync_at =
+            self.resync_at.map(|at| if at > now + RESYNC_INTERVAL { Timestamp::UNIX_EPOCH } else { at });
+        self.tokens.values().map(|token| token.due(now)).chain(resync_at).min()
     }
 
     /// Whether the pod has all its volumes, be they up to date or not.
