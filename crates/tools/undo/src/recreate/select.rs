@@ -97,6 +97,8 @@ fn reason_to_skip(object: &Value, services_with_selectors: &BTreeSet<Id>) -> Opt
             services_with_selectors.contains(&Id::new(SERVICE, namespace(object), name(object)))
         }
         ("discovery.k8s.io", "EndpointSlice") => controller.is_some(),
+        // `isopod update` pulls its images with these, and nothing would delete one that came back.
+        POD if object["metadata"]["labels"]["isopod.io/update"].is_string() => true,
         POD => controller.is_some() || annotation(object, "kubernetes.io/config.mirror").is_some(),
         JOB => controller == Some(("batch", "CronJob")),
         // The claim of an ephemeral volume is named after its pod. One that a StatefulSet gave up is not.

@@ -28,8 +28,12 @@ fn data_comes_before_the_workloads_and_operators_that_would_replace_it() {
 fn generated_and_finished_objects_are_left_out() {
     let pod = |phase: &str| object("v1 Pod db-0", json!({"status": {"phase": phase}}));
     let claim = |name: &str| object(&format!("v1 PersistentVolumeClaim {name}"), json!({}));
+    let mut pulling = pod("Running");
+    pulling["metadata"]["labels"] = json!({"isopod.io/update": "a"});
+
     for (stored, reason) in [
         (pod("Running"), None),
+        (pulling, Some(Reason::Generated)),
         (pod("Succeeded"), Some(Reason::Finished)),
         (owned_by(pod("Running"), &object("apps/v1 StatefulSet db", json!({}))), Some(Reason::Generated)),
         (owned_by(claim("db-0-scratch"), &pod("Running")), Some(Reason::Generated)),
