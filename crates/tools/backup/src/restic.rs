@@ -21,6 +21,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use volume_copy::process::Process;
 
+pub use self::memory::is_memory_scarce;
 use self::retries::Retries;
 use crate::config::{Config, UploadLimit};
 use crate::scratch::Scratch;

@@ -10,7 +10,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::{Condvar, Mutex};
 
+use crate::restic::is_memory_scarce;
+
 const BUFFER_BYTES_MAX: usize = 32 << 20;
+/// While memory is scarce. It must hold several of the kernel's largest reads.
+const SMALL_BUFFER_BYTES_MAX: usize = 4 << 20;
 /// So that tiny files also fill the buffer.
 const BYTES_PER_PIECE: usize = 512;
 
@@ -37,6 +41,7 @@ struct Arrived {
 struct State {
     files: BTreeMap<Turn, Arrived>,
     buffered: usize,
+    buffered_max: usize,
     opened: usize,
     /// The files that restic has closed before their end. Their rest must not fill the buffer.
     abandoned: BTreeSet<Turn>,
@@ -54,7 +59,9 @@ pub struct Feed {
 
 impl Feed {
     pub fn new(expected: Vec<(u64, u64)>) -> Feed {
-        Feed { expected, state: Mutex::default(), has_data: Condvar::new(), has_room: Condvar::new() }
+        let buffered_max = if is_memory_scarce() { SMALL_BUFFER_BYTES_MAX } else { BUFFER_BYTES_MAX };
+        let state = Mutex::new(State { buffered_max, ..State::default() });
+        Feed { expected, state, has_data: Condvar::new(), has_room: Condvar::new() }
     }
 
     /// Names the process to stop if the feed ends early. Returns false if it has ended already.
@@ -86,7 +93,7 @@ impl Feed {
     pub fn push(&self, turn: Turn, bytes: &[u8]) -> io::Result<()> {
         let piece = bytes.to_vec();
         let mut state = self.state.lock();
-        if state.buffered > BUFFER_BYTES_MAX {
+        if state.buffered > state.buffered_max {
             self.has_room.wait_while(&mut state, |state| !state.is_running_low() && state.end.is_none());
         }
         if state.end.is_some() {
@@ -166,7 +173,7 @@ impl Feed {
 
 impl State {
     fn is_running_low(&self) -> bool {
-        self.buffered < BUFFER_BYTES_MAX * 3 / 4
+        self.buffered < self.buffered_max * 3 / 4
     }
 }
 

@@ -14,6 +14,11 @@ const HEAP_MIN: u64 = 48 << 20;
 /// Enough for the packs that restic has not uploaded yet.
 pub const TEMPORARY_BYTES: u64 = 128 << 20;
 
+/// Whether a backup should save memory at the cost of time.
+pub fn is_memory_scarce() -> bool {
+    volume_copy::background::available_memory().is_some_and(|available| available < SCARCE)
+}
+
 /// The variables for a machine with so many bytes of memory available.
 pub fn variables(available: u64) -> Vec<(&'static str, String)> {
     // Near this limit Go collects garbage more often. It fails nothing.
