@@ -18,6 +18,7 @@ mod compose;
 mod compose_lab;
 mod console;
 mod credentials;
+mod descriptors;
 mod devices;
 mod dual_stack;
 mod edge;
@@ -25,12 +26,14 @@ mod every_command;
 mod evidence;
 mod example;
 mod faults;
+mod forms;
 mod hardening;
 mod helm;
 mod history;
 mod images;
 mod joining;
 mod kubectl;
+mod lab;
 mod leaving;
 mod lifecycle;
 mod load_balancers;
@@ -53,6 +56,7 @@ mod servers;
 mod several;
 mod shared_settings;
 mod shim_choice;
+mod small_machine;
 mod snapshots;
 mod stopping;
 mod storage_migration;
@@ -77,6 +81,14 @@ type Scenario = (&'static str, fn(&Cluster));
 const WITHOUT_SERVER: &[Scenario] = &[
     ("outside_programs_example_runs_with_real_mongodb", example::runs_with_real_mongodb),
     ("outside_programs_failed_updates_are_taken_back", updates::failed_ones_are_taken_back_with_their_data),
+    ("outside_programs_tools_work_with_manifests", forms::with_manifests),
+    ("outside_programs_tools_work_with_compose", forms::with_compose),
+    ("outside_programs_tools_work_with_helm", forms::with_helm),
+    ("outside_programs_tools_work_with_argo_cd", forms::with_argo_cd),
+    (
+        "outside_programs_a_small_machine_kills_only_the_hungry_pod",
+        small_machine::a_hungry_pod_is_killed_and_a_larger_application_is_not,
+    ),
     ("volumes_files_outlive_mistakes_and_a_move", volumes::files_outlive_mistakes_and_a_move),
     ("one_machine_holds_a_cluster_of_three_nodes", joining::one_machine_holds_a_cluster_of_three_nodes),
     (

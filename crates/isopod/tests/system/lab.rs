@@ -1,0 +1,61 @@
+//! A node with a real registry and real backups, for the scenarios about applications.
+
+use std::process::{Command, Stdio};
+
+use crate::cluster::{Cluster, until};
+use crate::machine::output;
+
+#[allow(dead_code, reason = "the disaster tests use the rest")]
+#[path = "../disasters/owner/registry.rs"]
+mod registry;
+use registry::Registry;
+
+/// What curl prints for these arguments, or why it has failed.
+pub fn ask(arguments: &str) -> String {
+    let script = format!("exec 2>&1; curl -gsS --noproxy '*' -m 10 {arguments}");
+    String::from_utf8_lossy(&Command::new("sh").args(["-c", &script]).output().unwrap().stdout).into_owned()
+}
+
+pub fn until_true(what: &str, mut poll: impl FnMut() -> bool) {
+    until(what, || poll().then_some(()));
+}
+
+pub struct Lab<'a> {
+    pub cluster: &'a Cluster,
+    registry: Registry,
+}
+
+impl Lab<'_> {
+    pub fn start(cluster: &Cluster) -> Lab<'_> {
+        output(Command::new("ip").args(["address", "add", "192.0.2.1/32", "dev", "lo"]));
+        let lab = Lab { cluster, registry: Registry::start(&cluster.directory.join("registry")) };
+
+        let directory = cluster.directory.display();
+        std::fs::write(cluster.directory.join("registries.yaml"), Registry::settings()).unwrap();
+        std::fs::write(cluster.directory.join("password"), "secret").unwrap();
+        output(&mut lab.isopod(&format!(
+            "up --private-registry {directory}/registries.yaml --backup-repository {directory}/backups \
+             --backup-password-file {directory}/password --backup-schedule-cron none"
+        )));
+        lab
+    }
+
+    /// Pushes `registry.test/busybox:TAG` with the file `/version`, and the scripts `/start` and of the front page.
+    pub fn push(&self, tag: &str, version: &str, start: &str, page: &str) {
+        let version = format!("{version}\n");
+        let files = [("start", start), ("version", &version), ("www/cgi-bin/index.cgi", page)];
+        self.registry.push("busybox", tag, &files);
+    }
+
+    pub fn isopod(&self, line: &str) -> Command {
+        let (command, arguments) = line.split_once(' ').unwrap_or((line, ""));
+        let mut isopod = self.cluster.isopod(command, &[]);
+        isopod.args(arguments.split_whitespace()).stdin(Stdio::null());
+        isopod
+    }
+
+    /// The front page at this port of the node, as a visitor from outside gets it.
+    pub fn page(&self, port: u16) -> String {
+        ask(&format!("http://{}:{port}/", self.cluster.machine.address)).trim().to_owned()
+    }
+}
