@@ -280,7 +280,7 @@ fn csi_file_systems_are_saved_by_default_shares_on_request_and_raw_devices_never
     ] {
         let mut object = json!({"metadata": {"name": "pv"}, "spec": spec});
         object["spec"]["claimRef"] = json!(volume("db").spec().claim_ref);
-        let labels = json!({"isopod.io/backup": is_requested.then_some("true")});
+        let labels = if is_requested { json!({"isopod.io/backup": "true"}) } else { json!({}) };
         let claims = vec![typed(json!({"metadata": {"uid": "db", "labels": labels}}))];
 
         let inventory =
