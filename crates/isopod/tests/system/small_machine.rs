@@ -37,7 +37,7 @@ pub fn a_hungry_pod_is_killed_and_a_larger_application_is_not(cluster: &Cluster)
 
 fn run_pods(cluster: &Cluster) {
     cluster.start(&["busybox.tar"]);
-    assert_eq!(cluster.kubectl("get node node-1 -o jsonpath={.status.allocatable.memory}"), "368640Ki");
+    assert_eq!(cluster.kubectl("get node node-1 -o jsonpath={.status.allocatable.memory}"), "360Mi");
 
     let namespace = cluster.namespace("small");
     let run = |name: &str, mebibytes: u32| {
