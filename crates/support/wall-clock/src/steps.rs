@@ -70,7 +70,9 @@ impl Reading {
 
     /// If the clock has stepped since this reading, returns by how much, and becomes the `later` one.
     fn advance(&mut self, later: Reading) -> Option<SignedDuration> {
-        let elapsed = SignedDuration::try_from(later.instant.duration_since(self.instant)).ok()?;
+        // In the simulation, this thread's clocks stand still at their start, which is before the first reading.
+        let elapsed = later.instant.checked_duration_since(self.instant)?;
+        let elapsed = SignedDuration::try_from(elapsed).ok()?;
         let step = later.date.duration_since(self.date) - elapsed;
         if step.abs() < STEP_MIN {
             return None;
@@ -84,6 +86,13 @@ impl Reading {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn clocks_that_lag_together_have_not_stepped() {
+        let (start, lag) = (Reading::now(), Duration::from_secs(60));
+        let mut known = Reading { date: start.date + lag, instant: start.instant + lag };
+        assert_eq!(known.advance(start), None);
+    }
 
     #[test]
     fn each_step_is_noticed_once_and_small_ones_add_up() {
