@@ -6,7 +6,7 @@ use application::{Application, DeployerKind, FindError, Listing, ObjectRef, Obje
 use client::{ApiError, JsonApi};
 
 use crate::client::{Client, Error};
-use crate::command::CommandError;
+use crate::command_error::CommandError;
 use crate::entry::Entry;
 use crate::query::{Category, LIMIT_MAX, Query};
 

@@ -8,6 +8,7 @@ use terminal::printable;
 
 use crate::applications::Filter;
 use crate::client::{Client, Error};
+pub use crate::command_error::CommandError;
 use crate::entry::{Action, Entry};
 use crate::query::{Category, LIMIT_MAX, Query};
 use crate::{hint, last_lines};
@@ -64,18 +65,6 @@ pub struct Arguments {
     /// Output format [default: a table, or yaml with --at]
     #[arg(long, short)]
     output: Option<Format>,
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum CommandError {
-    #[error("{0}")]
-    Usage(&'static str),
-    #[error(transparent)]
-    History(#[from] Error),
-    #[error("{0:?} is no resource type, and {1}")]
-    Unknown(String, application::FindError),
-    #[error(transparent)]
-    Encoding(#[from] serde_json::Error),
 }
 
 pub struct Output {

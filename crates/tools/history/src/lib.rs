@@ -13,6 +13,7 @@ mod applications;
 mod block;
 mod client;
 pub mod command;
+mod command_error;
 mod copying;
 mod diff;
 mod encryption;
