@@ -197,14 +197,22 @@ impl LeaderElector {
 
     /// Releases the lease, so that another candidate can acquire it immediately.
     async fn release(&mut self) {
-        let Ok(Some(mut lease)) = self.leases.get_opt(&self.election.name).await else { return };
-        let Some(spec) = &mut lease.spec else { return };
-        if spec.holder_identity.as_deref() != Some(&self.election.identity) {
-            return;
+        // A renewal that was cancelled on its way can still arrive between the read and the write.
+        if matches!(self.release_once().await, Err(kube::Error::Api(status)) if status.code == 409) {
+            let _ = self.release_once().await;
         }
+    }
+
+    async fn release_once(&mut self) -> kube::Result<()> {
+        let Some(mut lease) = self.leases.get_opt(&self.election.name).await? else { return Ok(()) };
+        let Some(spec) = &mut lease.spec else { return Ok(()) };
+        if spec.holder_identity.as_deref() != Some(&self.election.identity) {
+            return Ok(());
+        }
+
         spec.holder_identity = Some(String::new());
         spec.lease_duration_seconds = Some(1);
-        let _ = self.leases.replace(&self.election.name, &PostParams::default(), &lease).await;
+        self.leases.replace(&self.election.name, &PostParams::default(), &lease).await.map(drop)
     }
 }
 
@@ -375,5 +383,37 @@ mod tests {
         first.abort();
         sleep(Duration::from_secs(25)).await;
         assert_eq!(written().pop(), Some(("second".to_owned(), 15)));
+    }
+
+    #[tokio::test]
+    async fn a_lease_is_released_even_if_a_late_renewal_gets_in_between() {
+        let writes = Arc::new(Mutex::new(Vec::new()));
+        let seen = writes.clone();
+        let serve = tower::service_fn(move |request: Request<Body>| {
+            let seen = seen.clone();
+            async move {
+                let (mut code, mut answer) = (StatusCode::OK, json!({"spec": {"holderIdentity": "me"}}));
+                if request.method() == Method::PUT {
+                    let body = request.into_body().collect_bytes().await.unwrap();
+                    let lease: Lease = serde_json::from_slice(&body).unwrap();
+                    let mut seen = seen.lock();
+                    seen.push(lease.spec.unwrap().holder_identity.unwrap());
+                    if seen.len() == 1 {
+                        code = StatusCode::CONFLICT;
+                        answer = json!({"status": "Failure", "reason": "Conflict", "code": 409});
+                    }
+                }
+                let mut response = Response::new(Body::from(answer.to_string().into_bytes()));
+                *response.status_mut() = code;
+                Ok::<_, Infallible>(response)
+            }
+        });
+        let kube = kube::Client::new(serve, "default");
+        let source = Arc::new(RemoteSource::new(kube.clone()));
+        let client = Client::new(kube, source, Informers::new(CancellationToken::new()), "test");
+
+        LeaderElector::new(&client, LeaderElection::new("kube-system", "work", "me")).release().await;
+
+        assert_eq!(*writes.lock(), ["", ""]);
     }
 }
