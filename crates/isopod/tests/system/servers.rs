@@ -167,6 +167,17 @@ fn all_follow(server: &Server<'_>, count: usize) -> Option<()> {
         .then_some(())
 }
 
+/// Whether the leaders' Leases, and that of the server's node, last for so many seconds.
+fn has_lease_durations(server: &Server<'_>, of_leaders: &str, of_node: &str) -> bool {
+    let lasts = |namespace: &str, name: &str, seconds: &str| {
+        let line = format!("get lease -n {namespace} {name} -o jsonpath={{.spec.leaseDurationSeconds}}");
+        server.try_kubectl(&line).is_ok_and(|found| found == seconds)
+    };
+    let leaders = ["isopod", "kube-controller-manager", "kube-scheduler"];
+    leaders.iter().all(|name| lasts("kube-system", name, of_leaders))
+        && lasts("kube-node-lease", &server.name, of_node)
+}
+
 pub fn three_servers_outlive_each_of_them(cluster: &Cluster) {
     // A server started standalone, like every server of earlier releases.
     let first = Server::new(cluster, 2);
@@ -175,9 +186,11 @@ pub fn three_servers_outlive_each_of_them(cluster: &Cluster) {
     first.run_pod("on-first");
     output(first.isopod("down").arg("--force"));
     first.up(&["--cluster-init"]);
+    until("the long Leases of a lone machine", || has_lease_durations(&first, "600", "240").then_some(()));
     let others = [Server::new(cluster, 3), Server::new(cluster, 4)];
     others[0].join(&first);
     others[1].join(&others[0]);
+    until("the usual Leases", || has_lease_durations(&first, "15", "40").then_some(()));
     assert!(others[1].kubectl("get configmap from-before -o name").contains("from-before"));
     until("three API servers", || (api_servers(&others[1]) == 3).then_some(()));
     until("three members", || all_follow(&others[1], 3));
