@@ -24,6 +24,10 @@ pub const REVISION: &str = "compose.isopod.io/revision";
 /// On a workload whose image `isopod update` has replaced: the pin and the ID of the image that its [`REVISION`] was
 /// computed with, with a space between.
 pub const REVISION_IMAGE: &str = "compose.isopod.io/revision-image";
+/// On a workload of any deployer: the images that an update or an undo has taken back, with spaces between.
+pub const FAILED_IMAGES: &str = "isopod.io/failed-images";
+/// On the namespace, before the name of a workload: the [`FAILED_IMAGES`] that it had when `down` removed it.
+pub const FAILED_IMAGES_PREFIX: &str = "failed-images.compose.isopod.io/";
 /// Of the tags of images that no registry has.
 pub const LOCAL_PREFIX: &str = "isopod.local/compose/";
 /// The field manager with which `up` applies objects.

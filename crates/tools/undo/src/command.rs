@@ -232,13 +232,29 @@ impl Arguments {
             ));
             return Ok(());
         }
-        print(match (plan.losses.is_empty(), is_ready) {
-            (false, _) => "Partly undone. What could not come back is listed above.",
-            (true, false) => "Done, but not all workloads are ready.",
-            (true, true) => "Done.",
-        });
+        print(verdict(plan.application.as_deref(), self.to.is_some(), plan.losses.is_empty(), is_ready)?);
         Ok(())
     }
+}
+
+/// The last line. `application` has the objects of the state to which a whole application has returned.
+fn verdict(
+    application: Option<&[Value]>,
+    is_time_chosen: bool,
+    is_complete: bool,
+    is_ready: bool,
+) -> Result<&'static str, Error> {
+    let runs_nothing = application.is_some_and(|objects| !objects.iter().any(outcome::is_workload));
+    if runs_nothing && !is_time_chosen {
+        return Err(Error::NoWorkload);
+    }
+
+    Ok(match (is_complete, is_ready) {
+        (false, _) => "Partly undone. What could not come back is listed above.",
+        _ if runs_nothing => "The objects are back, but nothing runs: the application had no workload then.",
+        (true, false) => "Done, but not all workloads are ready.",
+        (true, true) => "Done.",
+    })
 }
 
 fn not_ready(plan: &Plan) -> Error {
@@ -311,6 +327,27 @@ async fn plan_when_settled(kube: &kube::Client, api: &JsonApi, target: &Target) 
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             outcome => return outcome,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::object::testing::object;
+
+    #[test]
+    fn an_application_without_a_workload_is_never_done() {
+        for (head, is_time_chosen, is_done) in [
+            ("apps/v1 StatefulSet web", false, Some(true)),
+            ("batch/v1 CronJob report", false, Some(true)),
+            ("v1 Service web", false, None),
+            ("v1 Service web", true, Some(false)),
+        ] {
+            let line = verdict(Some(&[object(head, json!({}))]), is_time_chosen, true, true);
+            assert_eq!(line.ok().map(|line| line.starts_with("Done")), is_done, "{head}");
         }
     }
 }

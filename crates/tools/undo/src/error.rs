@@ -43,6 +43,10 @@ pub enum Error {
     )]
     NotReady(String),
     #[error(
+        "the objects are back, but nothing runs, because the history no longer has the application's workloads. Deploy it again"
+    )]
+    NoWorkload,
+    #[error(
         "{0} has been changed back already. Pause whatever manages it, such as Argo CD, and repeat the command"
     )]
     Overwritten(String),

@@ -1,13 +1,14 @@
-//! Lets a revert bring back the very images that `isopod update` has replaced. Pure.
+//! Lets a revert bring back the very images that `isopod update` has replaced, and keep the newer ones away. Pure.
 //!
 //! The earlier template may name only a tag, which leads to the new image by now.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use application::Application;
+use application::compose::FAILED_IMAGES;
 use serde_json::Value;
 
-use crate::object::{annotation, copy};
+use crate::object::{annotation, copy, remove};
 use crate::plan::Revert;
 
 /// On a workload: a JSON object that leads from each image as its template had it before the last update, to the same
@@ -16,6 +17,17 @@ pub const REPLACED_IMAGES: &str = "isopod.io/replaced-images";
 
 /// On a workload: the name of the backup that its last update has made.
 pub const UPDATE_BACKUP: &str = "isopod.io/update-backup";
+
+/// All that an update notes on a workload.
+pub(crate) const UPDATE_RECORDS: [&str; 3] = [REPLACED_IMAGES, UPDATE_BACKUP, FAILED_IMAGES];
+
+/// Where workloads have their containers.
+const CONTAINER_LISTS: [&str; 4] = [
+    "/spec/template/spec/containers",
+    "/spec/template/spec/initContainers",
+    "/spec/jobTemplate/spec/template/spec/containers",
+    "/spec/jobTemplate/spec/template/spec/initContainers",
+];
 
 /// The command that brings back the data from before the update that the `reverts` take back.
 pub(crate) fn restore_after(reverts: &[Revert], application: &Application) -> Option<String> {
@@ -28,6 +40,42 @@ pub(crate) fn restore_after(reverts: &[Revert], application: &Application) -> Op
 
 /// The state to which `live` returns instead of `earlier`. It differs only if an update lies between the two.
 pub(crate) fn with_replaced_images(earlier: &Value, live: &Value) -> Value {
+    let mut state = pinned(earlier, live);
+    let (returning, present) = (images(&state), images(live));
+
+    // An update that has taken itself back has left nothing to undo.
+    if returning == present {
+        copy(live, &mut state, "/metadata/annotations", &[UPDATE_BACKUP, FAILED_IMAGES]);
+        return state;
+    }
+
+    // The next update must not install again what is taken back here.
+    let is_other_version =
+        |image: &&str| tag(image).is_some() && returning.iter().any(|old| tag(old) == tag(image));
+    let mut failed =
+        BTreeSet::from_iter(annotation(live, FAILED_IMAGES).unwrap_or_default().split_whitespace());
+    failed.extend(present.iter().map(String::as_str).filter(is_other_version));
+    failed.retain(|image| !returning.contains(*image));
+
+    remove(&mut state, "/metadata/annotations", &[FAILED_IMAGES]);
+    if !failed.is_empty() {
+        state["metadata"]["annotations"][FAILED_IMAGES] = Vec::from_iter(failed).join(" ").into();
+    }
+    state
+}
+
+fn images(workload: &Value) -> BTreeSet<String> {
+    let containers = CONTAINER_LISTS.iter().filter_map(|list| workload.pointer(list)?.as_array()).flatten();
+    containers.filter_map(|container| container["image"].as_str().map(str::to_owned)).collect()
+}
+
+/// The name before an image's digest, if it has one.
+fn tag(image: &str) -> Option<&str> {
+    image.split_once('@').map(|(tag, _)| tag)
+}
+
+/// `earlier`, with the digests that its tags meant before an update since.
+fn pinned(earlier: &Value, live: &Value) -> Value {
     let mut pinned = earlier.clone();
     let record =
         annotation(live, REPLACED_IMAGES).filter(|own| annotation(earlier, REPLACED_IMAGES) != Some(own));
@@ -35,20 +83,14 @@ pub(crate) fn with_replaced_images(earlier: &Value, live: &Value) -> Value {
         return pinned;
     };
 
-    for template in ["/spec/template", "/spec/jobTemplate/spec/template"] {
-        for list in ["containers", "initContainers"] {
-            let containers =
-                pinned.pointer_mut(&format!("{template}/spec/{list}")).and_then(Value::as_array_mut);
-            for container in containers.into_iter().flatten() {
-                let Some(image) = container["image"].as_str().and_then(|tag| replaced.get(tag)) else {
-                    continue;
-                };
-                container["image"] = image.as_str().into();
+    for list in CONTAINER_LISTS {
+        for container in pinned.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
+            let Some(image) = container["image"].as_str().and_then(|tag| replaced.get(tag)) else { continue };
+            container["image"] = image.as_str().into();
 
-                // The node has the old image, but its registry may have deleted it when the tag moved.
-                if container["imagePullPolicy"] == "Always" {
-                    container["imagePullPolicy"] = "IfNotPresent".into();
-                }
+            // The node has the old image, but its registry may have deleted it when the tag moved.
+            if container["imagePullPolicy"] == "Always" {
+                container["imagePullPolicy"] = "IfNotPresent".into();
             }
         }
     }
@@ -82,14 +124,33 @@ mod tests {
 
     #[test]
     fn a_tag_returns_with_its_old_digest_only_if_an_update_has_moved_it_since() {
-        let pinned = workload("app:1@sha256:old", true);
+        let old = workload("app:1@sha256:old", true);
         for (earlier, live, expected) in [
-            (workload("app:1", false), workload("app:1@sha256:new", true), &pinned),
-            (workload("app:1", false), pinned.clone(), &pinned),
+            (workload("app:1", false), workload("app:1@sha256:new", true), &old),
+            (workload("app:1", false), old.clone(), &old),
             (workload("app:1", true), workload("app:2", true), &workload("app:1", true)),
             (workload("app:1", false), workload("app:2", false), &workload("app:1", false)),
         ] {
-            assert_eq!(with_replaced_images(&earlier, &live), *expected);
+            assert_eq!(pinned(&earlier, &live), *expected);
+        }
+    }
+
+    #[test]
+    fn a_version_that_is_taken_back_is_noted_and_a_repeated_undo_keeps_the_note() {
+        for (earlier, present, noted, expected) in [
+            ("app:1@old", "app:1@new", None, Some("app:1@new")),
+            ("app:1@old", "app:1@new", Some("app:1@bad"), Some("app:1@bad app:1@new")),
+            ("app:1@new", "app:1@old", Some("app:1@new"), Some("app:1@old")),
+            ("app:1@old", "app:1@old", Some("app:1@bad"), Some("app:1@bad")),
+            ("app:1@old", "app:2@new", None, None),
+            ("app:1", "app:2", None, None),
+        ] {
+            let (earlier, mut live) = (workload(earlier, false), workload(present, false));
+            live["metadata"]["annotations"][FAILED_IMAGES] = json!(noted);
+            let state = with_replaced_images(&earlier, &live);
+
+            assert_eq!(annotation(&state, FAILED_IMAGES), expected, "{present} {noted:?}");
+            assert_eq!(with_replaced_images(&earlier, &state), state);
         }
     }
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result};
 use application::Workload;
+use application::compose::{FAILED_IMAGES, FAILED_IMAGES_PREFIX};
 use serde_json::{Map, Value, json};
 
 use super::changes;
@@ -171,13 +172,19 @@ pub async fn inspect(
     Ok(())
 }
 
-/// The annotations of the namespace by which these workloads' images outlast `down`.
+/// The annotations of the namespace by which these workloads' images outlast `down`, and those that were taken back.
 pub fn remembered(workloads: &[Workload]) -> Map<String, Value> {
-    let remember = |workload: &Workload| {
+    let mut annotations = Map::new();
+    for workload in workloads.iter().filter(|workload| !workload.is_one_off()) {
         let (image, tagged) = of_workload(workload);
-        (format!("{IMAGE_PREFIX}{}", workload.name()), json!(format!("{image} {tagged}")))
-    };
-    workloads.iter().filter(|workload| !workload.is_one_off()).map(remember).collect()
+        annotations.insert(format!("{IMAGE_PREFIX}{}", workload.name()), json!(format!("{image} {tagged}")));
+
+        let failed = workload.annotation(FAILED_IMAGES);
+        if !failed.is_empty() {
+            annotations.insert(format!("{FAILED_IMAGES_PREFIX}{}", workload.name()), json!(failed));
+        }
+    }
+    annotations
 }
 
 /// Removes what `record`, the Namespace object, remembers of the services that have their workloads again.
@@ -253,6 +260,15 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn the_images_that_were_taken_back_outlast_down() {
+        let key = "failed-images.compose.isopod.io/web";
+        let metadata = json!({"name": "web", "annotations": {"isopod.io/failed-images": "app@bad"}});
+
+        assert_eq!(remembered(&[testing::workload(json!({"metadata": metadata}))])[key], "app@bad");
+        assert!(!remembered(&[workload("app@good", "good")]).contains_key(key));
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub use revert::Revert;
 use volumes::{Directory, Recovery, Refill, VolumeFacts};
 
 const NO_VALUES: &str =
-    "its values are not available. They are kept for --trash-retention, for cluster administrators";
+    "its values are not available. Only a cluster administrator can undo this, within --trash-retention";
 
 /// What has the name of a deleted object now.
 #[derive(Clone, Debug)]

@@ -95,6 +95,11 @@ pub(crate) fn keeps_pods(object: &Value) -> bool {
     }
 }
 
+/// Whether the object has pods, now or on occasion.
+pub(crate) fn is_workload(object: &Value) -> bool {
+    keeps_pods(object) || kind(object).0 == "batch"
+}
+
 /// How many pods of an earlier revision the strategy leaves on purpose.
 pub(crate) fn spared_pods(set: &StatefulSet) -> i32 {
     match &set.spec.update_strategy {

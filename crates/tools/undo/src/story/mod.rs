@@ -9,15 +9,17 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use application::compose::FAILED_IMAGES;
 use history::{Action, Entry};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-use crate::images::with_replaced_images;
+use crate::images::{UPDATE_BACKUP, UPDATE_RECORDS, with_replaced_images};
 use crate::object::{CLAIM, Id, JOB, NAMESPACE, SERVICE, has_manager, is_terminating, kind, remove, uid};
 use crate::plan::Revert;
 use crate::records::is_withheld;
 use crate::recreate::clean::release_allocations;
+use crate::recreate::outcome::is_workload;
 use crate::recreate::{self, is_unfinished};
 use crate::timeline::{self, BACKUP_CLIENT, COMMAND_DURATION, REVERT_MANAGER};
 
@@ -65,16 +67,26 @@ fn continues(writes: &[&Entry], next: &Entry) -> bool {
         return false;
     }
     if project::begins_command(first) {
-        return project::continues_command(last, next);
+        return project::continues_command(next);
     }
+
+    let is_repeated =
+        !next.action.is_deletion() && writes.iter().any(|write| timeline::id(write) == timeline::id(next));
     if [last, next].iter().any(|entry| entry.client == UPDATE_CLIENT) {
-        return last.client == next.client && next.time <= last.time + UPDATE_PAUSE_MAX;
+        // An update names its backup once in each workload, and may come back much later to take its images back.
+        let is_next_update =
+            is_repeated && sets(next, UPDATE_BACKUP) || next.time > last.time + UPDATE_PAUSE_MAX;
+        let takes_back = is_repeated && sets(next, FAILED_IMAGES) && !sets(next, UPDATE_BACKUP);
+        return last.client == next.client && (takes_back || !is_next_update);
     }
 
     // One `kubectl apply` writes each object once.
-    let is_repeated =
-        !next.action.is_deletion() && writes.iter().any(|write| timeline::id(write) == timeline::id(next));
     !is_repeated && next.time <= last.time + COMMAND_DURATION
+}
+
+/// Whether a write gives the annotation a new value.
+fn sets(entry: &Entry, annotation: &str) -> bool {
+    entry.changes.iter().any(|change| change.path.contains(annotation) && change.after.is_some())
 }
 
 /// Whether two states differ by more than a restart, a stop, or what the cluster assigns.
@@ -89,6 +101,9 @@ fn differ(one: &Value, other: &Value) -> bool {
         remove(&mut object, "/spec/template/metadata/annotations", &["kubectl.kubernetes.io/restartedAt"]);
         if object.pointer("/spec/template/metadata/annotations") == Some(&serde_json::json!({})) {
             remove(&mut object, "/spec/template/metadata", &["annotations"]);
+        }
+        if is_recreated {
+            remove(&mut object, "/metadata/annotations", &UPDATE_RECORDS);
         }
         if is_recreated && kind(&object) == SERVICE {
             release_allocations(&mut object);
@@ -165,7 +180,17 @@ impl Story {
         })
     }
 
-    /// The position of the first write of the last command that changed something.
+    fn has_workload_before(&self, position: usize) -> bool {
+        let time = self.entries[position].time;
+        self.ids().iter().filter_map(|id| self.state(id, position, time)).any(is_workload)
+    }
+
+    fn ids(&self) -> BTreeSet<Id> {
+        self.entries.iter().map(timeline::id).chain(self.live.keys().cloned()).collect()
+    }
+
+    /// The position of the first write of the last command that changed something. If that found the application without
+    /// workloads, the change begins with the command that removed them.
     pub fn last_change(&self) -> Option<usize> {
         let mut commands = self.commands();
         while let Some(mut command) = commands.pop() {
@@ -173,7 +198,10 @@ impl Story {
                 command.splice(..0, earlier);
             }
             if self.has_effect(&command) {
-                return command.first().copied();
+                let first = *command.first()?;
+                let earlier = commands.iter().rev().filter_map(|earlier| earlier.first().copied());
+                let mut beginnings = std::iter::once(first).chain(earlier);
+                return beginnings.find(|position| self.has_workload_before(*position)).or(Some(first));
             }
         }
         None
@@ -192,12 +220,10 @@ impl Story {
 
     /// The way back to the state before the write at `position`, which is that of `time`.
     pub fn steps(&self, position: usize, time: Timestamp) -> Steps {
-        let ids: BTreeSet<Id> =
-            self.entries.iter().map(timeline::id).chain(self.live.keys().cloned()).collect();
         let mut steps = Steps::default();
         let mut settings = None;
 
-        for id in ids {
+        for id in self.ids() {
             match (self.state(&id, position, time), self.live.get(&id)) {
                 (Some(earlier), Some(live)) if kind(live) == NAMESPACE => {
                     settings = project::revert_of_settings(earlier, live);

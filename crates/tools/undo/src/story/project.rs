@@ -10,9 +10,9 @@ use history::{Action, Entry};
 use serde_json::Value;
 
 use super::{Steps, Story};
-use crate::object::{JOB, NAMESPACE, annotation, copy, kind, name, namespace, remove};
+use crate::images::UPDATE_RECORDS;
+use crate::object::{JOB, NAMESPACE, SECRET, annotation, copy, kind, name, namespace, remove};
 use crate::plan::Revert;
-use crate::timeline::COMMAND_DURATION;
 
 /// The client of the writes of `isopod compose` that apply nothing.
 const COMPOSE_CLIENT: &str = "isopod";
@@ -38,10 +38,13 @@ pub(super) fn begins_command(entry: &Entry) -> bool {
         && is_by_compose(entry)
 }
 
-/// `up` and `down` wait for pods between their writes, however long that takes.
-pub(super) fn continues_command(last: &Entry, next: &Entry) -> bool {
-    let may_be_late = next.client == FIELD_MANAGER || next.action != Action::Changed;
-    is_by_compose(next) && (may_be_late || next.time <= last.time + COMMAND_DURATION)
+/// Whether a write belongs to the last `up` or `down`. Those wait for pods between any two writes, so time says nothing.
+/// The writes of `stop`, `start` and `restart` may count too, since they change nothing, unless they refresh a file.
+pub(super) fn continues_command(next: &Entry) -> bool {
+    let refreshes_file = next.client == COMPOSE_CLIENT
+        && next.action == Action::Changed
+        && (&*next.group, &*next.kind) == SECRET;
+    is_by_compose(next) && !refreshes_file
 }
 
 /// A workload as it is when `compose stop` has not stopped it.
@@ -94,7 +97,8 @@ pub(super) fn revert_of_settings(stored: &Value, live: &Value) -> Option<Revert>
 
 /// Whether a changed field only records other changes, and would not help the reader of a plan.
 pub fn is_bookkeeping(path: &str) -> bool {
-    [SETTINGS, REVISION, REVISION_IMAGE].iter().any(|key| path.ends_with(&format!("[{key}]")))
+    let mut keys = [SETTINGS, REVISION, REVISION_IMAGE].into_iter().chain(UPDATE_RECORDS);
+    keys.any(|key| path.ends_with(&format!("[{key}]")))
 }
 
 fn image(workload: &Value) -> &str {

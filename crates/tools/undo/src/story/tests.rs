@@ -1,4 +1,4 @@
-use application::compose::{FIELD_MANAGER, LAST_COMMAND, SETTINGS, STOPPED, TAGGED_IMAGE};
+use application::compose::{FIELD_MANAGER, LAST_COMMAND, REVISION_IMAGE, SETTINGS, STOPPED, TAGGED_IMAGE};
 use history::FieldChange;
 use serde_json::json;
 
@@ -84,11 +84,28 @@ impl Stage {
         }
     }
 
+    /// After each deletion, it waits for a minute and notes something in the namespace.
     fn down(&mut self) {
         self.begin("isopod");
-        for live in self.story.live.clone().values().filter(|live| !matches!(kind(live), NAMESPACE | CLAIM)) {
-            self.delete("isopod", live);
+        let live = self.story.live.clone();
+        let namespace = live.values().find(|live| kind(live) == NAMESPACE).unwrap();
+
+        for object in live.values().rev().filter(|live| !matches!(kind(live), NAMESPACE | CLAIM)) {
+            self.delete("isopod", object);
+            self.second += 60;
+            self.record("isopod", Action::Changed, namespace);
         }
+    }
+
+    /// A write of `isopod update`, which sets one of its annotations.
+    fn update(&mut self, image: &str, annotation: &str) {
+        let mut workload = web(image);
+        workload["metadata"]["annotations"][annotation] = image.into();
+        self.write(UPDATE_CLIENT, &workload);
+
+        let path = format!("metadata.annotations[{annotation}]");
+        let change = FieldChange { path, before: None, after: Some(image.into()) };
+        self.story.entries.last_mut().unwrap().changes.push(change);
     }
 
     fn steps(&self) -> Steps {
@@ -208,6 +225,84 @@ fn a_project_that_was_down_or_stopped_for_its_update_returns_running() {
 
         assert_eq!(stage.image_after_undo(), "app@1");
         assert_eq!(stage.steps().reverts[0].desired()["spec"]["replicas"], 1);
+    }
+}
+
+#[test]
+fn a_down_returns_whole_however_slow_it_was_and_even_after_another() {
+    for deletes_volume_later in [false, true] {
+        let claim = object("v1 PersistentVolumeClaim data", json!({}));
+        let mut stage = Stage::new(true);
+        stage.up(&[
+            claim.clone(),
+            variables("a"),
+            web("app@1"),
+            service("apps/v1 Deployment cache", "cache@1"),
+        ]);
+        stage.down();
+        if deletes_volume_later {
+            stage.begin("isopod");
+        }
+        stage.delete("isopod", &claim);
+
+        let expected = ["persistentvolumeclaim/data", "secret/web", "deployment/cache", "statefulset/web"];
+        assert_eq!(stage.plan(), expected.map(|id| format!("create {id}")));
+    }
+}
+
+#[test]
+fn a_late_patch_belongs_to_its_up_unless_it_refreshes_a_file() {
+    let mut stopped = web("app@1");
+    stopped["spec"]["replicas"] = 0.into();
+    stopped["metadata"]["annotations"][STOPPED] = "1".into();
+
+    let mut stage = Stage::new(true);
+    stage.up(&[variables("a"), web("app@1")]);
+    stage.up(&[variables("b"), web("app@1")]);
+    stage.second += 60;
+    stage.write("isopod", &stopped);
+    stage.write(FIELD_MANAGER, &web("app@2"));
+    assert_eq!(stage.plan(), ["revert secret/web", "revert statefulset/web"]);
+
+    stage.write("isopod", &variables("c"));
+    assert_eq!(stage.plan(), ["revert secret/web"]);
+}
+
+#[test]
+fn an_update_ends_with_its_way_back_and_not_after_a_pause() {
+    for (pause, image, annotation, expected, is_undone) in [
+        (60, "app@3", UPDATE_BACKUP, "app@2", false),
+        (60, "app@1", FAILED_IMAGES, "app@1", true),
+        (3600, "app@1", FAILED_IMAGES, "app@1", true),
+    ] {
+        let mut stage = Stage::new(true);
+        stage.up(&[web("app@1")]);
+        stage.update("app@2", UPDATE_BACKUP);
+        stage.second += pause;
+        stage.update(image, annotation);
+
+        assert_eq!(stage.image_after_undo(), expected, "{pause} {annotation}");
+        assert_eq!(stage.plan().is_empty(), is_undone, "{pause} {annotation}");
+    }
+}
+
+#[test]
+fn the_records_of_an_update_are_no_edit_and_their_loss_is_no_change() {
+    for is_down in [false, true] {
+        let mut stage = Stage::new(true);
+        stage.up(&[web("app@1")]);
+        stage.update("app@2", UPDATE_BACKUP);
+
+        let mut kept = stage.story.live[&Id::of(&web(""))].clone();
+        kept["metadata"]["annotations"][REVISION_IMAGE] = "app@1 1".into();
+        if is_down {
+            stage.down();
+            kept = web("app@2");
+        }
+        stage.up(&[kept]);
+
+        assert_eq!(stage.image_after_undo(), "app@1");
+        assert_eq!(stage.warning(), "");
     }
 }
 

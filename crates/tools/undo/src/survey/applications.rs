@@ -14,7 +14,7 @@ use crate::advice;
 use crate::error::{Error, cannot};
 use crate::object::{CLAIM, Id, NAMESPACE, controller, core, is_terminating, kind, name, namespace, uid};
 use crate::plan::{releases, still_terminating};
-use crate::recreate::outcome::keeps_pods;
+use crate::recreate::outcome::is_workload;
 use crate::story::{Story, project};
 use crate::target::includes;
 use crate::timeline::{self, COMMAND_DURATION, REVERT_MANAGER, local};
@@ -133,7 +133,7 @@ impl Survey<'_> {
         self.check_reach(&Target { to, ..Target::default() })?;
 
         let steps = story.steps(position, self.moment);
-        let has_workload = steps.outcome.iter().any(|object| keeps_pods(object) || kind(object).0 == "batch");
+        let has_workload = steps.outcome.iter().any(is_workload);
         if !has_workload && (!steps.removals.is_empty() || !steps.added.is_empty()) {
             return Err(Error::Refused(format!(
                 "nothing was changed: {what} had no workload at {}, and undo removes no application. To see its changes, run: {history}",

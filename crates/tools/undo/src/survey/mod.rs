@@ -152,7 +152,10 @@ impl Survey<'_> {
                     format!("The last change of {what} is an undo; --to TIME chooses another state.");
                 if let Some(live) = live.filter(|live| has_manager(live, REVERT_MANAGER)) {
                     let states = entries.iter().rev().filter_map(|entry| entry.before.clone());
-                    let mut reverts = states.map(|earlier| Revert { earlier, live: live.clone() });
+                    let mut reverts = states.map(|earlier| Revert {
+                        earlier: with_replaced_images(&earlier, &live),
+                        live: live.clone(),
+                    });
                     self.facts.reverts.extend(reverts.find(|revert| revert.changes().is_empty()));
                 }
             }
