@@ -60,6 +60,15 @@ impl ApplicationData {
         (own, left_out)
     }
 
+    /// What the `members` mount, but only to read it.
+    pub(crate) fn only_read(members: &[&Application]) -> ApplicationData {
+        let mut read = ApplicationData::empty(members[0]);
+        for data in members.iter().flat_map(|member| &member.data).filter(|data| !is_written(data)) {
+            read.add(&data.storage);
+        }
+        read
+    }
+
     /// Returns false for a claim of another namespace.
     fn add(&mut self, storage: &Storage) -> bool {
         match storage {

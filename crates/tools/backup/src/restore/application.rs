@@ -42,6 +42,14 @@ pub(super) fn run(config: &Config, machine: &dyn Machine, options: &Options, nam
         for line in left_out {
             terminal::note!("warning: not restored, unless you name it with --claim or --bind-mount: {line}");
         }
+        for place in saved_but_kept(&source.index, &ApplicationData::only_read(&members), &data) {
+            let (backup, name) = (&source.backup.name, shell_word(&application.name));
+            let command =
+                advice::isopod(&format!("backup restore {backup} -n {} {name} {place}", data.namespace));
+            terminal::note!(
+                "warning: what the application only reads stays as it is. To restore it, run: {command}"
+            );
+        }
         warn_of_missing_files(config, application, &options.backup);
         warn_of_dependencies(
             &Members::read(&api, &listing, application, &[]).wait()?,
@@ -88,6 +96,22 @@ fn has_further_data(index: &Index, own: &ApplicationData, other: &ApplicationDat
             && !outer.clone().any(|outer| Path::new(path).starts_with(outer))
     };
     other.claims.difference(&own.claims).any(has_claim) || other.host_paths.iter().any(has_path)
+}
+
+/// The flag that selects each place of `read` which the backup has, and which does not return with `restored`.
+fn saved_but_kept(index: &Index, read: &ApplicationData, restored: &ApplicationData) -> Vec<String> {
+    let volumes = index.volumes.iter().map(|saved| &saved.volume).chain(&index.static_volumes);
+    let has_claim =
+        |claim: &&String| volumes.clone().any(|volume| volume.claim() == (&*read.namespace, claim.as_str()));
+    let claims = read.claims.difference(&restored.claims).filter(has_claim);
+
+    let is_kept = |path: &&String| {
+        index.paths.iter().any(|saved| saved.host.path == **path)
+            && !restored.host_paths.iter().any(|outer| Path::new(path).starts_with(outer))
+    };
+    let paths =
+        read.host_paths.iter().filter(is_kept).map(|path| format!("--bind-mount {}", shell_word(path)));
+    claims.map(|claim| format!("--claim {claim}")).chain(paths).collect()
 }
 
 /// An application's files may not fit a database that keeps its newer state.
@@ -361,6 +385,25 @@ mod tests {
 
         for (claim, returns) in [("db", true), ("html", false), ("unsaved", false)] {
             assert_eq!(has_further_data(&index, &data("html"), &data(claim)), returns, "{claim}");
+        }
+    }
+
+    #[test]
+    fn a_saved_place_that_does_not_return_is_named() {
+        let saved = |path: &str| json!({"host": {"node": "one", "path": path}, "file": "f", "bytes": 1, "report": {}});
+        let paths = ["/srv/blog/app.conf", "/srv/blog/html/theme"].map(|path| typed(saved(path))).into();
+        let index = Index { paths, ..Index::default() };
+        let data = |path: &str| ApplicationData {
+            host_paths: [path.to_owned()].into(),
+            ..ApplicationData::default()
+        };
+
+        for (read, expected) in [
+            ("/srv/blog/app.conf", "--bind-mount /srv/blog/app.conf"),
+            ("/srv/blog/html/theme", ""),
+            ("/etc/localtime", ""),
+        ] {
+            assert_eq!(saved_but_kept(&index, &data(read), &data("/srv/blog/html")).concat(), expected);
         }
     }
 

@@ -504,9 +504,10 @@ fn files_of_mount<'a>(
 
     let copy = copies.next().with_context(|| {
         format!(
-            "backup {} has no path {written} for the namespace {scope}. See {}",
+            "backup {} has no path {written} for the namespace {scope}. See {}, or name another backup from {}",
             source.backup.name,
-            list_command(source)
+            list_command(source),
+            advice::isopod("backup list")
         )
     })?;
     ensure!(copies.next().is_none(), "several nodes have {written}. Name one, as in {}", copy.saved.host);
