@@ -1,11 +1,13 @@
 //! The command line, and the gathering of facts for the listing and the plan.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, ensure};
 use application::Application;
 use backup::status::Status;
 use backup::{Connection, Members};
 use clap::builder::Resettable;
-use client::JsonApi;
+use client::{ApiError, JsonApi};
 use terminal::{Consent, Output};
 use tokio::task::block_in_place;
 
@@ -14,9 +16,9 @@ use crate::journal::Journal;
 use crate::lock::Lock;
 use crate::plan::{Backups, Choice, Plan, is_deployed_by_other};
 use crate::registry::Answers;
-use crate::survey::{ImageUse, State, Survey};
+use crate::survey::Survey;
 use crate::watch::Patience;
-use crate::{Config, UserLogins, listing, logins, registry};
+use crate::{Config, UserLogins, helm, listing, logins, registry};
 
 // The arguments of `isopod update`. Clap would take a doc comment for the command's own.
 #[derive(Debug, clap::Args)]
@@ -77,14 +79,17 @@ impl Arguments {
         let survey = context.survey(self.namespace.as_deref()).await?;
         let application = survey.listing.find(name)?;
         if is_deployed_by_other(application) {
-            let plan =
+            let mut plan =
                 Plan::new(&survey, application, &context.ask(&survey, &[application]).await, &self.choice);
+            if let Some(advice) = helm::advice(&context.api, application, &plan.changes).await {
+                plan.note(advice);
+            }
             return self.consent.approve(&config.cluster, &plan).map(drop);
         }
         self.lock_and_update(&context, application).await
     }
 
-    /// One that fails does not keep the others from being updated.
+    /// One that fails does not keep the others from being updated. An image that is held or was taken back is no failure.
     async fn update_all(&self, context: &Context<'_, impl UserLogins>) -> Result<()> {
         let survey = context.survey(self.namespace.as_deref()).await?.complete()?;
         let applications = &survey.listing.applications;
@@ -95,8 +100,7 @@ impl Arguments {
 
         let mut failed = Vec::new();
         for application in own {
-            let is_newer = |image: &ImageUse<'_>| matches!(image.state(&answers), State::Newer { .. });
-            let is_due = survey.images_of(application).iter().any(is_newer)
+            let is_due = !Plan::new(&survey, application, &answers, &self.choice).changes.is_empty()
                 || unfinished.iter().any(|other| std::ptr::eq(*other, application));
 
             if is_due && let Err(error) = self.lock_and_update(context, application).await {
@@ -107,7 +111,11 @@ impl Arguments {
         }
 
         self.list(context).await?;
-        ensure!(failed.is_empty(), "not updated: {}", failed.join(", "));
+        ensure!(
+            failed.is_empty(),
+            "the update of {} has failed. The errors above say what runs now",
+            failed.join(", ")
+        );
         Ok(())
     }
 
@@ -127,7 +135,15 @@ impl Arguments {
     }
 
     async fn list(&self, context: &Context<'_, impl UserLogins>) -> Result<()> {
-        let survey = context.survey(self.namespace.as_deref()).await?;
+        let is_forbidden = |error: &anyhow::Error| error.downcast_ref().and_then(ApiError::code) == Some(403);
+        let survey = match context.survey(self.namespace.as_deref()).await {
+            Err(error) if self.namespace.is_none() && is_forbidden(&error) => {
+                let own = &context.config.kube.default_namespace;
+                terminal::note!("note: you may not list all namespaces, so this is only {own}");
+                context.survey(Some(own)).await?
+            }
+            survey => survey?,
+        };
         for unread in &survey.listing.unread {
             terminal::note!("warning: the {} were not checked: {}", unread.resource, unread.reason);
         }
@@ -144,8 +160,9 @@ impl Arguments {
 
         let answers = context.ask(&survey, &Vec::from_iter(&survey.listing.applications)).await;
         let items = listing::items(&survey, &answers);
+        let advice = context.advice_for_others(&survey, &answers).await;
         Output { output: self.consent.output.unwrap_or_default() }
-            .print_list(&items, || listing::text(&items))
+            .print_list(&items, || listing::text(&items, &advice))
     }
 
     /// Reads all anew, because an update that has held the lock may have changed it. A dry run has no `lock`.
@@ -223,6 +240,24 @@ impl Arguments {
 impl<U: UserLogins> Context<'_, U> {
     async fn survey(&self, namespace: Option<&str>) -> Result<Survey> {
         Ok(Survey::read(&self.api, namespace).await?.with_architectures(&self.api).await)
+    }
+
+    /// A line for each application that has newer images, and that only its deployer may change.
+    async fn advice_for_others(&self, survey: &Survey, answers: &Answers) -> Vec<String> {
+        let mut lines = Vec::new();
+        for application in survey.listing.applications.iter().filter(|other| is_deployed_by_other(other)) {
+            let changes = Plan::new(survey, application, answers, &Choice::default()).changes;
+            let Some(deployer) = application.deployer.as_ref().filter(|_| !changes.is_empty()) else {
+                continue;
+            };
+
+            let advice = helm::advice(&self.api, application, &changes).await.unwrap_or_else(|| {
+                let images = BTreeSet::from_iter(changes.iter().map(|change| change.new.as_str()));
+                format!("{}: {}", deployer.where_to_change(), Vec::from_iter(images).join(", "))
+            });
+            lines.push(format!("{}/{}: {advice}", application.namespace, application.name));
+        }
+        lines
     }
 
     async fn ask(&self, survey: &Survey, applications: &[&Application]) -> Answers {

@@ -12,6 +12,7 @@
 mod command;
 mod declarations;
 mod execute;
+mod helm;
 mod journal;
 mod listing;
 mod lock;

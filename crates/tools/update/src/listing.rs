@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use application::{Application, Deployer};
 use serde::Serialize;
 
+use crate::plan::is_deployed_by_other;
 use crate::reference::{short, without_digest};
 use crate::registry::Answers;
 use crate::survey::{State, Survey};
@@ -14,6 +15,8 @@ pub struct Item<'a> {
     namespace: &'a str,
     name: &'a str,
     deployer: Option<&'a Deployer>,
+    #[serde(skip)]
+    is_deployed_by_other: bool,
     images: BTreeSet<Image<'a>>,
 }
 
@@ -22,7 +25,7 @@ struct Image<'a> {
     #[serde(flatten)]
     state: State,
     image: &'a str,
-    /// Whether the last update to the newer image was taken back.
+    /// Whether a failed update or an undo has taken the newer image back.
     #[serde(rename = "hasFailed", skip_serializing_if = "std::ops::Not::not")]
     has_failed: bool,
 }
@@ -41,19 +44,20 @@ pub fn items<'a>(survey: &'a Survey, answers: &Answers) -> Vec<Item<'a>> {
         });
 
         let Application { namespace, name, deployer, .. } = application;
-        Item { namespace, name, deployer: deployer.as_ref(), images: images.collect() }
+        let is_deployed_by_other = is_deployed_by_other(application);
+        Item { namespace, name, deployer: deployer.as_ref(), is_deployed_by_other, images: images.collect() }
     };
     survey.listing.applications.iter().map(item).filter(|item| !item.images.is_empty()).collect()
 }
 
-/// A row for each image that is not current, and a summary.
-pub fn text(items: &[Item<'_>]) -> String {
+/// A row for each image that is not current, and a summary. `advice` is for the applications that others deploy.
+pub fn text(items: &[Item<'_>], advice: &[String]) -> String {
     let mut rows = vec![["NAMESPACE", "APPLICATION", "DEPLOYER", "IMAGE", "STATE"].map(String::from)];
     for item in items {
         for image in &item.images {
             let state = match &image.state {
                 State::Newer { to, .. } if image.has_failed => {
-                    format!("newer, but has failed: {}", short(to))
+                    format!("newer, but was taken back: {}", short(to))
                 }
                 State::Newer { from, to } => format!("newer: {} -> {}", short(from), short(to)),
                 State::Unknown { reason } => format!("unknown: {reason}"),
@@ -76,9 +80,35 @@ pub fn text(items: &[Item<'_>]) -> String {
     let mut lines =
         Vec::from_iter((rows.len() > 1).then(|| format!("{}\n", terminal::table(rows).trim_end())));
     lines.push(format!("Images: {newer} newer, {current} current, {unknown} unknown."));
-    lines.extend(
-        (newer > 0)
-            .then(|| format!("To update an application, run: {}", undo::advice::isopod("update NAME"))),
-    );
+    lines.extend(advice.iter().map(|line| terminal::printable(line)));
+
+    let is_due = |image: &Image<'_>| matches!(image.state, State::Newer { .. }) && !image.has_failed;
+    if items.iter().any(|item| !item.is_deployed_by_other && item.images.iter().any(is_due)) {
+        let which = if advice.is_empty() { "an application" } else { "any other application" };
+        lines.push(format!("To update {which}, run: {}", undo::advice::isopod("update NAME")));
+    }
     lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::{answers, deployment, survey};
+
+    #[test]
+    fn the_command_is_advised_only_where_it_would_act() {
+        for (annotations, is_advised) in [
+            (json!({}), true),
+            (json!({"meta.helm.sh/release-name": "blog"}), false),
+            (json!({"isopod.io/failed-images": "app:1@sha256:new"}), false),
+        ] {
+            let mut objects = deployment("web", "app:1", "app@sha256:old");
+            objects[0]["metadata"]["annotations"] = annotations;
+            let text = text(&items(&survey(&objects), &answers(true)), &[]);
+
+            assert_eq!(text.contains("update NAME"), is_advised, "{text}");
+        }
+    }
 }

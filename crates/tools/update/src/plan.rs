@@ -29,7 +29,7 @@ pub struct Choice {
     /// Update only these of its Compose services or workloads [default: all that no label holds back]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
-    /// Install an image again that has failed in the last update
+    /// Install an image again that a failed update or an undo has taken back
     #[arg(long, requires = "target")]
     retry: bool,
 }
@@ -80,7 +80,7 @@ impl Plan {
             choice.services.is_empty() || choice.services.iter().any(|name| image.is_of(name))
         });
 
-        let mut has_unknown = false;
+        let (mut has_unknown, mut has_failed) = (false, false);
         for image in images {
             let name = without_digest(&image.container.image);
             let hold = image.hold().filter(|_| choice.services.is_empty());
@@ -90,12 +90,14 @@ impl Plan {
                     image.workload.object.name,
                     hold.unwrap_or_default()
                 ),
+                State::Newer { to, .. } if !choice.retry && image.has_failed_with(&to) => {
+                    has_failed = true;
+                    format!(
+                        "{name} stays as it is, because its newest image, {}, was taken back before",
+                        short(&to)
+                    )
+                }
                 State::Newer { from, to } => {
-                    if !choice.retry && image.has_failed_with(&to) {
-                        plan.refusal = Some(format!(
-                            "nothing was changed, because the last update to this very {name} has failed. To try it again, add --retry"
-                        ));
-                    }
                     plan.changes.push(change(survey, application, &image, &from, &to));
                     plan.refusal = plan.refusal.or(obstacle(survey, application, &image));
                     continue;
@@ -113,7 +115,9 @@ impl Plan {
             }
         }
 
-        if plan.changes.is_empty() && has_unknown {
+        if plan.changes.is_empty() && has_failed {
+            plan.refusal = Some("nothing was changed. To install such an image again, add --retry".into());
+        } else if plan.changes.is_empty() && has_unknown {
             plan.refusal =
                 Some("nothing was changed, and it is unknown whether the application is current".into());
         }
@@ -129,6 +133,11 @@ impl Plan {
             ));
         }
         plan
+    }
+
+    /// Adds a line for the reader.
+    pub fn note(&mut self, note: String) {
+        self.notes.push(note);
     }
 
     /// Whether the plan would change something, so that the data matters.
@@ -317,10 +326,14 @@ fn obstacle(survey: &Survey, application: &Application, image: &ImageUse<'_>) ->
     let reason = if object.kind == "Pod" {
         format!("{object} has no controller that could replace it. Give it a Deployment")
     } else if let Some(job) = application.workloads.iter().find(runs_it_once) {
-        let command = advice::isopod("compose up --pull always");
+        let target = format!("-n {} {}", application.namespace, terminal::shell_word(&application.name));
+        let [backup, undo] =
+            ["backup create", "undo"].map(|verb| advice::isopod(&format!("{verb} {target}")));
         format!(
-            "{} runs the same image once, perhaps to migrate the data. Back up, and run: {command}",
-            job.object
+            "{} runs the same image once, perhaps to migrate the data, and only Compose runs it in its turn.\n\
+             In the project's directory, run: {backup} && {}\nThe old images return with: {undo}",
+            job.object,
+            advice::isopod("compose up --pull always")
         )
     } else if holds_pods_back(survey, image.workload) {
         format!(
@@ -385,6 +398,24 @@ mod tests {
                 (survey(objects), Choice { services: Vec::from_iter(service.map(String::from)), retry });
             let plan = Plan::new(&survey, &survey.listing.applications[0], &answers(true), &choice);
             assert_eq!([plan.acts(), plan.refusal.is_some()], [acts, is_refused], "{choice:?}");
+        }
+    }
+
+    #[test]
+    fn an_image_that_was_taken_back_is_left_out_and_holds_no_other_back() {
+        let mut objects = [outdated(), deployment("worker", "app:1", "app@sha256:old")].concat();
+        for index in [0, 2] {
+            objects[index]["metadata"]["labels"] = json!({"compose.isopod.io/project": "home"});
+        }
+
+        for (names, expected) in [(&[][..], 2), (&["web"], 1), (&["web", "worker"], 0)] {
+            let note = |name| (format!("failed-images.compose.isopod.io/{name}"), json!("app:1@sha256:new"));
+            let annotations = serde_json::Map::from_iter(names.iter().map(note));
+            let metadata = json!({"name": "home", "annotations": annotations});
+            let record = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
+            let plan = plan(&[&objects[..], &[record]].concat(), true);
+
+            assert_eq!((plan.changes.len(), plan.acts()), (expected, expected > 0), "{names:?}");
         }
     }
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use application::{Application, ContainerImage, Listing, Objects, Workload};
+use application::compose::{FAILED_IMAGES, FAILED_IMAGES_PREFIX};
+use application::{Application, ContainerImage, Listing, ObjectRef, Objects, Workload};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodSpec};
 use serde::Serialize;
@@ -12,8 +13,6 @@ use undo::typed::annotation;
 use crate::reference::{Reference, Tag, digest_in};
 use crate::registry::{Answers, Running};
 
-/// On a workload: the images of its last update, if that was taken back, with spaces between.
-pub const FAILED_IMAGES: &str = "isopod.io/failed-images";
 /// On the pods of a Compose service: its name as the file has it.
 const COMPOSE_SERVICE: &str = "compose.isopod.io/service";
 /// The labels that keep Watchtower from updating a container, with their values.
@@ -38,6 +37,8 @@ pub struct ImageUse<'a> {
     pub reference: Reference,
     /// What its pods run, oldest first.
     pub running: Vec<Running>,
+    /// The images of its workload that were taken back.
+    failed: Vec<String>,
 }
 
 /// How an image compares with its tag.
@@ -149,15 +150,25 @@ impl Survey {
         if running.is_empty() {
             running.extend(pin.map(|digest| Running { digest: digest.to_owned(), architecture: None }));
         }
-        ImageUse { workload, container, reference, running }
+        ImageUse { workload, container, reference, running, failed: self.failed_images(workload) }
+    }
+
+    /// Also those of the workload's predecessor, which `compose down` has noted.
+    fn failed_images(&self, workload: &Workload) -> Vec<String> {
+        let ObjectRef { namespace, name, .. } = &workload.object;
+        let mut namespaces = self.objects.namespaces.iter().map(|record| &record.metadata);
+        let record = namespaces.find(|record| record.name.as_ref() == Some(namespace));
+        let earlier = record.and_then(|record| annotation(record, &format!("{FAILED_IMAGES_PREFIX}{name}")));
+
+        let lists = annotation(&workload.metadata, FAILED_IMAGES).into_iter().chain(earlier);
+        lists.flat_map(str::split_whitespace).map(str::to_owned).collect()
     }
 }
 
 impl ImageUse<'_> {
-    /// Whether the workload's last update has led to this digest, and was taken back.
+    /// Whether the workload has had this digest, and an update or an undo has taken it back.
     pub fn has_failed_with(&self, digest: &str) -> bool {
-        let failed = annotation(&self.workload.metadata, FAILED_IMAGES).unwrap_or_default();
-        failed.split(' ').any(|image| digest_in(image) == Some(digest))
+        self.failed.iter().any(|image| digest_in(image) == Some(digest))
     }
 
     /// The label by which the workload is updated only if it is named. Compose's labels are annotations of the pods.

@@ -1,10 +1,11 @@
 //! Changes the images of workloads, and ends the pods of a version that is taken back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use application::Workload;
+use application::compose::FAILED_IMAGES;
 use client::JsonApi;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::PodSpec;
@@ -12,9 +13,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 use undo::images::{REPLACED_IMAGES, UPDATE_BACKUP};
 use undo::object::Id;
+use undo::typed::annotation;
 
 use crate::journal::{Change, Journal, MANAGER};
-use crate::survey::{FAILED_IMAGES, Survey, find_container, has_ended, pull_policy};
+use crate::reference::without_digest;
+use crate::survey::{Survey, find_container, has_ended, pull_policy};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -101,11 +104,17 @@ fn patch(
         patch = json!({"spec": {"jobTemplate": patch}});
     }
 
-    let failed = Vec::from_iter(changes.iter().map(|change| change.new.as_str())).join(" ");
-    patch["metadata"]["annotations"] = match version {
-        Version::New => json!({UPDATE_BACKUP: backup, FAILED_IMAGES: null}),
-        Version::Old => json!({UPDATE_BACKUP: null, FAILED_IMAGES: failed}),
-    };
+    // What was taken back in the workload's other containers must stay away.
+    let is_of_other =
+        |image: &&str| changes.iter().all(|change| without_digest(&change.new) != without_digest(image));
+    let noted = annotation(&workload.metadata, FAILED_IMAGES).unwrap_or_default();
+    let mut failed = BTreeSet::from_iter(noted.split_whitespace().filter(is_of_other));
+    if version == Version::Old {
+        failed.extend(changes.iter().map(|change| change.new.as_str()));
+    }
+    let failed = (!failed.is_empty()).then(|| Vec::from_iter(failed).join(" "));
+    let backup = backup.filter(|_| version == Version::New);
+    patch["metadata"]["annotations"] = json!({UPDATE_BACKUP: backup, FAILED_IMAGES: failed});
 
     // The earlier template does not say which image its tag meant, and `isopod undo` needs that.
     let unpinned = changes.iter().filter(|change| change.written != change.old);
@@ -258,6 +267,20 @@ mod tests {
         let patch = patch(survey.workloads().next().unwrap(), &[&change()], Version::New, None);
 
         assert_eq!(patch["metadata"]["annotations"][REPLACED_IMAGES], r#"{"app:1":"app:1@sha256:old"}"#);
+    }
+
+    #[test]
+    fn an_update_forgets_only_the_failures_of_its_own_tags() {
+        let mut objects = deployment("web", "app:1", "");
+        objects[0]["metadata"]["annotations"] = json!({FAILED_IMAGES: "app:1@sha256:bad proxy@sha256:bad"});
+        let survey = survey(&objects);
+
+        for (version, expected) in
+            [(Version::New, "proxy@sha256:bad"), (Version::Old, "app:1@sha256:new proxy@sha256:bad")]
+        {
+            let patch = patch(survey.workloads().next().unwrap(), &[&change()], version, None);
+            assert_eq!(patch["metadata"]["annotations"][FAILED_IMAGES], expected);
+        }
     }
 
     #[test]
