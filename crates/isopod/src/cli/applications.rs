@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use application::front_pages::{self, FrontPage};
-use application::{Application, Objects, Readiness};
+use application::{Address, Application, Objects, Readiness};
 use client::JsonApi;
 use serde::Serialize;
 use terminal::{Output, note, table};
@@ -89,7 +89,7 @@ fn row(Item { application, front_pages }: &Item<'_>) -> [String; 6] {
         application.name.clone(),
         deployer.map_or("-", |deployer| deployer.title()).to_owned(),
         status,
-        abridged(application.addresses.iter().map(ToString::to_string).collect()),
+        abridged(application.addresses.iter().map(Address::describe).collect()),
         abridged(application.data.iter().map(|data| data.name.clone()).collect()),
     ]
 }

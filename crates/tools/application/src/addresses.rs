@@ -51,6 +51,15 @@ pub struct Address {
 }
 
 impl Address {
+    /// For lists that people read: as it is displayed, but `port 8080` while its host is unknown.
+    pub fn describe(&self) -> String {
+        let text = self.to_string();
+        match text.strip_prefix(':') {
+            Some(port) => format!("port {port}"),
+            None => text,
+        }
+    }
+
     fn published(
         kind: AddressKind,
         source: &ObjectRef,

@@ -6,13 +6,13 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::compose::Settings;
+use crate::compose::{LAST_COMMAND, Settings};
 use crate::data::{Claims, Inventory, Storage, is_machine_interface};
 use crate::deployer::{Deployer, DeployerKind, Resources};
 use crate::gateway_api::Backend;
 use crate::listing::Listing;
 use crate::model::Application;
-use crate::object_ref::{ObjectRef, name_of, namespace_of};
+use crate::object_ref::{ObjectRef, annotation, name_of, namespace_of};
 use crate::objects::Objects;
 use crate::routes::{Endpoint, RoutedPath};
 use crate::workload::{Readiness, Workload};
@@ -123,6 +123,8 @@ impl Grouping<'_> {
             if (exists || !settings.mounts.is_empty())
                 && let Some(application) = self.deployed(name, deployer)
             {
+                let last_command = annotation(&namespace.metadata, LAST_COMMAND).unwrap_or_default();
+                application.is_brought_up = last_command.starts_with("up ");
                 application.project = Some(settings);
             }
         }

@@ -31,13 +31,16 @@ pub struct Application {
     /// What the namespace of a Compose project stores, if the caller may read it.
     #[serde(skip)]
     pub project: Option<Settings>,
+    /// Whether the last command on a Compose project was `up`. Its first workloads may still be to come.
+    #[serde(skip)]
+    pub is_brought_up: bool,
 }
 
 impl Application {
     /// That of its worst workload. Stopped workloads count only if none runs.
     pub fn readiness(&self) -> Readiness {
         let worst = self.workloads.iter().map(|workload| workload.readiness).min();
-        worst.unwrap_or(Readiness::Stopped)
+        worst.unwrap_or(if self.is_brought_up { Readiness::NotReady } else { Readiness::Stopped })
     }
 
     /// Whether this is one of its workloads, their pods or its parts.

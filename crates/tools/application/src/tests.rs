@@ -367,3 +367,31 @@ async fn what_the_user_of_one_namespace_may_not_read_is_unknown() {
     );
     assert_eq!(list(&api, None).await.unwrap_err().code(), Some(403));
 }
+
+#[test]
+fn a_project_without_workloads_is_stopped_only_after_down() {
+    for (last_command, expected) in [
+        (Some("up 2027-01-01T12:00:00Z"), Readiness::NotReady),
+        (Some("down 2027-01-01T12:00:00Z"), Readiness::Stopped),
+        (None, Readiness::Stopped),
+    ] {
+        let mut annotations = json!({compose::SETTINGS: r#"{"mounts": ["/srv/html"]}"#});
+        if let Some(command) = last_command {
+            annotations[compose::LAST_COMMAND] = command.into();
+        }
+
+        let namespace = object("v1 Namespace /blog", json!({"metadata": {"annotations": annotations}}));
+        assert_eq!(listing(&[namespace]).applications[0].readiness(), expected, "{last_command:?}");
+    }
+}
+
+#[test]
+fn a_published_port_without_a_pod_is_described_by_its_number() {
+    let spec = json!({"containers": [{"name": "a", "ports": [{"containerPort": 80, "hostPort": 8006}]}]});
+    let objects =
+        [workload("StatefulSet blog/web", json!({}), spec), pod("blog/web-0", "StatefulSet", "web")];
+
+    for (objects, expected) in [(&objects[..1], "port 8006"), (&objects[..], "http://192.0.2.2:8006/")] {
+        assert_eq!(listing(objects).applications[0].addresses[0].describe(), expected);
+    }
+}

@@ -82,7 +82,7 @@ fn row(
         |(object, entry)| json!({"time": entry.time, "author": entry.author(), "object": key_to(object)}),
     );
     let addresses =
-        application.addresses.iter().map(|address| json!({"text": address.to_string(), "url": address.url}));
+        application.addresses.iter().map(|address| json!({"text": address.describe(), "url": address.url}));
     let data = application.data.iter().map(|data| data_row(namespace, data, backups));
 
     json!({
