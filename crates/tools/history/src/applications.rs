@@ -11,7 +11,7 @@ use crate::entry::Entry;
 use crate::query::{Category, LIMIT_MAX, Query};
 
 /// The kinds whose objects are named after the workload that makes them.
-const GENERATED: [&str; 4] = ["Pod", "ReplicaSet", "ControllerRevision", "Job"];
+pub const GENERATED: [&str; 4] = ["Pod", "ReplicaSet", "ControllerRevision", "Job"];
 
 /// The kinds from which a deleted application is derived.
 const DEFINING: [&str; 7] =

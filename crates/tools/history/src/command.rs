@@ -11,7 +11,7 @@ use crate::client::{Client, Error};
 pub use crate::command_error::CommandError;
 use crate::entry::{Action, Entry};
 use crate::query::{Category, LIMIT_MAX, Query};
-use crate::{hint, last_lines};
+use crate::{hint, last_lines, routine};
 
 /// Without `--since` or `--limit`.
 const ENTRIES: usize = 100;
@@ -155,7 +155,11 @@ impl Arguments {
             return Ok(Output { text, notes: past.warnings });
         }
         let limit = self.limit.map_or(if self.since.is_some() { usize::MAX } else { ENTRIES }, usize::from);
-        let (mut entries, mut notes) = (Vec::new(), Vec::new());
+        let is_abridged =
+            filter.is_some() && self.output.is_none() && self.only.is_empty() && self.user.is_none();
+        let is_shown = |entry: &Entry| !(is_abridged && routine::is_routine(entry));
+
+        let (mut entries, mut notes) = (Vec::<Entry>::new(), Vec::new());
         loop {
             query.limit = if filter.is_some() { LIMIT_MAX } else { (limit - entries.len()).min(LIMIT_MAX) };
             let page = client.page(&query).await?;
@@ -163,10 +167,12 @@ impl Arguments {
                 page.entries.into_iter().filter(|entry| filter.is_none_or(|filter| filter.selects(entry)));
             entries.extend(selected.map(|entry| Entry { before: None, ..entry }));
             notes.extend(page.warnings);
+
+            let shown = Vec::from_iter((0..entries.len()).filter(|index| is_shown(&entries[*index])));
             match page.next {
-                Some(next) if entries.len() < limit => query.before = next,
-                next if next.is_some() || entries.len() > limit => {
-                    entries.truncate(limit);
+                Some(next) if shown.len() < limit => query.before = next,
+                next if next.is_some() || shown.len() > limit => {
+                    entries.truncate(shown.get(limit).copied().unwrap_or(entries.len()));
                     notes
                         .push(format!("these are the newest {limit} entries; --since or --limit shows more"));
                     break;
@@ -183,6 +189,10 @@ impl Arguments {
         entries.reverse();
         notes.sort();
         notes.dedup();
+        if let hidden @ 1.. = entries.iter().filter(|entry| !is_shown(entry)).count() {
+            notes.push(format!("routine entries left out: {hidden}; --only changes,events shows them"));
+        }
+
         if let Some(filter) = filter.filter(|filter| !filter.is_deleted) {
             let has_change = self.output.is_none() && hint::last_action(&entries).is_some();
             notes.extend(has_change.then(|| printable(&filter.hint())));
@@ -192,6 +202,8 @@ impl Arguments {
         {
             notes.extend(how_to_undo(&client, last).await?);
         }
+
+        entries.retain(is_shown);
         let mut text = match self.output {
             Some(format) => encode(&serde_json::to_value(&entries)?, format)?,
             None => table(&entries, self.diff.unwrap_or(!query.name.is_empty()), &zone),

@@ -27,6 +27,11 @@ pub struct FieldChange {
 }
 
 impl FieldChange {
+    /// Whether the field is the image of a container.
+    pub fn is_of_image(&self) -> bool {
+        self.path.ends_with("].image")
+    }
+
     /// The lines of a unified diff of the values, each beginning with `-`, `+` or a space; `...` stands for those left out.
     pub fn lines(&self) -> Vec<String> {
         let (before, after) = (text(self.before.as_ref()), text(self.after.as_ref()));
@@ -60,10 +65,22 @@ fn short(value: &Value) -> Option<String> {
     (text.len() <= SHORT_MAX && !text.contains('\n')).then_some(text)
 }
 
+fn short_image(image: &str) -> String {
+    match image.split_once("@sha256:") {
+        Some((name, digest)) => format!("{name}@{digest:.12}"),
+        None => image.to_owned(),
+    }
+}
+
 /// `spec.replicas: 2 -> 3`, on one line.
 impl fmt::Display for FieldChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = &self.path;
+        let short = |value: &Value| match value.as_str().filter(|_| self.is_of_image()) {
+            Some(image) if !image.contains('\n') => Some(short_image(image)),
+            _ => short(value),
+        };
+
         match (self.before.as_ref().map(short), self.after.as_ref().map(short)) {
             (Some(Some(before)), Some(Some(after))) => write!(f, "{path}: {before} -> {after}"),
             (None, Some(Some(after))) => write!(f, "{path}: set to {after}"),
@@ -149,7 +166,9 @@ mod tests {
     #[test]
     fn changes_are_named_by_their_innermost_field() {
         let (a, b) = (json!({"name": "a", "image": "v1"}), json!({"name": "b"}));
+        let pinned = json!({"name": "a", "image": format!("v1@sha256:{}", "4".repeat(64))});
         for (before, after, want) in [
+            (json!({"c": [a]}), json!({"c": [pinned]}), "c[a].image: v1 -> v1@444444444444"),
             (json!({"ports": [{"to": 3000}]}), json!({"ports": [{"to": 80}]}), "ports[0].to: 3000 -> 80"),
             (json!({"c": [a, b]}), json!({"c": [b, {"name": "a", "image": "v2"}]}), "c[a].image: v1 -> v2"),
             (json!({"c": [a, b]}), json!({"c": [b]}), "c[a] removed"),

@@ -99,6 +99,11 @@ impl Entry {
         let mut shown: Vec<&FieldChange> = self.changes.iter().collect();
         // Tools and controllers change annotations beside what their user meant.
         shown.sort_by_key(|change| change.path.starts_with("metadata."));
+        // Several containers may have got the same image.
+        shown.dedup_by(|one, other| {
+            one.is_of_image() && (&one.before, &one.after) == (&other.before, &other.after)
+        });
+
         let mut parts: Vec<String> = shown.iter().take(FIELDS_MAX).map(ToString::to_string).collect();
         if shown.len() > FIELDS_MAX {
             parts.push(format!("and {} more", shown.len() - FIELDS_MAX));

@@ -25,6 +25,7 @@ mod log;
 mod past;
 mod query;
 mod record;
+mod routine;
 mod search;
 mod select;
 mod service;
