@@ -118,6 +118,9 @@ pub struct Step {
     /// Who deploys the object to repair.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deployer: Option<Box<DeployedBy>>,
+    /// The workload that is set to connect to `object`. Its settings may be what is wrong.
+    #[serde(skip)]
+    pub dependent: Option<Box<Object>>,
 }
 
 /// The Compose project, Helm release or controller that an object comes from.

@@ -13,7 +13,17 @@ const SLOW_MAX: SignedDuration = SignedDuration::from_mins(10);
 
 pub fn step(verdict: Verdict, object: Object, text: impl AsRef<str>) -> Step {
     let text = line(text.as_ref());
-    Step { verdict, cause: None, text, object, evidence: vec![], changed: None, fix: None, deployer: None }
+    Step {
+        verdict,
+        cause: None,
+        text,
+        object,
+        evidence: vec![],
+        changed: None,
+        fix: None,
+        deployer: None,
+        dependent: None,
+    }
 }
 
 pub fn broken(cause: &'static str, object: Object, text: impl AsRef<str>) -> Step {
@@ -66,6 +76,19 @@ impl Step {
         if duration < SLOW_MAX { self } else { Step { verdict: Verdict::Unknown, ..self } }
     }
 
+    /// Whether `other` adds nothing to it.
+    fn covers(&self, other: &Step) -> bool {
+        let has_same_text = self.text == other.text;
+        let has_same_cause = self.cause.is_some() && self.cause == other.cause;
+        let explains_log = self.verdict == Verdict::Broken && other.cause == Some("log-errors");
+        // A finding that was silenced stays so.
+        let is_silenced = self.verdict == Verdict::Skipped && has_same_text;
+
+        self.object == other.object
+            && (is_silenced
+                || self.verdict >= other.verdict && (has_same_text || has_same_cause || explains_log))
+    }
+
     /// Ends the chain.
     pub(crate) fn end<T>(self) -> Flow<T> {
         Err(Stop::End(Box::new(self)))
@@ -108,15 +131,11 @@ impl<'a> Chain<'a> {
         self.steps.push(step(Verdict::Skipped, object, text));
     }
 
-    /// Adds those steps of another chain that say something new.
+    /// Adds the steps of another chain. Of two that say the same, the one with the worse verdict stays.
     pub fn merge(&mut self, steps: impl IntoIterator<Item = Step>) {
         for step in steps {
-            let is_same = |known: &Step| {
-                known.object == step.object
-                    && (known.text == step.text
-                        || step.cause.is_some() && known.cause == step.cause && known.verdict >= step.verdict)
-            };
-            if !self.steps.iter().any(is_same) {
+            if !self.steps.iter().any(|known| known.covers(&step)) {
+                self.steps.retain(|known| !step.covers(known));
                 self.steps.push(step);
             }
         }
@@ -218,5 +237,33 @@ pub fn needed(flow: Flow) -> Flow {
             Step { verdict: Verdict::Broken, ..*step }.end()
         }
         other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_cause_is_one_step_with_the_worst_verdict() {
+        let object = |name| Object::new("Deployment", Some("shop"), name);
+        let failure = broken("crash", object("web"), "It fails.");
+        let suspicion = doubt("crash", object("web"), "It may fail.");
+        let silenced = step(Verdict::Skipped, object("web"), "It fails.");
+        let neighbour = broken("crash", object("db"), "It fails.");
+
+        for (first, second, expected) in [
+            (&suspicion, &failure, vec![&failure]),
+            (&failure, &suspicion, vec![&failure]),
+            (&stopped("crash", object("web"), "It fails."), &failure, vec![&failure]),
+            (&doubt("log-errors", object("web"), "It complains."), &failure, vec![&failure]),
+            (&silenced, &failure, vec![&silenced]),
+            (&neighbour, &failure, vec![&neighbour, &failure]),
+        ] {
+            let facts = Facts::new(crate::Options::default());
+            let mut chain = Chain::new(&facts);
+            chain.merge([first.clone(), second.clone()]);
+            assert_eq!(Vec::from_iter(&chain.steps), expected);
+        }
     }
 }

@@ -74,11 +74,11 @@ pub fn resolve<'a>(facts: &'a Facts, name: &str, namespace: &str, elsewhere: boo
     for place in BTreeSet::from_iter(found.iter().filter_map(namespace_of)) {
         applications.extend(applications_named(facts, name, place, false)?);
     }
-    // An application without a deployer adds only its addresses to the workload, which the same name has found.
-    applications.retain(|application| {
-        let has_deployer = application.deployer.as_ref().is_some_and(|deployer| deployer.name.is_some());
-        has_deployer || !application.urls().is_empty()
-    });
+    for application in std::mem::take(&mut applications) {
+        if adds_to_its_workload(facts, application)? {
+            applications.push(application);
+        }
+    }
 
     if found.is_empty() && applications.is_empty() && name.contains(['.', ':']) {
         found.push(Question::Url { url: format!("http://{name}/"), namespace: namespace.into() });
@@ -92,6 +92,14 @@ pub fn resolve<'a>(facts: &'a Facts, name: &str, namespace: &str, elsewhere: boo
     }
     found.truncate(MEANINGS_MAX);
     Ok(Meanings { questions: found, applications })
+}
+
+/// An application without a deployer has the name of its workload, which is examined in any case.
+fn adds_to_its_workload(facts: &Facts, application: &Application) -> Flow<bool> {
+    let has_deployer = application.deployer.as_ref().is_some_and(|deployer| deployer.name.is_some());
+    Ok(has_deployer
+        || !application.urls().is_empty()
+        || checks::unfinished_update::find(facts, application)?.is_some())
 }
 
 /// `application/NAME`, which is first of all kubectl's spelling of Argo CD's resource.

@@ -37,6 +37,7 @@ impl Outage {
             object: Object::new("Service", Some("default"), "kubernetes"),
             evidence: self.evidence,
             changed: None,
+            dependent: None,
             fix: Some(self.fix),
             deployer: None,
         }

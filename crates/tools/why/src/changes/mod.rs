@@ -1,5 +1,6 @@
 //! Who made the change that a failure follows, from the history.
 
+mod rollback;
 mod window;
 
 use history::{Action, Category, Entry, FieldChange};
@@ -7,8 +8,8 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use self::window::Window;
-use crate::answer::{DeployedBy, Step, Verdict};
-use crate::checks::{pod, service};
+use crate::answer::{DeployedBy, Object, Step, Verdict};
+use crate::checks::{pod, service, unfinished_update};
 use crate::facts::{Facts, Flow, Optional, Stop};
 use crate::fetch;
 use crate::inputs::{self, data_key};
@@ -22,7 +23,7 @@ const CHANGES_MAX: usize = 2;
 const FIELDS_MAX: usize = 2;
 
 /// Causes that anything the pod reads can bring about.
-const OF_ANY_INPUT: [&str; 15] = [
+const OF_ANY_INPUT: [&str; 17] = [
     "crash",
     "exits",
     "readiness-probe",
@@ -38,8 +39,12 @@ const OF_ANY_INPUT: [&str; 15] = [
     "hidden-by-volume",
     "wrong-sub-path",
     "connects-to-localhost",
+    "unreachable",
+    "log-errors",
 ];
 
+/// Causes that a wrong address in the settings of another workload can bring about.
+const OF_ADDRESSES: [&str; 3] = ["missing-service", "wrong-service-port", "dns-name"];
 const OF_PASSWORDS: [&str; 3] = ["wrong-password", "missing-password", "stored-password"];
 /// How far back a change is suspected if nothing tells when the failure began.
 const RECENT: SignedDuration = SignedDuration::from_mins(30);
@@ -47,6 +52,7 @@ const RECENT: SignedDuration = SignedDuration::from_mins(30);
 /// Whether a pod can be ready despite this cause, so that its readiness does not clear the changes before it.
 fn spares_readiness(cause: &str) -> bool {
     matches!(cause, "application-error" | "not-listening" | "listens-on-localhost")
+        || matches!(cause, "connects-to-localhost" | "unreachable" | "log-errors")
         || OF_PASSWORDS.contains(&cause)
 }
 
@@ -94,9 +100,10 @@ fn fields(cause: &str) -> &'static [&'static str] {
     }
 }
 
-/// Gives the broken steps their line. Without a history, or the right to read it, they have none.
+/// Gives the findings their line. Without a history, or the right to read it, they have none.
 pub async fn add(client: &kube::Client, facts: &mut Facts, mut steps: Vec<&mut Step>) {
-    steps.retain(|step| matches!(step.verdict, Verdict::Broken | Verdict::Stopped));
+    let is_being_updated = steps.iter().any(|step| step.cause == Some(unfinished_update::CAUSE));
+    steps.retain(|step| step.cause.is_some() && step.verdict >= Verdict::Stopped);
     steps.truncate(STEPS_MAX);
     let blame_all = |facts: &Facts| {
         let mut is_complete = true;
@@ -111,6 +118,10 @@ pub async fn add(client: &kube::Client, facts: &mut Facts, mut steps: Vec<&mut S
     // The answer holds without these lines.
     let _ = fetch::until_known(client, facts, blame_all).await;
 
+    // The update has its own way back, which includes the data.
+    if is_being_updated {
+        return;
+    }
     for step in steps {
         let _ = fetch::until_known(client, facts, |facts| match advise(facts, step) {
             Err(Stop::Wanted) => None,
@@ -120,36 +131,47 @@ pub async fn add(client: &kube::Client, facts: &mut Facts, mut steps: Vec<&mut S
     }
 }
 
-/// Names the way back. After a rollback that is the data's, because another one would return to the image that failed.
+/// Names the way back. After a rollback there is none, because another one would return to the image that failed.
 fn advise(facts: &Facts, step: &mut Step) -> Flow {
-    let blames_image = step.changed.as_ref().is_some_and(|changed| changed.contains(" image "));
-    let may_be_data = blames_image && OF_ANY_INPUT.contains(&step.cause.unwrap_or_default());
-    let entries = if may_be_data { facts.history(&step.object, &[Category::Changes])? } else { Vec::new() };
-    let Some(update) = reverted_update(&entries) else { return offer_undo(facts, step) };
+    let Some(update) = reverted_update(facts, step).optional()?.flatten() else {
+        return offer_undo(facts, step);
+    };
 
-    let age = span(facts.now.duration_since(update.time));
-    let list = undo::advice::isopod("backup list");
-    step.evidence.push(format!(
-        "Its image was taken back, but not its files. If the update of {age} ago has migrated them, restore a \
-         backup from before it: {list}"
-    ));
+    let remark = line(&rollback::remark(step, &update, facts.now));
+    step.evidence.push(remark);
     if let Some(deployer) = step.deployer.as_deref_mut() {
         deployer.advice = None;
     }
     Ok(())
 }
 
-/// Among a workload's entries, the newest first: the change of an image that the last change of its pods has taken back.
-fn reverted_update(entries: &[Entry]) -> Option<&Entry> {
-    let is_of_pods = |entry: &&Entry| entry.changes.iter().any(|change| change.path.contains("ontainers["));
-    let mut changes = entries.iter().filter(is_of_pods);
-    let last = changes.next()?;
+/// The update whose reversal is the last change before the failure.
+fn reverted_update(facts: &Facts, step: &Step) -> Flow<Option<Entry>> {
+    let cause = step.cause.unwrap_or_default();
+    if step.changed.is_none() || !OF_ANY_INPUT.contains(&cause) {
+        return Ok(None);
+    }
 
-    let is_taken_back = |update: &FieldChange| {
-        let is_reverse = |back: &FieldChange| (&back.path, &back.after) == (&update.path, &update.before);
-        update.path.ends_with("].image") && last.changes.iter().any(is_reverse)
-    };
-    changes.next().filter(|update| update.changes.iter().any(is_taken_back))
+    let suspects = suspects(facts, step, &step.object, cause)?;
+    let entries = facts.history(&step.object, &[Category::Changes])?;
+    let found = suspects.first().zip(failing_pod(&pods_of(facts, &step.object)?));
+    Ok(found.and_then(|(suspect, pod)| rollback::reverted_update(&entries, suspect, pod)).cloned())
+}
+
+fn pods_of<'a>(facts: &'a Facts, workload: &Object) -> Flow<Vec<&'a Value>> {
+    let mut pods = vec![];
+    for pod in facts.list(POD, workload.namespace.as_deref().unwrap_or_default())? {
+        if pod::source(facts, pod)? == *workload {
+            pods.push(pod);
+        }
+    }
+    Ok(pods)
+}
+
+fn failing_pod<'a>(pods: &[&'a Value]) -> Option<&'a Value> {
+    let rank =
+        |pod: &&Value| (!pod.is_deleting(), !pod::is_ready(pod), pod.time("metadata.creationTimestamp"));
+    pods.iter().copied().max_by_key(rank)
 }
 
 /// Helm and Git have their own ways back, but Compose has only `isopod undo`.
@@ -186,10 +208,23 @@ fn has_recent_update(facts: &Facts, namespace: &str) -> Flow<bool> {
 }
 
 fn blame(facts: &Facts, step: &Step) -> Flow<Option<String>> {
-    let object = &step.object;
     let cause = step.cause.unwrap_or_default();
+    let mut entries = suspects(facts, step, &step.object, cause)?;
+    if let Some(dependent) = &step.dependent
+        && entries.is_empty()
+        && OF_ADDRESSES.contains(&cause)
+    {
+        entries = suspects(facts, step, dependent, "unreachable")?;
+    }
+
+    let texts = entries.iter().take(CHANGES_MAX).map(|entry| describe(entry, &step.object.kind, facts.now));
+    Ok((!entries.is_empty()).then(|| line(&Vec::from_iter(texts).join(". "))))
+}
+
+/// The changes of an object, and of what it reads, that may have brought a cause about. The newest come first.
+fn suspects(facts: &Facts, step: &Step, object: &Object, cause: &str) -> Flow<Vec<Entry>> {
     if fields(cause).is_empty() && !cause.starts_with("missing-") && cause != "invalid-certificate" {
-        return Ok(None);
+        return Ok(Vec::new());
     }
 
     let mut suspects = bearing(facts.history(object, &[Category::Changes])?, cause, |change| {
@@ -203,21 +238,18 @@ fn blame(facts: &Facts, step: &Step) -> Flow<Option<String>> {
     let is_switch = matches!(cause, "scaled-to-zero" | "paused" | "suspended");
     match object.kind.as_str() {
         "Pod" | "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicaSet" | "Job" if !is_switch => {
-            let mut pods = vec![];
-            for pod in facts.list(POD, namespace)? {
-                if pod::source(facts, pod)? == *object {
-                    pods.push(pod);
-                }
-            }
-
-            let failing = pods.iter().max_by_key(|pod| {
-                (!pod.is_deleting(), !pod::is_ready(pod), pod.time("metadata.creationTimestamp"))
-            });
+            let pods = pods_of(facts, object)?;
             if let Some(pod) =
-                failing.filter(|_| OF_ANY_INPUT.contains(&cause) || OF_PASSWORDS.contains(&cause))
+                failing_pod(&pods).filter(|_| OF_ANY_INPUT.contains(&cause) || OF_PASSWORDS.contains(&cause))
             {
+                // Another name for the same image changes nothing.
+                suspects.retain_mut(|entry| {
+                    entry.changes.retain(|change| rollback::has_changed_image(change, pod) != Some(false));
+                    entry.action != Action::Changed || !entry.changes.is_empty()
+                });
                 suspects.extend(changes_of_inputs(facts, pod)?);
             }
+
             let mut window =
                 Window::of(&facts.history(object, &[Category::Events, Category::Restarts])?, &pods);
             // What was changed before there was a workload has not broken it.
@@ -277,9 +309,7 @@ fn blame(facts: &Facts, step: &Step) -> Flow<Option<String>> {
 
     suspects.sort_by_key(|entry| std::cmp::Reverse((entry.time, entry.revision)));
     suspects.dedup_by_key(|entry| entry.revision);
-    let texts: Vec<String> =
-        suspects.iter().take(CHANGES_MAX).map(|entry| describe(entry, &object.kind, facts.now)).collect();
-    Ok((!texts.is_empty()).then(|| line(&texts.join(". "))))
+    Ok(suspects)
 }
 
 /// The recent changes of a pod's settings to one of the ports that the step names.
@@ -435,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rollback_is_recognized_and_its_image_is_named_once() {
+    fn an_image_of_several_containers_is_named_once() {
         let image = |version: &str| Some(format!("app:{version}@sha256:{}", version.repeat(64)).into());
         let change = |from: &str, to: &str| {
             let of = |list: &str| FieldChange {
@@ -445,9 +475,6 @@ mod tests {
             };
             Entry { changes: vec![of("containers"), of("initContainers")], ..Entry::default() }
         };
-
-        assert_eq!(reverted_update(&[change("2", "1"), change("1", "2")]), Some(&change("1", "2")));
-        assert_eq!(reverted_update(&[change("2", "3"), change("1", "2")]), None);
 
         let text = describe(&change("2", "1"), "", Timestamp::UNIX_EPOCH);
         assert!(text.ends_with(": image app:2@222222222222 -> app:1@111111111111"), "{text}");
@@ -512,6 +539,9 @@ mod tests {
             ("stored-password", 1, true),
             ("application-error", 600, false),
             ("crash", 1, false),
+            ("connects-to-localhost", 1, true),
+            ("missing-service", 1, true),
+            ("missing-service", 600, false),
         ] {
             let mut facts = Facts::new(crate::Options::default());
             let time = facts.now - SignedDuration::from_mins(minutes);
@@ -524,7 +554,8 @@ mod tests {
             let entry =
                 Entry { time, action: Action::Changed, kind: "Secret".into(), changes, ..Entry::default() };
             let page = json!(history::Page { entries: vec![entry], ..Default::default() });
-            let step = Step::broken(cause, pod.id(), "");
+            let object = if cause == "missing-service" { pod.beside("Service", "db") } else { pod.id() };
+            let step = Step { dependent: Some(Box::new(pod.id())), ..Step::broken(cause, object, "") };
 
             while matches!(blame(&facts, &step), Err(Stop::Wanted)) {
                 for request in facts.take_wanted() {

@@ -4,10 +4,10 @@ use application::Application;
 use serde_json::Value;
 use terminal::shell_word;
 
-use super::{deployers, silence, url};
+use super::{deployers, silence, unfinished_update, url};
 use crate::answer::{Object, Step, Verdict};
 use crate::chain::{Chain, stopped, unknown};
-use crate::facts::{Flow, Optional, Stop};
+use crate::facts::{Facts, Flow, Optional, Stop};
 use crate::words::{capitalized, list};
 
 /// Claims, Services and routes have checks of their own. ConfigMaps and Secrets are checked by the pods that use them.
@@ -31,6 +31,7 @@ pub fn check(chain: &mut Chain<'_>, application: &Application) -> Flow {
     if found.steps.iter().all(|step| step.verdict < Verdict::Broken) {
         addresses(&mut found, application)?;
     }
+    found.steps.extend(unfinished_update::find(found.facts, application)?);
 
     let namespace = &application.namespace;
     if application.workloads.is_empty() {
@@ -92,6 +93,19 @@ fn members(found: &mut Chain<'_>, application: &Application, id: &Object) -> Flo
     if is_complete { Ok(()) } else { Err(Stop::Wanted) }
 }
 
+/// Null if it is not known.
+fn workload_behind<'a>(facts: &'a Facts, application: &Application, url: &str) -> Flow<&'a Value> {
+    let mut addresses = application.addresses.iter().filter(|address| address.url.as_deref() == Some(url));
+    let Some(workload) = addresses.find_map(|address| address.workload.as_ref()) else {
+        return Ok(&Value::Null);
+    };
+
+    match super::find(facts, &Object::new(&workload.kind, Some(&workload.namespace), &workload.name)) {
+        Err(Stop::Wanted) => Err(Stop::Wanted),
+        found => Ok(found.unwrap_or(&Value::Null)),
+    }
+}
+
 /// Only a server's error is a finding. That a port speaks HTTP is a guess, and many programs have no page at `/`.
 fn addresses(found: &mut Chain<'_>, application: &Application) -> Flow {
     if !found.facts.options.probe {
@@ -103,8 +117,9 @@ fn addresses(found: &mut Chain<'_>, application: &Application) -> Flow {
         let id = Object::new("URL", None, address);
         let mut branch = found.branch();
         let flow = url::check(&mut branch, address, &application.namespace);
+        let workload = workload_behind(found.facts, application, address)?;
 
-        match (deployers::advise(&branch, &Value::Null, flow), branch.http_status) {
+        match (deployers::advise(&branch, workload, flow), branch.http_status) {
             (Err(Stop::Wanted), _) => is_complete = false,
             (Ok(()), Some(status)) => found.ok(id, format!("{address} answers with {status}")),
             (Err(Stop::End(step)), Some(500..)) => {

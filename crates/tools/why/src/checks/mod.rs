@@ -33,6 +33,7 @@ mod scheduling;
 pub mod service;
 pub mod silence;
 mod traffic;
+pub mod unfinished_update;
 pub mod url;
 mod workload;
 

@@ -109,6 +109,20 @@ async fn a_controllers_error_is_shown(cluster: &Cluster) {
     assert!(!hers.unread.iter().any(|what| what.contains("applications")), "{hers}");
 }
 
+async fn an_unfinished_update_is_shown(cluster: &Cluster) {
+    let admin = &cluster.admin;
+    cluster.add_namespace("photos").await;
+    cluster.run("photos", "put Deployment/album {}\nput Deployment/other {}").await;
+    let journal = r#"{data: {journal: '{"format": 1, "namespace": "photos", "application": "album"}'}}"#;
+    cluster.run("kube-system", &format!("put ConfigMap/isopod-update-1 {journal}")).await;
+
+    answer_with(admin, "photos", "album", "isopod update -n photos album").await;
+    answer_becomes(admin, "photos", "other", is_sound).await.unwrap();
+
+    cluster.run("kube-system", "delete ConfigMap/isopod-update-1").await;
+    answer_becomes(admin, "photos", "album", is_sound).await.unwrap();
+}
+
 #[tokio::test]
 async fn applications_are_known_by_their_names_and_deployers() {
     let cluster = Cluster::start().await;
@@ -117,4 +131,5 @@ async fn applications_are_known_by_their_names_and_deployers() {
     an_application_is_examined_whole(&cluster).await;
     a_project_shows_its_hosts_but_no_password(&cluster).await;
     a_controllers_error_is_shown(&cluster).await;
+    an_unfinished_update_is_shown(&cluster).await;
 }

@@ -135,6 +135,8 @@ pub fn check(subject: &Subject<'_>, found: &mut Findings) -> Flow {
             );
             step.text = crate::words::line(&text);
         }
+        step.dependent.get_or_insert_with(|| Box::new(subject.source.clone()));
+
         // The objects show the fault. That the container depends on it must not rest on the log alone.
         let is_seen = target.is_some() || address.origin != "its log" && subject.is_failing();
         found.push((if is_confirmed { subject.seen_if(is_seen) } else { support }, step));

@@ -272,8 +272,8 @@ impl<'a> Subject<'a> {
             Support::Observed => cause.with([symptom.text]).with(symptom.evidence),
             _ => {
                 let verdict = symptom.verdict.max(Verdict::Unknown);
-                let step =
-                    Step { verdict, cause: cause.cause, object: cause.object, fix: cause.fix, ..symptom };
+                let (object, fix, dependent) = (cause.object, cause.fix, cause.dependent);
+                let step = Step { verdict, cause: cause.cause, object, fix, dependent, ..symptom };
                 step.with([format!("{POSSIBLE_CAUSE}, by its log: {}", cause.text)]).with(cause.evidence)
             }
         };
