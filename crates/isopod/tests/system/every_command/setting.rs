@@ -29,6 +29,7 @@ const DOCKER: &str = r#"#!/bin/sh
 case "$*" in
   compose*version*) echo 2.40.0 ;;
   compose*--services) echo web ;;
+  compose*--project-name=flags*) cat >/dev/null; echo '{"services": {"flags": {"entrypoint": []}}}' ;;
   compose*) cat /run/test/project.json ;;
   *inspect*) echo sha256:0 ;;
   *save*) cat /run/test/busybox.tar ;;
