@@ -87,6 +87,7 @@ mod tests {
                 changed: hidden.clone(),
                 fix: hidden,
                 deployer: None,
+                dependent: None,
             };
             Problem { step, affected: vec![object] }
         };
