@@ -2,8 +2,8 @@
 
 pub mod atomic;
 mod block;
-mod counts;
 pub(crate) mod claims;
+mod counts;
 pub mod csi;
 #[cfg(test)]
 mod csi_tests;
