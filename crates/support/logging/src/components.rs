@@ -80,6 +80,7 @@ pub const COMPONENTS: Table = &[
             "transport",
             "undo",
             "update",
+            "upgrade",
             "wall_clock",
             "why",
             "x509",
