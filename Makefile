@@ -14,23 +14,23 @@
 
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
-ROOT := $(shell [ "$$(id -u)" = 0 ] || echo sudo --preserve-env=$$(scripts/as-root --variables))
+ROOT := $(shell [ "$$(id -u)" = 0 ] || echo sudo --preserve-env=$$(scripts/setup/as-root --variables))
 # Before version 4.4, make does not pass the variables of its command line to $(shell).
-TARGET := $(shell $(if $(CARGO_TARGET_DIR),CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)") scripts/target-directory)
+TARGET := $(shell $(if $(CARGO_TARGET_DIR),CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)") scripts/setup/target-directory)
 ISOPOD := $(TARGET)/release/isopod
 # The example must not go to another cluster that the user's environment names. `make KUBECONFIG=FILE` overrides this.
 KUBECONFIG := $(or $(ISOPOD_WRITE_KUBECONFIG),/etc/isopod/kubeconfig.yaml)
 export KUBECONFIG
-# Which tests `make test` runs: see scripts/test.
+# Which tests `make test` runs: see scripts/test/tier.
 TIER := basic
 
 .PHONY: up test test-all check check-changed disasters deny demo bench down purge deps node-deps build quick example lint package image release rust built
 
 up: rust
-	@scripts/with-sudo scripts/up
+	@scripts/setup/with-sudo scripts/quickstart/up
 
 rust:
-	@scripts/require-rust
+	@scripts/setup/require-rust
 
 deps: rust
 	scripts/install-dependencies
@@ -48,45 +48,45 @@ quick: rust
 	@echo "This program was built quickly, for a trial. make build and make package optimize it."
 
 example:
-	scripts/example
+	scripts/quickstart/example
 
 demo:
-	scripts/demo
+	scripts/quickstart/demo
 
 test: rust
-	@scripts/with-sudo scripts/test $(TIER)
+	@scripts/setup/with-sudo scripts/test/tier $(TIER)
 
 test-all: rust
-	@scripts/with-sudo scripts/test all
+	@scripts/setup/with-sudo scripts/test/tier all
 
 check: deps
-	scripts/with-sudo scripts/check
+	scripts/setup/with-sudo scripts/test/check
 
 check-changed: deps
-	scripts/with-sudo scripts/check-changed $(BASE)
+	scripts/setup/with-sudo scripts/test/check-changed $(BASE)
 
 disasters: deps
-	scripts/with-sudo scripts/disasters $(MINUTES)
+	scripts/setup/with-sudo scripts/test/disasters $(MINUTES)
 
 deny: rust
-	scripts/deny
+	scripts/lint/deny
 
 package: rust
-	scripts/package
+	scripts/release/package
 
 image: rust
 	scripts/install-dependencies image
-	ARCH=$${ARCH:-$$(dpkg --print-architecture)} scripts/package
-	scripts/image
+	ARCH=$${ARCH:-$$(dpkg --print-architecture)} scripts/release/package
+	scripts/release/image
 
 release: package
-	scripts/release $(BASE_URL)
+	scripts/release/collect $(BASE_URL)
 
 lint: rust
-	scripts/lint
+	scripts/lint/all
 
 bench: deps
-	scripts/bench
+	scripts/bench/run
 
 built:
 	@[ -e "$(ISOPOD)" ] || { echo "$(ISOPOD) is not built. To stop a cluster, run make quick first." >&2; exit 1; }

@@ -2,7 +2,7 @@
 # Downloads a release of Isopod, verifies and installs it, and starts a server or joins one. See `usage` below.
 # Only the last line runs anything, so a download of this script that breaks off changes nothing.
 
-# scripts/release fills this in.
+# scripts/release/collect fills this in.
 DEFAULT_BASE_URL=
 # The file in which `isopod up` saves its flags. An agent's flags go there too, so that a purge deletes them.
 FLAGS_FILE=/etc/isopod/config.yaml.d/up.yaml

@@ -56,7 +56,7 @@ jobs:
           path: target/package
           merge-multiple: true
       - name: Add the install script and the checksums
-        run: scripts/release "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$TAG"
+        run: scripts/release/collect "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$TAG"
       - uses: actions/attest-build-provenance@v3
         with:
           subject-path: target/dist/*

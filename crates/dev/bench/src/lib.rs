@@ -1,4 +1,4 @@
-//! Programs that load one part of the system and print figures, and what they share. `scripts/bench` runs them.
+//! Programs that load one part of the system and print figures, and what they share. `scripts/bench/run` runs them.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a tool of developers may panic")]

@@ -1,5 +1,5 @@
 //! What a test needs of its machine. A test whose prerequisite is missing is skipped with a notice, which
-//! `scripts/test-report` counts. With `ISOPOD_SYSTEM_TESTS=required`, as in CI, it fails instead.
+//! `scripts/test/report` counts. With `ISOPOD_SYSTEM_TESTS=required`, as in CI, it fails instead.
 //!
 //! ```no_run
 //! if !(prerequisites::root() && prerequisites::program("nft")) {
@@ -30,7 +30,7 @@ fn mode_is(mode: &str) -> bool {
 pub fn root() -> bool {
     let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    // Capabilities do not show every restriction, so `scripts/run-tests` tries the operations, once for all tests.
+    // Capabilities do not show every restriction, so `scripts/test/run-tests` tries the operations, once for all tests.
     let tried = std::env::var("ISOPOD_MACHINE_LACKS").unwrap_or_default();
 
     let lack = if !is_root {

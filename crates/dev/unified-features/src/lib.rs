@@ -1,1 +1,1 @@
-//! Gives the libraries the same features in the tests of every crate. `scripts/unify-features` explains why.
+//! Gives the libraries the same features in the tests of every crate. `scripts/lint/unify-features` explains why.

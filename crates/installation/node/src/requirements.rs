@@ -53,11 +53,6 @@ pub fn kubelet_settings(settings: &Config) -> Result<()> {
     }
 
     let mut config = kubelet_config(settings)?;
-    if config.containerd.additions.needs_containerd_2()
-        && version_of("containerd").is_some_and(|text| is_older(&text, "2.0"))
-    {
-        bail!("containerd's drop-in files have version 3, which needs containerd 2. Write them in version 2");
-    }
     config.containerd.check()?;
     // The node's own certificates are issued during the start.
     config.tls.take_if(|(certificate, _)| certificate.starts_with(settings.pki_dir()));
@@ -291,7 +286,7 @@ mod tests {
             std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..").join(path))
                 .unwrap()
         };
-        let (package, page) = (read("scripts/package"), read("docs/reference/host.md"));
+        let (package, page) = (read("scripts/release/package"), read("docs/reference/host.md"));
         for (name, least) in [("containerd", CONTAINERD_MIN), ("nftables", NFT_MIN), ("Linux", LINUX_MIN)] {
             assert!(page.contains(&format!("| {name} | {least} |")), "{name}");
             assert!(name == "Linux" || package.contains(&format!("{name} (>= {least})")), "{name}");

@@ -36,7 +36,7 @@ impl Drop for Console {
 
 pub fn install_tools() {
     assert!(["node", "npm", "chromium"].into_iter().all(prerequisites::program));
-    output(&mut std::process::Command::new(Path::new(ROOT).join("scripts/console-tools")));
+    output(&mut std::process::Command::new(Path::new(ROOT).join("scripts/setup/console-tools")));
 }
 
 pub fn works_in_a_browser(cluster: &Cluster) {

@@ -78,7 +78,7 @@ pub fn is_reached_by_name_address_and_port(cluster: &Cluster) {
     dns(cluster);
 }
 
-/// Runs `scripts/example` on a node that has images under the public names, with a real `mongod` in MongoDB's.
+/// Runs `scripts/quickstart/example` on a node that has images under the public names, with a real `mongod` in MongoDB's.
 pub fn runs_with_real_mongodb(cluster: &Cluster) {
     let mongod = Path::new(MONGODB_PREFIX).join("bin/mongod");
     if try_output(Command::new(&mongod).arg("--version")).is_err() {
@@ -96,8 +96,8 @@ pub fn runs_with_real_mongodb(cluster: &Cluster) {
         output(cluster.isopod("images", &[]).arg("import").arg(archive).args(["--tag", stand_in.public]));
     }
 
-    let mut script =
-        cluster.machine.command(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/example"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/quickstart/example");
+    let mut script = cluster.machine.command(path);
     script.env("ISOPOD", env!("CARGO_BIN_EXE_isopod")).env("KUBECONFIG", cluster.kubeconfig());
     let printed = output(script.env("CARGO_TARGET_DIR", &cluster.directory));
     assert!(printed.contains("(nginx and MongoDB)"), "{printed}");

@@ -289,7 +289,7 @@ fn a_line_keeps_all_but_its_answer() {
     assert_eq!(with_answer(line, &answer), want);
 }
 
-/// Records the answers of another API server: `scripts/record-answers` runs it.
+/// Records the answers of another API server: `scripts/upstream/record-answers` runs it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "changes the recorded answers to those of the API server in RECORD_FROM"]
 async fn record_answers() {

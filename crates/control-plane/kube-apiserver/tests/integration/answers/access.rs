@@ -353,7 +353,7 @@ async fn every_identity_is_refused_what_upstream_refuses_it() {
     let cluster = previous_cluster().await;
     let lines = answers(&format!("https://{}", cluster.handle.address())).await;
     let (upstream, isopod) = (parse(RECORDED.lines()), parse(lines.iter().map(String::as_str)));
-    assert!(upstream.keys().eq(isopod.keys()), "the requests changed: run scripts/record-answers");
+    assert!(upstream.keys().eq(isopod.keys()), "the requests changed: run scripts/upstream/record-answers");
     let (existing, mut wrong) = (objects_of("node1"), Vec::new());
     for (&(verb, path), allowed) in &isopod {
         let recorded = &upstream[&(verb, path)];
@@ -389,7 +389,7 @@ async fn every_identity_is_refused_what_upstream_refuses_it() {
     assert!(wrong.is_empty(), "{} of {} requests differ:\n{}", wrong.len(), isopod.len(), wrong.join("\n"));
 }
 
-/// Records the answers of another API server: `scripts/record-answers` runs it.
+/// Records the answers of another API server: `scripts/upstream/record-answers` runs it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "changes the recorded answers to those of the API server in RECORD_FROM"]
 async fn record_access() {
