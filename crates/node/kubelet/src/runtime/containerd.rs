@@ -10,6 +10,7 @@ mod leftovers;
 mod netns;
 mod pod_helper;
 mod registries;
+mod release;
 pub mod runtimes;
 mod shims;
 

@@ -10,18 +10,23 @@ use serde_json::{Value, json};
 use super::choice::{Choice, Shim};
 use super::handler::{self, ShimSetting, has_own_shim, oci_runtime};
 use super::registries::Registries;
+use super::release::{self, Release};
 use super::runtimes::{self, Installed, RUNC_SHIM, RUNTIMES, Runtime};
 use super::{Containerd, GOGC_WITH_RUNC, find_program, has_sys_resource};
 use crate::host::files;
 use crate::runtime::layer_sizes;
 use crate::runtime::snapshotter::OVERLAYFS;
 
-/// The one CRI plugin of the configuration's version 2; in version 3 it keeps only the streaming server.
+/// The one CRI plugin of the configuration's version 2; from version 3 on it keeps only the streaming server.
 const CRI: &str = "io.containerd.grpc.v1.cri";
 const CRI_IMAGES: &str = "io.containerd.cri.v1.images";
 const CRI_RUNTIME: &str = "io.containerd.cri.v1.runtime";
+/// From version 4 on, each socket belongs to a plugin.
+const GRPC_SERVER: &str = "io.containerd.server.v1.grpc";
+const TTRPC_SERVER: &str = "io.containerd.server.v1.ttrpc";
 /// Settings by which Isopod finds containerd and its files, and one that would undo the merging.
-const RESERVED: [&str; 4] = ["/root", "/state", "/grpc/address", "/imports"];
+const RESERVED: [&str; 5] =
+    ["/root", "/state", "/grpc/address", "/plugins/io.containerd.server.v1.grpc/address", "/imports"];
 /// Plugins that Isopod does not need; each costs memory or start-up time.
 const UNUSED_SNAPSHOTTERS: [&str; 6] = ["aufs", "btrfs", "devmapper", "native", "zfs", "blockfile"];
 const UNUSED_PLUGINS: [&str; 4] = [
@@ -51,6 +56,8 @@ pub struct Additions {
     pub drop_in_dir: Option<PathBuf>,
     /// All drop-in files, merged.
     drop_ins: Value,
+    /// The installed containerd. It is only asked if the drop-in files need a certain release.
+    release: Option<Release>,
     pub(super) registries: Registries,
 }
 
@@ -81,7 +88,13 @@ impl Additions {
 
     fn detect(&mut self, find: impl Fn(&str) -> Option<PathBuf>) {
         self.lacks_runc = find("runc").is_none();
-        self.runtimes = runtimes::detect(find);
+        self.runtimes = runtimes::detect(&find);
+        self.detect_release(find);
+    }
+
+    fn detect_release(&mut self, find: impl Fn(&str) -> Option<PathBuf>) {
+        let program = release::first_to_read(self.version()).and_then(|_| find("containerd"));
+        self.release = program.and_then(|program| release::of(&program));
     }
 
     pub(super) fn crun(&self) -> Option<&Path> {
@@ -119,6 +132,7 @@ impl Additions {
             let text = fs::read_to_string(&path).map_err(files::at(&path))?;
             self.add_drop_in(&text).with_context(|| format!("in {}", path.display()))?;
         }
+        self.detect_release(find_program);
         Ok(())
     }
 
@@ -127,14 +141,24 @@ impl Additions {
         for setting in RESERVED {
             ensure!(file.pointer(setting).is_none(), "{} cannot be set here", setting[1..].replace('/', "."));
         }
-        if [CRI_IMAGES, CRI_RUNTIME].iter().any(|plugin| file["plugins"].get(plugin).is_some()) {
-            ensure!(file["version"] != 2, "it has version 2, and plugins of version 3");
-            file["version"] = 3.into();
-        } else if file["version"].is_null() && file["plugins"].get(CRI).is_some() {
-            file["version"] = 2.into();
+
+        let has = |plugins: [&str; 2]| plugins.iter().any(|plugin| file["plugins"].get(plugin).is_some());
+        let of_plugins: Option<u64> = if has([GRPC_SERVER, TTRPC_SERVER]) {
+            Some(4)
+        } else {
+            has([CRI_IMAGES, CRI_RUNTIME]).then_some(3)
+        };
+        match (file["version"].as_u64(), of_plugins) {
+            (Some(own), Some(least)) => {
+                ensure!(own >= least, "it has version {own}, and plugins of version {least}");
+            }
+            (None, Some(least)) => file["version"] = least.max(self.version()).into(),
+            (None, None) if file["plugins"].get(CRI).is_some() => file["version"] = 2.into(),
+            _ => {}
         }
+
         let (own, earlier) = (&file["version"], &self.drop_ins["version"]);
-        ensure!(own.is_null() || *own == 2 || *own == 3, "version must be 2 or 3");
+        ensure!(own.is_null() || matches!(own.as_u64(), Some(2..=4)), "version must be 2, 3 or 4");
         ensure!(
             own.is_null() || earlier.is_null() || own == earlier,
             "it has version {own}, an earlier file {earlier}"
@@ -148,9 +172,27 @@ impl Additions {
         !self.drop_ins.is_null()
     }
 
-    /// Version 2 serves every containerd, so 3 is for drop-in files that are written in it.
-    pub fn needs_containerd_2(&self) -> bool {
-        self.drop_ins["version"] == 3
+    /// The configuration's version. 2 serves every containerd, so later ones are for drop-in files that need them.
+    fn version(&self) -> u64 {
+        self.drop_ins["version"].as_u64().unwrap_or(2)
+    }
+
+    fn check_release(&self) -> Result<()> {
+        let version = self.version();
+        let Some(needed @ [major, minor]) = release::first_to_read(version) else { return Ok(()) };
+
+        ensure!(
+            self.release.is_none_or(|installed| installed >= needed),
+            "containerd's drop-in files have version {version}, which needs containerd {major}.{minor}. \
+             Write them in version 2"
+        );
+        Ok(())
+    }
+
+    /// Whether the directory of CNI plugins must be given as a list. In version 2, containerd converts it itself.
+    fn needs_bin_dirs(&self) -> bool {
+        let oldest = release::first_to_read(self.version());
+        oldest.is_some_and(|oldest| self.release.unwrap_or(oldest) >= release::WITH_BIN_DIRS)
     }
 
     pub(super) fn snapshotter(&self) -> Option<&str> {
@@ -175,7 +217,15 @@ fn runtimes_in(config: &Value) -> &Value {
 }
 
 fn runtime_plugin(config: &Value) -> &'static str {
-    if config["version"] == 3 { CRI_RUNTIME } else { CRI }
+    if config["version"].as_u64() >= Some(3) { CRI_RUNTIME } else { CRI }
+}
+
+/// Replaces `bin_dir` with `bin_dirs`, unless a drop-in file has set that. containerd refuses to have both.
+fn list_cni_directories(config: &mut Value) {
+    let Some(cni) = config["plugins"][CRI_RUNTIME]["cni"].as_object_mut() else { return };
+    if let Some(directory) = cni.remove("bin_dir") {
+        cni.entry("bin_dirs").or_insert_with(|| json!([directory]));
+    }
 }
 
 fn known_runtimes_in(config: &Value) -> Vec<&'static Runtime> {
@@ -294,6 +344,7 @@ impl Containerd {
 
     pub(super) fn config(&self, snapshotter: &str) -> Result<String> {
         let config = self.settings(snapshotter);
+        self.additions.check_release()?;
         check_mirrors(&config)?;
         ensure!(
             self.additions.default_handler.as_deref() != Some("runc")
@@ -314,13 +365,13 @@ impl Containerd {
     fn settings(&self, snapshotter: &str) -> Value {
         let unused = UNUSED_SNAPSHOTTERS.iter().filter(|name| **name != snapshotter);
         let unused = unused.map(|name| format!("io.containerd.snapshotter.v1.{name}"));
+        let version = self.additions.version();
         let mut config = json!({
-            "version": if self.additions.needs_containerd_2() { 3 } else { 2 },
+            "version": version,
             "root": self.store_dir().to_string_lossy(),
             "state": self.state.join("state").to_string_lossy(),
             "disabled_plugins": unused.chain(UNUSED_PLUGINS.map(String::from)).collect::<Vec<_>>(),
             "oom_score": 0,
-            "grpc": {"address": self.socket().to_string_lossy()},
             "debug": {"level": "warn"},
             "plugins": {
                 CRI: {"stream_server_address": "127.0.0.1", "stream_server_port": "0"},
@@ -331,12 +382,22 @@ impl Containerd {
                 "io.containerd.shim.v1.manager": {"env": [format!("GOGC={GOGC_WITH_RUNC}")]},
             },
         });
+
+        let socket = self.socket().to_string_lossy().into_owned();
+        if version >= 4 {
+            // Earlier versions derive this address. Version 4 would take that of the machine's own containerd.
+            config["plugins"][TTRPC_SERVER] = json!({"address": format!("{socket}.ttrpc")});
+            config["plugins"][GRPC_SERVER] = json!({"address": socket});
+        } else {
+            config["grpc"] = json!({"address": socket});
+        }
+
         let mut registry = json!({"config_path": self.registry_dir.to_string_lossy()});
         if !self.additions.registries.logins.is_empty() {
             registry["configs"] = json!(self.additions.registries.logins);
         }
         let plugins = &mut config["plugins"];
-        if self.additions.needs_containerd_2() {
+        if version >= 3 {
             plugins[CRI_RUNTIME] = self.runtime_settings();
             plugins[CRI_IMAGES] = json!({"snapshotter": snapshotter, "pinned_images": {"sandbox": self.sandbox_image}, "registry": registry});
         } else {
@@ -346,7 +407,7 @@ impl Containerd {
                 json!({"containerd": {"snapshotter": snapshotter}, "sandbox_image": self.sandbox_image, "registry": registry}),
             );
         }
-        let images = if self.additions.needs_containerd_2() { CRI_IMAGES } else { CRI };
+        let images = if version >= 3 { CRI_IMAGES } else { CRI };
         plugins[images]["stats_collect_period"] = layer_sizes::RUNTIME_PERIOD.as_secs().into();
         // containerd 2 imports and pulls through this plugin, which otherwise unpacks for overlayfs alone.
         if snapshotter != OVERLAYFS {
@@ -362,6 +423,9 @@ impl Containerd {
         // After the merge, because a drop-in file replaces the whole list.
         if let Some(disabled) = config["disabled_plugins"].as_array_mut() {
             disabled.extend(RESTART_MONITORS.map(Value::from));
+        }
+        if self.additions.needs_bin_dirs() {
+            list_cni_directories(&mut config);
         }
         self.set_shims(&mut config);
         config
@@ -461,6 +525,73 @@ mod tests {
         }
     }
 
+    #[test]
+    fn cni_plugins_are_named_by_the_one_key_that_the_installed_containerd_reads() {
+        let (single, listed) = (json!({"bin_dir": "/d/cni/bin"}), json!({"bin_dirs": ["/d/cni/bin"]}));
+        for (version, release, setting, want) in [
+            (2, Some([2, 4]), "", single.clone()),
+            (3, Some([2, 0]), "", single.clone()),
+            (3, None, "", single),
+            (3, Some([2, 1]), "", listed.clone()),
+            (3, Some([2, 4]), "", listed.clone()),
+            (4, None, "", listed),
+            (3, Some([2, 4]), "bin_dir = '/a'", json!({"bin_dirs": ["/a"]})),
+            (4, Some([2, 3]), "bin_dirs = ['/a', '/b']", json!({"bin_dirs": ["/a", "/b"]})),
+        ] {
+            let plugin = if version == 2 { CRI } else { CRI_RUNTIME };
+            let drop_in = format!("version = {version}\n[plugins.'{plugin}'.cni]\n{setting}");
+            let mut containerd = containerd("runc", &[&drop_in]).unwrap();
+            containerd.additions.release = release;
+
+            let mut cni = containerd.settings(OVERLAYFS)["plugins"][plugin]["cni"].clone();
+            cni.as_object_mut().unwrap().retain(|key, _| key.starts_with("bin_dir"));
+            assert_eq!(cni, want, "{release:?}: {drop_in}");
+        }
+    }
+
+    #[test]
+    fn sockets_and_logins_are_where_each_version_reads_them() {
+        for (version, grpc, images) in [
+            (2, "/grpc", CRI),
+            (3, "/grpc", CRI_IMAGES),
+            (4, "/plugins/io.containerd.server.v1.grpc", CRI_IMAGES),
+        ] {
+            let mut containerd = containerd("runc", &[&format!("version = {version}")]).unwrap();
+            let logins = b"configs: {registry.test: {auth: {username: u, password: p}}}";
+            containerd.additions.registries = Registries::read(logins).unwrap();
+            let config: Value = toml::from_str(&containerd.config(OVERLAYFS).unwrap()).unwrap();
+
+            let socket = containerd.socket().display().to_string();
+            assert_eq!(config.pointer(grpc), Some(&json!({"address": socket})));
+            let ttrpc = (version == 4).then(|| json!({"address": format!("{socket}.ttrpc")}));
+            assert_eq!(config["plugins"].get(TTRPC_SERVER), ttrpc.as_ref());
+
+            let login = &config["plugins"][images]["registry"]["configs"]["registry.test"]["auth"];
+            assert_eq!(login["password"], "p", "version {version}");
+        }
+    }
+
+    #[test]
+    fn a_drop_in_without_a_version_gets_that_of_its_plugins() {
+        let (runtime, server) = (format!("[plugins.'{CRI_RUNTIME}']"), format!("[plugins.'{GRPC_SERVER}']"));
+        let cases: [(&[&str], u64); 4] =
+            [(&["oom_score = 1"], 2), (&[&runtime], 3), (&[&server], 4), (&["version = 4", &runtime], 4)];
+        for (drop_ins, want) in cases {
+            assert_eq!(containerd("runc", drop_ins).unwrap().additions.version(), want, "{drop_ins:?}");
+        }
+    }
+
+    #[test]
+    fn a_version_that_the_installed_containerd_cannot_read_is_refused() {
+        for (version, release, is_read) in
+            [(2, [1, 6], true), (3, [1, 7], false), (3, [2, 0], true), (4, [2, 2], false), (4, [2, 3], true)]
+        {
+            let mut containerd = containerd("runc", &[&format!("version = {version}")]).unwrap();
+            containerd.additions.release = Some(release);
+            assert_eq!(containerd.config(OVERLAYFS).is_ok(), is_read, "{version} on {release:?}");
+        }
+    }
+
     /// With its best candidate, on a machine that has these programs. `setting` is in the table of containerd's runtimes.
     fn preferred(programs: &str, default: Option<&str>, setting: &str) -> Containerd {
         let mut containerd = crate::Config::new("n", "/d", "/r").containerd;
@@ -527,7 +658,7 @@ mod tests {
 
     #[test]
     fn settings_that_would_not_work_are_refused() {
-        let cases: [(&str, &[&str], &str); 7] = [
+        let cases: [(&str, &[&str], &str); 9] = [
             (
                 "runc",
                 &["plugins.'io.containerd.grpc.v1.cri'.registry.mirrors.a.endpoint = []"],
@@ -537,7 +668,13 @@ mod tests {
             ("other", &[], "Define it"),
             ("runc", &["grpc.address = '/x'"], "grpc.address cannot be set"),
             ("runc", &["version = 2", "version = 3"], "an earlier file 2"),
-            ("runc", &["version = 1"], "must be 2 or 3"),
+            ("runc", &["version = 1"], "must be 2, 3 or 4"),
+            (
+                "runc",
+                &["plugins.'io.containerd.server.v1.grpc'.address = '/x'"],
+                "grpc.address cannot be set",
+            ),
+            ("runc", &["version = 3\n[plugins.'io.containerd.server.v1.grpc']"], "plugins of version 4"),
             ("runc", &["[broken"], "line 1"),
         ];
         for (default, drop_ins, want) in cases {
