@@ -35,6 +35,21 @@ pub fn find_program(config: &Config) -> Result<PathBuf> {
     })
 }
 
+/// Helm's error, with the field that cures it if it is a conflict of server-side apply.
+fn with_advice(error: &str) -> String {
+    // Helm passes on the API's message as text.
+    let mut after_count = error.split("Apply failed with ").skip(1).filter_map(|rest| rest.split_once(' '));
+    if !after_count.any(|(_, rest)| rest.starts_with("conflict")) {
+        return error.to_owned();
+    }
+
+    // The advice comes first, because an event cuts a long message short.
+    format!(
+        "fields of the release were changed without Helm. To overwrite them, set forceConflicts: true in the \
+         HelmChart's spec. {error}"
+    )
+}
+
 /// Helm, set up for one release.
 pub struct Helm {
     program: PathBuf,
@@ -92,7 +107,7 @@ impl Helm {
 
         let errors = self.workspace.without_paths(&String::from_utf8_lossy(&output.stderr));
         match errors.split_once("Error: ") {
-            Some((_warnings, error)) => bail!("helm {verb}: {}", error.trim()),
+            Some((_warnings, error)) => bail!("helm {verb}: {}", with_advice(error.trim())),
             None => bail!("helm {verb} ended with {}. {}", output.status, errors.trim()),
         }
     }
@@ -256,5 +271,26 @@ impl Helm {
     pub async fn uninstall(&self, runs_hooks: bool) -> Result<()> {
         let options = [self.timeout_option(), format!("--no-hooks={}", !runs_hooks)];
         self.run("uninstall", &options, &[&self.release]).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_conflict_of_server_side_apply_names_force_conflicts() {
+        for (error, is_conflict) in [
+            (
+                r#"UPGRADE FAILED: Apply failed with 1 conflict: conflict with "kubectl": .spec.replicas"#,
+                true,
+            ),
+            (r#"UPGRADE FAILED: Apply failed with 2 conflicts: conflicts with "kubectl-patch""#, true),
+            ("INSTALLATION FAILED: rendered manifests contain an existing resource conflict", false),
+        ] {
+            let message = with_advice(error);
+            assert_eq!(message.contains("forceConflicts: true"), is_conflict, "{message}");
+            assert!(message.ends_with(error));
+        }
     }
 }
