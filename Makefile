@@ -9,7 +9,7 @@
 # make image    build a container image that runs a cluster
 # make release  build the packages, and collect them with checksums and the install script in target/dist
 # make demo     reach the example every way a user would
-# make bench    print the figures of docs/reference/performance.md
+# make bench    print the figures of docs/reference/performance.md (OTHER=FILE: beside those of another build)
 # make down     stop the cluster and leave nothing behind (make purge also deletes its state)
 
 SHELL := /bin/bash
@@ -17,6 +17,8 @@ SHELL := /bin/bash
 ROOT := $(shell [ "$$(id -u)" = 0 ] || echo sudo --preserve-env=$$(scripts/setup/as-root --variables))
 # Before version 4.4, make does not pass the variables of its command line to $(shell).
 TARGET := $(shell $(if $(CARGO_TARGET_DIR),CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)") scripts/setup/target-directory)
+# Only make bench takes another program from the environment.
+BENCH_PROGRAM := $(ISOPOD)
 ISOPOD := $(TARGET)/release/isopod
 # The example must not go to another cluster that the user's environment names. `make KUBECONFIG=FILE` overrides this.
 KUBECONFIG := $(or $(ISOPOD_WRITE_KUBECONFIG),/etc/isopod/kubeconfig.yaml)
@@ -86,7 +88,7 @@ lint: rust
 	scripts/lint/all
 
 bench: deps
-	scripts/bench/run
+	ISOPOD="$(BENCH_PROGRAM)" scripts/bench/run
 
 built:
 	@[ -e "$(ISOPOD)" ] || { echo "$(ISOPOD) is not built. To stop a cluster, run make quick first." >&2; exit 1; }
