@@ -16,3 +16,15 @@ pub struct Config {
     /// The user and group ID of Helm's processes, if this process is root.
     pub user: u32,
 }
+
+impl Config {
+    /// Helm runs as the user 65522, who follows those of the Ingress proxy and of cluster DNS, and needs no account.
+    pub fn new(
+        server_name: impl Into<String>,
+        api_url: impl Into<String>,
+        api_ca: Arc<dyn Fn() -> String + Send + Sync>,
+        static_dir: PathBuf,
+    ) -> Config {
+        Config { server_name: server_name.into(), api_url: api_url.into(), api_ca, static_dir, user: 65522 }
+    }
+}

@@ -21,3 +21,23 @@ pub struct Config {
     /// Where to register the metrics.
     pub metrics: Families,
 }
+
+impl Config {
+    /// A node whose pod network is not Isopod's flannel. A reboot must delete `memory_file`, and keep `proven_file`.
+    pub fn new(
+        node_name: impl Into<String>,
+        dns_port: u16,
+        memory_file: PathBuf,
+        proven_file: PathBuf,
+    ) -> Config {
+        Config {
+            node_name: node_name.into(),
+            has_flannel: false,
+            dns_port,
+            memory_file,
+            proven_file,
+            verdicts: Verdicts::default(),
+            metrics: Families::default(),
+        }
+    }
+}

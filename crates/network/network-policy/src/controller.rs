@@ -29,6 +29,13 @@ pub struct Config {
     pub cluster_dns: Vec<IpAddr>,
 }
 
+impl Config {
+    /// Enforces the policies of a node's pods, with no exception for DNS.
+    pub fn new(node_name: impl Into<String>) -> Config {
+        Config { node_name: node_name.into(), cluster_dns: Vec::new() }
+    }
+}
+
 /// Runs until `shutdown`. The rules stay, so that what was denied stays denied; see [`cleanup`].
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
     run_with(config, None, client, shutdown).await

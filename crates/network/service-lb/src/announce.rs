@@ -47,6 +47,21 @@ pub struct Config {
     pub is_proxy_unresponsive: watch::Receiver<bool>,
 }
 
+impl Config {
+    /// Announces addresses of `pools`. No node counts as silent, and no Ingress proxy as unresponsive.
+    pub fn new(node_name: impl Into<String>, node_ips: Vec<IpAddr>, pools: Vec<Pool>) -> Config {
+        Config {
+            node_name: node_name.into(),
+            node_ips,
+            pools,
+            mode: Mode::default(),
+            failover: Failover::default(),
+            silent: SilentNodes::default(),
+            is_proxy_unresponsive: watch::channel(false).1,
+        }
+    }
+}
+
 struct Announcer {
     config: Config,
     services: Informer<Service>,

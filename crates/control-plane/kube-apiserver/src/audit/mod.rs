@@ -58,6 +58,13 @@ pub struct Config {
     pub webhook: Option<WebhookConfig>,
 }
 
+impl Config {
+    /// A policy, as YAML, that has no backend yet.
+    pub fn new(policy: Vec<u8>) -> Config {
+        Config { policy, log: None, webhook: None }
+    }
+}
+
 /// An audit policy and its backends.
 pub struct Audit {
     policy: Policy,

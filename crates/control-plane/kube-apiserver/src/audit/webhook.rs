@@ -19,6 +19,13 @@ pub struct WebhookConfig {
     pub options: Options,
 }
 
+impl WebhookConfig {
+    /// The webhook that a kubeconfig names, with upstream's defaults.
+    pub fn new(file: PathBuf) -> WebhookConfig {
+        WebhookConfig { file, initial_backoff: Duration::from_secs(10), options: Options::webhook() }
+    }
+}
+
 pub struct Webhook {
     service: Service,
     backoff: Backoff,

@@ -25,6 +25,13 @@ pub struct Config {
     pub cache_ttl: Duration,
 }
 
+impl Config {
+    /// The webhook that a kubeconfig names, with upstream's defaults.
+    pub fn new(file: PathBuf) -> Config {
+        Config { file, version: "v1beta1".into(), cache_ttl: Duration::from_secs(120) }
+    }
+}
+
 pub struct TokenWebhook {
     client: Arc<Client>,
     cache: TokenCache,

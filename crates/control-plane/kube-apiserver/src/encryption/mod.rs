@@ -49,6 +49,13 @@ pub struct Config {
     pub follow: Option<PathBuf>,
 }
 
+impl Config {
+    /// A configuration that is not reloaded.
+    pub fn new(text: Vec<u8>) -> Config {
+        Config { text, follow: None }
+    }
+}
+
 /// Why a value could not be read.
 #[derive(Debug)]
 pub enum Unopened {

@@ -10,3 +10,10 @@ pub struct Config {
     pub http_port: u16,
     pub https_port: u16,
 }
+
+impl Config {
+    /// A proxy on the ports 80 and 443.
+    pub fn new(node_name: impl Into<String>, node_ips: Vec<IpAddr>) -> Config {
+        Config { node_name: node_name.into(), node_ips, http_port: 80, https_port: 443 }
+    }
+}
