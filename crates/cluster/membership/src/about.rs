@@ -13,6 +13,9 @@ use crate::{Config, Settings};
 #[serde(rename_all = "camelCase", default)]
 pub struct About {
     pub version: Option<String>,
+    /// While that version is on trial: the installed one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub installed: Option<String>,
     pub settings: Settings,
     pub last_snapshot: Option<Timestamp>,
     /// Why its latest snapshot was not saved or uploaded.
@@ -31,6 +34,7 @@ impl About {
         let certificate = std::fs::read_to_string(config.pki_dir().join("apiserver.crt")).unwrap_or_default();
         About {
             version: Some(config.version.clone()),
+            installed: config.installed_version.clone(),
             settings: config.shared_flags.clone(),
             last_snapshot: (config.last_snapshot)(),
             snapshot_failure: Marker::read(&config.data_dir)

@@ -31,6 +31,8 @@ pub struct Config {
     pub extra_names: Vec<String>,
     /// Isopod's version, as it is reported to the other servers.
     pub version: String,
+    /// While that version is on trial: the installed one.
+    pub installed_version: Option<String>,
 
     /// The server whose cluster to join.
     pub server: Option<String>,
@@ -93,6 +95,7 @@ impl Config {
             api_port: 6443,
             extra_names: Vec::new(),
             version: env!("CARGO_PKG_VERSION").into(),
+            installed_version: None,
             server: None,
             token: None,
             token_file: None,

@@ -1,7 +1,31 @@
 //! Which versions of Isopod may run in one cluster: servers of adjacent minor versions, and nodes of the servers' or the
 //! one before. Others are reported and not refused, because a server that is refused may cost the quorum.
 
+use k8s_openapi::api::coordination::v1::Lease;
+use serde::{Deserialize, Serialize};
+
+/// On a node's Lease: its [`Running`] as JSON.
+pub const ANNOTATION: &str = "isopod.io/release";
 const ADVICE: &str = "Upgrade the servers first, one minor version at a time";
+
+/// The release that a machine runs.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Running {
+    /// With the commit, unless it is a development build.
+    pub version: String,
+    /// While that release is on trial: the version of the installed one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub installed: Option<String>,
+}
+
+impl Running {
+    /// What a node publishes in its Lease. Isopod 0.4.0 and earlier publish nothing: after a rollback to them, the
+    /// annotation stays, but the Lease loses its `acquireTime`.
+    pub fn of_lease(lease: &Lease) -> Option<Running> {
+        lease.spec.as_ref()?.acquire_time.as_ref()?;
+        serde_json::from_str(lease.metadata.annotations.as_ref()?.get(ANNOTATION)?).ok()
+    }
+}
 
 /// Major and minor version.
 type Release = (u32, u32);
@@ -12,7 +36,7 @@ fn release(version: &str) -> Option<Release> {
 }
 
 /// Isopod's version in one of Kubernetes such as `v1.36.2+isopod.0.2.0`; `None` for upstream's programs.
-fn within(kubernetes: &str) -> Option<&str> {
+pub fn within(kubernetes: &str) -> Option<&str> {
     // 0.1.0 did not add its number.
     Some(kubernetes.split_once("+isopod")?.1.strip_prefix('.').unwrap_or("0.1.0"))
 }
@@ -42,6 +66,19 @@ pub fn skew_of_node(kubelet: &str, server: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_published_release_counts_until_an_earlier_kubelet_renews_the_lease() {
+        let mut lease: Lease = serde_json::from_value(serde_json::json!({
+            "metadata": {"annotations": {"isopod.io/release": r#"{"version":"0.5.0+abc","installed":"0.4.0"}"#}},
+            "spec": {"acquireTime": "2027-01-01T00:00:00.000000Z"}}))
+        .unwrap();
+        let published = Running { version: "0.5.0+abc".into(), installed: Some("0.4.0".into()) };
+        assert_eq!(Running::of_lease(&lease), Some(published));
+
+        lease.spec = Some(Default::default());
+        assert_eq!(Running::of_lease(&lease), None);
+    }
 
     #[test]
     fn a_node_is_as_new_as_its_server_or_one_minor_version_older() {

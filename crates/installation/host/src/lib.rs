@@ -14,6 +14,7 @@ pub mod namespaces;
 pub mod node_cleanup;
 pub mod node_lock;
 mod notification;
+pub mod on_trial;
 pub mod panics;
 pub mod privileges;
 pub mod process;
@@ -25,7 +26,6 @@ pub mod restart;
 pub mod run_dir;
 pub mod unit;
 pub mod unit_variables;
-pub mod watchdog;
 pub mod witness;
 
 /// The directories of the cluster without a name.

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use terminal::print_line;
 use tokio::process::Command;
 
-use crate::{DATA_DIR, RUN_DIR};
+use crate::{DATA_DIR, RUN_DIR, on_trial};
 
 pub const SERVER: &str = "isopod.service";
 pub const AGENT: &str = "isopod-agent.service";
@@ -70,10 +70,17 @@ pub async fn serves(data_dir: &Path, run_dir: &Path) -> bool {
     if data_dir != Path::new(DATA_DIR) || run_dir != Path::new(RUN_DIR) || !systemd_runs() {
         return false;
     }
-    let command = properties(SERVER, "ExecStart").await.remove("ExecStart").unwrap_or_default();
-    let this = std::env::current_exe().ok();
-    program(&command)
-        .is_some_and(|program| this.is_some_and(|this| program.canonicalize().is_ok_and(|p| p == this)))
+    let unit = properties(SERVER, "ExecStart,Environment").await;
+    std::env::current_exe().is_ok_and(|this| is_unit_of(&unit, &this))
+}
+
+/// A unit that tries another release still belongs to the installed program.
+fn is_unit_of(unit: &BTreeMap<String, String>, this: &Path) -> bool {
+    let value = |name: &str| unit.get(name).map_or("", String::as_str);
+    let is_on_trial = value("Environment").contains(&format!("{}=", on_trial::VARIABLE));
+
+    let program = program(value("ExecStart")).and_then(|program| program.canonicalize().ok());
+    is_on_trial || program.is_some_and(|program| program == this)
 }
 
 /// Extracts the program from a value such as `{ path=/usr/bin/isopod ; argv[]=/usr/bin/isopod server ; … }`.
@@ -86,7 +93,9 @@ pub async fn start() -> Result<i32> {
     systemctl(&["daemon-reload"]).await?;
     systemctl(&["enable", "--quiet", SERVER]).await?;
     // systemd does not sync the link that starts the unit at boot.
-    kubelet::files::sync_file_system("/etc/systemd/system".into()).await?;
+    let units = std::fs::File::open("/etc/systemd/system");
+    let synced = units.and_then(|units| Ok(nix::unistd::syncfs(units)?));
+    synced.context("sync /etc/systemd/system")?;
     systemctl(&["start", "--no-block", SERVER]).await?;
 
     let began = Instant::now();
@@ -210,6 +219,19 @@ mod tests {
         let command = "{ path=/usr/bin/isopod ; argv[]=/usr/bin/isopod server ; ignore_errors=no }";
         assert_eq!(program(command), Some("/usr/bin/isopod".into()));
         assert_eq!(program(""), None);
+    }
+
+    #[test]
+    fn a_unit_that_runs_another_program_is_ours_only_during_a_trial() {
+        let this = std::env::current_exe().unwrap();
+        for (program, variables, want) in [
+            (this.as_path(), "", true),
+            (Path::new("/bin/sh"), "A=b", false),
+            (Path::new("/bin/sh"), "A=b ISOPOD_ON_TRIAL=0.4.0", true),
+        ] {
+            let shown = format!("ExecStart={{ path={} ; }}\nEnvironment={variables}", program.display());
+            assert_eq!(is_unit_of(&parse_properties(&shown), &this), want, "{shown}");
+        }
     }
 
     #[test]

@@ -40,6 +40,8 @@ pub struct Config {
     pub pod_manifest_path: Option<PathBuf>,
     pub cgroup_root: String,
     pub components: NodeFlags,
+    /// Isopod's version, as the node publishes it.
+    pub version: String,
     /// What the running server or agent assumes of its machine; `None` before its start.
     pub assumed: Option<machine::Assumptions>,
 }

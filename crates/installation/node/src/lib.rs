@@ -17,12 +17,14 @@ mod lost_links;
 pub mod network;
 mod own_faults;
 pub mod pause;
+pub mod pod_logs;
 pub mod requirements;
 mod resolvers;
 mod runtime_classes;
 pub mod runtime_flags;
 mod tunnels;
 pub mod usual_paths;
+pub mod watchdog;
 mod withdrawal;
 
 use std::net::{IpAddr, SocketAddr};
@@ -34,6 +36,7 @@ use client::Client;
 use component::Supervisor;
 use host::progress;
 use kubelet::runtime::containerd::{PodHelper, Shim};
+use membership::version::Running;
 use pki::{Pki, Subject};
 use tokio::sync::watch;
 
@@ -116,8 +119,11 @@ pub fn start(
     clients: Clients,
 ) -> Result<watch::Receiver<bool>> {
     let mut config = kubelet::Config::new(&node.name, &settings.data_dir, &settings.run_dir);
-    config.heartbeat = host::watchdog::KUBELET.clone();
+    config.heartbeat = watchdog::KUBELET.clone();
     config.alone = node.alone.clone();
+    let running =
+        Running { version: settings.version.clone(), installed: host::on_trial::installed_release() };
+    config.lease_annotations.insert(membership::version::ANNOTATION.into(), serde_json::to_string(&running)?);
     config.node_ips = node.addresses.clone();
     config.node_ips_are_detected = settings.node_ip.is_empty();
     config.external_ips = settings.components.node_external_ip.clone();

@@ -81,6 +81,10 @@ pub async fn run_here(installation: &Installation, command: Command) -> Result<(
         return tokio::task::spawn_blocking(move || backup::list(&config, None, &options)).await?;
     }
 
+    if matches!(command, Command::Create(_)) {
+        host::on_trial::refuse("a backup")?;
+    }
+
     let only_reads = matches!(command, Command::List { .. } | Command::Verify { .. });
     let server = ThisServer::find(installation)?;
     if !only_reads {

@@ -41,6 +41,10 @@ pub fn start(
         }
     });
 
+    // The first start after the trial makes up for a backup that has become due.
+    if host::on_trial::is_on_trial() {
+        return tracing::info!("scheduled backups wait while this release is on trial");
+    }
     settings.keep_started(components, "backup", move |parts, current| {
         let context = (backups.clone(), current.backups.clone());
         parts.keep_running("backups", move |shutdown| {

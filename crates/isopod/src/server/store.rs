@@ -106,6 +106,12 @@ pub async fn open(
 }
 
 async fn save_if_upgraded(config: &snapshots::Config, engine: Engine) -> Result<()> {
+    // A trial leaves the data readable. If it counted as a new version, so would each return of the installed one, and
+    // their snapshots would displace those of real upgrades.
+    if host::on_trial::is_on_trial() {
+        return Ok(());
+    }
+
     let saver = Arc::new(snapshots::Saver::new(config.clone(), engine));
     if let Some(snapshot) = saver.save_if_upgraded().await? {
         host::progress::step(format!("saved {}", snapshot.path.display()));

@@ -64,6 +64,7 @@ impl AgentFlags {
             pod_manifest_path: self.pod_manifest_path,
             cgroup_root: self.cgroup_root,
             components: self.node,
+            version: crate::release::version(),
             ..node::Config::default()
         };
 

@@ -80,6 +80,7 @@ impl ServerFlags {
             pod_manifest_path: self.pod_manifest_path.clone(),
             cgroup_root: self.cgroup_root.clone(),
             components: self.node.clone(),
+            version: crate::release::version(),
             assumed: None,
         }
     }

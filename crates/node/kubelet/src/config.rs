@@ -142,6 +142,9 @@ pub struct Config {
     pub lone_node_lease_duration_seconds: Option<u32>,
     /// Whether this is the cluster's only node and its only server, so that nothing could act on a missed heartbeat.
     pub alone: client::Alone,
+    /// Facts about this process for the node's Lease, which then also has an `acquireTime`. Other kubelets remove that
+    /// and leave the annotations, so readers can tell when these are outdated.
+    pub lease_annotations: BTreeMap<String, String>,
     pub node_status_report_frequency: Duration,
     pub node_status_max_images: usize,
     pub container_log_monitor_interval: Duration,
@@ -286,6 +289,7 @@ impl Config {
             node_lease_duration_seconds: 40,
             lone_node_lease_duration_seconds: Some(240),
             alone: client::Alone::default(),
+            lease_annotations: BTreeMap::new(),
             node_status_report_frequency: Duration::from_secs(300),
             node_status_max_images: 50,
             container_log_monitor_interval: Duration::from_secs(10),

@@ -27,6 +27,7 @@ pub fn membership_config_at(flags: &ServerFlags, address: IpAddr) -> Result<Conf
         api_port: flags.https_listen_port,
         extra_names: flags.extra_names().into_iter().chain(addresses).collect(),
         version: release::version(),
+        installed_version: host::on_trial::installed_release(),
         server: flags.server.clone(),
         token: flags.token.clone(),
         token_file: flags.token_file.clone(),

@@ -6,9 +6,11 @@ use anyhow::Result;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::ResourceExt as _;
 use kube::api::ListParams;
+use membership::members::Server;
 use serde::Serialize;
 
 use super::redundancy::Redundancy;
+use super::releases::{self, Release};
 use super::{is_ready, print_details, print_section};
 use crate::cli::installation::Local;
 use crate::cli::node_check::{self, Finding};
@@ -29,6 +31,9 @@ pub struct Cluster {
     trash: Option<String>,
     backups: Vec<String>,
     pub redundancy: Option<Redundancy>,
+    releases: Vec<Release>,
+    #[serde(skip)]
+    node_objects: Vec<Node>,
     /// What the trial pod and the probes have found, which only this machine knows.
     #[serde(skip)]
     tried: Vec<Finding>,
@@ -65,15 +70,16 @@ impl Cluster {
         let is_own = |node: &Node| node.metadata.name.as_deref() == own_name;
         let can_try = local.plan.is_none() && nodes.iter().any(|node| is_own(node) && is_ready(node));
         let trying_pod = async {
+            let record = record.filter(|_| can_try)?;
             let tried =
-                node_check::try_pod(flags, record.filter(|_| can_try)?, &client, SERVICE_WITHIN).await;
+                node_check::try_pod(&flags.run_dir, &flags.disable, record, &client, SERVICE_WITHIN).await;
             tried.unwrap_or_else(|error| Some(Finding::Problem(format!("{error:#}"))))
         };
         let trying_peers = async {
             let absent = health::absent_nodes(&client).await;
             let present =
                 Vec::from_iter(nodes.iter().filter(|node| !absent.contains_key(&node.name_any())).cloned());
-            node_check::peers::check(flags, &present)
+            node_check::peers::check(&flags.run_dir, &flags.disable, &present)
                 .await
                 .unwrap_or_else(|error| vec![Finding::Unknown(format!("cannot try other nodes: {error:#}"))])
         };
@@ -98,8 +104,16 @@ impl Cluster {
             backups: backup::summary(config).await?,
             tried,
             redundancy: None,
+            releases: Vec::new(),
             secrets: secrets_encrypt::status(&flags.data_dir).await,
+            node_objects: nodes,
         })
+    }
+
+    /// Adds which release each node and each of the `servers` runs.
+    pub async fn read_releases(&mut self, client: &kube::Client, servers: &[Server]) {
+        let servers = Vec::from_iter(servers.iter().map(|server| (server.name.as_str(), &server.about)));
+        self.releases = releases::read(client, &self.node_objects, &servers).await;
     }
 
     /// What this machine has found, unless a problem in the report may account for it. The details show it in any case.
@@ -114,6 +128,7 @@ impl Cluster {
             print_details(findings);
         }
 
+        print_section("releases", releases::lines(&self.releases));
         print_section("pods", [format!("{} ({} running)", self.pods.total, self.pods.running)]);
         print_section("runtime", &self.runtime);
         print_section("network", &self.network);

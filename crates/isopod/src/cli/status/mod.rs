@@ -4,6 +4,7 @@ mod broken;
 mod cluster;
 mod control_plane;
 mod redundancy;
+mod releases;
 mod tasks;
 mod this_machine;
 
@@ -243,6 +244,7 @@ impl Status {
 
         let cluster = self.cluster.insert(cluster.context("the checks of nodes and pods did not end")??);
         cluster.redundancy = Redundancy::read(local, &client, &control_plane.members).await;
+        cluster.read_releases(&client, &control_plane.members).await;
         Ok(())
     }
 }

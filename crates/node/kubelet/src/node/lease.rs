@@ -1,5 +1,6 @@
 //! The node's heartbeat: its Lease in `kube-node-lease`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -82,8 +83,10 @@ async fn renew(
     };
 
     let exists = lease.is_some();
+    let acquired = lease.as_ref().and_then(|lease| lease.spec.as_ref()?.acquire_time.clone());
     let node_uid = deps.node_informer.get("", name).map(|node| node.uid().to_owned());
     let lease = renewed(lease.unwrap_or_default(), name, node_uid, seconds);
+    let lease = annotated(lease, &deps.config.lease_annotations, acquired);
     match exists {
         true => answered(deps, leases.replace(name, &PostParams::default(), &lease)).await,
         false => answered(deps, leases.create(&PostParams::default(), &lease)).await,
@@ -111,6 +114,16 @@ fn renewed(mut lease: Lease, name: &str, node_uid: Option<String>, seconds: u32)
         renew_time: Some(MicroTime(Timestamp::now())),
         ..LeaseSpec::default()
     });
+    lease
+}
+
+/// Adds [`Config::lease_annotations`]. `acquired` is the time that the Lease had before this renewal.
+fn annotated(mut lease: Lease, annotations: &BTreeMap<String, String>, acquired: Option<MicroTime>) -> Lease {
+    if !annotations.is_empty() {
+        lease.metadata.annotations.get_or_insert_default().extend(annotations.clone());
+        let spec = lease.spec.get_or_insert_default();
+        spec.acquire_time = acquired.or_else(|| spec.renew_time.clone());
+    }
     lease
 }
 
