@@ -3,9 +3,9 @@
 
 use std::fs::{self, File};
 use std::process::ExitCode;
-use std::time::Instant;
 
 use clap::Parser;
+use libtest_mimic::{Arguments, Completion, Failed, Trial};
 
 use super::Sandbox;
 
@@ -27,102 +27,61 @@ impl Test {
         Test { name: name.to_owned(), run: Box::new(run), prepare: || (), ignored: None }
     }
 
-    fn why_ignored(&self) -> Option<&'static str> {
-        self.ignored.or(prerequisites::opted_out().then_some("ISOPOD_SYSTEM_TESTS is off"))
+    fn into_trial(self, arguments: &Arguments) -> Trial {
+        let Test { name, prepare, ignored, .. } = self;
+        let ignored = ignored.or(prerequisites::opted_out().then_some("ISOPOD_SYSTEM_TESTS is off"));
+        // The harness prints no reason for a test with its flag, so that is set only where it selects tests.
+        let is_flagged = ignored.is_some() && (arguments.list || arguments.ignored);
+        let why_left_out = ignored.filter(|_| !(arguments.ignored || arguments.include_ignored));
+
+        let trial = Trial::ignorable_test(name.clone(), move || match why_left_out {
+            Some(why) => Ok(Completion::ignored_with(why)),
+            None => run_in_sandbox(&name, prepare),
+        });
+        trial.with_ignored_flag(is_flagged)
+    }
+}
+
+fn run_in_sandbox(name: &str, prepare: fn()) -> Result<Completion, Failed> {
+    if !(prerequisites::root() && PROGRAMS.into_iter().all(prerequisites::program)) {
+        return Ok(Completion::ignored_with("this machine cannot run it"));
     }
 
-    fn passes(&self) -> bool {
-        let images = super::images();
-        fs::create_dir_all(&images).expect("make the directory of images");
-        let lock = File::open(&images).expect("open the directory of images");
-        lock.lock().expect("wait for the downloads of other tests");
-        testkit::example_images::build(&images).expect("build the example's images");
-        (self.prepare)();
-        drop(lock);
+    let images = super::images();
+    fs::create_dir_all(&images).expect("make the directory of images");
+    let lock = File::open(&images).expect("open the directory of images");
+    lock.lock().expect("wait for the downloads of other tests");
+    testkit::example_images::build(&images).expect("build the example's images");
+    prepare();
+    drop(lock);
 
-        super::run_again_inside(&["--exact", &self.name])
-    }
+    let has_passed = super::run_again_inside(&["--exact", name]);
+    if has_passed { Ok(Completion::Completed) } else { Err(Failed::without_message()) }
 }
 
 #[derive(Parser)]
-struct Arguments {
-    /// Choose the tests whose names contain one of these
-    filters: Vec<String>,
-    /// Leave out the tests whose names contain this
-    #[arg(long)]
-    skip: Vec<String>,
-    /// Compare whole names
-    #[arg(long)]
-    exact: bool,
-    /// Choose only the ignored tests
-    #[arg(long)]
-    ignored: bool,
-    /// Run the ignored tests too
-    #[arg(long)]
-    include_ignored: bool,
-    /// Print the names instead of running the tests
-    #[arg(long)]
-    list: bool,
-    /// No effect: output is always shown
-    #[arg(long = "nocapture", short = 'q', aliases = ["no-capture", "show-output", "quiet"], action = clap::ArgAction::Count)]
-    _output: u8,
-    /// No effect: tests run one by one, and print plain text
-    #[arg(long = "format", aliases = ["color", "test-threads"])]
-    _style: Vec<String>,
-}
-
-impl Arguments {
-    fn chooses(&self, test: &Test) -> bool {
-        let matches =
-            |filter: &String| if self.exact { test.name == *filter } else { test.name.contains(filter) };
-
-        (self.filters.is_empty() || self.filters.iter().any(matches))
-            && !self.skip.iter().any(matches)
-            && (!self.ignored || test.why_ignored().is_some())
-    }
+struct CommandLine {
+    #[command(flatten)]
+    arguments: Arguments,
+    /// Further filters, as the standard harness takes them
+    more_filters: Vec<String>,
 }
 
 pub fn main(mut tests: Vec<Test>) -> ExitCode {
-    let arguments = Arguments::parse();
-    tests.retain(|test| arguments.chooses(test));
+    let CommandLine { mut arguments, more_filters } = CommandLine::parse();
+    let filters: Vec<String> = arguments.filter.take().into_iter().chain(more_filters).collect();
+    tests.retain(|Test { name, .. }| {
+        let matches = |filter: &String| if arguments.exact { name == filter } else { name.contains(filter) };
+        filters.is_empty() || filters.iter().any(matches)
+    });
 
-    let has_passed = if arguments.list {
-        tests.iter().for_each(|test| println!("{}: test", test.name));
-        true
-    } else if let Some(sandbox) = Sandbox::around_this_process() {
-        let [test] = &tests[..] else { panic!("{} tests are named {:?}", tests.len(), arguments.filters) };
-        (test.run)(&sandbox)
-    } else {
-        run_each(&tests, arguments.ignored || arguments.include_ignored)
-    };
-
-    if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-fn run_each(tests: &[Test], runs_ignored: bool) -> bool {
-    let verdict = |has_passed| if has_passed { "ok" } else { "FAILED" };
-    let (mut passed, mut failed, mut ignored) = (0, 0, 0);
-    println!("\nrunning {} tests", tests.len());
-
-    for test in tests {
-        if let Some(why) = test.why_ignored().filter(|_| !runs_ignored) {
-            println!("test {} ... ignored, {why}", test.name);
-            ignored += 1;
-            continue;
-        }
-
-        if !(prerequisites::root() && PROGRAMS.into_iter().all(prerequisites::program)) {
-            println!("test {} ... ignored, this machine cannot run it", test.name);
-            ignored += 1;
-            continue;
-        }
-
-        let begun = Instant::now();
-        let has_passed = test.passes();
-        println!("test {} ... {} ({:.1} s)", test.name, verdict(has_passed), begun.elapsed().as_secs_f64());
-        if has_passed { passed += 1 } else { failed += 1 }
+    if let Some(sandbox) = Sandbox::around_this_process() {
+        let [test] = &tests[..] else { panic!("{} tests are named {filters:?}", tests.len()) };
+        return if (test.run)(&sandbox) { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
 
-    println!("\ntest result: {}. {passed} passed; {failed} failed; {ignored} ignored", verdict(failed == 0));
-    failed == 0
+    // A sandbox is named after this process, so only one can exist at a time.
+    arguments.test_threads = Some(1);
+    let trials = tests.into_iter().map(|test| test.into_trial(&arguments)).collect();
+    libtest_mimic::run(&arguments, trials).exit_code()
 }
