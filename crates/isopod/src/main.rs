@@ -28,6 +28,8 @@
 
 mod allocator;
 mod cli;
+#[cfg(test)]
+mod outside_program;
 mod release;
 mod server;
 mod settings;

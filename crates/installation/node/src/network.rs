@@ -92,12 +92,7 @@ pub fn start_on_node(
         keep_removed(components, "load-balancers", service_lb::cleanup);
     }
     if let Some(access) = clients.ingress.filter(|_| settings.has(Part::Ingress)) {
-        let config = ingress::Config {
-            node_name: node.name.clone(),
-            node_ips: node.addresses.clone(),
-            http_port: 80,
-            https_port: 443,
-        };
+        let config = ingress::Config::new(&node.name, node.addresses.clone());
         let (client, ports) = (access.client.clone(), [config.http_port, config.https_port]);
         let keeper = Edge::Ingress.keep_running(
             components,

@@ -9,17 +9,13 @@ use tokio::sync::watch;
 use super::ApiConfig;
 use super::maintenance::Signers;
 
-/// Follows the users of the Ingress proxy and of cluster DNS, and needs no account either.
-const USER: u32 = 65522;
-
 pub fn start(components: &mut Supervisor, api: &ApiConfig, signers: watch::Receiver<Signers>, admin: Client) {
-    let config = helm_controller::Config {
-        server_name: api.node_name.clone(),
-        api_url: api.local_url.clone(),
-        api_ca: Arc::new(move || signers.borrow().ca.clone()),
-        static_dir: api.data_dir.join("static"),
-        user: USER,
-    };
+    let config = helm_controller::Config::new(
+        &api.node_name,
+        &api.local_url,
+        Arc::new(move || signers.borrow().ca.clone()),
+        api.data_dir.join("static"),
+    );
     components.keep_running("helm-controller", move |shutdown| {
         helm_controller::run(config.clone(), admin.clone(), shutdown)
     });
@@ -80,13 +76,7 @@ mod tests {
         let labelled = json!({"metadata": {"name": "a", "labels": {"isopod.io/helm-values": "true"}}});
         send(tenant, "POST", SECRETS, labelled.clone()).await.unwrap();
 
-        let config = helm_controller::Config {
-            server_name: "a".into(),
-            api_url: String::new(),
-            api_ca: Arc::new(String::new),
-            static_dir: servers.data_dir(0),
-            user: USER,
-        };
+        let config = helm_controller::Config::new("a", "", Arc::new(String::new), servers.data_dir(0));
         tokio::spawn(helm_controller::run(config, admin.clone(), CancellationToken::new()));
         let [chart_path, secret_path] = [CHARTS, SECRETS].map(|collection| format!("{collection}/a"));
         let reports = async |text: &str| {
