@@ -96,7 +96,7 @@ fn main() -> ExitCode {
         .build();
     let outcome = match runtime {
         Ok(runtime) => {
-            runtime.spawn(host::watchdog::run());
+            runtime.spawn(node::watchdog::run());
             let outcome = runtime.block_on(async {
                 if let Some(relay) = relay {
                     relay.start()?;

@@ -15,6 +15,7 @@ use crate::agreement;
 use crate::discovery::{self, server_url};
 use crate::life;
 use crate::members::{Joined, Joining, PATH};
+use crate::protocol;
 use crate::token::{self, ServerToken};
 use crate::{Config, ENCRYPTION_FLAG};
 
@@ -61,10 +62,9 @@ pub async fn find_willing(config: &Config, known: &[String]) -> Result<String> {
     // Servers of earlier releases refuse this form after they have accepted the token, and do not take it for a join.
     let tokens = tokens(config)?;
     let body = &json!({ "check": joining(config) });
-    let is_earlier_release = |error: &anyhow::Error| format!("{error:#}").contains("missing field `name`");
     let asked = first_of(&servers, &tokens, |server, token| async move {
         match request::<Value>(config, server, token, body).await {
-            Err(error) if !is_earlier_release(&error) => Err(error),
+            Err(error) if !error.is::<UnknownRequest>() => Err(error),
             _ => Ok(()),
         }
     });
@@ -135,6 +135,7 @@ fn joining(config: &Config) -> Joining {
 fn is_final(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
         cause.is::<Refused>()
+            || cause.is::<UnknownRequest>()
             || matches!(cause.downcast_ref(), Some(kube::Error::Api(status)) if (400..500).contains(&status.code) && status.code != 429)
     })
 }
@@ -142,6 +143,11 @@ fn is_final(error: &anyhow::Error) -> bool {
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Refused(String);
+
+/// The server's release is too old for the request.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct UnknownRequest(String);
 
 /// The cluster cannot take a new member at present.
 #[derive(Debug, thiserror::Error)]
@@ -164,7 +170,7 @@ async fn request<T: DeserializeOwned>(
     }
 
     let client = discovery::pinned_client(server, &authorities, &token.pin, &token.password)?;
-    let body = serde_json::to_vec(body)?;
+    let body = serde_json::to_vec(&protocol::stating_version(body.clone()))?;
     let request =
         http::Request::post(PATH).header(http::header::CONTENT_TYPE, "application/json").body(body)?;
     match client.request(request).await {
@@ -176,6 +182,9 @@ async fn request<T: DeserializeOwned>(
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => bail!(Refused(format!(
             "{server} is a single-server cluster. Restart it with --cluster-init to let others join"
         ))),
+        Err(kube::Error::Api(status)) if protocol::is_unknown_request(&status.reason, &status.message) => {
+            bail!(UnknownRequest(status.message))
+        }
         Err(kube::Error::Api(status)) if matches!(status.code, 400 | 409) => bail!(Refused(status.message)),
         Err(kube::Error::Api(status)) if status.code == 503 => bail!(Deferred(status.message)),
         joined => joined.with_context(|| format!("request membership from {server}")),

@@ -20,6 +20,7 @@ pub mod join;
 pub mod join_token;
 pub mod life;
 pub mod members;
+mod protocol;
 mod store;
 pub mod tasks;
 pub mod token;
@@ -27,4 +28,4 @@ pub mod version;
 
 pub use config::{Config, ENCRYPTION_FLAG, PEER_PORT, Progress, Settings, url};
 pub use life::{is_member, store_version};
-pub use store::{check_resettable, follow_members, open, reset, take_seat};
+pub use store::{check_resettable, follow_members, keyring_members, open, reset, take_seat};

@@ -11,13 +11,13 @@ use etcd::cluster::members::{Record, is_majority};
 use etcd::rpc::Member;
 use http::Method;
 use pki::keyring::{self, Keyring};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 pub use crate::health::Server;
+use crate::protocol::read;
 use crate::store::{label, remember_peers};
 use crate::{Config, Settings, agreement, health};
 
@@ -272,10 +272,6 @@ where
             outcome => return outcome,
         }
     }
-}
-
-fn read<T: DeserializeOwned>(body: &Bytes) -> Result<T, Status> {
-    serde_json::from_slice(body).map_err(|error| Status::bad_request(format!("invalid request: {error}")))
 }
 
 fn value(answer: &impl Serialize) -> Result<Value, Status> {

@@ -1,5 +1,6 @@
 //! This server's member of the replicated store: opening it, becoming a voter, and resetting the cluster to it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -8,7 +9,7 @@ use etcd::cluster::members::{Record, is_majority};
 use etcd::cluster::{QuorumAlive, WeakEngine};
 use etcd::rpc::Member;
 use etcd::server::{Peering, Prepared, Tls};
-use pki::Pki;
+use pki::{Pki, keyring};
 use tokio_util::sync::CancellationToken;
 
 use crate::{Config, PEER_PORT, about, agreement, life};
@@ -238,5 +239,14 @@ pub async fn follow_members(config: Config, engine: WeakEngine, own: u64) {
         {
             tracing::warn!(data_dir = %config.data_dir.display(), "failed to save the list of servers in the data directory: {error:#}");
         }
+    }
+}
+
+/// The store's members, for the keyring.
+pub fn keyring_members(own: Arc<Member>) -> keyring::Members {
+    let describe = |Record { id, name, peer_urls, .. }| keyring::Member { id, name, peer_urls };
+    keyring::Members {
+        own_id: own.header.member_id,
+        list: Box::new(move || own.engine.members().into_iter().map(describe).collect()),
     }
 }

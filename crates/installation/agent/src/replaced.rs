@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kube_apiserver::authentication::node_holder::REPLACED;
+use client::node_identity::REPLACED;
 use tokio_util::sync::CancellationToken;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);

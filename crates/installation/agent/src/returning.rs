@@ -1,10 +1,10 @@
 //! Renews the node's certificate after it has expired, as on a machine that was off for months. The expired certificate
-//! and its key are the proof; [`returning_node`] has the servers' rules.
+//! and its key are the proof; the API server's `authentication::returning_node` has the rules.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kube_apiserver::authentication::returning_node;
+use client::node_identity::{CANNOT_RETURN, RETURN_PATH};
 use membership::discovery::Failure;
 use pki::Pair;
 
@@ -44,7 +44,7 @@ async fn renew_at(server: &str, certificates: &Certificates, expired: &Pair) -> 
             .await?;
     let request = certificates
         .with_subject(Identity::Node, |subject| pki::certificate::request_with(subject, &expired.key))?;
-    let request = http::Request::post(returning_node::PATH).body(request.into_bytes())?;
+    let request = http::Request::post(RETURN_PATH).body(request.into_bytes())?;
 
     let answer = tokio::time::timeout(ANSWERED_WITHIN, client.request_text(request)).await;
     let certificate = answer.with_context(|| format!("{server} does not answer"))??;
@@ -64,7 +64,7 @@ fn obstacle(errors: Vec<anyhow::Error>) -> Obstacle {
         Some(kube::Error::Api(status)) if status.code == 401 => Some(status),
         _ => None,
     }));
-    let explained = refusals.iter().find(|status| status.reason == returning_node::CANNOT_RETURN);
+    let explained = refusals.iter().find(|status| status.reason == CANNOT_RETURN);
     Obstacle::Other(match (explained, refusals.is_empty()) {
         (Some(status), _) => Failure::Refused(status.message.clone()),
         (None, false) => Failure::Refused(
@@ -80,7 +80,7 @@ fn obstacle(errors: Vec<anyhow::Error>) -> Obstacle {
 
 #[cfg(test)]
 mod tests {
-    use kube_apiserver::authentication::node_holder::REPLACED;
+    use client::node_identity::REPLACED;
 
     use super::*;
 
@@ -97,10 +97,7 @@ mod tests {
             (vec![away()], "Unavailable"),
             (vec![answer(404, ""), answer(403, ""), answer(503, "")], "Unavailable"),
             (vec![away(), answer(401, "Unauthorized")], "its CA was revoked"),
-            (
-                vec![answer(401, "Unauthorized"), answer(401, returning_node::CANNOT_RETURN)],
-                "Refused(\"said\")",
-            ),
+            (vec![answer(401, "Unauthorized"), answer(401, CANNOT_RETURN)], "Refused(\"said\")"),
             (vec![answer(401, "Unauthorized"), answer(401, REPLACED)], "Replaced"),
         ] {
             let found = format!("{:?}", obstacle(errors));

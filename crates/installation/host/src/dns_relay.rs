@@ -59,7 +59,7 @@ pub async fn stop(directory: &Path) -> Result<()> {
         process::end(pid, ENDS_WITHIN, || run_dir::server(directory) == Some(pid)).await?;
     }
     if directory.exists() {
-        kubelet::files::remove_tree(directory).with_context(|| format!("delete {}", directory.display()))?;
+        mounts::remove_tree(directory).with_context(|| format!("delete {}", directory.display()))?;
     }
     Ok(())
 }

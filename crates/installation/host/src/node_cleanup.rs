@@ -3,8 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-pub use kubelet::mount_table::as_mounted;
-use kubelet::pod_logs;
+pub use mounts::as_mounted;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 /// The directories below which a node mounts. Excludes the user's own mounts of them or of the data directory.
@@ -36,7 +35,7 @@ pub fn unmount_below(directories: &[PathBuf]) -> Result<Vec<PathBuf>> {
 
 /// Returns whether the mount is gone. The last unmount of a file system takes effect at once, and then waits for the storage.
 fn detach(path: &Path) -> bool {
-    match kubelet::bounded::call_once(path, |path| Ok(umount2(path, MntFlags::MNT_DETACH)?)) {
+    match mounts::bounded::call_once(path, |path| Ok(umount2(path, MntFlags::MNT_DETACH)?)) {
         Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {
             tracing::warn!(%error, "stopped waiting for an unmount; cached writes may not have reached the storage");
             mounts().is_ok_and(|mounts| mounts.iter().all(|mount| mount != path))
@@ -47,7 +46,7 @@ fn detach(path: &Path) -> bool {
 
 /// All mount points.
 pub fn mounts() -> Result<Vec<PathBuf>> {
-    Ok(kubelet::mount_table::mount_points_below(Path::new("/"))?)
+    Ok(mounts::mount_points_below(Path::new("/"))?)
 }
 
 fn hierarchies() -> impl Iterator<Item = PathBuf> {
@@ -86,56 +85,4 @@ fn remove_cgroup(path: &Path) {
         }
     }
     let _ = std::fs::remove_dir(path);
-}
-
-/// Removes the logs of the pods that a data directory knows, and the links to them.
-pub fn remove_pod_logs(data_dir: &Path) {
-    // Only root has a node.
-    if !nix::unistd::geteuid().is_root() {
-        return;
-    }
-
-    let root = data_dir.join("kubelet");
-    let (uids, default) = (pod_logs::known_pods(&root), Path::new("/var/log/pods"));
-    // A configured directory may be the user's own, so it stays even if it is empty.
-    for logs in pod_logs::known_directories(&root).iter().filter(|logs| *logs != default) {
-        if let Err(error) = pod_logs::remove(&root, logs, &uids) {
-            tracing::warn!(directory = %logs.display(), %error, "failed to remove the logs of pods");
-        }
-    }
-    remove_logs_of(&root, &uids, default);
-}
-
-fn remove_logs_of(root: &Path, uids: &[String], logs: &Path) {
-    if let Err(error) = pod_logs::remove(root, logs, uids) {
-        tracing::warn!(directory = %logs.display(), %error, "failed to remove the logs of pods");
-    }
-    for directory in [&logs.with_file_name("containers"), logs] {
-        // Removed only if it holds no other logs.
-        let _ = std::fs::remove_dir(directory);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn only_logs_of_own_pods_are_removed() {
-        let directory = tempfile::tempdir().unwrap();
-        let (logs, links) = (directory.path().join("pods"), directory.path().join("containers"));
-        for pod in ["default_a_uid-1", "default_b_uid-2"] {
-            std::fs::create_dir_all(logs.join(pod)).unwrap();
-            std::fs::create_dir_all(&links).unwrap();
-            std::os::unix::fs::symlink(logs.join(pod), links.join(pod)).unwrap();
-        }
-        super::remove_logs_of(directory.path(), &["uid-1".into()], &logs);
-        let left = |path: &std::path::Path| -> Vec<_> {
-            std::fs::read_dir(path).unwrap().map(|e| e.unwrap().file_name()).collect()
-        };
-        assert_eq!(
-            (left(&logs), left(&links)),
-            (vec!["default_b_uid-2".into()], vec!["default_b_uid-2".into()])
-        );
-        super::remove_logs_of(directory.path(), &["uid-2".into()], &logs);
-        assert!(!logs.exists() && !links.exists());
-    }
 }

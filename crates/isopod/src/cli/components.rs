@@ -97,7 +97,7 @@ pub async fn run(component: Component, flag_values: FlagValues) -> Result<()> {
         }
         Component::Kubelet { flags, data_dir, run_dir, trash_retention } => {
             let mut config = kubelet::Config::new(host_name()?, data_dir, run_dir);
-            config.heartbeat = host::watchdog::KUBELET.clone();
+            config.heartbeat = node::watchdog::KUBELET.clone();
             config.trash_retention = trash_retention;
             flags.apply(&mut config)?;
             config.flag_values = flag_values;

@@ -326,7 +326,7 @@ fn delete(data_dir: &Path, run_dir: &Path, kubeconfig: &Path) -> Result<()> {
     if has_own_ca || host::witness::names(kubeconfig, data_dir).unwrap_or(false) {
         std::fs::remove_file(kubeconfig).with_context(|| format!("delete {}", kubeconfig.display()))?;
     }
-    node_cleanup::remove_pod_logs(data_dir);
+    node::pod_logs::remove(data_dir);
     let existed = data_dir.exists();
     let mut left = purge::delete(data_dir)?;
     left.extend(purge::delete_entries(run_dir, |name| run_dir::ENTRIES.contains(&name))?);

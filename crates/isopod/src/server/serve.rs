@@ -89,8 +89,8 @@ async fn open_keyring(config: &membership::Config, opened: &store::Opened) -> Re
     if !config.may_have_others {
         return Ok(Keyring::single(&config.data_dir));
     }
-    Ok(Keyring::shared(&config.data_dir, config.name.clone(), opened.store.clone(), opened.member.clone())
-        .await?)
+    let members = opened.member.clone().map(membership::keyring_members);
+    Ok(Keyring::shared(&config.data_dir, config.name.clone(), opened.store.clone(), members).await?)
 }
 
 /// A server whose store is open and whose keys are current.

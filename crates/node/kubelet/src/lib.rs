@@ -64,7 +64,7 @@ use tokio_util::sync::CancellationToken;
 pub use component::inotify;
 pub use config::{Config, Flags, RuntimeReady};
 pub use host::heartbeat::Heartbeat;
-pub use host::{bounded, files, mount_table};
+pub use host::{bounded, files};
 pub use model::sysctls::refusal as sysctl_refusal;
 pub use node::trial;
 pub use plugins::grpc;

@@ -9,7 +9,9 @@ use std::time::Duration;
 use crate::aside::{BringBack, Replaced};
 use crate::exclusions::Exclusions;
 pub use crate::protocol::ArchiveReader;
-use crate::protocol::{Connection, HostPathState, Images, Message, Place, Placed, unexpected};
+use crate::protocol::{
+    Connection, HostPathState, Images, Message, Place, Placed, UnknownRequest, is_caused_by, unexpected,
+};
 
 /// A node that works says so every second.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
@@ -28,7 +30,7 @@ fn request(stream: UnixStream, message: &Message) -> io::Result<Connection> {
 /// `None` if the node's release does not know the request.
 pub(crate) fn unless_unknown(answer: io::Result<Message>) -> io::Result<Option<Message>> {
     match answer {
-        Err(error) if error.to_string().starts_with("unknown variant") => Ok(None),
+        Err(error) if is_caused_by::<UnknownRequest>(&error) => Ok(None),
         answer => answer.map(Some),
     }
 }

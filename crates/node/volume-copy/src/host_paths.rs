@@ -5,6 +5,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use mounts::{Mount, MountTable};
+
 use crate::content::{Hasher, Piece};
 use crate::protocol::HostPathState;
 
@@ -129,7 +131,7 @@ pub fn examine(path: &Path) -> io::Result<HostPathState> {
             || (file_system == FUSE && is_remote_fuse(&metadata)?),
         is_empty: metadata.is_dir() && is_empty(path)?,
         identity: Some(identity(path, &metadata)?),
-        inner_mounts: mounts_below(&missing.real_path, &mount_table()?),
+        inner_mounts: mounts_below(&missing.real_path, &MountTable::read()?),
         ..missing
     })
 }
@@ -137,7 +139,7 @@ pub fn examine(path: &Path) -> io::Result<HostPathState> {
 /// Whether a directory has no more than a new file system has, and the directories that pods' mounts create.
 /// The files of another disk within it do not count.
 pub fn is_empty(directory: &Path) -> io::Result<bool> {
-    is_empty_without(directory, &mounts_below(&resolve(directory)?, &mount_table()?))
+    is_empty_without(directory, &mounts_below(&resolve(directory)?, &MountTable::read()?))
 }
 
 fn is_empty_without(directory: &Path, inner_mounts: &[String]) -> io::Result<bool> {
@@ -171,35 +173,27 @@ fn identity(path: &Path, metadata: &fs::Metadata) -> io::Result<String> {
     Ok(format!("{}-{origin}", metadata.ino()))
 }
 
-pub(crate) fn mount_table() -> io::Result<String> {
-    Ok(String::from_utf8_lossy(&fs::read("/proc/self/mountinfo")?).into_owned())
-}
-
-pub(crate) fn mounts_below(directory: &Path, table: &str) -> Vec<String> {
-    let below = |line: &str| {
-        let kind = line.split_once(" - ")?.1.split(' ').next()?;
-        let escaped = line.split(' ').nth(4)?;
-        let point = escaped
-            .replace("\\040", " ")
-            .replace("\\011", "\t")
-            .replace("\\012", "\n")
-            .replace("\\134", "\\");
-        let inner = Path::new(&point).strip_prefix(directory).ok()?.to_str()?;
+pub(crate) fn mounts_below(directory: &Path, table: &MountTable) -> Vec<String> {
+    let below = |mount: Mount<'_>| {
+        let inner = mount.point.strip_prefix(directory).ok()?.to_string_lossy();
 
         // ZFS mounts a snapshot whenever someone looks into it.
-        let has_data = !WITHOUT_DATA.contains(&kind) && !point.contains("/.zfs/");
-        (has_data && !inner.is_empty()).then(|| inner.to_owned())
+        let has_data =
+            !is_of_type(&mount, &WITHOUT_DATA) && !mount.point.to_string_lossy().contains("/.zfs/");
+        (has_data && !inner.is_empty()).then(|| inner.into_owned())
     };
-    table.lines().filter_map(below).collect()
+    table.mounts().filter_map(below).collect()
 }
 
 fn is_remote_fuse(metadata: &fs::Metadata) -> io::Result<bool> {
     let device = metadata.dev();
     let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    Ok(mount_table()?
-        .lines()
-        .filter(|mount| mount.split(' ').nth(2) == Some(&device))
-        .any(|mount| mount.split(' ').any(|field| REMOTE_FUSE.contains(&field))))
+    let table = MountTable::read()?;
+    Ok(table.mounts().any(|mount| mount.device == device.as_bytes() && is_of_type(&mount, &REMOTE_FUSE)))
+}
+
+fn is_of_type(mount: &Mount<'_>, types: &[&str]) -> bool {
+    types.iter().any(|name| name.as_bytes() == mount.fs_type)
 }
 
 #[cfg(test)]
@@ -223,7 +217,7 @@ mod tests {
         let table =
             mounts.map(|(point, kind)| format!("2 1 8:0 / {point} rw shared:1 - {kind} a rw\n")).concat();
 
-        assert_eq!(mounts_below(Path::new("/srv"), &table), ["my photos"]);
+        assert_eq!(mounts_below(Path::new("/srv"), &MountTable(table.into())), ["my photos"]);
     }
 
     #[test]

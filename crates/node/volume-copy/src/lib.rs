@@ -35,6 +35,7 @@ pub mod mirror;
 pub mod mounted;
 mod node;
 pub mod occupant;
+mod older_releases;
 mod pack;
 mod place;
 pub mod plan;

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::exclusions::Exclusions;
 use crate::listing::{Listing, Record};
+use crate::older_releases;
 pub use crate::place::Place;
 use crate::replaced::{BringBack, Replaced};
 use crate::tree::CHUNK_BYTES;
@@ -22,6 +23,8 @@ use crate::wire::printable;
 
 /// The value of the `Upgrade` header that opens a connection.
 pub const PROTOCOL: &str = "isopod-volume-copy/1";
+/// Rises with each release that adds a request. Requests are never removed, so [`PROTOCOL`] stays.
+const VERSION: u32 = 2;
 
 const MESSAGE: u8 = b'm';
 const DATA: u8 = b'd';
@@ -213,6 +216,43 @@ pub enum Message {
     /// Tells a busy node from one that is gone.
     Working,
     Failed(String),
+    /// The node cannot read the request, and states its version. Only a newer server sends such a request, so no server
+    /// is too old for this answer.
+    UnknownRequest {
+        version: u32,
+    },
+}
+
+/// The error with which a node of this protocol version has refused a request that it does not know.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the node speaks version {0} of the protocol for copies, and does not know this request; upgrade the node"
+)]
+pub(crate) struct UnknownRequest(u32);
+
+/// The peer has sent a message that this release cannot decode.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read the peer's message with version {VERSION} of the protocol for copies: {0}")]
+struct Unreadable(serde_json::Error);
+
+/// Whether an error was made from an `E`.
+pub(crate) fn is_caused_by<E: std::error::Error + 'static>(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|cause| cause.is::<E>())
+}
+
+/// What a node tells the server about an error.
+fn failure(error: &io::Error) -> Message {
+    match is_caused_by::<Unreadable>(error) {
+        true => Message::UnknownRequest { version: VERSION },
+        false => Message::Failed(error.to_string()),
+    }
+}
+
+fn decode(payload: &[u8]) -> io::Result<Message> {
+    serde_json::from_slice(payload).map_err(|error| match error.is_data() {
+        true => io::Error::new(io::ErrorKind::InvalidData, Unreadable(error)),
+        false => error.into(),
+    })
 }
 
 /// For how long pods wait for a path.
@@ -321,7 +361,7 @@ impl Connection {
         self.send_frame(MESSAGE, &serde_json::to_vec(message)?)
     }
 
-    /// The next message. `Failed` is returned as an error.
+    /// The next message. `Failed` and `UnknownRequest` are returned as errors.
     pub fn receive(&self) -> io::Result<Message> {
         match self.receive_frame()? {
             Frame::Message(message) => Ok(message),
@@ -400,7 +440,7 @@ impl Connection {
         });
 
         if let Err(error) = &outcome
-            && self.send(&Message::Failed(error.to_string())).is_ok()
+            && self.send(&failure(error)).is_ok()
         {
             // Closing a connection with unread data would reset it, and could lose the message.
             let _ = io::copy(&mut &self.stream, &mut io::sink());
@@ -477,8 +517,12 @@ impl Connection {
 
             let mut payload = vec![0; length];
             self.read_exact(&mut payload)?;
-            match serde_json::from_slice(&payload)? {
+            match decode(&payload)? {
                 Message::Working => self.note_progress(),
+                Message::UnknownRequest { version } => return Err(io::Error::other(UnknownRequest(version))),
+                Message::Failed(why) if older_releases::is_unknown_request(&why) => {
+                    return Err(io::Error::other(UnknownRequest(older_releases::VERSION)));
+                }
                 Message::Failed(why) => return Err(io::Error::other(printable(&why))),
                 Message::End(mut report) => {
                     let texts = report
@@ -574,6 +618,26 @@ mod tests {
 
         let received = node.attend(|_| Ok(server.receive())).unwrap();
         assert_eq!(received.unwrap_err().to_string(), STALLED);
+    }
+
+    #[test]
+    fn a_node_states_its_version_only_for_a_request_that_it_does_not_know() {
+        for (request, is_unknown) in [
+            (r#"{"future":{"path":"/a"}}"#, true),
+            (r#"{"hold":{"path":"/a","hold":"Future"}}"#, true),
+            (r#"{"hold":"#, false),
+        ] {
+            let (node, server) = UnixStream::pair().unwrap();
+            let node = Connection::new(node);
+            let server = Connection::new(server);
+            server.send_frame(MESSAGE, request.as_bytes()).unwrap();
+            server.stream.shutdown(std::net::Shutdown::Write).unwrap();
+
+            node.attend(|_| node.receive()).unwrap_err();
+            let refusal = server.receive().unwrap_err();
+            assert_eq!(is_caused_by::<UnknownRequest>(&refusal), is_unknown, "{request}");
+            assert_eq!(refusal.to_string().contains(&format!("version {VERSION}")), is_unknown, "{refusal}");
+        }
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! A connection that reloads its client certificate when the files are rotated.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use tokio::sync::Mutex;
-use tokio::time::Instant;
+use transport::reload::Reloaded;
 
 use crate::ClientError;
 
@@ -21,20 +21,8 @@ pub(crate) async fn load(path: &Path) -> Result<kube::Config, ClientError> {
 /// Reconnects when the files have changed.
 pub(crate) struct ReloadingConnection<F> {
     kubeconfig: PathBuf,
-    /// Certificate and key.
-    files: Vec<PathBuf>,
     open: F,
-    state: Mutex<State>,
-}
-
-struct State {
-    client: kube::Client,
-    changed: Vec<Option<SystemTime>>,
-    next_check: Instant,
-}
-
-fn changed(files: &[PathBuf]) -> Vec<Option<SystemTime>> {
-    files.iter().map(|file| std::fs::metadata(file).and_then(|m| m.modified()).ok()).collect()
+    client: Mutex<Reloaded<kube::Client>>,
 }
 
 impl<F: Fn(kube::Config) -> Result<kube::Client, ClientError>> ReloadingConnection<F> {
@@ -49,40 +37,18 @@ impl<F: Fn(kube::Config) -> Result<kube::Client, ClientError>> ReloadingConnecti
         if files.is_empty() {
             return Ok(None);
         }
-        let changed = changed(&files);
-        let state =
-            State { client: open(config.clone())?, changed, next_check: Instant::now() + CHECK_INTERVAL };
-        Ok(Some(ReloadingConnection {
-            kubeconfig: kubeconfig.to_owned(),
-            files,
-            open,
-            state: Mutex::new(state),
-        }))
+
+        let client = Mutex::new(Reloaded::new(files, CHECK_INTERVAL, || open(config.clone()))?);
+        Ok(Some(ReloadingConnection { kubeconfig: kubeconfig.to_owned(), open, client }))
     }
 
     /// The client for the next request.
     pub(crate) async fn client(&self) -> kube::Client {
-        let mut state = self.state.lock().await;
-        let now = Instant::now();
-        if now < state.next_check {
-            return state.client.clone();
+        let mut client = self.client.lock().await;
+        if let Some(modified) = client.check() {
+            let outcome = load(&self.kubeconfig).await.and_then(&self.open);
+            client.replace(modified, outcome);
         }
-        state.next_check = now + CHECK_INTERVAL;
-        let changed = changed(&self.files);
-        if changed != state.changed {
-            match load(&self.kubeconfig).await.and_then(&self.open) {
-                Ok(client) => {
-                    tracing::info!("using the renewed client certificate");
-                    (state.client, state.changed) = (client, changed);
-                }
-                // Certificate and key mismatch between their two writes.
-                Err(error) => tracing::warn!(
-                    kubeconfig = ?self.kubeconfig,
-                    %error,
-                    "failed to load the renewed client certificate; still using the old one"
-                ),
-            }
-        }
-        state.client.clone()
+        client.current().clone()
     }
 }

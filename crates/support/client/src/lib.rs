@@ -28,6 +28,7 @@ mod informers;
 mod json_api;
 pub mod kubeconfig;
 mod leader_election;
+pub mod node_identity;
 pub mod path;
 pub mod pod_admission;
 mod projection;

@@ -1,20 +1,18 @@
 //! Health and metrics over plain HTTP, for addresses that only the machine itself or a load balancer reaches.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use futures::FutureExt as _;
+use http::{HeaderValue, Method, Response, StatusCode, header};
 use http_body_util::Full;
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use transport::accept::Connections;
+use transport::http1;
 
 const CONNECTIONS_MAX: usize = 32;
 /// Covers request and response, so that a slow client cannot block others.
@@ -71,37 +69,24 @@ pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Serves until `shutdown`.
 pub async fn serve(listener: TcpListener, handler: Handler, shutdown: CancellationToken) {
-    let mut connections = JoinSet::new();
-    loop {
-        tokio::select! {
-            () = shutdown.cancelled() => break,
-            Some(_) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                Ok((stream, _)) => drop(connections.spawn(answer(stream, handler.clone()))),
-                // Most likely out of file descriptors: wait for some to be closed.
-                Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
-            },
-        }
-    }
-    connections.shutdown().await;
+    let serve = |stream| answer(stream, handler.clone()).boxed();
+    let name = "a port for health or metrics";
+    Connections::new(CONNECTIONS_MAX).serve(listener, name, &shutdown, Duration::ZERO, serve).await;
 }
 
 async fn answer(stream: TcpStream, handler: Handler) {
-    let service = service_fn(move |request: Request<Incoming>| {
+    let mut options = http1::options();
+    // Scripts read until the connection ends.
+    options.keep_alive(false);
+
+    let serving = http1::serve(stream, options, move |request| {
         let answer = match *request.method() {
             Method::GET | Method::HEAD => handler(request.uri().path()),
             _ => Answer::text(405, "method not allowed\n"),
         };
-        std::future::ready(Ok::<_, Infallible>(answer.response(request.headers().get(header::ACCEPT))))
+        std::future::ready(answer.response(request.headers().get(header::ACCEPT)))
     });
-    let mut http = hyper::server::conn::http1::Builder::new();
-    // Scripts read until the connection ends.
-    http.keep_alive(false).header_read_timeout(None);
-    let served =
-        tokio::time::timeout(REQUEST_TIMEOUT, http.serve_connection(TokioIo::new(stream), service)).await;
-    if let Ok(Err(error)) = served {
-        tracing::debug!(%error, "a connection for health or metrics ended");
-    }
+    let _ = tokio::time::timeout(REQUEST_TIMEOUT, serving).await;
 }
 
 #[cfg(test)]

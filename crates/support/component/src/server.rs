@@ -1,25 +1,23 @@
 //! Health, metrics and configuration of a component over HTTPS.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use client::Client;
+use futures::FutureExt as _;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use k8s_openapi::api::authorization::v1::{NonResourceAttributes, SubjectAccessReviewSpec};
 use metrics::{Families, Process};
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
+use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
+use transport::accept::Connections;
+use transport::http1;
 
 use crate::delegated::{Chain, Delegated, Unknown, presented};
 use crate::flags::Serving;
@@ -191,49 +189,27 @@ pub async fn serve(
     let callers = Delegated::new(client, serving.callers, serving.tls.client_ca.clone());
     let mut tls = Tls::new(serving.tls)?;
     let server = Arc::new(Server { diagnostics, callers, open_paths: serving.open_paths });
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let mut connections = JoinSet::new();
-    loop {
-        let slot = slots.clone().acquire_owned().await?;
-        let stream = tokio::select! {
-            () = shutdown.cancelled() => break,
-            accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => stream,
-                Err(error) => {
-                    tracing::warn!(%error, address = %serving.address, "failed to accept a connection to the health and metrics port");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                    continue;
-                }
-            },
-        };
-        while connections.try_join_next().is_some() {}
-        let (server, acceptor) = (server.clone(), tls.acceptor());
-        connections.spawn(async move {
-            let _slot = slot;
-            let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_LIMIT, acceptor.accept(stream)).await else {
-                return;
-            };
-            let chain = presented(stream.get_ref().1);
-            let service = service_fn(move |request: Request<Incoming>| {
-                let (server, chain) = (server.clone(), chain.clone());
-                async move {
-                    let answer = match server.authorize(&request, chain).await {
-                        Ok(()) => server.serve(&request),
-                        Err(refusal) => refusal,
-                    };
-                    Ok::<_, Infallible>(answer)
-                }
-            });
-            let connection = hyper::server::conn::http1::Builder::new()
-                .timer(TokioTimer::new())
-                .serve_connection(TokioIo::new(stream), service);
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "a connection ended");
-            }
-        });
-    }
-    connections.shutdown().await;
+
+    let serve = |stream| connection(server.clone(), tls.acceptor().accept(stream)).boxed();
+    let name = format!("the health and metrics port {}", serving.address);
+    Connections::new(CONNECTIONS_MAX).serve(listener, &name, &shutdown, Duration::ZERO, serve).await;
     Ok(())
+}
+
+async fn connection(server: Arc<Server>, handshake: tokio_rustls::Accept<TcpStream>) {
+    let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_LIMIT, handshake).await else { return };
+    let chain = presented(stream.get_ref().1);
+
+    let answer = move |request: Request<Incoming>| {
+        let (server, chain) = (server.clone(), chain.clone());
+        async move {
+            match server.authorize(&request, chain).await {
+                Ok(()) => server.serve(&request),
+                Err(refusal) => refusal,
+            }
+        }
+    };
+    http1::serve(stream, http1::options(), answer).await;
 }
 
 #[cfg(test)]

@@ -2,12 +2,13 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
+use transport::reload::Reloaded;
 use transport::tls::Version;
 
 #[derive(Clone, Debug, Default)]
@@ -27,49 +28,24 @@ pub struct Settings {
 
 pub struct Tls {
     settings: Settings,
-    current: TlsAcceptor,
-    /// When each file was last changed.
-    changed: Vec<Option<SystemTime>>,
+    config: Reloaded<Arc<rustls::ServerConfig>>,
 }
 
 impl Tls {
     pub fn new(settings: Settings) -> Result<Tls> {
-        let changed = settings.changed();
-        let current = TlsAcceptor::from(settings.config()?);
-        Ok(Tls { settings, current, changed })
+        let pair = settings.pair.iter().flat_map(|(certificate, key)| [certificate, key]);
+        let files = pair.chain(&settings.client_ca).cloned().collect();
+        let config = Reloaded::new(files, Duration::ZERO, || settings.config())?;
+        Ok(Tls { settings, config })
     }
 
     /// The acceptor for the next connection.
     pub fn acceptor(&mut self) -> TlsAcceptor {
-        let now = self.settings.changed();
-        if now != self.changed {
-            match self.settings.config() {
-                Ok(config) => {
-                    tracing::info!("reloaded the serving certificate");
-                    self.current = TlsAcceptor::from(config);
-                    self.changed = now;
-                }
-                // Certificate and key mismatch between their two writes; the next connection retries.
-                Err(error) => {
-                    tracing::warn!(
-                        certificate = self.settings.pair.as_ref().and_then(|(path, _)| path.to_str()),
-                        error = format!("{error:#}"),
-                        "failed to reload the serving certificate; the previous certificate stays in use"
-                    );
-                }
-            }
-        }
-        self.current.clone()
+        self.config.newest(|| self.settings.config()).clone().into()
     }
 }
 
 impl Settings {
-    fn changed(&self) -> Vec<Option<SystemTime>> {
-        let pair = self.pair.iter().flat_map(|(certificate, key)| [certificate, key]);
-        let files = pair.chain(&self.client_ca);
-        files.map(|file| std::fs::metadata(file).and_then(|m| m.modified()).ok()).collect()
-    }
-
     fn config(&self) -> Result<Arc<rustls::ServerConfig>> {
         let pair =
             self.pair.as_ref().filter(|(certificate, _)| !self.pair_is_requested || certificate.exists());
@@ -131,7 +107,7 @@ mod tests {
             let made = rcgen::generate_simple_self_signed(vec!["a".to_owned()]).unwrap();
             std::fs::write(&certificate, made.cert.pem()).unwrap();
             std::fs::write(&key, made.signing_key.serialize_pem()).unwrap();
-            let time = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
+            let time = std::time::UNIX_EPOCH + Duration::from_secs(seconds);
             std::fs::File::open(&certificate).unwrap().set_modified(time).unwrap();
         };
         write(1);

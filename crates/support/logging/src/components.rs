@@ -18,7 +18,7 @@ pub const COMPONENTS: Table = &[
     ("flannel", &["flannel", "cni"]),
     ("helm", &["helm_controller", "isopod::server::helm_chart"]),
     ("history", &["history", "isopod::server::history"]),
-    ("ingress", &["ingress", "isopod::server::acme"]),
+    ("ingress", &["ingress", "dns_challenge", "isopod::server::acme"]),
     ("kube-proxy", &["kube_proxy"]),
     (
         "kubelet",
@@ -67,6 +67,7 @@ pub const COMPONENTS: Table = &[
             "logging",
             "machine",
             "metrics",
+            "mounts",
             "netlink",
             "netwatch",
             "node",

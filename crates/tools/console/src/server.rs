@@ -4,17 +4,14 @@ use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use http::request::Parts;
 use http::{Method, StatusCode};
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use transport::accept::Connections;
+use transport::http1;
 
 use crate::guard::{self, Guard};
 use crate::reply::{self, Failure, Reply};
@@ -22,8 +19,6 @@ use crate::{api, assets};
 
 /// A browser opens six.
 const CONNECTIONS_MAX: usize = 128;
-const HEADERS_WITHIN: Duration = Duration::from_secs(30);
-const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 pub struct Console {
     listener: TcpListener,
@@ -57,29 +52,16 @@ impl Console {
 
     /// Serves until the future is dropped.
     pub async fn serve(self) -> Infallible {
-        let mut connections = JoinSet::new();
-        loop {
-            let accepted = tokio::select! {
-                accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => accepted,
-                Some(_) = connections.join_next() => continue,
-            };
-            let Ok((stream, _)) = accepted else {
-                tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
-                continue;
-            };
+        let serve = |stream| {
             let shared = self.shared.clone();
-            let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
-                let (shared, (request, _)) = (shared.clone(), request.into_parts());
-                async move { Ok::<_, Infallible>(shared.answer(&request).await.unwrap_or_else(Failure::reply)) }
-            });
-            connections.spawn(async move {
-                let mut http = http1::Builder::new();
-                http.timer(TokioTimer::new()).header_read_timeout(HEADERS_WITHIN);
-                if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
-                    tracing::debug!(%error, "a connection to the console ended");
-                }
-            });
-        }
+            let answer = move |request: http::Request<hyper::body::Incoming>| {
+                let shared = shared.clone();
+                let (request, _) = request.into_parts();
+                async move { shared.answer(&request).await.unwrap_or_else(Failure::reply) }
+            };
+            http1::serve(stream, http1::options(), answer)
+        };
+        Connections::new(CONNECTIONS_MAX).accept(self.listener, "the console", serve).await
     }
 }
 

@@ -16,7 +16,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd::rpc::Member;
 use futures::future::BoxFuture;
 use storage::{LeaseId, Store};
 use tokio::sync::{Mutex, MutexGuard};
@@ -25,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::files::{self, Changes, Locked};
 use crate::generation::{Generation, Server};
+pub use records::{Member, Members};
 use records::{Records, Report};
 
 /// The entry of the data directory for what belongs to this server alone, and is in no snapshot.
@@ -129,18 +129,18 @@ impl Keyring {
         data_dir: &Path,
         name: String,
         store: Arc<dyn Store>,
-        member: Option<Arc<Member>>,
+        members: Option<Members>,
     ) -> Result<Keyring, Error> {
         files::make_directory(&data_dir.join(DIRECTORY))?;
         let key = seal::Key::keep(&data_dir.join(DIRECTORY).join(OWN_KEY))?;
         let own = Server {
             name,
             key: key.public.clone(),
-            member: member.as_ref().map_or(0, |m| m.header.member_id),
+            member: members.as_ref().map_or(0, |members| members.own_id),
         };
 
         let keyring = Keyring::single(data_dir);
-        let records = Records { store, member, key, own };
+        let records = Records { store, members, key, own };
         loop {
             match in_time(async { keyring.catch_up(&records, records.newest().await?.0) }).await {
                 Err(Error::Store(error)) => {

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use etcd::rpc::Member;
 use futures::StreamExt as _;
 use ring::hmac;
 use serde::de::DeserializeOwned;
@@ -70,11 +69,26 @@ fn key_of(prefix: &str, server: &Server) -> String {
     format!("{prefix}{}", fingerprint(server.key.as_bytes()))
 }
 
+/// The members of the embedded store, one for each server.
+pub struct Members {
+    /// The ID of this server's member.
+    pub own_id: u64,
+    /// Returns all present members.
+    pub list: Box<dyn Fn() -> Vec<Member> + Send + Sync>,
+}
+
+/// A member of the embedded store.
+pub struct Member {
+    pub id: u64,
+    pub name: String,
+    pub peer_urls: Vec<String>,
+}
+
 /// The store that this server shares with others.
 pub struct Records {
     pub store: Arc<dyn Store>,
     /// `None` with an external datastore.
-    pub member: Option<Arc<Member>>,
+    pub members: Option<Members>,
     pub key: Key,
     pub own: Server,
 }
@@ -164,8 +178,8 @@ impl Records {
         servers.sort_by(|a, b| a.server.name.cmp(&b.server.name));
         let mut stranger = None;
         let mut known = servers.iter().filter(|state| state.running).count();
-        if let Some(member) = &self.member {
-            let members = member.engine.members();
+        if let Some(members) = &self.members {
+            let members = (members.list)();
             let is_member = |id| id == self.own.member || members.iter().any(|member| member.id == id);
             servers.retain(|state| is_member(state.server.member));
             let absent =
@@ -185,7 +199,7 @@ impl Records {
 
     /// Whether the store has no other member.
     pub fn is_alone(&self) -> bool {
-        self.member.as_ref().is_some_and(|member| member.engine.members().len() <= 1)
+        self.members.as_ref().is_some_and(|members| (members.list)().len() <= 1)
     }
 
     /// Skips values that it cannot read: they prove nothing.

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::status::Status;
 use apimachinery::user::UserInfo;
+pub use client::node_identity::REPLACED;
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
@@ -21,8 +22,6 @@ use crate::interfaces::Objects;
 
 /// The namespace of the ConfigMaps that hold the records.
 pub const NAMESPACE: &str = "kube-system";
-/// The reason in the answer to a machine that was replaced.
-pub const REPLACED: &str = "NodeReplaced";
 
 /// How long before the time of issue the certificates of Kubernetes' signers begin.
 const BACKDATE: SignedDuration = SignedDuration::from_mins(5);

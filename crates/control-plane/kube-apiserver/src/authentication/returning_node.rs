@@ -6,6 +6,7 @@
 use apimachinery::clock::Clock;
 use apimachinery::status::Status;
 use apimachinery::user::UserInfo;
+pub use client::node_identity::{CANNOT_RETURN, RETURN_PATH as PATH};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
@@ -15,11 +16,6 @@ use super::node_holder::{self, Holder};
 use super::trust::Trust;
 use crate::authorization::node::node_name;
 use crate::interfaces::Objects;
-
-/// Where a node posts a certificate request in PEM, and gets its client certificate. The embedding program serves it.
-pub const PATH: &str = "/isopod/v1/node-certificate";
-/// The reason in the answer to a node that needs a token.
-pub const CANNOT_RETURN: &str = "NodeCannotReturn";
 
 /// How far the servers' clocks may differ.
 const CLOCK_SLACK: SignedDuration = SignedDuration::from_mins(5);

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use apimachinery::status::Status;
+use futures::FutureExt as _;
 use http::{Method, Request, Uri};
 use hyper::body::Incoming;
-use hyper::server::conn::{http1, http2};
+use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::DistinguishedName;
@@ -19,11 +20,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tokio_util::task::AbortOnDropHandle;
+use transport::accept::Connections;
 use transport::calls::{CallQueue, WithCalls};
 use transport::gather::{Gather, gathered};
 use transport::inbound::Inbound;
-use transport::tls;
+use transport::{http1, tls};
 
 use super::body::Body;
 use super::filters::{self, Caller, Unauthenticated};
@@ -74,40 +76,8 @@ pub async fn serve(
     shutdown: CancellationToken,
     grace: Duration,
 ) {
-    let tasks = TaskTracker::new();
-    let cut = CancellationToken::new();
-    let slots = Arc::new(tokio::sync::Semaphore::new(CONNECTIONS_MAX));
-    loop {
-        let Ok(slot) = slots.clone().acquire_owned().await else { break };
-        let stream = tokio::select! {
-            () = shutdown.cancelled() => break,
-            accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => stream,
-                Err(error) => {
-                    // Most likely out of file descriptors: other connections must close first.
-                    tracing::warn!(%error, "failed to accept a connection to the API server");
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                    continue;
-                }
-            },
-        };
-        let (admitting, server, shutdown, cut) =
-            (admitting.clone(), server.clone(), shutdown.clone(), cut.clone());
-        tasks.spawn(async move {
-            tokio::select! {
-                () = cut.cancelled() => {}
-                () = connection(stream, admitting, server, shutdown) => {}
-            }
-            drop(slot);
-        });
-    }
-    drop(listener);
-    tasks.close();
-    if tokio::time::timeout(grace, tasks.wait()).await.is_err() {
-        tracing::info!(connections = tasks.len(), "closing the remaining connections");
-        cut.cancel();
-        tasks.wait().await;
-    }
+    let serve = |stream| connection(stream, admitting.clone(), server.clone(), shutdown.clone()).boxed();
+    Connections::new(CONNECTIONS_MAX).serve(listener, "the API server", &shutdown, grace, serve).await;
 }
 
 async fn connection(
@@ -172,7 +142,7 @@ async fn requests(
     let ending =
         Arc::new(Ending { leaving, cut: CancellationToken::new(), unauthenticated: AtomicU32::new(0) });
     let of_requests = ending.clone();
-    let service = service_fn(move |request: Request<Incoming>| {
+    let answer = move |request: Request<Incoming>| {
         if is_http2 && chance > 0.0 && rand::random::<f64>() < chance {
             of_requests.leaving.cancel();
         }
@@ -197,37 +167,31 @@ async fn requests(
             if is_http2 && answer.extensions().get::<Unauthenticated>().is_some() {
                 ending.after_unauthenticated(streams_max);
             }
-            Ok::<_, Infallible>(answer)
-        }
-    });
-    let ended = if is_http2 {
-        let queue = CallQueue::default();
-        gathered(Gather::new(stream), |stream| async move {
-            let connection =
-                Box::pin(http2(queue.clone(), streams_max).serve_connection(TokioIo::new(stream), service));
-            let mut serving = WithCalls::new(connection, queue);
-            tokio::select! {
-                ended = &mut serving => ended,
-                () = ending.leaving.cancelled() => {
-                    serving.connection.as_mut().graceful_shutdown();
-                    ending.cut.run_until_cancelled(serving).await.unwrap_or(Ok(()))
-                }
-            }
-        })
-        .await
-    } else {
-        let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-        let serving = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
-        tokio::pin!(serving);
-        tokio::select! {
-            ended = serving.as_mut() => ended,
-            () = shutdown.cancelled() => {
-                serving.as_mut().graceful_shutdown();
-                serving.await
-            }
+            answer
         }
     };
+
+    if !is_http2 {
+        let mut options = http1::options_for_long_headers();
+        options.header_read_timeout(HEADER_TIMEOUT);
+        return http1::serve_until(stream, options, shutdown.cancelled_owned(), answer).await;
+    }
+
+    let service = service_fn(move |request| answer(request).map(Ok::<_, Infallible>));
+    let queue = CallQueue::default();
+    let ended = gathered(Gather::new(stream), |stream| async move {
+        let connection =
+            Box::pin(http2(queue.clone(), streams_max).serve_connection(TokioIo::new(stream), service));
+        let mut serving = WithCalls::new(connection, queue);
+        tokio::select! {
+            ended = &mut serving => ended,
+            () = ending.leaving.cancelled() => {
+                serving.connection.as_mut().graceful_shutdown();
+                ending.cut.run_until_cancelled(serving).await.unwrap_or(Ok(()))
+            }
+        }
+    })
+    .await;
     if let Err(error) = ended {
         tracing::debug!(%error, ?peer, "connection ended");
     }
@@ -260,6 +224,7 @@ fn http2(queue: CallQueue, streams_max: u32) -> http2::Builder<CallQueue> {
     builder
         .timer(TokioTimer::new())
         .max_concurrent_streams(streams_max)
+        .max_header_list_size(http1::HEADER_BYTES_MAX)
         .initial_stream_window_size(H2_STREAM_WINDOW)
         .initial_connection_window_size(H2_CONNECTION_WINDOW)
         .max_send_buf_size(H2_SEND_BUFFER);

@@ -1,28 +1,16 @@
-//! Calls into file systems that may never answer, such as the mount of a NAS that is switched off. No such call can be
-//! cancelled, so it runs on a thread that its caller leaves behind.
+//! [`mounts::bounded`] for asynchronous callers, which retry.
 
 use std::io;
 use std::path::Path;
-use std::sync::mpsc;
-use std::time::Duration;
+
+pub use mounts::bounded::call_once;
+use mounts::bounded::{TIMEOUT, no_answer};
 
 use super::files::blocking;
 use super::locks::Locks;
 
-/// Long enough for a disk to spin up.
-const TIMEOUT: Duration = Duration::from_secs(20);
-
 /// By path, held until the call returns. Otherwise retries would use up the threads that all other pods need.
 static CALLS: Locks = Locks::new();
-
-fn no_answer(path: &Path) -> io::Error {
-    let text = format!(
-        "the file system of {} did not answer within {} seconds; check its disk or server",
-        path.display(),
-        TIMEOUT.as_secs()
-    );
-    io::Error::new(io::ErrorKind::TimedOut, text)
-}
 
 /// Runs a short `work` that touches `path`. Fails with [`io::ErrorKind::TimedOut`] if it hangs.
 pub async fn call<T: Send + 'static, E: From<io::Error> + Send + 'static>(
@@ -47,17 +35,6 @@ pub async fn call<T: Send + 'static, E: From<io::Error> + Send + 'static>(
     tokio::time::timeout(TIMEOUT, attempt).await.map_err(|_| no_answer(path))?
 }
 
-/// As [`call`], for code that blocks and does not retry.
-pub fn call_once<T: Send + 'static>(
-    path: &Path,
-    work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    let (done, outcome) = mpsc::channel();
-    let own = path.to_owned();
-    std::thread::Builder::new().spawn(move || drop(done.send(work(&own))))?;
-    outcome.recv_timeout(TIMEOUT).map_err(|_| no_answer(path))?
-}
-
 /// Fails if looking at `path` hangs. Any answer will do, even that the path is missing.
 pub async fn check_answers(path: &Path) -> io::Result<()> {
     call(path, |path| {
@@ -69,6 +46,8 @@ pub async fn check_answers(path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]

@@ -10,6 +10,5 @@ pub mod files;
 pub mod heartbeat;
 pub mod locks;
 pub mod machine;
-pub mod mount_table;
 pub mod net;
 pub mod tasks;

@@ -5,12 +5,13 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use futures::{FutureExt as _, TryFutureExt as _};
 use http::{Request, Response};
 use hyper::body::Incoming;
+use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
@@ -18,6 +19,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint, Uri};
+use transport::accept::Connections;
 
 use crate::metrics::CsiCalls;
 
@@ -192,43 +194,22 @@ where
     A: Fn(Request<Incoming>) -> F + Clone + Send + Sync + 'static,
     F: Future<Output = Response<tonic::body::Body>> + Send + 'static,
 {
-    let mut connections = tokio::task::JoinSet::new();
-    let room = Arc::new(tokio::sync::Semaphore::new(CONNECTIONS_MAX));
-    loop {
-        while connections.try_join_next().is_some() {}
-        let accepted = async {
-            let room = room.clone().acquire_owned().await;
-            listener.accept().await.map(|(stream, _)| (stream, room))
-        };
-        let (stream, room) = tokio::select! {
-            () = shutdown.cancelled() => return,
-            accepted = accepted => match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    let socket = listener.local_addr().ok().and_then(|address| Some(address.as_pathname()?.display().to_string()));
-                    tracing::warn!(socket, %error, "failed to accept a connection from a kubelet plugin");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                    continue;
-                }
-            },
-        };
+    let name = match listener.local_addr().ok().as_ref().and_then(|address| address.as_pathname()) {
+        Some(path) => format!("the kubelet's socket {}", path.display()),
+        None => "the kubelet's socket for plugins".to_owned(),
+    };
+
+    let serve = |stream| {
         let answer = answer.clone();
-        connections.spawn(async move {
-            let _room = room;
-            let service = service_fn(move |request| {
-                let answer = answer(request);
-                async move { Ok::<_, std::convert::Infallible>(answer.await) }
-            });
-            // Clients in Go give the socket's path as the authority.
-            let stream = transport::authority::AnyAuthority::new(stream);
-            let served = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
-                .serve_connection(TokioIo::new(stream), service)
-                .await;
-            if let Err(error) = served {
-                tracing::debug!(%error, "a connection from a kubelet plugin failed");
-            }
-        });
-    }
+        let service = service_fn(move |request| answer(request).map(Ok::<_, std::convert::Infallible>));
+        // Clients in Go give the socket's path as the authority.
+        let stream = TokioIo::new(transport::authority::AnyAuthority::new(stream));
+        let serving = http2::Builder::new(TokioExecutor::new()).serve_connection(stream, service);
+        serving
+            .unwrap_or_else(|error| tracing::debug!(%error, "a connection from a kubelet plugin failed"))
+            .boxed()
+    };
+    Connections::new(CONNECTIONS_MAX).serve(listener, &name, &shutdown, Duration::ZERO, serve).await;
 }
 
 #[cfg(test)]

@@ -5,11 +5,11 @@ use std::io;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
+use mounts::MountTable;
 use serde::de::DeserializeOwned;
 
 use super::cri::{self, Cri, api};
 use super::{anonymous_volumes, lifecycle, observer, stopping};
-use crate::host::mount_table::MountTable;
 use crate::model::observed::Instance;
 
 /// The volume plugins whose storage a pod may serve.

@@ -33,17 +33,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{Request, Response, StatusCode, header};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
+use transport::accept::{Connections, UNLIMITED};
+use transport::http1;
 
 pub use self::dependencies::Dependencies;
 use self::route::{Call, Metrics, PodName, Route};
@@ -113,35 +114,19 @@ fn listen_on(address: std::net::SocketAddr) -> Result<TcpListener> {
 async fn accept<F>(
     deps: Arc<Dependencies>,
     listener: TcpListener,
-    mut serve: impl FnMut(TcpStream, Arc<Ticket>) -> F,
+    mut serve: impl FnMut(TcpStream, Arc<Ticket>) -> F + Send,
 ) where
     F: Future<Output = ()> + Send + 'static,
 {
     let mut strangers = Strangers::default();
-    loop {
-        let stream = tokio::select! {
-            _ = deps.tasks.shutdown.cancelled() => return,
-            accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => stream,
-                Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection to the kubelet API");
-                    if !deps.tasks.pause(Duration::from_millis(100)).await {
-                        return;
-                    }
-                    continue;
-                }
-            },
-        };
+    let serve = move |stream: TcpStream| -> BoxFuture<'static, ()> {
         let _ = stream.set_nodelay(true);
         let ticket = strangers.admit();
         let connection = serve(stream, ticket.clone());
-        deps.tasks.spawn(async move {
-            tokio::select! {
-                _ = ticket.evicted.cancelled() => {}
-                _ = connection => {}
-            }
-        });
-    }
+        Box::pin(async move { ticket.evicted.run_until_cancelled(connection).await.unwrap_or_default() })
+    };
+    let shutdown = &deps.tasks.shutdown;
+    Connections::new(UNLIMITED).serve(listener, "the kubelet API", shutdown, Duration::ZERO, serve).await;
 }
 
 async fn serve_tls(
@@ -163,21 +148,8 @@ async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     guard: Guard,
 ) {
-    let stop = deps.tasks.shutdown.clone();
-    let service = service_fn(move |request| {
-        let answer = Box::pin(answer(deps.clone(), request, guard.clone()));
-        async move { Ok::<_, Infallible>(answer.await) }
-    });
-    let connection = hyper::server::conn::http1::Builder::new()
-        .timer(TokioTimer::new())
-        .serve_connection(TokioIo::new(stream), service)
-        .with_upgrades();
-    tokio::select! {
-        _ = stop.cancelled() => {}
-        result = connection => if let Err(error) = result {
-            tracing::debug!(%error, "a connection to the kubelet ended");
-        }
-    }
+    let respond = move |request| Box::pin(answer(deps.clone(), request, guard.clone()));
+    http1::serve(stream, http1::options_for_long_headers(), respond).await;
 }
 
 async fn answer(deps: Arc<Dependencies>, request: Request<Incoming>, guard: Guard) -> Response<Body> {

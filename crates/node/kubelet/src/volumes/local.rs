@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{LocalVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod};
+use mounts::as_mounted;
 
 use super::claims::mount_options;
 use super::csi::expansion;
@@ -17,7 +18,6 @@ use super::setup::{Outcome, Persistent, Setup, VolumeType};
 use super::{Dependencies, block, disk, host_path, local_path};
 use crate::host::files::blocking;
 use crate::host::locks::Locks;
-use crate::host::mount_table::as_mounted;
 use crate::model::events::pod_reference;
 use crate::model::mounted::{Measure, Mounted};
 

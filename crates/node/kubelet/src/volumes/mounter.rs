@@ -6,9 +6,8 @@ use std::process::Output;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use mounts::MountTable;
 use nix::mount::{MntFlags, MsFlags};
-
-use crate::host::mount_table::{self, MountTable};
 
 #[async_trait]
 pub(crate) trait Mounts: Send + Sync {
@@ -42,7 +41,7 @@ impl Mounts for Kernel {
     }
 
     fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
-        mount_table::is_mount_point(path)
+        mounts::is_mount_point(path)
     }
 
     fn mount(

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::NFSVolumeSource;
+use mounts::MountTable;
 
 use super::claims::mount_options;
 use super::mounter::Mounter;
 use super::setup::{Outcome, Persistent, Setup, VolumeType};
-use crate::host::mount_table::MountTable;
 use crate::model::mounted::{Measure, Mounted};
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);

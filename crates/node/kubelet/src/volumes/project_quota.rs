@@ -7,9 +7,8 @@ use std::os::fd::AsRawFd;
 use std::os::linux::fs::MetadataExt;
 use std::path::Path;
 
+use mounts::MountTable;
 use parking_lot::Mutex;
-
-use crate::host::mount_table::MountTable;
 
 const PROJECT: libc::c_int = 2;
 /// Files in the directory belong to its project, too.

@@ -13,6 +13,7 @@ mod tests;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
+use mounts::MountTable;
 pub use oom::OomWatch;
 
 const ROOT: &str = "/sys/fs/cgroup";
@@ -53,7 +54,7 @@ impl Cgroup {
 
         // In a container without a cgroup namespace, only a subtree of each hierarchy is mounted.
         if cgroup.directories.iter().any(|directory| !directory.path.exists()) {
-            cgroup.strip_mount_roots(&files::read(Path::new("/proc/self/mountinfo"))?);
+            cgroup.strip_mount_roots(&MountTable::read()?);
         }
         Ok(cgroup)
     }
@@ -99,16 +100,13 @@ impl Cgroup {
         Ok(Cgroup { directories })
     }
 
-    fn strip_mount_roots(&mut self, mountinfo: &str) {
+    fn strip_mount_roots(&mut self, table: &MountTable) {
         for directory in &mut self.directories {
             let mount_point = directory.mount_point.canonicalize().ok();
-            let root = mountinfo.lines().rev().find_map(|line| {
-                let mut fields = line.split(' ').skip(3);
-                let root = fields.next()?;
-                (Path::new(fields.next()?) == mount_point.as_ref()?).then_some(root)
-            });
+            let mount = table.mounts().filter(|mount| Some(&mount.point) == mount_point.as_ref()).last();
+            let root = mount.map(|mount| mount.root()).unwrap_or_default();
 
-            let prefix = directory.mount_point.join(root.unwrap_or_default().trim_start_matches('/'));
+            let prefix = directory.mount_point.join(root.strip_prefix("/").unwrap_or(&root));
             if let Ok(rest) = directory.path.strip_prefix(prefix) {
                 directory.path = directory.mount_point.join(rest);
             }

@@ -65,7 +65,8 @@ fn hybrid_hierarchies_are_found_by_name() {
     assert!(!cgroup.is_unified());
     assert!(Cgroup::locate(root.path(), memberships, Some("/a/../../b")).is_err());
 
-    cgroup.strip_mount_roots(&format!("9 8 0:3 /pod {}/cpu,cpuacct rw - cgroup", root.path().display()));
+    let table = format!("9 8 0:3 /pod {}/cpu,cpuacct rw - cgroup", root.path().display());
+    cgroup.strip_mount_roots(&mounts::MountTable(table.into()));
     assert_eq!(cgroup.controller("cpuacct").unwrap(), root.path().join("cpu,cpuacct/a:b"));
 }
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use super::{DIRECTORY, Records, Replaced, Site, Stage};
-use crate::host_paths::{mount_table, mounts_below};
+use crate::host_paths::mounts_below;
 use crate::room::{Reserve, Room};
 use crate::tree::path_of;
 
@@ -15,7 +15,7 @@ use crate::tree::path_of;
 pub fn check(path: &Path, bytes: u64, reserve: impl FnOnce(u64, u64) -> Reserve) -> io::Result<()> {
     let parent = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     let metadata = fs::metadata(path)?;
-    let mounts = mounts_below(parent, &mount_table()?);
+    let mounts = mounts_below(parent, &mounts::MountTable::read()?);
 
     if mounts.iter().any(|mount| parent.join(mount).starts_with(path))
         || metadata.is_dir() && metadata.dev() != fs::metadata(parent)?.dev()

@@ -22,7 +22,7 @@ pub use records::Records;
 use rustix::fs::Mode;
 use rustix::io::Errno;
 
-use crate::host_paths::{mount_table, mounts_below, resolve};
+use crate::host_paths::{mounts_below, resolve};
 use crate::listing::ROOT;
 use crate::node::Node;
 use crate::protocol::{Place, Proceed};
@@ -199,7 +199,7 @@ impl Replaced {
     }
 
     fn remove_directory(&self) -> io::Result<()> {
-        if let Some(mount) = mounts_below(&self.directory(), &mount_table()?).first() {
+        if let Some(mount) = mounts_below(&self.directory(), &mounts::MountTable::read()?).first() {
             return Err(io::Error::other(format!(
                 "{} is a mount point",
                 self.directory().join(mount).display()

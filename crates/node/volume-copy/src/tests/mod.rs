@@ -498,6 +498,8 @@ fn the_answers_of_the_first_release_are_understood() {
 
     let refusal = message(r#"{"failed":"unknown variant `listImages`, expected one of `find`"}"#);
     assert_eq!(answered(&[refusal], crate::client::images).unwrap(), None);
+    let refusal = message(r#"{"unknownRequest":{"version":2}}"#);
+    assert_eq!(answered(&[refusal], crate::client::images).unwrap(), None);
 }
 
 #[test]

@@ -12,6 +12,7 @@ use std::time::Duration;
 use backoff::Backoff;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::{FutureExt as _, TryFutureExt as _};
 use parking_lot::Mutex;
 use raft::eraftpb::MessageType;
 use rustls_pki_types::ServerName;
@@ -22,6 +23,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use transport::accept::Connections;
 
 use super::transfer::Sending;
 use super::{Network, Owner, RaftMessage, WeakEngine, codec};
@@ -239,42 +241,25 @@ impl Peers {
     }
 
     async fn accept(self: Arc<Peers>, listener: TcpListener, encrypted: bool) {
-        let slots = Arc::new(tokio::sync::Semaphore::new(CONNECTIONS_MAX));
-        loop {
-            let Ok(slot) = slots.clone().acquire_owned().await else { return };
-            let stream = tokio::select! {
-                () = self.shutdown.cancelled() => return,
-                accepted = listener.accept() => match accepted {
-                    Ok((stream, _)) => stream,
-                    Err(error) => {
-                        tracing::warn!(%error, "failed to accept a connection from an etcd peer");
-                        tokio::time::sleep(RETRY.first).await;
-                        continue;
-                    }
-                },
-            };
-            let peers = self.clone();
-            self.tasks.spawn(async move {
-                let shutdown = peers.shutdown.clone();
-                let served = async {
-                    transport::socket::tune(&stream, SILENCE_MAX);
-                    let stream: Box<dyn Stream> = match peers.security.server.as_ref().filter(|_| encrypted) {
-                        Some(acceptor) => {
-                            Box::new(tokio::time::timeout(CALL_TIMEOUT, acceptor.accept(stream)).await??)
-                        }
-                        None => Box::new(stream),
-                    };
-                    peers.connection(BufStream::new(stream)).await
-                };
-                tokio::select! {
-                    () = shutdown.cancelled() => {}
-                    served = served => if let Err(error) = served {
-                        tracing::debug!(error = format!("{error:#}"), "a peer connection closed");
-                    },
-                }
-                drop(slot);
-            });
-        }
+        let serve = |stream| {
+            let served = self.clone().accepted(stream, encrypted);
+            served
+                .unwrap_or_else(|error| {
+                    tracing::debug!(error = format!("{error:#}"), "a peer connection closed")
+                })
+                .boxed()
+        };
+        let name = "etcd's peer port";
+        Connections::new(CONNECTIONS_MAX).serve(listener, name, &self.shutdown, Duration::ZERO, serve).await;
+    }
+
+    async fn accepted(self: Arc<Peers>, stream: TcpStream, encrypted: bool) -> anyhow::Result<()> {
+        transport::socket::tune(&stream, SILENCE_MAX);
+        let stream: Box<dyn Stream> = match self.security.server.as_ref().filter(|_| encrypted) {
+            Some(acceptor) => Box::new(tokio::time::timeout(CALL_TIMEOUT, acceptor.accept(stream)).await??),
+            None => Box::new(stream),
+        };
+        self.connection(BufStream::new(stream)).await
     }
 
     async fn connection(&self, mut stream: Connection) -> anyhow::Result<()> {

@@ -27,6 +27,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use transport::accept::Connections;
 use transport::authority::AnyAuthority;
 use transport::calls::{CallQueue, WithCalls};
 use transport::gather::{Gather, gathered};
@@ -252,9 +253,8 @@ impl Prepared {
         let (feed, feed_ending) = (member.feed.clone(), ending.clone());
         background.spawn(async move { feed.run(feed_ending.cancelled_owned()).await });
         let refusals = Arc::new(RejectionLog::default());
-        let serving = TaskTracker::new();
-        let cut = CancellationToken::new();
-        let slots = Arc::new(tokio::sync::Semaphore::new(CONNECTIONS_MAX));
+        let accepting = TaskTracker::new();
+        let connections = Arc::new(Connections::new(CONNECTIONS_MAX));
         let config = Arc::new(config);
         for listening in listeners {
             let front = Front {
@@ -264,11 +264,15 @@ impl Prepared {
                 metrics_only: listening.metrics_only,
                 refusals: refusals.clone(),
             };
-            let accepting =
-                accept(listening, front, serving.clone(), shutdown.clone(), cut.clone(), slots.clone());
-            serving.spawn(accepting);
+            let connections = connections.clone();
+            let shutdown = shutdown.clone();
+            accepting.spawn(async move {
+                let Listening { listener, tls, .. } = listening;
+                let serve = |stream| front.clone().connection(stream, tls.clone(), shutdown.clone()).boxed();
+                shutdown.run_until_cancelled(connections.accept(listener, "etcd's client port", serve)).await;
+            });
         }
-        serving.close();
+        accepting.close();
         let outcome = tokio::select! {
             () = shutdown.cancelled() => Ok(()),
             () = member.engine.left() => {
@@ -283,10 +287,8 @@ impl Prepared {
             member.hand_over().await;
         }
         ending.cancel();
-        if tokio::time::timeout(GRACE, serving.wait()).await.is_err() {
-            cut.cancel();
-            serving.wait().await;
-        }
+        accepting.wait().await;
+        connections.close(GRACE).await;
         background.close();
         background.wait().await;
         replication.stop().await;
@@ -344,40 +346,6 @@ pub async fn run_member(config: Config, peering: Peering, shutdown: Cancellation
 /// Whether a member failed to start or has stopped because its files are damaged.
 pub fn is_damage(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| matches!(cause.downcast_ref(), Some(storage::Error::Corrupt(_))))
-}
-
-async fn accept(
-    listening: Listening,
-    front: Front,
-    tasks: TaskTracker,
-    shutdown: CancellationToken,
-    cut: CancellationToken,
-    slots: Arc<tokio::sync::Semaphore>,
-) {
-    loop {
-        let Ok(slot) = slots.clone().acquire_owned().await else { return };
-        let stream = tokio::select! {
-            () = shutdown.cancelled() => return,
-            accepted = listening.listener.accept() => match accepted {
-                Ok((stream, _)) => stream,
-                Err(error) => {
-                    // Most likely out of file descriptors: other connections must close first.
-                    tracing::warn!(%error, "failed to accept a connection from an etcd client");
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                    continue;
-                }
-            },
-        };
-        let (tls, front, shutdown, cut) =
-            (listening.tls.clone(), front.clone(), shutdown.clone(), cut.clone());
-        tasks.spawn(async move {
-            tokio::select! {
-                () = cut.cancelled() => {}
-                () = front.connection(stream, tls, shutdown) => {}
-            }
-            drop(slot);
-        });
-    }
 }
 
 /// The shared state for serving connections.

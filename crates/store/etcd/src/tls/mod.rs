@@ -6,7 +6,7 @@ mod peer_trust;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::Mutex;
@@ -18,6 +18,7 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use transport::reload::Reloaded;
 use transport::tls::Unusable;
 
 use self::clients::Clients;
@@ -38,7 +39,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The server's TLS configuration, with client certificate verification if required.
 pub fn config(tls: &Tls, access: &Access) -> Result<rustls::ServerConfig> {
-    let reloaded = Reloaded::new(&tls.certificate, &tls.key)?;
+    let reloaded = KeyPair::new(&tls.certificate, &tls.key)?;
     let versions = versions(&access.versions)?;
     ensure!(
         access.cipher_suites.is_empty() || versions.contains(&&rustls::version::TLS12),
@@ -89,7 +90,7 @@ pub fn peer_config(tls: &Tls) -> Result<rustls::ServerConfig> {
         Some(path) => builder.with_client_cert_verifier(PeerTrust::open(path)?),
         None => builder.with_no_client_auth(),
     };
-    let mut config = builder.with_cert_resolver(Arc::new(Reloaded::new(&tls.certificate, &tls.key)?));
+    let mut config = builder.with_cert_resolver(Arc::new(KeyPair::new(&tls.certificate, &tls.key)?));
     // A resumed session is not verified again, and would outlive its CA.
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     Ok(config)
@@ -107,7 +108,7 @@ pub fn client_config(certificate: &Path, key: &Path, ca: Option<&Path>) -> Resul
             builder.dangerous().with_custom_certificate_verifier(Arc::new(x509::ServerVerifier::insecure()))
         }
     };
-    let mut config = builder.with_client_cert_resolver(Arc::new(Reloaded::new(certificate, key)?));
+    let mut config = builder.with_client_cert_resolver(Arc::new(KeyPair::new(certificate, key)?));
     config.resumption = rustls::client::Resumption::disabled();
     Ok(config)
 }
@@ -120,30 +121,22 @@ pub fn common_name(certificate: &[u8]) -> Option<Arc<str>> {
 
 /// A certificate that is read again when its files change.
 #[derive(Debug)]
-struct Reloaded {
+struct KeyPair {
     certificate: PathBuf,
     key: PathBuf,
-    held: Mutex<Held>,
+    loaded: Mutex<Reloaded<Arc<CertifiedKey>>>,
 }
 
-#[derive(Debug)]
-struct Held {
-    pair: Arc<CertifiedKey>,
-    modified: [Option<SystemTime>; 2],
-    last_checked: Instant,
-}
-
-impl Reloaded {
-    fn new(certificate: &Path, key: &Path) -> Result<Reloaded> {
-        let pair = load(certificate, key)?;
-        let held =
-            Held { pair, modified: [modified(certificate), modified(key)], last_checked: Instant::now() };
-        Ok(Reloaded { certificate: certificate.to_owned(), key: key.to_owned(), held: Mutex::new(held) })
+impl KeyPair {
+    fn new(certificate: &Path, key: &Path) -> Result<KeyPair> {
+        let files = vec![certificate.to_owned(), key.to_owned()];
+        let loaded = Mutex::new(Reloaded::new(files, RELOAD_INTERVAL, || load(certificate, key))?);
+        Ok(KeyPair { certificate: certificate.to_owned(), key: key.to_owned(), loaded })
     }
-}
 
-fn modified(path: &Path) -> Option<SystemTime> {
-    std::fs::metadata(path).and_then(|m| m.modified()).ok()
+    fn newest(&self) -> Arc<CertifiedKey> {
+        self.loaded.lock().newest(|| load(&self.certificate, &self.key)).clone()
+    }
 }
 
 fn load(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>> {
@@ -158,47 +151,19 @@ fn load(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>> {
     Ok(Arc::new(pair))
 }
 
-impl ResolvesServerCert for Reloaded {
+impl ResolvesServerCert for KeyPair {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.newest())
     }
 }
 
-impl ResolvesClientCert for Reloaded {
+impl ResolvesClientCert for KeyPair {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.newest())
     }
 
     fn has_certs(&self) -> bool {
         true
-    }
-}
-
-impl Reloaded {
-    fn newest(&self) -> Arc<CertifiedKey> {
-        let mut held = self.held.lock();
-        if held.last_checked.elapsed() >= RELOAD_INTERVAL {
-            held.last_checked = Instant::now();
-            let now = [modified(&self.certificate), modified(&self.key)];
-            if now != held.modified {
-                match load(&self.certificate, &self.key) {
-                    Ok(pair) => {
-                        held.pair = pair;
-                        held.modified = now;
-                        tracing::info!(certificate = %self.certificate.display(), "serving a new certificate");
-                    }
-                    // Certificate and key mismatch between their two writes.
-                    Err(error) => {
-                        tracing::warn!(
-                            certificate = %self.certificate.display(),
-                            error = format!("{error:#}"),
-                            "failed to load etcd's new certificate; still using the previous one"
-                        )
-                    }
-                }
-            }
-        }
-        held.pair.clone()
     }
 }
 

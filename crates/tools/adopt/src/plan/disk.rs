@@ -38,7 +38,7 @@ impl Plan<'_> {
             ));
         }
 
-        let mounts = kubelet::mount_table::mount_points_below(Path::new("/"))?;
+        let mounts = mounts::mount_points_below(Path::new("/"))?;
         let mount_of = |path: &Path| {
             let real = files::nearest(path);
             mounts.iter().filter(|mount| real.starts_with(mount)).max().cloned().unwrap_or_else(|| "/".into())
@@ -65,7 +65,7 @@ impl Plan<'_> {
         let mut copied = 0;
         for volume in store::volumes(&old)? {
             let target = volumes_dir.join(files::name(&volume));
-            let real = kubelet::mount_table::as_mounted(&volume);
+            let real = mounts::as_mounted(&volume);
             if files::exists(&target)? {
                 self.settings.refusals.push(format!("{} exists already. Move it away", target.display()));
             } else if let Some(mount) = mounts.iter().find(|mount| mount.starts_with(&real)) {

@@ -222,7 +222,7 @@ impl Plan<'_> {
     fn free_kubelet_dir(&mut self) -> Result<()> {
         let from = self.facts.old.kubelet_dir.clone();
         let to = PathBuf::from(format!("{}.before-isopod", from.display()));
-        if kubelet::mount_table::mount_points_below(Path::new("/"))?.contains(&from) {
+        if mounts::mount_points_below(Path::new("/"))?.contains(&from) {
             let why = format!(
                 "{} is a mount point, so storage drivers cannot find Isopod's kubelet there",
                 from.display()

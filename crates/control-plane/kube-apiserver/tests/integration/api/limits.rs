@@ -76,20 +76,63 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// An HTTP/2 connection on which the client has sent its preface.
-async fn connect(cluster: &Cluster) -> tokio_rustls::client::TlsStream<tokio::net::TcpStream> {
+type Stream = tokio_rustls::client::TlsStream<tokio::net::TcpStream>;
+
+async fn negotiate(cluster: &Cluster, protocol: &str) -> Stream {
     let mut config = kube::Config::new(format!("https://{}", cluster.handle.address()).parse().unwrap());
     config.accept_invalid_certs = true;
     let mut tls = config.rustls_client_config().unwrap();
-    tls.alpn_protocols = vec![b"h2".to_vec()];
+    tls.alpn_protocols = vec![protocol.into()];
     let connector = tokio_rustls::TlsConnector::from(Arc::new(tls));
     let socket = tokio::net::TcpStream::connect(cluster.handle.address()).await.unwrap();
-    let mut stream = connector.connect("127.0.0.1".try_into().unwrap(), socket).await.unwrap();
+    connector.connect("127.0.0.1".try_into().unwrap(), socket).await.unwrap()
+}
+
+/// An HTTP/2 connection on which the client has sent its preface.
+async fn connect(cluster: &Cluster) -> Stream {
+    let mut stream = negotiate(cluster, "h2").await;
     stream
         .write_all(&[b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, &[])].concat())
         .await
         .unwrap();
     stream
+}
+
+#[tokio::test]
+async fn a_user_may_have_as_many_groups_as_fit_into_a_mebibyte_of_headers() {
+    use http_body_util::{BodyExt as _, Full};
+    use hyper::client::conn::{http1, http2};
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+
+    let cluster = cluster().await;
+    // HTTP/2 counts 32 bytes more for each header.
+    for (protocol, groups) in [("http/1.1", 18_000), ("h2", 12_000)] {
+        let mut request = http::Request::post("https://x/apis/authentication.k8s.io/v1/selfsubjectreviews")
+            .header("content-type", JSON)
+            .header("authorization", "Bearer t")
+            .header("impersonate-user", "ann");
+        for group in 0..groups {
+            request = request.header("impersonate-group", format!("{group:036}"));
+        }
+        let review = r#"{"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}"#;
+        let request = request.body(Full::new(review.as_bytes())).unwrap();
+
+        let stream = TokioIo::new(negotiate(&cluster, protocol).await);
+        let response = if protocol == "h2" {
+            let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.unwrap();
+            tokio::spawn(connection);
+            sender.send_request(request).await.unwrap()
+        } else {
+            let (mut sender, connection) = http1::handshake(stream).await.unwrap();
+            tokio::spawn(connection);
+            sender.send_request(request).await.unwrap()
+        };
+
+        assert_eq!(response.status(), 201, "{protocol}");
+        let review: Value = serde_json::from_slice(&response.collect().await.unwrap().to_bytes()).unwrap();
+        // The server adds system:authenticated.
+        assert_eq!(review["status"]["userInfo"]["groups"].as_array().unwrap().len(), groups + 1);
+    }
 }
 
 /// CVE-2023-44487

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
+use mounts::MountTable;
 
 use self::measure::Measure;
 use super::ReclaimDependencies;
 use crate::config::Config;
 use crate::host::machine::{free_disk, memory_info, pids};
-use crate::host::mount_table::MountTable;
 use crate::model::pods::PodHandle;
 use crate::model::pressure::Condition;
 use crate::model::spec;

@@ -10,10 +10,11 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
+use mounts::is_mount_point;
+
 use super::cover::Cover;
 use crate::host::beneath;
 use crate::host::files::{create_directories, disk_usage, entries, names, path_of, remove_tree};
-use crate::host::mount_table::is_mount_point;
 
 pub(super) const PARTIAL: &str = ".isopod-partial-";
 pub(super) const COMPLETE: &str = ".isopod-complete-";

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
+use mounts::MountTable;
 use serde::{Deserialize, Serialize};
 
 use super::blobs::Blobs;
 use super::plan;
 use crate::host::files;
-use crate::host::mount_table::MountTable;
 use crate::runtime::containerd::Containerd;
 use crate::runtime::cri::api::{ContainerState, PodSandboxState};
 use crate::runtime::cri::image_store::{Snapshot, SnapshotKind};

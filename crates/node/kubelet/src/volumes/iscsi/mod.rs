@@ -15,6 +15,7 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{
     ISCSIPersistentVolumeSource, ISCSIVolumeSource, Node, PersistentVolume, Pod, SecretReference,
 };
+use mounts::MountTable;
 use serde::{Deserialize, Serialize};
 
 pub use self::error::Error;
@@ -27,7 +28,6 @@ use super::setup::{Outcome, Persistent, Setup, VolumeType};
 use super::{Dependencies, csi, disk, pod_dir};
 use crate::host::files::entries;
 use crate::host::locks::Locks;
-use crate::host::mount_table::MountTable;
 use crate::model::mounted::{Measure, Mounted};
 use crate::model::spec;
 

@@ -5,8 +5,9 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use mounts::mount_points_below;
+
 use crate::host::files::{at, entries};
-use crate::host::mount_table::mount_points_below;
 use crate::volumes::project_quota;
 
 const NAME_BYTES_MAX: usize = 255;

@@ -3,9 +3,8 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use host::progress;
 use kubelet::Heartbeat;
-
-use super::progress;
 
 /// That of this process's kubelet, if it has one.
 pub static KUBELET: LazyLock<Heartbeat> = LazyLock::new(Heartbeat::default);

@@ -13,13 +13,12 @@ use nix::sys::stat::Mode;
 const MOUNTINFO: &str = "/proc/self/mountinfo";
 
 /// Bytes, because mount points need not be UTF-8.
-pub(crate) struct MountTable(pub Vec<u8>);
+pub struct MountTable(pub Vec<u8>);
 
 /// A line of the table.
-pub(crate) struct Mount<'a> {
+pub struct Mount<'a> {
     /// `major:minor`.
     pub device: &'a [u8],
-    /// The directory of the file system that is shown.
     root: &'a [u8],
     pub point: PathBuf,
     pub fs_type: &'a [u8],
@@ -58,7 +57,7 @@ impl MountTable {
 
     /// A mount point that shows a directory called `name`, or something in it.
     pub fn point_showing(&self, name: &str) -> Option<PathBuf> {
-        let shows = |mount: &Mount<'_>| Path::new(&unescape(mount.root)).iter().any(|part| part == name);
+        let shows = |mount: &Mount<'_>| mount.root().iter().any(|part| part == name);
         self.mounts().find(shows).map(|mount| mount.point)
     }
 
@@ -93,6 +92,11 @@ impl Mount<'_> {
         Some(Mount { device, root, point, fs_type, source, super_options })
     }
 
+    /// The directory of the file system that is shown.
+    pub fn root(&self) -> PathBuf {
+        unescape(self.root).into()
+    }
+
     pub fn source(&self) -> OsString {
         unescape(self.source)
     }
@@ -117,7 +121,7 @@ fn unescape(bytes: &[u8]) -> OsString {
 }
 
 /// Asks the kernel about this one path where it can: the table grows with every pod, and each start of a pod asks.
-pub(crate) fn is_mount_point(path: &Path) -> io::Result<bool> {
+pub fn is_mount_point(path: &Path) -> io::Result<bool> {
     match open_within_parents_mount(path) {
         Ok(()) | Err(Errno::ENOENT) => Ok(false),
         Err(Errno::EXDEV) => Ok(true),
