@@ -261,7 +261,7 @@ pub async fn up(flags: &ServerFlags, plan: Option<Plan>, given: &Flags) -> Resul
     if flags.node.flannel_iface.is_some() || !flags.node.node_external_ip.is_empty() {
         bail!("--nodes gives each node its own network: omit --flannel-iface and --node-external-ip");
     }
-    let ports = published_ports::wanted(flags)?;
+    let ports = published_ports::wanted(&flags.publish)?;
     for program in ["ip", "nft"] {
         if process::find_program(program).is_none() {
             bail!("{program} is missing. Install it (apt-get install iproute2 nftables)");

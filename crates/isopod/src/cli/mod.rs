@@ -52,6 +52,7 @@ mod tools;
 mod undo;
 mod up;
 mod update;
+mod upgrade;
 mod volume;
 mod why;
 
@@ -98,6 +99,11 @@ pub enum Command {
     ///
     /// Checks everything, prints a plan and asks. Containers restart once. After an interruption, run it again.
     Adopt(Box<adopt::Flags>),
+    /// Upgrade Isopod on all machines, or go back to an earlier release
+    ///
+    /// Checks everything, prints a plan and asks. One machine at a time tries the release, which is installed once all have
+    /// passed. Otherwise they go back. Pods keep running. After an interruption, run it again.
+    Upgrade(Box<::upgrade::Arguments>),
     /// Show the status of the cluster
     Status(status::Flags),
     /// Explain why an object, a URL or a connection does not work
@@ -130,7 +136,7 @@ pub enum Command {
         command: certificates::Command,
     },
     /// Print the CA of the sites with private names, for browsers to trust
-    PrivateCa,
+    PrivateCa(private_ca::Flags),
     /// Encrypt secrets in the store, and rotate their key
     SecretsEncrypt {
         #[command(subcommand)]
@@ -448,6 +454,7 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
         }
         Command::Undo(flags) => undo::run(&cluster()?, &flags).await,
         Command::Update(flags) => update::run(&cluster()?, &flags).await,
+        Command::Upgrade(arguments) => upgrade::run(&cluster()?, &arguments).await,
         Command::History(flags) => history::run(&cluster()?, &flags).await,
         Command::Policy { command } => policy::run(&cluster()?, command).await,
         Command::Trash(flags) => volume::trash::run(&cluster()?, flags).await,
@@ -459,14 +466,14 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
         }
         Command::SecretsEncrypt { command } => secrets_encrypt::run(&cluster()?, command).await,
         Command::Certificates { command } => certificates::run(&cluster()?, &command).await,
-        Command::PrivateCa => private_ca::run(&cluster()?).await,
+        Command::PrivateCa(flags) => private_ca::run(&cluster()?, flags).await,
         Command::Token { command } => token::run(&cluster()?, command).await,
         Command::Server { command: Some(command), consent } => {
             anyhow::ensure!(!consent.dry_run && !consent.yes, "put --dry-run and --yes after the subcommand");
             servers::run(&cluster()?, &command).await
         }
         Command::Server { command: None, consent } => {
-            if !cluster_reset::may_start(server()?, consent)? {
+            if !cluster_reset::may_start(server()?.cluster_reset, &server()?.data_dir, consent)? {
                 return Ok(());
             }
             Box::pin(server::run(server()?, flag_values, settings()?)).await

@@ -4,12 +4,11 @@ use std::net::{Ipv4Addr, TcpListener};
 
 use anyhow::{Context, Result};
 
-use crate::settings::ServerFlags;
-use crate::settings::publish::Port;
+use crate::settings::publish::{Port, PortOrNone};
 
-/// The ports that the flags ask for. Fails for one that a program has, since the rules would take its connections.
-pub fn wanted(flags: &ServerFlags) -> Result<Vec<Port>> {
-    let ports: Vec<Port> = flags.publish.iter().filter_map(|port| port.0).collect();
+/// The ports that `--publish` asks for. Fails for one that a program has, since the rules would take its connections.
+pub fn wanted(publish: &[PortOrNone]) -> Result<Vec<Port>> {
+    let ports: Vec<Port> = publish.iter().filter_map(|port| port.0).collect();
     // All are held at once, so that a port that is named twice fails, too.
     let bind = |port: &Port| {
         TcpListener::bind((port.address, port.host))
@@ -64,8 +63,8 @@ mod tests {
     fn a_port_that_a_program_listens_on_is_not_published() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let error = wanted(&flags_of(&format!("--publish {address}:80"))).unwrap_err();
+        let error = wanted(&flags_of(&format!("--publish {address}:80")).publish).unwrap_err();
         assert_eq!(error.to_string(), format!("--publish: cannot use {address}"));
-        assert!(wanted(&flags_of("--publish none")).unwrap().is_empty());
+        assert!(wanted(&flags_of("--publish none").publish).unwrap().is_empty());
     }
 }

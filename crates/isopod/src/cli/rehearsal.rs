@@ -40,7 +40,7 @@ pub fn prepare_start(flags: &mut ServerFlags) -> Result<()> {
         return refuse("--nodes", &flags.data_dir);
     }
     let unused = restrict(flags);
-    check_run_dir(flags)?;
+    check_run_dir(&flags.run_dir, &flags.data_dir)?;
     check_kubeconfig(flags)?;
 
     terminal::note!("isopod: rehearsal: {DESCRIPTION}");
@@ -58,17 +58,17 @@ pub fn prepare_stop(flags: &mut ServerFlags) -> Result<()> {
     if !flags.data_dir.join(data_dir::UP_FLAGS).exists() {
         flags.write_kubeconfig = flags.data_dir.join("kubeconfig");
     }
-    check_run_dir(flags)
+    check_run_dir(&flags.run_dir, &flags.data_dir)
 }
 
 /// Fails if the run directory is another server's, even a stopped one. That server could not start beside the copy, and
 /// the copy's `down` would disable its unit.
-pub fn check_run_dir(flags: &ServerFlags) -> Result<()> {
-    let is_reserved = flags.run_dir == Path::new(RUN_DIR) && flags.data_dir != Path::new(DATA_DIR);
+pub fn check_run_dir(run_dir: &Path, data_dir: &Path) -> Result<()> {
+    let is_reserved = run_dir == Path::new(RUN_DIR) && data_dir != Path::new(DATA_DIR);
     ensure!(
-        !is_reserved && Record::read(&flags.run_dir)?.is_none_or(|record| record.data_dir == flags.data_dir),
+        !is_reserved && Record::read(run_dir)?.is_none_or(|record| record.data_dir == data_dir),
         "{} is the run directory of another server. Give the rehearsal a --run-dir of its own",
-        flags.run_dir.display()
+        run_dir.display()
     );
     Ok(())
 }
@@ -163,13 +163,13 @@ mod tests {
 
     #[test]
     fn a_rehearsal_does_not_take_the_run_directory_of_a_stopped_server() {
-        assert!(check_run_dir(&flags_of("--data-dir /copy")).is_err());
+        assert!(check_run_dir(Path::new(RUN_DIR), Path::new("/copy")).is_err());
 
         let run_dir = tempfile::tempdir().unwrap();
         let flags = flags_of(&format!("--data-dir /copy --run-dir {}", run_dir.path().display()));
         for (owner, is_usable) in [("/copy", true), ("/live", false)] {
             Record { data_dir: owner.into(), ..Record::default() }.write(run_dir.path()).unwrap();
-            assert_eq!(check_run_dir(&flags).is_ok(), is_usable, "{owner}");
+            assert_eq!(check_run_dir(&flags.run_dir, &flags.data_dir).is_ok(), is_usable, "{owner}");
         }
     }
 }

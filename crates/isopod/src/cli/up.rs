@@ -364,7 +364,7 @@ async fn finish(flags: &ServerFlags, settings: &Settings) -> Result<()> {
                 object.iter().filter(|node| status::is_ready(node)).flat_map(node_check::conditions);
             let problems: Vec<String> = problems.collect();
             anyhow::ensure!(problems.is_empty(), "{}", problems.join("; "));
-            node_check::try_pod(flags, &record, &client, SERVICE_WITHIN).await
+            node_check::try_pod(&flags.run_dir, &flags.disable, &record, &client, SERVICE_WITHIN).await
         };
         let what = || format!("the server is running, but node {} does not work", node.name);
         if let Some(works) = tried.await.with_context(what)? {

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use kubelet::runtime::containerd::Report;
 use kubelet::trial;
 
-use crate::settings::{Part, ServerFlags, flannel_files};
+use crate::settings::{Part, flannel_files};
 
 /// Services that nodes serve themselves. With network policies, a sandbox without a pod reaches only its own node.
 const SERVICES: [(&str, &str, u16); 2] = [("kube-system", "kube-dns", 53), ("default", "kubernetes", 443)];
@@ -70,14 +70,15 @@ pub fn runtime_report(record: &Record, run_dir: &Path) -> Option<Report> {
 /// Says what works, or fails with the cause and the remedy. `None` where there is nothing to try: without a node, or
 /// with another network plugin, which may need a pod's object. A Service may take `within` to answer.
 pub async fn try_pod(
-    flags: &ServerFlags,
+    run_dir: &Path,
+    disabled: &[Part],
     record: &Record,
     client: &kube::Client,
     within: Duration,
 ) -> Result<Option<Finding>> {
     let Some(node) = &record.node else { return Ok(None) };
-    let mut network = flannel_files(&node.name, &record.data_dir, &flags.run_dir);
-    if !flags.has(Part::Flannel) || !network.subnet_env.exists() {
+    let mut network = flannel_files(&node.name, &record.data_dir, run_dir);
+    if disabled.contains(&Part::Flannel) || !network.subnet_env.exists() {
         return Ok(None);
     }
     if !nix::unistd::geteuid().is_root() {
@@ -92,9 +93,10 @@ pub async fn try_pod(
 
     let mut services = Vec::new();
     let mut dns_check = None;
-    for (namespace, name, port) in SERVICES.into_iter().filter(|_| flags.has(Part::KubeProxy)) {
+    for (namespace, name, port) in SERVICES.into_iter().filter(|_| !disabled.contains(&Part::KubeProxy)) {
         let service = kube::Api::<Service>::namespaced(client.clone(), namespace).get_opt(name).await?;
-        if let Some(service) = service.as_ref().filter(|_| name == "kube-dns" && flags.has(Part::ClusterDns))
+        if let Some(service) =
+            service.as_ref().filter(|_| name == "kube-dns" && !disabled.contains(&Part::ClusterDns))
         {
             let object = kube::Api::<Node>::all(client.clone()).get(&node.name).await?;
             dns_check = dns::Check::prepare(service, &object)?;
@@ -102,7 +104,7 @@ pub async fn try_pod(
         let addresses = service.and_then(|service| service.spec?.cluster_ips).unwrap_or_default();
         services.extend(addresses.iter().filter_map(|ip| Some(SocketAddr::new(ip.parse().ok()?, port))));
     }
-    let own = kubelet::Config::new(&node.name, &record.data_dir, &flags.run_dir).containerd.endpoint();
+    let own = kubelet::Config::new(&node.name, &record.data_dir, run_dir).containerd.endpoint();
     match trial::run(
         node.container_runtime_endpoint.as_ref().unwrap_or(&own),
         &node.cgroup_root,

@@ -1,5 +1,7 @@
 //! Whether flannel carries packets from this node to the pods of other nodes, as the prober of `liveness` finds it.
 
+use std::path::Path;
+
 use anyhow::{Result, anyhow};
 use host::run_dir::{self, Record};
 use k8s_openapi::api::core::v1::Node;
@@ -8,19 +10,19 @@ use liveness::Survey;
 
 use super::Finding;
 use crate::cli::status::is_ready;
-use crate::settings::{Part, ServerFlags, flannel_files};
+use crate::settings::{Part, flannel_files};
 
 /// Finds nothing where flannel is not the node's network.
-pub async fn check(flags: &ServerFlags, nodes: &[Node]) -> Result<Vec<Finding>> {
-    let Some(Record { node: Some(own), data_dir, .. }) = Record::read(&flags.run_dir)? else {
+pub async fn check(run_dir: &Path, disabled: &[Part], nodes: &[Node]) -> Result<Vec<Finding>> {
+    let Some(Record { node: Some(own), data_dir, .. }) = Record::read(run_dir)? else {
         return Ok(Vec::new());
     };
-    let Some(pid) = run_dir::server(&flags.run_dir) else { return Ok(Vec::new()) };
+    let Some(pid) = run_dir::server(run_dir) else { return Ok(Vec::new()) };
 
     let ready = Vec::from_iter(nodes.iter().filter(|node| is_ready(node)).cloned());
     let has_peers = ready.len() > 1 && ready.iter().any(|node| node.name_any() == own.name);
-    let network = flannel_files(&own.name, &data_dir, &flags.run_dir);
-    if !has_peers || !flags.has(Part::Flannel) || !network.subnet_env.exists() {
+    let network = flannel_files(&own.name, &data_dir, run_dir);
+    if !has_peers || disabled.contains(&Part::Flannel) || !network.subnet_env.exists() {
         return Ok(Vec::new());
     }
     if !nix::unistd::geteuid().is_root() {

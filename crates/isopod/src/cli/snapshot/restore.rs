@@ -11,7 +11,6 @@ use terminal::{Consent, Steps, print_line};
 use super::{is_in_bucket, is_name};
 use crate::cli::installation::Installation;
 use crate::cli::rehearsal;
-use crate::settings::ServerFlags;
 
 pub async fn verify(config: &Config, file: &Path) -> Result<()> {
     let (path, _scratch) = fetch(config, file).await?;
@@ -29,7 +28,7 @@ pub async fn run(
     let flags = installation.server_flags()?;
     let config = super::config(&flags)?;
     let data_dir = &flags.data_dir;
-    check_stopped(installation, &flags, options)?;
+    check_stopped(installation, &flags.run_dir, data_dir, options)?;
     snapshots::check_restorable(&config, options)?;
 
     let (path, _scratch) = fetch(&config, file).await?;
@@ -52,7 +51,7 @@ pub async fn run(
     let plan = Steps::new("Restore the snapshot?", steps);
     let act = || {
         // The user may have taken long to answer.
-        check_stopped(installation, &flags, options)?;
+        check_stopped(installation, &flags.run_dir, data_dir, options)?;
         snapshots::restore(&path, &config, options)
     };
     let check = |_: &Restored| {
@@ -115,21 +114,26 @@ fn steps(
     steps
 }
 
-fn check_stopped(installation: &Installation, flags: &ServerFlags, options: RestoreOptions) -> Result<()> {
+fn check_stopped(
+    installation: &Installation,
+    run_dir: &Path,
+    data_dir: &Path,
+    options: RestoreOptions,
+) -> Result<()> {
     const OWN_PATHS: &str = "Give the rehearsal a --run-dir, --data-dir and --write-kubeconfig of its own";
 
     if options.rehearse {
         if let Some(plan) = &installation.readable_local()?.plan {
             bail!("a cluster uses {}. {OWN_PATHS}", plan.data_dir.display());
         }
-        rehearsal::check_run_dir(flags)?;
+        rehearsal::check_run_dir(run_dir, data_dir)?;
     }
 
-    let Some(pid) = run_dir::server(&flags.run_dir) else { return Ok(()) };
+    let Some(pid) = run_dir::server(run_dir) else { return Ok(()) };
     ensure!(
-        !options.rehearse || rehearsal::is_marked(&flags.data_dir),
+        !options.rehearse || rehearsal::is_marked(data_dir),
         "a live server (process {pid}) uses {}. {OWN_PATHS}",
-        flags.run_dir.display()
+        run_dir.display()
     );
     bail!("the server is running (process {pid}). Stop it first: {}", installation.local()?.command("down"))
 }
