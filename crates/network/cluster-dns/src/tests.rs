@@ -310,7 +310,7 @@ async fn a_domain_that_does_not_answer_holds_up_no_other() {
 fn records_are_dropped_only_if_they_do_not_fit_into_a_message() {
     for (length, kept) in [(4, 300), (250, 224)] {
         let mut reply = Message::response(1, OpCode::Query);
-        let text = RData::TXT(TXT::new(vec!["a".repeat(length)]));
+        let text = RData::TXT(TXT::try_from("a".repeat(length)).unwrap());
         reply.insert_answers(vec![Record::from_rdata(Name::from_ascii("many.").unwrap(), 60, text); 300]);
         server::bound(&mut reply);
         assert_eq!((reply.answers.len(), reply.metadata.truncation), (kept, kept < 300));

@@ -87,7 +87,8 @@ impl Zone {
         match labels.as_slice() {
             [] => self.apex(name, kind, serial),
             ["dns-version"] => match kind {
-                RecordType::TXT => one(name, RData::TXT(TXT::new(vec![DNS_VERSION.to_owned()]))),
+                RecordType::TXT => TXT::try_from(DNS_VERSION.to_owned())
+                    .map_or(Lookup::NoData, |text| one(name, RData::TXT(text))),
                 _ => Lookup::NoData,
             },
             ["dns"] | ["svc"] | ["pod"] => Lookup::NoData,

@@ -1,0 +1,22 @@
+//! The TXT records by which ACME's challenge DNS-01 proves control of a domain.
+//!
+//! A [`Solver`] is made from the entries of a Secret, which `credentials` reads. `authorities` finds the [`Place`]
+//! where the CA will look, and sees when the zone's servers have a [`Record`]. `provider` changes records through the
+//! library `dns-update`, so a further provider is one line there.
+//!
+//! The crate stores nothing, and knows neither ACME nor Kubernetes.
+
+#![forbid(unsafe_code)]
+
+mod authorities;
+mod credentials;
+mod provider;
+mod query;
+mod solver;
+#[cfg(test)]
+mod tests;
+
+pub use authorities::Place;
+pub use provider::CHANGE_TIMEOUT;
+pub use reqwest::{Sending, Transport};
+pub use solver::{Config, Record, Solver};
