@@ -113,6 +113,11 @@ pub fn read(ingress: &Ingress, objects: &impl Objects, settings: &Settings) -> A
     let mut out = read_common(ingress, |key| reader.unread(key));
     out.unenforceable.extend(reader.unenforceable);
     out.unenforceable.extend_from_slice(&settings.unenforceable);
+    out.ignored.extend(reader.ignored);
+
+    out.sources.allowed.extend_from_slice(&nginx.sources.allowed);
+    out.sources.denied.extend_from_slice(&nginx.sources.denied);
+    out.satisfy_any = nginx.satisfy_any.unwrap_or(out.satisfy_any);
     Annotations { nginx, invalid: reader.invalid, ..out }
 }
 

@@ -21,6 +21,8 @@ pub struct ExternalAuth {
     pub headers: Vec<(HeaderName, Template)>,
     /// Copied from its response into the request to the backend.
     pub response_headers: Vec<HeaderName>,
+    /// Likewise, but under a second name. The service gets the client's header of that name.
+    pub renamed_headers: Vec<(HeaderName, HeaderName)>,
     /// Where clients without a login go, and the parameter that names their way back, unless the URL has it.
     pub signin: Option<(Template, Option<String>)>,
     /// Its cookies go with the backend's errors too.
@@ -31,6 +33,26 @@ impl ExternalAuth {
     /// Removes what a client claims in the service's name.
     pub fn remove_forged(&self, request: &mut HeaderMap) {
         remove_all_spellings(request, &self.response_headers);
+    }
+
+    /// Whether the backend gets this header from the service alone.
+    pub fn sets(&self, name: &HeaderName) -> bool {
+        self.response_headers.contains(name) || self.renamed_headers.iter().any(|(_, own)| own == name)
+    }
+
+    /// Removes the client's headers that the service has seen, but is to replace.
+    pub fn remove_replaced(&self, request: &mut HeaderMap) {
+        for (_, name) in &self.renamed_headers {
+            remove_all_spellings(request, std::slice::from_ref(name));
+        }
+    }
+
+    /// Copies what the service has `said` about an admitted client into the request.
+    pub fn vouch(&self, said: &HeaderMap, request: &mut HeaderMap) {
+        let renamed = self.renamed_headers.iter().map(|(source, name)| (source, name));
+        for (source, name) in self.response_headers.iter().map(|name| (name, name)).chain(renamed) {
+            request.extend(said.get_all(source).iter().map(|value| (name.clone(), value.clone())));
+        }
     }
 
     /// The request to the service: the client's headers without its body. `None` if a variable makes it invalid.

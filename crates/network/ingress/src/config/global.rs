@@ -9,7 +9,7 @@ use k8s_openapi::api::networking::v1::Ingress;
 
 use crate::config::annotations::{self, boolean};
 use crate::config::settings::Settings;
-use crate::config::snippet::syntax;
+use crate::config::snippet::{directives, syntax};
 
 pub const LABEL: &str = "app.kubernetes.io/name";
 pub const LABEL_VALUES: [&str; 2] = ["ingress-nginx", "rke2-ingress-nginx"];
@@ -25,29 +25,9 @@ const SETTING: &str = "the IngressClass's annotation ingress.isopod.local/nginx-
 const ALLOW_LISTS: [&str; 2] = ["whitelist-source-range", "allowlist-source-range"];
 /// Keys that make ingress-nginx see other client addresses than those of its connections.
 const BEHIND_PROXY: [&str; 3] = ["use-forwarded-headers", "use-proxy-protocol", "enable-real-ip"];
-/// Directives that neither refuse nor divert a request, and hide nothing from a backend or a client.
-const HARMLESS_DIRECTIVES: &[&str] = &[
-    "access_log",
-    "add_header",
-    "charset",
-    "client_body_buffer_size",
-    "client_header_buffer_size",
-    "error_log",
-    "geo",
-    "keepalive_requests",
-    "keepalive_timeout",
-    "large_client_header_buffers",
-    "limit_conn_zone",
-    "limit_req_zone",
-    "log_format",
-    "map",
-    "proxy_buffer_size",
-    "proxy_buffering",
-    "proxy_buffers",
-    "proxy_busy_buffers_size",
-    "proxy_cache_path",
-    "server_tokens",
-];
+/// Directives that only add a header, or define something for other directives.
+const HARMLESS_DIRECTIVES: [&str; 6] =
+    ["add_header", "geo", "limit_conn_zone", "limit_req_zone", "log_format", "map"];
 
 /// What a key of the ConfigMap is.
 #[derive(Clone, Copy, PartialEq)]
@@ -90,9 +70,7 @@ fn is_harmless(snippet: &str) -> bool {
         ["more_set_headers", header] => {
             header.split_once(':').is_some_and(|(_, value)| !value.trim().is_empty())
         }
-        [name, ..] => {
-            HARMLESS_DIRECTIVES.contains(name) || name.starts_with("gzip") || name.starts_with("brotli")
-        }
+        words @ [name, ..] => HARMLESS_DIRECTIVES.contains(name) || directives::is_dispensable(words),
         [] => false,
     })
 }

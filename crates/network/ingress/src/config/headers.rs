@@ -112,6 +112,11 @@ pub fn is_framing(name: &HeaderName) -> bool {
     name == header::CONTENT_LENGTH || name == header::TRANSFER_ENCODING
 }
 
+/// Whether the proxy gives the header to every backend.
+pub fn is_always_sent(name: &HeaderName) -> bool {
+    [header::HOST, FORWARDED_FOR, FORWARDED_HOST, FORWARDED_PORT, FORWARDED_PROTO, REAL_IP].contains(name)
+}
+
 /// CGI and its heirs cannot tell a hyphen in a header's name from an underscore, nor some of them from other punctuation.
 fn plain(byte: u8) -> u8 {
     if byte.is_ascii_alphanumeric() { byte } else { b'-' }
@@ -160,7 +165,7 @@ pub fn upgrade_wanted<B>(request: &Request<B>) -> Option<HeaderValue> {
 }
 
 /// Whether a header is meant for the next hop alone, even if `Connection` does not name it.
-fn is_hop_by_hop(name: &HeaderName) -> bool {
+pub fn is_hop_by_hop(name: &HeaderName) -> bool {
     matches!(
         name.as_str(),
         "connection"

@@ -13,7 +13,7 @@ use crate::config::cors::Cors;
 use crate::config::headers::cookie;
 use crate::config::pattern::Pattern;
 use crate::config::rates::Limits;
-use crate::config::snippet::ResponseHeaders;
+use crate::config::snippet::{Block, ResponseHeaders};
 use crate::config::template::Template;
 
 /// A limit on the speed of one response.
@@ -30,12 +30,14 @@ pub struct Options {
     pub pace: Option<Pace>,
     pub body_max: Option<u64>,
     pub buffering: Buffering,
-    pub response_headers: ResponseHeaders,
+    pub response_headers: ResponseHeaders<Template>,
+    /// What the `configuration-snippet` does to each request.
+    pub script: Option<Arc<Block>>,
     pub cors: Option<Cors>,
     pub redirect: Option<(StatusCode, Template)>,
     /// The new path, perhaps with a query.
     pub rewrite: Option<Template>,
-    /// Set in requests to the backend.
+    /// Set in requests to the backend. An empty value removes a header.
     pub headers: Vec<(HeaderName, Template)>,
     /// Replaces the start of the backend's `Location`.
     pub location: Option<(Template, Template)>,
@@ -55,7 +57,7 @@ impl Options {
         matches!(self, Options {
             limits: None, pace: None, body_max: None, cors: None, redirect: None, rewrite: None, headers, location: None,
             http2: false, tls: None, connect_within: None, send_within: None, read_within: None, affinity: None,
-            hash_by: None, unlogged: false, buffering: Buffering::UnlessStream, response_headers,
+            hash_by: None, unlogged: false, buffering: Buffering::UnlessStream, script: None, response_headers,
         } if headers.is_empty() && response_headers.is_empty())
     }
 }

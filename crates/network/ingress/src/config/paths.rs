@@ -93,6 +93,17 @@ pub fn other_readings(path: &str) -> [String; 3] {
     [literal(path), literal(&bare), normalized(&bare).into_owned()]
 }
 
+/// All that nginx or a backend may make of a path, beginning with [`normalized`].
+pub fn readings(path: &str) -> Vec<String> {
+    let mut readings = vec![normalized(path).into_owned()];
+    if readings[0] != path {
+        readings.push(String::from_utf8_lossy(&decoded(path)).into_owned());
+        readings.extend(other_readings(path));
+        readings.dedup();
+    }
+    readings
+}
+
 /// Whether a backend might resolve a normalized path to one outside the rule that matches it.
 pub fn escapes(normalized: &str) -> bool {
     normalized.contains('\0') || normalized.split('/').any(|segment| matches!(segment, "." | ".."))

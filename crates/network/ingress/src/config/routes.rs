@@ -16,7 +16,8 @@ use crate::config::meters::Meter;
 use crate::config::options::{Canary, Options};
 use crate::config::paths::normalized;
 use crate::config::pattern::Pattern;
-use crate::config::snippet::ServerSnippet;
+use crate::config::snippet::{Block, ServerSnippet};
+use crate::config::template::Groups;
 
 /// Where certificate authorities look whether a host is one's own. They have no client certificate and no login.
 const CHALLENGES: &str = "/.well-known/acme-challenge";
@@ -129,12 +130,24 @@ impl Rule {
         self.access.is_none() && self.clients.is_none() && self.options.is_none() && self.canary.is_none()
     }
 
+    /// What its `configuration-snippet` does to each request. It counts as a restriction, as it may refuse some.
+    pub fn script(&self) -> Option<&Arc<Block>> {
+        self.options.as_ref()?.script.as_ref()
+    }
+
+    /// What the groups of its expression match in a path.
+    pub fn groups(&self, path: &str) -> Option<Groups> {
+        Groups::of(self.path.pattern()?, path)
+    }
+
     /// Whether it has a restriction that `other` lacks.
     pub fn restricts_more_than(&self, other: &Rule) -> bool {
-        fn more<T>(own: &Option<Arc<T>>, other: &Option<Arc<T>>) -> bool {
-            own.as_ref().is_some_and(|own| other.as_ref().is_none_or(|other| !Arc::ptr_eq(own, other)))
+        fn more<T>(own: Option<&Arc<T>>, other: Option<&Arc<T>>) -> bool {
+            own.is_some_and(|own| other.is_none_or(|other| !Arc::ptr_eq(own, other)))
         }
-        more(&self.access, &other.access) || more(&self.clients, &other.clients)
+        more(self.access.as_ref(), other.access.as_ref())
+            || more(self.clients.as_ref(), other.clients.as_ref())
+            || more(self.script(), other.script())
     }
 
     fn has_limits(&self) -> bool {
@@ -174,6 +187,13 @@ impl Rule {
     }
 }
 
+/// The `server-snippet` of a host, with the namespace that it is from.
+#[derive(Debug)]
+pub struct HostSnippet {
+    pub namespace: Arc<str>,
+    pub snippet: Arc<ServerSnippet>,
+}
+
 /// What an Ingress sets for a whole host.
 #[derive(Debug, Default)]
 pub struct Site {
@@ -183,7 +203,7 @@ pub struct Site {
     pub demands: BTreeMap<Arc<str>, Vec<Option<Arc<ClientCheck>>>>,
     /// `None`: the handshake asks for no certificate.
     pub hints: Option<Hints>,
-    pub snippet: Option<Arc<ServerSnippet>>,
+    pub snippet: Option<HostSnippet>,
     /// Where `/` is redirected to.
     pub app_root: Option<String>,
     /// The host that all requests are redirected to.

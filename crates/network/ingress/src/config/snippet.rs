@@ -1,331 +1,173 @@
-//! The part of nginx's language that charts put into snippets: rewrites, fixed answers, denied paths and response
-//! headers. A snippet is understood as a whole or refused. Pure.
+//! Reads the part of nginx's language that charts put into snippets. Pure.
+//!
+//! Each directive is followed, or says what the proxy does anyway, or is reported as having no effect. Any other may
+//! restrict access, so it makes the whole snippet [`Unsupported`].
 
+mod block;
+mod condition;
+pub(super) mod directives;
+mod response_headers;
+mod run;
 pub(super) mod syntax;
 
-use std::net::IpAddr;
+use std::collections::HashMap;
+use std::time::Duration;
 
-use http::{HeaderName, HeaderValue, Response, StatusCode, Uri};
-use ipnet::IpNet;
+use http::HeaderName;
 
+pub use self::block::Block;
+use self::block::Notes;
+pub use self::directives::Unsupported;
+pub use self::response_headers::ResponseHeaders;
+pub use self::run::{Reply, Run, Stop};
 use self::syntax::Directive;
-use crate::config::headers::is_framing;
-use crate::config::paths;
-use crate::config::pattern::Pattern;
-use crate::config::settings::{ranges, within};
-use crate::config::template::{Groups, Template, Variables};
-
-/// Directives that are not read, with the annotations that do their job.
-const REPLACEMENTS: [(&str, &str); 12] = [
-    ("allow", "allowlist-source-range"),
-    ("auth_basic", "auth-secret"),
-    ("auth_request", "auth-url"),
-    ("client_max_body_size", "proxy-body-size"),
-    ("deny", "denylist-source-range"),
-    ("limit_req", "limit-rps"),
-    ("proxy_connect_timeout", "proxy-connect-timeout"),
-    ("proxy_read_timeout", "proxy-read-timeout"),
-    ("proxy_request_buffering", "proxy-request-buffering"),
-    ("proxy_send_timeout", "proxy-send-timeout"),
-    ("return", "permanent-redirect"),
-    ("rewrite", "rewrite-target"),
-];
-
-/// Continues a sentence that begins with the annotation's key.
-#[derive(Debug, thiserror::Error)]
-pub enum Unsupported {
-    #[error("is not valid nginx configuration")]
-    Syntax,
-    #[error("has `{0:.80}`, which is not supported there: use the annotation {1}")]
-    Replaced(String, &'static str),
-    #[error("has `{0:.80}`, which is not supported there: move it into the application's web server")]
-    Other(String),
-}
-
-impl Unsupported {
-    fn of(directive: &Directive) -> Unsupported {
-        let words = directive.words();
-        match REPLACEMENTS.iter().find(|(name, _)| words.first() == Some(name)) {
-            Some((_, annotation)) => Unsupported::Replaced(words.join(" "), annotation),
-            None => Unsupported::Other(words.join(" ")),
-        }
-    }
-}
-
-/// What snippets change in the headers of responses.
-#[derive(Debug, Default)]
-pub struct ResponseHeaders {
-    removed: Vec<HeaderName>,
-    /// With whether errors get the header too.
-    added: Vec<(HeaderName, HeaderValue, bool)>,
-}
-
-impl ResponseHeaders {
-    /// Adds a `configuration-snippet`.
-    pub fn read(&mut self, text: &str) -> Result<(), Unsupported> {
-        let directives = syntax::parse(text).ok_or(Unsupported::Syntax)?;
-        directives
-            .iter()
-            .try_for_each(|directive| self.add(directive).ok_or_else(|| Unsupported::of(directive)))
-    }
-
-    fn add(&mut self, directive: &Directive) -> Option<()> {
-        let name = |text: &str| {
-            let is_plain = !text.starts_with('-') && !text.contains(['*', '$']);
-            text.parse::<HeaderName>().ok().filter(|name| is_plain && !is_framing(name))
-        };
-        let value = |text: &str| HeaderValue::try_from(text.trim()).ok().filter(|_| !text.contains('$'));
-
-        match directive.words()[..] {
-            _ if directive.block.is_some() => return None,
-            // The proxy behaves so anyway.
-            ["server_tokens" | "proxy_buffering", "off"] | ["proxy_http_version", "1.1"] => {}
-            ["add_header", key, text] => self.added.push((name(key)?, value(text)?, false)),
-            ["add_header", key, text, "always"] => self.added.push((name(key)?, value(text)?, true)),
-            ["proxy_hide_header" | "more_clear_headers", ref keys @ ..] => {
-                for key in keys {
-                    self.removed.push(name(key)?);
-                }
-            }
-            ["more_set_headers", ref lines @ ..] => {
-                for line in lines {
-                    let (key, text) = line.split_once(':')?;
-                    let key = name(key)?;
-                    self.added.retain(|(earlier, ..)| *earlier != key);
-                    self.removed.push(key.clone());
-                    self.added.push((key, value(text)?, true));
-                }
-            }
-            _ => return None,
-        }
-        Some(())
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.removed.is_empty() && self.added.is_empty()
-    }
-
-    pub fn apply<B>(&self, response: &mut Response<B>) {
-        for name in &self.removed {
-            response.headers_mut().remove(name);
-        }
-        for (name, value, with_errors) in &self.added {
-            if !value.is_empty() && (*with_errors || response.status().as_u16() < 400) {
-                response.headers_mut().append(name, value.clone());
-            }
-        }
-    }
-}
-
-/// `allow` and `deny`. The first that has the client's address decides.
-#[derive(Debug, Default, PartialEq)]
-struct Clients(Vec<(Vec<IpNet>, bool)>);
-
-impl Clients {
-    fn add(&mut self, verb: &str, range: &str) -> Option<()> {
-        self.0.push((ranges(if range == "all" { "0.0.0.0/0,::/0" } else { range })?, verb == "allow"));
-        Some(())
-    }
-
-    fn admit(&self, client: IpAddr) -> bool {
-        self.0.iter().find(|(ranges, _)| within(ranges, client)).is_none_or(|(_, is_allowed)| *is_allowed)
-    }
-}
-
-#[derive(Debug, PartialEq)]
-enum Place {
-    Exact(String),
-    Start { text: String, before_patterns: bool },
-    Pattern(Pattern),
-}
-
-#[derive(Debug, PartialEq)]
-struct Location {
-    place: Place,
-    clients: Clients,
-    reply: Option<(StatusCode, Template)>,
-}
-
-impl Location {
-    fn read(directive: &Directive) -> Result<Location, Unsupported> {
-        let place = match directive.words()[..] {
-            [_, "=", text] => Some(Place::Exact(text.to_owned())),
-            [_, "^~", text] => Some(Place::Start { text: text.to_owned(), before_patterns: true }),
-            [_, text] if text.starts_with('/') => {
-                Some(Place::Start { text: text.to_owned(), before_patterns: false })
-            }
-            _ => pattern(directive).map(Place::Pattern),
-        };
-        let place = place.ok_or_else(|| Unsupported::of(directive))?;
-
-        let mut location = Location { place, clients: Clients::default(), reply: None };
-        for inner in directive.block.iter().flatten() {
-            location.add(inner).ok_or_else(|| Unsupported::of(inner))?;
-        }
-
-        // nginx sends no request of such a location to the backend, which may be its purpose.
-        if location.clients.0.is_empty() {
-            location.reply.get_or_insert((StatusCode::NOT_FOUND, Template::default()));
-        }
-        Ok(location)
-    }
-
-    fn add(&mut self, directive: &Directive) -> Option<()> {
-        match directive.words()[..] {
-            _ if directive.block.is_some() => return None,
-            ["log_not_found" | "access_log", "off"] => {}
-            [verb @ ("allow" | "deny"), range] => self.clients.add(verb, range)?,
-            ["return", code, ref text @ ..] if text.len() <= 1 => {
-                let status = code.parse().ok().filter(|status: &StatusCode| !status.is_informational())?;
-                self.reply.get_or_insert((status, Template::parse(&text.concat()).ok()?));
-            }
-            _ => return None,
-        }
-        Some(())
-    }
-}
-
-#[derive(Debug, PartialEq)]
-struct Rewrite {
-    pattern: Pattern,
-    target: Template,
-    is_last: bool,
-    redirect: Option<StatusCode>,
-}
-
-impl Rewrite {
-    fn read(directive: &Directive) -> Option<Rewrite> {
-        let [_, _, target, ref flags @ ..] = directive.words()[..] else { return None };
-        let is_url = ["http://", "https://", "$scheme"].iter().any(|start| target.starts_with(start));
-        let redirect = match flags {
-            ["permanent"] => Some(StatusCode::MOVED_PERMANENTLY),
-            ["redirect"] => Some(StatusCode::FOUND),
-            [] | ["last" | "break"] => is_url.then_some(StatusCode::FOUND),
-            _ => return None,
-        };
-
-        let target = Template::parse(target).ok()?;
-        Some(Rewrite { pattern: pattern(directive)?, target, is_last: !flags.is_empty(), redirect })
-    }
-}
-
-fn expression(directive: &Directive) -> Option<String> {
-    match directive.words()[..] {
-        ["rewrite", text, ..] | ["location", "~", text] => Some(text.to_owned()),
-        ["location", "~*", text] => Some(format!("(?i){text}")),
-        _ => None,
-    }
-}
-
-fn pattern(directive: &Directive) -> Option<Pattern> {
-    Pattern::anywhere(&expression(directive)?).ok()
-}
-
-/// The regular expressions that [`ServerSnippet::read`] would compile.
-pub fn expressions(text: &str) -> Vec<String> {
-    syntax::parse(text).iter().flatten().filter_map(expression).collect()
-}
-
-/// A response in the backend's place: its status, and its text or the target of its redirect.
-pub struct Reply(pub StatusCode, pub String);
+use crate::config::access::Sources;
+use crate::config::headers::{is_always_sent, is_framing, is_hop_by_hop};
+use crate::config::template::Template;
 
 /// What a `server-snippet` does to a host's requests before they are matched to rules.
-#[derive(Debug, Default, PartialEq)]
+#[derive(Debug)]
 pub struct ServerSnippet {
-    rewrites: Vec<Rewrite>,
-    locations: Vec<Location>,
-    clients: Clients,
+    pub block: Block,
+    /// For the responses that the snippet makes itself.
+    pub headers: ResponseHeaders<Template>,
 }
 
-impl ServerSnippet {
-    /// `None` if the snippet only changes `headers`.
-    pub fn read(text: &str, headers: &mut ResponseHeaders) -> Result<Option<ServerSnippet>, Unsupported> {
-        let mut snippet = ServerSnippet::default();
+/// The directives that mean the same as an annotation.
+#[derive(Default)]
+pub struct Equivalents {
+    pub body_max: Option<u64>,
+    pub buffers_requests: Option<bool>,
+    pub connect_within: Option<Duration>,
+    pub send_within: Option<Duration>,
+    pub read_within: Option<Duration>,
+    pub is_logged: Option<bool>,
+    /// Replaces the start of the backend's `Location`.
+    pub location: Option<(Template, Template)>,
+    pub sources: Sources,
+    pub satisfy_any: Option<bool>,
+}
+
+/// What the snippets of one Ingress ask for.
+#[derive(Default)]
+pub struct Snippets {
+    pub server: Option<ServerSnippet>,
+    /// What the `configuration-snippet` does to the requests of the Ingress's rules.
+    pub script: Option<Block>,
+    pub response_headers: ResponseHeaders<Template>,
+    /// An empty value removes the header.
+    pub request_headers: Vec<(HeaderName, Template)>,
+    /// Headers of the authentication service's response, with their names in the request to the backend.
+    pub copied_headers: Vec<(HeaderName, HeaderName)>,
+    pub equivalents: Equivalents,
+    /// The variables of `auth_request_set`, with the headers that they stand for.
+    auth_variables: HashMap<String, HeaderName>,
+    notes: Notes,
+}
+
+impl Snippets {
+    /// Adds a `server-snippet`. Returns the names of its directives that have no effect.
+    pub fn add_server(&mut self, text: &str) -> Result<Vec<String>, Unsupported> {
+        let mut block = Block::default();
         for directive in &syntax::parse(text).ok_or(Unsupported::Syntax)? {
-            let unsupported = || Unsupported::of(directive);
-            match (&directive.words()[..], &directive.block) {
-                (["location", ..], Some(_)) => snippet.locations.push(Location::read(directive)?),
-                (["rewrite", ..], None) => {
-                    snippet.rewrites.push(Rewrite::read(directive).ok_or_else(unsupported)?)
+            self.add(directive, &mut block)?;
+        }
+
+        if block != Block::default() {
+            self.server = Some(ServerSnippet { block, headers: self.response_headers.clone() });
+        }
+        Ok(self.notes.take_ineffective())
+    }
+
+    /// Adds a `configuration-snippet`. Returns the names of its directives that have no effect.
+    pub fn add_configuration(&mut self, text: &str) -> Result<Vec<String>, Unsupported> {
+        let mut block = Block::default();
+        for directive in &syntax::parse(text).ok_or(Unsupported::Syntax)? {
+            match directive.words()[..] {
+                ["satisfy", kind @ ("any" | "all")] => self.equivalents.satisfy_any = Some(kind == "any"),
+                _ => self.add(directive, &mut block)?,
+            }
+        }
+
+        // As source ranges, `allow` and `deny` combine with logins in the way that `satisfy` says.
+        let clients = std::mem::take(&mut block.clients);
+        self.equivalents.sources = clients.as_sources().ok_or(Unsupported::Order)?;
+        if clients.allows_some() && self.equivalents.sources.allowed.is_empty() {
+            self.notes.ineffective("allow");
+        }
+
+        self.script = Some(block).filter(|block| *block != Block::default());
+        Ok(self.notes.take_ineffective())
+    }
+
+    /// Adds a directive that is in no block.
+    fn add(&mut self, directive: &Directive, block: &mut Block) -> Result<(), Unsupported> {
+        let words = directive.words();
+        if directive.block.is_none() && self.add_setting(&words).is_some() {
+            return self.notes.count_headers(&words);
+        }
+        block.add(directive, &mut self.notes)
+    }
+
+    /// `None` if the directive is not a setting for all of the Ingress's requests.
+    fn add_setting(&mut self, words: &[&str]) -> Option<()> {
+        let own = &mut self.equivalents;
+        match *words {
+            ["client_max_body_size", size] => own.body_max = Some(syntax::size(size)?),
+            ["proxy_request_buffering", state @ ("on" | "off")] => own.buffers_requests = Some(state == "on"),
+            ["proxy_connect_timeout" | "grpc_connect_timeout", time] => {
+                own.connect_within = Some(syntax::duration(time)?);
+            }
+            ["proxy_send_timeout" | "grpc_send_timeout", time] => {
+                own.send_within = Some(syntax::duration(time)?)
+            }
+            ["proxy_read_timeout" | "grpc_read_timeout", time] => {
+                own.read_within = Some(syntax::duration(time)?)
+            }
+            ["proxy_redirect", from, to] if own.location.is_none() && !from.starts_with('~') => {
+                own.location = Some((Template::parse(from).ok()?, Template::parse(to).ok()?));
+            }
+            ["access_log", "off"] => own.is_logged = Some(false),
+            ["auth_request_set", variable, value] => {
+                let header = value.strip_prefix("$upstream_http_")?.replace('_', "-").parse().ok()?;
+                self.auth_variables.insert(variable.to_owned(), header);
+            }
+            ["proxy_set_header" | "grpc_set_header", name, value] => self.set_request_header(name, value)?,
+            ["more_set_input_headers", ref lines @ ..] => {
+                for (name, value) in lines.iter().map(|line| syntax::header_line(line)) {
+                    self.set_request_header(name, value)?;
                 }
-                ([verb @ ("allow" | "deny"), range], None) => {
-                    snippet.clients.add(verb, range).ok_or_else(unsupported)?
-                }
-                _ => headers.add(directive).ok_or_else(unsupported)?,
             }
-        }
-        Ok(Some(snippet).filter(|snippet| *snippet != ServerSnippet::default()))
-    }
-
-    /// Returns the request's new path and query, if it is rewritten.
-    pub fn apply(&self, request: &Variables<'_>) -> Result<Option<Uri>, Reply> {
-        let rewritten = self.rewrite(request)?;
-        let request = Variables { uri: rewritten.as_ref().unwrap_or(request.uri), ..*request };
-
-        // No spelling may get a path past its location.
-        let written = request.uri.path();
-        let normalized = paths::normalized(written);
-        self.check(&normalized, &request)?;
-        if normalized != written {
-            self.check(&String::from_utf8_lossy(&paths::decoded(written)), &request)?;
-            paths::other_readings(written).iter().try_for_each(|path| self.check(path, &request))?;
-        }
-        Ok(rewritten)
-    }
-
-    fn rewrite(&self, request: &Variables<'_>) -> Result<Option<Uri>, Reply> {
-        let mut rewritten = None;
-        for rewrite in &self.rewrites {
-            let request = Variables { uri: rewritten.as_ref().unwrap_or(request.uri), ..*request };
-            let Some(groups) = Groups::of(&rewrite.pattern, request.uri.path()) else { continue };
-            let target = rewrite.target.render_target(&request, Some(&groups));
-            if let Some(status) = rewrite.redirect {
-                return Err(Reply(status, target));
+            ["more_clear_input_headers", ref names @ ..] => {
+                names.iter().try_for_each(|name| self.set_request_header(name, ""))?;
             }
-
-            let invalid = || Reply(StatusCode::BAD_REQUEST, "the rewritten path is invalid".to_owned());
-            rewritten = Some(paths::rewritten_uri(target).ok_or_else(invalid)?);
-            if rewrite.is_last {
-                break;
-            }
+            _ => self.response_headers.add(words)?,
         }
-        Ok(rewritten)
+        Some(())
     }
 
-    fn check(&self, path: &str, request: &Variables<'_>) -> Result<(), Reply> {
-        let location = self.location(path);
-        if let Some(Location { place, reply: Some((status, text)), .. }) = location {
-            let groups = match place {
-                Place::Pattern(pattern) => Groups::of(pattern, request.uri.path()),
-                _ => None,
-            };
-            return Err(Reply(*status, text.render_with(request, groups.as_ref())));
-        }
+    fn set_request_header(&mut self, name: &str, value: &str) -> Option<()> {
+        let name = syntax::header_name(name).filter(|name| !is_framing(name) && !is_hop_by_hop(name))?;
 
-        // A location opens nothing that the host denies: with nginx, its requests would not reach the backend.
-        let client = request.entry.address;
-        if self.clients.admit(client) && location.is_none_or(|location| location.clients.admit(client)) {
-            return Ok(());
+        if let Some(source) = self.auth_variables.get(value) {
+            self.copied_headers.retain(|(_, earlier)| *earlier != name);
+            self.copied_headers.push((source.clone(), name));
+        } else if value.is_empty() && is_always_sent(&name) {
+            self.notes.ineffective(&format!("the removal of {name}"));
+        } else {
+            self.request_headers.push((name, syntax::header_value(value)?));
         }
-        Err(Reply(StatusCode::FORBIDDEN, "the Ingress's server-snippet denies this request".to_owned()))
+        Some(())
     }
+}
 
-    /// The exact location, else the first expression, else the longest start.
-    fn location(&self, path: &str) -> Option<&Location> {
-        let matching = self.locations.iter().filter_map(|location| match &location.place {
-            Place::Exact(text) if text == path => Some((usize::MAX, true, location)),
-            Place::Start { text, before_patterns } if path.starts_with(text) => {
-                Some((text.len(), *before_patterns, location))
-            }
-            _ => None,
-        });
-        let longest = matching.max_by_key(|(length, ..)| *length);
-        if let Some((_, true, location)) = longest {
-            return Some(location);
-        }
-
-        let is_match =
-            |location: &&Location| matches!(&location.place, Place::Pattern(own) if own.matches(path));
-        self.locations.iter().find(is_match).or(longest.map(|(.., location)| location))
+/// The regular expressions that reading the snippet would compile.
+pub fn expressions(text: &str) -> Vec<String> {
+    let mut expressions = vec![];
+    let mut pending = syntax::parse(text).unwrap_or_default();
+    while let Some(directive) = pending.pop() {
+        expressions.extend(directives::expression(&directive.words()));
+        pending.extend(directive.block.into_iter().flatten());
     }
+    expressions
 }

@@ -1,7 +1,7 @@
 //! Text with nginx's variables, such as `https://$host$request_uri`. What a variable stands for is never read for
 //! variables again. Pure.
 
-use http::{HeaderMap, HeaderName, Method, Uri};
+use http::{HeaderMap, HeaderName, Method, Uri, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use regex_automata::util::captures::Captures;
 
@@ -12,6 +12,7 @@ use crate::config::pattern::Pattern;
 
 /// What has to be escaped within a parameter of a query.
 pub const COMPONENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 #[derive(Clone, Debug, PartialEq)]
 enum Piece {
@@ -27,6 +28,10 @@ enum Piece {
     QuestionMark,
     Method,
     Client,
+    Port,
+    RequestId,
+    /// The client's `X-Request-ID`, or else the proxy's.
+    AnyRequestId,
     Header(HeaderName),
     Cookie(String),
     Parameter(String),
@@ -37,7 +42,20 @@ pub struct Template(Vec<Piece>);
 
 #[derive(Debug, thiserror::Error)]
 #[error("has the unknown variable ${0}")]
-pub struct UnknownVariable(String);
+pub struct UnknownVariable(pub String);
+
+/// What stays the same for a request, however it is rewritten.
+pub struct Arrival {
+    uri: Uri,
+    id: u128,
+}
+
+impl Arrival {
+    /// For a request that has come with this path and query.
+    pub fn of(uri: &Uri) -> Arrival {
+        Arrival { uri: uri.clone(), id: rand::random() }
+    }
+}
 
 /// The request that variables are of.
 #[derive(Clone, Copy)]
@@ -47,12 +65,30 @@ pub struct Variables<'a> {
     pub method: &'a Method,
     pub uri: &'a Uri,
     pub headers: &'a HeaderMap,
+    /// `None`: `uri` counts as what the client has sent.
+    pub arrival: Option<&'a Arrival>,
 }
 
 impl Variables<'_> {
     /// Path and query.
     pub fn target(&self) -> &str {
         self.uri.path_and_query().map_or("/", |target| target.as_str())
+    }
+
+    /// Path and query before any rewrite.
+    fn original_target(&self) -> &str {
+        let original = self.arrival.and_then(|arrival| arrival.uri.path_and_query());
+        original.map_or(self.target(), |target| target.as_str())
+    }
+
+    /// Appends all values of a header. A second line or a byte that is not text must not hide one from a condition.
+    fn write_header(&self, name: &HeaderName, out: &mut String) {
+        for (index, value) in self.headers.get_all(name).iter().enumerate() {
+            if index > 0 {
+                out.push_str(if name == header::COOKIE { "; " } else { ", " });
+            }
+            out.push_str(&String::from_utf8_lossy(value.as_bytes()));
+        }
     }
 
     pub fn host_name(&self) -> &str {
@@ -64,18 +100,27 @@ impl Variables<'_> {
     }
 }
 
-/// What the groups of an expression matched in a decoded path.
+/// What the groups of an expression matched.
 pub struct Groups {
-    path: Vec<u8>,
+    text: Vec<u8>,
+    /// Whether the text is a decoded path, whose parts have to be escaped again.
+    is_decoded: bool,
     /// The positions of the slashes that the client wrote as `%2F`. They are data, such as a part of a name.
     escaped_slashes: Vec<usize>,
     captures: Captures,
 }
 
 impl Groups {
+    /// Matches a text as it is, such as a host.
+    pub fn in_text(pattern: &Pattern, text: String) -> Option<Groups> {
+        let captures = pattern.captures(text.as_bytes())?;
+        Some(Groups { text: text.into_bytes(), is_decoded: false, escaped_slashes: vec![], captures })
+    }
+
+    /// Matches a path, as the client has written it.
     pub fn of(pattern: &Pattern, written: &str) -> Option<Groups> {
         let attempt = |path: Vec<u8>, escaped_slashes| {
-            Some(Groups { captures: pattern.captures(&path)?, path, escaped_slashes })
+            Some(Groups { captures: pattern.captures(&path)?, text: path, is_decoded: true, escaped_slashes })
         };
         let normalized = paths::normalized(written);
         if normalized == written {
@@ -89,27 +134,48 @@ impl Groups {
             .or_else(|| attempt(normalized.as_bytes().to_vec(), vec![]))
     }
 
-    /// Appends a group, escaped again.
-    fn write(&self, number: usize, out: &mut String) {
-        let Some(span) = self.captures.get_group(number) else { return };
+    /// Appends a group, escaped again. `may_be_in_host` if more of a host name follows it.
+    fn write(&self, number: usize, may_be_in_host: bool, out: &mut String) {
+        let Some(span) = self.captures.get_group(number).filter(|span| !span.is_empty()) else { return };
+
+        // With `/old(.*)` and `https://a.test$1`, the path `/old.b.test` must not lead to the host `a.test.b.test`.
+        let is_from_path = self.text.starts_with(b"/");
+        let ends_host = self.text[span.start] == b'/' || !self.is_decoded && self.text[span.start] == b'?';
+        if is_from_path && !may_be_in_host && !ends_host && ends_in_host(out) {
+            out.push('/');
+        }
+        if !self.is_decoded {
+            out.push_str(&String::from_utf8_lossy(&self.text[span.range()]));
+            return;
+        }
+
         let escaped = if out.contains('?') { COMPONENT } else { ESCAPED };
         // In `https://a.test$1`, the group's first slash has to end the host, however it was written.
         let kept = span.start + usize::from(!out.ends_with('/'))..span.end;
 
         let mut start = span.start;
         for &slash in self.escaped_slashes.iter().filter(|slash| kept.contains(slash)) {
-            out.extend(percent_encode(&self.path[start..slash], escaped));
+            out.extend(percent_encode(&self.text[start..slash], escaped));
             out.push_str("%2F");
             start = slash + 1;
         }
-        out.extend(percent_encode(&self.path[start..span.end], escaped));
+        out.extend(percent_encode(&self.text[start..span.end], escaped));
     }
+}
+
+/// Whether a URL so far ends with what could be a whole host.
+fn ends_in_host(url: &str) -> bool {
+    let host = url.strip_prefix("https://").or(url.strip_prefix("http://")).unwrap_or_default();
+    !host.contains(['/', '?']) && host.ends_with(|c: char| c.is_ascii_alphanumeric() || c == ']')
 }
 
 fn variable(name: &str) -> Option<Piece> {
     Some(match name {
         "scheme" | "pass_access_scheme" => Piece::Scheme,
-        "host" => Piece::Host,
+        "host" | "server_name" => Piece::Host,
+        "server_port" | "pass_port" => Piece::Port,
+        "request_id" => Piece::RequestId,
+        "req_id" => Piece::AnyRequestId,
         "http_host" | "best_http_host" => Piece::HostAsWritten,
         "request_uri" => Piece::Target,
         "escaped_request_uri" => Piece::EscapedTarget,
@@ -117,7 +183,8 @@ fn variable(name: &str) -> Option<Piece> {
         "args" | "query_string" => Piece::Query,
         "is_args" => Piece::QuestionMark,
         "request_method" => Piece::Method,
-        "remote_addr" | "binary_remote_addr" => Piece::Client,
+        // The proxy discards a client's `X-Forwarded-For`, so there is nothing to add to.
+        "remote_addr" | "binary_remote_addr" | "proxy_add_x_forwarded_for" => Piece::Client,
         _ => match name.split_once('_') {
             None => Piece::Group(name.parse().ok()?),
             Some(("http", header)) => Piece::Header(header.replace('_', "-").parse().ok()?),
@@ -154,12 +221,12 @@ impl Template {
         self.render_with(of, None)
     }
 
-    /// As the target of a rewrite, which keeps the request's query unless it ends in `?`.
+    /// As the target of a rewrite, which keeps the request's query unless it ends in `?` or has it already.
     pub fn render_target(&self, of: &Variables<'_>, groups: Option<&Groups>) -> String {
         let mut target = self.render_with(of, groups);
         if target.ends_with('?') {
             target.pop();
-        } else if let Some(query) = of.uri.query() {
+        } else if let Some(query) = of.uri.query().filter(|_| !self.0.contains(&Piece::Target)) {
             target.push(if target.contains('?') { '&' } else { '?' });
             target.push_str(query);
         }
@@ -169,32 +236,46 @@ impl Template {
     pub fn render_with(&self, of: &Variables<'_>, groups: Option<&Groups>) -> String {
         let mut out = String::new();
         let query = of.uri.query().unwrap_or_default();
-        for piece in &self.0 {
+        for (index, piece) in self.0.iter().enumerate() {
             let text = match piece {
                 Piece::Text(text) => text,
                 Piece::Scheme => of.entry.scheme(),
                 Piece::Host => of.host_name(),
                 Piece::HostAsWritten => of.host_as_written(),
-                Piece::Target => of.target(),
+                Piece::Target => of.original_target(),
                 Piece::Path => of.uri.path(),
                 Piece::Query => query,
                 Piece::QuestionMark if query.is_empty() => "",
                 Piece::QuestionMark => "?",
                 Piece::Method => of.method.as_str(),
                 Piece::Client => of.entry.client.to_str().unwrap_or_default(),
-                Piece::Header(name) => of.headers.get(name).and_then(|v| v.to_str().ok()).unwrap_or_default(),
+                Piece::Port => of.entry.client_port.to_str().unwrap_or_default(),
                 Piece::Cookie(name) => cookie(of.headers, name).unwrap_or_default(),
                 Piece::Parameter(name) => {
                     let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-                    pairs.find(|(own, _)| own == name).map_or("", |(_, value)| value)
+                    pairs.find(|(own, _)| own.eq_ignore_ascii_case(name)).map_or("", |(_, value)| value)
+                }
+                Piece::Header(name) => {
+                    of.write_header(name, &mut out);
+                    continue;
+                }
+                Piece::AnyRequestId if of.headers.contains_key(REQUEST_ID) => {
+                    of.write_header(&REQUEST_ID, &mut out);
+                    continue;
+                }
+                Piece::RequestId | Piece::AnyRequestId => {
+                    &format!("{:032x}", of.arrival.map_or_else(rand::random, |arrival| arrival.id))
                 }
                 Piece::EscapedTarget => {
-                    out.extend(percent_encode(of.target().as_bytes(), COMPONENT));
+                    out.extend(percent_encode(of.original_target().as_bytes(), COMPONENT));
                     continue;
                 }
                 Piece::Group(number) => {
                     if let Some(groups) = groups {
-                        groups.write(*number, &mut out);
+                        let next = self.0.get(index + 1);
+                        let may_be_in_host =
+                            matches!(next, Some(Piece::Text(text)) if text.starts_with(['.', '-']));
+                        groups.write(*number, may_be_in_host, &mut out);
                     }
                     continue;
                 }

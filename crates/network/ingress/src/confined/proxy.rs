@@ -16,7 +16,7 @@ use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use tokio::sync::Notify;
 
-use self::answers::{Problem, answer, no_content, not_found, redirect};
+use self::answers::{Problem, answer, no_content, not_found, redirect, reply};
 use self::forward::{Sending, note_outcome, outgoing};
 use crate::config::cors::is_preflight;
 use crate::config::entry::Entry;
@@ -27,8 +27,8 @@ use crate::config::paths;
 use crate::config::rates::Limiter;
 use crate::config::routes::Routes;
 use crate::config::settings::{Settings, within};
-use crate::config::snippet::Reply;
-use crate::config::template::Variables;
+use crate::config::steering::{Action, Course, steer};
+use crate::config::template::{Arrival, Variables};
 use crate::confined::access_log::Line;
 use crate::confined::download::Body;
 use crate::confined::health::SilentEndpoints;
@@ -62,6 +62,7 @@ pub struct Proxy {
 struct Seen<'a> {
     entry: &'a Entry,
     host: Option<&'a Host>,
+    arrival: Option<&'a Arrival>,
 }
 
 impl<'a> Seen<'a> {
@@ -73,8 +74,15 @@ impl<'a> Seen<'a> {
     where
         'a: 'b,
     {
-        let Seen { entry, host } = *self;
-        Variables { entry, host, method: request.method(), uri: request.uri(), headers: request.headers() }
+        let Seen { entry, host, arrival } = *self;
+        Variables {
+            entry,
+            host,
+            method: request.method(),
+            uri: request.uri(),
+            headers: request.headers(),
+            arrival,
+        }
     }
 }
 
@@ -118,7 +126,7 @@ impl Proxy {
 
     async fn route(
         &self,
-        mut request: Box<Request<Incoming>>,
+        request: Box<Request<Incoming>>,
         entry: &Entry,
         record: &mut Record,
     ) -> Response<Body> {
@@ -126,7 +134,7 @@ impl Proxy {
             Ok(host) => host,
             Err((status, text)) => return answer(status, text),
         };
-        let seen = Seen { entry, host: host.as_ref() };
+        let seen = Seen { entry, host: host.as_ref(), arrival: None };
         let (name, written) = (seen.host_name(), request.uri().path());
         let path = &*paths::normalized(written);
         if paths::escapes(path) {
@@ -185,19 +193,14 @@ impl Proxy {
             return redirect(StatusCode::FOUND, &format!("{scheme}://{}{root}", of.host_as_written()));
         }
 
-        let rewritten = match site.snippet.as_ref().map_or(Ok(None), |snippet| snippet.apply(&of)) {
-            Ok(rewritten) => rewritten,
-            Err(Reply(status, to)) if status.is_redirection() => return redirect(status, &to),
-            Err(Reply(status, text)) => return answer(status, text.trim_end_matches('\n')),
-        };
+        let (rule, course) = steer(&routes, site.snippet.as_ref(), rule, &of);
+        let Some(rule) = rule.cloned() else { return without_rule(course) };
         // The restrictions that count are those of the new path.
-        let new_path = rewritten.as_ref().map(|uri| (uri.path(), paths::normalized(uri.path())));
-        let (written, path, rule) = match &new_path {
-            Some((written, path)) => (*written, &**path, routes.find(name, path)),
-            None => (written, path, rule),
-        };
+        let new_path =
+            course.as_ref().map(|course| (course.uri.path(), paths::normalized(course.uri.path())));
+        let (written, path) =
+            new_path.as_ref().map_or((written, path), |(written, path)| (*written, &**path));
 
-        let Some(rule) = rule.cloned() else { return not_found() };
         record.taken_by(&rule.meter, rule.options.as_ref().is_none_or(|options| !options.unlogged));
         if !entry.secure && rule.needs_https(site) {
             let port = if entry.https_port == 443 { String::new() } else { format!(":{}", entry.https_port) };
@@ -213,11 +216,8 @@ impl Proxy {
         }
         drop((routes, table));
 
-        if let Some(uri) = rewritten {
-            *request.uri_mut() = uri;
-        }
-        let Some(backend) = rule.backend.as_ref().filter(|_| rule.is_plain()) else {
-            return Box::pin(self.serve_rule(*request, seen, &rule)).await;
+        let Some(backend) = rule.backend.as_ref().filter(|_| rule.is_plain() && course.is_none()) else {
+            return Box::pin(self.serve_rule(*request, seen, &rule, course)).await;
         };
         let (request, tunnel) = outgoing(*request, seen.host, entry);
         let request = Box::new(request);
@@ -226,6 +226,16 @@ impl Proxy {
         note_outcome(&rule.meter.failures, backend, &outcome);
         outcome.unwrap_or_else(Problem::response)
     }
+}
+
+/// The reply of the host's `server-snippet`, or else 404.
+fn without_rule(course: Option<Box<Course>>) -> Response<Body> {
+    let Some(Course { action: Action::Reply(answer), headers, .. }) = course.map(|course| *course) else {
+        return not_found();
+    };
+    let mut response = reply(answer);
+    headers.apply(&mut response, true);
+    response
 }
 
 /// The client's address, with IPv4-mapped addresses converted to IPv4.

@@ -1,6 +1,7 @@
 //! Sends the requests and responses of [`cases`] through this proxy and the distribution's nginx, and compares what arrives.
 
 mod cases;
+mod snippets;
 
 use std::process::Stdio;
 
@@ -16,6 +17,9 @@ http {
     access_log off; client_max_body_size 0; large_client_header_buffers 4 8k;
     client_body_temp_path DIR/1; proxy_temp_path DIR/2; fastcgi_temp_path DIR/3; uwsgi_temp_path DIR/4; scgi_temp_path DIR/5;
     map $http_upgrade $connection_upgrade { default upgrade; '' ''; }
+    SERVERS
+}"#;
+const SERVER: &str = r#"
     server {
         listen unix:DIR/one; listen unix:DIR/two http2;
         location / {
@@ -24,8 +28,7 @@ http {
             proxy_set_header Upgrade $http_upgrade; proxy_set_header Connection $connection_upgrade;
             proxy_set_header X-Forwarded-For $remote_addr; proxy_set_header X-Real-IP $remote_addr;
         }
-    }
-}"#;
+    }"#;
 /// Follows each request, so that a proxy's idea of where that ends shows, and ends the connection.
 const LAST: &str = "GET /last HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
 /// Headers that each hop writes anew.
@@ -207,6 +210,22 @@ async fn run(stream: impl AsyncRead + AsyncWrite + Unpin, number: usize, sent: &
     tokio::time::timeout(PATIENCE, running).await.unwrap_or_else(|_| "no answer".to_owned())
 }
 
+/// Starts nginx with these `server` blocks, and waits for the socket that is the `last` of theirs.
+async fn start_nginx(directory: &std::path::Path, servers: &str, last: &str) -> tokio::process::Child {
+    let configuration = CONFIGURATION.replace("SERVERS", servers).replace("DIR", directory.to_str().unwrap());
+    let file = directory.join("nginx.conf");
+    std::fs::write(&file, configuration).unwrap();
+
+    let mut command = tokio::process::Command::new("nginx");
+    command.env("PATH", format!("{}:/usr/sbin", std::env::var("PATH").unwrap()));
+    let mut nginx = command.arg("-c").arg(file).stdin(Stdio::null()).kill_on_drop(true).spawn().unwrap();
+    while UnixStream::connect(directory.join(last)).await.is_err() {
+        assert!(nginx.try_wait().unwrap().is_none(), "nginx ended");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    nginx
+}
+
 #[tokio::test]
 async fn requests_and_responses_fare_as_with_nginx_but_for_the_stated_differences() {
     if !prerequisites::program("nginx") {
@@ -224,24 +243,7 @@ async fn requests_and_responses_fare_as_with_nginx_but_for_the_stated_difference
     api.serve("one", Value::Null, &[backend]);
     running.apply(vec![ingress("a", json!({"rules": [{"http": {"paths": [path("/", "one")]}}]}))], &api);
     let file = |name: &str| directory.path().join(name);
-    let configuration = CONFIGURATION
-        .replace("BACKEND", &backend.to_string())
-        .replace("DIR", directory.path().to_str().unwrap());
-    std::fs::write(file("nginx.conf"), configuration).unwrap();
-    let search = format!("{}:/usr/sbin", std::env::var("PATH").unwrap());
-    let mut command = tokio::process::Command::new("nginx");
-    let mut nginx = command
-        .env("PATH", search)
-        .arg("-c")
-        .arg(file("nginx.conf"))
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .spawn()
-        .unwrap();
-    while UnixStream::connect(file("two")).await.is_err() {
-        assert!(nginx.try_wait().unwrap().is_none(), "nginx ended");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let _nginx = start_nginx(directory.path(), &SERVER.replace("BACKEND", &backend.to_string()), "two").await;
     let version = header(&exchange(UnixStream::connect(file("one")).await.unwrap(), LAST).await, "server");
     let mut wrong = vec![];
     for (number, Case { sent, want, difference }) in cases.iter().enumerate() {

@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::networking::v1::Ingress;
 use x509::Authorities;
 
+use crate::config::access::Sources;
 use crate::config::affinity::Affinity;
 use crate::config::backend_tls::{BackendTls, Trust};
 use crate::config::buffering::Buffering;
@@ -26,7 +27,8 @@ use crate::config::options::{HeaderTest, Options, Pace, Split};
 use crate::config::pattern::Pattern;
 use crate::config::rates::{Limits, Rate};
 use crate::config::settings::{Settings, ranges};
-use crate::config::snippet::{self, ResponseHeaders, ServerSnippet};
+use crate::config::snippet::syntax::size;
+use crate::config::snippet::{self, ServerSnippet, Snippets, Unsupported};
 use crate::config::template::Template;
 
 const DOMAINS: [&str; 2] = ["nginx.ingress.kubernetes.io", "ingress.isopod.local"];
@@ -47,6 +49,9 @@ pub struct Nginx {
     pub wants_clients: bool,
     pub app_root: Option<String>,
     pub snippet: Option<Arc<ServerSnippet>>,
+    /// What the `configuration-snippet` says with `allow`, `deny` and `satisfy`.
+    pub sources: Sources,
+    pub satisfy_any: Option<bool>,
     pub from_to_www: bool,
     pub passthrough: bool,
     pub canary: Option<Split>,
@@ -80,6 +85,8 @@ pub struct Reader<'a> {
     /// Why the Ingress must not be served.
     pub unenforceable: Vec<String>,
     pub invalid: Vec<String>,
+    /// The parts of snippets that have no effect.
+    pub ignored: Vec<String>,
 }
 
 /// The name of an object of `namespace`, which may be written with it.
@@ -98,13 +105,6 @@ pub fn boolean(value: &str) -> Option<bool> {
 
 fn list(value: &str) -> impl Iterator<Item = &str> {
     value.split(',').map(str::trim).filter(|item| !item.is_empty())
-}
-
-/// Such as `512`, `8k` or `1G`.
-fn size(value: &str) -> Option<u64> {
-    let (number, unit) = value.split_at(value.find(|c: char| !c.is_ascii_digit()).unwrap_or(value.len()));
-    let power = ["", "k", "m", "g"].iter().position(|known| unit.eq_ignore_ascii_case(known))?;
-    number.parse::<u64>().ok()?.checked_mul(1 << (10 * power))
 }
 
 fn seconds(value: &str) -> Option<Duration> {
@@ -154,7 +154,7 @@ impl<'a> Reader<'a> {
         }
         let [namespace, name] =
             [&ingress.metadata.namespace, &ingress.metadata.name].map(|n| n.as_deref().unwrap_or_default());
-        Reader { namespace, name, all, read: vec![], unenforceable: vec![], invalid: vec![] }
+        Reader { namespace, name, all, read: vec![], unenforceable: vec![], invalid: vec![], ignored: vec![] }
     }
 
     pub fn unread(&self, key: &str) -> bool {
@@ -236,32 +236,48 @@ impl<'a> Reader<'a> {
                 _ => None,
             });
         let (http2, secure) = protocol.unwrap_or_default();
-        let mut timeout = |name: &str| self.optional(name, seconds).filter(|time| !time.is_zero());
-        let [connect_within, send_within, read_within] =
-            ["proxy-connect-timeout", "proxy-send-timeout", "proxy-read-timeout"].map(&mut timeout);
-        let headers = [
-            ("upstream-vhost", header::HOST),
-            ("x-forwarded-prefix", HeaderName::from_static("x-forwarded-prefix")),
+
+        let mut snippets = self.snippets();
+        let directives = std::mem::take(&mut snippets.equivalents);
+        let timeouts = [
+            ("proxy-connect-timeout", directives.connect_within),
+            ("proxy-send-timeout", directives.send_within),
+            ("proxy-read-timeout", directives.read_within),
         ];
-        let (snippet, response_headers) = self.snippets();
+        let [connect_within, send_within, read_within] = timeouts.map(|(name, of_directive)| {
+            let own = self.optional(name, seconds);
+            self.or_directive(name, own, of_directive).filter(|time| !time.is_zero())
+        });
+        let switches = [
+            ("proxy-request-buffering", directives.buffers_requests),
+            ("enable-access-log", directives.is_logged),
+        ];
+        let [buffers_requests, is_logged] = switches.map(|(name, of_directive)| {
+            let own = self.optional(name, boolean);
+            self.or_directive(name, own, of_directive)
+        });
+        let body_max = self.essential("proxy-body-size", size);
+        let location = self.location();
+        let mut external_auth = self.external_auth(objects, settings);
+
         let options = Options {
-            response_headers,
-            buffering: match self.optional("proxy-request-buffering", boolean) {
+            headers: self.request_headers(&mut snippets, external_auth.as_mut()),
+            response_headers: snippets.response_headers,
+            script: snippets.script.map(Arc::new),
+            buffering: match buffers_requests {
                 Some(true) => Buffering::Always,
                 Some(false) => Buffering::Never,
                 None => Buffering::UnlessStream,
             },
             limits: self.limits(),
             pace: self.pace(),
-            body_max: self.essential("proxy-body-size", size).filter(|size| *size > 0),
+            body_max: self
+                .or_directive("proxy-body-size", body_max, directives.body_max)
+                .filter(|size| *size > 0),
             cors: self.is_on("enable-cors").then(|| self.cors()),
             redirect: self.redirect(),
             rewrite: self.template("rewrite-target"),
-            headers: headers
-                .into_iter()
-                .filter_map(|(name, header)| Some((header, self.template(name)?)))
-                .collect(),
-            location: self.location(),
+            location: self.or_directive("proxy-redirect-from", location, directives.location),
             http2,
             tls: (secure || passthrough).then(|| self.backend_tls(objects)).flatten(),
             connect_within,
@@ -271,7 +287,7 @@ impl<'a> Reader<'a> {
                 .optional("affinity", |kind| (kind == "cookie").then_some(()))
                 .map(|()| self.affinity()),
             hash_by: self.optional("upstream-hash-by", |key| Template::parse(key).ok()),
-            unlogged: self.optional("enable-access-log", boolean) == Some(false),
+            unlogged: is_logged == Some(false),
         };
         // Redirects keep it anyway.
         self.optional("preserve-trailing-slash", |value| boolean(value).filter(|on| *on));
@@ -283,8 +299,10 @@ impl<'a> Reader<'a> {
         Nginx {
             regex: self.uses_regex(),
             options,
-            snippet: snippet.map(Arc::new),
-            external_auth: self.external_auth(objects, settings),
+            snippet: snippets.server.map(Arc::new),
+            sources: directives.sources,
+            satisfy_any: directives.satisfy_any,
+            external_auth,
             clients: demand.and_then(|demand| self.clients(demand, objects)).map(Arc::new),
             wants_clients: demand.is_some(),
             app_root: self.optional("app-root", |path| {
@@ -296,15 +314,60 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn snippets(&mut self) -> (Option<ServerSnippet>, ResponseHeaders) {
-        let mut headers = ResponseHeaders::default();
-        let server = self.text("server-snippet").and_then(|text| {
-            ServerSnippet::read(text, &mut headers).unwrap_or_else(|why| self.refuse("server-snippet", why))
-        });
-        if let Some(Err(why)) = self.text("configuration-snippet").map(|text| headers.read(text)) {
-            self.refuse::<()>("configuration-snippet", why);
+    fn snippets(&mut self) -> Snippets {
+        let mut snippets = Snippets::default();
+        self.snippet("server-snippet", |text| snippets.add_server(text));
+        self.snippet("configuration-snippet", |text| snippets.add_configuration(text));
+        snippets
+    }
+
+    fn snippet(&mut self, name: &str, add: impl FnOnce(&str) -> Result<Vec<String>, Unsupported>) {
+        match self.text(name).map(add) {
+            Some(Ok(ineffective)) if !ineffective.is_empty() => {
+                self.ignored.push(self.sentence(name, format!("in part ({:.200})", ineffective.join(", "))));
+            }
+            Some(Err(why)) => self.unenforceable.push(self.sentence(name, why)),
+            _ => {}
         }
-        (server, headers)
+    }
+
+    /// The annotation's value, or else that of the directive which means the same.
+    fn or_directive<T: PartialEq>(
+        &mut self,
+        name: &str,
+        own: Option<T>,
+        of_directive: Option<T>,
+    ) -> Option<T> {
+        if own.is_some() && of_directive.is_some() && own != of_directive {
+            self.ignored.push(format!("the directive of a snippet that {name} overrides"));
+        }
+        own.or(of_directive)
+    }
+
+    /// The headers that annotations and snippets set in requests to the backend, but for those that `auth` sets.
+    fn request_headers(
+        &mut self,
+        snippets: &mut Snippets,
+        auth: Option<&mut ExternalAuth>,
+    ) -> Vec<(HeaderName, Template)> {
+        let annotated = [
+            ("upstream-vhost", header::HOST),
+            ("x-forwarded-prefix", HeaderName::from_static("x-forwarded-prefix")),
+        ];
+        let mut headers = std::mem::take(&mut snippets.request_headers);
+        headers
+            .extend(annotated.into_iter().filter_map(|(name, header)| Some((header, self.template(name)?))));
+
+        let copied = std::mem::take(&mut snippets.copied_headers);
+        match auth {
+            Some(auth) => {
+                auth.renamed_headers = copied;
+                // Such a removal is meant for what the client has sent.
+                headers.retain(|(name, value)| !value.is_text("") || !auth.sets(name));
+            }
+            None => headers.extend(copied.into_iter().map(|(_, name)| (name, Template::default()))),
+        }
+        headers
     }
 
     fn uses_regex(&mut self) -> bool {
@@ -312,7 +375,8 @@ impl<'a> Reader<'a> {
     }
 
     pub fn outline(mut self) -> Outline {
-        let of_snippet = self.text("server-snippet").map(snippet::expressions).unwrap_or_default();
+        let snippets = ["server-snippet", "configuration-snippet"].map(|name| self.text(name));
+        let of_snippet = snippets.into_iter().flatten().flat_map(snippet::expressions);
         let expressions = ["canary-by-header-pattern", "auth-tls-match-cn"].map(|name| self.text(name));
         Outline {
             regex: self.uses_regex(),
@@ -555,7 +619,16 @@ impl<'a> Reader<'a> {
         };
         let (method, response_headers) =
             (method.unwrap_or(Method::GET), response_headers.unwrap_or_default());
-        Some(ExternalAuth { service, target, method, headers, response_headers, signin, always_set_cookie })
+        Some(ExternalAuth {
+            service,
+            target,
+            method,
+            headers,
+            response_headers,
+            renamed_headers: vec![],
+            signin,
+            always_set_cookie,
+        })
     }
 
     fn auth_headers(&mut self, objects: &impl Objects) -> Option<Vec<(HeaderName, Template)>> {

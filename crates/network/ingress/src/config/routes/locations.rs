@@ -33,7 +33,10 @@ pub struct Locations(Vec<Location>);
 
 impl Locations {
     pub fn of<'a>(rules: impl Iterator<Item = &'a Arc<Rule>> + Clone) -> Locations {
-        if !rules.clone().any(|rule| rule.access.is_some() || rule.clients.is_some() || rule.has_limits()) {
+        let is_restricted = |rule: &Arc<Rule>| {
+            rule.access.is_some() || rule.clients.is_some() || rule.has_limits() || rule.script().is_some()
+        };
+        if !rules.clone().any(is_restricted) {
             return Locations::default();
         }
 

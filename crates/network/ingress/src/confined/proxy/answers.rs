@@ -6,6 +6,7 @@ use http::header::{self, HeaderMap, HeaderValue};
 use http::{Response, StatusCode};
 
 use crate::config::failures::{Cause, PROXY_STATUS};
+use crate::config::snippet::Reply;
 use crate::confined::download::Body;
 
 pub fn answer(status: StatusCode, text: impl Into<String>) -> Response<Body> {
@@ -30,6 +31,15 @@ pub fn redirect(status: StatusCode, location: &str) -> Response<Body> {
     let mut response = answer(status, "go to the address in Location");
     response.headers_mut().insert(header::LOCATION, location);
     response
+}
+
+/// The response that a snippet asks for.
+pub fn reply(reply: Reply) -> Response<Body> {
+    match reply {
+        Reply::Redirect(status, location) => redirect(status, &location),
+        Reply::Text(StatusCode::NO_CONTENT, _) => no_content(HeaderMap::new()),
+        Reply::Text(status, text) => answer(status, "").map(|_| Body::of(text)),
+    }
 }
 
 pub fn no_content(headers: HeaderMap) -> Response<Body> {

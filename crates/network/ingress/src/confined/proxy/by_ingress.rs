@@ -3,36 +3,51 @@
 use std::sync::Arc;
 
 use http::header::{self, HeaderMap, HeaderValue};
-use http::{Method, Request, Response, StatusCode};
+use http::{Method, Request, Response, StatusCode, Uri};
 use http_body::Body as _;
 use http_body_util::Either;
 use hyper::body::Incoming;
 
-use super::answers::{Problem, answer, no_content, redirect};
+use super::answers::{Problem, answer, no_content, redirect, reply};
 use super::forward::{Sending, Tunnel, note_outcome, outgoing};
 use super::{Proxy, Seen};
 use crate::config::affinity::Affinity;
 use crate::config::backend::{Backend, Choice, key_of};
 use crate::config::failures::Cause;
-use crate::config::headers::remove_all_spellings;
+use crate::config::headers::{is_always_sent, remove_all_spellings};
 use crate::config::options::Options;
 use crate::config::paths;
 use crate::config::routes::{Path, Rule};
+use crate::config::steering::{Action, Course};
 use crate::config::template::{Groups, Template, Variables};
 use crate::confined::download::Body;
 use crate::confined::pool::Outgoing;
 use crate::confined::upload::Progress;
 
 impl Proxy {
-    /// Serves a rule that has annotations.
+    /// Serves a rule that has annotations, or a request that snippets have given a `course`.
     pub(super) async fn serve_rule(
         &self,
-        request: Request<Incoming>,
+        mut request: Request<Incoming>,
         seen: Seen<'_>,
         rule: &Rule,
+        course: Option<Box<Course>>,
     ) -> Response<Body> {
         let none = Options::default();
         let options = rule.options.as_deref().unwrap_or(&none);
+        let Course { arrival, uri, action, headers } =
+            course.map_or_else(|| Course::straight(request.uri()), |course| *course);
+        *request.uri_mut() = uri;
+        // An authentication service judges the path that has led to the rule, and not the one before a rewrite.
+        let (as_routed, seen) = (seen, Seen { arrival: Some(&arrival), ..seen });
+
+        let groups =
+            (!options.response_headers.is_empty()).then(|| rule.groups(request.uri().path())).flatten();
+        let mut response_headers =
+            options.response_headers.render(&seen.variables(&request), groups.as_ref());
+        response_headers.nest(headers);
+
+        let mut is_reply = false;
         let origin = options.cors.as_ref().and_then(|_| request.headers().get(header::ORIGIN).cloned());
         let mut slot = None;
         let mut response = 'response: {
@@ -49,6 +64,15 @@ impl Proxy {
             {
                 break 'response no_content(HeaderMap::new());
             }
+            // As in nginx, `return` comes before limits, source ranges and logins. It shows nothing of the backend.
+            let target = match action {
+                Action::Reply(answer) => {
+                    is_reply = true;
+                    break 'response reply(answer);
+                }
+                Action::ForwardTo(target) => Some(target),
+                Action::Forward => None,
+            };
             if let Some(limits) = &options.limits {
                 slot = self.tables.limiter.admit(limits, seen.entry.address);
                 if slot.is_none() {
@@ -63,18 +87,18 @@ impl Proxy {
             if let Some(tunnel) = &mut tunnel {
                 tunnel.slot = slot.clone();
             }
-            let cookies = match self.check_access(&mut request, &seen, rule).await {
+            let cookies = match self.check_access(&mut request, &as_routed, rule).await {
                 Ok(cookies) => cookies,
                 Err(refusal) => break 'response *refusal,
             };
-            let mut response = self.pass_on(request, tunnel, &seen, rule, options).await;
+            let mut response = self.pass_on(request, tunnel, &seen, rule, options, target).await;
             cookies.add_to(&mut response);
             response
         };
         if let Some(cors) = &options.cors {
             cors.answer(origin.as_ref(), response.headers_mut());
         }
-        options.response_headers.apply(&mut response);
+        response_headers.apply(&mut response, is_reply);
         if options.read_within.is_some() || options.pace.is_some() || slot.is_some() {
             let watch = response.body_mut().watch();
             (watch.silence, watch.pace, watch.slot) = (options.read_within, options.pace, slot);
@@ -83,6 +107,8 @@ impl Proxy {
     }
 
     /// Sends a request that has passed the rule's restrictions on to its backend.
+    ///
+    /// A snippet's `final_target` takes the place of the annotations that redirect or rewrite.
     pub(super) async fn pass_on(
         &self,
         mut request: Request<Outgoing>,
@@ -90,13 +116,16 @@ impl Proxy {
         seen: &Seen<'_>,
         rule: &Rule,
         options: &Options,
+        final_target: Option<Uri>,
     ) -> Response<Body> {
         let of = seen.variables(&request);
-        if let Some((status, to)) = &options.redirect {
-            let groups = rule.path.pattern().and_then(|pattern| Groups::of(pattern, of.uri.path()));
-            return redirect(*status, &to.render_with(&of, groups.as_ref()));
+        if let Some((status, to)) = options.redirect.as_ref().filter(|_| final_target.is_none()) {
+            return redirect(*status, &to.render_with(&of, rule.groups(of.uri.path()).as_ref()));
         }
-        let target = options.rewrite.as_ref().and_then(|target| rewritten(target, &rule.path, &of));
+        let target = match final_target {
+            Some(target) => Some(target.to_string()),
+            None => options.rewrite.as_ref().and_then(|target| rewritten(target, &rule.path, &of)),
+        };
         if let Some(url) =
             target.as_ref().filter(|to| to.starts_with("http://") || to.starts_with("https://"))
         {
@@ -110,13 +139,23 @@ impl Proxy {
         let choice =
             session.or_else(|| affinity.map(Affinity::new_session)).or_else(hashed).unwrap_or_default();
         let location = options.location.as_ref().map(|(from, to)| (from.render(&of), to.render(&of)));
-        let headers: Vec<_> = options.headers.iter().map(|(name, value)| (name, value.render(&of))).collect();
+        let groups = (!options.headers.is_empty()).then(|| rule.groups(of.uri.path())).flatten();
+        let headers: Vec<_> = options
+            .headers
+            .iter()
+            .map(|(name, value)| (name, value.render_with(&of, groups.as_ref())))
+            .collect();
         for (name, value) in headers {
-            let Ok(value) = value.try_into() else {
+            if value.is_empty() && is_always_sent(name) {
+                continue;
+            }
+            let Ok(value) = HeaderValue::try_from(value) else {
                 return answer(StatusCode::BAD_REQUEST, "a header cannot be set");
             };
             remove_all_spellings(request.headers_mut(), std::slice::from_ref(name));
-            request.headers_mut().insert(name, value);
+            if !value.is_empty() {
+                request.headers_mut().insert(name, value);
+            }
         }
         if let Some(target) = target {
             match paths::rewritten_uri(target) {

@@ -1,5 +1,6 @@
 //! Enforces the restrictions of an Ingress rule.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::{self, HeaderMap, HeaderValue};
@@ -7,7 +8,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Either, Full};
 use tokio::time::timeout;
 
-use super::answers::{Problem, answer, redirect};
+use super::answers::{Problem, answer, redirect, reply};
 use super::forward::Sending;
 use super::{Proxy, Seen};
 use crate::config::access::{Access, Refusal};
@@ -19,6 +20,7 @@ use crate::config::headers::{Host, parse_host};
 use crate::config::options::Options;
 use crate::config::paths;
 use crate::config::routes::Rule;
+use crate::config::steering::{Action, Course, steer};
 use crate::confined::download::Body;
 use crate::confined::pool::Outgoing;
 
@@ -109,6 +111,9 @@ impl Proxy {
         if access.has_login() {
             request.headers_mut().remove(header::AUTHORIZATION);
         }
+        if let Some(auth) = access.external() {
+            auth.remove_replaced(request.headers_mut());
+        }
         let Some(((auth, challenge), asked)) = pending.zip(asked) else { return Ok(Cookies::default()) };
         let (status, said) = asked.unwrap_or_else(|problem| {
             tracing::debug!(?problem, "no answer from an authentication service");
@@ -123,9 +128,7 @@ impl Proxy {
             Cookies { values: all(&header::SET_COOKIE).collect(), with_errors: auth.always_set_cookie };
         let mut refusal = match (status, auth.signin_location(&seen.variables(request))) {
             _ if status.is_success() => {
-                for name in &auth.response_headers {
-                    request.headers_mut().extend(all(name).map(|value| (name.clone(), value)));
-                }
+                auth.vouch(&said, request.headers_mut());
                 return Ok(cookies);
             }
             (StatusCode::UNAUTHORIZED, Some(location)) => redirect(StatusCode::FOUND, &location),
@@ -177,7 +180,7 @@ impl Proxy {
     /// Asks a service behind an Ingress of this proxy, as the client would.
     async fn ask_own_rule(
         &self,
-        request: Request<Outgoing>,
+        mut request: Request<Outgoing>,
         host: Option<&Host>,
         seen: &Seen<'_>,
         guarded: &Rule,
@@ -221,8 +224,24 @@ impl Proxy {
                 Err(refusal) => return Ok(*refuse(refusal)),
             }
         }
-        Ok(self
-            .pass_on(request, None, &seen, &rule, rule.options.as_deref().unwrap_or(&Options::default()))
-            .await)
+
+        // Without its snippet, the rule might lead to a page that answers 200 to everybody.
+        let course = {
+            let routes = self.tables.routes.load();
+            let (reached, course) = steer(&routes, None, Some(&rule), &seen.variables(&request));
+            if !reached.is_some_and(|reached| Arc::ptr_eq(reached, &rule)) {
+                return Err(Problem::NoEndpoints);
+            }
+            course.map_or_else(|| Course::straight(request.uri()), |course| *course)
+        };
+        *request.uri_mut() = course.uri;
+        let target = match course.action {
+            Action::Reply(answer) => return Ok(reply(answer)),
+            Action::ForwardTo(target) => Some(target),
+            Action::Forward => None,
+        };
+
+        let none = Options::default();
+        Ok(self.pass_on(request, None, &seen, &rule, rule.options.as_deref().unwrap_or(&none), target).await)
     }
 }
