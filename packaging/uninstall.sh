@@ -8,7 +8,7 @@ prefix=${1:-/usr/local}
 "$prefix/bin/isopod" down "${purge:---yes}"
 rm -f "$prefix/bin/isopod" /etc/systemd/system/isopod.service /etc/systemd/system/isopod-agent.service /etc/modules-load.d/isopod.conf
 (cd share && find . ! -type d) | while read -r file; do rm -f "$prefix/share/$file"; done
-rm -rf "$prefix/share/doc/isopod"
+rm -rf "$prefix/share/doc/isopod" "$prefix/share/isopod"
 if [ -n "$purge" ]; then
   rm -f /etc/isopod/config.yaml /etc/isopod/config.yaml.d/up.yaml
   for directory in /etc/isopod/config.yaml.d /etc/isopod; do
