@@ -5,7 +5,7 @@ use clap::{Arg, Args, Command};
 use crate::settings::{CLUSTER, ServerFlags};
 
 const GROUPS: [(&str, &str); 9] = [
-    ("Run a cluster", "up down status server agent adopt config"),
+    ("Run a cluster", "up down status server agent adopt upgrade config"),
     ("Run applications", "kubectl compose applications update images enable-helm-charts private-ca"),
     ("Find a problem", "why console history logs log-level notify policy report"),
     ("Protect and recover data", "backup snapshot undo trash volume"),
@@ -38,6 +38,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("isopod status --context home", "Look at the cluster of a context"),
     ("sudo isopod agent --server https://192.0.2.1:6443 --token-file token", "Join a cluster"),
     ("sudo isopod adopt --dry-run", "See what would change"),
+    ("isopod upgrade isopod_*.deb", "Try a release on all machines, and install it if all pass"),
     ("sudo isopod config check", "Check an edit before a restart"),
     ("isopod compose up", "Run the project in this directory"),
     ("sudo isopod update blog", "Back up an application, update it, and watch that it answers"),

@@ -27,7 +27,9 @@ pub fn of(matches: &ArgMatches) -> Need {
             _,
         )
         | ("token", "rotate") => Scope::Server,
-        ("status" | "notify" | "logs" | "images" | "volume" | "token" | "update", _) => Scope::Admin,
+        ("status" | "notify" | "logs" | "images" | "volume" | "token" | "update" | "upgrade", _) => {
+            Scope::Admin
+        }
         _ => Scope::Api,
     };
     Need {

@@ -170,6 +170,7 @@ fn applications(kind: Kind) -> Vec<Row> {
         row(Api, Reads, "policy explain", "-n shop web-0", "on node node-1"),
         row(Api, Lists, "applications", "", "shop"),
         row(Api, Plans, "update", "shop", "Nothing to do"),
+        row(Api, Plans, "upgrade", "absent.deb", "").fails("absent.deb: No such file"),
         row(Api, Lists, "volume list", "", "shop"),
         if kind == Kind::Nodes { moving } else { moving.fails("no node node-2") },
         row(api_if_selected(kind), Plans, "server delete", "absent", "").fails("absent"),

@@ -4,6 +4,7 @@ mod delete;
 mod link;
 mod list;
 mod load;
+mod temporary;
 mod workloads;
 
 use std::path::{Path, PathBuf};

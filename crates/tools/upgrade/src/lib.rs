@@ -1,0 +1,163 @@
+//! `isopod upgrade`: brings all machines of a cluster to another release of Isopod.
+//!
+//! The `survey` reaches each machine through a privileged pod, unpacks its `package` there, and checks it. After the
+//! `plan` is approved, the `rollout` has one machine after the other run the new program, while the old one stays
+//! installed. Each must pass the `gate`. Only then is the release installed, again on one machine at a time.
+//!
+//! A machine's part is the script `machine.sh`, which the host's shell runs. It ends a trial by itself when the new
+//! program exits or the command falls silent, so going back needs neither the API, the new program nor the command.
+//!
+//! No progress is stored: a repetition asks the machines what they have. The cluster needs nothing that 0.4.0 lacks.
+
+#![forbid(unsafe_code)]
+
+mod config;
+mod gate;
+mod image;
+mod lock;
+mod package;
+mod plan;
+mod pods;
+mod remote;
+mod rollout;
+#[cfg(test)]
+mod script_tests;
+mod session;
+mod survey;
+mod waiting;
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use admin_api::{Call, Request};
+use anyhow::{Context, Result, ensure};
+use terminal::{Consent, Plan as _, note, print_line};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+pub use crate::config::{Arguments, Config};
+use crate::gate::KnownProblems;
+use crate::package::Package;
+use crate::plan::Plan;
+use crate::rollout::Rollout;
+use crate::session::Session;
+
+/// A machine must hear from the command several times within its timeout, and has to settle.
+const TIMEOUT_MIN: Duration = Duration::from_secs(30);
+const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+
+/// Upgrades the cluster. Handles SIGINT and SIGTERM from when it has taken its lock.
+pub async fn run(config: &Config, arguments: &Arguments) -> Result<()> {
+    ensure!((TIMEOUT_MIN..=TIMEOUT_MAX).contains(&arguments.timeout), "--timeout must be between 30s and 1h");
+    let files = arguments.files.clone();
+    let packages = tokio::task::spawn_blocking(move || package::open_all(&files)).await??;
+
+    let session = Session::begin(config, arguments.timeout).await?;
+    let (interrupt, _listening) = listen_for_interrupts()?;
+    let outcome = Box::pin(upgrade(&session, config, arguments, &packages, &interrupt)).await;
+    Box::pin(session.end()).await;
+
+    if let Some(plan) = outcome? {
+        let skipped = plan.machines.iter().filter(|machine| machine.is_skipped);
+        let skipped = Vec::from_iter(skipped.map(|machine| machine.name.as_str())).join(", ");
+        let exception = if skipped.is_empty() { skipped } else { format!(" but {skipped}") };
+        let version = plan.machines.iter().find_map(|machine| Some(&machine.work()?.to.version));
+        print_line!("Done. All machines{exception} run Isopod {}.", version.map_or("", String::as_str));
+    }
+    Ok(())
+}
+
+/// Returns the plan if it was carried out.
+async fn upgrade(
+    session: &Session,
+    config: &Config,
+    arguments: &Arguments,
+    packages: &[Package],
+    interrupt: &CancellationToken,
+) -> Result<Option<Plan>> {
+    let preparing = async {
+        let mut plan = survey::run(session, packages, arguments).await?;
+        let known = record_problems(session, &mut plan, &arguments.ignore).await?;
+        let unverified = packages.iter().filter(|package| !package.is_verified);
+        plan.notes.extend(unverified.map(|package| format!("No SHA256SUMS confirms {}.", package.name())));
+
+        if !approve(arguments.consent, &config.cluster, &plan).await? {
+            return Ok(None);
+        }
+        if !arguments.no_snapshot {
+            let failure =
+                "nothing was changed, as no snapshot was saved. To do without one, pass --no-snapshot";
+            save_snapshot(session).await.context(failure)?;
+        }
+        anyhow::Ok(Some((plan, known)))
+    };
+
+    let prepared = interrupt.run_until_cancelled(preparing).await;
+    let Some((plan, known)) = prepared.context("the command was interrupted, and nothing was changed")??
+    else {
+        return Ok(None);
+    };
+
+    Box::pin(Rollout::new(session, &plan, &known).await?.run(interrupt)).await?;
+    Ok(Some(plan))
+}
+
+async fn record_problems(session: &Session, plan: &mut Plan, ignored: &[String]) -> Result<KnownProblems> {
+    if plan.is_empty() || plan.refusal().is_some() {
+        return Ok(KnownProblems::default());
+    }
+
+    let report = Box::pin(health::report(session.api.kube())).await;
+    ensure!(!report.is_outage, "nothing was changed, as the cluster cannot be checked:\n{report}");
+
+    let known = KnownProblems::new(&report.overview, ignored);
+    plan.notes
+        .extend(known.texts.iter().map(|text| format!("This problem does not stop the upgrade: {text}")));
+    Ok(known)
+}
+
+/// Asks in a thread of its own, so that an interrupt at the question still cleans up.
+async fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
+    let (cluster, plan) = (cluster.to_owned(), plan.clone());
+    let (sender, answer) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || sender.send(consent.approve(&cluster, &plan)));
+    answer.await?
+}
+
+async fn save_snapshot(session: &Session) -> Result<()> {
+    let call =
+        Call::start(session.api.kube(), &Request::CreateSnapshot { name: "before-upgrade".into() }).await?;
+    let server = call.server().to_owned();
+    call.finish(|_, _| ControlFlow::Continue(())).await?;
+
+    print_line!("saved the snapshot before-upgrade on {server}");
+    Ok(())
+}
+
+/// The first signal cancels the token, and the second ends the process. SIGHUP keeps its effect, also under nohup.
+fn listen_for_interrupts() -> Result<(CancellationToken, AbortOnDropHandle<()>)> {
+    let mut interrupts = signal(SignalKind::interrupt())?;
+    let mut terminations = signal(SignalKind::terminate())?;
+    let token = CancellationToken::new();
+    let interrupted = token.clone();
+
+    let listening = tokio::spawn(async move {
+        loop {
+            tokio::select! {
+                _ = interrupts.recv() => {}
+                _ = terminations.recv() => {}
+            }
+            if interrupted.is_cancelled() {
+                note!("Machines on trial go back by themselves. Repeat the command to finish the upgrade.");
+                std::process::exit(130);
+            }
+
+            note!(
+                "interrupted: trials are taken back, but installations are finished. Interrupt again to leave now"
+            );
+            interrupted.cancel();
+        }
+    });
+    Ok((token, AbortOnDropHandle::new(listening)))
+}

@@ -1,0 +1,363 @@
+//! Checks every machine before any of them changes, and leaves the new release unpacked there.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use futures::StreamExt;
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::Node;
+use membership::members::Server;
+use membership::version;
+use terminal::{count, note, size};
+
+use crate::config::Arguments;
+use crate::package::{Contents, Format, Layout, Package};
+use crate::plan::{self, Change, Disk, Machine, Plan, Release, Role};
+use crate::pods::{NAMESPACE, Place};
+use crate::remote::{Answer, Input, Remote};
+use crate::rollout;
+use crate::session::Session;
+use crate::waiting::until;
+
+const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
+const MACHINES_AT_ONCE: usize = 4;
+/// For sending a file over a slow line, or unpacking it on a slow disk.
+const TRANSFER_LIMIT: Duration = Duration::from_secs(3600);
+const UNPACK_LIMIT: Duration = Duration::from_secs(600);
+/// How long a helper outlasts the latest deadline of a trial.
+const IDLE_MARGIN: Duration = Duration::from_secs(30);
+
+/// A machine that is to be checked.
+struct Candidate {
+    machine: Machine,
+    /// Where its helper runs, and its kubelet's port. `None` if it is skipped or out of reach.
+    node: Option<(Place, i32)>,
+}
+
+pub async fn run(session: &Session, packages: &[Package], arguments: &Arguments) -> Result<Plan> {
+    let nodes: Vec<Node> = session.api.list_all().await.context("list the nodes")?;
+    let members = session.members().await.context("list the servers")?;
+    let mut candidates = list(&nodes, &members);
+    if !candidates.iter().any(|candidate| candidate.machine.is_server()) {
+        candidates.push(lone_server(session).await?);
+    }
+    skip(&mut candidates, &arguments.skip)?;
+
+    let reachable = candidates.iter().filter(|candidate| candidate.node.is_some()).count();
+    note!("checking {}", count(reachable, "machine"));
+    if reachable > 0 {
+        let on_trial = claim_all(session, &mut candidates).await?;
+        end_earlier_trials(session, &mut candidates, &on_trial, arguments.consent.dry_run).await;
+    }
+
+    let checks = candidates.into_iter().map(async |Candidate { mut machine, node }| {
+        if node.is_some()
+            && machine.obstacles.is_empty()
+            && let Err(error) = check(session, &mut machine, packages).await
+        {
+            machine.obstacles.push(format!("{error:#}"));
+        }
+        machine
+    });
+    let mut machines: Vec<Machine> = futures::stream::iter(checks).buffered(MACHINES_AT_ONCE).collect().await;
+
+    let members = session.members().await.context("list the servers")?;
+    for machine in &mut machines {
+        if members.iter().any(|member| member.leads && member.name == machine.name) {
+            machine.role = Role::Leader;
+        }
+    }
+    Ok(Plan::new(machines, &members))
+}
+
+/// The machines that run Isopod, with the obstacles that the API shows.
+fn list(nodes: &[Node], members: &[Server]) -> Vec<Candidate> {
+    let mut candidates = Vec::new();
+    for node in nodes {
+        let name = node.metadata.name.as_deref().unwrap_or_default();
+        let status = node.status.clone().unwrap_or_default();
+        let info = status.node_info.unwrap_or_default();
+        let Some(version) = version::within(&info.kubelet_version) else {
+            note!("leaving out {name}, which does not run Isopod");
+            continue;
+        };
+
+        let member = members.iter().find(|member| member.name == name);
+        let has_label = node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(SERVER_LABEL));
+        let role =
+            if member.is_some() || has_label && members.is_empty() { Role::Server } else { Role::Agent };
+        let mut machine = Machine::new(name, role, Some(version));
+
+        let is_ready =
+            status.conditions.iter().flatten().any(|it| it.type_ == "Ready" && it.status == "True");
+        if !is_ready || member.is_some_and(|member| !member.answers) {
+            machine.obstacles.push(format!("it is off or not Ready. See isopod why node/{name}"));
+        } else if member.is_some_and(|member| !member.votes) {
+            machine.obstacles.push("it is still joining the servers".into());
+        } else if !info.container_runtime_version.starts_with("containerd") {
+            machine.obstacles.push("its runtime is not containerd, so it must be upgraded by hand".into());
+        }
+
+        let port = status.daemon_endpoints.and_then(|all| all.kubelet_endpoint).map_or(10250, |it| it.port);
+        let place = Place { node: name.to_owned(), architecture: info.architecture };
+        candidates.push(Candidate { node: machine.obstacles.is_empty().then_some((place, port)), machine });
+    }
+
+    for member in members {
+        let name = if member.name.is_empty() { &member.url } else { &member.name };
+        if !candidates.iter().any(|candidate| candidate.machine.name == *name) {
+            candidates.push(without_kubelet(name, member.about.version.as_deref()));
+        }
+    }
+    candidates
+}
+
+fn without_kubelet(name: &str, version: Option<&str>) -> Candidate {
+    let mut machine = Machine::new(name, Role::Server, version);
+    machine.obstacles.push("this server runs no pods, so it must be upgraded by hand".into());
+    Candidate { machine, node: None }
+}
+
+/// A server that is neither a node nor a member of a replicated store.
+async fn lone_server(session: &Session) -> Result<Candidate> {
+    let info: k8s_openapi::apimachinery::pkg::version::Info = session.api.get_as("/version").await?;
+    Ok(without_kubelet("server", version::within(&info.git_version)))
+}
+
+fn skip(candidates: &mut [Candidate], names: &[String]) -> Result<()> {
+    for name in names {
+        let found = candidates.iter_mut().find(|candidate| candidate.machine.name == *name);
+        let candidate =
+            found.with_context(|| format!("cannot skip {name}: the cluster has no such machine"))?;
+        candidate.machine.is_skipped = true;
+        candidate.machine.obstacles.clear();
+        candidate.node = None;
+    }
+    Ok(())
+}
+
+/// Starts the helpers. Returns the machines on which an earlier command's trial or installation goes on.
+async fn claim_all(session: &Session, candidates: &mut [Candidate]) -> Result<Vec<String>> {
+    let servers = candidates.iter().filter(|candidate| candidate.machine.is_server()).count();
+    let longest_trial = session.timeout + plan::longest_delay(servers);
+    // A release that is still on trial may be unable to start the helper.
+    let limit = if session.prepare().await? { longest_trial + session.timeout } else { session.timeout };
+
+    let mut claims = Vec::new();
+    for Candidate { machine, node } in candidates {
+        let Some((place, port)) = node else { continue };
+        let remote = session.add_remote(place.clone(), longest_trial + IDLE_MARGIN);
+        if claims.is_empty() {
+            let refused = format!("nothing was changed. The upgrade needs privileged pods in {NAMESPACE}");
+            remote.helper.check_admission(&session.api).await.context(refused)?;
+        }
+
+        let arguments = [port.to_string()];
+        claims.push(async move {
+            match until(limit, async || remote.ask("claim", &arguments).await).await {
+                Ok(status) => {
+                    remote.is_claimed.store(true, Ordering::Relaxed);
+                    return status.get("order").map(|_| machine.name.clone());
+                }
+                Err(error) => machine.obstacles.push(format!("{error:#}")),
+            }
+            None
+        });
+    }
+    Ok(join_all(claims).await.into_iter().flatten().collect())
+}
+
+/// An interrupted trial is not taken over, as the problems that it has caused would pass for earlier ones.
+async fn end_earlier_trials(
+    session: &Session,
+    candidates: &mut [Candidate],
+    names: &[String],
+    is_dry_run: bool,
+) {
+    let machines = candidates.iter_mut().map(|candidate| &mut candidate.machine);
+    let mut machines = Vec::from_iter(machines.filter(|machine| names.contains(&machine.name)));
+    machines.sort_by_key(|machine| std::cmp::Reverse((machine.role, machine.name.clone())));
+
+    for machine in machines {
+        if is_dry_run {
+            machine
+                .obstacles
+                .push("an interrupted upgrade is still at work there. Omit --dry-run, or wait".into());
+            continue;
+        }
+
+        note!("{}: ending what an interrupted upgrade has left", machine.name);
+        if let Err(error) = rollout::take_back(session, &machine.name, session.timeout).await {
+            machine.obstacles.push(format!("{error:#}"));
+        }
+    }
+}
+
+/// Adds the change and the obstacles to a machine. An error is an obstacle that prevents further checks.
+async fn check(session: &Session, machine: &mut Machine, packages: &[Package]) -> Result<()> {
+    let remote = session.remote(&machine.name)?;
+    let found = until(session.timeout, async || remote.run("inspect", &[], None).await).await?;
+    machine.obstacles.extend(found.all("obstacle").map(str::to_owned));
+    machine.role = if found.require("unit")? == "isopod.service" { Role::Server } else { Role::Agent };
+    let from = release(&found, "installed")?;
+
+    let format = if found.require("format")? == Format::Deb.name() { Format::Deb } else { Format::Tarball };
+    let (package, contents) = choose(session, &remote, format, packages).await?;
+    check_space(&found, package, &contents)?;
+
+    note!("{}: sending and checking {} ({})", machine.name, package.name(), size(package.bytes));
+    let prepared = deliver(&remote, package, format).await.with_context(|| package.name())?;
+    machine.obstacles.extend(prepared.all("obstacle").map(str::to_owned));
+    machine.change = Some(Change {
+        from,
+        to: release(&prepared, "new")?,
+        file: package.name(),
+        architecture: contents.architecture,
+        is_complete: found.get("complete") == Some("yes"),
+    });
+    if machine.work().is_none() {
+        return Ok(());
+    }
+
+    if found.get("held").is_some() {
+        machine.obstacles.push("the package is on hold. Run sudo apt-mark unhold isopod there".into());
+    }
+    // Otherwise the new release would get the blame.
+    let probe = session.new_probe(&remote.place);
+    until(session.timeout, async || session.check_probe(&probe).await).await
+}
+
+fn release(answer: &Answer, prefix: &str) -> Result<Release> {
+    let field = |name: &str| answer.require(&format!("{prefix}-{name}")).map(str::to_owned);
+    Ok(Release { version: field("version")?, sha256: field("digest")?, kubernetes: field("kubernetes")? })
+}
+
+/// The one file that has the machine's format and architecture.
+async fn choose<'a>(
+    session: &Session,
+    remote: &Remote,
+    format: Format,
+    packages: &'a [Package],
+) -> Result<(&'a Package, Contents)> {
+    let architecture = &remote.place.architecture;
+    let mut fitting = Vec::new();
+    for package in packages {
+        let contents = match (&package.layout, format) {
+            (Layout::Tarball(contents), Format::Tarball) => contents.clone(),
+            (Layout::Deb { description_bytes }, Format::Deb) => {
+                let input = Input { path: &package.path, bytes: *description_bytes };
+                describe(session, remote, input).await.with_context(|| package.name())?
+            }
+            _ => continue,
+        };
+        if contents.architecture == *architecture {
+            fitting.push((package, contents));
+        }
+    }
+
+    if let [(one, _), (other, _), ..] = &fitting[..] {
+        bail!("both {} and {} are for this machine. Name the files of one release", one.name(), other.name());
+    }
+    fitting.pop().with_context(|| match format {
+        Format::Deb => format!("it has the Debian package, and so needs isopod_VERSION_{architecture}.deb"),
+        Format::Tarball => {
+            format!("it has no Debian package, and so needs isopod-VERSION-linux-{architecture}.tar.gz")
+        }
+    })
+}
+
+async fn describe(session: &Session, remote: &Remote, input: Input<'_>) -> Result<Contents> {
+    let arguments = [input.bytes.to_string()];
+    let fields =
+        until(session.timeout, async || remote.run("describe", &arguments, Some(input)).await).await?;
+    ensure!(fields.get("Package") == Some("isopod"), "it is not a package of Isopod");
+
+    let kibibytes: u64 = fields.get("Installed-Size").and_then(|size| size.parse().ok()).unwrap_or_default();
+    Ok(Contents { architecture: fields.require("Architecture")?.to_owned(), unpacked_bytes: kibibytes << 10 })
+}
+
+/// The release is unpacked twice: for the trial, and by the installer.
+fn check_space(found: &Answer, package: &Package, contents: &Contents) -> Result<()> {
+    let disk = |name: &str| {
+        let numbers: Result<Vec<u64>, _> = found.require(name)?.split(' ').map(str::parse).collect();
+        let [device, total, free] = numbers?[..] else { bail!("it does not report its free space") };
+        Ok(Disk { device, total_bytes: total << 10, free_bytes: free << 10 })
+    };
+    let (work, program) = (disk("work-disk")?, disk("program-disk")?);
+
+    let for_trial = package.bytes + contents.unpacked_bytes;
+    let missing = if work.device == program.device {
+        work.shortfall(for_trial + contents.unpacked_bytes)
+    } else {
+        work.shortfall(for_trial).max(program.shortfall(contents.unpacked_bytes))
+    };
+    ensure!(missing == 0, "its disk is too full. Free {} for /usr/local and the program", size(missing));
+    Ok(())
+}
+
+async fn deliver(remote: &Remote, package: &Package, format: Format) -> Result<Answer> {
+    let input = Input { path: &package.path, bytes: package.bytes };
+    let arguments = [package.bytes.to_string(), package.sha256.clone()];
+    let mut attempts = 0;
+    until(TRANSFER_LIMIT, async || {
+        attempts += 1;
+        remote
+            .run("receive", &arguments, Some(input))
+            .await
+            .map_err(|setback| setback.final_if(attempts == 5))
+    })
+    .await?;
+
+    let arguments = [format.name().to_owned()];
+    until(UNPACK_LIMIT, async || remote.run("prepare", &arguments, None).await).await
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn machines_that_a_pod_cannot_reach_are_named_until_they_are_skipped() {
+        let node = |name: &str, ready: &str, kubelet: &str| -> Node {
+            let info = json!({"kubeletVersion": kubelet, "containerRuntimeVersion": "containerd://2.0.0"});
+            let status = json!({"conditions": [{"type": "Ready", "status": ready}], "nodeInfo": info});
+            client::view(&json!({"metadata": {"name": name}, "status": status})).unwrap()
+        };
+        let own = "v1.37.0+isopod.0.4.0";
+        let nodes = [
+            node("s1", "True", own),
+            node("just-died", "True", own),
+            node("off", "Unknown", own),
+            node("kubeadm", "True", "v1.37.0"),
+        ];
+        let members = ["s1", "just-died", "no-kubelet"].map(|name| Server {
+            name: name.into(),
+            votes: true,
+            answers: name != "just-died",
+            ..Server::default()
+        });
+
+        let mut candidates = list(&nodes, &members);
+        let summary = |candidates: &[Candidate]| {
+            Vec::from_iter(candidates.iter().map(|Candidate { machine, node }| {
+                format!("{} {:?} {} {}", machine.name, machine.role, machine.obstacles.len(), node.is_some())
+            }))
+        };
+        assert_eq!(
+            summary(&candidates),
+            [
+                "s1 Server 0 true",
+                "just-died Server 1 false",
+                "off Agent 1 false",
+                "no-kubelet Server 1 false"
+            ]
+        );
+
+        skip(&mut candidates, &["off".into()]).unwrap();
+        assert_eq!(summary(&candidates)[2], "off Agent 0 false");
+        assert!(skip(&mut candidates, &["misspelt".into()]).is_err());
+    }
+}
