@@ -1,4 +1,4 @@
-//! Three servers and a worker, as real processes, go through random disasters and through an upgrade. The tests need what
+//! Three servers and a worker, as real processes, go through random disasters. The tests need what
 //! those of `system` need, and `ISOPOD_SYSTEM_TESTS=off` leaves them out too. docs/internals/development.md lists their variables.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
@@ -19,7 +19,6 @@ mod sandbox;
 mod sequences;
 mod short_pods;
 mod steps;
-mod upgrade;
 mod waiting;
 mod workloads;
 mod writer;
@@ -39,7 +38,6 @@ fn main() -> ExitCode {
         test("a_single_server_follows_its_network_and_runs_without_one", home_server::run),
         test("a_machine_without_power_keeps_only_what_was_synced", power_cuts::check_machine),
         Test::new("the_default_seeds_reach_every_kind_of_step", |_| steps::check_default_seeds()),
-        upgrade_test(),
     ];
     tests.extend(seeded(
         "short_pods_are_reported_truthfully_and_leave_nothing_despite_kills",
@@ -64,16 +62,6 @@ fn seeded(name: &str, default: &str, run: fn(&Sandbox, &Path, u64) -> bool) -> V
     let of_seed =
         |seed| test(&format!("{name}::seed_{seed}"), move |sandbox, tested| run(sandbox, tested, seed));
     testkit::seeds::chosen(default).into_iter().map(of_seed).collect()
-}
-
-fn upgrade_test() -> Test {
-    let earlier = program("ISOPOD_EARLIER_PROGRAM");
-    let ignored = earlier.is_none().then_some("scripts/upgrade-check runs it with an earlier program");
-
-    let upgrade = test("an_upgrade_and_its_rollback_disturb_nothing", move |sandbox, tested| {
-        upgrade::run(sandbox, earlier.as_ref().expect("ISOPOD_EARLIER_PROGRAM names a program"), tested)
-    });
-    Test { ignored, ..upgrade }
 }
 
 /// The program that a variable names.

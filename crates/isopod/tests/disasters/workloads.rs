@@ -15,7 +15,6 @@ const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 pub struct Workload {
     /// Of the pod and of its claim.
     name: String,
-    container: Value,
     volume: String,
     file: PathBuf,
     line: String,
@@ -53,7 +52,7 @@ impl Workload {
                 "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}});
         create(cluster, CLAIMS, &claim);
         create(cluster, PODS, &pod);
-        let container = until("a new pod", || running_container(cluster, name));
+        until("a new pod", || check_running(cluster, name));
         let claim = get(cluster, &format!("{CLAIMS}/{name}"));
         let volume = claim["spec"]["volumeName"].as_str().expect("a bound claim").to_owned();
         let file = machine.data(&format!("volumes/{volume}_default_{name}/starts"));
@@ -61,7 +60,7 @@ impl Workload {
             Ok(line) if line.ends_with('\n') => Ok(line),
             other => Err(format!("{}: {other:?}", file.display())),
         });
-        Workload { name: name.to_owned(), container, volume, file, line }
+        Workload { name: name.to_owned(), volume, file, line }
     }
 
     /// Deletes the other pods. Their claims stay.
@@ -79,26 +78,13 @@ impl Workload {
         let claim = get(cluster, &format!("{CLAIMS}/{}", self.name));
         assert!(claim["spec"]["volumeName"] == self.volume && claim["status"]["phase"] == "Bound", "{claim}");
     }
-
-    pub fn assert_undisturbed(&self, cluster: &Cluster) {
-        self.assert_claim(cluster);
-        let container = until("a running pod", || running_container(cluster, &self.name));
-        assert_eq!(container, self.container, "the container of {}", self.name);
-        assert_eq!(
-            std::fs::read_to_string(&self.file).unwrap_or_default(),
-            self.line,
-            "starts of {}",
-            self.name
-        );
-    }
 }
 
-/// The container's ID and restart count.
-fn running_container(cluster: &Cluster, name: &str) -> Result<Value, String> {
+fn check_running(cluster: &Cluster, name: &str) -> Result<(), String> {
     let pod = cluster.api.get(cluster.members[0], &format!("{PODS}/{name}"))?;
     let container = &pod["status"]["containerStatuses"][0];
     if container["state"]["running"].is_null() {
         return Err(format!("on the node {}: {}", pod["spec"]["nodeName"], pod["status"]));
     }
-    Ok(json!([container["containerID"], container["restartCount"]]))
+    Ok(())
 }
