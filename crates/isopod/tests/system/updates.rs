@@ -35,6 +35,7 @@ impl Lab<'_> {
 pub fn failed_ones_are_taken_back_with_their_data(cluster: &Cluster) {
     let lab = Lab::start(cluster);
     of_a_compose_project(&lab);
+    of_a_project_with_a_migration(&lab);
     of_manifests(&lab);
 
     let refusal = try_output(&mut lab.isopod("backup restore latest -n blog --yes")).unwrap_err();
@@ -70,6 +71,52 @@ fn of_a_compose_project(lab: &Lab<'_>) {
         assert!(compose(&["up"]).contains("web: unchanged"));
         assert_eq!(lab.page(8081), "second 1 posts schema");
     }
+}
+
+/// The service `migrate` runs the image of `web` once, and appends its version to the schema.
+fn of_a_project_with_a_migration(lab: &Lab<'_>) {
+    let service = |argument: &str| {
+        json!({"image": "registry.test/busybox:shop", "command": ["/start", argument], "stop_grace_period": "1s",
+            "networks": {"default": null}, "volumes": [{"type": "volume", "source": "data", "target": "/data"}]})
+    };
+    let mut web = service("serve");
+    web["ports"] = json!([{"target": 80, "published": "8082"}]);
+    web["depends_on"] = json!({"migrate": {"condition": "service_completed_successfully"}});
+    let project = json!({"name": "shop", "networks": {"default": {"name": "shop_default"}},
+        "volumes": {"data": {"name": "shop_data"}}, "services": {"migrate": service("migrate"), "web": web}});
+    let compose = |arguments: &[&str]| compose_lab::run(lab.cluster, &project, arguments).unwrap();
+    let release = |version: &str, exit_code: u8| {
+        let start = format!(
+            "#!/bin/sh\ncd /data\n[ $1 = serve ] && {{ cp schema /tmp/found; exec httpd -f -h /www; }}
+            sleep 2; echo {version} >>schema; echo migrated to {version}; exit {exit_code}\n"
+        );
+        lab.release("shop", version, &start);
+    };
+
+    release("one", 0);
+    compose(&["up", "--pull", "always"]);
+    release("two", 0);
+    lab.update("shop").unwrap();
+    assert_eq!(lab.page(8082), "two one two schema");
+
+    // Its data returns, and the old migration does not run again.
+    release("bad", 1);
+    let failure = lab.update("shop").unwrap_err();
+    assert!(
+        failure.contains("job/migrate has failed")
+            && failure.contains("answers on the old images with the data")
+    );
+    assert_eq!(lab.page(8082), "two one two schema");
+
+    // An undo takes back the Job together with the service, so the next up runs the old migration.
+    release("three", 0);
+    lab.update("shop").unwrap();
+    let mut undo = lab.cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+    undo.env("KUBECONFIG", lab.cluster.kubeconfig()).env("ISOPOD_RUN_DIR", lab.cluster.run_dir());
+    try_output(undo.args(["undo", "shop", "-n", "shop", "--yes"])).unwrap();
+    until_true("the old page", || lab.page(8082) == "two one two three schema");
+    assert!(compose(&["up"]).contains("web: unchanged"));
+    assert_eq!(lab.cluster.kubectl("logs -n shop job/migrate").trim(), "migrated to two");
 }
 
 /// A rolling update, whose command is killed.

@@ -1,5 +1,7 @@
 //! Carries out an approved update, and takes it back if the application does not answer.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use application::Application;
 use backup::restore::Handover;
@@ -10,14 +12,14 @@ use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use undo::advice;
 
-use crate::journal::{Journal, Phase};
+use crate::journal::{Change, Journal, Phase};
 use crate::lock::Lock;
 use crate::plan::Plan;
 use crate::pull::{self, Wanted};
 use crate::survey::Survey;
 use crate::watch::{self, Outcome, Patience};
 use crate::workloads::{self, Ending, Version};
-use crate::{Config, UserLogins, declarations};
+use crate::{Config, UserLogins, declarations, jobs};
 
 pub struct Update<'a> {
     pub config: &'a Config,
@@ -52,6 +54,7 @@ impl Update<'_> {
             print_line!("pulling the new images");
             self.pull(user, survey, members[0], &journal).await?;
             journal.baseline = watch::baseline(self.api, survey, members).await?;
+            journal.keep_jobs(jobs::read(self.api, &journal).await?);
 
             // Last, because a restore loses what is written between the backup and the update.
             if let Some(config) = self.config.backups.as_ref().filter(|_| !journal.data.is_empty()) {
@@ -141,14 +144,29 @@ impl Update<'_> {
     }
 
     async fn try_new_images(&self, journal: &Journal) -> Result<Outcome> {
+        jobs::complete_project(self.api, journal).await?;
         let survey = Survey::read(self.api, Some(&journal.namespace)).await?.complete()?;
         if let Some(change) = journal.changes.iter().find(|change| workloads::is_superseded(&survey, change))
         {
             return Ok(Outcome::Superseded(change.workload()));
         }
 
-        self.lock.check()?;
         print_line!("starting the new images. If this command is interrupted, repeat it");
+        let application = survey.listing.applications.iter().find(|own| own.name == journal.application);
+        for stage in application.map(|application| jobs::stages(application, journal)).unwrap_or_default() {
+            self.lock.check()?;
+            print_line!("waiting for {}", stage.changes.first().map(Change::workload).unwrap_or_default());
+            workloads::set_images(self.api, &survey, &stage, Version::New).await?;
+            jobs::replace(self.api, &stage, Version::New).await?;
+
+            let patience = Patience { watch: Duration::ZERO, ..self.patience };
+            match watch::watch(self.api, &stage, Version::New, patience).await? {
+                Outcome::Answers => {}
+                outcome => return Ok(outcome),
+            }
+        }
+
+        self.lock.check()?;
         workloads::set_images(self.api, &survey, journal, Version::New).await?;
 
         let watched = journal.baseline.addresses.iter().map(|address| format!(", {address}"));
@@ -201,6 +219,7 @@ impl Update<'_> {
     async fn set_old_images(&self, journal: &Journal, ending: Ending) -> Result<()> {
         self.lock.check()?;
         let survey = Survey::read(self.api, Some(&journal.namespace)).await?.complete()?;
+        jobs::replace(self.api, journal, Version::Old).await?;
         workloads::set_images(self.api, &survey, journal, Version::Old).await?;
         workloads::end_pods(self.api, journal, ending).await
     }

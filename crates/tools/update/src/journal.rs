@@ -10,6 +10,7 @@ use application::Application;
 use backup::ApplicationData;
 use client::JsonApi;
 use jiff::Timestamp;
+use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -20,6 +21,8 @@ pub const MANAGER: &str = "isopod-update";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 const KEY: &str = "journal";
 const FORMAT: u32 = 1;
+/// Earlier releases cannot continue an update that has `jobs`.
+const FORMAT_WITH_JOBS: u32 = 2;
 /// For so long after the backup, the consent to an update includes the return of its data.
 const FRESH_MINUTES: i64 = 30;
 
@@ -75,11 +78,19 @@ pub struct Journal {
     pub data: ApplicationData,
     pub backup: Option<String>,
     pub baseline: Baseline,
+    /// The Jobs among the changes, as they were before the update.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub jobs: Vec<Job>,
 }
 
 impl Change {
     pub fn is_of(&self, workload: &application::Workload) -> bool {
         workload.object.kind == self.kind && workload.object.name == self.name
+    }
+
+    /// Whether its workload has to be replaced, and then runs again.
+    pub fn is_of_job(&self) -> bool {
+        self.kind == "Job"
     }
 
     /// Whether it is that of the init container with which Compose fills a service's volumes.
@@ -102,6 +113,12 @@ impl Journal {
             application: name.clone(),
             ..Journal::default()
         }
+    }
+
+    /// Keeps the Jobs that the update is going to replace.
+    pub fn keep_jobs(&mut self, jobs: Vec<Job>) {
+        self.format = if jobs.is_empty() { FORMAT } else { FORMAT_WITH_JOBS };
+        self.jobs = jobs;
     }
 
     /// For a command that continues this update: the age of its backup, if the application may have been in use since.
@@ -163,7 +180,7 @@ impl Journal {
 
     fn parse(text: &str) -> Result<Journal> {
         let journal: Journal = serde_json::from_str(text)?;
-        ensure!(journal.format == FORMAT, "it needs a later release of Isopod");
+        ensure!(matches!(journal.format, FORMAT | FORMAT_WITH_JOBS), "it needs a later release of Isopod");
         Ok(journal)
     }
 
@@ -210,6 +227,15 @@ mod tests {
 
         assert_eq!(journal.name(), "isopod-update-d83c7874a137c8bb");
         assert_eq!(json!(journal), serde_json::from_str::<serde_json::Value>(stored).unwrap());
-        assert!(Journal::parse(&stored.replace(r#""format":1"#, r#""format":2"#)).is_err());
+        assert!(Journal::parse(&stored.replace(r#""format":1"#, r#""format":3"#)).is_err());
+    }
+
+    #[test]
+    fn the_format_with_jobs_is_read() {
+        let stored = r#"{"format":2,"namespace":"home","application":"blog","phase":"updating","changes":[],
+            "data":{"application":"blog","namespace":"home","claims":[],"hostPaths":[]},"backup":null,
+            "baseline":{"workloads":["job/migrate"],"services":[],"addresses":[]},
+            "jobs":[{"apiVersion":"batch/v1","kind":"Job","metadata":{"name":"migrate"}}]}"#;
+        assert_eq!(Journal::parse(stored).unwrap().jobs[0].metadata.name.as_deref(), Some("migrate"));
     }
 }

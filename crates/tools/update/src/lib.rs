@@ -2,8 +2,9 @@
 //!
 //! `survey` finds the images that applications run, and `registry` asks where their tags point now. `listing` prints
 //! that. For one application, `plan` decides what to do (pure), and `execute` does it: `pull` gets the images, the
-//! crate `backup` saves the data, `workloads` changes the templates, and `watch` judges the outcome. If that is bad,
-//! the old images are set while the restore holds the pods back, so neither version sees the other's data.
+//! crate `backup` saves the data, `jobs` runs a project's migrations, `workloads` changes the templates, and `watch`
+//! judges the outcome. If that is bad, the old images are set while the restore holds the pods back, so neither
+//! version sees the other's data.
 //!
 //! Nothing in the application changes before the `journal` is stored, and each later step can be repeated.
 
@@ -13,6 +14,7 @@ mod command;
 mod declarations;
 mod execute;
 mod helm;
+mod jobs;
 mod journal;
 mod listing;
 mod lock;
@@ -21,6 +23,7 @@ mod plan;
 mod pull;
 mod reference;
 mod registry;
+mod services;
 mod survey;
 #[cfg(test)]
 mod testing;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use application::{Application, DeployerKind, Workload};
+use application::{Application, DeployerKind, Readiness, Workload};
 use backup::{ApplicationData, Members};
 use serde::Serialize;
 use terminal::WithoutTerminal;
@@ -11,6 +11,7 @@ use undo::advice;
 use crate::journal::{Change, Journal, Phase};
 use crate::reference::{Reference, digest_in, pinned, short, without_digest};
 use crate::registry::Answers;
+use crate::services;
 use crate::survey::{ImageUse, State, Survey, has_ended, pull_policy};
 
 /// Whether an update can save the application's data.
@@ -76,6 +77,7 @@ impl Plan {
             plan.refusal =
                 Some(format!("nothing was changed, because {} has no service {name}", plan.application));
         }
+        let followers = Vec::from_iter(images.extract_if(.., |image| image.follows_others));
         images.retain(|image| {
             choice.services.is_empty() || choice.services.iter().any(|name| image.is_of(name))
         });
@@ -112,6 +114,23 @@ impl Plan {
             };
             if !plan.warnings.contains(&warning) {
                 plan.warnings.push(warning);
+            }
+        }
+
+        // A migration and the services that run its image must never have different versions.
+        for image in followers {
+            let State::Newer { from, to } = image.state(answers) else { continue };
+            let is_named = choice.services.iter().any(|name| image.is_of(name));
+            let is_led = plan.changes.iter().any(|change| digest_in(&change.new) == Some(to.as_str()));
+
+            if is_led {
+                plan.changes.push(change(survey, application, &image, &from, &to));
+                plan.refusal = plan.refusal.or(obstacle(survey, application, &image));
+            } else if is_named {
+                plan.refusal = Some(format!(
+                    "nothing was changed, because other services run the image of {} too. Name one of those",
+                    image.workload.object
+                ));
             }
         }
 
@@ -235,6 +254,12 @@ impl Plan {
         } else {
             format!(", and with your consent the data{backup}")
         };
+        let jobs = BTreeSet::from_iter(
+            self.changes.iter().filter(|change| change.is_of_job()).map(Change::workload),
+        );
+        if !jobs.is_empty() {
+            steps.push(format!("Run {} again, in the order of depends_on.", Vec::from_iter(jobs).join(", ")));
+        }
         steps.push("Start the new images, and watch that the application answers.".into());
         steps.push(format!("If it does not, bring back the old images{data}."));
         steps
@@ -318,22 +343,17 @@ fn change(survey: &Survey, application: &Application, image: &ImageUse<'_>, from
 /// Why a change of the template would not bring the new image to all that use it.
 fn obstacle(survey: &Survey, application: &Application, image: &ImageUse<'_>) -> Option<String> {
     let object = &image.workload.object;
-    let runs_it_once = |workload: &&Workload| {
-        workload.object.kind == "Job"
-            && workload.images.iter().any(|other| Reference::of(application, &other.image) == image.reference)
-    };
+    let stopped_prerequisite =
+        services::prerequisites(application, image.workload).into_iter().find(|other| {
+            other.readiness == Readiness::Stopped && services::must_succeed(application, image.workload)
+        });
 
     let reason = if object.kind == "Pod" {
         format!("{object} has no controller that could replace it. Give it a Deployment")
-    } else if let Some(job) = application.workloads.iter().find(runs_it_once) {
-        let target = format!("-n {} {}", application.namespace, terminal::shell_word(&application.name));
-        let [backup, undo] =
-            ["backup create", "undo"].map(|verb| advice::isopod(&format!("{verb} {target}")));
+    } else if let Some(stopped) = stopped_prerequisite {
         format!(
-            "{} runs the same image once, perhaps to migrate the data, and only Compose runs it in its turn.\n\
-             In the project's directory, run: {backup} && {}\nThe old images return with: {undo}",
-            job.object,
-            advice::isopod("compose up --pull always")
+            "{object} has to run again, and needs {}, which is stopped. Start the project",
+            stopped.object
         )
     } else if holds_pods_back(survey, image.workload) {
         format!(
@@ -368,7 +388,7 @@ mod tests {
     use terminal::Plan as _;
 
     use super::*;
-    use crate::testing::{answers, deployment, survey};
+    use crate::testing::{answers, deployment, job, project_with_migration, survey};
 
     fn outdated() -> Vec<Value> {
         deployment("web", "app:1", "app@sha256:old")
@@ -416,6 +436,46 @@ mod tests {
             let plan = plan(&[&objects[..], &[record]].concat(), true);
 
             assert_eq!((plan.changes.len(), plan.acts()), (expected, expected > 0), "{names:?}");
+        }
+    }
+
+    #[test]
+    fn a_migration_gets_the_new_image_together_with_the_services_that_run_it() {
+        let edited = |edit: fn(&mut Vec<Value>)| {
+            let mut objects = project_with_migration();
+            edit(&mut objects);
+            objects
+        };
+        let held = edited(|all| {
+            all[0]["spec"]["template"]["metadata"]["annotations"]["com.centurylinklabs.watchtower.enable"] =
+                "false".into();
+        });
+        let own_image = edited(|all| {
+            all[0]["spec"]["template"]["spec"]["containers"][0]["image"] = "local".into();
+            all.push(job("unawaited", "app:1@sha256:old", json!({})));
+        });
+        let stopped = edited(|all| {
+            all[2]["spec"]["replicas"] = 0.into();
+            all[2]["status"] = json!({});
+        });
+
+        for (objects, service, changed, refusal) in [
+            (project_with_migration(), None, "deployment/web job/migrate", ""),
+            (project_with_migration(), Some("web"), "deployment/web job/migrate", ""),
+            (project_with_migration(), Some("migrate"), "", "Name one of those"),
+            (held, None, "", ""),
+            (own_image, Some("migrate"), "job/migrate", ""),
+            (stopped, None, "deployment/web job/migrate", "Start the project"),
+        ] {
+            let survey = survey(&objects);
+            let choice = Choice { services: Vec::from_iter(service.map(String::from)), retry: false };
+            let application = &survey.listing.applications[0];
+            let plan = Plan::new(&survey, application, &answers(true), &choice);
+
+            assert_eq!(Vec::from_iter(plan.changes.iter().map(Change::workload)).join(" "), changed);
+            let have = plan.refusal.unwrap_or_default();
+            assert!(have.ends_with(refusal) && have.is_empty() == refusal.is_empty(), "{have}");
+            assert!(!survey.images_of(application).iter().any(|image| image.is_of("unawaited")));
         }
     }
 

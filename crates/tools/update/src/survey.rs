@@ -12,9 +12,8 @@ use undo::typed::annotation;
 
 use crate::reference::{Reference, Tag, digest_in};
 use crate::registry::{Answers, Running};
+use crate::services;
 
-/// On the pods of a Compose service: its name as the file has it.
-const COMPOSE_SERVICE: &str = "compose.isopod.io/service";
 /// The labels that keep Watchtower from updating a container, with their values.
 const HOLDS: [(&str, &str); 2] = [
     ("com.centurylinklabs.watchtower.enable", "false"),
@@ -37,6 +36,8 @@ pub struct ImageUse<'a> {
     pub reference: Reference,
     /// What its pods run, oldest first.
     pub running: Vec<Running>,
+    /// Whether it is a Job's, and gets the image together with the lasting services that run it too.
+    pub follows_others: bool,
     /// The images of its workload that were taken back.
     failed: Vec<String>,
 }
@@ -93,10 +94,13 @@ impl Survey {
         pods
     }
 
-    /// Without Jobs, which never get another image, and without the init containers that Isopod adds.
+    /// Without the init containers that Isopod adds. Of the Jobs, only those of a Compose project count that
+    /// another service waits for, or whose image a lasting service runs too.
     pub fn images_of<'a>(&self, application: &'a Application) -> Vec<ImageUse<'a>> {
-        let workloads = application.workloads.iter().filter(|workload| workload.object.kind != "Job");
-        let mut uses: Vec<ImageUse<'a>> = workloads
+        let mut uses: Vec<ImageUse<'a>> = application
+            .workloads
+            .iter()
+            .filter(|workload| workload.object.kind != "Job" || services::runs_once(workload))
             .flat_map(|workload| {
                 workload.images.iter().map(move |container| self.image_use(application, workload, container))
             })
@@ -104,6 +108,17 @@ impl Survey {
                 !(image.container.is_init && Reference::parse(&image.container.image) == Reference::Local)
             })
             .collect();
+
+        let lasting = Vec::from_iter(
+            uses.iter().filter(|image| !image.is_of_job()).map(|image| image.reference.clone()),
+        );
+        for image in uses.iter_mut().filter(|image| image.is_of_job()) {
+            image.follows_others =
+                matches!(image.reference, Reference::Tag(_)) && lasting.contains(&image.reference);
+        }
+        uses.retain(|image| {
+            !image.is_of_job() || image.follows_others || services::is_awaited(application, image.workload)
+        });
 
         // A CronJob without pods would run what the application's other workloads run.
         for index in 0..uses.len() {
@@ -150,7 +165,14 @@ impl Survey {
         if running.is_empty() {
             running.extend(pin.map(|digest| Running { digest: digest.to_owned(), architecture: None }));
         }
-        ImageUse { workload, container, reference, running, failed: self.failed_images(workload) }
+        ImageUse {
+            workload,
+            container,
+            reference,
+            running,
+            follows_others: false,
+            failed: self.failed_images(workload),
+        }
     }
 
     /// Also those of the workload's predecessor, which `compose down` has noted.
@@ -179,9 +201,11 @@ impl ImageUse<'_> {
 
     /// Whether this is the name of its workload, or of its Compose service.
     pub fn is_of(&self, name: &str) -> bool {
-        let metadata = self.workload.template.metadata.as_ref();
-        self.workload.object.name == name
-            || metadata.and_then(|metadata| annotation(metadata, COMPOSE_SERVICE)) == Some(name)
+        self.workload.object.name == name || services::service_of(self.workload) == Some(name)
+    }
+
+    fn is_of_job(&self) -> bool {
+        self.workload.object.kind == "Job"
     }
 
     /// `None` if asking a registry would be pointless.

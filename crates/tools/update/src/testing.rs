@@ -22,6 +22,33 @@ pub fn deployment(name: &str, image: &str, image_id: &str) -> Vec<Value> {
     vec![workload, pod]
 }
 
+/// Makes a workload a service of the Compose project `home`.
+fn as_service(workload: &mut Value, depends_on: Value) {
+    workload["spec"]["template"]["metadata"]["annotations"] =
+        json!({"compose.isopod.io/service": workload["metadata"]["name"]});
+    workload["metadata"]["labels"] = json!({"compose.isopod.io/project": "home"});
+    workload["metadata"]["annotations"] = json!({"compose.isopod.io/conditions": depends_on.to_string()});
+}
+
+/// A service of the project `home` that has run once.
+pub fn job(name: &str, image: &str, depends_on: Value) -> Value {
+    let mut job = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"namespace": "home", "name": name},
+        "spec": {"template": {"spec": {"containers": [{"name": "main", "image": image}]}}},
+        "status": {"conditions": [{"type": "Complete", "status": "True"}]}});
+    as_service(&mut job, depends_on);
+    job
+}
+
+/// `web` and its pod, `db` and its pod, and between them `migrate`, which has the image of `web`.
+pub fn project_with_migration() -> Vec<Value> {
+    let mut objects =
+        [deployment("web", "app:1", "app@sha256:old"), deployment("db", "db", "local")].concat();
+    as_service(&mut objects[0], json!({"migrate": {"condition": "service_completed_successfully"}}));
+    as_service(&mut objects[2], json!({}));
+    objects.push(job("migrate", "app:1@sha256:old", json!({"db": {"condition": "service_healthy"}})));
+    objects
+}
+
 pub fn survey(objects: &[Value]) -> Survey {
     Survey::new(Objects::from_values(objects))
 }

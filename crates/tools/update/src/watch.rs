@@ -15,6 +15,7 @@ use why::{Question, Verdict};
 
 use crate::journal::{Baseline, Change, Journal};
 use crate::reference::digest_in;
+use crate::services;
 use crate::survey::{Survey, find_container, has_ended, statuses};
 use crate::workloads::{Version, present_image};
 
@@ -50,6 +51,8 @@ struct Observation {
     unready: Vec<ObjectRef>,
     /// Whether each of those keeps crashing.
     is_crashing: bool,
+    /// Whether a Job has failed, after which waiting is pointless.
+    has_failed: bool,
     /// By the name and UID of each pod.
     restarts: BTreeMap<(String, String), i32>,
 }
@@ -75,7 +78,7 @@ impl Judge {
 
         if !seen.problems.is_empty() {
             self.good_since = None;
-            let is_hopeless = seen.is_crashing && now >= CRASH_PATIENCE;
+            let is_hopeless = seen.has_failed || seen.is_crashing && now >= CRASH_PATIENCE;
             return if is_late || is_hopeless { Decision::Reject } else { Decision::Wait };
         }
         if has_restarted && self.good_since.take().is_some() && is_late {
@@ -94,6 +97,8 @@ pub async fn baseline(api: &JsonApi, survey: &Survey, members: &[&Application]) 
         let running = application.workloads.iter().filter(|workload| workload.desired_pods > 0);
         let ready = running.filter(|workload| workload.readiness == Readiness::Ready);
         baseline.workloads.extend(ready.map(|workload| workload.object.to_string()));
+        let jobs = application.workloads.iter().filter(|job| services::must_succeed(application, job));
+        baseline.workloads.extend(jobs.map(|job| job.object.to_string()));
 
         for service in application.parts.iter().filter(|part| part.kind == "Service") {
             if service_problem(api, &service.namespace, &service.name).await?.is_none() {
@@ -199,6 +204,23 @@ fn observe_workloads(survey: &Survey, journal: &Journal, version: Version) -> Ob
             let crashes = |pod: &&Pod| !changes.is_empty() && is_changed(pod) && restarts(pod) >= CRASHES_MIN;
             crashing += usize::from(pods.iter().any(crashes));
         }
+    }
+
+    // A Job that has returned does not run again.
+    let is_demanded = |job: &&Workload| {
+        version == Version::New
+            && journal.changes.iter().any(|change| change.is_of_job() && change.is_of(job))
+            && journal.baseline.workloads.contains(&job.object.to_string())
+    };
+    for job in survey.workloads().filter(is_demanded).filter(|job| job.readiness != Readiness::Completed) {
+        let has_failed = job.readiness == Readiness::Failed;
+        seen.problems.push(format!(
+            "{} has {}",
+            job.object,
+            if has_failed { "failed" } else { "not finished" }
+        ));
+        seen.unready.push(job.object.clone());
+        seen.has_failed |= has_failed;
     }
 
     seen.is_crashing = crashing > 0 && crashing == seen.unready.len();
@@ -320,7 +342,7 @@ async fn request(survey: &Survey, address: &Address) -> Result<http::StatusCode>
 mod tests {
     use super::*;
 
-    /// Each character is an observation, ten seconds after the last: good, bad, crashing, or good after a restart.
+    /// Each character is an observation, ten seconds after the last: good, bad, crashing, failed, or good after a restart.
     fn decide(observations: &str) -> (usize, Decision) {
         let patience = Patience { wait_timeout: Duration::from_secs(100), watch: Duration::from_secs(30) };
         let mut judge = Judge::default();
@@ -329,8 +351,9 @@ mod tests {
         for (index, letter) in observations.chars().enumerate() {
             restarts += i32::from(letter == 'r');
             let seen = Observation {
-                problems: Vec::from_iter("bc".contains(letter).then(String::new)),
+                problems: Vec::from_iter("bcf".contains(letter).then(String::new)),
                 is_crashing: letter == 'c',
+                has_failed: letter == 'f',
                 restarts: [(Default::default(), restarts)].into(),
                 ..Observation::default()
             };
@@ -352,6 +375,7 @@ mod tests {
             ("bbbbbbbbbgggg", (12, Decision::Accept)),
             ("bbbbbbbbbbbb", (10, Decision::Reject)),
             ("cccccccccccc", (6, Decision::Reject)),
+            ("bfff", (1, Decision::Reject)),
             ("grgrgrgrgrgrgr", (11, Decision::Reject)),
         ] {
             assert_eq!(decide(observations), expected, "{observations}");

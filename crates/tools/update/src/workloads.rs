@@ -19,8 +19,8 @@ use crate::journal::{Change, Journal, MANAGER};
 use crate::reference::without_digest;
 use crate::survey::{Survey, find_container, has_ended, pull_policy};
 
-const STOP_TIMEOUT: Duration = Duration::from_secs(600);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(600);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, PartialEq)]
 pub enum Version {
@@ -51,9 +51,9 @@ pub fn is_superseded(survey: &Survey, change: &Change) -> bool {
     !present_image(survey, change).is_some_and(is_known)
 }
 
-/// Leaves the superseded containers alone. `survey` is that of the journal's namespace.
+/// Leaves Jobs and the superseded containers alone. `survey` is that of the journal's namespace.
 pub async fn set_images(api: &JsonApi, survey: &Survey, journal: &Journal, version: Version) -> Result<()> {
-    for workload in survey.workloads() {
+    for workload in survey.workloads().filter(|workload| workload.object.kind != "Job") {
         let own = journal.changes.iter().filter(|change| change.is_of(workload));
         let changes = Vec::from_iter(own.filter(|change| !is_superseded(survey, change)));
         if changes.is_empty() {

@@ -1,0 +1,63 @@
+//! What the workloads of a Compose project tell of its services: which run once, and which wait for which. Pure.
+
+use std::collections::BTreeMap;
+
+use application::compose::ONE_OFF;
+use application::{Application, Readiness, Workload};
+use serde::Deserialize;
+use undo::typed::annotation;
+
+/// On the pods of a Compose service: its name as the file has it.
+const SERVICE: &str = "compose.isopod.io/service";
+/// On a workload: its service's `depends_on` as JSON.
+const CONDITIONS: &str = "compose.isopod.io/conditions";
+
+#[derive(Deserialize)]
+struct Dependency {
+    condition: String,
+}
+
+/// The name of the workload's Compose service.
+pub fn service_of(workload: &Workload) -> Option<&str> {
+    annotation(workload.template.metadata.as_ref()?, SERVICE)
+}
+
+/// Whether it is the Job of a Compose service, and not one of `compose run`.
+pub fn runs_once(workload: &Workload) -> bool {
+    let is_one_off = workload.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(ONE_OFF));
+    workload.object.kind == "Job" && service_of(workload).is_some() && !is_one_off
+}
+
+fn depends_on(workload: &Workload) -> BTreeMap<String, Dependency> {
+    annotation(&workload.metadata, CONDITIONS)
+        .and_then(|text| serde_json::from_str(text).ok())
+        .unwrap_or_default()
+}
+
+/// Whether another service waits for its success.
+pub fn is_awaited(application: &Application, job: &Workload) -> bool {
+    application.workloads.iter().flat_map(depends_on).any(|(service, dependency)| {
+        Some(service.as_str()) == service_of(job) && dependency.condition == "service_completed_successfully"
+    })
+}
+
+/// Whether an update fails unless the Job succeeds. One that has never ended may be a server.
+pub fn must_succeed(application: &Application, job: &Workload) -> bool {
+    runs_once(job)
+        && job.readiness != Readiness::Stopped
+        && (job.readiness == Readiness::Completed || is_awaited(application, job))
+}
+
+/// The workloads that it depends on, also by way of others.
+pub fn prerequisites<'a>(application: &'a Application, workload: &Workload) -> Vec<&'a Workload> {
+    let mut found: Vec<&Workload> = Vec::new();
+    let mut pending = Vec::from_iter(depends_on(workload).into_keys());
+    while let Some(service) = pending.pop() {
+        let named = application.workloads.iter().find(|other| service_of(other) == Some(service.as_str()));
+        if let Some(named) = named.filter(|named| found.iter().all(|known| known.object != named.object)) {
+            pending.extend(depends_on(named).into_keys());
+            found.push(named);
+        }
+    }
+    found
+}
