@@ -1,6 +1,6 @@
 //! Automatic HTTPS, with pebble as the CA.
 
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use serde_json::json;
 
@@ -11,13 +11,17 @@ use crate::recovery::Machines;
 const SERVERS: [&str; 3] = ["a", "b", "c"];
 const VALID_SECONDS: u32 = 30;
 
-/// A program on the machine `d`; killed when dropped.
-struct Running(Child);
+/// A program in the background; killed when dropped.
+pub struct Running(Child);
 
 impl Running {
+    pub fn start(mut command: Command) -> Running {
+        Running(command.stdin(Stdio::null()).spawn().expect("start it"))
+    }
+
+    /// On the machine `d`.
     fn new(m: &Machines, line: &str) -> Running {
-        let mut shell = m.shell("d", &format!("exec {line} >>log 2>&1"));
-        Running(shell.stdin(Stdio::null()).spawn().expect("start it"))
+        Running::start(m.shell("d", &format!("exec {line} >>log 2>&1")))
     }
 }
 
@@ -28,12 +32,13 @@ impl Drop for Running {
     }
 }
 
-/// Starts the CA, for which `NAME.test` is each server. Other names are its own machine, where nothing answers.
-fn start_ca(m: &Machines) -> [Running; 2] {
+/// Starts the CA on the machine `d`, and saves its certificate there as `root.crt`.
+pub fn start_pebble(m: &Machines, valid_seconds: u32, resolver: &str) -> Running {
     let own =
         rcgen::generate_simple_self_signed(vec![m.machines[3].address.to_string()]).expect("a certificate");
     let config = json!({"pebble": {"listenAddress": ":14000", "managementListenAddress": "127.0.0.1:15000", "httpPort": 80,
-        "tlsPort": 443, "certificate": "api.crt", "privateKey": "api.key", "certificateValidityPeriod": VALID_SECONDS}});
+        "tlsPort": 443, "certificate": "api.crt", "privateKey": "api.key", "certificateValidityPeriod": valid_seconds,
+        "profiles": {"default": {"validityPeriod": valid_seconds}}}});
     let files = [
         ("api.crt", own.cert.pem()),
         ("api.key", own.signing_key.serialize_pem()),
@@ -42,19 +47,25 @@ fn start_ca(m: &Machines) -> [Running; 2] {
     for (name, text) in files {
         std::fs::write(m.directory.join("d").join(name), text).expect("write the CA's files");
     }
-    let running = [
-        "pebble-challtestsrv -defaultIPv4 $D -defaultIPv6 '' -http01 '' -https01 '' -tlsalpn01 ''",
-        "env PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0 pebble -config pebble.json -dnsserver 127.0.0.1:8053",
-    ]
-    .map(|line| Running::new(m, line));
+
+    let settings = "PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0";
+    let running =
+        Running::new(m, &format!("env {settings} pebble -config pebble.json -dnsserver {resolver}"));
+    until("the CA", || {
+        try_output(&mut m.shell("d", "curl -fksS -o root.crt https://127.0.0.1:15000/roots/0")).ok()
+    });
+    running
+}
+
+/// Starts the CA, for which `NAME.test` is each server. Other names are its own machine, where nothing answers.
+fn start_ca(m: &Machines) -> [Running; 2] {
+    let resolver = "pebble-challtestsrv -defaultIPv4 $D -defaultIPv6 '' -http01 '' -https01 '' -tlsalpn01 ''";
+    let running = [Running::new(m, resolver), start_pebble(m, VALID_SECONDS, "127.0.0.1:8053")];
     for (name, machine) in SERVERS.iter().zip(&m.machines) {
         let record = json!({"host": format!("{name}.test"), "addresses": [machine.address]});
         let add = format!("curl -fsS -d '{record}' http://127.0.0.1:8055/add-a");
         until("the CA's resolver", || try_output(&mut m.shell("d", &add)).ok());
     }
-    until("the CA", || {
-        try_output(&mut m.shell("d", "curl -fksS -o root.crt https://127.0.0.1:15000/roots/0")).ok()
-    });
     running
 }
 
@@ -112,6 +123,11 @@ pub fn three_servers_share_and_renew_certificates(cluster: &Cluster) {
     (0..SERVERS.len()).for_each(|server| is_served("nas.home", server));
     assert!(!events("private").contains("CertificateOrdered"));
 
+    // The hosts of a wildcard domain are left to its certificate, and learn what keeps it from being ordered.
+    m.run("b", "kubectl annotate ingressclass isopod ingress.isopod.local/wildcard-domains=wild.test");
+    create("wild", &["a.wild"]);
+    until("the missing credentials", || events("wild").contains("isopod-acme-dns").then_some(()));
+
     // Another server goes on, with the same account.
     m.run("b", "kubectl delete ingress elsewhere");
     m.run("b", "kubectl patch ingress all --type json -p '[{\"op\": \"replace\", \"path\": \"/spec/tls/0/hosts\", \"value\": [\"c.test\"]}]'");
@@ -121,5 +137,6 @@ pub fn three_servers_share_and_renew_certificates(cluster: &Cluster) {
     is_served("c", 1);
     create("later", &["later.home"]);
     is_served("later.home", 2);
+    assert!(!events("wild").contains("CertificateOrdered"));
     assert_eq!(m.run("d", "grep -c 'accounts in memory' log").trim(), "1");
 }

@@ -44,6 +44,7 @@ mod network;
 mod nodes;
 mod pods;
 mod pods_api;
+mod private_ca;
 mod projected_certificates;
 mod recovery;
 mod remote;
@@ -64,6 +65,7 @@ mod undo;
 mod updates;
 mod volumes;
 mod why;
+mod wildcards;
 mod workloads;
 mod writing;
 
@@ -81,6 +83,10 @@ type Scenario = (&'static str, fn(&Cluster));
 const WITHOUT_SERVER: &[Scenario] = &[
     ("outside_programs_example_runs_with_real_mongodb", example::runs_with_real_mongodb),
     ("outside_programs_failed_updates_are_taken_back", updates::failed_ones_are_taken_back_with_their_data),
+    (
+        "outside_programs_wildcards_are_issued_by_dns_and_trusted_by_chromium",
+        wildcards::are_issued_by_dns_and_trusted_by_chromium,
+    ),
     ("outside_programs_tools_work_with_manifests", forms::with_manifests),
     ("outside_programs_tools_work_with_compose", forms::with_compose),
     ("outside_programs_tools_work_with_helm", forms::with_helm),
@@ -241,6 +247,10 @@ const WITH_NGINX: &[Scenario] = &[
     ("kubectl_rolls_out_and_back", kubectl::rolls_out_and_back),
     ("kubectl_copies_and_forwards", kubectl::copies_and_forwards),
     ("pods_are_probed", pods::are_probed),
+    (
+        "outside_programs_chromium_trusts_further_sites_after_one_import",
+        private_ca::chromium_trusts_further_sites_after_one_import,
+    ),
     ("load_balancers_and_ingresses_reach_services", network::load_balancers_and_ingresses_reach_services),
     (
         "edge_idle_connections_affect_neither_clients_nor_the_server",

@@ -12,6 +12,11 @@ fn describe(task: &str) -> (&'static str, &'static str, &'static str) {
         "acme" => {
             ("acme", "get a certificate by ACME", "See kubectl describe ingress. The order is repeated.")
         }
+        "acme-dns" => (
+            "acme",
+            "keep the wildcard certificates up to date",
+            "See kubectl describe ingressclass isopod. A change of the Secret isopod-acme-dns is tried at once.",
+        ),
         "heartbeat" => {
             ("heartbeat", "send its heartbeat", "Check --notify-heartbeat-url, then run isopod notify test.")
         }

@@ -7,6 +7,9 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::IngressClass;
 
+use crate::NAMESPACE;
+use crate::config::cluster_certificates::ClusterCertificates;
+
 const PREFIX: &str = "ingress.isopod.local/";
 
 #[derive(Clone, Debug, Default)]
@@ -27,6 +30,16 @@ pub struct Settings {
     pub acme_hosts: BTreeMap<String, String>,
     /// The domains whose hosts get their certificates from the cluster's private CA.
     pub private_domains: BTreeSet<String>,
+    /// Whether that list is set, even if it is empty or invalid.
+    pub has_private_domains: bool,
+    /// Whether the private CA also issues for the reserved domains; `None` if that is not set.
+    pub reserved_domains: Option<bool>,
+    /// The domains whose hosts are served with wildcard certificates that ACME orders by DNS.
+    pub wildcard_domains: BTreeSet<String>,
+    /// The key of the Secret whose certificate serves the hosts that have no other.
+    pub default_certificate: Option<String>,
+    /// What the cluster holds for the sites of all namespaces. Read from Secrets, not from annotations.
+    pub cluster_certificates: ClusterCertificates,
     /// Multiplies the budgets of objects and namespaces; 0 if it is not set.
     pub budget_factor: u16,
     /// The key of ingress-nginx's ConfigMap, or `none`, from each class that names one.
@@ -58,7 +71,18 @@ impl Settings {
                 "external-ranges" => list(&mut out.external_ranges),
                 "cross-namespace-names" => switch(&mut out.cross_namespace_names),
                 "acme-hosts" => pairs(value).map(|more| out.acme_hosts.extend(more)),
-                "private-domains" => domains(value).map(|more| out.private_domains.extend(more)),
+                "private-domains" => {
+                    out.has_private_domains = true;
+                    domains(value).map(|more| out.private_domains.extend(more))
+                }
+                "reserved-domains" => {
+                    out.reserved_domains = Some(value == "true" || out.reserved_domains == Some(true));
+                    value.parse::<bool>().ok().map(drop)
+                }
+                "wildcard-domains" => domains(value).map(|more| out.wildcard_domains.extend(more)),
+                "default-certificate" => {
+                    secret_key(value).map(|key| _ = out.default_certificate.get_or_insert(key))
+                }
                 "nginx-config-map" => {
                     out.nginx_config_maps.insert(value.trim().to_owned());
                     Some(())
@@ -79,10 +103,13 @@ impl Settings {
         out
     }
 
-    /// Whether a host or wildcard is one of the private domains, or below one.
-    pub fn is_private(&self, host: &str) -> bool {
-        let mut starts = self.private_domains.iter().filter_map(|domain| host.strip_suffix(domain.as_str()));
-        starts.any(|start| start.is_empty() || start.ends_with('.'))
+    /// The longest of the wildcard domains that a host is in, unless a longer private domain has it.
+    pub fn wildcard_domain_of(&self, host: &str) -> Option<&str> {
+        let parents = host.match_indices('.').map(|(dot, _)| &host[dot + 1..]);
+        let mut domains = std::iter::once(host).chain(parents);
+        let closest = domains
+            .find(|one| self.wildcard_domains.contains(*one) || self.private_domains.contains(*one))?;
+        self.wildcard_domains.get(closest).map(String::as_str)
     }
 
     /// Whether an address is that of a node.
@@ -103,13 +130,19 @@ fn items(list: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Reads a list of domains, which may be written as `.lan`, `*.lan` or `lan.` too.
-fn domains(list: &str) -> Option<Vec<String>> {
+pub fn domains(list: &str) -> Option<Vec<String>> {
     let domain = |text: &str| {
         let name = text.strip_prefix("*.").unwrap_or(text).trim_matches('.').to_ascii_lowercase();
         rustls_pki_types::DnsName::try_from(name.as_str()).ok()?;
         Some(name)
     };
     items(list).map(domain).collect()
+}
+
+/// Reads `NAMESPACE/NAME`, or the name of a Secret in `kube-system`.
+fn secret_key(text: &str) -> Option<String> {
+    let (namespace, name) = text.trim().split_once('/').unwrap_or((NAMESPACE, text.trim()));
+    (!name.is_empty()).then(|| format!("{namespace}/{name}"))
 }
 
 /// Reads a list of `HOST=NAMESPACE`.

@@ -1,12 +1,19 @@
-//! Automatic HTTPS: orders certificates for the hosts of Ingresses by ACME, and renews them.
+//! Automatic HTTPS: orders certificates by ACME, and renews them.
 //!
-//! [`owners`] says whose a host is, [`wanted`] which certificates are due and [`ledger`] when the CA may be asked (all
-//! pure); [`order`] asks it, and `challenges` is the proxies' part.
+//! There are two issuers, each with a leader and a [`ledger`] of its own, which says when the CA may be asked.
+//! [`wildcards`] orders for whole domains. The one here fills the Secrets that Ingresses name: [`owners`] says whose a
+//! host is, [`wanted`] which certificates are due, and [`http01`] proves control through the proxies.
+//!
+//! Both go through [`issuance`], in which [`renewal`] asks the CA when to renew, and [`order`] for a certificate.
 //! All state is in the API, so any server can go on where another stopped.
 
+mod http01;
+mod issuance;
 mod ledger;
 mod order;
 pub(super) mod owners;
+mod renewal;
+pub mod wildcards;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -19,36 +26,39 @@ use client::{Client, EventType, Informer, Selection};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
-use k8s_openapi::jiff::Timestamp;
-use kube::api::{Patch, PatchParams};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::certificates::Certificate;
 use crate::config::claims::record::Record;
+use crate::config::private_names::{CA_SECRET, PrivateNames};
+use crate::config::settings::Settings;
 use crate::config::table;
 use crate::privileged::issuing::wanted::{self, RETRY, Wanted};
 use crate::privileged::issuing::{self, GATHER, Reporter};
+use crate::watch::cluster_certificates;
 use crate::watch::gateways::Watched;
 use crate::watch::record::WatchedRecord;
 use crate::{NAMESPACE, PROXY_LABEL};
-use ledger::Ledger;
+pub use dns_challenge::Config as DnsConfig;
+use http01::Http01;
+use issuance::{Issuance, LOOK_EVERY_SECONDS, apply, now, time};
+pub(super) use order::ACCOUNT_SECRET;
 pub use order::{Config, Sending};
 use owners::{Holders, Owners};
 
 const LEDGER: &str = "isopod-acme";
-const HOLDERS: &str = "isopod-acme-hosts";
-/// For retries, and for what no watch reports, such as the servers' names.
-const LOOK_EVERY_SECONDS: i64 = 60;
-const STORE_ATTEMPTS: u32 = 10;
+pub(super) const HOLDERS: &str = "isopod-acme-hosts";
+/// A cluster certificate that expires sooner does not stand in for a host's own.
+const COVERED_FOR_SECONDS: i64 = 24 * 3600;
 
 pub type Naming = Pin<Box<dyn Future<Output = Result<BTreeSet<String>>> + Send>>;
 /// Gets the names in the certificates of all API servers.
 pub type ServerNames = Arc<dyn Fn() -> Naming + Send + Sync>;
 
 struct Issuer {
-    config: Config,
+    issuance: Issuance,
     server_names: ServerNames,
     client: Client,
     events: Reporter,
@@ -72,7 +82,7 @@ pub async fn run(
 ) {
     let changed = Arc::new(Notify::new());
     let mut issuer = Issuer {
-        config,
+        issuance: Issuance::new(config, client.clone(), LEDGER),
         server_names,
         events: Reporter::new(client.recorder("acme", "")),
         ingresses: client.informer(),
@@ -127,14 +137,6 @@ fn secret_name(wanted: &Wanted<'_>) -> String {
     format!("{}/{}", wanted.namespace, wanted.secret)
 }
 
-fn now() -> i64 {
-    Timestamp::now().as_second()
-}
-
-fn time(seconds: i64) -> Timestamp {
-    Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX)
-}
-
 /// What became of a certificate that is due.
 enum Outcome {
     Ordered,
@@ -156,18 +158,27 @@ impl Issuer {
         ours.retain(|ingress| table::is_ours(ingress, &classes));
         let mut next = i64::MAX;
         let settings = table::settings(&classes);
-        let mut all = wanted::by(&ours, |host, namespace| match settings.is_private(host) {
+        let ca = self
+            .client
+            .namespaced::<Secret>(NAMESPACE)
+            .get_opt(CA_SECRET)
+            .await
+            .context("read the private CA")?;
+        let private =
+            PrivateNames::new(&settings, ca.as_ref(), Some(owners.holders.keys().cloned().collect()));
+        self.leave_out_covered(&mut ours, &settings);
+        let mut all = wanted::by(&ours, |host, namespace| match private.contains(host) {
             true => Some("it is within private-domains, and needs a secret of its own".to_owned()),
             false => owners.refusal(host, namespace),
         });
-        all.retain(|wanted| wanted.listed.iter().any(|host| !settings.is_private(host)));
+        all.retain(|wanted| wanted.listed.iter().any(|host| !private.contains(host)));
         // Renewals first, so that new hosts cannot use up the limits that they need.
         all.sort_by_cached_key(|wanted| self.secrets.get(wanted.namespace, wanted.secret).is_none());
 
         let mut still_due = BTreeSet::new();
         for wanted in all {
             let secret = self.secrets.get_typed(wanted.namespace, wanted.secret);
-            let Some(due) = wanted.due(secret.as_ref(), &self.config.directory) else { continue };
+            let Some(due) = self.issuance.due(&wanted, secret.as_ref()).await else { continue };
             for refusal in &wanted.refusals {
                 self.events.tell_once(&wanted, EventType::Warning, "CertificateRefused", refusal);
             }
@@ -195,6 +206,29 @@ impl Issuer {
         Ok(next)
     }
 
+    /// Removes the hosts that a cluster certificate serves, or is going to. A host stays if its Secret already has it
+    /// from this CA, since a pod may use that Secret too.
+    fn leave_out_covered(&self, ingresses: &mut [Ingress], settings: &Settings) {
+        let cluster = cluster_certificates::read(&self.secrets, settings);
+        let is_covered = |host: &str| {
+            settings.wildcard_domain_of(host).is_some() || cluster.covers(host, now() + COVERED_FOR_SECONDS)
+        };
+        let is_issued = |namespace: &str, secret: &str, host: &str| {
+            let secret =
+                self.secrets.get_typed(namespace, secret).filter(|secret| self.issuance.is_issuer_of(secret));
+            let certificate = secret.and_then(|secret| Certificate::of_secret(&secret).ok());
+            certificate.is_some_and(|certificate| certificate.names.iter().any(|name| name == host))
+        };
+
+        for ingress in ingresses {
+            let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
+            for tls in ingress.spec.iter_mut().flat_map(|spec| spec.tls.iter_mut().flatten()) {
+                let (Some(hosts), Some(secret)) = (&mut tls.hosts, &tls.secret_name) else { continue };
+                hosts.retain(|host| !is_covered(host) || is_issued(namespace, secret, host));
+            }
+        }
+    }
+
     async fn owners(&self, ingresses: &[Ingress], classes: &[IngressClass]) -> Result<Owners> {
         let named = owners::named(ingresses, &self.gateways.read().unwrap_or_default());
         let servers = (self.server_names)().await.context("read the servers' names")?;
@@ -211,7 +245,7 @@ impl Issuer {
             named,
         };
         if owners.release() {
-            self.apply(HOLDERS, json!(owners.holders))
+            apply(&self.client, HOLDERS, json!(owners.holders))
                 .await
                 .context("free hosts that are no longer named")?;
         }
@@ -223,7 +257,9 @@ impl Issuer {
         let map = map.context("read who has which host")?;
         // Its existence shows `isopod compose` that certificates are ordered, even before the first one.
         if map.is_none() {
-            self.apply(HOLDERS, json!({})).await.context("create the record of who has which host")?;
+            apply(&self.client, HOLDERS, json!({}))
+                .await
+                .context("create the record of who has which host")?;
         }
         Ok(map.and_then(|map| map.data).unwrap_or_default())
     }
@@ -232,12 +268,12 @@ impl Issuer {
     async fn hold(&self, wanted: &Wanted<'_>) -> Result<()> {
         let mut holders = self.holders().await?;
         holders.extend(wanted.hosts.iter().map(|host| (host.clone(), wanted.namespace.to_owned())));
-        self.apply(HOLDERS, json!(holders)).await
+        apply(&self.client, HOLDERS, json!(holders)).await
     }
 
     async fn attempt(&mut self, wanted: &Wanted<'_>) -> Result<Outcome> {
-        let (mut ledger, hosts) =
-            (self.ledger().await.context("read the earlier orders")?, wanted.hosts.join(", "));
+        let ledger = self.issuance.ledger().await?;
+        let hosts = wanted.hosts.join(", ");
         let retry = wanted.retry();
         let allowed = ledger.next(wanted.namespace, &wanted.hosts, retry.as_deref());
         if allowed > now() {
@@ -252,7 +288,7 @@ impl Issuer {
         // The informer lags, and has no secrets of other types.
         let secrets = self.client.namespaced::<Secret>(wanted.namespace);
         let earlier = secrets.get_opt(wanted.secret).await?;
-        let is_due = wanted.due(earlier.as_ref(), &self.config.directory).is_some_and(|due| due <= now());
+        let is_due = self.issuance.due(wanted, earlier.as_ref()).await.is_some_and(|due| due <= now());
         if !is_due
             || issuing::is_for_cert_manager(&self.client, wanted)
                 .await
@@ -262,31 +298,16 @@ impl Issuer {
         }
         let proxies = self.proxies();
         anyhow::ensure!(!proxies.is_empty(), "no node serves Ingresses");
-        // A certificate that cannot be stored would count against the CA's limits all the same.
-        let trial = wanted.secret(earlier, &self.config.directory, "", "");
-        issuing::write(&self.client, wanted, &trial, true).await.context("it cannot be written")?;
 
-        ledger.begin(wanted.namespace, &wanted.hosts, now());
-        ledger.note_retry(retry.as_deref());
-        self.save(&ledger).await.context("record the order")?;
+        let begun = self.issuance.begin(wanted, earlier, ledger, wanted.namespace, retry.as_deref()).await?;
         self.events.tell(
             wanted,
             EventType::Normal,
             "CertificateOrdered",
             &format!("Ordering a certificate for {hosts}"),
         );
-        let (issued, wait) = order::place(&self.config, &self.client, &wanted.hosts, &proxies).await;
-        if let Some(time) =
-            issued.as_ref().ok().and_then(|issued| wanted::renewal_time(issued.chain.as_bytes()))
-        {
-            ledger.allow_renewal(time);
-        }
-        ledger.end(issued.is_ok(), wait, now());
-        let stored = match issued {
-            Ok(issued) => self.store(wanted, &issued).await,
-            Err(error) => Err(error),
-        };
-        match stored {
+        let mut proof = Http01 { client: &self.client, proxies: &proxies };
+        match self.issuance.complete(wanted, begun, &mut proof).await {
             Ok(()) => {
                 self.failures.remove(&secret_name(wanted));
                 let message = format!("Secret {} has a new certificate for {hosts}", wanted.secret);
@@ -305,7 +326,6 @@ impl Issuer {
                 );
             }
         }
-        self.save(&ledger).await.context("record the order")?;
         Ok(Outcome::Ordered)
     }
 
@@ -318,49 +338,5 @@ impl Issuer {
             Some(SocketAddr::new(address.parse().ok()?, port.try_into().ok()?))
         };
         self.proxies.list_typed(None).into_iter().filter_map(of_slice).collect()
-    }
-
-    async fn store(&self, wanted: &Wanted<'_>, issued: &order::Issued) -> Result<()> {
-        Certificate::of_pem(issued.chain.as_bytes(), issued.key.as_bytes())
-            .context("the CA's certificate")?;
-        let (secrets, directory) =
-            (self.client.namespaced::<Secret>(wanted.namespace), &self.config.directory);
-        let mut attempts = 0;
-        loop {
-            let error = match secrets.get_opt(wanted.secret).await {
-                Ok(earlier) => {
-                    wanted
-                        .due(earlier.as_ref(), directory)
-                        .context("somebody else wrote the secret meanwhile")?;
-                    let secret = wanted.secret(earlier, directory, &issued.chain, &issued.key);
-                    let Err(error) = issuing::write(&self.client, wanted, &secret, false).await else {
-                        return Ok(());
-                    };
-                    error
-                }
-                Err(error) => error,
-            };
-            attempts += 1;
-            anyhow::ensure!(attempts < STORE_ATTEMPTS, "write the secret: {error}");
-            tokio::time::sleep(GATHER).await;
-        }
-    }
-
-    async fn ledger(&self) -> Result<Ledger> {
-        let map = self.client.namespaced::<ConfigMap>(NAMESPACE).get_opt(LEDGER).await?;
-        let text = map.and_then(|map| map.data?.remove(&self.config.key()));
-        Ok(text.map(|text| serde_json::from_str(&text)).transpose()?.unwrap_or_default())
-    }
-
-    async fn save(&self, ledger: &Ledger) -> Result<()> {
-        let data = json!({self.config.key(): serde_json::to_string(ledger)?});
-        self.apply(LEDGER, data).await
-    }
-
-    async fn apply(&self, name: &str, data: Value) -> Result<()> {
-        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data});
-        let params = PatchParams::apply("isopod").force();
-        self.client.namespaced::<ConfigMap>(NAMESPACE).patch(name, &params, &Patch::Apply(map)).await?;
-        Ok(())
     }
 }

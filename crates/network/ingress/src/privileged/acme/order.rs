@@ -1,7 +1,5 @@
 //! One order at the CA, from the account to the certificate.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -13,21 +11,20 @@ use client::Client;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use instant_acme::{
-    Account, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeType, HttpClient, Identifier,
-    NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
+    Account, BodyWrapper, BytesResponse, CertificateIdentifier, HttpClient, Identifier, NewAccount, NewOrder,
+    Order, OrderStatus, RetryPolicy,
 };
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use kube::api::{DeleteParams, Patch, PatchParams};
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::jiff::Timestamp;
+use k8s_openapi::jiff::fmt::rfc2822::DateTimeParser;
+use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use crate::NAMESPACE;
-use crate::watch::challenges;
 
-const ACCOUNT_SECRET: &str = "isopod-acme-account";
-const ORDER_WITHIN: Duration = Duration::from_secs(180);
-/// How long the order waits for a proxy that does not answer, as one on a node that is down.
-const SPREAD_WITHIN: Duration = Duration::from_secs(5);
+/// The Secret in `kube-system` with the keys of the accounts at the CAs.
+pub const ACCOUNT_SECRET: &str = "isopod-acme-account";
 const POLLING: RetryPolicy = RetryPolicy::new()
     .initial_delay(Duration::from_millis(500))
     .backoff(1.5)
@@ -40,19 +37,28 @@ pub type Sending = Pin<Box<dyn Future<Output = Result<Response<Bytes>>> + Send>>
 /// Automatic HTTPS.
 #[derive(Clone)]
 pub struct Config {
-    pub email: String,
+    /// The contact address. Without one, only wildcards are ordered.
+    pub email: Option<String>,
     /// The URL of the CA's ACME directory.
     pub directory: String,
     /// Sends a request to the CA.
     pub send: Arc<dyn Fn(Request<Bytes>) -> Sending + Send + Sync>,
+    pub dns: dns_challenge::Config,
 }
 
 impl Config {
     /// Names what is stored for the account, so that another CA or address starts afresh.
     pub(super) fn key(&self) -> String {
-        let hash = Sha256::digest(format!("{} {}", self.directory, self.email));
+        let hash =
+            Sha256::digest(format!("{} {}", self.directory, self.email.as_deref().unwrap_or_default()));
         hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
     }
+}
+
+/// The seconds that a response's `Retry-After` asks to wait, which it gives as a number or as a date.
+pub fn retry_after(response: &Response<Bytes>, now: i64) -> Option<i64> {
+    let text = response.headers().get(http::header::RETRY_AFTER)?.to_str().ok()?;
+    text.parse().ok().or_else(|| Some(DateTimeParser::new().parse_timestamp(text).ok()?.as_second() - now))
 }
 
 #[derive(Clone)]
@@ -74,8 +80,7 @@ impl HttpClient for Transport {
             let response = (config.send)(Request::from_parts(head, body.to_bytes())).await;
             let response =
                 response.map_err(|error| instant_acme::Error::Other(format!("{error:#}").into()))?;
-            let asked = response.headers().get(http::header::RETRY_AFTER);
-            let seconds = asked.and_then(|value| value.to_str().ok()?.parse().ok());
+            let seconds = retry_after(&response, Timestamp::now().as_second());
             match response.status() {
                 StatusCode::TOO_MANY_REQUESTS => {
                     wait.store(seconds.unwrap_or(RATE_LIMITED_SECONDS), Ordering::Relaxed)
@@ -94,47 +99,80 @@ pub struct Issued {
     pub key: String,
 }
 
-/// Also returns the number of seconds that the CA wants to pass before another attempt.
-pub async fn place(
+/// A way to show the CA that the cluster controls an order's hosts.
+pub trait Proof: Send {
+    /// The longest that a whole order may take.
+    const ORDER_WITHIN: Duration;
+
+    /// Answers the pending challenges, and tells the CA to validate them.
+    fn provide(&mut self, order: &mut Order) -> impl Future<Output = Result<()>> + Send;
+
+    /// Removes the answers, however the order has ended.
+    fn withdraw(&mut self) -> impl Future<Output = ()> + Send;
+}
+
+/// `replaces` is the certificate that the order renews. Also returns the number of seconds that the CA wants to pass
+/// before another attempt. The caller withdraws the proof.
+pub async fn place<P: Proof>(
     config: &Config,
     client: &Client,
     hosts: &[String],
-    proxies: &[SocketAddr],
+    replaces: Option<CertificateIdentifier<'static>>,
+    proof: &mut P,
 ) -> (Result<Issued>, i64) {
     let transport = Transport { config: config.clone(), wait: Arc::default() };
-    let outcome = tokio::time::timeout(ORDER_WITHIN, try_place(&transport, client, hosts, proxies)).await;
-    // The next order replaces what is left if this fails.
-    let _ = client
-        .namespaced::<ConfigMap>(NAMESPACE)
-        .delete(challenges::CONFIG_MAP, &DeleteParams::default())
-        .await;
-    let outcome = outcome.unwrap_or_else(|_| Err(anyhow!("the CA took too long")));
+    let work = try_place(&transport, client, hosts, replaces, proof);
+    let outcome = tokio::time::timeout(P::ORDER_WITHIN, work).await;
+
+    let outcome = outcome.unwrap_or_else(|_| Err(anyhow!("the order took too long")));
     (outcome, transport.wait.load(Ordering::Relaxed))
+}
+
+async fn open(
+    transport: &Transport,
+    client: &Client,
+    hosts: &[String],
+    replaces: Option<CertificateIdentifier<'static>>,
+) -> Result<Order> {
+    let identifiers: Vec<Identifier> = hosts.iter().cloned().map(Identifier::Dns).collect();
+    let account = account(transport, client).await?;
+
+    if let Some(replaced) = replaces {
+        match account.new_order(&NewOrder::new(&identifiers).replaces(replaced)).await {
+            Ok(order) => return Ok(order),
+            Err(error) if transport.wait.load(Ordering::Relaxed) > 0 => return Err(error.into()),
+            // The CA may lack ARI, or know the certificate as another account's or as replaced already.
+            Err(error) => tracing::debug!(?hosts, %error, "ordering without naming the replaced certificate"),
+        }
+    }
+
+    let wanted = NewOrder::new(&identifiers);
+    match account.new_order(&wanted).await {
+        Err(instant_acme::Error::Api(problem))
+            if problem.r#type.as_deref().is_some_and(|kind| kind.ends_with(":accountDoesNotExist")) =>
+        {
+            Ok(register(transport, client).await?.new_order(&wanted).await?)
+        }
+        outcome => Ok(outcome?),
+    }
 }
 
 async fn try_place(
     transport: &Transport,
     client: &Client,
     hosts: &[String],
-    proxies: &[SocketAddr],
+    replaces: Option<CertificateIdentifier<'static>>,
+    proof: &mut impl Proof,
 ) -> Result<Issued> {
-    let identifiers: Vec<Identifier> = hosts.iter().cloned().map(Identifier::Dns).collect();
-    let wanted = NewOrder::new(&identifiers);
-    let mut order = match account(transport, client).await?.new_order(&wanted).await {
-        Err(instant_acme::Error::Api(problem))
-            if problem.r#type.as_deref().is_some_and(|kind| kind.ends_with(":accountDoesNotExist")) =>
-        {
-            register(transport, client).await?.new_order(&wanted).await?
-        }
-        outcome => outcome?,
-    };
-    publish(client, challenges_of(&mut order, false).await?, proxies).await?;
-    challenges_of(&mut order, true).await?;
+    let mut order = open(transport, client, hosts, replaces).await?;
+    proof.provide(&mut order).await?;
+
     let ready = order.poll_ready(&POLLING).await;
     if !matches!(ready, Ok(OrderStatus::Ready)) {
         explain_failure(&mut order).await?;
         bail!("the order is {:?}", ready?);
     }
+
     let key = rcgen::KeyPair::generate()?;
     let mut params = rcgen::CertificateParams::new(hosts)?;
     params.distinguished_name = rcgen::DistinguishedName::new();
@@ -155,8 +193,9 @@ async fn account(transport: &Transport, client: &Client) -> Result<Account> {
 
 async fn register(transport: &Transport, client: &Client) -> Result<Account> {
     let (config, builder) = (&transport.config, Account::builder_with_http(Box::new(transport.clone())));
-    let contact = format!("mailto:{}", config.email);
-    let new = NewAccount { contact: &[&contact], terms_of_service_agreed: true, only_return_existing: false };
+    let contact = config.email.as_ref().map(|email| format!("mailto:{email}"));
+    let contacts = Vec::from_iter(contact.as_deref());
+    let new = NewAccount { contact: &contacts, terms_of_service_agreed: true, only_return_existing: false };
     let (account, credentials) = builder.create(&new, config.directory.clone(), None).await?;
     let stored = k8s_openapi::ByteString(serde_json::to_vec(&credentials)?);
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": ACCOUNT_SECRET},
@@ -165,38 +204,6 @@ async fn register(transport: &Transport, client: &Client) -> Result<Account> {
     let params = PatchParams::apply(&format!("isopod-{}", config.key())).force();
     client.namespaced::<Secret>(NAMESPACE).patch(ACCOUNT_SECRET, &params, &Patch::Apply(secret)).await?;
     Ok(account)
-}
-
-/// The answers by token for the hosts that are yet to be validated. With `begin` the CA is told to validate them.
-async fn challenges_of(order: &mut Order, begin: bool) -> Result<BTreeMap<String, String>> {
-    let (mut answers, mut authorizations) = (BTreeMap::new(), order.authorizations());
-    while let Some(authorization) = authorizations.next().await {
-        let mut authorization = authorization?;
-        if authorization.status == AuthorizationStatus::Pending {
-            let mut challenge =
-                authorization.challenge(ChallengeType::Http01).context("the CA does not offer HTTP-01")?;
-            answers.insert(challenge.token.clone(), challenge.key_authorization().as_str().to_owned());
-            if begin {
-                challenge.set_ready().await?;
-            }
-        }
-    }
-    Ok(answers)
-}
-
-async fn publish(client: &Client, answers: BTreeMap<String, String>, proxies: &[SocketAddr]) -> Result<()> {
-    let Some((token, answer)) = answers.first_key_value() else { return Ok(()) };
-    let name = challenges::CONFIG_MAP;
-    let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": answers});
-    let params = PatchParams::apply("isopod").force();
-    client.namespaced::<ConfigMap>(NAMESPACE).patch(name, &params, &Patch::Apply(map)).await?;
-    let spread = async {
-        for proxy in proxies {
-            challenges::until_answered(*proxy, token, answer).await;
-        }
-    };
-    let _ = tokio::time::timeout(SPREAD_WITHIN, spread).await;
-    Ok(())
 }
 
 /// Fails with the CA's reason for refusing a host, if it gives one.

@@ -62,7 +62,7 @@ impl Owners {
     /// Why a namespace gets no certificate for a host.
     pub fn refusal(&self, host: &str, namespace: &str) -> Option<String> {
         if host.starts_with('*') {
-            return Some("a wildcard cannot be validated over HTTP".to_owned());
+            return Some("a wildcard needs its domain in the IngressClass's wildcard-domains".to_owned());
         }
 
         let is_of_server = self.servers.iter().any(|name| {

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::config::claims::record;
 use crate::config::table::{self, is_ours};
-use crate::privileged::private_ca;
+use crate::privileged::{acme, private_ca};
 use crate::watch::challenges;
 use crate::{CONTROLLER, NAMESPACE};
 
@@ -65,12 +65,18 @@ pub fn is_naming(resource: &Resource) -> bool {
     )
 }
 
-/// Whether a Secret is a credential for the API or the key of the private CA, which are never shown.
+/// Whether a Secret is a credential for the API, a CA or a DNS provider, or the key of the private CA, which are never shown.
 pub fn is_withheld(object: &Encoded) -> bool {
     #[derive(Deserialize)]
     struct Typed {
         #[serde(default, rename = "type")]
         kind: String,
+    }
+
+    if object.namespace() == NAMESPACE
+        && [acme::ACCOUNT_SECRET, acme::wildcards::CREDENTIALS].contains(&object.name())
+    {
+        return true;
     }
     let withheld =
         [private_ca::SECRET_TYPE, "kubernetes.io/service-account-token", "bootstrap.kubernetes.io/token"];
@@ -204,7 +210,9 @@ impl Named {
             }
         }
         let mut named = Named::default();
-        named.config_maps.extend(table::settings(&ingress_classes).nginx_config_maps);
+        let settings = table::settings(&ingress_classes);
+        named.config_maps.extend(settings.nginx_config_maps);
+        named.secrets.extend(settings.default_certificate);
         for fact in facts {
             match fact {
                 Fact::Ingress { ingress, names, .. } if is_ours(ingress, &ingress_classes) => {

@@ -105,6 +105,28 @@ fn only_secrets_that_the_proxys_own_objects_name_are_shown() {
 }
 
 #[test]
+fn credentials_for_acme_are_withheld_whoever_names_or_labels_them() {
+    for (name, want) in
+        [("isopod-acme-dns", "="), ("isopod-acme-account", "="), ("other", "=kube-system/other")]
+    {
+        let key = format!("kube-system/{name}");
+        let labels = json!({crate::config::cluster_certificates::LABEL: "true"});
+        let class = json!({"metadata": {"annotations": {"ingress.isopod.local/default-certificate": key}},
+            "spec": {"controller": CONTROLLER}});
+        let ingress = json!({"metadata": {"annotations": {"nginx.ingress.kubernetes.io/auth-secret": name}},
+            "spec": {"ingressClassName": "own", "tls": [{"secretName": name}]}});
+
+        let mut gate = opened();
+        listed(
+            &mut *gate,
+            &[(INGRESSES, object("kube-system/web", ingress)), (CLASSES, object("second", class))],
+        );
+        let told = gate.pass(SECRETS, list(vec![object(&key, json!({"metadata": {"labels": labels}}))]));
+        assert_eq!(format!("={}", show(&told).concat().trim_start_matches('+')), want);
+    }
+}
+
+#[test]
 fn a_secret_comes_before_the_ingress_that_names_it_and_goes_after() {
     let mut gate = opened();
     listed(&mut *gate, &[ingress("own", "one", "")]);
@@ -143,6 +165,32 @@ fn the_private_ca_is_withheld_even_from_an_ingress_that_names_it() {
         listed(&mut *gate, &[ingress("own", "ca", "ca")]);
         let told = gate.pass(SECRETS, SourceEvent::Applied(object("a/ca", json!({"type": kind}))));
         assert_eq!(!told.is_empty(), is_shown, "{kind}");
+    }
+}
+
+#[test]
+fn only_an_administrator_can_show_the_proxy_a_certificate_for_all_namespaces() {
+    let labelled = json!({"metadata": {"labels": {cluster_certificates::LABEL: "true"}}});
+    let naming = |controller: &str, secret: &str| {
+        json!({"metadata": {"annotations": {"ingress.isopod.local/default-certificate": secret}},
+            "spec": {"controller": controller}})
+    };
+    let classes = [
+        (CLASSES, object("second", naming(CONTROLLER, "a/default"))),
+        (CLASSES, object("foreign", naming("other", "a/foreign"))),
+    ];
+    for (key, value, is_shown) in [
+        ("a/default", json!({}), true),
+        ("a/default", json!({"type": crate::private_ca::SECRET_TYPE}), false),
+        ("a/foreign", json!({}), false),
+        ("kube-system/wildcard", labelled.clone(), true),
+        ("kube-system/other", json!({}), false),
+        ("a/wildcard", labelled, false),
+    ] {
+        let mut gate = opened();
+        listed(&mut *gate, &classes);
+        let told = gate.pass(SECRETS, SourceEvent::Applied(object(key, value)));
+        assert_eq!(!told.is_empty(), is_shown, "{key}");
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use client::{Client, EventRecorder, EventType, Resource, reference};
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{ObjectReference, Secret};
 use kube::api::PostParams;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -42,10 +42,10 @@ pub async fn write(client: &Client, wanted: &Wanted<'_>, secret: &Secret, dry_ru
     }
 }
 
-/// Records events on the Ingresses that ask for a certificate.
+/// Records events on the objects that ask for a certificate.
 pub struct Reporter {
     events: EventRecorder,
-    /// When each message was last given, with the UID of its Ingress.
+    /// When each message was last given, with the UID of its object.
     told: HashMap<(Option<String>, String), Instant>,
 }
 
@@ -59,20 +59,50 @@ impl Reporter {
         self.told.retain(|_, at| at.elapsed() < REPEAT);
     }
 
+    /// Lets every message be repeated.
+    pub fn forget_all(&mut self) {
+        self.told.clear();
+    }
+
     pub fn tell(&self, wanted: &Wanted<'_>, kind: EventType, reason: &str, message: &str) {
         tracing::info!(namespace = wanted.namespace, "{message}");
-        for ingress in &wanted.ingresses {
-            self.events.event(&reference(*ingress), kind, reason, message);
+        self.record(&ingresses_of(wanted), kind, reason, message);
+    }
+
+    /// As [`Reporter::tell`], for a certificate that is no Ingress's own.
+    pub fn tell_objects(&self, objects: &[ObjectReference], kind: EventType, reason: &str, message: &str) {
+        tracing::info!("{message}");
+        self.record(objects, kind, reason, message);
+    }
+
+    fn record(&self, objects: &[ObjectReference], kind: EventType, reason: &str, message: &str) {
+        for object in objects {
+            self.events.event(object, kind, reason, message);
         }
     }
 
     /// For what lasts from step to step.
     pub fn tell_once(&mut self, wanted: &Wanted<'_>, kind: EventType, reason: &str, message: &str) {
-        for ingress in &wanted.ingresses {
-            self.told.entry((ingress.metadata.uid.clone(), message.to_owned())).or_insert_with(|| {
-                self.events.event(&reference(*ingress), kind, reason, message);
+        self.tell_objects_once(&ingresses_of(wanted), kind, reason, message);
+    }
+
+    /// As [`Reporter::tell_once`], for a certificate that is no Ingress's own.
+    pub fn tell_objects_once(
+        &mut self,
+        objects: &[ObjectReference],
+        kind: EventType,
+        reason: &str,
+        message: &str,
+    ) {
+        for object in objects {
+            self.told.entry((object.uid.clone(), message.to_owned())).or_insert_with(|| {
+                self.events.event(object, kind, reason, message);
                 Instant::now()
             });
         }
     }
+}
+
+fn ingresses_of(wanted: &Wanted<'_>) -> Vec<ObjectReference> {
+    wanted.ingresses.iter().map(|ingress| reference(*ingress)).collect()
 }

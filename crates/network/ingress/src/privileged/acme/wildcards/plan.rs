@@ -1,0 +1,295 @@
+//! Which wildcard certificates the cluster needs. Pure.
+//!
+//! Each of the administrator's domains has one, whatever the sites are. A wildcard covers a single label, so a deeper
+//! host needs another one for its subdomain. Any namespace can name such hosts, so those are limited.
+
+use std::collections::BTreeMap;
+
+use client::reference;
+use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::api::networking::v1::Ingress;
+
+use crate::config::certificates::has_name;
+use crate::config::gateway::api::{GROUP, Gateway, Kind, Listener, Meta};
+use crate::config::gateway::attach::Input;
+use crate::config::settings::Settings;
+use crate::privileged::issuing::wanted::Wanted;
+use crate::{CONTROLLER, NAMESPACE};
+
+/// The name of a wildcard's Secret is this and its domain.
+pub const SECRET_PREFIX: &str = "isopod-wildcard-";
+const SUBDOMAINS_PER_NAMESPACE: usize = 5;
+const SUBDOMAINS_MAX: usize = 50;
+
+/// An Ingress, a Gateway or a route, with those of its hosts for which its user provides no certificate.
+#[derive(Debug)]
+pub struct Site {
+    reference: ObjectReference,
+    hosts: Vec<String>,
+}
+
+/// A certificate in `kube-system`.
+#[derive(Debug)]
+pub struct Wildcard {
+    pub domain: String,
+    /// The administrator's domain that it is, or is below.
+    pub listed_domain: String,
+    pub secret: String,
+    /// For a subdomain, the namespace whose limit it counts against. `None` for a domain of the administrator.
+    pub requester: Option<String>,
+    /// The objects whose hosts it serves.
+    pub sites: Vec<ObjectReference>,
+}
+
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The most important first: the administrator's, and then the subdomains that have a certificate.
+    pub wildcards: Vec<Wildcard>,
+    /// The sites that get none, with the reason.
+    pub refusals: Vec<(ObjectReference, String)>,
+}
+
+impl Wildcard {
+    fn new(domain: &str, listed_domain: &str, requester: Option<&str>) -> Wildcard {
+        Wildcard {
+            domain: domain.to_owned(),
+            listed_domain: listed_domain.to_owned(),
+            secret: format!("{SECRET_PREFIX}{domain}"),
+            requester: requester.map(str::to_owned),
+            sites: vec![],
+        }
+    }
+
+    /// A subdomain's own name is left to the wildcard above it.
+    pub fn wanted(&self) -> Wanted<'_> {
+        let mut hosts = vec![format!("*.{}", self.domain)];
+        hosts.extend(self.requester.is_none().then(|| self.domain.clone()));
+        Wanted { namespace: NAMESPACE, secret: &self.secret, hosts, ..Wanted::default() }
+    }
+}
+
+/// The sites among `ingresses`, which are all served here, and among the objects of the Gateway API.
+/// `is_provided` says whether a namespace has a TLS Secret of this name that its user has filled.
+pub fn sites(ingresses: &[Ingress], gateways: &Input, is_provided: impl Fn(&str, &str) -> bool) -> Vec<Site> {
+    let mut sites = Vec::from_iter(ingresses.iter().map(|ingress| of_ingress(ingress, &is_provided)));
+
+    let mut in_need: Vec<&Gateway> = vec![];
+    for gateway in gateways.gateways.iter().filter(|gateway| is_ours(gateway, gateways)) {
+        let namespace = &gateway.metadata.namespace;
+        let lacks_certificate = |listener: &&Listener| {
+            let mut secrets = listener.tls.iter().flat_map(|tls| &tls.certificate_refs);
+            listener.is_tls()
+                && !listener.passes_through()
+                && !secrets
+                    .any(|secret| is_provided(secret.namespace.as_ref().unwrap_or(namespace), &secret.name))
+        };
+        let listeners = Vec::from_iter(gateway.spec.listeners.iter().filter(lacks_certificate));
+
+        if !listeners.is_empty() {
+            let hosts = listeners.iter().filter_map(|listener| listener.hostname.clone()).collect();
+            sites.push(Site { reference: gateway_reference("Gateway", &gateway.metadata), hosts });
+            in_need.push(gateway);
+        }
+    }
+
+    for route in gateways.routes.iter().filter(|route| matches!(route.spec.kind, Kind::Http | Kind::Grpc)) {
+        let mut parents = route.spec.parent_refs.iter();
+        if parents.any(|parent| in_need.iter().any(|gateway| parent.is(gateway, route))) {
+            let reference = gateway_reference(route.spec.kind.name(), &route.metadata);
+            sites.push(Site { reference, hosts: route.spec.hostnames.clone() });
+        }
+    }
+    sites
+}
+
+fn of_ingress(ingress: &Ingress, is_provided: impl Fn(&str, &str) -> bool) -> Site {
+    let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
+    let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
+    let mut hosts = Vec::from_iter(rules.filter_map(|rule| rule.host.clone()));
+
+    for tls in ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten()) {
+        if tls.secret_name.as_deref().is_some_and(|secret| is_provided(namespace, secret)) {
+            let listed = tls.hosts.as_deref().unwrap_or_default();
+            hosts.retain(|host| !listed.is_empty() && !has_name(listed, host));
+        }
+    }
+    Site { reference: reference(ingress), hosts }
+}
+
+fn is_ours(gateway: &Gateway, all: &Input) -> bool {
+    let mut classes = all.classes.iter().filter(|class| class.spec.controller_name == CONTROLLER);
+    classes.any(|class| class.metadata.name == gateway.spec.gateway_class_name)
+}
+
+fn gateway_reference(kind: &str, metadata: &Meta) -> ObjectReference {
+    ObjectReference {
+        api_version: Some(format!("{GROUP}/v1")),
+        kind: Some(kind.to_owned()),
+        namespace: Some(metadata.namespace.clone()),
+        name: Some(metadata.name.clone()),
+        uid: Some(metadata.uid.clone()),
+        ..ObjectReference::default()
+    }
+}
+
+/// The domain of the wildcard that serves a host of a listed domain.
+fn covering_domain<'a>(host: &'a str, listed_domain: &str) -> &'a str {
+    host.split_once('.').filter(|_| host != listed_domain).map_or(host, |(_, parent)| parent)
+}
+
+/// `held` has the requester of each subdomain with a certificate. These count even if no site needs them any more, so
+/// that a namespace gains nothing by renaming its hosts.
+pub fn plan(settings: &Settings, sites: &[Site], held: &BTreeMap<String, String>) -> Plan {
+    let listed = &settings.wildcard_domains;
+    let mut all = BTreeMap::from_iter(
+        listed.iter().map(|domain| (domain.as_str(), Wildcard::new(domain, domain, None))),
+    );
+    let subdomains = held.iter().filter(|(domain, _)| !listed.contains(*domain));
+    let mut requesters = Vec::from_iter(subdomains.map(|(_, requester)| requester.as_str()));
+
+    let mut refusals = vec![];
+    for site in sites {
+        let namespace = site.reference.namespace.as_deref().unwrap_or_default();
+        for host in &site.hosts {
+            let Some(listed_domain) = settings.wildcard_domain_of(host) else { continue };
+            let domain = covering_domain(host, listed_domain);
+
+            if !all.contains_key(domain) && !held.contains_key(domain) {
+                if let Some(limit) = reached_limit(&requesters, namespace) {
+                    let message = format!(
+                        "No certificate is ordered for {host}: {limit}. An administrator can add {domain} to the \
+                         IngressClass's wildcard-domains"
+                    );
+                    refusals.push((site.reference.clone(), message));
+                    continue;
+                }
+                requesters.push(namespace);
+            }
+
+            let requester = held.get(domain).map_or(namespace, String::as_str);
+            let wildcard =
+                all.entry(domain).or_insert_with(|| Wildcard::new(domain, listed_domain, Some(requester)));
+            if wildcard.sites.last() != Some(&site.reference) {
+                wildcard.sites.push(site.reference.clone());
+            }
+        }
+    }
+
+    let mut wildcards = Vec::from_iter(all.into_values());
+    wildcards.sort_by_key(|wildcard| (wildcard.requester.is_some(), !held.contains_key(&wildcard.domain)));
+    Plan { wildcards, refusals }
+}
+
+fn reached_limit(requesters: &[&str], namespace: &str) -> Option<String> {
+    if requesters.iter().filter(|requester| **requester == namespace).count() >= SUBDOMAINS_PER_NAMESPACE {
+        return Some(format!("a namespace gets wildcards for {SUBDOMAINS_PER_NAMESPACE} subdomains at most"));
+    }
+    (requesters.len() >= SUBDOMAINS_MAX)
+        .then(|| format!("the cluster has wildcards for {SUBDOMAINS_MAX} subdomains"))
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::networking::v1::IngressClass;
+    use serde::de::DeserializeOwned;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn object<T: DeserializeOwned>(namespace: &str, name: &str, spec: Value) -> T {
+        serde_json::from_value(json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec}))
+            .unwrap()
+    }
+
+    fn ingress(namespace: &str, host: &str, tls: Value) -> Ingress {
+        object(namespace, "web", json!({"rules": [{"host": host}], "tls": tls}))
+    }
+
+    fn planned(ingresses: &[Ingress], gateways: &Input, held: &[(String, &str)]) -> Plan {
+        let annotations = json!({"ingress.isopod.local/wildcard-domains": "*.Example.com.",
+            "ingress.isopod.local/private-domains": "example.com, lan.example.com"});
+        let class: IngressClass =
+            serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
+        let held = held.iter().map(|(domain, requester)| (domain.clone(), (*requester).to_owned())).collect();
+        plan(&Settings::of([&class]), &sites(ingresses, gateways, |_, secret| secret == "own"), &held)
+    }
+
+    /// Each certificate's names, with the number of its sites.
+    fn show(plan: &Plan) -> String {
+        let show =
+            |wildcard: &Wildcard| format!("{} {}", wildcard.wanted().hosts.join(","), wildcard.sites.len());
+        Vec::from_iter(plan.wildcards.iter().map(show)).join("; ")
+    }
+
+    #[test]
+    fn only_a_deeper_host_without_a_certificate_of_its_own_adds_a_wildcard() {
+        let (unused, used) = ("*.example.com,example.com 0", "*.example.com,example.com 1");
+        let deeper = "*.example.com,example.com 0; *.b.example.com 1";
+        for (host, tls, want) in [
+            ("example.com", json!([]), used),
+            ("a.example.com", json!([{"secretName": "missing"}]), used),
+            ("*.example.com", json!([]), used),
+            ("a.b.example.com", json!([]), deeper),
+            ("*.b.example.com", json!([{"secretName": "missing"}]), deeper),
+            ("a.b.example.com", json!([{"secretName": "own", "hosts": ["other.example.com"]}]), deeper),
+            ("a.b.example.com", json!([{"secretName": "own", "hosts": ["*.b.example.com"]}]), unused),
+            ("a.b.example.com", json!([{"secretName": "own"}]), unused),
+            ("a.lan.example.com", json!([]), unused),
+            ("a.b.notexample.com", json!([]), unused),
+        ] {
+            assert_eq!(show(&planned(&[ingress("ns", host, tls)], &Input::default(), &[])), want, "{host}");
+        }
+    }
+
+    #[test]
+    fn listeners_and_routes_of_our_gateways_are_sites() {
+        let gateway = |name: &str, class: &str, protocol: &str, tls: Value| {
+            let listener =
+                json!({"hostname": format!("*.{name}.example.com"), "protocol": protocol, "tls": tls});
+            object("ns", name, json!({"gatewayClassName": class, "listeners": [listener]}))
+        };
+        let route = |parent: &str| {
+            let hostnames = [format!("a.route.{parent}.example.com")];
+            object("ns", "route", json!({"parentRefs": [{"name": parent}], "hostnames": hostnames}))
+        };
+        let gateways = Input {
+            classes: vec![object("", "isopod", json!({"controllerName": CONTROLLER}))],
+            gateways: vec![
+                gateway("missing", "isopod", "HTTPS", json!({"certificateRefs": [{"name": "missing"}]})),
+                gateway("own", "isopod", "HTTPS", json!({"certificateRefs": [{"name": "own"}]})),
+                gateway("plain", "isopod", "HTTP", Value::Null),
+                gateway("passed", "isopod", "TLS", json!({"mode": "Passthrough"})),
+                gateway("foreign", "other", "HTTPS", Value::Null),
+            ],
+            routes: ["missing", "own", "foreign"].map(route).into(),
+            ..Input::default()
+        };
+        assert_eq!(
+            show(&planned(&[], &gateways, &[])),
+            "*.example.com,example.com 0; *.missing.example.com 1; *.route.missing.example.com 1"
+        );
+    }
+
+    #[test]
+    fn neither_many_hosts_nor_new_names_nor_many_namespaces_order_without_bound() {
+        let deep = |namespace: &str, number: usize| {
+            ingress(namespace, &format!("a.{number}.example.com"), json!([]))
+        };
+        let counts = |ingresses: &[Ingress], held: &[(String, &str)]| {
+            let plan = planned(ingresses, &Input::default(), held);
+            (plan.wildcards.len() - 1, plan.refusals.len())
+        };
+
+        let mut greedy = Vec::from_iter((0..20).map(|number| deep("greedy", number)));
+        assert_eq!(counts(&greedy, &[]), (5, 15));
+        greedy.push(deep("modest", 99));
+        assert_eq!(counts(&greedy, &[]), (6, 15));
+
+        let held = Vec::from_iter((19..24).map(|number| (format!("{number}.example.com"), "greedy")));
+        let plan = planned(&greedy, &Input::default(), &held);
+        assert_eq!(show(&plan), "*.example.com,example.com 0; *.19.example.com 1; *.99.example.com 1");
+
+        let crowd = Vec::from_iter((0..60).map(|number| deep(&number.to_string(), number)));
+        assert_eq!(counts(&crowd, &[]), (50, 10));
+    }
+}
