@@ -174,6 +174,7 @@ pub fn start_for_cluster(
     components: &mut Supervisor,
     settings: &Config,
     server: &ServerPorts,
+    server_names: ingress::acme::ServerNames,
     clients: &impl Fn(&str) -> Client,
     admin: Client,
 ) {
@@ -192,8 +193,13 @@ pub fn start_for_cluster(
     let (report_sites, serves_sites) = tokio::sync::watch::channel(settings.has(Part::Ingress));
     if settings.has(Part::Ingress) {
         let issuer = admin.clone();
-        components
-            .keep_running("private-ca", move |shutdown| ingress::private_ca::run(issuer.clone(), shutdown));
+        let config = ingress::private_ca::Config {
+            cluster_domain: settings.cluster.cluster_domain.clone(),
+            server_names,
+        };
+        components.keep_running("private-ca", move |shutdown| {
+            ingress::private_ca::run(config.clone(), issuer.clone(), shutdown)
+        });
 
         let admin = admin.clone();
         components.keep_running("ingress-hosts", move |shutdown| {

@@ -10,6 +10,7 @@ use agent::published::{
 use anyhow::{Context, Result};
 use base64::Engine as _;
 use client::{Api, Client};
+use ingress::HttpsOverview;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use kube::api::{Patch, PatchParams};
@@ -89,6 +90,10 @@ pub async fn publish(
 
     let private_ca = ingress::private_ca::CONFIG_MAP;
     let_read(admin, "kube-system", private_ca, "system:isopod:private-ca", json!([group(NODES)])).await?;
+
+    let users = json!([group("system:authenticated")]);
+    let_read(admin, HttpsOverview::NAMESPACE, HttpsOverview::CONFIG_MAP, "system:isopod:https", users)
+        .await?;
 
     let dns = json!([user(CLUSTER_DNS)]);
     let_read(

@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, until};
 use crate::machine::try_output;
 
 /// Where `scripts/install-dependencies` puts Compose.
-const TEST_TOOLS: &str = "/usr/local/lib/isopod-test-tools/bin";
+pub const TEST_TOOLS: &str = "/usr/local/lib/isopod-test-tools/bin";
 
 const PROJECT: &str = r#"
 services:
@@ -108,6 +108,6 @@ pub fn a_project_answers_over_https_and_keeps_its_files(cluster: &Cluster) {
     assert!(isopod("compose down -p kube-system").unwrap_err().contains("not a Compose project"));
     isopod("compose down --volumes").unwrap();
     assert_eq!(cluster.kubectl("get -n compose pods,pvc,services,networkpolicies -o name").trim(), "");
-    cluster.kubectl("annotate ingressclass isopod ingress.isopod.local/private-domains-");
+    assert!(!cluster.kubectl("get ingressclass isopod -o yaml").contains("private-domains"));
     cluster.kubectl("delete namespace compose --wait=false");
 }

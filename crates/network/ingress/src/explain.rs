@@ -7,9 +7,11 @@ use apimachinery::object::typed;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use k8s_openapi::jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use crate::config::certificates::Choice;
 pub use crate::config::claims::record::CONFIG_MAP as HOST_RECORD;
 use crate::config::claims::record::Record;
 pub use crate::config::failures::{CLEARED, Cause, PROXY_STATUS, REPEAT_INTERVAL};
@@ -19,6 +21,7 @@ use crate::config::gateway::rules::{RequestView, RuleTable};
 use crate::config::global;
 pub use crate::config::global::{LABEL as NGINX_LABEL, TRUSTED_NAMESPACES as NGINX_NAMESPACES, is_of_nginx};
 use crate::config::objects::Objects;
+use crate::config::overview::HttpsOverview;
 use crate::config::paths;
 pub use crate::config::ports::ports_taken_by;
 use crate::config::table::{self, Table};
@@ -39,6 +42,7 @@ pub struct Explanation {
     rules: RuleTable,
     origins: Vec<Origin>,
     served: Vec<String>,
+    https: Option<HttpsOverview>,
 }
 
 /// Has the Secrets, and every Service that stands for an [`Origin`].
@@ -116,7 +120,7 @@ fn mark(object: &mut Value, origins: &mut Vec<Origin>) {
 
 impl Explanation {
     /// `objects` have their kinds: Ingresses, their classes and Secrets, the Gateway API's objects, Namespaces, the
-    /// Services of Gateways, and the ConfigMap [`HOST_RECORD`].
+    /// Services of Gateways, and the ConfigMaps of [`HOST_RECORD`] and the [`HttpsOverview`].
     pub fn of(mut objects: Vec<Value>) -> Explanation {
         let mut origins = vec![];
         objects.iter_mut().for_each(|object| mark(object, &mut origins));
@@ -125,6 +129,11 @@ impl Explanation {
         let mut ingresses: Vec<Ingress> = known.all("Ingress");
         ingresses.retain(|ingress| table::is_ours(ingress, &classes));
         let mut settings = table::settings(&classes);
+        let published =
+            known.config_map(&format!("{}/{}", HttpsOverview::NAMESPACE, HttpsOverview::CONFIG_MAP));
+        let https = published.as_ref().and_then(HttpsOverview::read);
+        settings.cluster_certificates =
+            https.as_ref().map(|https| https.cluster_certificates.clone()).unwrap_or_default();
         global::apply(&known.all("ConfigMap"), &mut settings, &mut ingresses);
         let labels = |namespace: Value| {
             let metadata = &namespace["metadata"];
@@ -151,7 +160,7 @@ impl Explanation {
         let served = ingresses.iter().map(table::key).collect();
         let mut table = table::make(ingresses, &known, &attached.claims, &input.settings);
         table.certificates.extend(attached.certificates);
-        Explanation { table, rules: attached.rules, origins, served }
+        Explanation { table, rules: attached.rules, origins, served, https }
     }
 
     /// Whether the Ingress `namespace/name` has a class that is served here.
@@ -164,9 +173,25 @@ impl Explanation {
         self.table.warnings.iter().filter(move |w| w.ingress == key).map(|w| (w.reason, w.message.as_str()))
     }
 
-    /// The certificate that a client gets for a host, in DER.
+    /// The certificate that a client gets for a host, in DER. A default certificate counts only if it has the name.
     pub fn certificate(&self, host: &str) -> Option<&[u8]> {
-        Some(self.table.certificates.find(host)?.cert.first()?.as_ref())
+        match self.table.certificates.choose(host, Timestamp::now().as_second())? {
+            Choice::OfNamespace(key) => Some(key.cert.first()?.as_ref()),
+            Choice::OfCluster(certificate) => Some(&certificate.leaf.0),
+        }
+    }
+
+    /// The namespace and name of that certificate's Secret, if it is one that the cluster holds for all namespaces.
+    pub fn cluster_secret(&self, host: &str) -> Option<(&str, &str)> {
+        match self.table.certificates.choose(host, Timestamp::now().as_second())? {
+            Choice::OfNamespace(_) => None,
+            Choice::OfCluster(certificate) => certificate.secret.split_once('/'),
+        }
+    }
+
+    /// Where hosts get their certificates, if a server has published that.
+    pub fn https(&self) -> Option<&HttpsOverview> {
+        self.https.as_ref()
     }
 
     /// The rule that takes a GET request without further headers. `at` is a Gateway's own address, or else the request

@@ -9,8 +9,9 @@
 //! the Gateway API, `attach` computes rules and statuses (pure), and `balancers` gives each Gateway a Service with
 //! an address of its own, by which the proxy identifies it. An Ingress' `annotations` become a rule's `access` and
 //! `options`, and those of the IngressClass the `settings`. `global` turns ingress-nginx's ConfigMap into
-//! annotations, and `snippet` reads a part of nginx's language. `claims` gives hosts to namespaces, and `budget`
-//! bounds objects.
+//! annotations, `snippet` reads a part of nginx's language, and `steering` follows it for a request.
+//! `claims` gives hosts to namespaces, and `budget`
+//! bounds objects. `certificates` picks a host's certificate among its namespace's and the `cluster_certificates`.
 //!
 //! # Traffic
 //!
@@ -40,6 +41,7 @@ mod tests;
 mod watch;
 
 pub use config::node::Config;
+pub use config::overview::HttpsOverview;
 pub use confined::controller::serve;
 pub use privileged::ISSUER_ANNOTATION;
 pub use privileged::acme;

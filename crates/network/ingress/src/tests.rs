@@ -3,6 +3,7 @@
 mod annotations;
 mod beside_nginx;
 mod budget;
+mod cluster_certificates;
 mod connections;
 mod dead_machines;
 mod gateways;

@@ -5,22 +5,32 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::jiff::Timestamp;
 use rustls::crypto::ring;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SigningKey};
 use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use sha2::{Digest, Sha256};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::config::claims::Claims;
+use crate::config::cluster_certificates::{ClusterCertificate, ClusterCertificates};
 use crate::config::p521_key::P521Key;
+
+/// On a Secret: the hash of `tls.crt` as Isopod issued it. With another certificate the Secret is its user's.
+pub const ISSUED: &str = "ingress.isopod.local/acme-certificate";
 
 #[derive(Debug)]
 pub struct Certificate {
     pub key: Arc<CertifiedKey>,
     /// The host names it is for.
-    pub names: Vec<String>,
+    pub names: Arc<[String]>,
+    /// In seconds since 1970.
+    pub expires: i64,
+    /// Whether Isopod obtained it, and not a user.
+    pub is_automatic: bool,
 }
 
 /// Why a Secret gives no certificate.
@@ -63,7 +73,11 @@ impl Certificate {
         let read = |name: &'static str| {
             data.and_then(|d| d.get(name)).map(|b| b.0.as_slice()).ok_or(CertificateError::NoEntry(name))
         };
-        Certificate::of_pem(read("tls.crt")?, read("tls.key")?)
+        let chain = read("tls.crt")?;
+        let certificate = Certificate::of_pem(chain, read("tls.key")?)?;
+
+        let issued = secret.metadata.annotations.as_ref().and_then(|all| all.get(ISSUED));
+        Ok(Certificate { is_automatic: issued.is_some_and(|issued| *issued == hash(chain)), ..certificate })
     }
 
     pub fn of_pem(certificate: &[u8], key: &[u8]) -> Result<Certificate, CertificateError> {
@@ -73,7 +87,7 @@ impl Certificate {
         let Some(first) = chain.first() else { return Err(CertificateError::EmptyChain) };
         // The parser of rustls knows only certificates of version 3.
         let (_, parsed) = X509Certificate::from_der(first).map_err(CertificateError::Malformed)?;
-        let (names, public) = (names(&parsed), parsed.public_key());
+        let (names, public) = (names(&parsed).into(), parsed.public_key());
         let key = PrivateKeyDer::from_pem_slice(key).map_err(|e| CertificateError::Pem("tls.key", e))?;
         let key: Arc<dyn SigningKey> = match P521Key::of(&key, &public.subject_public_key.data) {
             Some(key) => Arc::new(key),
@@ -82,8 +96,21 @@ impl Certificate {
         if key.public_key().is_some_and(|own| own.as_ref() != public.raw) {
             return Err(CertificateError::WrongKey);
         }
-        Ok(Certificate { key: Arc::new(CertifiedKey::new(chain, key)), names })
+
+        let expires = parsed.validity().not_after.timestamp();
+        Ok(Certificate { key: Arc::new(CertifiedKey::new(chain, key)), names, expires, is_automatic: false })
     }
+}
+
+/// SHA-256, in hexadecimal.
+pub fn hash(certificate: &[u8]) -> String {
+    Sha256::digest(certificate).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Whether a certificate with these names is for a host or wildcard.
+pub fn has_name(names: &[String], host: &str) -> bool {
+    let parent = host.split_once('.').map(|(_, parent)| parent);
+    names.iter().any(|name| name == host || parent.is_some() && name.strip_prefix("*.") == parent)
 }
 
 /// The host names that a certificate is for, in lower case.
@@ -104,6 +131,17 @@ pub fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
 struct Offer {
     namespace: String,
     key: Arc<CertifiedKey>,
+    /// The certificate's own, which may lack the host.
+    names: Arc<[String]>,
+    expires: i64,
+    is_automatic: bool,
+}
+
+/// The certificate for a host.
+#[derive(Clone, Copy, Debug)]
+pub enum Choice<'a> {
+    OfNamespace(&'a Arc<CertifiedKey>),
+    OfCluster(&'a ClusterCertificate),
 }
 
 /// The certificates of all namespaces, and whose is used for which host.
@@ -115,6 +153,8 @@ pub struct Certificates {
     exclusive_hosts: bool,
     /// For each namespace, those whose Gateways it attaches routes to.
     trusted: HashMap<String, HashSet<String>>,
+    /// For the hosts of any namespace, also if hosts are exclusive.
+    pub cluster: ClusterCertificates,
 }
 
 impl Certificates {
@@ -124,11 +164,17 @@ impl Certificates {
 
     /// Adds a certificate for `hosts`, or else for its own names. A namespace's first certificate for a host wins.
     pub fn add(&mut self, hosts: &[String], certificate: &Certificate, namespace: &str) {
-        let hosts = if hosts.is_empty() { &certificate.names } else { hosts };
+        let hosts = if hosts.is_empty() { &certificate.names[..] } else { hosts };
         for host in hosts {
             let offers = self.offers.entry(host.to_ascii_lowercase()).or_default();
             if offers.iter().all(|offer| offer.namespace != namespace) {
-                offers.push(Offer { namespace: namespace.to_owned(), key: certificate.key.clone() });
+                offers.push(Offer {
+                    namespace: namespace.to_owned(),
+                    key: certificate.key.clone(),
+                    names: certificate.names.clone(),
+                    expires: certificate.expires,
+                    is_automatic: certificate.is_automatic,
+                });
             }
         }
     }
@@ -146,20 +192,49 @@ impl Certificates {
         self.trusted.extend(others.trusted);
     }
 
-    /// The certificate of the host's owner. If that has none and hosts are shared, a wildcard, then that of the next
-    /// namespace to claim the host, or else of any.
+    /// The key and chain of what [`Certificates::choose`] gives now.
     pub fn find(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
+        match self.choose(name, Timestamp::now().as_second())? {
+            Choice::OfNamespace(key) => Some(key),
+            Choice::OfCluster(certificate) => certificate.key.as_ref(),
+        }
+    }
+
+    /// The certificate that the host's owner provides, unless it is unfit and the cluster has one with the name. The
+    /// cluster's goes before those of other namespaces. A wildcard of the cluster also replaces what Isopod has obtained
+    /// for the single host, which is no longer renewed.
+    pub fn choose(&self, name: &str, now: i64) -> Option<Choice<'_>> {
         let name = name.to_ascii_lowercase();
+        let offer = self.best_offer(&name);
+        let Some(shared) = self.cluster.find(&name) else {
+            return offer.map(|offer| Choice::OfNamespace(&offer.key));
+        };
+
+        let is_preferred = |offer: &&Offer| {
+            let is_owners = self.claims.owner(&name).is_none_or(|owner| self.is_trusted(owner, offer));
+            let is_fit = has_name(&offer.names, &name) && now < offer.expires;
+            let is_replaced = offer.is_automatic && shared.is_labelled;
+            is_fit && (shared.expires <= now || is_owners && !is_replaced)
+        };
+        Some(
+            offer
+                .filter(is_preferred)
+                .map_or(Choice::OfCluster(shared), |offer| Choice::OfNamespace(&offer.key)),
+        )
+    }
+
+    fn is_trusted(&self, owner: &str, offer: &Offer) -> bool {
+        offer.namespace == owner || self.trusted.get(owner).is_some_and(|all| all.contains(&offer.namespace))
+    }
+
+    /// The offer of the host's owner. If that has none and hosts are shared, a wildcard, then that of the next
+    /// namespace to claim the host, or else of any. `name` is in lower case.
+    fn best_offer(&self, name: &str) -> Option<&Offer> {
         let wildcard = name.split_once('.').map(|(_, parent)| format!("*.{parent}"));
-        let claimants = self.claims.claimants(&name);
+        let claimants = self.claims.claimants(name);
         let exclusive_owner = claimants.first().copied().filter(|_| self.exclusive_hosts);
 
-        let is_usable = |offer: &Offer| {
-            exclusive_owner.is_none_or(|owner| {
-                offer.namespace == owner
-                    || self.trusted.get(owner).is_some_and(|all| all.contains(&offer.namespace))
-            })
-        };
+        let is_usable = |offer: &Offer| exclusive_owner.is_none_or(|owner| self.is_trusted(owner, offer));
         let precedence = |host: &str, offer: &Offer| {
             let place = claimants.iter().position(|namespace| *namespace == offer.namespace);
             // A wildcard for everybody goes before a stranger's certificate for this very host.
@@ -167,12 +242,13 @@ impl Certificates {
             (place != Some(0), place != Some(0) && is_strangers, place.unwrap_or(usize::MAX))
         };
 
-        let lists =
-            std::iter::once(&name).chain(&wildcard).filter_map(|host| self.offers.get_key_value(host));
+        let lists = std::iter::once(name)
+            .chain(wildcard.as_deref())
+            .filter_map(|host| self.offers.get_key_value(host));
         let offers = lists.flat_map(|(host, offers)| offers.iter().map(move |offer| (host, offer)));
         let best =
             offers.filter(|(_, offer)| is_usable(offer)).min_by_key(|(host, offer)| precedence(host, offer));
-        best.map(|(_, offer)| &offer.key)
+        best.map(|(_, offer)| offer)
     }
 }
 
@@ -180,7 +256,7 @@ impl Certificates {
 #[derive(Debug)]
 pub struct Resolver {
     pub certificates: ArcSwap<Certificates>,
-    /// A self-signed certificate for names that have none.
+    /// A self-signed certificate for names that have none, unless there is a default certificate.
     fallback: Arc<CertifiedKey>,
 }
 
@@ -197,6 +273,7 @@ impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let certificates = self.certificates.load();
         let found = hello.server_name().and_then(|name| certificates.find(name));
+        let found = found.or_else(|| certificates.cluster.default_certificate()?.key.as_ref());
         Some(found.unwrap_or(&self.fallback).clone())
     }
 }

@@ -18,7 +18,7 @@ use crate::config::objects::{self, NoBackend, Objects, Port};
 use crate::config::options::Canary;
 use crate::config::passwords::Users;
 use crate::config::pattern::Pattern;
-use crate::config::routes::{Path, PathType, Redirect, Routes, Rule};
+use crate::config::routes::{HostSnippet, Path, PathType, Redirect, Routes, Rule};
 use crate::config::settings::Settings;
 use crate::{CLASS, CONTROLLER};
 
@@ -26,7 +26,8 @@ const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 const REGEX_CHARACTERS: [char; 11] = ['(', '[', '{', '.', '*', '+', '?', '|', '$', '^', '\\'];
 
-fn is_our_class(class: &IngressClass) -> bool {
+/// Whether a class names the built-in proxy as its controller.
+pub fn is_our_class(class: &IngressClass) -> bool {
     class.spec.as_ref().and_then(|s| s.controller.as_deref()) == Some(CONTROLLER)
 }
 
@@ -146,6 +147,7 @@ pub fn make(
         restricted_hosts,
     };
     maker.table.certificates = Certificates::new(claims.clone(), settings.exclusive_hosts);
+    maker.table.certificates.cluster = settings.cluster_certificates.clone();
     maker.reserve_hosts();
 
     for ingress in &ingresses {
@@ -392,8 +394,9 @@ impl<O: Objects> Maker<'_, O> {
                 refuse(&format!("cannot apply to {host}, which belongs to another namespace"));
                 continue;
             }
-            let site = self.table.routes.site_mut(host, &namespace(ingress).into());
-            if *site.snippet.get_or_insert_with(|| snippet.clone()) != *snippet {
+            let own = HostSnippet { namespace: namespace(ingress).into(), snippet: snippet.clone() };
+            let site = self.table.routes.site_mut(host, &own.namespace);
+            if site.snippet.get_or_insert(own).snippet.block != snippet.block {
                 refuse(&format!("differs from that of an older Ingress for {host}"));
             }
         }
@@ -437,7 +440,7 @@ impl<O: Objects> Maker<'_, O> {
                 let site = self.table.routes.site_mut(host, &namespace);
                 site.app_root = site.app_root.take().or_else(|| app_root.clone());
             }
-            let is_restricted = base.access.is_some() || base.clients.is_some();
+            let is_restricted = base.access.is_some() || base.clients.is_some() || base.script().is_some();
             // As an expression, an open `/admin/logo` would take `/admin/logout` from a restricted `/admin`.
             let may_widen = regex
                 || is_restricted
@@ -569,6 +572,7 @@ impl<O: Objects> Maker<'_, O> {
             }
             Some(root)
                 if root.clients.is_some()
+                    || root.script().is_some()
                     || self.table.routes.site(host).snippet.is_some()
                     || root.access.as_ref().is_some_and(|access| !access.is_by_address())
                     || rules.iter().any(|other| {
@@ -678,9 +682,19 @@ impl<O: Objects> Maker<'_, O> {
 
     fn add_certificates(&mut self, ingress: &Ingress, sections: &[IngressTLS]) {
         let namespace = namespace(ingress);
+        let settings = self.settings;
+        let is_covered = |host: &str| settings.cluster_certificates.find(host).is_some();
+        let are_rules_covered = hosts(ingress).next().is_some() && hosts(ingress).all(is_covered);
+
         for tls in sections {
             let hosts = tls.hosts.clone().unwrap_or_default();
-            let Some(secret) = tls.secret_name.as_deref().filter(|s| !s.is_empty()) else { continue };
+            let needs_no_secret =
+                if hosts.is_empty() { are_rules_covered } else { hosts.iter().all(|host| is_covered(host)) };
+            let Some(secret) = tls.secret_name.as_deref().filter(|s| !s.is_empty()) else {
+                self.report_default_certificate(ingress);
+                continue;
+            };
+
             let name = format!("{namespace}/{secret}");
             let read =
                 self.certificates.entry(name.clone()).or_insert_with(|| match self.objects.secret(&name) {
@@ -689,11 +703,20 @@ impl<O: Objects> Maker<'_, O> {
                 });
             match read {
                 Ok(certificate) => self.table.certificates.add(&hosts, certificate, namespace),
+                Err(CertificateError::NoSecret) if needs_no_secret => {}
                 Err(why) => {
                     let message = format!("Error obtaining TLS certificate from secret {name}: {why}");
                     self.warn(ingress, "InvalidTLS", message);
+                    self.report_default_certificate(ingress);
                 }
             }
+        }
+    }
+
+    /// For an Ingress that would get the default certificate.
+    fn report_default_certificate(&mut self, ingress: &Ingress) {
+        if let Some(problem) = &self.settings.cluster_certificates.default_problem {
+            self.warn(ingress, "InvalidDefaultCertificate", problem.clone());
         }
     }
 

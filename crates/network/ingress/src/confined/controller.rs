@@ -29,6 +29,7 @@ use crate::confined::proxy::Tables;
 use crate::confined::warnings::{Reporter, missing_class};
 use crate::confined::workers::Workers;
 use crate::confined::{datagrams, failure_events, server};
+use crate::watch::cluster_certificates;
 use crate::watch::gateways::Watched;
 use crate::watch::record::WatchedRecord;
 use crate::watch::referenced::Referenced;
@@ -311,6 +312,7 @@ impl Informers {
         let mut ingresses: Vec<Ingress> =
             all.iter().filter(|ingress| is_ours(ingress, &classes)).cloned().collect();
         let mut settings = Settings { cluster: self.cluster.values().concat(), ..table::settings(&classes) };
+        settings.cluster_certificates = cluster_certificates::read(&self.secrets, &settings);
         let [http_port, https_port] = self.ports;
         let ingress_claims = table::claims(&ingresses);
         let input = self.gateways.read().unwrap_or_default();

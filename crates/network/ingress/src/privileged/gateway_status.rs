@@ -20,6 +20,7 @@ use crate::config::gateway::balancers::GATEWAY_LABEL;
 use crate::config::objects::Objects;
 use crate::config::settings::Settings;
 use crate::privileged::balancers;
+use crate::watch::cluster_certificates;
 use crate::watch::gateways::Watched;
 use crate::watch::record::WatchedRecord;
 use crate::watch::referenced::Referenced;
@@ -93,7 +94,7 @@ impl Gateways {
         client: &Client,
         proxies: &BTreeMap<IpAddr, String>,
         ingress_claims: Claims,
-        settings: Settings,
+        mut settings: Settings,
     ) -> bool {
         self.watched.synced().await;
         let Some(input) = self.watched.read() else { return true };
@@ -105,6 +106,7 @@ impl Gateways {
             self.record.synced()
         );
         self.config_maps.follow(input.config_maps().collect()).await;
+        settings.cluster_certificates = cluster_certificates::read(&self.secrets, &settings);
         let addresses = proxies.keys().map(ToString::to_string).collect();
         let own_addresses = self.own_addresses;
         let input = Input {

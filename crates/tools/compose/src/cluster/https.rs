@@ -1,73 +1,111 @@
-//! Gets each `--host` a certificate: by ACME if the servers order them, and otherwise from the cluster's private CA.
+//! Waits until each `--host` has a certificate: one that the cluster holds, one by ACME, or one of its private CA.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use client::JsonApi;
-use k8s_openapi::api::core::v1::{self, Secret};
+use ingress::{HttpsOverview, private_ca};
+use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::json;
 
-use super::changes::{self, POLL_INTERVAL, explain};
+use super::changes::{POLL_INTERVAL, explain};
 use super::project::Namespace;
 use crate::model::Site;
-use crate::object::{Meta, Object};
+use crate::object::Object;
 
-const PRIVATE_DOMAINS: &str = "ingress.isopod.local/private-domains";
-/// No public CA issues certificates below these.
-const RESERVED_DOMAINS: [&str; 6] = ["home.arpa", "home", "internal", "lan", "local", "localhost"];
-/// The ConfigMap in kube-system that a server with `--acme-email` creates when it starts.
-const ACME_HOSTS: &str = "isopod-acme-hosts";
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long the published overview may lag behind a new setting.
+const OVERVIEW_LAG: Duration = Duration::from_secs(6);
+
+/// What has become of a host's certificate.
+#[derive(Debug, PartialEq)]
+enum State {
+    Ready {
+        is_private: bool,
+    },
+    Awaited,
+    /// Nothing is going to issue or renew it, for this reason.
+    Unavailable(String),
+}
+
+impl State {
+    /// `secret` is the site's own. There is no overview while a server of an earlier release leads the cluster.
+    fn of(host: &str, secret: Option<&Secret>, overview: Option<&HttpsOverview>, now: i64) -> State {
+        if overview.is_some_and(|overview| overview.cluster_certificates.covers(host, now)) {
+            return State::Ready { is_private: false };
+        }
+
+        match (secret.map(private_ca::has_issued), overview.and_then(|overview| overview.advice(host, now))) {
+            (Some(is_private), None) | (Some(is_private @ false), Some(_)) => State::Ready { is_private },
+            (_, Some(advice)) => State::Unavailable(advice),
+            (None, None) => State::Awaited,
+        }
+    }
+}
 
 pub async fn builtin_class(api: &JsonApi) -> Result<Option<IngressClass>> {
-    Ok(api.find_object(None, "isopod").await?)
+    Ok(api.find_object(None, ingress::CLASS).await?)
 }
 
-fn is_within(host: &str, domain: &str) -> bool {
-    host.strip_suffix(domain.trim()).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+fn secret_name(site: &Site) -> String {
+    format!("{}-tls", site.host)
 }
 
-/// A private domain takes all names below it from ACME, and a single word such as `shop` may be a top-level domain.
-fn may_become_private(host: &str, has_acme: bool) -> bool {
-    !has_acme || RESERVED_DOMAINS.iter().any(|domain| is_within(host, domain))
+fn now() -> i64 {
+    jiff::Timestamp::now().as_second()
+}
+
+/// Makes the cluster's private CA if this site is the first to need it. That comes before the Ingress, for which ACME
+/// would otherwise place an order.
+pub async fn prepare(namespace: &Namespace, site: &Site) -> Result<()> {
+    let api = &namespace.api;
+    let overview = private_ca::overview(api.kube()).await?.unwrap_or_default();
+    let needs_ca = overview.private_ca.is_none()
+        && overview.private_names.is_reserved(&site.host)
+        && !overview.cluster_certificates.covers(&site.host, now())
+        && api.find_object::<Secret>(Some(&namespace.name), &secret_name(site)).await?.is_none()
+        && builtin_class(api).await?.is_some();
+
+    if needs_ca {
+        private_ca::create_if_unused(api.kube()).await?;
+    }
+    Ok(())
 }
 
 /// Returns whether the certificate is the private CA's.
 pub async fn secure(namespace: &Namespace, site: &Site) -> Result<bool> {
     let api = &namespace.api;
     let host = &site.host;
-    let secret = format!("{host}-tls");
-    let has_acme = api.find_object::<v1::ConfigMap>(Some("kube-system"), ACME_HOSTS).await?.is_some();
+    let name = secret_name(site);
+    if builtin_class(api).await?.is_none() {
+        terminal::note!(
+            "note: the built-in Ingress is off. Put the certificate of {host} into the Secret {name}"
+        );
+        return Ok(false);
+    }
+
     let begun = Instant::now();
     loop {
-        let Some(class) = builtin_class(api).await? else {
-            terminal::note!(
-                "note: the built-in Ingress is off. Put the certificate of {host} into the Secret {secret}"
-            );
-            return Ok(false);
-        };
-        let domains = class.annotation(PRIVATE_DOMAINS);
-        let is_private = domains.split(',').any(|domain| is_within(host, domain));
-        if api.find_object::<Secret>(Some(&namespace.name), &secret).await?.is_some() {
-            return Ok(is_private);
-        }
-
-        if !is_private && may_become_private(host, has_acme) {
-            let domains = format!("{domains},{host}");
-            let metadata = json!({"resourceVersion": class.metadata.resource_version,
-                "annotations": {PRIVATE_DOMAINS: domains.trim_start_matches(',')}});
-            changes::patch(api, &class, json!({"metadata": metadata})).await?;
-            terminal::note!(
-                "note: {host} gets its certificate from the cluster's private CA; the host was added to the IngressClass's \
-                 private-domains annotation"
-            );
+        let secret = api.find_object::<Secret>(Some(&namespace.name), &name).await?;
+        let overview = private_ca::overview(api.kube()).await?;
+        match State::of(host, secret.as_ref(), overview.as_ref(), now()) {
+            State::Ready { is_private } => return Ok(is_private),
+            // The site may be meant to work without one, such as behind a tunnel.
+            State::Unavailable(advice) if begun.elapsed() >= OVERVIEW_LAG => {
+                let consequence = match secret {
+                    Some(_) => "has a certificate that is not going to be renewed",
+                    None => "has no certificate, so browsers warn about it",
+                };
+                terminal::note!("warning: {host} {consequence}. {advice}");
+                return Ok(false);
+            }
+            State::Unavailable(_) | State::Awaited => {}
         }
 
         ensure!(
             begun.elapsed() < CERTIFICATE_TIMEOUT,
-            "the project runs, but {host} has no certificate yet. If no public CA can issue one, add the name to \
-             the annotation {PRIVATE_DOMAINS} of the IngressClass isopod.\n{}",
+            "the project runs, but {host} has no certificate yet.\n{}",
             explain(api, &Object::new("networking.k8s.io/v1", "Ingress", &namespace.name, host, json!({})))
                 .await
         );
@@ -77,13 +115,32 @@ pub async fn secure(namespace: &Namespace, site: &Site) -> Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
     #[test]
-    fn with_acme_only_reserved_names_become_private() {
-        for (host, is_reserved) in
-            [("a.home.arpa", true), ("a.milan", false), ("shop", false), ("a.org", false)]
-        {
-            assert_eq!(super::may_become_private(host, true), is_reserved, "{host}");
-            assert!(super::may_become_private(host, false), "{host}");
+    fn up_waits_only_for_a_certificate_that_something_is_going_to_issue() {
+        let wildcard = json!({"secret": "kube-system/w", "isDefault": false, "isLabelled": true,
+            "names": ["*.example.com"], "expires": 9, "leaf": ""});
+        let overview =
+            json!({"privateNames": {"listed": ["blog.lan"]}, "clusterCertificates": {"all": [wildcard]}});
+        let overview: HttpsOverview = serde_json::from_value(overview).unwrap();
+        let private =
+            json!({"metadata": {"annotations": {ingress::ISSUER_ANNOTATION: "Isopod private CA 1"}}});
+        let private: Secret = serde_json::from_value(private).unwrap();
+        let users = Secret::default();
+
+        for (host, secret, want) in [
+            ("blog.lan", None, "Awaited"),
+            ("blog.lan", Some(&private), "is_private: true"),
+            ("wiki.lan", None, "isopod private-ca --widen"),
+            ("wiki.lan", Some(&private), "isopod private-ca --widen"),
+            ("wiki.lan", Some(&users), "is_private: false"),
+            ("shop.example.com", None, "is_private: false"),
+            ("shop.example.org", None, "--acme-email"),
+        ] {
+            let state = format!("{:?}", State::of(host, secret, Some(&overview), 0));
+            assert!(state.contains(want), "{host}: {state}");
         }
+        assert_eq!(State::of("wiki.lan", None, None, 0), State::Awaited);
     }
 }

@@ -86,6 +86,9 @@ impl Up<'_> {
         self.renewal.run(namespace).await?;
         volumes::create(namespace, self.plan, self.copies, self.timeout).await?;
 
+        for site in self.planned_sites() {
+            https::prepare(namespace, site).await?;
+        }
         let network = self.plan.network.iter().filter(|object| owner_among(&kept, *object).is_none());
         for service in network.clone().filter(|object| object.kind == "Service") {
             addresses::prepare(api, &record, service).await?;
@@ -181,12 +184,14 @@ impl Up<'_> {
         }
 
         let mut is_private = false;
-        for site in self.sites.iter().chain(&self.plan.sites).filter(|site| self.is_planned(&site.service)) {
+        for site in self.planned_sites() {
             is_private |= https::secure(namespace, site).await?;
         }
         print_line!("\n{}", ps::table(&ps::list(namespace).await?));
         if is_private {
-            print_line!("\nClients must trust the cluster's own CA: isopod private-ca > isopod-ca.crt");
+            print_line!(
+                "\nDevices must trust the cluster's own CA. Import it once for all sites: isopod private-ca > isopod-ca.crt"
+            );
         }
         Ok(())
     }
@@ -201,6 +206,10 @@ impl Up<'_> {
             !object.is_one_off() && !planned.contains(&object.id()) && !inactive.contains(object.member())
         });
         objects
+    }
+
+    fn planned_sites(&self) -> impl Iterator<Item = &Site> {
+        self.sites.iter().chain(&self.plan.sites).filter(|site| self.is_planned(&site.service))
     }
 
     fn is_planned(&self, service: &str) -> bool {

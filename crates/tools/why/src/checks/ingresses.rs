@@ -1,5 +1,6 @@
 //! An Ingress: its class, its certificates, its rules and their backends.
 
+use ingress::HttpsOverview;
 use ingress::explain::{
     Explanation, HOST_RECORD, NGINX_LABEL, NGINX_NAMESPACES, is_of_nginx, ports_taken_by,
 };
@@ -18,6 +19,9 @@ use crate::kinds::{
     SERVICE,
 };
 use crate::words::{count, list, span};
+
+const AUTOMATIC_HTTPS: &str = "Automatic HTTPS fills the Secret that spec.tls names: see --acme-email for public names, \
+    and isopod private-ca for private ones.";
 
 pub fn key(object: &Value) -> String {
     format!("{}/{}", object.namespace(), object.name())
@@ -39,6 +43,15 @@ pub fn host_record(facts: &Facts) -> Flow<Option<Value>> {
     Ok(facts.get(CONFIG_MAP, "kube-system", HOST_RECORD).optional()?.flatten().cloned())
 }
 
+/// What a server has published about the cluster's certificates, which every user may read.
+fn https_overview(facts: &Facts) -> Flow<Option<Value>> {
+    Ok(facts
+        .get(CONFIG_MAP, HttpsOverview::NAMESPACE, HttpsOverview::CONFIG_MAP)
+        .optional()?
+        .flatten()
+        .cloned())
+}
+
 pub fn readable<'a>(facts: &'a Facts, kind: Kind<'_>, namespace: &str) -> Flow<&'a [Value]> {
     Ok(facts.list_widely(kind, namespace).optional()?.unwrap_or_default())
 }
@@ -50,6 +63,7 @@ pub fn routing<'a>(facts: &'a Facts, all: &impl Fn(Kind<'_>) -> Flow<&'a [Value]
     }
     let mut objects = classes(facts)?;
     objects.extend(host_record(facts)?);
+    objects.extend(https_overview(facts)?);
     objects.extend(nginx_config_maps(facts)?.unwrap_or_default());
     let gateways = all(GATEWAY)?;
     objects.extend_from_slice(all(INGRESS)?);
@@ -103,6 +117,9 @@ pub fn check(chain: &mut Chain<'_>, ingress: &Value) -> Flow {
         }
     }
     let rules = rules(ingress);
+    if ends_tls && !ingress.has("spec.tls") {
+        note_plain_http(chain, ingress, &own)?;
+    }
     for (host, path) in &rules {
         shadowed(chain.facts, ingress, host, path)?;
     }
@@ -122,11 +139,42 @@ pub fn check(chain: &mut Chain<'_>, ingress: &Value) -> Flow {
     }
 
     traffic::check(chain, ingress)?;
-    ingress
-        .list("spec.tls")
-        .iter()
-        .try_for_each(|tls| certificates::check(chain.facts, ingress.namespace(), tls.text("secretName")))?;
+    for tls in ingress.list("spec.tls") {
+        // A Secret that the cluster's certificates have replaced may expire without harm.
+        let hosts = tls.texts("hosts");
+        let of_cluster: Vec<_> = hosts.iter().filter_map(|host| own.cluster_secret(host)).collect();
+        if hosts.is_empty() || of_cluster.len() < hosts.len() {
+            certificates::check(chain.facts, ingress.namespace(), tls.text("secretName"))?;
+        }
+        of_cluster
+            .into_iter()
+            .try_for_each(|(namespace, name)| certificates::check(chain.facts, namespace, name))?;
+    }
     has_proxy(chain.facts, ingress)
+}
+
+/// Points an Ingress without `tls` to automatic HTTPS, unless its hosts have certificates from elsewhere.
+fn note_plain_http(chain: &mut Chain<'_>, ingress: &Value, own: &Explanation) -> Flow {
+    let facts = chain.facts;
+    let all = |kind: Kind<'_>| readable(facts, kind, ingress.namespace());
+    for (host, _) in rules(ingress) {
+        let lacks = |explanation: &Explanation| explanation.certificate(host).is_none();
+        if !host.is_empty() && lacks(own) && lacks(routing(facts, &all)?) {
+            chain.note(format!("{host} has no certificate. {AUTOMATIC_HTTPS}"));
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// What stands between a host and a certificate, and how to get one without files.
+fn ways_to_certificate(facts: &Facts, own: &Explanation, host: &str) -> Vec<String> {
+    let https = own.https();
+    let problem = https.and_then(|https| https.cluster_certificates.default_problem.as_ref());
+    let advice =
+        https.filter(|_| !host.is_empty()).and_then(|https| https.advice(host, facts.now.as_second()));
+    let problem = problem.map(|problem| format!("{problem}."));
+    problem.into_iter().chain(advice).chain([AUTOMATIC_HTTPS.to_owned()]).collect()
 }
 
 /// Ends the chain if the Ingress is for Isopod's proxy, and no ready node runs one.
@@ -193,6 +241,7 @@ fn nginx_config_maps(facts: &Facts) -> Flow<Option<Vec<Value>>> {
 pub fn served(chain: &mut Chain<'_>, ingress: &Value) -> Flow<Option<Explanation>> {
     let (facts, id, key) = (chain.facts, ingress.id(), key(ingress));
     let mut objects = classes(facts)?;
+    objects.extend(https_overview(facts)?);
     let (mut has_all, namespace) = (true, ingress.namespace());
     for tls in ingress.list("spec.tls") {
         let secret = facts.get(SECRET, namespace, tls.text("secretName")).optional()?.flatten();
@@ -333,7 +382,22 @@ pub fn certificate(
     let is_for = |tls: &&Value| !tls.has("hosts") || tls.texts("hosts").iter().any(|name| covers(name, host));
     let name = ingress.list("spec.tls").iter().find(is_for).map_or("", |tls| tls.text("secretName"));
     let secret = ingress.beside(SECRET.name, name);
-    if !name.is_empty() && facts.get(SECRET, ingress.namespace(), name).optional()?.is_none() {
+    let requested = host.replace('*', "any");
+
+    // A host with one of the cluster's certificates needs no Secret. One that exists must be usable all the same.
+    let found =
+        if name.is_empty() { Some(None) } else { facts.get(SECRET, ingress.namespace(), name).optional()? };
+    let of_cluster = own
+        .cluster_secret(&requested)
+        .map(|(namespace, name)| Object::new(SECRET.name, Some(namespace), name));
+    if let (Some(None), Some(holder), Some(der)) = (found, &of_cluster, own.certificate(&requested)) {
+        return validity(facts, der, host, holder.clone()).map(Some);
+    }
+
+    let has_default =
+        own.https().is_some_and(|https| https.cluster_certificates.default_certificate().is_some());
+    let substitute = if has_default { "the default one for other names" } else { "a self-signed one" };
+    if found.is_none() {
         chain.steps.push(unknown(
             secret.clone(),
             format!("The certificate is not checked: you may not read {secret}."),
@@ -354,12 +418,15 @@ pub fn certificate(
             None | Some(("CertificateIssued", _)) => {}
             Some(("CertificateOrdered", message)) => return waiting(secret, message).end(),
             Some((_, message)) => {
+                let problem =
+                    own.https().and_then(|https| https.cluster_certificates.default_problem.as_ref());
                 return broken(
                     "certificate-order",
                     secret,
                     format!("{id} has got no certificate for {host}."),
                 )
                 .with([message])
+                .with(problem)
                 .end();
             }
         }
@@ -369,8 +436,8 @@ pub fn certificate(
             format!("{secret} gives {id} no certificate: {why}."),
         )
         .with(misplaced(facts, ingress.namespace(), name)?)
-        .with(["Clients get a self-signed one instead."])
-        .with(["Isopod can also obtain certificates by itself: see --acme-email, or isopod private-ca for private names."])
+        .with(of_cluster.is_none().then(|| format!("Clients get {substitute} instead.")))
+        .with(ways_to_certificate(facts, own, host))
         .fix(format!(
             "kubectl create secret tls {} -n {} --cert=FILE --key=FILE",
             shell_word(name),
@@ -382,9 +449,8 @@ pub fn certificate(
         return Ok(None);
     }
 
-    let requested = host.replace('*', "any");
     if let Some(der) = own.certificate(&requested) {
-        return validity(facts, der, host, secret).map(Some);
+        return validity(facts, der, host, of_cluster.unwrap_or(secret)).map(Some);
     }
 
     // Another Ingress or a Gateway may provide the certificate.
@@ -394,7 +460,7 @@ pub fn certificate(
         None => broken(
             "no-certificate",
             id.clone(),
-            format!("{id} has no certificate for {host}, so clients get a self-signed one."),
+            format!("{id} has no certificate for {host}, so clients get {substitute}."),
         )
         .with(ingress.has("spec.tls").then(|| {
             format!(
@@ -402,6 +468,7 @@ pub fn certificate(
                 list(ingress.list("spec.tls").iter().flat_map(|tls| tls.texts("hosts")))
             )
         }))
+        .with(ways_to_certificate(facts, own, host))
         .fix("Add the host and a secretName to spec.tls.")
         .end(),
     }

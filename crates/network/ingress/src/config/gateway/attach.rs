@@ -440,10 +440,19 @@ fn listener_certificates(
     listener: &Listener,
 ) -> Result<Vec<Certificate>, (&'static str, String)> {
     let invalid = |message: String| ("InvalidCertificateRef", message);
-    let tls = listener.tls.as_ref().ok_or_else(|| invalid("no certificate is named".into()))?;
-    if tls.mode.as_deref().unwrap_or("Terminate") != "Terminate" || tls.certificate_refs.is_empty() {
+    let cluster = &input.settings.cluster_certificates;
+    let hostname = listener.hostname.as_deref().filter(|host| !host.is_empty());
+    let is_covered = hostname.is_some_and(|host| cluster.find(host).is_some());
+
+    let tls = listener.tls.as_ref();
+    let references = tls.map(|tls| tls.certificate_refs.as_slice()).unwrap_or_default();
+    let needs_none =
+        is_covered || cluster.default_certificate().is_some() || hostname.is_none() && !cluster.is_empty();
+    let mode = tls.and_then(|tls| tls.mode.as_deref()).unwrap_or("Terminate");
+    if mode != "Terminate" || references.is_empty() && !needs_none {
         return Err(invalid("TLS is ended here, which takes a certificate".into()));
     }
+
     let own = &gateway.metadata.namespace;
     let read = |reference: &ObjectReference| {
         let kind =
@@ -459,10 +468,15 @@ fn listener_certificates(
             ));
         }
         let key = format!("{namespace}/{}", reference.name);
-        let secret = objects.secret(&key).ok_or_else(|| invalid(format!("there is no TLS secret {key}")))?;
-        Certificate::of_secret(&secret).map_err(|why| invalid(format!("secret {key}: {why}")))
+        match objects.secret(&key) {
+            Some(secret) => Certificate::of_secret(&secret)
+                .map(Some)
+                .map_err(|why| invalid(format!("secret {key}: {why}"))),
+            None if is_covered => Ok(None),
+            None => Err(invalid(format!("there is no TLS secret {key}"))),
+        }
     };
-    tls.certificate_refs.iter().map(read).collect()
+    references.iter().map(read).filter_map(Result::transpose).collect()
 }
 
 /// Whether an object of the Gateway API may refer to one of the core group.

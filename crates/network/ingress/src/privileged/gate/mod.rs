@@ -1,5 +1,5 @@
 //! What the proxy gets to see when it runs confined: the objects that route requests, and of all Secrets and ConfigMaps
-//! only those that its own Ingresses and Gateways name, and ingress-nginx's settings. Pure.
+//! only those that its own Ingresses and Gateways name, the cluster's certificates, and ingress-nginx's settings. Pure.
 
 mod names;
 #[cfg(test)]
@@ -15,7 +15,7 @@ use privsep::{Gate, WatchId};
 
 use names::{Fact, GATEWAY_GROUP, Kind, Named};
 
-use crate::config::global;
+use crate::config::{cluster_certificates, global};
 
 pub fn new_gate() -> Box<dyn Gate> {
     Box::<ProxyGate>::default()
@@ -53,15 +53,16 @@ impl Guarded {
         removed: &mut Events,
     ) {
         let Some(all) = &self.all else { return };
-        let is_of_nginx = |object: &Encoded| {
-            self.kind == Kind::ConfigMap
-                && global::is_of_nginx(
-                    object.namespace(),
-                    object.name(),
-                    object.attributes.label(global::LABEL),
-                )
+        let is_for_all = |object: &Encoded| match self.kind {
+            Kind::ConfigMap => {
+                global::is_of_nginx(object.namespace(), object.name(), object.attributes.label(global::LABEL))
+            }
+            Kind::Secret => cluster_certificates::is_labelled(
+                object.namespace(),
+                object.attributes.label(cluster_certificates::LABEL),
+            ),
         };
-        let visible = all.iter().filter(|(key, object)| named.has(self.kind, key) || is_of_nginx(object));
+        let visible = all.iter().filter(|(key, object)| named.has(self.kind, key) || is_for_all(object));
         let visible: Objects = visible.map(|(key, object)| (key.clone(), object.clone())).collect();
         match &self.shown {
             // A proxy that is serving would lose what the lists yet to come are going to name.

@@ -5,13 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::networking::v1::Ingress;
-use sha2::{Digest, Sha256};
 use x509_parser::extensions::GeneralName;
+
+use crate::config::certificates::{ISSUED, hash};
 
 /// On a Secret whose certificate Isopod has issued: by which CA.
 pub const DIRECTORY: &str = "ingress.isopod.local/acme-directory";
-/// The hash of `tls.crt` as it was issued. With another certificate the secret is its user's.
-const ISSUED: &str = "ingress.isopod.local/acme-certificate";
 /// On an Ingress. Each new value asks to repeat a failed order at once.
 pub const RETRY: &str = "isopod.io/acme-retry";
 const TLS_ACME: &str = "kubernetes.io/tls-acme";
@@ -73,10 +72,6 @@ pub fn by<'a>(ingresses: &'a [Ingress], refusal: impl Fn(&str, &str) -> Option<S
             || OTHER_ISSUERS.iter().any(|key| annotation(ingress, key).is_some())
     };
     all.into_values().filter(|wanted| !wanted.ingresses.iter().any(declines)).collect()
-}
-
-pub fn hash(certificate: &[u8]) -> String {
-    Sha256::digest(certificate).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// When two thirds of a certificate's lifetime are over, in seconds since 1970.

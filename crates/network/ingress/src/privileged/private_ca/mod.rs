@@ -1,88 +1,91 @@
-//! HTTPS for private names: a CA of the cluster, limited to the IngressClass's `private-domains`, issues and renews
-//! the certificates that Ingresses ask for. All state is in Secrets, so any server can go on where another stopped.
+//! HTTPS for private names: a CA of the cluster issues and renews the certificates that Ingresses ask for. All state is in
+//! Secrets, so any server can go on where another stopped.
+//!
+//! Three sets of names are kept apart. Devices trust the CA for the name constraints in `authority`. It issues for the
+//! [`PrivateNames`], which may be fewer. Nodes trust it only for the registries in the administrator's `private-domains`.
 
 mod authority;
+mod commands;
 mod plan;
 mod publish;
+mod store;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-use client::{Client, EventType, Informer, Selection};
-use k8s_openapi::api::core::v1::Secret;
+use anyhow::{Context, Result};
+use client::{Client, EventRecorder, EventType, Informer, Selection, reference};
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use k8s_openapi::jiff::Timestamp;
-use kube::Api;
-use kube::api::{ListParams, PostParams};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use self::authority::Authority;
 pub(crate) use self::authority::SECRET_TYPE;
-use self::authority::{Authority, SECRET};
+pub use self::commands::{Widened, certificate, create_if_unused, has_issued, overview, widen};
+use self::plan::ClusterNames;
 pub use self::publish::{CONFIG_MAP, EARLIER_EXPIRES, earlier_expiry};
+use self::store::IfUnused;
+use crate::NAMESPACE;
 use crate::config::claims::record::Record;
+use crate::config::overview::HttpsOverview;
+use crate::config::private_names::CA_SECRET;
+pub use crate::config::private_names::{PrivateNames, RESERVED_DOMAINS};
+use crate::config::settings::Settings;
 use crate::config::table;
-use crate::privileged::issuing::wanted::Wanted;
+use crate::privileged::acme::{HOLDERS, ServerNames};
+use crate::privileged::issuing::wanted::{self, Wanted};
 use crate::privileged::issuing::{self, GATHER, Reporter};
+use crate::watch::cluster_certificates;
 use crate::watch::record::WatchedRecord;
-use crate::{CLASS, NAMESPACE};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const CERTIFICATES_PER_NAMESPACE: usize = 500;
-/// How long [`certificate`] waits for a server to follow a new setting.
-const CREATION_SECONDS: u32 = 20;
 
-/// The CA's certificate in PEM, for clients to trust.
-pub async fn certificate(client: kube::Client) -> Result<String> {
-    let classes = Api::<IngressClass>::all(client.clone()).list(&ListParams::default()).await;
-    let domains = table::settings(&classes.context("list the IngressClasses")?.items).private_domains;
-    ensure!(
-        !domains.is_empty(),
-        "the cluster has no valid list of private domains. Set one, such as:\n  \
-        kubectl annotate --overwrite ingressclass {CLASS} ingress.isopod.local/private-domains=home.arpa"
-    );
-
-    let secrets = Api::<Secret>::namespaced(client, NAMESPACE);
-    for _ in 0..CREATION_SECONDS {
-        let secret = secrets.get_opt(SECRET).await.context("read the private CA")?;
-        match secret.as_ref().map(Authority::read).transpose()? {
-            Some(authority) if authority.domains == domains => return Ok(authority.certificate),
-            _ => tokio::time::sleep(Duration::from_secs(1)).await,
-        }
-    }
-    bail!("no server has made a CA for these private domains yet; see the servers' logs")
+/// The cluster's own names, for which the CA does not issue.
+#[derive(Clone)]
+pub struct Config {
+    /// The domain of Services and pods.
+    pub cluster_domain: String,
+    pub server_names: ServerNames,
 }
 
-/// Runs until `shutdown`, once for a cluster. Until there are private domains, it only watches the IngressClasses.
-pub async fn run(client: Client, shutdown: CancellationToken) -> Result<()> {
-    shutdown.run_until_cancelled(keep_issuing(client)).await;
+/// Runs until `shutdown`, once for a cluster. It also publishes the [`HttpsOverview`]. It makes a CA only if the
+/// IngressClass asks for one, and sets no timer without one.
+pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> Result<()> {
+    shutdown.run_until_cancelled(keep_issuing(config, client)).await;
     Ok(())
 }
 
-async fn keep_issuing(client: Client) {
+async fn keep_issuing(config: Config, client: Client) {
     let changed = Arc::new(Notify::new());
-    let classes: Informer<IngressClass> = client.informer();
-    let wake = changed.clone();
-    classes.subscribe(move |_| wake.notify_one());
-    classes.synced().await;
-    while table::settings(&classes.list_typed(None)).private_domains.is_empty() {
-        changed.notified().await;
-    }
-
-    let own_secret: Informer<Secret> =
-        client.informer_selected(Selection::namespace(NAMESPACE).with_name(SECRET));
+    let one = |namespace: &str, name: &str| Selection::namespace(namespace).with_name(name);
     let mut issuer = Issuer {
+        config,
         events: Reporter::new(client.recorder("private-ca", "")),
+        class_events: client.recorder("ingress", ""),
+        reported_problem: None,
+        classes: client.informer(),
         ingresses: client.informer(),
         secrets: client.informer_selected(Selection::all().with_fields("type=kubernetes.io/tls")),
+        own_secret: client.informer_selected(one(NAMESPACE, CA_SECRET)),
+        acme_hosts: client.informer_selected(one(NAMESPACE, HOLDERS)),
+        published: client.informer_selected(one(HttpsOverview::NAMESPACE, HttpsOverview::CONFIG_MAP)),
         record: WatchedRecord::new(&client, &changed),
         client,
     };
-    for informer in [issuer.ingresses.raw(), issuer.secrets.raw(), own_secret.raw()] {
+    for informer in [
+        issuer.classes.raw(),
+        issuer.ingresses.raw(),
+        issuer.secrets.raw(),
+        issuer.own_secret.raw(),
+        issuer.acme_hosts.raw(),
+        issuer.published.raw(),
+    ] {
         let wake = changed.clone();
         informer.subscribe(move |_| wake.notify_one());
         informer.synced().await;
@@ -94,42 +97,125 @@ async fn keep_issuing(client: Client) {
         // Read before the wait, in which their hosts are recorded and the Secrets that come with them arrive.
         let ingresses = issuer.ingresses.list_typed(None);
         tokio::time::sleep(GATHER).await;
-        if let Err(error) = issuer.sync(ingresses, &classes.list_typed(None)).await {
-            tracing::warn!("failed to issue Ingress certificates from the private CA: {error:#}");
-        }
+
+        let interval = match issuer.sync(ingresses).await {
+            Ok(()) if issuer.own_secret.raw().is_empty() => {
+                changed.notified().await;
+                continue;
+            }
+            Ok(()) => CHECK_INTERVAL,
+            Err(error) => {
+                tracing::warn!("failed to issue Ingress certificates from the private CA: {error:#}");
+                RETRY_INTERVAL
+            }
+        };
         tokio::select! {
             () = changed.notified() => {}
-            () = timer.sleep(CHECK_INTERVAL) => {}
+            () = timer.sleep(interval) => {}
         }
     }
 }
 
 struct Issuer {
+    config: Config,
     client: Client,
     events: Reporter,
+    class_events: EventRecorder,
+    /// The latest that was reported of the default certificate.
+    reported_problem: Option<String>,
+    classes: Informer<IngressClass>,
     ingresses: Informer<Ingress>,
     secrets: Informer<Secret>,
+    own_secret: Informer<Secret>,
+    acme_hosts: Informer<ConfigMap>,
+    published: Informer<ConfigMap>,
     record: WatchedRecord,
 }
 
 impl Issuer {
-    async fn sync(&mut self, mut ingresses: Vec<Ingress>, classes: &[IngressClass]) -> Result<()> {
-        let settings = table::settings(classes);
-        if settings.private_domains.is_empty() {
-            return publish::withdraw(&self.client).await;
-        }
+    async fn sync(&mut self, mut ingresses: Vec<Ingress>) -> Result<()> {
+        let classes = self.classes.list_typed(None);
+        ingresses.retain(|ingress| table::is_ours(ingress, &classes));
+        let settings = table::settings(&classes);
+        let stored = self.own_secret.get_typed(NAMESPACE, CA_SECRET);
+        let acme = self.acme_hosts.get_typed(NAMESPACE, HOLDERS);
+        let acme_hosts = acme.map(|map| map.data.unwrap_or_default().into_keys().collect());
+        let mut overview = HttpsOverview {
+            private_ca: None,
+            private_names: PrivateNames::new(&settings, stored.as_ref(), acme_hosts),
+            cluster_certificates: cluster_certificates::read(&self.secrets, &settings),
+        };
 
         self.events.forget_old();
-        let now = Timestamp::now().as_second();
-        let authority = self.authority(&settings.private_domains, now).await;
-        let recorded = Record::read(self.record.config_map().as_ref())?.claims();
-        ingresses.retain(|ingress| table::is_ours(ingress, classes));
+        self.report_default_certificate(&classes, &overview);
+        if stored.is_some() {
+            self.report_hosts_left_out(&ingresses, &overview);
+        }
 
-        let mut all = plan::certificates(&ingresses, &recorded, &settings);
+        let outcome = match overview.private_names.is_empty() {
+            true => publish::withdraw(&self.client).await,
+            false => self.issue(&ingresses, &settings, &mut overview).await,
+        };
+
+        // Last, since commands take it as the sign that the settings are in effect.
+        let present = self.published.get_typed(HttpsOverview::NAMESPACE, HttpsOverview::CONFIG_MAP);
+        outcome.and(publish::for_users(&self.client, &overview, present).await)
+    }
+
+    fn report_default_certificate(&mut self, classes: &[IngressClass], overview: &HttpsOverview) {
+        let problem = &overview.cluster_certificates.default_problem;
+        if let Some(message) = problem.as_ref().filter(|_| *problem != self.reported_problem) {
+            tracing::warn!("{message}");
+            for class in classes.iter().filter(|class| table::is_our_class(class)) {
+                self.class_events.warning(&reference(class), "InvalidDefaultCertificate", message);
+            }
+        }
+        self.reported_problem.clone_from(problem);
+    }
+
+    /// Tells of reserved hosts that get no certificate, and of certificates that are not going to be renewed.
+    fn report_hosts_left_out(&mut self, ingresses: &[Ingress], overview: &HttpsOverview) {
+        let now = Timestamp::now().as_second();
+        for wanted in wanted::by(ingresses, |_, _| None) {
+            let secret = self.secrets.get_typed(wanted.namespace, wanted.secret);
+            let counts_on_ca = |host: &&&str| match &secret {
+                Some(secret) => has_issued(secret),
+                None => overview.private_names.is_reserved(host),
+            };
+            let advice =
+                wanted.listed.iter().filter(counts_on_ca).find_map(|host| overview.advice(host, now));
+
+            if let Some(advice) = advice {
+                let message = format!("Secret {} gets no new certificate. {advice}", wanted.secret);
+                self.events.tell_once(&wanted, EventType::Warning, "CertificateRefused", &message);
+            }
+        }
+    }
+
+    /// Issues what is due, and puts the CA's certificate into the overview.
+    async fn issue(
+        &mut self,
+        ingresses: &[Ingress],
+        settings: &Settings,
+        overview: &mut HttpsOverview,
+    ) -> Result<()> {
+        let updated = store::update(&self.client.kube(), settings, IfUnused::Leave).await;
+        // The CA has just been deleted, which the informer is about to report.
+        let Some(authority) = updated.transpose() else { return Ok(()) };
+        overview.private_ca = authority.as_ref().ok().map(|authority| authority.for_devices().pem.clone());
+
+        let now = Timestamp::now().as_second();
+        let recorded = Record::read(self.record.config_map().as_ref())?.claims();
+        let servers = (self.config.server_names)().await.context("read the servers' names")?;
+        let cluster = ClusterNames { domain: self.config.cluster_domain.clone(), servers };
+        let mut all = plan::certificates(ingresses, &recorded, settings, &overview.private_names, &cluster);
+
+        let is_new = |wanted: &Wanted<'_>| self.secrets.get(wanted.namespace, wanted.secret).is_none();
+        let is_covered = |host: &&str| overview.cluster_certificates.covers(host, now);
+        all.retain(|wanted| !(is_new(wanted) && wanted.listed.iter().all(is_covered)));
         // Renewals first, so that new Secrets cannot push them beyond the limit.
-        all.sort_by_cached_key(|wanted| {
-            (wanted.namespace, self.secrets.get(wanted.namespace, wanted.secret).is_none())
-        });
+        all.sort_by_cached_key(|wanted| (wanted.namespace, is_new(wanted)));
+
         for of_namespace in all.chunk_by(|a, b| a.namespace == b.namespace) {
             for wanted in of_namespace.iter().take(CERTIFICATES_PER_NAMESPACE) {
                 let outcome = match &authority {
@@ -147,28 +233,7 @@ impl Issuer {
                 self.events.tell_once(wanted, EventType::Warning, "CertificateRefused", &message);
             }
         }
-        publish::certificate(&self.client, &authority?).await
-    }
-
-    /// The stored CA, made or brought up to date if need be. A key that cannot be read is never replaced.
-    async fn authority(&self, domains: &BTreeSet<String>, now: i64) -> Result<Authority> {
-        let secrets = self.client.namespaced::<Secret>(NAMESPACE);
-        let stored = secrets.get_opt(SECRET).await.context("read the private CA")?;
-        let authority = match stored.as_ref().map(Authority::read).transpose()? {
-            Some(authority) if authority.is_current(domains, now) => return Ok(authority),
-            earlier => Authority::new(earlier, domains, now)?,
-        };
-
-        let mut secret = stored.unwrap_or_default();
-        authority.write(&mut secret);
-        let params = PostParams::default();
-        let written = match secret.metadata.resource_version {
-            Some(_) => secrets.replace(SECRET, &params, &secret).await,
-            None => secrets.create(&params, &secret).await,
-        };
-        written.context("store the private CA")?;
-        tracing::info!(?domains, "the private CA has a new certificate for browsers to import");
-        Ok(authority)
+        publish::for_nodes(&self.client, &authority?, &overview.private_names.listed).await
     }
 
     async fn issue_if_due(&mut self, wanted: &Wanted<'_>, authority: &Authority, now: i64) -> Result<()> {

@@ -1,21 +1,68 @@
 //! Which certificates the private CA issues, and when. Pure.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::Secret;
-use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
 use super::authority::{Authority, SITE_LIFETIME};
 use crate::config::claims::{Claims, is_within};
-use crate::config::settings::Settings;
+use crate::config::private_names::{PrivateNames, is_in_domain};
+use crate::config::settings::{self, Settings};
 use crate::privileged::issuing::wanted::{self, Wanted};
 
+const PRIVATE_DOMAINS: &str = "ingress.isopod.local/private-domains";
+const RESERVED_DOMAINS: &str = "ingress.isopod.local/reserved-domains";
+
+/// The cluster's own names, which a site must not be able to pass for.
+#[derive(Default)]
+pub struct ClusterNames {
+    /// The domain of its Services and pods.
+    pub domain: String,
+    /// The names in the API servers' certificates.
+    pub servers: BTreeSet<String>,
+}
+
+impl ClusterNames {
+    /// Why a host or wildcard gets no certificate. `listed` are the domains that the administrator has listed.
+    fn refusal(&self, host: &str, listed: &BTreeSet<String>) -> Option<String> {
+        let mut listed = listed.iter().filter(|domain| is_in_domain(host, domain));
+        if let Some(zone) =
+            ["svc", "cluster.local", &self.domain].into_iter().find(|zone| is_in_domain(host, zone))
+        {
+            // A list with `local` is not meant to include `cluster.local`.
+            let is_meant = listed.any(|domain| is_in_domain(domain, zone));
+            return (!is_meant).then(|| format!("names in {zone} are those of Services and pods"));
+        }
+
+        let is_of_server = self.servers.iter().any(|name| {
+            let name = name.trim_end_matches('.').to_ascii_lowercase();
+            name == host || is_within(host, &name) || is_within(&name, host)
+        });
+        (is_of_server && listed.next().is_none()).then(|| {
+            let domain = host.trim_start_matches("*.");
+            format!("it is a name of a server. To allow it, an administrator runs: isopod private-ca --widen {domain}")
+        })
+    }
+}
+
 /// The Secrets that list a private host, in the order of their namespaces. `recorded` is the record of hosts.
-pub fn certificates<'a>(ingresses: &'a [Ingress], recorded: &Claims, settings: &Settings) -> Vec<Wanted<'a>> {
-    let mut all = wanted::by(ingresses, |host, namespace| refusal(host, namespace, recorded, settings));
-    all.retain(|wanted| wanted.listed.iter().any(|host| settings.is_private(host)));
+pub fn certificates<'a>(
+    ingresses: &'a [Ingress],
+    recorded: &Claims,
+    settings: &Settings,
+    names: &PrivateNames,
+    cluster: &ClusterNames,
+) -> Vec<Wanted<'a>> {
+    let mut all = wanted::by(ingresses, |host, namespace| {
+        cluster.refusal(host, &names.listed).or_else(|| refusal(host, namespace, recorded, settings))
+    });
+    all.retain(|wanted| wanted.listed.iter().any(|host| names.contains(host)));
 
     // A Secret with a public host is left to ACME.
     for wanted in &mut all {
-        if let Some(public) = wanted.listed.iter().find(|host| !settings.is_private(host)) {
+        if let Some(public) = wanted.listed.iter().find(|host| !names.contains(host)) {
             let message = format!(
                 "Secret {} gets no private certificate: {public} is not within private-domains. Give it another secret",
                 wanted.secret
@@ -25,6 +72,35 @@ pub fn certificates<'a>(ingresses: &'a [Ingress], recorded: &Claims, settings: &
         }
     }
     all
+}
+
+/// The annotations of `class` with which the CA also issues for `domains`, or for the reserved domains if there are none.
+pub fn widening(
+    class: &IngressClass,
+    names: &PrivateNames,
+    domains: &[String],
+) -> Result<BTreeMap<&'static str, String>> {
+    let present = class.metadata.annotations.as_ref().and_then(|all| all.get(PRIVATE_DOMAINS));
+    let mut list = settings::domains(present.map_or("", String::as_str)).with_context(|| {
+        format!("the IngressClass's {PRIVATE_DOMAINS} is not a list of domains; correct it first")
+    })?;
+
+    let mut annotations = BTreeMap::new();
+    for text in domains {
+        let parsed = settings::domains(text).filter(|parsed| !parsed.is_empty());
+        for domain in parsed.with_context(|| format!("{text:?} is not a domain, such as lab.example.com"))? {
+            if !list.contains(&domain) {
+                list.push(domain);
+                annotations.insert(PRIVATE_DOMAINS, list.join(","));
+            }
+        }
+    }
+
+    // A first list would otherwise take the place of the reserved domains.
+    if domains.is_empty() || names.reserved || names.awaits_first_use {
+        annotations.insert(RESERVED_DOMAINS, "true".to_owned());
+    }
+    Ok(annotations)
 }
 
 fn refusal(host: &str, namespace: &str, recorded: &Claims, settings: &Settings) -> Option<String> {

@@ -1,0 +1,164 @@
+//! Wildcards and the default certificate, which the cluster holds for all namespaces.
+
+use super::*;
+use crate::HttpsOverview;
+use crate::config::certificates::{Choice, ISSUED, hash};
+use crate::config::cluster_certificates::{ClusterCertificates, LABEL};
+use crate::config::gateway::attach::{Input, attach};
+
+/// A TLS Secret `namespace/name`, whose certificate has that key as its subject.
+fn tls_secret(key: &str, names: &[&str]) -> Secret {
+    let mut secret = Holder::new(key, names, None).secret();
+    let (namespace, name) = key.split_once('/').unwrap();
+    secret.metadata.namespace = Some(namespace.to_owned());
+    secret.metadata.name = Some(name.to_owned());
+    secret
+}
+
+fn labelled(mut secret: Secret) -> Secret {
+    secret.metadata.labels = Some([(LABEL.to_owned(), "true".to_owned())].into());
+    secret
+}
+
+/// A cluster with a wildcard for `w.test`, and a default certificate for `*.d.test` if `default` is `admin/default`.
+fn cluster(default: &str) -> Api {
+    let mut automatic = tls_secret("ns/automatic", &["a.w.test", "a.d.test"]);
+    let issued = hash(&automatic.data.as_ref().unwrap()["tls.crt"].0);
+    automatic.metadata.annotations = Some([(ISSUED.to_owned(), issued)].into());
+    let mut broken = tls_secret("admin/broken", &["a.test"]);
+    broken.data.as_mut().unwrap().remove("tls.key");
+
+    let mut api = Api::default();
+    for secret in [
+        labelled(tls_secret("kube-system/wildcard", &["*.w.test"])),
+        labelled(tls_secret("other/labelled", &["*.x.test"])),
+        tls_secret("admin/default", &["*.d.test"]),
+        tls_secret("ns/own", &["a.w.test", "a.d.test"]),
+        tls_secret("other/own", &["a.w.test"]),
+        automatic,
+        broken,
+    ] {
+        let key = [&secret.metadata.namespace, &secret.metadata.name].map(|part| part.clone().unwrap());
+        api.secrets.insert(key.join("/"), secret);
+    }
+
+    api.serve("one", Value::Null, &[]);
+    let class = json!({"metadata": {"annotations": {"ingress.isopod.local/default-certificate": default}}});
+    api.settings = Settings::of([&serde_json::from_value::<IngressClass>(class).unwrap()]);
+    api.settings.cluster_certificates = ClusterCertificates::read(&api.settings, api.secrets.values());
+    api
+}
+
+fn site(host: &str, secret: &str) -> Ingress {
+    let rules = json!([{"host": host, "http": {"paths": [path("/", "one")]}}]);
+    ingress("web", json!({"rules": rules, "tls": [{"hosts": [host], "secretName": secret}]}))
+}
+
+/// The key of the Secret whose certificate a host gets.
+fn served(table: &Table, host: &str) -> String {
+    let Some(key) = table.certificates.find(host) else { return String::new() };
+    let (_, parsed) = x509_parser::parse_x509_certificate(&key.cert[0]).unwrap();
+    parsed.subject().iter_common_name().next().unwrap().as_str().unwrap().to_owned()
+}
+
+#[test]
+fn a_host_without_a_fit_certificate_of_its_own_gets_the_clusters() {
+    let api = cluster("admin/default");
+    for (host, secret, want, warnings) in [
+        ("a.w.test", "missing", "kube-system/wildcard", ""),
+        ("a.w.test", "", "kube-system/wildcard", ""),
+        ("a.w.test", "own", "ns/own", ""),
+        ("b.w.test", "own", "kube-system/wildcard", ""),
+        ("a.w.test", "automatic", "kube-system/wildcard", ""),
+        ("a.d.test", "automatic", "ns/automatic", ""),
+        ("a.d.test", "missing", "admin/default", ""),
+        ("a.b.w.test", "missing", "", "InvalidTLS"),
+        ("a.x.test", "missing", "", "InvalidTLS"),
+    ] {
+        for exclusive in [false, true] {
+            let table = make(&[site(host, secret)], &api, exclusive);
+            assert_eq!([served(&table, host), reasons(&table)], [want, warnings], "{host} {secret}");
+        }
+    }
+}
+
+#[test]
+fn a_strangers_certificate_does_not_displace_the_clusters() {
+    let mut stranger = ingress("web", json!({"tls": [{"hosts": ["a.w.test"], "secretName": "own"}]}));
+    stranger.metadata.namespace = Some("other".to_owned());
+    let table = make(&[site("a.w.test", ""), stranger], &cluster("admin/default"), false);
+    assert_eq!(served(&table, "a.w.test"), "kube-system/wildcard");
+}
+
+#[test]
+fn an_expired_certificate_gives_way_to_one_that_is_valid() {
+    let mut params = rcgen::CertificateParams::new(["a.w.test".to_owned()]).unwrap();
+    params.not_after = rcgen::date_time_ymd(2000, 1, 1);
+    let key = rcgen::KeyPair::generate().unwrap();
+    let old =
+        secret(&[("tls.crt", &params.self_signed(&key).unwrap().pem()), ("tls.key", &key.serialize_pem())]);
+    let mut api = cluster("admin/default");
+    api.secrets.insert("ns/old".to_owned(), old);
+
+    let certificates = make(&[site("a.w.test", "old")], &api, false).certificates;
+    let expires = params.not_after.unix_timestamp();
+    assert!(matches!(certificates.choose("a.w.test", expires - 1), Some(Choice::OfNamespace(_))));
+    assert!(matches!(certificates.choose("a.w.test", expires + 1), Some(Choice::OfCluster(_))));
+    assert!(!certificates.cluster.covers("a.w.test", i64::MAX));
+}
+
+#[test]
+fn an_unusable_default_certificate_is_reported_to_the_ingresses_that_need_it() {
+    for (default, cause) in
+        [("admin/missing", "does not exist"), ("admin/broken", "no tls.key"), ("bare", "kube-system/bare")]
+    {
+        let api = cluster(default);
+        let table = make(&[site("a.test", "")], &api, false);
+        assert_eq!(reasons(&table), "InvalidDefaultCertificate");
+        assert!(table.warnings.iter().all(|warning| warning.message.contains(cause)), "{default}");
+        assert!(table.certificates.cluster.default_certificate().is_none());
+        assert_eq!(reasons(&make(&[site("a.w.test", "own")], &api, false)), "");
+    }
+}
+
+#[test]
+fn a_listener_for_a_covered_host_needs_no_secret() {
+    let api = cluster("admin/missing");
+    for (hostname, references, is_resolved) in [
+        ("*.w.test", json!([{"name": "missing"}]), true),
+        ("a.w.test", json!([]), true),
+        ("a.test", json!([{"name": "missing"}]), false),
+        ("a.test", json!([]), false),
+    ] {
+        let listener = json!({"name": "l", "protocol": "HTTPS", "port": 443, "hostname": hostname,
+            "tls": {"certificateRefs": references}});
+        let class = json!({"metadata": {"name": "own"}, "spec": {"controllerName": CONTROLLER}});
+        let gateway = json!({"metadata": {"namespace": "ns", "name": "g"},
+            "spec": {"gatewayClassName": "own", "listeners": [listener]}});
+        let input = Input {
+            classes: vec![serde_json::from_value(class).unwrap()],
+            gateways: vec![serde_json::from_value(gateway).unwrap()],
+            https_port: 443,
+            settings: api.settings.clone(),
+            ..Input::default()
+        };
+
+        let statuses = attach(&input, &api).statuses;
+        let is_refused = statuses.iter().any(|one| one.status.to_string().contains("InvalidCertificateRef"));
+        assert_eq!(is_refused, !is_resolved, "{hostname} {references}");
+    }
+}
+
+#[test]
+fn the_published_overview_keeps_its_form_and_has_no_key() {
+    let stored = json!({"data": {"ca.crt": "pem", "overview.json": r#"{"privateNames":{"listed":["git.lan"],"reserved":true,"awaitsFirstUse":false,"hasAcme":true,"wildcardDomains":["w.lan"]},"clusterCertificates":{"all":[{"secret":"kube-system/w","isDefault":false,"isLabelled":true,"names":["*.w.lan"],"expires":9,"leaf":"AAAA"}],"defaultProblem":null}}"#}});
+    let stored: ConfigMap = serde_json::from_value(stored).unwrap();
+    let overview = HttpsOverview::read(&stored).unwrap();
+    assert!(overview.private_names.contains("a.lan") && overview.cluster_certificates.covers("a.w.lan", 8));
+    assert_eq!(overview.data().ok(), stored.data);
+
+    let cluster_certificates = cluster("admin/default").settings.cluster_certificates;
+    let data = HttpsOverview { cluster_certificates, ..overview }.data().ok();
+    let published = HttpsOverview::read(&ConfigMap { data, ..stored }).unwrap();
+    assert!(published.cluster_certificates.default_certificate().unwrap().key.is_none());
+}
