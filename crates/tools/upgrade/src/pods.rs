@@ -155,7 +155,9 @@ fn does_not_start(reason: &str) -> String {
 fn progress(pod: &Pod) -> Result<(), Setback> {
     let status = pod.status.clone().unwrap_or_default();
     let Some(container) = status.container_statuses.into_iter().flatten().next() else {
-        return Err(Setback::Pending(status.message.unwrap_or("no kubelet has reported it".into())));
+        return Err(Setback::Pending(
+            status.message.unwrap_or("no kubelet has reported it, so the machine may be off".into()),
+        ));
     };
     let state = container.state.unwrap_or_default();
     if state.running.is_some() {
@@ -205,9 +207,16 @@ pub async fn delete_own(api: &JsonApi, run: &str, kept: &[&str]) -> Result<()> {
 
     labels.extend(kept.iter().map(|name| format!(",batch.kubernetes.io/job-name!={name}")));
     let selection = Selection::namespace(NAMESPACE).with_labels(labels);
-    until(DELETION_LIMIT, async || match api.list_objects::<Pod>(&selection).await?.len() {
-        0 => Ok(()),
-        left => Err(Setback::Pending(format!("{} of the upgrade still exist", terminal::count(left, "pod")))),
+    until(DELETION_LIMIT, async || {
+        // A pod that no kubelet has seen stays until its machine returns, but never runs.
+        let pods: Vec<Pod> = api.list_objects(&selection).await?;
+        match pods.iter().find(|pod| pod.status.as_ref().is_some_and(|status| status.start_time.is_some())) {
+            None => Ok(()),
+            Some(pod) => {
+                let name = pod.metadata.name.as_deref().unwrap_or_default();
+                Err(Setback::Pending(format!("the pod {name} still exists")))
+            }
+        }
     })
     .await
 }
