@@ -13,6 +13,8 @@ pub enum Subject {
     Names,
     /// The objects in its manifests.
     Objects,
+    /// The ACME directory from which it would order wildcard certificates.
+    AcmeDirectory,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -37,6 +39,7 @@ fn key(subject: Subject, server: &str) -> String {
     let subject = match subject {
         Subject::Names => "names",
         Subject::Objects => "objects",
+        Subject::AcmeDirectory => "acme-directory",
     };
     format!("/registry/isopod-claims/{subject}/{server}")
 }

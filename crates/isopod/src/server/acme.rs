@@ -133,10 +133,20 @@ async fn with_others(mut names: BTreeSet<String>, claims: Claims) -> Result<BTre
     Ok(names)
 }
 
+fn other_directories(claims: Claims) -> acme::wildcards::ReadDirectories {
+    Arc::new(move || -> acme::wildcards::Reading { Box::pin(directories_of_others(claims.clone())) })
+}
+
+async fn directories_of_others(claims: Claims) -> Result<acme::wildcards::Directories> {
+    let others = claims.of_others(Subject::AcmeDirectory).await?;
+    Ok(others.into_iter().filter_map(|(server, claimed)| Some((server, claimed?.pop_first()?))).collect())
+}
+
 pub fn start(
     components: &mut Supervisor,
     config: acme::Config,
     names: acme::ServerNames,
+    claims: Claims,
     server: &membership::Config,
     elections: &Elections,
     admin: Client,
@@ -145,6 +155,7 @@ pub fn start(
     let context = (config.clone(), elections.of(WILDCARD_LEASE), server.tasks.clone(), admin.clone());
     components.keep_running("acme-dns", move |shutdown| {
         let (config, election, tasks, admin) = context.clone();
+        let others = other_directories(claims.clone());
         async move {
             if shutdown.run_until_cancelled(acme::wildcards::until_needed(&admin)).await.is_none() {
                 return Ok(());
@@ -153,7 +164,7 @@ pub fn start(
             let client = admin.clone();
             let lead = move |leading| {
                 let task = tasks.register("acme-dns");
-                acme::wildcards::run(config, client, move |failures| task.report(failures), leading)
+                acme::wildcards::run(config, others, client, move |failures| task.report(failures), leading)
             };
             run_as_leader(&admin, WILDCARD_LEASE, election, shutdown, lead).await
         }

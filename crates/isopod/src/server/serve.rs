@@ -1,5 +1,6 @@
 //! A server's run: its store, API server and components start in that order, and stop in the reverse order.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -343,16 +344,24 @@ impl Server<'_> {
         Ok(reloader)
     }
 
-    /// Records the names in this server's certificate, so that no node or Ingress gets a certificate for them.
+    /// Records the names in this server's certificate, so that no node or Ingress gets a certificate for them,
+    /// and its ACME directory, so that the servers do not order from different ones.
     fn claim_names(&self, components: &mut Supervisor) {
         let claims = self.claims();
         let names = self.config.api.server_names();
+        let directory: BTreeSet<String> =
+            self.config.acme.iter().map(|acme| acme.directory.clone()).collect();
 
         components.keep_running("server-names", move |shutdown| {
             let claims = claims.clone();
             let names = names.clone();
+            let directory = directory.clone();
             async move {
                 shutdown.run_until_cancelled(claims.set(claims::Subject::Names, &names)).await.transpose()?;
+                shutdown
+                    .run_until_cancelled(claims.set(claims::Subject::AcmeDirectory, &directory))
+                    .await
+                    .transpose()?;
                 shutdown.cancelled().await;
                 Ok(())
             }
@@ -379,7 +388,15 @@ impl Server<'_> {
         let Some(config) = self.config.acme.clone() else { return };
 
         let names = acme::server_names(self.config.api.server_names(), self.claims());
-        acme::start(components, config, names, &self.config.membership, &self.elections(), admin.clone());
+        acme::start(
+            components,
+            config,
+            names,
+            self.claims(),
+            &self.config.membership,
+            &self.elections(),
+            admin.clone(),
+        );
     }
 
     fn start_notifications(&self, components: &mut Supervisor, api: &Handle, admin: &Client) {

@@ -16,8 +16,9 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::config::claims::Claims;
-use crate::config::cluster_certificates::{ClusterCertificate, ClusterCertificates};
+use crate::config::cluster_certificates::ClusterCertificate;
 use crate::config::p521_key::P521Key;
+use crate::config::settings::Settings;
 
 /// On a Secret: the hash of `tls.crt` as Isopod issued it. With another certificate the Secret is its user's.
 pub const ISSUED: &str = "ingress.isopod.local/acme-certificate";
@@ -150,16 +151,28 @@ pub struct Certificates {
     /// By host; wildcards under their whole name.
     offers: HashMap<String, Vec<Offer>>,
     claims: Claims,
-    exclusive_hosts: bool,
+    settings: Settings,
     /// For each namespace, those whose Gateways it attaches routes to.
     trusted: HashMap<String, HashSet<String>>,
-    /// For the hosts of any namespace, also if hosts are exclusive.
-    pub cluster: ClusterCertificates,
 }
 
 impl Certificates {
-    pub fn new(claims: Claims, exclusive_hosts: bool) -> Certificates {
-        Certificates { claims, exclusive_hosts, ..Certificates::default() }
+    pub fn new(claims: Claims, settings: Settings) -> Certificates {
+        Certificates { claims, settings, ..Certificates::default() }
+    }
+
+    /// Whether a host is denied the cluster's certificate for it, since `acme-hosts` assigns it to another namespace
+    /// than its owner. `name` is in lower case.
+    pub fn is_withheld(&self, name: &str) -> bool {
+        let assignee = self.settings.acme_hosts.get(name);
+        assignee.is_some_and(|assignee| self.claims.owner(name) != Some(assignee.as_str()))
+            && self.settings.cluster_certificates.find(name).is_some()
+    }
+
+    /// The default certificate, for a handshake with this name or without one.
+    pub fn default_for(&self, name: Option<&str>) -> Option<&Arc<CertifiedKey>> {
+        let is_withheld = name.is_some_and(|name| self.is_withheld(&name.to_ascii_lowercase()));
+        self.settings.cluster_certificates.default_certificate().filter(|_| !is_withheld)?.key.as_ref()
     }
 
     /// Adds a certificate for `hosts`, or else for its own names. A namespace's first certificate for a host wins.
@@ -201,19 +214,21 @@ impl Certificates {
     }
 
     /// The certificate that the host's owner provides, unless it is unfit and the cluster has one with the name. The
-    /// cluster's goes before those of other namespaces. A wildcard of the cluster also replaces what Isopod has obtained
-    /// for the single host, which is no longer renewed.
+    /// cluster's goes before those of other namespaces. In a wildcard domain, it also replaces what Isopod has obtained
+    /// for the single host, which may no longer be renewed.
     pub fn choose(&self, name: &str, now: i64) -> Option<Choice<'_>> {
         let name = name.to_ascii_lowercase();
         let offer = self.best_offer(&name);
-        let Some(shared) = self.cluster.find(&name) else {
+        let shared = self.settings.cluster_certificates.find(&name).filter(|_| !self.is_withheld(&name));
+        let Some(shared) = shared else {
             return offer.map(|offer| Choice::OfNamespace(&offer.key));
         };
 
         let is_preferred = |offer: &&Offer| {
             let is_owners = self.claims.owner(&name).is_none_or(|owner| self.is_trusted(owner, offer));
             let is_fit = has_name(&offer.names, &name) && now < offer.expires;
-            let is_replaced = offer.is_automatic && shared.is_labelled;
+            let is_replaced =
+                offer.is_automatic && shared.is_labelled && self.settings.wildcard_domain_of(&name).is_some();
             is_fit && (shared.expires <= now || is_owners && !is_replaced)
         };
         Some(
@@ -232,7 +247,7 @@ impl Certificates {
     fn best_offer(&self, name: &str) -> Option<&Offer> {
         let wildcard = name.split_once('.').map(|(_, parent)| format!("*.{parent}"));
         let claimants = self.claims.claimants(name);
-        let exclusive_owner = claimants.first().copied().filter(|_| self.exclusive_hosts);
+        let exclusive_owner = claimants.first().copied().filter(|_| self.settings.exclusive_hosts);
 
         let is_usable = |offer: &Offer| exclusive_owner.is_none_or(|owner| self.is_trusted(owner, offer));
         let precedence = |host: &str, offer: &Offer| {
@@ -273,7 +288,7 @@ impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let certificates = self.certificates.load();
         let found = hello.server_name().and_then(|name| certificates.find(name));
-        let found = found.or_else(|| certificates.cluster.default_certificate()?.key.as_ref());
+        let found = found.or_else(|| certificates.default_for(hello.server_name()));
         Some(found.unwrap_or(&self.fallback).clone())
     }
 }

@@ -28,6 +28,8 @@ pub struct Entry {
     /// The client's address and the port that it connected to, as header values for endpoints.
     pub client: HeaderValue,
     pub client_port: HeaderValue,
+    /// The name in the client's TLS handshake, if it gave one.
+    pub server_name: Option<Arc<str>>,
     /// `None` unless the client was asked for a certificate.
     pub presented: Option<Arc<Presented>>,
     /// The connection's socket, which hyper hides after a protocol upgrade.
@@ -59,6 +61,7 @@ impl Entry {
             https_port,
             client: as_header(client),
             client_port: original_destination.map_or(usual_port(secure), |to| to.port()).into(),
+            server_name: None,
             presented: None,
             socket: None,
         }

@@ -43,14 +43,17 @@ impl HttpsOverview {
         Ok(data)
     }
 
+    /// Whether a cluster certificate spares a host its own. A private domain within a wildcard domain is an exception.
+    pub fn covers(&self, host: &str, now: i64) -> bool {
+        let is_exempt = self.private_names.contains(host) && self.private_names.is_in_wildcard_domain(host);
+        !is_exempt && self.cluster_certificates.covers(host, now)
+    }
+
     /// Why nothing gives a host a certificate, followed by the command that changes this. `None` if the host has a
     /// cluster certificate, or if the private CA or ACME is in charge of it.
     pub fn advice(&self, host: &str, now: i64) -> Option<String> {
         let names = &self.private_names;
-        if names.contains(host)
-            || names.is_in_wildcard_domain(host)
-            || self.cluster_certificates.covers(host, now)
-        {
+        if names.contains(host) || names.is_in_wildcard_domain(host) || self.covers(host, now) {
             return None;
         }
 
@@ -58,9 +61,9 @@ impl HttpsOverview {
             let domain = host.trim_start_matches("*.");
             return (!names.has_acme).then(|| {
                 format!(
-                    "{host} is not in a reserved private domain, and the cluster has neither --acme-email nor \
-                     wildcard-domains for it. To use the private CA instead, an administrator runs: \
-                     isopod private-ca --widen {domain}"
+                    "If you own the domain of {host}, list it in the IngressClass's wildcard-domains, which needs no \
+                     open port: see docs/guides/https.md. If the Internet reaches the site, --acme-email works too. \
+                     To use the private CA instead, an administrator runs: isopod private-ca --widen {domain}"
                 )
             });
         }

@@ -23,6 +23,10 @@ pub fn is_in_domain(host: &str, domain: &str) -> bool {
     host.strip_suffix(domain).is_some_and(|start| start.is_empty() || start.ends_with('.'))
 }
 
+fn is_in_reserved_domain(host: &str) -> bool {
+    RESERVED_DOMAINS.iter().any(|domain| is_in_domain(host, domain))
+}
+
 /// The length of the longest of the domains that the host is in.
 fn longest_match(host: &str, domains: &BTreeSet<String>) -> Option<usize> {
     domains.iter().filter(|domain| is_in_domain(host, domain)).map(String::len).max()
@@ -40,6 +44,9 @@ pub struct PrivateNames {
     pub awaits_first_use: bool,
     /// Whether a server orders certificates by ACME.
     pub has_acme: bool,
+    /// Whether the reserved domains stay with a private ACME server that has issued for one, and that devices trust.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_reserved_left_to_acme: bool,
     /// The domains for which the servers order wildcards, even without an address for ACME.
     wildcard_domains: BTreeSet<String>,
     /// A private ACME server may have issued for reserved names, whose clients trust only that one.
@@ -59,14 +66,18 @@ impl PrivateNames {
         let is_default =
             !has_settings && annotations.is_some_and(|all| all.contains_key(RESERVED_BY_DEFAULT));
         let has_acme = acme_hosts.is_some();
+        let acme_hosts = acme_hosts.unwrap_or_default();
+        let has_private_acme =
+            acme_hosts.iter().any(|host| is_in_reserved_domain(host) && !is_in_domain(host, "test"));
 
         PrivateNames {
             listed: settings.private_domains.clone(),
             reserved: settings.reserved_domains.unwrap_or(is_default),
             awaits_first_use: !has_settings && ca.is_none(),
             has_acme,
+            is_reserved_left_to_acme: has_private_acme && settings.reserved_domains != Some(true),
             wildcard_domains: settings.wildcard_domains.clone(),
-            acme_hosts: acme_hosts.unwrap_or_default(),
+            acme_hosts,
         }
     }
 
@@ -88,9 +99,10 @@ impl PrivateNames {
 
     /// Whether a host is in a reserved domain, and not ACME's. People try ACME servers out with `test`.
     pub fn is_reserved(&self, host: &str) -> bool {
-        let is_acmes = self.has_acme && is_in_domain(host, "test")
+        let is_acmes = self.is_reserved_left_to_acme
+            || self.has_acme && is_in_domain(host, "test")
             || self.acme_hosts.contains(host)
             || self.is_in_wildcard_domain(host);
-        !is_acmes && RESERVED_DOMAINS.iter().any(|domain| is_in_domain(host, domain))
+        !is_acmes && is_in_reserved_domain(host)
     }
 }

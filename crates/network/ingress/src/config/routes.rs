@@ -2,7 +2,7 @@
 
 mod locations;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -258,6 +258,8 @@ impl Host {
 /// Rules by host.
 #[derive(Debug, Default)]
 pub struct Routes {
+    /// The hosts that must not be served with a cluster certificate, not even on another host's connection.
+    pub withheld: HashSet<String>,
     exact: HashMap<String, Host>,
     /// `*.example.com` under `example.com`; it stands for one label.
     wildcard: HashMap<String, Host>,

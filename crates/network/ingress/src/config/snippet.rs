@@ -70,7 +70,16 @@ impl Snippets {
     pub fn add_server(&mut self, text: &str) -> Result<Vec<String>, Unsupported> {
         let mut block = Block::default();
         for directive in &syntax::parse(text).ok_or(Unsupported::Syntax)? {
-            self.add(directive, &mut block)?;
+            let words = directive.words();
+            match words[..] {
+                // Each location of ingress-nginx sets headers itself, and so inherits none.
+                [name @ ("proxy_set_header" | "grpc_set_header"), _, _] if directive.block.is_none() => {
+                    if !directives::is_default(&words) {
+                        self.notes.ineffective(name);
+                    }
+                }
+                _ => self.add(directive, &mut block)?,
+            }
         }
 
         if block != Block::default() {

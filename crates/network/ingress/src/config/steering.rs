@@ -75,9 +75,12 @@ struct Steering<'a, 'r> {
 
 impl Steering<'_, '_> {
     fn follow(&mut self) -> Action {
-        if let Some(server) = self.server.filter(|server| self.is_for(server))
-            && let Err(Stop::Reply(reply)) = self.run.steps(&server.snippet.block)
-        {
+        let outcome = match self.server {
+            Some(server) if self.is_for(server) => self.run.steps(&server.snippet.block),
+            Some(server) => self.run.refusals(&server.snippet.block),
+            None => Ok(()),
+        };
+        if let Err(Stop::Reply(reply)) = outcome {
             return self.reply_of_server(reply);
         }
 

@@ -22,6 +22,8 @@ use crate::config::routes::{HostSnippet, Path, PathType, Redirect, Routes, Rule}
 use crate::config::settings::Settings;
 use crate::{CLASS, CONTROLLER};
 
+/// The reason of the one [`Warning`] that is no fault: a host waits for the cluster's wildcard.
+pub const CERTIFICATE_PENDING: &str = "CertificatePending";
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 const REGEX_CHARACTERS: [char; 11] = ['(', '[', '{', '.', '*', '+', '?', '|', '$', '^', '\\'];
@@ -146,8 +148,9 @@ pub fn make(
         regex_hosts,
         restricted_hosts,
     };
-    maker.table.certificates = Certificates::new(claims.clone(), settings.exclusive_hosts);
-    maker.table.certificates.cluster = settings.cluster_certificates.clone();
+    maker.table.certificates = Certificates::new(claims.clone(), settings.clone());
+    let withheld = settings.acme_hosts.keys().filter(|host| maker.table.certificates.is_withheld(host));
+    maker.table.routes.withheld = withheld.cloned().collect();
     maker.reserve_hosts();
 
     for ingress in &ingresses {
@@ -683,13 +686,20 @@ impl<O: Objects> Maker<'_, O> {
     fn add_certificates(&mut self, ingress: &Ingress, sections: &[IngressTLS]) {
         let namespace = namespace(ingress);
         let settings = self.settings;
-        let is_covered = |host: &str| settings.cluster_certificates.find(host).is_some();
-        let are_rules_covered = hosts(ingress).next().is_some() && hosts(ingress).all(is_covered);
+        self.report_withheld(ingress);
+        let of_rules = Vec::from_iter(hosts(ingress).map(str::to_owned));
 
         for tls in sections {
             let hosts = tls.hosts.clone().unwrap_or_default();
-            let needs_no_secret =
-                if hosts.is_empty() { are_rules_covered } else { hosts.iter().all(|host| is_covered(host)) };
+            let meant = if hosts.is_empty() { &of_rules } else { &hosts };
+            let may_share =
+                !meant.is_empty() && !meant.iter().any(|host| self.table.routes.withheld.contains(host));
+            let mut uncovered =
+                meant.iter().filter(|host| settings.cluster_certificates.find(host).is_none());
+            let needs_no_secret = may_share && uncovered.clone().next().is_none();
+            let awaits_wildcard =
+                may_share && uncovered.all(|host| settings.wildcard_domain_of(host).is_some());
+
             let Some(secret) = tls.secret_name.as_deref().filter(|s| !s.is_empty()) else {
                 self.report_default_certificate(ingress);
                 continue;
@@ -704,12 +714,32 @@ impl<O: Objects> Maker<'_, O> {
             match read {
                 Ok(certificate) => self.table.certificates.add(&hosts, certificate, namespace),
                 Err(CertificateError::NoSecret) if needs_no_secret => {}
+                Err(CertificateError::NoSecret) if awaits_wildcard => {
+                    let message = format!(
+                        "Waiting for a wildcard certificate in place of secret {name}: {}",
+                        CertificateError::NoSecret
+                    );
+                    self.warn(ingress, CERTIFICATE_PENDING, message);
+                }
                 Err(why) => {
                     let message = format!("Error obtaining TLS certificate from secret {name}: {why}");
                     self.warn(ingress, "InvalidTLS", message);
                     self.report_default_certificate(ingress);
                 }
             }
+        }
+    }
+
+    fn report_withheld(&mut self, ingress: &Ingress) {
+        let settings = self.settings;
+        for host in hosts(ingress) {
+            let is_withheld = self.table.routes.withheld.contains(host);
+            let Some(assignee) = settings.acme_hosts.get(host).filter(|_| is_withheld) else { continue };
+            let message = format!(
+                "{host} does not get the cluster's certificate: the IngressClass's acme-hosts assigns it to namespace \
+                 {assignee}, which is not its owner"
+            );
+            self.warn(ingress, "CertificateRefused", message);
         }
     }
 

@@ -100,6 +100,13 @@ pub fn plan_tls(tables: &Tables, entry: &Entry, host: &str) -> Plan {
     }
 }
 
+/// Whether a request needs a connection of its own. Browsers reuse one for every host that its certificate names.
+pub fn is_misdirected(tables: &Tables, entry: &Entry, host: &str) -> bool {
+    entry.server_name.as_deref().is_some_and(|name| name != host)
+        && (tables.routes.load().withheld.contains(host)
+            || !matches!(plan_tls(tables, entry, host), Plan::Requests(_)))
+}
+
 /// `usual`, asking for a certificate.
 pub fn asking(usual: &ServerConfig, hints: &Hints) -> io::Result<Arc<ServerConfig>> {
     let mut config = ServerConfig::builder_with_provider(usual.crypto_provider().clone())

@@ -16,7 +16,7 @@ use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use tokio::sync::Notify;
 
-use self::answers::{Problem, answer, no_content, not_found, redirect, reply};
+use self::answers::{Problem, answer, misdirected, no_content, not_found, redirect, reply};
 use self::forward::{Sending, note_outcome, outgoing};
 use crate::config::cors::is_preflight;
 use crate::config::entry::Entry;
@@ -31,6 +31,7 @@ use crate::config::steering::{Action, Course, steer};
 use crate::config::template::{Arrival, Variables};
 use crate::confined::access_log::Line;
 use crate::confined::download::Body;
+use crate::confined::handshake::is_misdirected;
 use crate::confined::health::SilentEndpoints;
 use crate::confined::pool::Pool;
 use crate::watch::challenges::Challenges;
@@ -142,6 +143,9 @@ impl Proxy {
         }
         if let Some(text) = self.tables.challenges.answer(path) {
             return Response::new(Body::of(text));
+        }
+        if is_misdirected(&self.tables, entry, name) {
+            return misdirected();
         }
         let routes = self.tables.routes.load();
         let table = self.tables.rules.load();

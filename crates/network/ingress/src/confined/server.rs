@@ -178,6 +178,7 @@ async fn open(
             let asking = hints.as_ref().map(|hints| handshake::asking(tls.config(), hints)).transpose()?;
             let stream = finish(stream, asking.unwrap_or_else(|| tls.config().clone())).await??;
             let chain = || stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+            entry.server_name = (!host.is_empty()).then(|| host.as_str().into());
             entry.presented = hints.map(|_| Arc::new(Presented::new(host, chain())));
             return Ok(Some(Box::new(stream)));
         }

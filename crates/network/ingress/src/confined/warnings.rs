@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use client::{EventRecorder, reference};
+use client::{EventRecorder, EventType, reference};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
-use crate::config::table::{Warning, key};
+use crate::config::table::{CERTIFICATE_PENDING, Warning, key};
 
 /// Events expire after an hour.
 const REPEAT: Duration = Duration::from_secs(30 * 60);
@@ -43,7 +43,12 @@ impl Reporter {
                     reason = warning.reason,
                     "the Ingress is not served as written; its events have the details"
                 );
-                self.events.warning(&reference(*ingress), warning.reason, &warning.message);
+                let kind = if warning.reason == CERTIFICATE_PENDING {
+                    EventType::Normal
+                } else {
+                    EventType::Warning
+                };
+                self.events.event(&reference(*ingress), kind, warning.reason, &warning.message);
                 Instant::now()
             });
             self.reported.insert(id, at);

@@ -5,6 +5,7 @@ use crate::HttpsOverview;
 use crate::config::certificates::{Choice, ISSUED, hash};
 use crate::config::cluster_certificates::{ClusterCertificates, LABEL};
 use crate::config::gateway::attach::{Input, attach};
+use crate::config::private_names::PrivateNames;
 
 /// A TLS Secret `namespace/name`, whose certificate has that key as its subject.
 fn tls_secret(key: &str, names: &[&str]) -> Secret {
@@ -22,7 +23,7 @@ fn labelled(mut secret: Secret) -> Secret {
 
 /// A cluster with a wildcard for `w.test`, and a default certificate for `*.d.test` if `default` is `admin/default`.
 fn cluster(default: &str) -> Api {
-    let mut automatic = tls_secret("ns/automatic", &["a.w.test", "a.d.test"]);
+    let mut automatic = tls_secret("ns/automatic", &["a.w.test", "private.w.test", "a.d.test"]);
     let issued = hash(&automatic.data.as_ref().unwrap()["tls.crt"].0);
     automatic.metadata.annotations = Some([(ISSUED.to_owned(), issued)].into());
     let mut broken = tls_secret("admin/broken", &["a.test"]);
@@ -43,7 +44,8 @@ fn cluster(default: &str) -> Api {
     }
 
     api.serve("one", Value::Null, &[]);
-    let class = json!({"metadata": {"annotations": {"ingress.isopod.local/default-certificate": default}}});
+    let class = json!({"metadata": {"annotations": {"ingress.isopod.local/default-certificate": default,
+        "ingress.isopod.local/wildcard-domains": "w.test", "ingress.isopod.local/private-domains": "private.w.test"}}});
     api.settings = Settings::of([&serde_json::from_value::<IngressClass>(class).unwrap()]);
     api.settings.cluster_certificates = ClusterCertificates::read(&api.settings, api.secrets.values());
     api
@@ -72,7 +74,9 @@ fn a_host_without_a_fit_certificate_of_its_own_gets_the_clusters() {
         ("a.w.test", "automatic", "kube-system/wildcard", ""),
         ("a.d.test", "automatic", "ns/automatic", ""),
         ("a.d.test", "missing", "admin/default", ""),
-        ("a.b.w.test", "missing", "", "InvalidTLS"),
+        ("private.w.test", "automatic", "ns/automatic", ""),
+        ("a.b.w.test", "missing", "", "CertificatePending"),
+        ("a.private.w.test", "missing", "", "InvalidTLS"),
         ("a.x.test", "missing", "", "InvalidTLS"),
     ] {
         for exclusive in [false, true] {
@@ -91,6 +95,60 @@ fn a_strangers_certificate_does_not_displace_the_clusters() {
 }
 
 #[test]
+fn an_assigned_host_gets_the_clusters_certificate_only_while_the_assignee_owns_it() {
+    let mut api = cluster("admin/default");
+    for (host, assignee, want, warnings) in [
+        ("a.w.test", "ns", "kube-system/wildcard", ""),
+        ("a.w.test", "other", "", "CertificateRefused InvalidTLS"),
+        ("a.d.test", "other", "", "CertificateRefused InvalidTLS"),
+    ] {
+        api.settings.acme_hosts = [(host.to_owned(), assignee.to_owned())].into();
+        let table = make(&[site(host, "missing")], &api, false);
+        assert_eq!([served(&table, host), reasons(&table)], [want, warnings], "{host} {assignee}");
+        assert_eq!(table.certificates.default_for(Some(host)).is_none(), want.is_empty());
+    }
+}
+
+#[test]
+fn a_private_domain_within_a_wildcard_domain_gets_certificates_of_its_own() {
+    let settings = cluster("admin/default").settings;
+    let private_names = PrivateNames::new(&settings, None, None);
+    let overview = HttpsOverview {
+        private_names,
+        cluster_certificates: settings.cluster_certificates,
+        private_ca: None,
+    };
+    assert_eq!(["a.w.test", "private.w.test"].map(|host| overview.covers(host, 0)), [true, false]);
+}
+
+#[tokio::test]
+async fn a_wildcards_connection_is_not_reused_for_a_host_that_needs_its_own() {
+    let (running, mut api) = with_backend().await;
+    let ca = Holder::new("ca", &[], None);
+    let mut wildcard = labelled(Holder::new("w", &["*.w.test"], Some(&ca)).secret());
+    wildcard.metadata.namespace = Some("kube-system".to_owned());
+    api.settings.cluster_certificates = ClusterCertificates::read(&api.settings, [&wildcard]);
+    api.settings.acme_hosts = [("assigned.w.test".to_owned(), "other".to_owned())].into();
+
+    let mut passed = site("passed.w.test", "");
+    passed.metadata.annotations = Some([(format!("{NGINX}/ssl-passthrough"), "true".to_owned())].into());
+    running.apply(vec![site("b.w.test", ""), site("assigned.w.test", ""), passed], &api);
+
+    let mut routes = RuleTable::default();
+    let conditions = Conditions { path: Path::prefix("/"), method: None, headers: vec![], query: vec![] };
+    let rule = Rule { conditions, action: Arc::default(), excluded: Arc::default() };
+    routes.shared.add(Layer::Passthrough, running.https.port(), "route.w.test", rule);
+    running.tables.rules.store(Arc::new(routes));
+
+    for (host, want) in
+        [("b.w.test", "200"), ("passed.w.test", "421"), ("route.w.test", "421"), ("assigned.w.test", "421")]
+    {
+        let response = running.send_securely(&ca, "a.w.test", None, &get(host, "/", "")).await;
+        assert_eq!(status(&response), want, "{host}");
+    }
+}
+
+#[test]
 fn an_expired_certificate_gives_way_to_one_that_is_valid() {
     let mut params = rcgen::CertificateParams::new(["a.w.test".to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(2000, 1, 1);
@@ -104,7 +162,7 @@ fn an_expired_certificate_gives_way_to_one_that_is_valid() {
     let expires = params.not_after.unix_timestamp();
     assert!(matches!(certificates.choose("a.w.test", expires - 1), Some(Choice::OfNamespace(_))));
     assert!(matches!(certificates.choose("a.w.test", expires + 1), Some(Choice::OfCluster(_))));
-    assert!(!certificates.cluster.covers("a.w.test", i64::MAX));
+    assert!(!api.settings.cluster_certificates.covers("a.w.test", i64::MAX));
 }
 
 #[test]
@@ -116,7 +174,7 @@ fn an_unusable_default_certificate_is_reported_to_the_ingresses_that_need_it() {
         let table = make(&[site("a.test", "")], &api, false);
         assert_eq!(reasons(&table), "InvalidDefaultCertificate");
         assert!(table.warnings.iter().all(|warning| warning.message.contains(cause)), "{default}");
-        assert!(table.certificates.cluster.default_certificate().is_none());
+        assert!(table.certificates.default_for(None).is_none());
         assert_eq!(reasons(&make(&[site("a.w.test", "own")], &api, false)), "");
     }
 }
@@ -127,6 +185,7 @@ fn a_listener_for_a_covered_host_needs_no_secret() {
     for (hostname, references, is_resolved) in [
         ("*.w.test", json!([{"name": "missing"}]), true),
         ("a.w.test", json!([]), true),
+        ("", json!([{"name": "missing"}]), true),
         ("a.test", json!([{"name": "missing"}]), false),
         ("a.test", json!([]), false),
     ] {

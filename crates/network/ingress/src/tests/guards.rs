@@ -327,8 +327,9 @@ async fn requests_beyond_a_backends_stream_limit_get_another_connection() {
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             // The request's body is the response's, so neither ends.
-            let echo =
-                service_fn(async |r: Request<Incoming>| Ok::<_, Infallible>(Response::new(r.into_body())));
+            let echo = service_fn(|r: Request<Incoming>| {
+                std::future::ready(Ok::<_, Infallible>(Response::new(r.into_body())))
+            });
             let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             tokio::spawn(builder.max_concurrent_streams(1).serve_connection(TokioIo::new(stream), echo));
         }

@@ -84,8 +84,9 @@ async fn a_snippet_that_cannot_be_followed_in_full_closes_its_ingress_and_says_w
         ),
         (with("b", "if ($a) { return 403; }"), "`if ($a)`, but the proxy has no variable $a"),
         (with("b", "sub_filter secret '';"), "may restrict access"),
-        (with("b", "proxy_set_header Upgrade '';"), "`proxy_set_header Upgrade"),
-        (with("b", "proxy_set_header Content-Length 1;"), "`proxy_set_header Content-Length"),
+        (with("b", "location /a { proxy_set_header Upgrade ''; }"), "`proxy_set_header Upgrade"),
+        (with("b", "more_set_input_headers 'Content-Length: 1';"), "`more_set_input_headers Content-Length"),
+        (with("b", "location /a { access_log off; }"), "nginx answers 404"),
         (with("b", "proxy_cookie_flags a secure;"), "`proxy_cookie_flags"),
         (with("b", "location /a { expires 1d; }"), "nginx answers 404"),
         (with("b", "try_files $uri =404;"), "`try_files"),
@@ -124,7 +125,7 @@ async fn a_directive_that_is_not_followed_is_reported_unless_the_proxy_behaves_s
             "in part (sub_filter, sub_filter_once)",
         ),
         ("proxy_set_header Connection close;", "in part (proxy_set_header)"),
-        ("proxy_set_header X-Real-IP '';", "in part (the removal of x-real-ip)"),
+        ("more_clear_input_headers X-Real-IP;", "in part (the removal of x-real-ip)"),
         ("client_max_body_size 1;", "that proxy-body-size overrides"),
     ] {
         for kind in ["server-snippet", "configuration-snippet"] {
@@ -208,9 +209,11 @@ async fn a_server_snippet_diverts_no_request_of_another_namespace_or_of_a_certif
         ("/own/x", "302 /moved"),
         ("/own?a=1", "403"),
         ("/theirs/x", "200 other /theirs/x"),
-        ("/theirs/y?a=1", "200 other /theirs/y?a=1"),
+        ("/theirs/y", "200 other /theirs/y"),
         // Its rule may count on a restriction of the whole host.
         ("/theirs/z", "403"),
+        ("/theirs/y?a=1", "403"),
+        ("/theirs/x?a=1", "403"),
         ("/.well-known/a", "301 /moved"),
         ("/.well-known/acme-challenge/token", "200 one /.well-known/acme-challenge/token"),
     ] {
@@ -247,4 +250,36 @@ async fn rewrite_target_follows_a_snippets_rewrite_unless_that_is_final() {
     ] {
         assert_eq!(outcome(&running.get("a.test", path, "").await), want, "{path}");
     }
+}
+
+#[tokio::test]
+async fn a_location_that_only_repeats_what_the_proxy_does_changes_nothing() {
+    let (running, api) = with_backend().await;
+    let snippet = r#"
+        location / { proxy_http_version 1.1; proxy_set_header Upgrade $http_upgrade;
+            proxy_set_header Connection "upgrade"; proxy_set_header Host $host; }
+        location ^~ /secret/ws { proxy_buffering off; } location ~ ^/secret { return 403; }
+        location /empty { } location /file { proxy_buffering off; try_files $uri =404; }"#;
+
+    for kind in ["server-snippet", "configuration-snippet"] {
+        assert_eq!(running.annotate(&api, &[(kind, snippet)]), "");
+        for (path, want) in [("/ws", "200"), ("/secret/ws", "403"), ("/empty", "404"), ("/file", "404")] {
+            assert_eq!(status(&running.get("a.test", path, "").await), want, "{kind} {path}");
+        }
+
+        let patient = [(kind, "location / { proxy_read_timeout 1d; }")];
+        assert_eq!(running.annotate(&api, &patient), "UnsupportedAnnotation");
+        assert_eq!(status(&running.get("a.test", "/", "").await), "200");
+    }
+}
+
+#[tokio::test]
+async fn a_server_snippet_sets_no_request_header_and_says_so() {
+    let (running, api) = with_backend().await;
+    assert_eq!(running.annotate(&api, &[("server-snippet", "proxy_set_header Host $host;")]), "");
+
+    let forgotten = [("server-snippet", "proxy_set_header Authorization old;")];
+    assert_eq!(running.annotate(&api, &forgotten), "UnsupportedAnnotation");
+    let response = running.get("a.test", "/", "").await;
+    assert_eq!((status(&response), header(body(&response), "authorization").as_str()), ("200", ""));
 }

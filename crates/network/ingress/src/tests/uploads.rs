@@ -30,7 +30,9 @@ async fn a_chunked_upload_arrives_whole_with_its_length() {
 async fn streams_are_answered_before_they_end() {
     let (running, mut api) = with_backend().await;
     let duplex = listen(async |stream| {
-        let echo = service_fn(async |r: Request<Incoming>| Ok::<_, Infallible>(Response::new(r.into_body())));
+        let echo = service_fn(|r: Request<Incoming>| {
+            std::future::ready(Ok::<_, Infallible>(Response::new(r.into_body())))
+        });
         let _ = Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), echo).await;
     });
     api.serve("one", Value::Null, &[duplex.await]);

@@ -442,12 +442,11 @@ fn listener_certificates(
     let invalid = |message: String| ("InvalidCertificateRef", message);
     let cluster = &input.settings.cluster_certificates;
     let hostname = listener.hostname.as_deref().filter(|host| !host.is_empty());
-    let is_covered = hostname.is_some_and(|host| cluster.find(host).is_some());
+    let is_covered = hostname.map_or(!cluster.is_empty(), |host| cluster.find(host).is_some());
 
     let tls = listener.tls.as_ref();
     let references = tls.map(|tls| tls.certificate_refs.as_slice()).unwrap_or_default();
-    let needs_none =
-        is_covered || cluster.default_certificate().is_some() || hostname.is_none() && !cluster.is_empty();
+    let needs_none = is_covered || cluster.default_certificate().is_some();
     let mode = tls.and_then(|tls| tls.mode.as_deref()).unwrap_or("Terminate");
     if mode != "Terminate" || references.is_empty() && !needs_none {
         return Err(invalid("TLS is ended here, which takes a certificate".into()));

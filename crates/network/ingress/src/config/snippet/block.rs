@@ -154,6 +154,14 @@ impl Step {
     }
 }
 
+/// Whether the name of a directive, at any depth, has this start.
+fn has_directive(content: &[Directive], start: &str) -> bool {
+    content.iter().any(|directive| {
+        directive.words().first().is_some_and(|name| name.starts_with(start))
+            || directive.block.as_deref().is_some_and(|inner| has_directive(inner, start))
+    })
+}
+
 fn is_url(text: &str) -> bool {
     ["http://", "https://", "$scheme"].iter().any(|start| text.starts_with(start))
 }
@@ -201,10 +209,18 @@ impl Block {
             (["location", ..], Some(content)) => {
                 let place = Place::read(&words).ok_or_else(unsupported)?;
                 let location = Location { place, block: Block::read(content, notes)? };
-                if !location.block.headers.is_empty()
+                let is_idle = location.block == Block::default();
+                // It is meant for the backend. Left out, it cannot hide another location's refusal either.
+                if is_idle && has_directive(content, "proxy_") && !has_directive(content, "try_files") {
+                    return Ok(());
+                }
+
+                // Any other may be there to hide the backend, or be a mistake. An empty one can only mean 404.
+                let is_unclear = is_idle && !content.is_empty() && !has_directive(content, "try_files");
+                let only_sets_headers = !location.block.headers.is_empty()
                     && location.block.steps.is_empty()
-                    && !location.lets_through()
-                {
+                    && !location.lets_through();
+                if is_unclear || only_sets_headers {
                     return Err(Unsupported::WithoutBackend(words.join(" ")));
                 }
                 self.locations.push(location);

@@ -23,11 +23,14 @@ const TUNING: &[&str] = &[
     "limit_req_status",
     "log_not_found",
     "proxy_busy_buffers_size",
+    "proxy_connect_timeout",
     "proxy_http_version",
     "proxy_ignore_client_abort",
     "proxy_ignore_headers",
     "proxy_max_temp_file_size",
     "proxy_no_cache",
+    "proxy_read_timeout",
+    "proxy_send_timeout",
     "proxy_socket_keepalive",
     "proxy_ssl_name",
     "proxy_ssl_server_name",
@@ -104,7 +107,7 @@ pub enum Unsupported {
     )]
     Other(String),
     #[error(
-        "has `{0:.80}`, which sets headers but has no backend, so that nginx answers 404: use `if ($uri ~ …)`"
+        "has `{0:.80}`, which has no backend, so that nginx answers 404: add `return 404`, or use `if ($uri ~ …)`"
     )]
     WithoutBackend(String),
     #[error("has `deny` for a range after `allow`: put the denied ranges first")]
@@ -155,6 +158,10 @@ pub(super) fn is_default(words: &[&str]) -> bool {
             (name.to_ascii_lowercase().as_str(), value.to_ascii_lowercase().as_str()),
             ("upgrade", "$http_upgrade" | "websocket")
                 | ("connection", "upgrade" | "$connection_upgrade" | "$http_connection" | "keep-alive" | "")
+                | ("host" | "x-forwarded-host", "$host" | "$http_host")
+                | ("x-real-ip" | "x-forwarded-for", "$remote_addr")
+                | ("x-forwarded-for", "$proxy_add_x_forwarded_for")
+                | ("x-forwarded-proto", "$scheme")
         ),
         _ => false,
     }

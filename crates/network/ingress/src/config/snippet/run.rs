@@ -91,6 +91,18 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
+    /// Follows only the block's errors, for a request that it may neither rewrite nor redirect.
+    pub fn refusals(&self, block: &Block) -> Result<(), Stop> {
+        let request = self.variables();
+        block.steps.iter().try_for_each(|step| match step {
+            Step::Return(status, text) if status.as_u16() >= 400 => {
+                Err(self.reply(*status, text.render_with(&request, None)))
+            }
+            Step::If(condition, inner) if condition.holds_in_any_reading(&request) => self.refusals(inner),
+            _ => Ok(()),
+        })
+    }
+
     fn rewrite(&mut self, target: &Template, flag: Flag) -> Result<(), Stop> {
         let target = target.render_target(&self.variables(), self.groups.as_ref());
         if let Flag::Redirect(status) = flag {

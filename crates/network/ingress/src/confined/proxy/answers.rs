@@ -138,3 +138,8 @@ impl Problem {
         response
     }
 }
+
+/// Makes a browser open a connection for the request's host.
+pub fn misdirected() -> Response<Body> {
+    answer(StatusCode::MISDIRECTED_REQUEST, "the connection is for another host")
+}

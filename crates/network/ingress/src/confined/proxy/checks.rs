@@ -8,7 +8,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Either, Full};
 use tokio::time::timeout;
 
-use super::answers::{Problem, answer, redirect, reply};
+use super::answers::{Problem, answer, misdirected, redirect, reply};
 use super::forward::Sending;
 use super::{Proxy, Seen};
 use crate::config::access::{Access, Refusal};
@@ -73,8 +73,7 @@ impl Proxy {
             .as_deref()
             .filter(|presented| presented.host.is_empty() || presented.host == seen.host_name());
         if presented.is_none() && seen.entry.encrypted {
-            // Browsers then open a connection for this host, on which they are asked.
-            return Err(answer(StatusCode::MISDIRECTED_REQUEST, "the connection is for another host").into());
+            return Err(misdirected().into());
         }
         check.check(presented).map_err(|why| {
             Box::new(match (&why, &check.error_page) {

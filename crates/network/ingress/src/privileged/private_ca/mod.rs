@@ -211,7 +211,7 @@ impl Issuer {
         let mut all = plan::certificates(ingresses, &recorded, settings, &overview.private_names, &cluster);
 
         let is_new = |wanted: &Wanted<'_>| self.secrets.get(wanted.namespace, wanted.secret).is_none();
-        let is_covered = |host: &&str| overview.cluster_certificates.covers(host, now);
+        let is_covered = |host: &&str| overview.covers(host, now);
         all.retain(|wanted| !(is_new(wanted) && wanted.listed.iter().all(is_covered)));
         // Renewals first, so that new Secrets cannot push them beyond the limit.
         all.sort_by_cached_key(|wanted| (wanted.namespace, is_new(wanted)));

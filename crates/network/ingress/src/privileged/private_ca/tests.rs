@@ -185,6 +185,28 @@ fn acme_keeps_its_hosts_its_wildcard_domains_and_the_domain_test() {
 }
 
 #[test]
+fn a_private_acme_server_keeps_the_reserved_domains_unless_the_ca_is_given_them() {
+    for (annotations, held, is_private) in [
+        ("", "held.internal", false),
+        ("", "held.example.com", true),
+        ("", "held.test", true),
+        ("reserved-domains=true", "held.internal", true),
+    ] {
+        let acme_hosts = Some([held.to_owned()].into());
+        let names = PrivateNames::new(&settings(annotations), Some(&secret_of_first_use()), acme_hosts);
+        let published: PrivateNames = serde_json::from_value(json!(names)).unwrap();
+        assert_eq!([names.contains("new.lan"), published.is_reserved("new.lan")], [is_private; 2], "{held}");
+    }
+}
+
+#[test]
+fn the_advice_for_a_public_domain_begins_with_wildcards() {
+    let advice = HttpsOverview::default().advice("photos.example.com", NOW).unwrap();
+    let ways = ["wildcard-domains", "https.md", "--acme-email", "private-ca"];
+    assert!(ways.map(|way| advice.find(way).unwrap()).is_sorted(), "{advice}");
+}
+
+#[test]
 fn a_list_with_anything_but_domains_is_reported_and_makes_no_ca() {
     for list in ["*", ".", "lan, https://nas.lan", "192.0.2.1", "a..lan"] {
         let annotation = format!("private-domains={list}");

@@ -8,6 +8,7 @@ mod journal;
 mod plan;
 
 use std::collections::{BTreeMap, HashMap};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,6 +48,13 @@ const TRIAL_EVERY_SECONDS: i64 = 24 * 3600;
 /// A longer wait for the rate limits is a problem.
 const TOLERATED_DELAY_SECONDS: i64 = 5 * 60;
 
+/// The ACME directories of the other servers, by the servers' names.
+pub type Directories = BTreeMap<String, String>;
+/// A read of the [`Directories`] that is under way.
+pub type Reading = Pin<Box<dyn Future<Output = Result<Directories>> + Send>>;
+/// Reads the [`Directories`].
+pub type ReadDirectories = Arc<dyn Fn() -> Reading + Send + Sync>;
+
 /// Returns once there is a wildcard domain or a record to remove. Until then, it only watches the IngressClasses.
 pub async fn until_needed(client: &Client) {
     let changed = Arc::new(Notify::new());
@@ -73,6 +81,7 @@ fn has_invalid_domains(settings: &Settings) -> bool {
 /// Runs until `shutdown`, once for a cluster. After each look at the domains, `report` gets all current failures.
 pub async fn run(
     config: Config,
+    other_directories: ReadDirectories,
     client: Client,
     report: impl Fn(Vec<String>) + Send + Sync + 'static,
     shutdown: CancellationToken,
@@ -80,6 +89,8 @@ pub async fn run(
     let changed = Arc::new(Notify::new());
     let mut issuer = Issuer {
         dns: config.dns.clone(),
+        directory: config.directory.clone(),
+        other_directories,
         issuance: Issuance::new(config, client.clone(), LEDGER),
         journal: Journal(client.clone()),
         report: Box::new(report),
@@ -119,6 +130,8 @@ pub async fn run(
 
 struct Issuer {
     dns: dns_challenge::Config,
+    directory: String,
+    other_directories: ReadDirectories,
     issuance: Issuance,
     journal: Journal,
     report: Box<dyn Fn(Vec<String>) + Send + Sync>,
@@ -207,6 +220,11 @@ impl Issuer {
             problems.push(message);
         }
 
+        let disagreement = match (self.other_directories)().await {
+            Ok(others) => plan::disagreement(&self.directory, &others),
+            Err(error) => Some(format!("read the other servers' ACME directories: {error:#}")),
+        };
+
         let mut next = i64::MAX;
         let mut all_due = vec![];
         for wildcard in &plan.wildcards {
@@ -245,6 +263,7 @@ impl Issuer {
                 Ok(solver) => self.try_credentials(solver, &wildcard.listed_domain, &at_setting).await,
                 Err(error) => Some(format!("{error:#}")),
             };
+            let obstacle = obstacle.or_else(|| disagreement.clone());
             if let Some(why) = obstacle.as_ref().or(self.state.failed_orders.get(&wildcard.domain)) {
                 let message = format!("No new certificate for *.{}: {why}", wildcard.domain);
                 self.events.tell_objects_once(&audience, EventType::Warning, "CertificateFailed", &message);

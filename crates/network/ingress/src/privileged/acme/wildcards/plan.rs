@@ -1,7 +1,8 @@
 //! Which wildcard certificates the cluster needs. Pure.
 //!
 //! Each of the administrator's domains has one, whatever the sites are. A wildcard covers a single label, so a deeper
-//! host needs another one for its subdomain. Any namespace can name such hosts, so those are limited.
+//! host needs another one for its subdomain. Any namespace can name such hosts, so those are limited. They must also ask
+//! for TLS: by RFC 4592, the challenge's record hides the subdomain from a wildcard address record above it.
 
 use std::collections::BTreeMap;
 
@@ -26,6 +27,8 @@ const SUBDOMAINS_MAX: usize = 50;
 pub struct Site {
     reference: ObjectReference,
     hosts: Vec<String>,
+    /// Those of them that do not ask for TLS.
+    plain_hosts: Vec<String>,
 }
 
 /// A certificate in `kube-system`.
@@ -87,7 +90,11 @@ pub fn sites(ingresses: &[Ingress], gateways: &Input, is_provided: impl Fn(&str,
 
         if !listeners.is_empty() {
             let hosts = listeners.iter().filter_map(|listener| listener.hostname.clone()).collect();
-            sites.push(Site { reference: gateway_reference("Gateway", &gateway.metadata), hosts });
+            sites.push(Site {
+                reference: gateway_reference("Gateway", &gateway.metadata),
+                hosts,
+                plain_hosts: vec![],
+            });
             in_need.push(gateway);
         }
     }
@@ -96,7 +103,7 @@ pub fn sites(ingresses: &[Ingress], gateways: &Input, is_provided: impl Fn(&str,
         let mut parents = route.spec.parent_refs.iter();
         if parents.any(|parent| in_need.iter().any(|gateway| parent.is(gateway, route))) {
             let reference = gateway_reference(route.spec.kind.name(), &route.metadata);
-            sites.push(Site { reference, hosts: route.spec.hostnames.clone() });
+            sites.push(Site { reference, hosts: route.spec.hostnames.clone(), plain_hosts: vec![] });
         }
     }
     sites
@@ -106,14 +113,17 @@ fn of_ingress(ingress: &Ingress, is_provided: impl Fn(&str, &str) -> bool) -> Si
     let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
     let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
     let mut hosts = Vec::from_iter(rules.filter_map(|rule| rule.host.clone()));
+    let mut plain_hosts = hosts.clone();
 
     for tls in ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten()) {
+        let listed = tls.hosts.as_deref().unwrap_or_default();
+        let is_left_out = |host: &String| !listed.is_empty() && !has_name(listed, host);
+        plain_hosts.retain(is_left_out);
         if tls.secret_name.as_deref().is_some_and(|secret| is_provided(namespace, secret)) {
-            let listed = tls.hosts.as_deref().unwrap_or_default();
-            hosts.retain(|host| !listed.is_empty() && !has_name(listed, host));
+            hosts.retain(is_left_out);
         }
     }
-    Site { reference: reference(ingress), hosts }
+    Site { reference: reference(ingress), hosts, plain_hosts }
 }
 
 fn is_ours(gateway: &Gateway, all: &Input) -> bool {
@@ -153,6 +163,9 @@ pub fn plan(settings: &Settings, sites: &[Site], held: &BTreeMap<String, String>
         for host in &site.hosts {
             let Some(listed_domain) = settings.wildcard_domain_of(host) else { continue };
             let domain = covering_domain(host, listed_domain);
+            if domain != listed_domain && site.plain_hosts.contains(host) {
+                continue;
+            }
 
             if !all.contains_key(domain) && !held.contains_key(domain) {
                 if let Some(limit) = reached_limit(&requesters, namespace) {
@@ -178,6 +191,16 @@ pub fn plan(settings: &Settings, sites: &[Site], held: &BTreeMap<String, String>
     let mut wildcards = Vec::from_iter(all.into_values());
     wildcards.sort_by_key(|wildcard| (wildcard.requester.is_some(), !held.contains_key(&wildcard.domain)));
     Plan { wildcards, refusals }
+}
+
+/// Why nothing may be ordered from the directory `own`: any server can lead, and each would replace the certificates of
+/// the other's CA. `others` has the directories by server.
+pub fn disagreement(own: &str, others: &BTreeMap<String, String>) -> Option<String> {
+    let (server, theirs) = others.iter().find(|(_, theirs)| *theirs != own)?;
+    Some(format!(
+        "server {server} would order from {theirs}, but the leading server from {own}. Set the same --acme-directory \
+         on all servers"
+    ))
 }
 
 fn reached_limit(requesters: &[&str], namespace: &str) -> Option<String> {
@@ -222,23 +245,35 @@ mod tests {
     }
 
     #[test]
-    fn only_a_deeper_host_without_a_certificate_of_its_own_adds_a_wildcard() {
+    fn only_a_deeper_host_that_asks_for_tls_and_has_no_certificate_adds_a_wildcard() {
         let (unused, used) = ("*.example.com,example.com 0", "*.example.com,example.com 1");
         let deeper = "*.example.com,example.com 0; *.b.example.com 1";
         for (host, tls, want) in [
             ("example.com", json!([]), used),
             ("a.example.com", json!([{"secretName": "missing"}]), used),
             ("*.example.com", json!([]), used),
-            ("a.b.example.com", json!([]), deeper),
+            ("a.b.example.com", json!([]), unused),
+            ("a.b.example.com", json!([{"hosts": ["a.b.example.com"]}]), deeper),
             ("*.b.example.com", json!([{"secretName": "missing"}]), deeper),
-            ("a.b.example.com", json!([{"secretName": "own", "hosts": ["other.example.com"]}]), deeper),
+            ("a.b.example.com", json!([{"secretName": "own", "hosts": ["other.example.com"]}]), unused),
             ("a.b.example.com", json!([{"secretName": "own", "hosts": ["*.b.example.com"]}]), unused),
             ("a.b.example.com", json!([{"secretName": "own"}]), unused),
-            ("a.lan.example.com", json!([]), unused),
-            ("a.b.notexample.com", json!([]), unused),
+            ("a.lan.example.com", json!([{}]), unused),
+            ("a.b.notexample.com", json!([{}]), unused),
         ] {
             assert_eq!(show(&planned(&[ingress("ns", host, tls)], &Input::default(), &[])), want, "{host}");
         }
+    }
+
+    #[test]
+    fn nothing_is_ordered_while_a_server_has_another_directory() {
+        let others =
+            |second: &str| BTreeMap::from([("b".into(), "staging".into()), ("c".into(), second.into())]);
+        assert_eq!(disagreement("staging", &BTreeMap::new()), None);
+        assert_eq!(disagreement("staging", &others("staging")), None);
+
+        let message = disagreement("staging", &others("production")).unwrap();
+        assert!(message.starts_with("server c would order from production"), "{message}");
     }
 
     #[test]
@@ -273,7 +308,7 @@ mod tests {
     #[test]
     fn neither_many_hosts_nor_new_names_nor_many_namespaces_order_without_bound() {
         let deep = |namespace: &str, number: usize| {
-            ingress(namespace, &format!("a.{number}.example.com"), json!([]))
+            ingress(namespace, &format!("a.{number}.example.com"), json!([{}]))
         };
         let counts = |ingresses: &[Ingress], held: &[(String, &str)]| {
             let plan = planned(ingresses, &Input::default(), held);
