@@ -30,9 +30,11 @@ pub struct ExternalAuth {
 }
 
 impl ExternalAuth {
-    /// Removes what a client claims in the service's name.
+    /// Removes what a client claims in the service's name. Its credentials stay until the service has judged them.
     pub fn remove_forged(&self, request: &mut HeaderMap) {
-        remove_all_spellings(request, &self.response_headers);
+        for name in self.response_headers.iter().filter(|name| **name != header::AUTHORIZATION) {
+            remove_all_spellings(request, std::slice::from_ref(name));
+        }
     }
 
     /// Whether the backend gets this header from the service alone.
@@ -42,7 +44,7 @@ impl ExternalAuth {
 
     /// Removes the client's headers that the service has seen, but is to replace.
     pub fn remove_replaced(&self, request: &mut HeaderMap) {
-        for (_, name) in &self.renamed_headers {
+        for name in self.response_headers.iter().chain(self.renamed_headers.iter().map(|(_, name)| name)) {
             remove_all_spellings(request, std::slice::from_ref(name));
         }
     }

@@ -75,6 +75,17 @@ async fn only_a_success_of_the_authentication_service_lets_a_request_through() {
 }
 
 #[tokio::test]
+async fn a_service_that_replaces_the_credentials_sees_the_clients_but_the_backend_does_not() {
+    let (running, api, mut heads) = with_login().await;
+    running.annotate(&api, &[URL, ("auth-response-headers", "Authorization")]);
+
+    let response = running.get("a.test", "/", "Cookie: s=200\r\nAuthorization: Bearer own\r\n").await;
+    assert_eq!(outcome(&response), "200 one /");
+    assert!(!body(&response).contains("Bearer own"), "{response}");
+    assert_eq!(header(&heads.recv().await.unwrap(), "authorization"), "Bearer own");
+}
+
+#[tokio::test]
 async fn the_authentication_service_learns_of_the_request_and_the_backend_of_its_answer() {
     let (running, mut api, mut heads) = with_login().await;
     let map = json!({"data": {"X-Forwarded-Uri": "$request_uri"}});
