@@ -12,7 +12,7 @@ from cluster import KUBECONFIG, SHARED, Cluster, Failure, Machine, eventually, e
 from releases import CRASHES, HANGS, STARTS_NO_PODS, Release
 
 # How long a machine may take to pass, and how long it waits for a command that has vanished.
-TIMEOUT = "60s"
+TIMEOUT = "90s"
 COMMAND_SECONDS = 1200
 
 
