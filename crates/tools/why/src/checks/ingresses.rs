@@ -20,8 +20,8 @@ use crate::kinds::{
 };
 use crate::words::{count, list, span};
 
-const AUTOMATIC_HTTPS: &str = "Automatic HTTPS fills the Secret that spec.tls names: see --acme-email for public names, \
-    and isopod private-ca for private ones.";
+const AUTOMATIC_HTTPS: &str = "For automatic HTTPS, list the host in spec.tls and read docs/guides/https.md: see \
+    wildcard-domains for a domain that you own, --acme-email for public sites, and isopod private-ca for private names.";
 
 pub fn key(object: &Value) -> String {
     format!("{}/{}", object.namespace(), object.name())
