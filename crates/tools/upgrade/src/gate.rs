@@ -98,11 +98,20 @@ impl KnownProblems {
             ignored_causes: ignored_causes.to_vec(),
             ..KnownProblems::default()
         };
-        for Problem { step, affected } in problems(before) {
+        for problem @ Problem { step, affected } in problems(before) {
             known.keys.extend(affected.iter().chain([&step.object]).map(|object| key(object, step.cause)));
-            known.texts.push(step.text.clone());
+            known.texts.push(describe(problem));
         }
         known
+    }
+
+    /// Pods and a CronJob's runs come and go, so a problem of theirs is known if all else that it affects was broken.
+    fn contains(&self, Problem { step, affected }: &Problem) -> bool {
+        let is_known = |object: &Object| self.keys.contains(&key(object, step.cause));
+        let lasting = Vec::from_iter(affected.iter().filter(|object| object.kind != "Pod"));
+
+        is_known(&step.object)
+            || step.object.namespace.is_some() && !lasting.is_empty() && lasting.into_iter().all(is_known)
     }
 
     /// Succeeds if there is no other problem. One that comes of a restart passes, so none is final.
@@ -111,15 +120,14 @@ impl KnownProblems {
             // A newer release may merely be the first to report what expires.
             cause.ends_with("-expiring") || self.ignored_causes.iter().any(|ignored| ignored == cause)
         };
-        let steps = problems(now).map(|problem| &problem.step).filter(|step| {
-            !step.cause.is_some_and(is_excused) && !self.keys.contains(&key(&step.object, step.cause))
-        });
+        let new = problems(now)
+            .filter(|problem| !problem.step.cause.is_some_and(is_excused) && !self.contains(problem));
 
-        let mut lines = Vec::from_iter(steps.map(|step| match step.cause {
+        let mut lines = Vec::from_iter(new.map(|problem| match problem.step.cause {
             Some(cause) => {
-                format!("\n  {} If the release is not the reason, pass --ignore {cause}", step.text)
+                format!("\n  {} If the release is not the reason, pass --ignore {cause}", describe(problem))
             }
-            None => format!("\n  {}", step.text),
+            None => format!("\n  {}", describe(problem)),
         }));
         let unread = now.unread.iter().filter(|what| !self.unread.contains(what));
         lines.extend(unread.map(|what| format!("\n  Cannot read {what}.")));
@@ -137,6 +145,13 @@ impl KnownProblems {
 
 fn problems(overview: &Overview) -> impl Iterator<Item = &Problem> {
     overview.problems.iter().filter(|problem| problem.step.verdict > Verdict::Waiting)
+}
+
+fn describe(problem: &Problem) -> String {
+    match problem.affected.is_empty() {
+        true => problem.step.text.clone(),
+        false => format!("{} This affects {}.", problem.step.text, problem.affected_text()),
+    }
 }
 
 /// One outage of a workload passes through several causes, while each fault of a machine is news.
@@ -232,5 +247,30 @@ mod tests {
             assert_eq!(outcome(known.check(&Overview::new(vec![now.clone()], Vec::new()))), want, "{now:?}");
         }
         assert_eq!(outcome(known.check(&Overview::new(Vec::new(), vec!["pods".into()]))), "waits");
+    }
+
+    #[test]
+    fn a_workload_that_was_broken_stays_known_when_its_pods_are_replaced() {
+        let object = |id: &str| {
+            let (kind, name) = id.split_once('/').unwrap();
+            Object::new(kind, (kind != "Node").then_some("shop"), name)
+        };
+        let overview = |origin: &str, affected: &str| {
+            let step = Step::broken("crash", object(origin), "It exits.");
+            let affected = affected.split(' ').map(object).collect();
+            Overview::new(vec![Problem { step, affected }], Vec::new())
+        };
+        let known = KnownProblems::new(&overview("Job/nightly-1", "CronJob/nightly Pod/nightly-1-a"), &[]);
+        assert!(known.texts[0].contains("CronJob shop/nightly"), "{:?}", known.texts);
+
+        for (origin, affected, want) in [
+            ("Job/nightly-2", "CronJob/nightly Pod/nightly-2-a", "passes"),
+            ("Pod/nightly-2-a", "CronJob/nightly", "passes"),
+            ("Pod/nightly-2-a", "CronJob/nightly Deployment/web", "waits"),
+            ("Pod/alone", "Pod/alone", "waits"),
+            ("Node/a", "CronJob/nightly", "waits"),
+        ] {
+            assert_eq!(outcome(known.check(&overview(origin, affected))), want, "{origin} {affected}");
+        }
     }
 }

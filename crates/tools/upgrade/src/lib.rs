@@ -88,7 +88,7 @@ async fn upgrade(
         if !arguments.no_snapshot {
             let failure =
                 "nothing was changed, as no snapshot was saved. To do without one, pass --no-snapshot";
-            save_snapshot(session).await.context(failure)?;
+            save_snapshot(session, &plan).await.context(failure)?;
         }
         anyhow::Ok(Some((plan, known)))
     };
@@ -125,13 +125,15 @@ async fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
     answer.await?
 }
 
-async fn save_snapshot(session: &Session) -> Result<()> {
-    let call =
-        Call::start(session.api.kube(), &Request::CreateSnapshot { name: "before-upgrade".into() }).await?;
+/// Its name has the release that wrote it, as an earlier one may be unable to restore it.
+async fn save_snapshot(session: &Session, plan: &Plan) -> Result<()> {
+    let name = format!("before-upgrade-from-{}", plan.servers_version().unwrap_or("unknown"));
+    let call = Call::start(session.api.kube(), &Request::CreateSnapshot { name }).await?;
     let server = call.server().to_owned();
-    call.finish(|_, _| ControlFlow::Continue(())).await?;
+    let saved = call.finish(|_, _| ControlFlow::Continue(())).await?;
 
-    print_line!("saved the snapshot before-upgrade on {server}");
+    let path = saved["path"].as_str().context("the server does not name the file")?;
+    print_line!("saved a snapshot on {server}: {path}");
     Ok(())
 }
 

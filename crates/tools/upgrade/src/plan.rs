@@ -173,6 +173,13 @@ impl Plan {
         trials
     }
 
+    /// The latest version that a server runs now.
+    pub fn servers_version(&self) -> Option<&str> {
+        let servers = self.machines.iter().filter(|machine| machine.is_server());
+        let versions = servers.filter_map(|machine| machine.version.as_deref()?.split('+').next());
+        versions.max_by_key(|version| numbers(version))
+    }
+
     fn count_obstacles(&self) -> usize {
         self.obstacles.len() + self.machines.iter().map(|machine| machine.obstacles.len()).sum::<usize>()
     }

@@ -38,7 +38,7 @@ pub struct Rollout<'a> {
     members: Vec<String>,
     trials: Vec<Trial<'a>>,
     /// The machine whose trial has failed.
-    suspect: Option<&'a str>,
+    suspect: Option<String>,
     /// The machines whose installation has begun.
     installing: Vec<&'a str>,
 }
@@ -82,8 +82,11 @@ impl<'a> Rollout<'a> {
         for (machine, change, delay) in self.plan.trials() {
             print_line!("{}: trying {}", machine.name, change.to);
             let tried = self.try_one(machine, change, self.session.timeout + delay).await;
-            self.suspect = tried.is_err().then_some(&machine.name);
-            tried.with_context(|| format!("the trial has failed on {}", machine.name))?;
+            if let Err(error) = tried {
+                let ended = self.ended_trial(&machine.name).map(|(name, _)| name.to_owned());
+                let suspect = self.suspect.insert(ended.unwrap_or_else(|| machine.name.clone()));
+                return Err(error.context(format!("the trial has failed on {suspect}")));
+            }
             print_line!("{}: passed", machine.name);
         }
         if self.trials.is_empty() {
@@ -115,8 +118,10 @@ impl<'a> Rollout<'a> {
         let mut process: Option<(String, Instant)> = None;
 
         until(self.session.timeout, async || {
-            if stage == Stage::Trial {
-                self.check_earlier_trials(remote)?;
+            if stage == Stage::Trial
+                && let Some((_, reason)) = self.ended_trial(remote.name())
+            {
+                return Err(Setback::Failed(reason));
             }
             let status = remote.ask("status", &[]).await?;
             gate::process(&status, stage)?;
@@ -138,14 +143,11 @@ impl<'a> Rollout<'a> {
         .await
     }
 
-    /// Fails if a machine that had passed has since reported the end of its trial.
-    fn check_earlier_trials(&self, current: &Remote) -> Result<(), Setback> {
-        for Trial { remote, .. } in self.trials.iter().filter(|trial| trial.remote.name() != current.name()) {
-            if let Some(reason) = remote.last_status.lock().as_ref().and_then(gate::failure) {
-                return Err(Setback::Failed(format!("meanwhile, on {}, {reason}", remote.name())));
-            }
-        }
-        Ok(())
+    /// A machine that had passed before `current`, and has since reported the end of its trial, with the reason.
+    fn ended_trial(&self, current: &str) -> Option<(&str, String)> {
+        let mut earlier =
+            self.trials.iter().map(|trial| &trial.remote).filter(|remote| remote.name() != current);
+        earlier.find_map(|remote| Some((remote.name(), gate::failure(remote.last_status.lock().as_ref()?)?)))
     }
 
     async fn check_problems(&self) -> Result<(), Setback> {
@@ -226,7 +228,7 @@ impl<'a> Rollout<'a> {
                 Ok(status) => {
                     print_line!("{name}: back on {from}");
                     let log = gate::log(&status);
-                    if self.suspect == Some(name) && !text.contains(&log) {
+                    if self.suspect.as_deref() == Some(name) && !text.contains(&log) {
                         text.push_str(&log);
                     }
                 }

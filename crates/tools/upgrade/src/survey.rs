@@ -35,6 +35,16 @@ struct Candidate {
     node: Option<(Place, i32)>,
 }
 
+/// What a machine has, and the file that it gets.
+struct Inspection<'a> {
+    found: Answer,
+    format: Format,
+    package: &'a Package,
+    contents: Contents,
+    /// Another file that fits as well.
+    rival: Option<&'a Package>,
+}
+
 pub async fn run(session: &Session, packages: &[Package], arguments: &Arguments) -> Result<Plan> {
     let nodes: Vec<Node> = session.api.list_all().await.context("list the nodes")?;
     let members = session.members().await.context("list the servers")?;
@@ -51,10 +61,29 @@ pub async fn run(session: &Session, packages: &[Package], arguments: &Arguments)
         end_earlier_trials(session, &mut candidates, &on_trial, arguments.consent.dry_run).await;
     }
 
-    let checks = candidates.into_iter().map(async |Candidate { mut machine, node }| {
-        if node.is_some()
-            && machine.obstacles.is_empty()
-            && let Err(error) = check(session, &mut machine, packages).await
+    let inspections = candidates.into_iter().map(async |Candidate { mut machine, node }| {
+        let mut inspection = None;
+        if node.is_some() && machine.obstacles.is_empty() {
+            match inspect(session, &mut machine, packages).await {
+                Ok(found) => inspection = Some(found),
+                Err(error) => machine.obstacles.push(format!("{error:#}")),
+            }
+        }
+        (machine, inspection)
+    });
+    let inspected: Vec<_> = futures::stream::iter(inspections).buffered(MACHINES_AT_ONCE).collect().await;
+    for (machine, inspection) in &inspected {
+        if let Some(Inspection { package, rival: Some(rival), .. }) = inspection {
+            let (one, other, name) = (package.name(), rival.name(), &machine.name);
+            bail!("nothing was changed, as both {one} and {other} fit {name}. Name the files of one release");
+        }
+    }
+
+    // Sending takes long, and would be in vain.
+    let is_obstructed = inspected.iter().any(|(machine, _)| !machine.obstacles.is_empty());
+    let checks = inspected.into_iter().map(async |(mut machine, inspection)| {
+        if let Some(inspection) = inspection.filter(|_| !is_obstructed)
+            && let Err(error) = check(session, &mut machine, inspection).await
         {
             machine.obstacles.push(format!("{error:#}"));
         }
@@ -194,17 +223,36 @@ async fn end_earlier_trials(
     }
 }
 
-/// Adds the change and the obstacles to a machine. An error is an obstacle that prevents further checks.
-async fn check(session: &Session, machine: &mut Machine, packages: &[Package]) -> Result<()> {
+/// The checks that need no file on the machine. An error is an obstacle that prevents further checks.
+async fn inspect<'a>(
+    session: &Session,
+    machine: &mut Machine,
+    packages: &'a [Package],
+) -> Result<Inspection<'a>> {
     let remote = session.remote(&machine.name)?;
     let found = until(session.timeout, async || remote.run("inspect", &[], None).await).await?;
     machine.obstacles.extend(found.all("obstacle").map(str::to_owned));
     machine.role = if found.require("unit")? == "isopod.service" { Role::Server } else { Role::Agent };
-    let from = release(&found, "installed")?;
 
     let format = if found.require("format")? == Format::Deb.name() { Format::Deb } else { Format::Tarball };
-    let (package, contents) = choose(session, &remote, format, packages).await?;
+    let mut fitting = fitting_files(session, &remote, format, packages).await?.into_iter();
+    let architecture = &remote.place.architecture;
+    let (package, contents) = fitting.next().with_context(|| match format {
+        Format::Deb => format!("it has the Debian package, and so needs isopod_VERSION_{architecture}.deb"),
+        Format::Tarball => {
+            format!("it has no Debian package, and so needs isopod-VERSION-linux-{architecture}.tar.gz")
+        }
+    })?;
+
     check_space(&found, package, &contents)?;
+    Ok(Inspection { found, format, package, contents, rival: fitting.next().map(|(rival, _)| rival) })
+}
+
+/// Unpacks the file on a machine, and adds the change and further obstacles to it.
+async fn check(session: &Session, machine: &mut Machine, inspection: Inspection<'_>) -> Result<()> {
+    let Inspection { found, format, package, contents, .. } = inspection;
+    let remote = session.remote(&machine.name)?;
+    let from = release(&found, "installed")?;
 
     note!("{}: sending and checking {} ({})", machine.name, package.name(), size(package.bytes));
     let prepared = deliver(&remote, package, format).await.with_context(|| package.name())?;
@@ -233,13 +281,13 @@ fn release(answer: &Answer, prefix: &str) -> Result<Release> {
     Ok(Release { version: field("version")?, sha256: field("digest")?, kubernetes: field("kubernetes")? })
 }
 
-/// The one file that has the machine's format and architecture.
-async fn choose<'a>(
+/// The files that have the machine's format and architecture.
+async fn fitting_files<'a>(
     session: &Session,
     remote: &Remote,
     format: Format,
     packages: &'a [Package],
-) -> Result<(&'a Package, Contents)> {
+) -> Result<Vec<(&'a Package, Contents)>> {
     let architecture = &remote.place.architecture;
     let mut fitting = Vec::new();
     for package in packages {
@@ -255,16 +303,7 @@ async fn choose<'a>(
             fitting.push((package, contents));
         }
     }
-
-    if let [(one, _), (other, _), ..] = &fitting[..] {
-        bail!("both {} and {} are for this machine. Name the files of one release", one.name(), other.name());
-    }
-    fitting.pop().with_context(|| match format {
-        Format::Deb => format!("it has the Debian package, and so needs isopod_VERSION_{architecture}.deb"),
-        Format::Tarball => {
-            format!("it has no Debian package, and so needs isopod-VERSION-linux-{architecture}.tar.gz")
-        }
-    })
+    Ok(fitting)
 }
 
 async fn describe(session: &Session, remote: &Remote, input: Input<'_>) -> Result<Contents> {
