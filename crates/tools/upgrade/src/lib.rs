@@ -88,7 +88,8 @@ async fn upgrade(
         if !arguments.no_snapshot {
             let failure =
                 "nothing was changed, as no snapshot was saved. To do without one, pass --no-snapshot";
-            save_snapshot(session, &plan).await.context(failure)?;
+            // Otherwise a restore would bring their Jobs back, without the image.
+            session.without_helpers(async { save_snapshot(session, &plan).await.context(failure) }).await?;
         }
         anyhow::Ok(Some((plan, known)))
     };

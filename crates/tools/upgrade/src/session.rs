@@ -21,7 +21,7 @@ use crate::image;
 use crate::lock::Lock;
 use crate::pods::{self, Place, Task};
 use crate::remote::Remote;
-use crate::waiting::Setback;
+use crate::waiting::{Setback, until};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -104,6 +104,25 @@ impl Session {
         // The end of the session tries again.
         let _ = probe.delete(&self.api).await;
         Ok(())
+    }
+
+    /// Runs `work` while the helpers' Jobs do not exist. The machines keep their files, and obey the same command.
+    pub async fn without_helpers(&self, work: impl Future<Output = Result<()>>) -> Result<()> {
+        let remotes = self.remotes.lock().clone();
+        self.keeping.lock().abort_all();
+        if let Err(error) = pods::delete_own(&self.api, &self.run, &[]).await {
+            tracing::debug!(%error, "cannot end the helpers");
+        }
+        let outcome = work.await;
+
+        // All start now, as a release on trial may be unable to start them.
+        let starts = remotes.iter().map(async |remote| {
+            let started = until(self.timeout, async || remote.ask("status", &[]).await).await;
+            self.keeping.lock().spawn(remote.clone().keep());
+            started.with_context(|| format!("nothing was changed, as {} does not answer", remote.name()))
+        });
+        let started: Result<Vec<_>> = join_all(starts).await.into_iter().collect();
+        outcome.and(started.map(drop))
     }
 
     /// Removes the files, pods and image, and releases the lock.
