@@ -12,7 +12,7 @@ pub const COMPONENTS: Table = &[
     ("apiserver", &["kube_apiserver", "api", "apimachinery", "expression"]),
     ("backup", &["backup", "isopod::server::backups"]),
     (CONTROLLER_MANAGER, &["kube_controller_manager", "client::workers"]),
-    ("client", &["client", "outbound"]),
+    ("client", &["client", "outbound", "reqwest"]),
     ("dns", &["cluster_dns"]),
     ("etcd", &["etcd", "storage"]),
     ("flannel", &["flannel", "cni"]),
