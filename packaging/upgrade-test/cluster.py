@@ -97,7 +97,7 @@ class Machine:
         # This includes the Ingress proxy and cluster DNS, which outlive the server.
         self.run(f"systemctl is-active {self.unit}")
         running = set(self.run("readlink /proc/[0-9]*/exe || true").splitlines())
-        running = {path for path in running if Path(path).name.split()[0] in PROGRAM_NAMES}
+        running = {path for path in running if Path(path).name.split(" ")[0] in PROGRAM_NAMES}
         expect(running == {self.program}, f"{self.name} runs {running}")
 
         expect(self.has(release), f"{self.name} has not installed the {release.name} release")
