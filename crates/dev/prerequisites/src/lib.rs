@@ -68,9 +68,7 @@ pub fn program(name: &str) -> bool {
 }
 
 fn is_installed(name: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut directories = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
-    directories.any(|directory| directory.join(name).is_file())
+    search_path::find(name).or_else(|| search_path::find_in(name, ["/usr/sbin", "/sbin"])).is_some()
 }
 
 /// Reports that the test is skipped for the lack of something; the test must then end. Panics if all tests are required.

@@ -1,14 +1,13 @@
 //! The cases, and the chains of certificates that they describe.
 
+use fixtures::{Certificate, Draft};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, CustomExtension, DnType, ExtendedKeyUsagePurpose,
-    IsCa, KeyPair, date_time_ymd,
+    BasicConstraints, CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, IsCa, date_time_ymd,
 };
 
 /// The name of the Service `hook` in the namespace `a`. Valid certificates are for it and for 127.0.0.1.
 pub const SERVICE_NAME: &str = "hook.a.svc";
 
-pub(crate) type Certificate = CertifiedIssuer<'static, KeyPair>;
 pub(crate) type Change = fn(&mut CertificateParams);
 
 pub(crate) const VALID: Change = |_| {};
@@ -46,18 +45,16 @@ pub(crate) const CASES: &[(&str, &[&[Change]], bool)] = &[
 pub(crate) fn chain(links: &[&[Change]]) -> Vec<Certificate> {
     let mut chain: Vec<Certificate> = Vec::new();
     for changes in links {
-        let mut params = CertificateParams::new([SERVICE_NAME, "127.0.0.1"].map(str::to_owned)).unwrap();
-        params.distinguished_name.push(DnType::CommonName, format!("link {}", chain.len()));
+        let mut draft =
+            Draft::for_hosts(&[SERVICE_NAME, "127.0.0.1"]).common_name(&format!("link {}", chain.len()));
         for change in *changes {
-            change(&mut params);
+            change(&mut draft.params);
         }
 
-        let key = KeyPair::generate().unwrap();
-        let certificate = match chain.last() {
-            Some(issuer) => CertifiedIssuer::signed_by(params, key, issuer),
-            None => CertifiedIssuer::self_signed(params, key),
-        };
-        chain.push(certificate.unwrap());
+        chain.push(match chain.last() {
+            Some(issuer) => draft.signed_by(issuer),
+            None => draft.self_signed(),
+        });
     }
     chain
 }

@@ -14,14 +14,14 @@ pub use server::Server;
 /// servers with a valid certificate get the request. What the caller makes of the response does not matter.
 pub async fn check<T>(call: impl AsyncFn(&Server) -> T) {
     for (name, links, is_valid) in CASES {
-        let server = Server::start(&chain(links)).await;
+        let server = Server::start(&chain(links));
         call(&server).await;
         assert!(server.connections() > 0, "{name}: the client did not connect");
         assert_eq!(server.requests() > 0, *is_valid, "{name}");
     }
 
     let mut impostor = Server::trusted().await;
-    impostor.bundle = chain(&[&[CA]])[0].pem();
+    impostor.bundle = chain(&[&[CA]]).remove(0).pem;
     call(&impostor).await;
     assert!(impostor.connections() > 0 && impostor.requests() == 0, "signed by another CA of the same name");
 }
