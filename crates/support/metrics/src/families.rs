@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::Histogram;
 use crate::native::NativeGate;
 use crate::text::{FamilyWriter, Label};
+use crate::{Histogram, Timer};
 
 /// The maximum number of label sets per family; further ones are dropped.
 const SERIES_MAX: usize = 1000;
@@ -28,43 +28,6 @@ enum Kind {
 struct Series {
     value: f64,
     observed: Histogram,
-}
-
-/// The number of shards per timer, so that threads seldom contend for a lock.
-const SHARDS: usize = 4;
-
-/// A handle to one histogram of durations; recording takes no label lookup.
-pub struct Timer {
-    bounds: Bounds,
-    native: NativeGate,
-    shards: [Mutex<Histogram>; SHARDS],
-}
-
-impl Timer {
-    fn new(bounds: Bounds, native: &NativeGate) -> Timer {
-        Timer { bounds, native: native.clone(), shards: Default::default() }
-    }
-
-    pub fn took(&self, time: Duration) {
-        self.shards[shard()].lock().observe(self.bounds, time.as_secs_f64(), self.native.records());
-    }
-
-    fn reset(&self) {
-        self.shards.iter().for_each(|shard| *shard.lock() = Histogram::default());
-    }
-
-    fn observed(&self) -> Histogram {
-        let mut all = Histogram::default();
-        self.shards.iter().for_each(|shard| all.add(&shard.lock()));
-        all
-    }
-}
-
-/// The shard of this thread.
-fn shard() -> usize {
-    static NEXT: AtomicUsize = AtomicUsize::new(0);
-    thread_local!(static MINE: usize = NEXT.fetch_add(1, Ordering::Relaxed) % SHARDS);
-    MINE.with(|mine| *mine)
 }
 
 /// One family: a name and a series for every set of label values.
@@ -317,21 +280,12 @@ pub fn hash(text: &[u8]) -> String {
     if text.is_empty() {
         return String::new();
     }
-    let digest = sha2::Sha256::digest(text);
-    let hex: String = digest.iter().map(|b| format!("{b:02x}")).collect();
-    format!("sha256:{hex}")
+    format!("sha256:{:x}", sha2::Sha256::digest(text))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_timers_sum_holds_a_thousand_years() {
-        let timer = Timer::new(&[1.0], &NativeGate::default());
-        (0..1000).for_each(|_| timer.took(Duration::from_secs(31_536_000)));
-        assert_eq!(timer.observed().sum, 31_536_000_000.0);
-    }
 
     #[test]
     fn families_without_labels_are_exported_from_the_beginning() {
@@ -412,6 +366,8 @@ mod tests {
             let families = Families::default();
             let timer = families.histogram("a_seconds", "As.", &[], &[1.0]).timer(&[]);
             timer.took(Duration::from_secs(1));
+            assert_eq!(timer.observed().native.to_string(), "3 0:1");
+
             families.show_native_histograms(is_on);
             timer.took(Duration::from_secs(1));
 

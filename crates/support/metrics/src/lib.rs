@@ -10,10 +10,12 @@ mod process;
 mod protobuf;
 mod samples;
 mod text;
+mod timer;
 
-pub use families::{Bounds, Families, Family, Timer, hash};
+pub use families::{Bounds, Families, Family, hash};
 pub use histogram::Histogram;
 pub use page::Page;
 pub use process::Process;
 pub use samples::Samples;
 pub use text::{FamilyWriter, Label, Quoted};
+pub use timer::Timer;

@@ -6,6 +6,17 @@ use std::sync::{Arc, OnceLock};
 
 /// Each power of two is divided into 2³ buckets, so that a bucket ends 9 % above the one before.
 const FINEST_SCHEMA: i32 = 3;
+/// Where the finest buckets end from 1 up to 2: the powers of 2^(1/8).
+const FINEST_BOUNDS: [f64; 1 << FINEST_SCHEMA] = [
+    1.0,
+    1.090_507_732_665_257_7,
+    1.189_207_115_002_721,
+    1.296_839_554_651_009_6,
+    std::f64::consts::SQRT_2,
+    1.542_210_825_407_940_7,
+    1.681_792_830_507_429,
+    1.834_008_086_409_342_4,
+];
 /// With more buckets than this, neighbours are merged.
 const BUCKETS_MAX: usize = 160;
 /// Values up to 2⁻¹²⁸ count as zero. The histograms hold durations and sizes, so none is negative.
@@ -45,8 +56,7 @@ impl Default for NativeBuckets {
 impl NativeBuckets {
     pub fn observe(&mut self, value: f64) {
         if value > ZERO_THRESHOLD {
-            let index = (value.min(f64::MAX).log2() * 2f64.powi(self.schema)).ceil();
-            *self.counts.entry(index as i32).or_default() += 1;
+            self.count(finest_bucket(value), FINEST_SCHEMA, 1);
             self.limit_to(self.schema);
         }
     }
@@ -59,8 +69,13 @@ impl NativeBuckets {
 
     fn add_finer(&mut self, counts: &BTreeMap<i32, u64>, schema: i32) {
         for (index, count) in counts {
-            *self.counts.entry(((index - 1) >> (schema - self.schema)) + 1).or_default() += count;
+            self.count(*index, schema, *count);
         }
+    }
+
+    /// Adds to the bucket that contains bucket `index` of `schema`, which is at least as fine as this one.
+    fn count(&mut self, index: i32, schema: i32, count: u64) {
+        *self.counts.entry(((index - 1) >> (schema - self.schema)) + 1).or_default() += count;
     }
 
     /// Merges neighbours until the buckets are few enough, and no finer than `schema`.
@@ -84,6 +99,20 @@ impl NativeBuckets {
     }
 }
 
+/// The bucket of a value above [`ZERO_THRESHOLD`] in the finest schema. It is read from the number's bits, which is
+/// several times cheaper than a logarithm.
+fn finest_bucket(value: f64) -> i32 {
+    const FRACTION_BITS: u32 = f64::MANTISSA_DIGITS - 1;
+    const EXPONENT_BIAS: i32 = f64::MAX_EXP - 1;
+
+    let bits = value.min(f64::MAX).to_bits();
+    let exponent = (bits >> FRACTION_BITS) as i32 - EXPONENT_BIAS;
+    let mantissa = f64::from_bits((bits & ((1 << FRACTION_BITS) - 1)) | 1f64.to_bits());
+
+    let exceeded = FINEST_BOUNDS.iter().filter(|bound| mantissa > **bound).count();
+    (exponent << FINEST_SCHEMA) + exceeded as i32
+}
+
 impl fmt::Display for NativeBuckets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.schema)?;
@@ -104,6 +133,15 @@ mod tests {
     #[test]
     fn a_bucket_includes_its_upper_bound() {
         assert_eq!(observed([0.0, 0.5, 1.0, 1.01, 1.09, 2.0]).to_string(), "3 -8:1 0:1 1:2 8:1");
+    }
+
+    #[test]
+    fn the_bits_give_the_same_bucket_as_the_logarithm() {
+        let values = (-20_000..20_000).map(|power| 1.003f64.powi(power));
+        for value in values.chain([0.25, 4.0, f64::MAX]) {
+            assert_eq!(finest_bucket(value), (value.log2() * 8.0).ceil() as i32, "{value}");
+        }
+        assert_eq!(finest_bucket(f64::INFINITY), finest_bucket(f64::MAX));
     }
 
     #[test]
