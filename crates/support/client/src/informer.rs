@@ -1,23 +1,21 @@
 //! A cache of one resource's objects, with indexes and subscribers.
 //!
-//! Sketch: an object costs one pointer in an ordered set (namespace, name), and one more per index entry; keys are read from the
-//! object itself, never copied. Readers take a read lock for the time of a lookup and clone the pointer.
+//! Readers take a read lock for the time of a lookup, and clone the pointer to the object.
 
 use std::any::{Any, TypeId};
-use std::borrow::Borrow;
-use std::cmp::Ordering;
-use std::collections::{BTreeSet, HashMap};
 use std::marker::PhantomData;
 use std::sync::Arc;
 
 use apimachinery::field_name::compare_names;
 use apimachinery::object::Encoded;
 use apimachinery::selector::LabelSelector;
+use hashbrown::{HashMap, HashSet};
 use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 use crate::selector_index::{label_key, required_labels};
+use crate::store::{Extract, Store};
 use crate::{Resource, Selection, SourceEvent};
 
 /// The built-in index by namespace.
@@ -60,167 +58,54 @@ impl Delta {
 }
 
 type Subscriber = Arc<dyn Fn(&Delta) + Send + Sync>;
-type Extract = fn(&Encoded) -> Vec<String>;
-
-/// An object in a set ordered by namespace and name.
-#[derive(Clone)]
-struct Entry(Arc<Encoded>);
-
-/// What a set of entries is ordered and looked up by.
-trait ByName {
-    fn pair(&self) -> (&str, &str);
-}
-
-impl ByName for Entry {
-    fn pair(&self) -> (&str, &str) {
-        (self.0.namespace(), self.0.name())
-    }
-}
-
-impl ByName for (&str, &str) {
-    fn pair(&self) -> (&str, &str) {
-        *self
-    }
-}
-
-impl<'a> Borrow<dyn ByName + 'a> for Entry {
-    fn borrow(&self) -> &(dyn ByName + 'a) {
-        self
-    }
-}
-
-impl PartialEq for dyn ByName + '_ {
-    fn eq(&self, other: &Self) -> bool {
-        self.pair() == other.pair()
-    }
-}
-impl Eq for dyn ByName + '_ {}
-impl PartialOrd for dyn ByName + '_ {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-impl Ord for dyn ByName + '_ {
-    fn cmp(&self, other: &Self) -> Ordering {
-        let (a, b) = (self.pair(), other.pair());
-        compare_names(a.0, b.0).then_with(|| compare_names(a.1, b.1))
-    }
-}
-impl PartialEq for Entry {
-    fn eq(&self, other: &Self) -> bool {
-        self.pair() == other.pair()
-    }
-}
-impl Eq for Entry {}
-impl PartialOrd for Entry {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-impl Ord for Entry {
-    fn cmp(&self, other: &Self) -> Ordering {
-        let (a, b) = (&self.0.attributes, &other.0.attributes);
-        compare_names(&a.namespace, &b.namespace).then_with(|| compare_names(&a.name, &b.name))
-    }
-}
-
-struct Index {
-    extract: Extract,
-    entries: HashMap<Box<str>, BTreeSet<Entry>>,
-}
-
-impl Index {
-    fn put(&mut self, object: &Arc<Encoded>, old: Option<&Arc<Encoded>>) {
-        let keys = (self.extract)(object);
-        // Under the same keys the new revision replaces the old one. Indexes of rare features are mostly empty.
-        if let Some(old) = old.filter(|old| !self.entries.is_empty() && (self.extract)(old) != keys) {
-            self.remove(old);
-        }
-        for key in keys {
-            self.entries.entry(key.into()).or_default().replace(Entry(object.clone()));
-        }
-    }
-
-    fn remove(&mut self, object: &Arc<Encoded>) {
-        for key in (self.extract)(object) {
-            if let Some(set) = self.entries.get_mut(key.as_str()) {
-                set.remove(&Entry(object.clone()));
-                if set.is_empty() {
-                    self.entries.remove(key.as_str());
-                }
-            }
-        }
-    }
-}
 
 #[derive(Default)]
 struct State {
-    objects: BTreeSet<Entry>,
-    indexes: HashMap<&'static str, Index>,
+    objects: Store,
     /// Every change up to this revision is in `objects`.
     revision: u64,
 }
 
 impl State {
-    fn get(&self, namespace: &str, name: &str) -> Option<Arc<Encoded>> {
-        let key = (namespace, name);
-        self.objects.get(&key as &dyn ByName).map(|e| e.0.clone())
-    }
-
     fn put(&mut self, new: Arc<Encoded>) -> Delta {
-        let old = self.objects.replace(Entry(new.clone())).map(|e| e.0);
-        for index in self.indexes.values_mut() {
-            index.put(&new, old.as_ref());
-        }
-        match old {
+        match self.objects.put(&new) {
             Some(old) => Delta::Updated { old, new },
             None => Delta::Added(new),
         }
     }
 
     fn remove(&mut self, object: &Encoded) -> Option<Arc<Encoded>> {
-        let key = (object.namespace(), object.name());
-        let old = self.objects.take(&key as &dyn ByName).map(|e| e.0)?;
-        for index in self.indexes.values_mut() {
-            index.remove(&old);
-        }
-        Some(old)
+        self.objects.remove(object.namespace(), object.name())
     }
 
     /// Takes over a list in one step, so that no reader finds a part of it, or its objects without its revision.
     fn replace(&mut self, items: Vec<Arc<Encoded>>, revision: u64) -> Vec<Delta> {
-        let mut gone = self.objects.clone();
+        let mut gone = self.objects.all();
+        if !gone.is_empty() {
+            let listed: HashSet<_> = items.iter().map(|item| (item.namespace(), item.name())).collect();
+            gone.retain(|old| !listed.contains(&(old.namespace(), old.name())));
+        }
+
         let mut deltas = Vec::new();
         for new in items {
-            match gone.take(&Entry(new.clone())) {
+            match self.objects.get(new.namespace(), new.name()) {
                 // Deleted and recreated while the watch was down.
-                Some(Entry(old)) if old.uid() != new.uid() => {
+                Some(old) if old.uid() != new.uid() => {
                     self.remove(&old);
                     deltas.push(Delta::Deleted(old));
                 }
-                Some(Entry(old)) if old.resource_version == new.resource_version => continue,
+                Some(old) if old.resource_version == new.resource_version => continue,
                 _ => {}
             }
             deltas.push(self.put(new));
         }
-        for Entry(old) in gone {
+        for old in gone {
             self.remove(&old);
             deltas.push(Delta::Deleted(old));
         }
+
         self.revision = revision;
         deltas
-    }
-
-    fn in_namespace(&self, namespace: &str) -> Vec<Arc<Encoded>> {
-        let from = (namespace, "");
-        self.objects
-            .range::<dyn ByName, _>((
-                std::ops::Bound::Included(&from as &dyn ByName),
-                std::ops::Bound::Unbounded,
-            ))
-            .take_while(|e| e.0.namespace() == namespace)
-            .map(|e| e.0.clone())
-            .collect()
     }
 }
 
@@ -271,7 +156,7 @@ impl RawInformer {
     }
 
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<Encoded>> {
-        self.shared.state.read().get(namespace, name)
+        self.shared.state.read().objects.get(namespace, name)
     }
 
     /// The object of a work-queue key, `namespace/name` or `name`.
@@ -284,8 +169,8 @@ impl RawInformer {
     pub fn list(&self, namespace: Option<&str>) -> Vec<Arc<Encoded>> {
         let state = self.shared.state.read();
         match namespace {
-            Some(namespace) => state.in_namespace(namespace),
-            None => state.objects.iter().map(|e| e.0.clone()).collect(),
+            Some(namespace) => state.objects.in_namespace(namespace),
+            None => state.objects.all(),
         }
     }
 
@@ -299,15 +184,9 @@ impl RawInformer {
 
     /// Adds an index unless one of that name is there.
     pub fn add_index(&self, name: &'static str, extract: Extract) {
-        let mut state = self.shared.state.write();
-        if name == NAMESPACE_INDEX || state.indexes.contains_key(name) {
-            return;
+        if name != NAMESPACE_INDEX {
+            self.shared.state.write().objects.add_index(name, extract);
         }
-        let mut index = Index { extract, entries: HashMap::new() };
-        for entry in &state.objects {
-            index.put(&entry.0, None);
-        }
-        state.indexes.insert(name, index);
     }
 
     /// The objects indexed under `key`, ordered by namespace and name. An unknown index is empty.
@@ -315,16 +194,10 @@ impl RawInformer {
         if name == NAMESPACE_INDEX {
             return self.list(Some(key));
         }
-        {
-            let state = self.shared.state.read();
-            if let Some(index) = state.indexes.get(name) {
-                return index
-                    .entries
-                    .get(key)
-                    .map(|set| set.iter().map(|e| e.0.clone()).collect())
-                    .unwrap_or_default();
-            }
+        if let Some(index) = self.shared.state.read().objects.index(name) {
+            return index.objects(key);
         }
+
         let built_in: [(&'static str, Extract); 2] =
             [(OWNER_INDEX, owner_uids), (SERVICE_INDEX, service_of_slice)];
         let Some((name, extract)) = built_in.into_iter().find(|(built_in, _)| *built_in == name) else {
@@ -343,22 +216,21 @@ impl RawInformer {
     /// The objects of a namespace that a selector matches, ordered by name. If it requires any label, only the objects
     /// with the rarest of those are visited.
     pub fn select(&self, namespace: &str, selector: &LabelSelector) -> Vec<Arc<Encoded>> {
-        if !self.shared.state.read().indexes.contains_key(LABEL_INDEX) {
-            self.add_index(LABEL_INDEX, label_keys);
-        }
         let state = self.shared.state.read();
-        let sets_of = |keys: Vec<String>| -> Vec<&BTreeSet<Entry>> {
-            keys.iter().filter_map(|key| state.indexes.get(LABEL_INDEX)?.entries.get(key.as_str())).collect()
+        let Some(index) = state.objects.index(LABEL_INDEX) else {
+            drop(state);
+            self.add_index(LABEL_INDEX, label_keys);
+            return self.select(namespace, selector);
         };
+
         let rarest = required_labels(namespace, selector)
-            .map(sets_of)
-            .min_by_key(|sets| sets.iter().map(|set| set.len()).sum::<usize>());
+            .min_by_key(|keys| keys.iter().map(|key| index.count(key)).sum::<usize>());
         let mut found = match &rarest {
-            Some(sets) => sets.iter().copied().flatten().map(|entry| entry.0.clone()).collect(),
-            None => state.in_namespace(namespace),
+            Some(keys) => keys.iter().flat_map(|key| index.objects(key)).collect(),
+            None => state.objects.in_namespace(namespace),
         };
         found.retain(|object| selector.matches(&object.attributes));
-        if rarest.is_some_and(|sets| sets.len() > 1) {
+        if rarest.is_some_and(|keys| keys.len() > 1) {
             found.sort_by(|a, b| compare_names(a.name(), b.name()));
         }
         found

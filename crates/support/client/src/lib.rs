@@ -40,6 +40,7 @@ mod service_accounts;
 #[doc(hidden)]
 pub mod shared_codecs;
 mod source;
+mod store;
 mod tls;
 mod work_queue;
 mod workers;

@@ -8,8 +8,8 @@ use std::hash::Hash;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
@@ -27,7 +27,7 @@ where
     K: Clone + Eq + Hash + Debug + Send + Sync + 'static,
     F: Fn(K) -> Fut,
     Fut: Future<Output = Result<Option<Duration>, E>> + Send + 'static,
-    E: Into<anyhow::Error>,
+    E: Into<anyhow::Error> + 'static,
 {
     let mut running = JoinSet::new();
     loop {
@@ -42,12 +42,10 @@ where
         let span = tracing::error_span!("reconcile", object = ?key);
         // Many controllers plan before they return their future; a panic there is one key's failure, too.
         let sync = std::panic::catch_unwind(AssertUnwindSafe(|| span.in_scope(|| work(key.clone()))));
-        let sync = Box::pin(async move {
-            match sync {
-                Ok(sync) => sync.await.map_err(Into::into),
-                Err(panic) => std::panic::resume_unwind(panic),
-            }
-        });
+        let sync: BoxFuture<'static, anyhow::Result<_>> = match sync {
+            Ok(sync) => sync.map_err(Into::into).boxed(),
+            Err(panic) => async move { std::panic::resume_unwind(panic) }.boxed(),
+        };
         running.spawn(activity::logged(process(queue.clone(), key, sync)).instrument(span));
     }
     queue.close();
