@@ -1,6 +1,6 @@
 //! Progress of a transfer, on standard error: a bar on a terminal, and an occasional line in a log.
 
-use std::io::{self, Read, Write};
+use std::io::{self, IsTerminal, Read, Write};
 use std::sync::OnceLock;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressFinish, ProgressStyle};
@@ -17,8 +17,9 @@ static BARS: OnceLock<MultiProgress> = OnceLock::new();
 /// Takes the bars off the screen while other text is written.
 pub(crate) fn hidden_during<T>(write: impl FnOnce() -> T) -> T {
     match BARS.get() {
-        Some(bars) => bars.suspend(write),
-        None => write(),
+        // `suspend` panics if it cannot draw. A terminal that was closed no longer counts as one.
+        Some(bars) if io::stderr().is_terminal() => bars.suspend(write),
+        _ => write(),
     }
 }
 
@@ -95,7 +96,33 @@ impl<W: Write> Write for Counted<W> {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
+
+    #[test]
+    fn a_command_goes_on_when_its_terminal_is_closed_during_a_transfer() {
+        const IS_CHILD: &str = "REPLACE_STANDARD_ERROR";
+        if std::env::var_os(IS_CHILD).is_none() {
+            let mut child = Command::new(std::env::current_exe().unwrap());
+            let output =
+                child.arg("its_terminal_is_closed").env(IS_CHILD, "1").env("TERM", "xterm").output().unwrap();
+            let report = String::from_utf8_lossy(&output.stdout);
+            assert!(report.contains("1 passed"), "{report}");
+            return;
+        }
+
+        let terminal = nix::pty::openpty(None, None).unwrap();
+        nix::unistd::dup2_stderr(&terminal.slave).unwrap();
+        let progress = Progress::bytes("sending", Some(3));
+        progress.advance(1);
+        assert!(!progress.0.is_hidden());
+
+        drop(terminal);
+        note!("interrupted");
+        progress.advance(1);
+        assert_eq!(progress.0.position(), 2);
+    }
 
     #[test]
     fn bytes_pass_unchanged_and_a_low_estimate_grows() {
