@@ -16,16 +16,17 @@ use k8s_openapi::api::core::v1::Event;
 use nix::unistd::{dup2_stderr, dup2_stdout};
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, UdpSocket, UnixListener, UnixStream};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use crate::directory::is_tied;
 use crate::gate::WatchId;
 use crate::messages::{ToChild, ToParent, Watch};
+use crate::outbox::Outbox;
 use crate::roll_call;
 use crate::silence;
 use crate::sockets::{Port, WeakSocket};
-use crate::wire::{self, Reader};
+use crate::wire::{self, Reader, Writer};
 
 /// Short, since a release that does not know this process asks for its ports only once.
 const CHECK_TIE_EVERY: Duration = Duration::from_millis(20);
@@ -42,7 +43,9 @@ type Delivery = (SourceEvent, oneshot::Sender<()>);
 /// All that the next parent has to be told.
 #[derive(Default)]
 struct State {
-    parent: Option<mpsc::UnboundedSender<(ToParent, Option<OwnedFd>)>>,
+    /// Present while a parent is connected.
+    parent: Option<Outbox>,
+    has_news: Arc<Notify>,
     watches: BTreeMap<WatchId, (Watch, mpsc::Sender<Delivery>)>,
     last_watch: WatchId,
     wanted: Vec<(Port, oneshot::Sender<io::Result<OwnedFd>>)>,
@@ -51,21 +54,25 @@ struct State {
 }
 
 impl State {
-    /// Returns whether there is a parent.
-    fn tell(&self, message: ToParent, descriptor: Option<OwnedFd>) -> bool {
-        self.parent.as_ref().is_some_and(|parent| parent.send((message, descriptor)).is_ok())
+    /// Returns whether there is a parent, and room for the message.
+    fn tell(&mut self, message: ToParent, descriptor: Option<OwnedFd>) -> bool {
+        self.has_news.notify_one();
+        self.parent.as_mut().is_some_and(|outbox| outbox.push(message, descriptor))
     }
 
-    fn tell_state(&self) {
-        for socket in self.held.iter().filter_map(WeakSocket::upgrade) {
+    fn tell_state(&mut self) {
+        let sockets: Vec<_> = self.held.iter().filter_map(WeakSocket::upgrade).collect();
+        for socket in sockets {
             self.tell(ToParent::Holds, Some(socket));
         }
         self.tell(ToParent::State { serving: self.serving }, None);
     }
 
-    fn greet(&self) {
+    fn greet(&mut self) {
         let watches = self.watches.values().map(|(watch, _)| ToParent::Watch(watch.clone()));
-        for message in watches.chain(self.wanted.iter().map(|(port, _)| ToParent::Listen(*port))) {
+        let ports = self.wanted.iter().map(|(port, _)| ToParent::Listen(*port));
+        let requests: Vec<_> = watches.chain(ports).collect();
+        for message in requests {
             self.tell(message, None);
         }
         self.tell_state();
@@ -169,20 +176,24 @@ impl Link {
     }
 
     async fn converse(&self, stream: UnixStream) -> io::Result<()> {
-        let (reader, mut writer) = wire::split(stream);
-        let (parent, mut outgoing) = mpsc::unbounded_channel();
+        let (reader, writer) = wire::split(stream);
         {
             let mut state = self.0.lock();
-            state.parent = Some(parent);
+            state.parent = Some(Outbox::default());
             state.greet();
         }
-        let write = async {
-            while let Some((message, descriptor)) = outgoing.recv().await {
-                writer.send(&message, descriptor).await?;
+        tokio::try_join!(self.read(reader), self.write_outbox(writer)).map(drop)
+    }
+
+    async fn write_outbox(&self, mut writer: Writer) -> io::Result<()> {
+        let has_news = self.0.lock().has_news.clone();
+        loop {
+            let next = self.0.lock().parent.as_mut().and_then(Outbox::pop);
+            match next {
+                Some((message, descriptor)) => writer.send(&message, descriptor).await?,
+                None => has_news.notified().await,
             }
-            io::Result::Ok(())
-        };
-        tokio::try_join!(self.read(reader), write).map(drop)
+        }
     }
 
     async fn read(&self, mut reader: Reader) -> io::Result<()> {

@@ -18,6 +18,7 @@ mod error;
 mod gate;
 mod keeper;
 mod messages;
+mod outbox;
 mod output;
 mod roll_call;
 mod scratch;
