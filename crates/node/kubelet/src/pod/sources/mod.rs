@@ -1,5 +1,6 @@
 //! Where pods come from: the API, and manifests on disk or behind a URL.
 
+mod inbox;
 mod manifests;
 mod orphans;
 mod relist;
@@ -10,17 +11,12 @@ use std::sync::Arc;
 use apimachinery::object::Encoded;
 use client::{Delta, Selection};
 use k8s_openapi::api::core::v1::Pod;
-use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use self::inbox::{Inbox, News};
 use super::Dependencies;
 use crate::host::heartbeat;
 use crate::model::pods::{PodHandle, Pods};
-
-enum News {
-    Present(Arc<Encoded>),
-    Gone(Arc<Encoded>),
-}
 
 pub async fn run(deps: Arc<Dependencies>) {
     // A kubelet may read only the pods that are bound to its node.
@@ -38,33 +34,35 @@ pub async fn run(deps: Arc<Dependencies>) {
         _ = deps.tasks.shutdown.cancelled() => return,
         _ = ready => {}
     }
-    let (queue, mut news) = mpsc::unbounded_channel();
+    let inbox = Arc::new(Inbox::default());
+    // Informers outlive a kubelet that is restarted within the process.
+    let receiver = Arc::downgrade(&inbox);
     pods.subscribe(move |delta| {
-        let item = match delta {
+        let Some(inbox) = receiver.upgrade() else { return };
+        inbox.add(match delta {
             Delta::Added(pod) | Delta::Updated { new: pod, .. } => News::Present(pod.clone()),
             Delta::Deleted(pod) => News::Gone(pod.clone()),
-        };
-        // Informers outlive a kubelet that is restarted within the process.
-        let _ = queue.send(item);
+        });
     });
     let found = deps.leftovers.clone();
     let orphans = deps.tasks.spawn(orphans::run(deps.clone(), pods.clone(), statics_read, found.clone()));
     deps.tasks.spawn(relist::run(deps.clone(), found));
     loop {
         deps.config.heartbeat.beat();
-        let item = tokio::select! {
+        let news = tokio::select! {
             _ = deps.tasks.shutdown.cancelled() => break,
             _ = tokio::time::sleep(heartbeat::PERIOD) => {
                 // This takes the locks that all workers share, so a deadlock among them stops the beat.
                 deps.pods.list().iter().for_each(|pod| drop(pod.claims()));
                 continue;
             }
-            item = news.recv() => item,
+            news = inbox.take() => news,
         };
-        match item {
-            None => break,
-            Some(News::Present(pod)) => present(&deps, pod),
-            Some(News::Gone(pod)) => gone(&deps, &pod),
+        for item in news {
+            match item {
+                News::Present(pod) => present(&deps, pod),
+                News::Gone(pod) => gone(&deps, &pod),
+            }
         }
     }
     deps.config.heartbeat.stop();
