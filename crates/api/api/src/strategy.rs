@@ -441,24 +441,10 @@ impl Rules {
             })
     }
 
-    /// Whether an update of an object that does not exist creates it.
-    pub fn allow_create_on_update(&self) -> bool {
-        self.create_on_update
-    }
-
-    /// Whether an update may leave out the resource version.
-    pub fn allow_unconditional_update(&self) -> bool {
-        self.unconditional_update
-    }
-
     /// The grace period with which the object is deleted, or `None` when deletion is immediate for all objects of
     /// the resource. `Some(0)` removes it at once. `requested` is the one in the DeleteOptions.
     pub fn graceful_deletion(&self, object: &Value, requested: Option<i64>) -> Option<i64> {
         (self.graceful_deletion)(object, requested)
-    }
-
-    pub fn default_garbage_collection_policy(&self) -> GarbageCollection {
-        self.garbage_collection
     }
 
     pub fn has_status(&self) -> bool {

@@ -151,11 +151,6 @@ impl Quantity {
         self.format
     }
 
-    #[must_use]
-    pub fn with_format(self, format: Format) -> Quantity {
-        Quantity { format, ..self }
-    }
-
     pub fn is_zero(&self) -> bool {
         self.nanos == 0
     }

@@ -302,17 +302,6 @@ impl Status {
     }
 
     #[cold]
-    pub fn server_timeout(resource: &str, group: &str, operation: &str, retry_after_seconds: u32) -> Status {
-        let message = format!(
-            "The {operation} operation against {} could not be completed at this time, please try again.",
-            qualified(resource, group)
-        );
-        Status::failure(500, "ServerTimeout", message)
-            .about(resource, group, operation)
-            .retry_after(retry_after_seconds)
-    }
-
-    #[cold]
     pub fn too_many_requests(message: impl Into<String>, retry_after_seconds: u32) -> Status {
         Status::failure(429, "TooManyRequests", message).retry_after(retry_after_seconds)
     }
@@ -510,12 +499,6 @@ impl FieldError {
     pub fn too_long(path: &Path, max_bytes: usize) -> Self {
         let unit = if max_bytes == 1 { "byte" } else { "bytes" };
         Self::new(FieldErrorKind::TooLong, path, None, format!("may not be more than {max_bytes} {unit}"))
-    }
-
-    #[cold]
-    pub fn too_short(path: &Path, min: usize) -> Self {
-        let unit = if min == 1 { "character" } else { "characters" };
-        Self::new(FieldErrorKind::TooShort, path, None, format!("must be at least {min} {unit}"))
     }
 
     #[cold]

@@ -90,11 +90,6 @@ impl EventRecorder {
         EventRecorder { queue }
     }
 
-    /// A recorder that records nothing, for tests.
-    pub fn discarding() -> EventRecorder {
-        EventRecorder { queue: mpsc::channel(1).0 }
-    }
-
     pub fn event(
         &self,
         regarding: &ObjectReference,

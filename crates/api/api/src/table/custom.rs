@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::json_path::JsonPath;
-use super::{age, between, instant, name};
+use super::{between, instant, name};
 use crate::value::Read;
 
 /// The table format of one version of a custom resource.
@@ -75,11 +75,6 @@ fn cell(kind: &str, value: &Value, now: Timestamp) -> Value {
             other => other.to_string().into(),
         },
     }
-}
-
-/// The row of a metadata-only object.
-pub fn metadata_row(object: &Value, now: Timestamp) -> Vec<Value> {
-    vec![name(object), age(object, now)]
 }
 
 #[cfg(test)]

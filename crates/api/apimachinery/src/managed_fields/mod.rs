@@ -25,10 +25,10 @@ pub use self::status::update_status;
 pub use self::versions::Versions;
 use self::versions::{Context, SamePaths};
 use crate::codec::{self, Strictness};
+use crate::field_path;
 use crate::schema::Schema;
 use crate::status::{Cause, FieldError, Status, quote};
 use crate::validation::ANNOTATIONS_MAX_BYTES;
-use crate::{field_path, schema};
 
 /// More updating managers than this are folded into one called `ancient-changes`.
 pub const MAX_UPDATE_MANAGERS: usize = 10;
@@ -604,14 +604,4 @@ fn refresh_last_applied(new: &mut Value, config: &Value) {
     {
         metadata.remove("annotations");
     }
-}
-
-/// The set of all fields of a built-in object, for tests and tools.
-pub fn fields_of(value: &Value, schema: &Schema) -> Set {
-    walk::fields_of(value, Some(schema))
-}
-
-/// Schema of `metadata`, which every object shares.
-pub fn meta_schema() -> &'static Schema {
-    schema::object_meta()
 }

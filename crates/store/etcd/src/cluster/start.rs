@@ -254,7 +254,6 @@ pub struct Replication {
     config: Peering,
     engine: Engine,
     listeners: Mutex<Vec<(TcpListener, bool)>>,
-    addresses: Mutex<Vec<std::net::SocketAddr>>,
     peers: Mutex<Option<Arc<Peers>>>,
     tasks: TaskTracker,
     shutdown: CancellationToken,
@@ -265,7 +264,6 @@ impl Replication {
         let replication = Replication {
             engine,
             listeners: Mutex::default(),
-            addresses: Mutex::default(),
             peers: Mutex::default(),
             tasks: TaskTracker::new(),
             shutdown: CancellationToken::new(),
@@ -303,7 +301,6 @@ impl Replication {
                 crate::listener::listen(authority).await.with_context(|| format!("listen on {url}"))?;
             listeners.push((listener, encrypted));
         }
-        *self.addresses.lock() = listeners.iter().filter_map(|(l, _)| l.local_addr().ok()).collect();
         *self.listeners.lock() = listeners;
         Ok(())
     }
@@ -334,11 +331,6 @@ impl Replication {
             }
         }
         strangers
-    }
-
-    /// The peer listen addresses.
-    pub fn addresses(&self) -> Vec<std::net::SocketAddr> {
-        self.addresses.lock().clone()
     }
 
     /// Makes the engine a member of the cluster whose members are `known`, and announces it to the others.

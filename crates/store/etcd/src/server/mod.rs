@@ -211,11 +211,6 @@ impl Prepared {
         self.listeners.iter().filter_map(|l| l.listener.local_addr().ok()).collect()
     }
 
-    /// The peer listen addresses, in the order of the URLs.
-    pub fn peer_addresses(&self) -> Vec<SocketAddr> {
-        self.replication.addresses()
-    }
-
     pub fn member(&self) -> Arc<Member> {
         self.member.clone()
     }

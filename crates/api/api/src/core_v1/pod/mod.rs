@@ -14,7 +14,6 @@ use apimachinery::quantity::Quantity;
 use serde_json::{Value, json};
 
 pub use crate::disabled_fields::drop_disabled;
-use crate::equality;
 use crate::value::{Read, Write, quantity};
 
 /// Every pod is bound once and has its status patched several times; neither concerns the bulk of it.
@@ -257,15 +256,6 @@ fn class<'a>(resources: impl Iterator<Item = &'a Value>) -> &'static str {
         (true, true) => "Guaranteed",
         (true, false) => "Burstable",
     }
-}
-
-/// Whether two specs are equal except at `paths`.
-pub fn same_but(new: &Value, old: &Value, paths: &[&str]) -> bool {
-    let mut new = new.clone();
-    for path in paths {
-        new.copy_from(old, path);
-    }
-    equality::same(&new, old)
 }
 
 #[cfg(test)]
