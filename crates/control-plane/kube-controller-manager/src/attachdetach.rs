@@ -85,8 +85,7 @@ impl Volume {
     /// The name that kubelets and drivers look for.
     fn attachment(&self, node: &str) -> String {
         let hash = Sha256::digest(format!("{}{}{node}", self.handle, self.driver));
-        let hex: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
-        format!("csi-{hex}")
+        format!("csi-{hash:x}")
     }
 
     /// Several persistent volumes may name one volume of a driver.

@@ -33,7 +33,7 @@ pub struct Store(pub PathBuf);
 
 /// Names are hashed, because they are users' text, and may be too long for a file.
 fn hash(text: &str) -> String {
-    Sha256::digest(text).iter().take(12).map(|byte| format!("{byte:02x}")).collect()
+    format!("{:.24x}", Sha256::digest(text))
 }
 
 fn file_name(namespace: &str, Name { kind, name }: &Name, ending: &str) -> String {

@@ -125,7 +125,7 @@ impl Image {
     /// Writes the archive. `name` is the full reference, such as `isopod.local/nginx:1`.
     pub fn write(&self, name: &str, out: impl Write) -> Result<()> {
         let layer = self.layer()?;
-        let diff_id = hex(&Sha256::digest(&layer));
+        let diff_id = format!("{:x}", Sha256::digest(&layer));
         let c = &self.config;
         let ports: BTreeMap<&str, serde_json::Value> =
             c.exposed_ports.iter().map(|p| (p.as_str(), json!({}))).collect();
@@ -140,7 +140,7 @@ impl Image {
             "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{diff_id}")]},
             "history": [{"created": "1970-01-01T00:00:00Z", "created_by": "isopod"}],
         }))?;
-        let config_name = format!("{}.json", hex(&Sha256::digest(&config)));
+        let config_name = format!("{:x}.json", Sha256::digest(&config));
         let layer_name = format!("{diff_id}/layer.tar");
         let manifest = serde_json::to_vec(
             &json!([{"Config": config_name, "RepoTags": [name], "Layers": [layer_name]}]),
@@ -212,14 +212,6 @@ pub fn shared_libraries(program: &Path) -> Result<BTreeSet<PathBuf>> {
         .filter(|w| w.starts_with('/'))
         .map(|w| w.trim_end_matches(':').into())
         .collect())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes.iter().fold(String::new(), |mut s, b| {
-        let _ = write!(s, "{b:02x}");
-        s
-    })
 }
 
 #[cfg(test)]

@@ -112,7 +112,7 @@ pub(crate) fn projects_of(resolved: &Path, records: &Path) -> io::Result<Vec<Str
 pub(crate) fn record_of(resolved: &Path, records: &Path) -> io::Result<PathBuf> {
     let mut hasher = Hasher::default();
     hasher.add(Piece::Data(resolved.as_os_str().as_bytes()))?;
-    Ok(records.join(hasher.finish().map(|byte| format!("{byte:02x}")).concat()))
+    Ok(records.join(hex::encode(hasher.finish())))
 }
 
 /// What the file system says about a path.

@@ -81,7 +81,7 @@ fn handle_digest(path: &Path) -> Option<String> {
     }
 
     let sum = digest(&SHA256, &handle.bytes);
-    Some(sum.as_ref().iter().take(6).map(|byte| format!("{byte:02x}")).collect())
+    Some(hex::encode(&sum.as_ref()[..6]))
 }
 
 #[cfg(test)]

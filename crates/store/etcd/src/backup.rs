@@ -223,15 +223,11 @@ fn open(path: &Path, check: bool) -> anyhow::Result<bolt::File> {
         ensure!(
             found[..] == stored_checksum,
             "expected sha256 {}, got {}",
-            hex(&stored_checksum),
-            hex(&found)
+            hex::encode(stored_checksum),
+            hex::encode(found)
         );
     }
     bolt::File::open(file).with_context(|| format!("read {}", path.display()))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
 /// Scans a snapshot and computes its status.

@@ -37,7 +37,7 @@ pub fn presented(connection: &rustls::ServerConnection) -> Chain {
 /// The user that a certificate names, if it has a common name.
 fn named_by(certificate: &[u8]) -> Result<Option<User>, x509::Error> {
     let subject = x509::Subject::of_certificate(certificate)?;
-    let fingerprint: String = Sha256::digest(certificate).iter().map(|byte| format!("{byte:02x}")).collect();
+    let fingerprint = format!("{:x}", Sha256::digest(certificate));
     let user = User {
         name: subject.common_name().to_owned(),
         uid: subject.uid()?.to_owned(),
@@ -206,13 +206,7 @@ impl Delegated {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-
-    use bytes::Bytes;
-    use http_body_util::{BodyExt, Full};
-    use hyper::body::Incoming;
-    use hyper_util::rt::TokioIo;
-    use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+    use fixtures::{Answer, Certificate, Draft, Service};
     use serde_json::{Value, json};
 
     use super::*;
@@ -221,48 +215,29 @@ mod tests {
     type Reviews = Arc<Mutex<Vec<Value>>>;
 
     /// A client of an API server that knows every token and allows nothing.
-    async fn api() -> (Client, Reviews) {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
+    fn api() -> (Client, Reviews) {
         let reviews = Reviews::default();
         let log = reviews.clone();
-        tokio::spawn(async move {
-            while let Ok((stream, _)) = listener.accept().await {
-                let log = log.clone();
-                let service = hyper::service::service_fn(move |request| review(request, log.clone()));
-                let builder = hyper::server::conn::http1::Builder::new();
-                tokio::spawn(builder.serve_connection(TokioIo::new(stream), service));
-            }
+        let server = Service::http(move |request| {
+            let mut review = request.json();
+            log.lock().push(review["spec"].clone());
+            let user = json!({"username": "ada", "uid": "7", "extra": {"scopes": [review["spec"]["token"]]}});
+            review["status"] = json!({"allowed": false, "authenticated": true, "user": user});
+            Answer::json(&review)
         });
-        (Client::from_config(kube::Config::new(url.parse().unwrap()), "test").unwrap(), reviews)
-    }
-
-    async fn review(
-        request: http::Request<Incoming>,
-        log: Reviews,
-    ) -> Result<http::Response<Full<Bytes>>, Infallible> {
-        let body = request.into_body().collect().await.unwrap().to_bytes();
-        let mut review: Value = serde_json::from_slice(&body).unwrap();
-        log.lock().push(review["spec"].clone());
-        let user = json!({"username": "ada", "uid": "7", "extra": {"scopes": [review["spec"]["token"]]}});
-        review["status"] = json!({"allowed": false, "authenticated": true, "user": user});
-        Ok(http::Response::new(Full::new(Bytes::from(review.to_string()))))
+        (Client::from_config(kube::Config::new(server.url.parse().unwrap()), "test").unwrap(), reviews)
     }
 
     /// A new CA in PEM, and a certificate from it.
     fn issued() -> (String, [CertificateDer<'static>; 1]) {
-        let (mut ca, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
-        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let pem = ca.self_signed(&key).unwrap().pem();
-        let mut leaf = CertificateParams::default();
-        leaf.distinguished_name.push(DnType::CommonName, "ada");
-        let leaf = leaf.signed_by(&KeyPair::generate().unwrap(), &Issuer::new(ca, key)).unwrap();
-        (pem, [leaf.der().clone()])
+        let ca = Certificate::ca("ca");
+        let leaf = Draft::default().common_name("ada").signed_by(&ca);
+        (ca.pem, [leaf.der])
     }
 
     #[tokio::test]
     async fn reviews_name_the_whole_user_and_are_not_shared_between_tokens() {
-        let (client, reviews) = api().await;
+        let (client, reviews) = api();
         let callers = Delegated::new(client, Settings::default(), None);
         for (scheme, token) in [("Bearer", "wide"), ("bearer", "narrow")] {
             let mut headers = HeaderMap::new();
@@ -279,7 +254,7 @@ mod tests {
         let admin = User { name: "admin".into(), groups: vec!["system:masters".into()], ..User::default() };
         let trusting = Settings { trusts_masters: true, ..Settings::default() };
         for (settings, want) in [(Settings::default(), false), (trusting, true)] {
-            let callers = Delegated::new(api().await.0, settings, None);
+            let callers = Delegated::new(api().0, settings, None);
             let allowed = callers.allows(&admin, "get".into(), SubjectAccessReviewSpec::default()).await;
             assert_eq!(allowed.unwrap(), want);
         }
@@ -290,7 +265,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (file, (ca, chain), headers) = (directory.path().join("ca.crt"), issued(), HeaderMap::new());
         std::fs::write(&file, ca).unwrap();
-        let callers = Delegated::new(api().await.0, Settings::default(), Some(file.clone()));
+        let callers = Delegated::new(api().0, Settings::default(), Some(file.clone()));
         let user = callers.user(&headers, &chain).await.ok().unwrap();
         assert!(user.name == "ada" && user.extra[CREDENTIAL_ID][0].starts_with("X509SHA256="));
         std::fs::write(&file, "").unwrap();

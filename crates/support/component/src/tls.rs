@@ -104,9 +104,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (certificate, key) = (directory.path().join("crt"), directory.path().join("key"));
         let write = |seconds: u64| {
-            let made = rcgen::generate_simple_self_signed(vec!["a".to_owned()]).unwrap();
-            std::fs::write(&certificate, made.cert.pem()).unwrap();
-            std::fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+            fixtures::Certificate::for_hosts(&["a"]).write(&certificate, &key);
             let time = std::time::UNIX_EPOCH + Duration::from_secs(seconds);
             std::fs::File::open(&certificate).unwrap().set_modified(time).unwrap();
         };

@@ -148,8 +148,8 @@ fn formatted(clause: char, precision: Option<usize>, value: &Value<'_>) -> Resul
             let text = match value {
                 Value::Int(i) => radix(*i, 16),
                 Value::Uint(u) => std::format!("{u:x}"),
-                Value::String(s) => s.bytes().map(|b| std::format!("{b:02x}")).collect(),
-                Value::Bytes(b) => b.iter().map(|b| std::format!("{b:02x}")).collect(),
+                Value::String(s) => hex::encode(s.as_bytes()),
+                Value::Bytes(b) => hex::encode(&b[..]),
                 _ => return wrong("only integers, byte buffers, and strings can be formatted as hex"),
             };
             if clause == 'X' { text.to_uppercase() } else { text }

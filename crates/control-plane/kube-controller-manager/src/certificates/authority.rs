@@ -187,7 +187,7 @@ mod tests {
     use super::*;
     use crate::certificates::request::fits;
     use crate::certificates::{CLIENT_KUBELET, KUBELET_SERVING};
-    use rcgen::{CertificateParams, DnType, IsCa, SanType};
+    use rcgen::{CertificateParams, DnType, SanType};
 
     fn request(common_name: &str, organizations: &[&str], names: Vec<SanType>) -> Request {
         let key = KeyPair::generate().unwrap();
@@ -210,12 +210,8 @@ mod tests {
 
     #[test]
     fn issued_certificates_match_the_request() {
-        let key = KeyPair::generate().unwrap();
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, "ca");
-        let ca = params.self_signed(&key).unwrap();
-        let authority = Authority::new(ca.pem().as_bytes(), key.serialize_pem().as_bytes()).unwrap();
+        let ca = fixtures::Certificate::ca("ca");
+        let authority = Authority::new(ca.pem.as_bytes(), ca.key_pem.as_bytes()).unwrap();
         let name = SanType::DnsName("n.example.com".try_into().unwrap());
         let request = request("system:node:n", &["system:nodes"], vec![name]);
         let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
@@ -225,7 +221,7 @@ mod tests {
         let (_, block) = x509_parser::pem::parse_x509_pem(&pem).unwrap();
         let certificate = block.parse_x509().unwrap();
         assert_eq!(certificate.subject().to_string(), "O=system:nodes, CN=system:node:n");
-        assert_eq!(certificate.issuer(), ca_subject(&ca.pem()).subject());
+        assert_eq!(certificate.issuer(), ca_subject(&ca.pem).subject());
         assert_eq!(certificate.validity().not_before.timestamp(), now.as_second() - 300);
         assert_eq!(certificate.validity().not_after.timestamp(), now.as_second() - 300 + 365 * 24 * 3600);
         let usage = certificate.key_usage().unwrap().unwrap().value;
@@ -237,7 +233,7 @@ mod tests {
         // The certificate verifies against the CA.
         let public = ring::signature::UnparsedPublicKey::new(
             &ring::signature::ECDSA_P256_SHA256_ASN1,
-            ca_subject(&ca.pem()).public_key().subject_public_key.data.to_vec(),
+            ca_subject(&ca.pem).public_key().subject_public_key.data.to_vec(),
         );
         public.verify(certificate.tbs_certificate.as_ref(), &certificate.signature_value.data).unwrap();
         // A short-lived certificate gets the requested duration.

@@ -93,13 +93,9 @@ mod tests {
     async fn each_signer_has_its_own_ca_or_the_general_one() {
         let directory = tempfile::tempdir().unwrap();
         let make = |name: &str| {
-            let key = rcgen::KeyPair::generate().unwrap();
-            let mut params = rcgen::CertificateParams::default();
-            params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
             let files =
                 [directory.path().join(format!("{name}.crt")), directory.path().join(format!("{name}.key"))];
-            std::fs::write(&files[0], params.self_signed(&key).unwrap().pem()).unwrap();
-            std::fs::write(&files[1], key.serialize_pem()).unwrap();
+            fixtures::Certificate::ca(name).write(&files[0], &files[1]);
             files.map(Some)
         };
         let ([certificate, key], [own_certificate, own_key]) = (make("general"), make("serving"));

@@ -361,8 +361,7 @@ fn has_sys_resource() -> bool {
 fn search_path() -> String {
     let own = std::env::var("PATH").unwrap_or_default();
     let mut dirs: Vec<&str> = own.split(':').filter(|d| !d.is_empty()).collect();
-    let usual = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
-    for dir in usual.into_iter().chain(runtimes::DIRECTORIES) {
+    for dir in search_path::SYSTEM_DIRECTORIES.into_iter().chain(runtimes::DIRECTORIES) {
         if !dirs.contains(&dir) {
             dirs.push(dir);
         }
@@ -371,7 +370,7 @@ fn search_path() -> String {
 }
 
 fn find_program(name: &str) -> Option<PathBuf> {
-    search_path().split(':').map(|d| Path::new(d).join(name)).find(|p| p.is_file())
+    search_path::find_in(name, search_path().split(':'))
 }
 
 async fn stop_process(pid: Pid, max_wait: Duration) {

@@ -124,17 +124,17 @@ fn mounted_disk(node: &Node) -> [Value; 1] {
 }
 
 /// Well below the time that a driver has for a call.
+const SOON: Duration = Duration::from_secs(15);
+
 async fn soon<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(15), work).await.expect("still waiting")
+    tokio::time::timeout(SOON, work).await.expect("still waiting")
 }
 
 async fn until(condition: impl Fn() -> bool) {
-    soon(async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
+    fixtures::Wait::at_most(SOON)
+        .pausing_millis(5, 5)
+        .until("the driver or its volume", async || condition())
+        .await;
 }
 
 /// Every background task of a volume has a reference.

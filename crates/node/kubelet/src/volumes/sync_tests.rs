@@ -10,6 +10,7 @@ use std::sync::Arc;
 use apimachinery::object::Encoded;
 use async_trait::async_trait;
 use client::Client;
+use fixtures::{Answer, Service};
 use mounts::MountTable;
 use nix::mount::{MntFlags, MsFlags};
 use parking_lot::Mutex;
@@ -105,32 +106,17 @@ pub(super) struct Node {
 
 /// Starts an API server that has these objects, and returns its URL.
 fn serve(objects: Arc<Mutex<HashMap<String, Value>>>) -> String {
-    let listener = transport::socket::listen(([127, 0, 0, 1], 0).into()).unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-    let answer = move |request: http::Request<hyper::body::Incoming>| {
-        let objects = objects.clone();
-        async move {
-            let (head, body) = request.into_parts();
-            if head.method == http::Method::PUT || head.uri.path().ends_with("/csinodes") {
-                let body = http_body_util::BodyExt::collect(body).await.unwrap().to_bytes();
-                objects.lock().insert(head.uri.path().to_owned(), serde_json::from_slice(&body).unwrap());
-            }
-            let missing = json!({"kind": "Status", "status": "Failure", "reason": "NotFound", "code": 404});
-            let found = objects.lock().get(head.uri.path()).cloned();
-            let (code, body) = found.map_or((404, missing), |object| (200, object));
-            let response = http::Response::builder().status(code).header("content-type", "application/json");
-            response.body(body.to_string())
+    let server = Service::http(move |request| {
+        let path = request.path.split('?').next().unwrap();
+        if request.method == "PUT" || path.ends_with("/csinodes") {
+            objects.lock().insert(path.to_owned(), request.json());
         }
-    };
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            let (stream, service) =
-                (hyper_util::rt::TokioIo::new(stream), hyper::service::service_fn(answer.clone()));
-            tokio::spawn(hyper::server::conn::http1::Builder::new().serve_connection(stream, service));
-        }
+
+        let missing = json!({"kind": "Status", "status": "Failure", "reason": "NotFound", "code": 404});
+        let found = objects.lock().get(path).map(Answer::json);
+        found.unwrap_or_else(|| Answer { code: 404, ..Answer::json(&missing) })
     });
-    url
+    server.url
 }
 
 impl Node {

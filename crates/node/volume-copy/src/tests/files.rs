@@ -127,7 +127,9 @@ fn a_write_through_a_mapping_is_seen_although_it_causes_no_event() {
     // This process writes in the place of the pod, which opens the file only after it was listed.
     node.open(|source, listings| {
         node.shell("echo >go");
-        until(|| fs::read_to_string(format!("/proc/{}/comm", pod.process.id())).unwrap() == "sleep\n");
+        WAIT.block_until("the pod's program", || {
+            fs::read_to_string(format!("/proc/{}/comm", pod.process.id())).unwrap() == "sleep\n"
+        });
         source.catch_up(listings).unwrap();
         write_mapped(b'b');
         assert_eq!(source.capture(listings, true).unwrap().inconsistent, None);

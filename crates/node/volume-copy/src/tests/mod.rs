@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -184,13 +184,7 @@ impl Drop for Workload {
     }
 }
 
-fn until(condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !condition() {
-        assert!(Instant::now() < deadline);
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
+const WAIT: fixtures::Wait = fixtures::Wait::seconds(30).pausing_millis(5, 5);
 
 #[test]
 fn owners_modes_links_attributes_and_holes_survive_here_and_in_gnu_tar() {
@@ -315,7 +309,7 @@ fn the_volumes_of_a_pod_are_copied_as_of_one_instant() {
     for hierarchy in Workload::hierarchies() {
         let mut node = TestNode::with("mkdir ../w; touch z{1..300}");
         let _writer = Workload::start(hierarchy, &mut node, "while :; do echo >>v/log; echo >>w/log; done");
-        until(|| node.root().join("w/log").exists());
+        WAIT.block_until("the log", || node.root().join("w/log").exists());
 
         let [(first, report), (second, _)] = node.read(["v", "w"]);
         node.write("v2", &first[..]).unwrap();
@@ -325,7 +319,7 @@ fn the_volumes_of_a_pod_are_copied_as_of_one_instant() {
         assert_eq!(report.inconsistent, None);
         assert!((length("w2/log")..=length("w2/log") + 1).contains(&length("v2/log")));
         assert_eq!(*node.calls.lock(), ["pre", "freeze", "thaw", "post"]);
-        until(|| length("w/log") > length("w2/log") + 1);
+        WAIT.block_until("the log to grow", || length("w/log") > length("w2/log") + 1);
     }
 }
 
@@ -359,7 +353,7 @@ fn a_freeze_ends_at_its_limit_with_its_process_and_at_the_next_start() {
                 "start" => drop(crate::clean_up(node.root())),
                 _ => {}
             }
-            until(|| !frozen.holds());
+            WAIT.block_until("the thaw", || !frozen.holds());
         }
     }
 }

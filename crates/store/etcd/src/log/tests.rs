@@ -41,12 +41,8 @@ async fn a_small_store_shrinks_after_each_compaction_and_keeps_few_files() {
         }
         engine.compact_to(engine.current_revision(), true).await.unwrap();
 
-        let shrunk = async {
-            while engine.shared.disk_bytes.load(Ordering::Relaxed) > 10_000 {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(60), shrunk).await.expect("the store has not shrunk");
+        let has_shrunk = async || engine.shared.disk_bytes.load(Ordering::Relaxed) <= 10_000;
+        fixtures::Wait::seconds(60).until("the store to shrink", has_shrunk).await;
     }
 
     let names = std::fs::read_dir(directory.path()).unwrap().map(|file| file.unwrap().file_name());

@@ -215,9 +215,7 @@ mod tests {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let directory = tempfile::tempdir().unwrap();
         let (certificate, key) = (directory.path().join("crt"), directory.path().join("key"));
-        let made = rcgen::generate_simple_self_signed(vec!["a".to_owned()]).unwrap();
-        std::fs::write(&certificate, made.cert.pem()).unwrap();
-        std::fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+        fixtures::Certificate::for_hosts(&["a"]).write(&certificate, &key);
         let mut client = client_config(&certificate, &key, None).unwrap();
         client.resumption = rustls::client::Resumption::default();
         let connector = tokio_rustls::TlsConnector::from(Arc::new(client));

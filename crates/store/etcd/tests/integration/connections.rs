@@ -167,15 +167,9 @@ async fn one_certificate_may_be_server_client_and_authority() {
     if !prerequisites::program("openssl") {
         return;
     }
-    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
-    let key = KeyPair::generate().unwrap();
-    let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let certificate = params.self_signed(&key).unwrap();
-    std::fs::write(path("c"), certificate.pem()).unwrap();
-    std::fs::write(path("k"), key.serialize_pem()).unwrap();
+    fixtures::Draft::for_hosts(&["localhost"]).ca().self_signed().write(path("c"), path("k"));
     let more = [
         format!("--cert-file={}", path("c")),
         format!("--key-file={}", path("k")),
@@ -229,12 +223,8 @@ async fn a_damaged_value_raises_the_alarm() {
     std::io::Write::write_all(&mut file, &bytes).unwrap();
     let read = call(at, "", "kv/range", r#"{"key":"dmljdGlt"}"#).await;
     assert!(read.contains("corrupt cluster"), "{read}");
-    let raised = async {
-        while !call(at, "", "maintenance/alarm", "{}").await.contains("CORRUPT") {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(LIMIT, raised).await.unwrap();
+    let is_raised = async || call(at, "", "maintenance/alarm", "{}").await.contains("CORRUPT");
+    fixtures::Wait::at_most(LIMIT).until("the alarm", is_raised).await;
     assert!(raw(at, "GET /health", "", "").await.contains("ALARM CORRUPT"));
     running.stop().await;
 }

@@ -330,24 +330,15 @@ async fn certificates_are_required_and_reloaded() {
     if !tools_are_installed() {
         return;
     }
-    use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+    use fixtures::{Certificate, Draft, Wait};
     let directory = tempfile::tempdir().unwrap();
     let file = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
-    let ca_key = KeyPair::generate().unwrap();
-    let mut params = CertificateParams::default();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.distinguished_name.push(DnType::CommonName, "ca");
-    let ca = params.self_signed(&ca_key).unwrap();
-    std::fs::write(file("ca"), ca.pem()).unwrap();
-    let issuer = Issuer::new(params, ca_key);
+    let authority = Certificate::ca("ca");
+    std::fs::write(file("ca"), &authority.pem).unwrap();
     let issue = |name: &str, common_name: &str| {
-        let key = KeyPair::generate().unwrap();
-        let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
-        params.distinguished_name.push(DnType::CommonName, common_name);
-        let certificate = params.signed_by(&key, &issuer).unwrap();
-        std::fs::write(file(&format!("{name}.key")), key.serialize_pem()).unwrap();
-        std::fs::write(file(&format!("{name}.crt")), certificate.pem()).unwrap();
-        certificate.der().to_vec()
+        let certificate = Draft::for_hosts(&["127.0.0.1"]).common_name(common_name).signed_by(&authority);
+        certificate.write(file(&format!("{name}.crt")), file(&format!("{name}.key")));
+        certificate.der.to_vec()
     };
     issue("server", "server");
     issue("root", "root");
@@ -401,11 +392,10 @@ async fn certificates_are_required_and_reloaded() {
     let before = served().await;
     let fresh = issue("server", "server");
     assert_ne!(before, fresh);
-    let begun = std::time::Instant::now();
-    while served().await != fresh {
-        assert!(begun.elapsed() < Duration::from_secs(10), "the new certificate is not served");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    Wait::seconds(10)
+        .pausing_millis(100, 100)
+        .until("the new certificate", async || served().await == fresh)
+        .await;
     running.stop().await;
 }
 

@@ -8,6 +8,7 @@ use clap::Parser;
 use etcd::flags::Flags;
 use etcd::remote::{Options, Remote};
 use etcd::server;
+use fixtures::{Certificate, Draft, Wait};
 use futures::StreamExt;
 use storage::{Change, Error, Event, Expect, KeyRange, RangeRequest, Store, WriteOutcome, WriteRequest};
 use tokio_util::sync::CancellationToken;
@@ -22,13 +23,7 @@ struct Arguments {
 
 async fn connect(url: String, prefix: Option<&str>) -> Remote {
     let options = Options { endpoints: vec![url], prefix: prefix.map(str::to_owned), ..Options::default() };
-    for _ in 0..200 {
-        if let Ok(remote) = Remote::connect(options.clone()).await {
-            return remote;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    panic!("the store is not reached");
+    Wait::seconds(60).until("the store", async || Remote::connect(options.clone()).await).await
 }
 
 async fn write(store: &Remote, key: &str, expect: Expect, value: Option<&str>) -> WriteOutcome {
@@ -215,12 +210,7 @@ async fn no_request_fails_while_one_of_three_members_is_down() {
     let mut members = cluster(directory.path());
     let endpoints = members.iter().map(|(url, _)| url.clone()).collect();
     let store = Remote::connect(Options { endpoints, ..Options::default() }).await.unwrap();
-    let settled = async {
-        while store.write(put("/registry/first")).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), settled).await.unwrap();
+    Wait::seconds(30).until("the first write", async || store.write(put("/registry/first")).await).await;
     // Choose a follower, because losing the leader affects every client.
     let mut follower = None;
     for (i, (url, _)) in members.iter().enumerate() {
@@ -264,22 +254,14 @@ async fn a_user_limited_to_the_prefix_reads_consistently() {
     if !prerequisites::program("etcd") {
         return;
     }
-    use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
     let _ = rustls::crypto::ring::default_provider().install_default();
     let directory = tempfile::tempdir().unwrap();
     let file = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
-    let mut authority = CertificateParams::default();
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    authority.distinguished_name.push(DnType::CommonName, "ca");
-    let key = KeyPair::generate().unwrap();
-    std::fs::write(file("ca"), authority.self_signed(&key).unwrap().pem()).unwrap();
-    let issuer = Issuer::new(authority, key);
+    let ca = Certificate::ca("ca");
+    std::fs::write(file("ca"), &ca.pem).unwrap();
     for name in ["server", "root", "limited"] {
-        let key = KeyPair::generate().unwrap();
-        let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
-        params.distinguished_name.push(DnType::CommonName, name);
-        std::fs::write(file(&format!("{name}.crt")), params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
-        std::fs::write(file(&format!("{name}.key")), key.serialize_pem()).unwrap();
+        let certificate = Draft::for_hosts(&["127.0.0.1"]).common_name(name).signed_by(&ca);
+        certificate.write(file(&format!("{name}.crt")), file(&format!("{name}.key")));
     }
     let (url, peer) =
         (format!("https://127.0.0.1:{}", ports::reserve()), format!("http://127.0.0.1:{}", ports::reserve()));

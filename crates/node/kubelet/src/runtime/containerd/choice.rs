@@ -193,7 +193,7 @@ impl Containerd {
             "{:?}",
             (config, self.additions.prefers_crun(), &self.shim, self.candidates(), versions, boot)
         );
-        Sha256::digest(facts).iter().map(|byte| format!("{byte:02x}")).collect()
+        format!("{:x}", Sha256::digest(facts))
     }
 }
 

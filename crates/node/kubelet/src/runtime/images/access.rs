@@ -205,7 +205,7 @@ pub struct ImageAccess {
 }
 
 fn hash(text: &str) -> String {
-    Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
+    format!("{:x}", Sha256::digest(text))
 }
 
 /// The full name of an image without tag and digest.

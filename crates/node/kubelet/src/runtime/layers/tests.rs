@@ -45,14 +45,10 @@ impl Node {
         assert!(output.status.success(), "{output:?}");
 
         // The CRI learns of it by an event.
-        for _ in 0..1200 {
-            if let Some(image) = self.cri.image_status(IMAGE).await.unwrap() {
-                let layer = self.cri.image_chain(&image.id).await.unwrap();
-                return (image.id, layer);
-            }
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
-        panic!("the CRI does not list the image");
+        let status = async || self.cri.image_status(IMAGE).await.unwrap();
+        let image = fixtures::Wait::seconds(90).until("the CRI to list the image", status).await;
+        let layer = self.cri.image_chain(&image.id).await.unwrap();
+        (image.id, layer)
     }
 
     /// The layer keeps the view, as it keeps the snapshot of a container from before a boot.

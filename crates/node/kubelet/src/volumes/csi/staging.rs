@@ -50,7 +50,7 @@ impl Volume {
 
     /// Where the driver stages it.
     pub fn directory(&self, root: &Path) -> PathBuf {
-        let hash: String = Sha256::digest(&self.handle).iter().map(|byte| format!("{byte:02x}")).collect();
+        let hash = format!("{:x}", Sha256::digest(&self.handle));
         root.join(STAGED).join(&self.driver).join(hash).join("globalmount")
     }
 

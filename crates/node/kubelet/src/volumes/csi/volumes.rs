@@ -44,7 +44,7 @@ type Strings = BTreeMap<String, String>;
 fn hash(parts: &[&str]) -> String {
     let mut sha = Sha256::new();
     parts.iter().for_each(|part| sha.update(part.as_bytes()));
-    sha.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+    format!("{:x}", sha.finalize())
 }
 
 /// The name of the VolumeAttachment of a volume and a node.

@@ -5,7 +5,7 @@ mod process;
 mod recovery;
 mod released;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etcd::cluster::{Change, Role};
 use etcd::disk::Disk;
@@ -18,13 +18,12 @@ use crate::support::{FakeDisk, dump, put, small};
 
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// Waits until `what` holds.
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let begun = Instant::now();
-    while !holds().await {
-        assert!(begun.elapsed() < LIMIT, "waited too long until {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+/// Waits until `what` holds. It polls often, because members pass through some states quickly.
+async fn until(what: &str, holds: impl AsyncFnMut() -> bool) {
+    fixtures::Wait::at_most(LIMIT)
+        .pausing_millis(5, 5)
+        .until(&format!("the state in which {what}"), holds)
+        .await;
 }
 
 fn options() -> Options {

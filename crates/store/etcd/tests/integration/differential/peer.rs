@@ -3,13 +3,14 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use etcd::api;
 use etcd::flags::Retention;
 use etcd::rpc::Limits;
 use etcd::server::{self, Config};
+use fixtures::Wait;
 use futures::StreamExt;
 use http::uri::PathAndQuery;
 use prost::Message;
@@ -72,14 +73,7 @@ impl Drop for Process {
 
 async fn connect(address: &str) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-    let begun = Instant::now();
-    loop {
-        match endpoint.connect().await {
-            Ok(channel) => return channel,
-            Err(error) if begun.elapsed() > Duration::from_secs(30) => panic!("{address}: {error}"),
-            Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
-        }
-    }
+    Wait::seconds(30).until(address, async || endpoint.connect().await).await
 }
 
 /// The distribution's etcd.
@@ -101,11 +95,12 @@ pub async fn theirs(directory: &Path) -> Peer {
     let channel = connect(&format!("127.0.0.1:{client}")).await;
     let peer = Peer { name: "etcd", channel, tokens: Default::default(), _process: Some(Process(process)) };
     let ready = api::RangeRequest { key: "ready".into(), ..Default::default() };
-    let begun = Instant::now();
-    while let Err(status) = peer.call("/etcdserverpb.KV/Range", ready.encode_to_vec().into(), None).await {
-        assert!(begun.elapsed() < Duration::from_secs(30), "etcd does not become ready: {status:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let read = async || {
+        peer.call("/etcdserverpb.KV/Range", ready.encode_to_vec().into(), None)
+            .await
+            .map_err(|status| format!("{status:?}"))
+    };
+    Wait::seconds(30).until("etcd to become ready", read).await;
     peer
 }
 
