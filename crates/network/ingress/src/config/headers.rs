@@ -91,10 +91,12 @@ pub fn has_other_coding(headers: &HeaderMap) -> bool {
 
 pub fn parse_host(written: HeaderValue) -> Option<Host> {
     let authority = Authority::try_from(written.as_bytes()).ok()?;
-    let port = authority.as_str().strip_prefix(authority.host())?;
+    let name = authority.host();
+    let port = authority.as_str().strip_prefix(name)?;
     let is_valid = port.strip_prefix(':').unwrap_or(port).bytes().all(|b| b.is_ascii_digit());
-    (is_valid && !authority.host().contains(".."))
-        .then(|| Host { name: authority.host().trim_end_matches('.').to_ascii_lowercase(), written })
+
+    (is_valid && !name.contains(".."))
+        .then(|| Host { name: name.trim_end_matches('.').to_ascii_lowercase(), written })
 }
 
 /// The value of a request's first cookie with this name.

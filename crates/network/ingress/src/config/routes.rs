@@ -371,8 +371,13 @@ impl Routes {
 
     /// The entry that says who serves a host, unless it is left to the rules for all hosts.
     fn claimed(&self, host: &str) -> Option<&Host> {
+        self.named(host).next().or_else(|| self.claimed_by_wildcard(host))
+    }
+
+    /// The entry of a wildcard for any of the host's parent domains, if hosts are exclusive.
+    fn claimed_by_wildcard(&self, host: &str) -> Option<&Host> {
         let mut parents = host.match_indices('.').map(|(at, _)| &host[at + 1..]);
-        self.named(host).next().or_else(|| parents.find_map(|parent| self.below_wildcard.get(parent)))
+        parents.find_map(|parent| self.below_wildcard.get(parent))
     }
 
     /// Whether a namespace that serves this host has rules for it by its name.
@@ -407,7 +412,8 @@ impl Routes {
     }
 
     pub fn find_with_site(&self, host: &str, path: &str) -> (&Site, Option<&Arc<Rule>>) {
-        let claimed = self.claimed(host);
+        let named = self.named(host);
+        let claimed = named.clone().next().or_else(|| self.claimed_by_wildcard(host));
         let own = claimed.unwrap_or(&self.any);
         let any =
             claimed.and_then(|own| self.any_by_namespace.get(own.namespaces.first()?)).unwrap_or(&self.any);
@@ -416,7 +422,7 @@ impl Routes {
 
         let mut found = None;
         let mut of_nginx = None;
-        for host in self.named(host).chain([any]).take(reach) {
+        for host in named.chain([any]).take(reach) {
             let may_serve = |rule: &&Arc<Rule>| own.namespaces.contains(&rule.namespace);
             let is_broader_default = |rule: &Arc<Rule>| {
                 !std::ptr::eq(host, own)

@@ -222,7 +222,7 @@ pub fn outgoing(
         headers.insert(header::COOKIE, whole);
     }
     let scheme = HeaderValue::from_static(entry.scheme());
-    headers.reserve(5);
+    headers.reserve(6);
     remove_forged(headers);
     headers.insert(FORWARDED_FOR, entry.client.clone());
     headers.insert(REAL_IP, entry.client.clone());
