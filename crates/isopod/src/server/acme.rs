@@ -137,8 +137,13 @@ fn other_directories(claims: Claims) -> acme::wildcards::ReadDirectories {
     Arc::new(move || -> acme::wildcards::Reading { Box::pin(directories_of_others(claims.clone())) })
 }
 
+/// A stopped server orders nothing, so its directory counts only once it runs again.
 async fn directories_of_others(claims: Claims) -> Result<acme::wildcards::Directories> {
-    let others = claims.of_others(Subject::AcmeDirectory).await?;
+    let mut others = claims.of_others(Subject::AcmeDirectory).await?;
+    for stopped in claims.keyring.servers().await?.iter().filter(|state| !state.running) {
+        others.remove(&stopped.server.name);
+    }
+
     Ok(others.into_iter().filter_map(|(server, claimed)| Some((server, claimed?.pop_first()?))).collect())
 }
 
@@ -152,9 +157,10 @@ pub fn start(
     admin: Client,
 ) {
     // Only a leader lists its task, so the failures of a former leader end with its lease.
-    let context = (config.clone(), elections.of(WILDCARD_LEASE), server.tasks.clone(), admin.clone());
+    let context =
+        (config.clone(), names.clone(), elections.of(WILDCARD_LEASE), server.tasks.clone(), admin.clone());
     components.keep_running("acme-dns", move |shutdown| {
-        let (config, election, tasks, admin) = context.clone();
+        let (config, names, election, tasks, admin) = context.clone();
         let others = other_directories(claims.clone());
         async move {
             if shutdown.run_until_cancelled(acme::wildcards::until_needed(&admin)).await.is_none() {
@@ -164,7 +170,8 @@ pub fn start(
             let client = admin.clone();
             let lead = move |leading| {
                 let task = tasks.register("acme-dns");
-                acme::wildcards::run(config, others, client, move |failures| task.report(failures), leading)
+                let report = move |failures| task.report(failures);
+                acme::wildcards::run(config, names, others, client, report, leading)
             };
             run_as_leader(&admin, WILDCARD_LEASE, election, shutdown, lead).await
         }
@@ -207,6 +214,8 @@ async fn run_as_leader<F: Future<Output = ()>>(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::server::Config;
 
@@ -224,6 +233,34 @@ mod tests {
         }
         let unused = Config::of("--acme-email= --acme-ca-file /dev/null").unwrap();
         assert!(unused.acme.unwrap().email.is_none());
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_directory_of_another_server_counts_only_while_it_runs() {
+        let servers = crate::server::testing::TwoServers::start().await;
+        let [a, b] = &servers.claims;
+        b.set(Subject::AcmeDirectory, &["staging".to_owned()].into()).await.unwrap();
+        let directories = async || directories_of_others(a.clone()).await.unwrap();
+        assert!(directories().await.is_empty());
+
+        let stop_b = CancellationToken::new();
+        let while_b_runs = async {
+            while directories().await.is_empty() {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            assert_eq!(directories().await["b"], "staging");
+            stop_b.cancel();
+        };
+        let both = async { tokio::join!(b.keyring.follow(stop_b.clone()), while_b_runs) };
+        tokio::time::timeout(Duration::from_secs(60), both).await.unwrap();
+
+        // Its mark is revoked as it stops, or else expires.
+        let until_stopped = async {
+            while !directories().await.is_empty() {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), until_stopped).await.unwrap();
     }
 
     #[tokio::test]

@@ -7,9 +7,9 @@ use serde_json::json;
 
 use crate::acme::{Running, start_pebble};
 use crate::cluster::{Cluster, until};
-use crate::compose::TEST_TOOLS;
 use crate::machine::{output, try_output};
 use crate::recovery::Machines;
+use crate::sandbox::TEST_TOOLS;
 
 const SERVERS: [&str; 3] = ["a", "b", "c"];
 const VALID_SECONDS: u32 = 150;
@@ -149,7 +149,7 @@ pub fn are_issued_by_dns_and_trusted_by_chromium(cluster: &Cluster) {
     let acme = "--acme-email= --acme-directory https://$D:14000/dir --acme-ca-file $PWD/../d/api.crt";
     let node = format!("--cgroup-root {}/wildcards", cluster.cgroup_root);
     m.run("a", &format!("unset ISOPOD_DISABLE_AGENT; isopod up --cluster-init {node} {acme}"));
-    m.join("b", acme);
+    m.join("b", &format!("{acme} --tls-san api.example.test"));
     m.join("c", acme);
     m.run("a", &format!("isopod images import {}", cluster.image("nginx.tar").display()));
 
@@ -157,6 +157,7 @@ pub fn are_issued_by_dns_and_trusted_by_chromium(cluster: &Cluster) {
     another_server_finishes_after_a_crash(&lab, lagging);
     let first = lab.certificate();
     every_kind_of_site_is_trusted(&lab);
+    a_servers_name_is_trusted_only_once_it_is_assigned(&lab);
 
     until("the renewal", || (lab.certificate() != first).then_some(()));
     until("the new certificate in the browser", || {
@@ -248,6 +249,19 @@ fn every_kind_of_site_is_trusted(lab: &Lab<'_>) {
     add_gateway(lab, "*.lab.example.test");
     lab.await_site("photos.lab.example.test");
     until("the clean-up in that zone", || lab.public_values("lab.proof.test").is_empty().then_some(()));
+}
+
+fn a_servers_name_is_trusted_only_once_it_is_assigned(lab: &Lab<'_>) {
+    let reason = "it is a name of the API server";
+    lab.kubectl("create ingress -n blog api --rule='api.example.test/*=web:80,tls=missing'");
+    lab.await_event("api", reason);
+    lab.m.run("b", "! curl -fsS -m 10 --cacert ../d/root.crt --resolve api.example.test:443:$A https://api.example.test/");
+    until("the answer of isopod why", || {
+        lab.m.run("a", "isopod why -n blog ingress/api || true").contains("acme-hosts").then_some(())
+    });
+
+    lab.kubectl("annotate ingressclass isopod ingress.isopod.local/acme-hosts=api.example.test=blog");
+    lab.await_site("api.example.test");
 }
 
 /// With a listener whose Secret does not exist, and with as little of the CRDs as it needs.

@@ -105,7 +105,7 @@ impl Certificate {
 
 /// SHA-256, in hexadecimal.
 pub fn hash(certificate: &[u8]) -> String {
-    Sha256::digest(certificate).iter().map(|byte| format!("{byte:02x}")).collect()
+    format!("{:x}", Sha256::digest(certificate))
 }
 
 /// Whether a certificate with these names is for a host or wildcard.
@@ -171,8 +171,11 @@ impl Certificates {
 
     /// The default certificate, for a handshake with this name or without one.
     pub fn default_for(&self, name: Option<&str>) -> Option<&Arc<CertifiedKey>> {
-        let is_withheld = name.is_some_and(|name| self.is_withheld(&name.to_ascii_lowercase()));
-        self.settings.cluster_certificates.default_certificate().filter(|_| !is_withheld)?.key.as_ref()
+        let cluster = &self.settings.cluster_certificates;
+        let name = name.map(str::to_ascii_lowercase);
+        let is_withheld =
+            name.is_some_and(|name| self.is_withheld(&name) || cluster.is_reserved_for_server(&name));
+        cluster.default_certificate().filter(|_| !is_withheld)?.key.as_ref()
     }
 
     /// Adds a certificate for `hosts`, or else for its own names. A namespace's first certificate for a host wins.

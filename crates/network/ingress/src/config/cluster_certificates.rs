@@ -1,6 +1,7 @@
 //! The certificates that the cluster holds for the sites of all namespaces: its wildcards, and the default
 //! certificate. Only an administrator can provide them, and their keys reach no other namespace. Pure.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::ByteString;
@@ -10,10 +11,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::NAMESPACE;
 use crate::config::certificates::{Certificate, CertificateError, has_name};
+use crate::config::server_names;
 use crate::config::settings::Settings;
 
 /// With the value `true`, it makes a TLS Secret of `kube-system` a cluster certificate.
 pub const LABEL: &str = "ingress.isopod.local/cluster-certificate";
+/// On the Secret of a wildcard from ACME: the servers' own names in its domain, with commas between. The proxies of
+/// other nodes cannot know them otherwise, and so they arrive no later than the certificate.
+pub const SERVER_NAMES: &str = "ingress.isopod.local/server-names";
+
+/// The value of a Secret's [`SERVER_NAMES`], which is empty if it has none.
+pub fn stored_server_names(secret: &Secret) -> &str {
+    secret.metadata.annotations.as_ref().and_then(|all| all.get(SERVER_NAMES)).map_or("", String::as_str)
+}
 
 /// Whether a Secret is a cluster certificate, given its value of [`LABEL`].
 pub fn is_labelled(namespace: &str, label: Option<&str>) -> bool {
@@ -46,6 +56,12 @@ pub struct ClusterCertificates {
     all: Vec<ClusterCertificate>,
     /// Why the default certificate that the administrator has named is not served.
     pub default_problem: Option<String>,
+    /// The [`SERVER_NAMES`] of all wildcards.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    server_names: BTreeSet<String>,
+    /// The hosts among those that `acme-hosts` assigns to a namespace.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    assigned_server_names: BTreeSet<String>,
 }
 
 impl ClusterCertificates {
@@ -55,6 +71,7 @@ impl ClusterCertificates {
         secrets: impl IntoIterator<Item = &'a Secret>,
     ) -> ClusterCertificates {
         let mut all = vec![];
+        let mut servers = BTreeSet::new();
         let mut default_error = Some(CertificateError::NoSecret);
         for secret in secrets {
             let namespace = secret.metadata.namespace.as_deref().unwrap_or_default();
@@ -64,6 +81,10 @@ impl ClusterCertificates {
             let is_default = settings.default_certificate.as_ref() == Some(&key);
             if !is_default && !is_labelled {
                 continue;
+            }
+
+            if is_labelled {
+                servers.extend(stored_server_names(secret).split_terminator(',').map(str::to_owned));
             }
 
             let error = match Certificate::of_secret(secret) {
@@ -93,12 +114,31 @@ impl ClusterCertificates {
             settings.default_certificate.as_ref().zip(default_error).map(|(secret, error)| {
                 format!("The IngressClass's default-certificate, Secret {secret}, is not served: {error}")
             });
-        ClusterCertificates { all, default_problem }
+        let assigned = settings.acme_hosts.keys().filter(|host| server_names::contains(&servers, host));
+        let assigned_server_names = assigned.cloned().collect();
+        ClusterCertificates { all, default_problem, server_names: servers, assigned_server_names }
     }
 
-    /// The one with the name of a host or wildcard that expires last.
+    /// The one with the name of a host or wildcard that expires last. A server's name gets none.
     pub fn find(&self, host: &str) -> Option<&ClusterCertificate> {
-        self.all.iter().filter(|one| has_name(&one.names, host)).max_by_key(|one| one.expires)
+        let latest = self.all.iter().filter(|one| has_name(&one.names, host)).max_by_key(|one| one.expires);
+        latest.filter(|_| !self.is_reserved_for_server(host))
+    }
+
+    /// Whether a host gets none of them because it is a server's name, which `acme-hosts` does not assign.
+    pub fn is_reserved_for_server(&self, host: &str) -> bool {
+        server_names::contains(&self.server_names, host) && !self.assigned_server_names.contains(host)
+    }
+
+    /// The message for a host that [is reserved for a server](Self::is_reserved_for_server).
+    pub fn refusal(&self, host: &str) -> Option<String> {
+        self.is_reserved_for_server(host).then(|| {
+            format!(
+                "{host} does not get the cluster's certificate: it is a name of the API server. To allow it, an \
+                 administrator adds {}=NAMESPACE to the IngressClass's acme-hosts",
+                host.replace('*', "NAME")
+            )
+        })
     }
 
     /// Whether one has the name of a host or wildcard, and has not expired.

@@ -35,6 +35,7 @@ pub mod ports;
 pub mod private_names;
 pub mod rates;
 pub mod routes;
+pub mod server_names;
 pub mod settings;
 pub mod snippet;
 pub mod steering;

@@ -53,7 +53,13 @@ impl HttpsOverview {
     /// cluster certificate, or if the private CA or ACME is in charge of it.
     pub fn advice(&self, host: &str, now: i64) -> Option<String> {
         let names = &self.private_names;
-        if names.contains(host) || names.is_in_wildcard_domain(host) || self.covers(host, now) {
+        if names.contains(host) {
+            return None;
+        }
+        if let Some(refusal) = self.cluster_certificates.refusal(host) {
+            return Some(refusal);
+        }
+        if names.is_in_wildcard_domain(host) || self.covers(host, now) {
             return None;
         }
 

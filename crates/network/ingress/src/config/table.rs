@@ -692,8 +692,11 @@ impl<O: Objects> Maker<'_, O> {
         for tls in sections {
             let hosts = tls.hosts.clone().unwrap_or_default();
             let meant = if hosts.is_empty() { &of_rules } else { &hosts };
-            let may_share =
-                !meant.is_empty() && !meant.iter().any(|host| self.table.routes.withheld.contains(host));
+            let is_withheld = |host: &String| {
+                self.table.routes.withheld.contains(host)
+                    || settings.cluster_certificates.is_reserved_for_server(host)
+            };
+            let may_share = !meant.is_empty() && !meant.iter().any(is_withheld);
             let mut uncovered =
                 meant.iter().filter(|host| settings.cluster_certificates.find(host).is_none());
             let needs_no_secret = may_share && uncovered.clone().next().is_none();
@@ -726,6 +729,18 @@ impl<O: Objects> Maker<'_, O> {
                     self.warn(ingress, "InvalidTLS", message);
                     self.report_default_certificate(ingress);
                 }
+            }
+        }
+        self.report_server_names(ingress);
+    }
+
+    /// Warns about the hosts that are left without a certificate because they are names of a server.
+    fn report_server_names(&mut self, ingress: &Ingress) {
+        for host in hosts(ingress) {
+            if let Some(refusal) = self.settings.cluster_certificates.refusal(host)
+                && self.table.certificates.find(host).is_none()
+            {
+                self.warn(ingress, "CertificateRefused", refusal);
             }
         }
     }

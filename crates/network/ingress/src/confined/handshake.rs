@@ -104,6 +104,7 @@ pub fn plan_tls(tables: &Tables, entry: &Entry, host: &str) -> Plan {
 pub fn is_misdirected(tables: &Tables, entry: &Entry, host: &str) -> bool {
     entry.server_name.as_deref().is_some_and(|name| name != host)
         && (tables.routes.load().withheld.contains(host)
+            || tables.settings.load().cluster_certificates.is_reserved_for_server(host)
             || !matches!(plan_tls(tables, entry, host), Plan::Requests(_)))
 }
 

@@ -1,4 +1,4 @@
-//! Tells the owners of Ingresses, by events, what is not served as they wrote it.
+//! Records events on the Ingresses that are not served as they are written.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};

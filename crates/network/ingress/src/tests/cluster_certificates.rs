@@ -6,6 +6,7 @@ use crate::config::certificates::{Choice, ISSUED, hash};
 use crate::config::cluster_certificates::{ClusterCertificates, LABEL};
 use crate::config::gateway::attach::{Input, attach};
 use crate::config::private_names::PrivateNames;
+use crate::explain::Explanation;
 
 /// A TLS Secret `namespace/name`, whose certificate has that key as its subject.
 fn tls_secret(key: &str, names: &[&str]) -> Secret {
@@ -19,6 +20,24 @@ fn tls_secret(key: &str, names: &[&str]) -> Secret {
 fn labelled(mut secret: Secret) -> Secret {
     secret.metadata.labels = Some([(LABEL.to_owned(), "true".to_owned())].into());
     secret
+}
+
+fn with_server_names(mut secret: Secret, names: &str) -> Secret {
+    secret.metadata.annotations =
+        Some([("ingress.isopod.local/server-names".to_owned(), names.to_owned())].into());
+    secret
+}
+
+/// As [`cluster`], with the wildcard as the default certificate too, and with these names of servers in its domain.
+fn cluster_with_servers(servers: &str, acme_hosts: &[(&str, &str)]) -> Api {
+    let mut api = cluster("kube-system/wildcard");
+    let wildcard = api.secrets.remove("kube-system/wildcard").unwrap();
+    api.secrets.insert("kube-system/wildcard".to_owned(), with_server_names(wildcard, servers));
+
+    api.settings.acme_hosts =
+        acme_hosts.iter().map(|(host, namespace)| (host.to_string(), namespace.to_string())).collect();
+    api.settings.cluster_certificates = ClusterCertificates::read(&api.settings, api.secrets.values());
+    api
 }
 
 /// A cluster with a wildcard for `w.test`, and a default certificate for `*.d.test` if `default` is `admin/default`.
@@ -110,6 +129,57 @@ fn an_assigned_host_gets_the_clusters_certificate_only_while_the_assignee_owns_i
 }
 
 #[test]
+fn a_servers_name_gets_the_wildcard_only_if_it_is_assigned() {
+    let (wildcard, refused) = ("kube-system/wildcard", "CertificateRefused InvalidTLS");
+    for (servers, assignee, secret, want, warnings) in [
+        ("b.w.test", None, "missing", wildcard, ""),
+        ("a.w.test,b.w.test", None, "missing", "", refused),
+        ("a.w.test", None, "", "", "CertificateRefused"),
+        ("*.w.test", None, "missing", "", refused),
+        ("a.w.test", Some("other"), "missing", "", refused),
+        ("a.w.test", Some("ns"), "missing", wildcard, ""),
+        ("*.w.test", Some("ns"), "missing", wildcard, ""),
+        ("a.w.test", None, "own", "ns/own", ""),
+    ] {
+        let assigned = assignee.map(|namespace| ("a.w.test", namespace));
+        let api = cluster_with_servers(servers, assigned.as_slice());
+        let table = make(&[site("a.w.test", secret)], &api, false);
+
+        let case = format!("{servers} {assignee:?} {secret}");
+        assert_eq!([served(&table, "A.w.test"), reasons(&table)], [want, warnings], "{case}");
+        assert_eq!(table.certificates.default_for(Some("A.w.test")).is_some(), want == wildcard, "{case}");
+    }
+}
+
+#[test]
+fn a_rule_for_the_whole_domain_does_not_get_the_wildcard_at_a_servers_name() {
+    let table = make(&[site("*.w.test", "missing")], &cluster_with_servers("a.w.test", &[]), false);
+    assert_eq!(["a.w.test", "b.w.test"].map(|host| served(&table, host)), ["", "kube-system/wildcard"]);
+}
+
+#[test]
+fn a_user_who_reads_only_the_overview_learns_why_a_servers_name_has_no_certificate() {
+    let settings = cluster_with_servers("a.w.test,b.w.test", &[("b.w.test", "ns")]).settings;
+    let private_names = PrivateNames::new(&settings, None, None);
+    let overview = HttpsOverview {
+        private_names,
+        cluster_certificates: settings.cluster_certificates,
+        private_ca: None,
+    };
+    let data = overview.data().unwrap();
+    let stored = r#""serverNames":["a.w.test","b.w.test"],"assignedServerNames":["b.w.test"]"#;
+    assert!(data["overview.json"].contains(stored));
+
+    let metadata = json!({"namespace": HttpsOverview::NAMESPACE, "name": HttpsOverview::CONFIG_MAP});
+    let explanation = Explanation::of(vec![json!({"kind": "ConfigMap", "metadata": metadata, "data": data})]);
+    let published = explanation.https().unwrap();
+
+    assert!(explanation.certificate("a.w.test").is_none() && !published.covers("a.w.test", 0));
+    assert!(published.advice("a.w.test", 0).unwrap().contains("adds a.w.test=NAMESPACE"));
+    assert!(explanation.certificate("b.w.test").is_some() && published.advice("b.w.test", 0).is_none());
+}
+
+#[test]
 fn a_private_domain_within_a_wildcard_domain_gets_certificates_of_its_own() {
     let settings = cluster("admin/default").settings;
     let private_names = PrivateNames::new(&settings, None, None);
@@ -125,14 +195,18 @@ fn a_private_domain_within_a_wildcard_domain_gets_certificates_of_its_own() {
 async fn a_wildcards_connection_is_not_reused_for_a_host_that_needs_its_own() {
     let (running, mut api) = with_backend().await;
     let ca = Holder::new("ca", &[], None);
-    let mut wildcard = labelled(Holder::new("w", &["*.w.test"], Some(&ca)).secret());
+    let wildcard = labelled(Holder::new("w", &["*.w.test"], Some(&ca)).secret());
+    let mut wildcard = with_server_names(wildcard, "server.w.test");
     wildcard.metadata.namespace = Some("kube-system".to_owned());
     api.settings.cluster_certificates = ClusterCertificates::read(&api.settings, [&wildcard]);
     api.settings.acme_hosts = [("assigned.w.test".to_owned(), "other".to_owned())].into();
 
     let mut passed = site("passed.w.test", "");
     passed.metadata.annotations = Some([(format!("{NGINX}/ssl-passthrough"), "true".to_owned())].into());
-    running.apply(vec![site("b.w.test", ""), site("assigned.w.test", ""), passed], &api);
+    running.apply(
+        vec![site("b.w.test", ""), site("assigned.w.test", ""), site("server.w.test", ""), passed],
+        &api,
+    );
 
     let mut routes = RuleTable::default();
     let conditions = Conditions { path: Path::prefix("/"), method: None, headers: vec![], query: vec![] };
@@ -140,9 +214,13 @@ async fn a_wildcards_connection_is_not_reused_for_a_host_that_needs_its_own() {
     routes.shared.add(Layer::Passthrough, running.https.port(), "route.w.test", rule);
     running.tables.rules.store(Arc::new(routes));
 
-    for (host, want) in
-        [("b.w.test", "200"), ("passed.w.test", "421"), ("route.w.test", "421"), ("assigned.w.test", "421")]
-    {
+    for (host, want) in [
+        ("b.w.test", "200"),
+        ("passed.w.test", "421"),
+        ("route.w.test", "421"),
+        ("assigned.w.test", "421"),
+        ("server.w.test", "421"),
+    ] {
         let response = running.send_securely(&ca, "a.w.test", None, &get(host, "/", "")).await;
         assert_eq!(status(&response), want, "{host}");
     }

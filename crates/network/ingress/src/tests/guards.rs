@@ -1,4 +1,4 @@
-//! Who gets to a backend, with which request, and what the owners of Ingresses are told.
+//! Who gets to a backend, with which request, and which warnings Ingresses get.
 
 use super::*;
 use crate::config::certificates::Certificate;

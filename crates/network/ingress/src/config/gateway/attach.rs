@@ -472,7 +472,10 @@ fn listener_certificates(
                 .map(Some)
                 .map_err(|why| invalid(format!("secret {key}: {why}"))),
             None if is_covered => Ok(None),
-            None => Err(invalid(format!("there is no TLS secret {key}"))),
+            None => Err(invalid(match hostname.and_then(|host| cluster.refusal(host)) {
+                Some(refusal) => format!("there is no TLS secret {key}, and {refusal}"),
+                None => format!("there is no TLS secret {key}"),
+            })),
         }
     };
     references.iter().map(read).filter_map(Result::transpose).collect()

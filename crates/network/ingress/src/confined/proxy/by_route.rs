@@ -52,7 +52,12 @@ impl Proxy {
             }
             match uri.parse() {
                 Ok(uri) => *request.uri_mut() = uri,
-                Err(_) => return answer(StatusCode::INTERNAL_SERVER_ERROR, "the route's new path is none"),
+                Err(_) => {
+                    return answer(
+                        StatusCode::INTERNAL_SERVER_ERROR,
+                        "the rewritten path is not a valid URL path",
+                    );
+                }
             }
         }
         let (mut request, tunnel) = outgoing(request, seen.host, seen.entry);

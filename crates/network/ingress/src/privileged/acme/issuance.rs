@@ -54,6 +54,8 @@ pub struct Begun {
     replaces: Option<CertificateIdentifier<'static>>,
     /// For the Secret.
     pub labels: BTreeMap<String, String>,
+    /// For the Secret.
+    pub annotations: BTreeMap<String, String>,
 }
 
 impl Issuance {
@@ -111,12 +113,12 @@ impl Issuance {
         ledger.begin(payer, &wanted.hosts, now());
         ledger.note_retry(retry);
         self.save(&ledger).await?;
-        Ok(Begun { ledger, replaces, labels: BTreeMap::new() })
+        Ok(Begun { ledger, replaces, labels: BTreeMap::new(), annotations: BTreeMap::new() })
     }
 
     /// Places the order, stores its certificate, and records the outcome.
     pub async fn complete(&self, wanted: &Wanted<'_>, begun: Begun, proof: &mut impl Proof) -> Result<()> {
-        let Begun { mut ledger, replaces, labels } = begun;
+        let Begun { mut ledger, replaces, labels, annotations } = begun;
         let (issued, wait) = order::place(&self.config, &self.client, &wanted.hosts, replaces, proof).await;
 
         if let Some(time) =
@@ -127,7 +129,7 @@ impl Issuance {
         ledger.end(issued.is_ok(), wait, now());
 
         let stored = match issued {
-            Ok(issued) => self.store(wanted, &issued, &labels).await,
+            Ok(issued) => self.store(wanted, &issued, &labels, &annotations).await,
             Err(error) => Err(error),
         };
         if let Err(error) = self.save(&ledger).await {
@@ -144,6 +146,7 @@ impl Issuance {
         wanted: &Wanted<'_>,
         issued: &Issued,
         labels: &BTreeMap<String, String>,
+        annotations: &BTreeMap<String, String>,
     ) -> Result<()> {
         Certificate::of_pem(issued.chain.as_bytes(), issued.key.as_bytes())
             .context("the CA's certificate")?;
@@ -159,6 +162,7 @@ impl Issuance {
                         .context("somebody else wrote the secret meanwhile")?;
                     let mut secret = wanted.secret(earlier, directory, &issued.chain, &issued.key);
                     secret.metadata.labels.get_or_insert_default().extend(labels.clone());
+                    secret.metadata.annotations.get_or_insert_default().extend(annotations.clone());
                     let Err(error) = issuing::write(&self.client, wanted, &secret, false).await else {
                         return Ok(());
                     };

@@ -180,7 +180,7 @@ impl Issuer {
             let secret = self.secrets.get_typed(wanted.namespace, wanted.secret);
             let Some(due) = self.issuance.due(&wanted, secret.as_ref()).await else { continue };
             for refusal in &wanted.refusals {
-                self.events.tell_once(&wanted, EventType::Warning, "CertificateRefused", refusal);
+                self.events.record_once(&wanted, EventType::Warning, "CertificateRefused", refusal);
             }
             if wanted.hosts.is_empty() {
                 continue;
@@ -195,7 +195,7 @@ impl Issuer {
                 Ok(Outcome::LeftToOthers) => {}
                 Err(error) => {
                     let message = format!("Secret {} gets no certificate yet: {error:#}", wanted.secret);
-                    self.events.tell_once(&wanted, EventType::Warning, "CertificateFailed", &message);
+                    self.events.record_once(&wanted, EventType::Warning, "CertificateFailed", &message);
                     self.failures.insert(secret_name(&wanted), format!("{error:#}"));
                     still_due.insert(secret_name(&wanted));
                 }
@@ -282,7 +282,7 @@ impl Issuer {
             if ledger.next(wanted.namespace, &wanted.hosts, Some(&another_retry)) < allowed {
                 message += &format!(". To retry sooner, set the Ingress's annotation {RETRY} to a new value");
             }
-            self.events.tell_once(wanted, EventType::Normal, "CertificateDelayed", &message);
+            self.events.record_once(wanted, EventType::Normal, "CertificateDelayed", &message);
             return Ok(Outcome::NotBefore(allowed));
         }
         // The informer lags, and has no secrets of other types.
@@ -300,7 +300,7 @@ impl Issuer {
         anyhow::ensure!(!proxies.is_empty(), "no node serves Ingresses");
 
         let begun = self.issuance.begin(wanted, earlier, ledger, wanted.namespace, retry.as_deref()).await?;
-        self.events.tell(
+        self.events.record(
             wanted,
             EventType::Normal,
             "CertificateOrdered",
@@ -311,14 +311,14 @@ impl Issuer {
             Ok(()) => {
                 self.failures.remove(&secret_name(wanted));
                 let message = format!("Secret {} has a new certificate for {hosts}", wanted.secret);
-                self.events.tell(wanted, EventType::Normal, "CertificateIssued", &message);
+                self.events.record(wanted, EventType::Normal, "CertificateIssued", &message);
                 if let Err(error) = self.hold(wanted).await {
                     tracing::warn!("failed to record which namespace owns the hostnames {hosts}: {error:#}");
                 }
             }
             Err(error) => {
                 self.failures.insert(secret_name(wanted), format!("{error:#}"));
-                self.events.tell(
+                self.events.record(
                     wanted,
                     EventType::Warning,
                     "CertificateFailed",

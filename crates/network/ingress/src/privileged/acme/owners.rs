@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::networking::v1::Ingress;
 
-use crate::config::claims::{Claims, is_within};
+use crate::config::claims::Claims;
 use crate::config::gateway::attach::Input;
-use crate::config::table;
+use crate::config::{server_names, table};
 
 /// The namespace of each host.
 pub type Holders = BTreeMap<String, String>;
@@ -65,10 +65,7 @@ impl Owners {
             return Some("a wildcard needs its domain in the IngressClass's wildcard-domains".to_owned());
         }
 
-        let is_of_server = self.servers.iter().any(|name| {
-            let name = name.trim_end_matches('.').to_ascii_lowercase();
-            name == host || is_within(host, &name)
-        });
+        let is_of_server = server_names::contains(&self.servers, host);
 
         let claimants = self.recorded.claimants(host);
         let owner = claimants.first().copied();

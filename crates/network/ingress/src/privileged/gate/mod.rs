@@ -43,7 +43,7 @@ struct Guarded {
 }
 
 impl Guarded {
-    /// Brings the proxy up to date; it is told of `added` objects before the change that names them, and of `removed` ones after.
+    /// Brings the proxy up to date; it receives `added` objects before the change that names them, and `removed` ones after.
     fn update(
         &mut self,
         watch: WatchId,

@@ -37,11 +37,11 @@ fn opened() -> Box<dyn Gate> {
     gate
 }
 
-/// Lists the secrets first, then `others` under their watches, and returns what the proxy was told.
+/// Lists the secrets first, then `others` under their watches, and returns what the proxy received.
 fn listed(gate: &mut dyn Gate, others: &[(WatchId, Arc<Encoded>)]) -> Events {
     let mut secrets = ["a/one", "a/two", "b/one"].map(|key| object(key, json!({}))).to_vec();
     secrets.push(object("a/token", json!({"type": "kubernetes.io/service-account-token"})));
-    let mut told = gate.pass(SECRETS, list(secrets));
+    let mut received = gate.pass(SECRETS, list(secrets));
     let classes = [
         (CLASSES, object("own", json!({"spec": {"controller": CONTROLLER}}))),
         (GATEWAY_CLASSES, object("own", json!({"spec": {"controllerName": CONTROLLER}}))),
@@ -49,9 +49,9 @@ fn listed(gate: &mut dyn Gate, others: &[(WatchId, Arc<Encoded>)]) -> Events {
     ];
     for watch in INGRESSES..=GRANTS {
         let items = others.iter().chain(&classes).filter(|(of, _)| *of == watch);
-        told.extend(gate.pass(watch, list(items.map(|(_, object)| object.clone()).collect())));
+        received.extend(gate.pass(watch, list(items.map(|(_, object)| object.clone()).collect())));
     }
-    told
+    received
 }
 
 fn show(events: &Events) -> Vec<String> {
@@ -121,8 +121,8 @@ fn credentials_for_acme_are_withheld_whoever_names_or_labels_them() {
             &mut *gate,
             &[(INGRESSES, object("kube-system/web", ingress)), (CLASSES, object("second", class))],
         );
-        let told = gate.pass(SECRETS, list(vec![object(&key, json!({"metadata": {"labels": labels}}))]));
-        assert_eq!(format!("={}", show(&told).concat().trim_start_matches('+')), want);
+        let received = gate.pass(SECRETS, list(vec![object(&key, json!({"metadata": {"labels": labels}}))]));
+        assert_eq!(format!("={}", show(&received).concat().trim_start_matches('+')), want);
     }
 }
 
@@ -163,8 +163,8 @@ fn the_private_ca_is_withheld_even_from_an_ingress_that_names_it() {
     for (kind, is_shown) in [("Opaque", true), (crate::private_ca::SECRET_TYPE, false)] {
         let mut gate = opened();
         listed(&mut *gate, &[ingress("own", "ca", "ca")]);
-        let told = gate.pass(SECRETS, SourceEvent::Applied(object("a/ca", json!({"type": kind}))));
-        assert_eq!(!told.is_empty(), is_shown, "{kind}");
+        let received = gate.pass(SECRETS, SourceEvent::Applied(object("a/ca", json!({"type": kind}))));
+        assert_eq!(!received.is_empty(), is_shown, "{kind}");
     }
 }
 
@@ -189,8 +189,8 @@ fn only_an_administrator_can_show_the_proxy_a_certificate_for_all_namespaces() {
     ] {
         let mut gate = opened();
         listed(&mut *gate, &classes);
-        let told = gate.pass(SECRETS, SourceEvent::Applied(object(key, value)));
-        assert_eq!(!told.is_empty(), is_shown, "{key}");
+        let received = gate.pass(SECRETS, SourceEvent::Applied(object(key, value)));
+        assert_eq!(!received.is_empty(), is_shown, "{key}");
     }
 }
 

@@ -45,49 +45,50 @@ pub async fn write(client: &Client, wanted: &Wanted<'_>, secret: &Secret, dry_ru
 /// Records events on the objects that ask for a certificate.
 pub struct Reporter {
     events: EventRecorder,
-    /// When each message was last given, with the UID of its object.
-    told: HashMap<(Option<String>, String), Instant>,
+    /// When each message was last recorded, by the UID of its object.
+    last_recorded: HashMap<(Option<String>, String), Instant>,
 }
 
 impl Reporter {
     pub fn new(events: EventRecorder) -> Reporter {
-        Reporter { events, told: HashMap::new() }
+        Reporter { events, last_recorded: HashMap::new() }
     }
 
     /// Lets messages be repeated whose events will soon expire.
     pub fn forget_old(&mut self) {
-        self.told.retain(|_, at| at.elapsed() < REPEAT);
+        self.last_recorded.retain(|_, at| at.elapsed() < REPEAT);
     }
 
     /// Lets every message be repeated.
     pub fn forget_all(&mut self) {
-        self.told.clear();
+        self.last_recorded.clear();
     }
 
-    pub fn tell(&self, wanted: &Wanted<'_>, kind: EventType, reason: &str, message: &str) {
+    /// Logs a message, and records it as an event on the Ingresses that ask for a certificate.
+    pub fn record(&self, wanted: &Wanted<'_>, kind: EventType, reason: &str, message: &str) {
         tracing::info!(namespace = wanted.namespace, "{message}");
-        self.record(&ingresses_of(wanted), kind, reason, message);
+        self.emit(&ingresses_of(wanted), kind, reason, message);
     }
 
-    /// As [`Reporter::tell`], for a certificate that is no Ingress's own.
-    pub fn tell_objects(&self, objects: &[ObjectReference], kind: EventType, reason: &str, message: &str) {
+    /// As [`Reporter::record`], for a certificate that is no Ingress's own.
+    pub fn record_on(&self, objects: &[ObjectReference], kind: EventType, reason: &str, message: &str) {
         tracing::info!("{message}");
-        self.record(objects, kind, reason, message);
+        self.emit(objects, kind, reason, message);
     }
 
-    fn record(&self, objects: &[ObjectReference], kind: EventType, reason: &str, message: &str) {
+    fn emit(&self, objects: &[ObjectReference], kind: EventType, reason: &str, message: &str) {
         for object in objects {
             self.events.event(object, kind, reason, message);
         }
     }
 
-    /// For what lasts from step to step.
-    pub fn tell_once(&mut self, wanted: &Wanted<'_>, kind: EventType, reason: &str, message: &str) {
-        self.tell_objects_once(&ingresses_of(wanted), kind, reason, message);
+    /// Records an event for a state that lasts, unless the Ingress has recently had the same message.
+    pub fn record_once(&mut self, wanted: &Wanted<'_>, kind: EventType, reason: &str, message: &str) {
+        self.record_once_on(&ingresses_of(wanted), kind, reason, message);
     }
 
-    /// As [`Reporter::tell_once`], for a certificate that is no Ingress's own.
-    pub fn tell_objects_once(
+    /// As [`Reporter::record_once`], for a certificate that is no Ingress's own.
+    pub fn record_once_on(
         &mut self,
         objects: &[ObjectReference],
         kind: EventType,
@@ -95,7 +96,7 @@ impl Reporter {
         message: &str,
     ) {
         for object in objects {
-            self.told.entry((object.uid.clone(), message.to_owned())).or_insert_with(|| {
+            self.last_recorded.entry((object.uid.clone(), message.to_owned())).or_insert_with(|| {
                 self.events.event(object, kind, reason, message);
                 Instant::now()
             });

@@ -173,7 +173,7 @@ impl Issuer {
         self.reported_problem.clone_from(problem);
     }
 
-    /// Tells of reserved hosts that get no certificate, and of certificates that are not going to be renewed.
+    /// Warns about reserved hosts that get no certificate, and about certificates that are not going to be renewed.
     fn report_hosts_left_out(&mut self, ingresses: &[Ingress], overview: &HttpsOverview) {
         let now = Timestamp::now().as_second();
         for wanted in wanted::by(ingresses, |_, _| None) {
@@ -187,7 +187,7 @@ impl Issuer {
 
             if let Some(advice) = advice {
                 let message = format!("Secret {} gets no new certificate. {advice}", wanted.secret);
-                self.events.tell_once(&wanted, EventType::Warning, "CertificateRefused", &message);
+                self.events.record_once(&wanted, EventType::Warning, "CertificateRefused", &message);
             }
         }
     }
@@ -224,13 +224,13 @@ impl Issuer {
                 };
                 if let Err(error) = outcome {
                     let message = format!("Secret {} gets no new certificate: {error:#}", wanted.secret);
-                    self.events.tell_once(wanted, EventType::Warning, "CertificateFailed", &message);
+                    self.events.record_once(wanted, EventType::Warning, "CertificateFailed", &message);
                 }
             }
             for wanted in of_namespace.iter().skip(CERTIFICATES_PER_NAMESPACE) {
                 let message =
                     format!("A namespace gets {CERTIFICATES_PER_NAMESPACE} private certificates at most");
-                self.events.tell_once(wanted, EventType::Warning, "CertificateRefused", &message);
+                self.events.record_once(wanted, EventType::Warning, "CertificateRefused", &message);
             }
         }
         publish::for_nodes(&self.client, &authority?, &overview.private_names.listed).await
@@ -241,7 +241,7 @@ impl Issuer {
         let is_ours = wanted.due(cached.as_ref(), &authority.name()).is_some();
         if is_ours {
             for refusal in &wanted.refusals {
-                self.events.tell_once(wanted, EventType::Warning, "CertificateRefused", refusal);
+                self.events.record_once(wanted, EventType::Warning, "CertificateRefused", refusal);
             }
         }
         if !plan::is_due(wanted, cached.as_ref(), authority, now) {
@@ -262,7 +262,7 @@ impl Issuer {
 
         let hosts = wanted.hosts.join(", ");
         let message = format!("Secret {} has a new certificate of the private CA for {hosts}", wanted.secret);
-        self.events.tell(wanted, EventType::Normal, "CertificateIssued", &message);
+        self.events.record(wanted, EventType::Normal, "CertificateIssued", &message);
         Ok(())
     }
 }

@@ -9,6 +9,7 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use super::authority::{Authority, SITE_LIFETIME};
 use crate::config::claims::{Claims, is_within};
 use crate::config::private_names::{PrivateNames, is_in_domain};
+use crate::config::server_names;
 use crate::config::settings::{self, Settings};
 use crate::privileged::issuing::wanted::{self, Wanted};
 
@@ -36,10 +37,7 @@ impl ClusterNames {
             return (!is_meant).then(|| format!("names in {zone} are those of Services and pods"));
         }
 
-        let is_of_server = self.servers.iter().any(|name| {
-            let name = name.trim_end_matches('.').to_ascii_lowercase();
-            name == host || is_within(host, &name) || is_within(&name, host)
-        });
+        let is_of_server = server_names::overlaps(&self.servers, host);
         (is_of_server && listed.next().is_none()).then(|| {
             let domain = host.trim_start_matches("*.");
             format!("it is a name of a server. To allow it, an administrator runs: isopod private-ca --widen {domain}")

@@ -240,7 +240,7 @@ fn widening_adds_to_what_the_ca_issues_for_and_checks_its_input_first() {
 }
 
 #[test]
-fn a_host_that_gets_no_certificate_is_told_the_one_command() {
+fn the_advice_for_a_host_without_a_certificate_has_the_one_command() {
     let earlier = secret_of_0_4();
     for (annotations, ca, has_acme, host, want) in [
         ("", None, false, "blog.home.arpa", Some("isopod private-ca")),

@@ -7,7 +7,7 @@ mod dns01;
 mod journal;
 mod plan;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,8 @@ use client::{Client, EventType, Informer, Selection, reference};
 use dns_challenge::Solver;
 use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference, Secret};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
-use kube::api::{DeleteParams, Preconditions};
+use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use serde_json::json;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -27,8 +28,10 @@ use self::journal::Journal;
 use self::plan::{Plan, SECRET_PREFIX, Wildcard};
 use crate::NAMESPACE;
 use crate::config::certificates::Certificate;
+use crate::config::cluster_certificates::{self, SERVER_NAMES};
 use crate::config::settings::Settings;
-use crate::config::{cluster_certificates, table};
+use crate::config::{server_names, table};
+use crate::privileged::acme::ServerNames;
 use crate::privileged::acme::issuance::{Issuance, LOOK_EVERY_SECONDS, now, time};
 use crate::privileged::acme::order::Config;
 use crate::privileged::issuing::wanted::{DIRECTORY, RETRY};
@@ -48,7 +51,7 @@ const TRIAL_EVERY_SECONDS: i64 = 24 * 3600;
 /// A longer wait for the rate limits is a problem.
 const TOLERATED_DELAY_SECONDS: i64 = 5 * 60;
 
-/// The ACME directories of the other servers, by the servers' names.
+/// The ACME directories of the other running servers, by the servers' names.
 pub type Directories = BTreeMap<String, String>;
 /// A read of the [`Directories`] that is under way.
 pub type Reading = Pin<Box<dyn Future<Output = Result<Directories>> + Send>>;
@@ -81,6 +84,7 @@ fn has_invalid_domains(settings: &Settings) -> bool {
 /// Runs until `shutdown`, once for a cluster. After each look at the domains, `report` gets all current failures.
 pub async fn run(
     config: Config,
+    server_names: ServerNames,
     other_directories: ReadDirectories,
     client: Client,
     report: impl Fn(Vec<String>) + Send + Sync + 'static,
@@ -90,6 +94,7 @@ pub async fn run(
     let mut issuer = Issuer {
         dns: config.dns.clone(),
         directory: config.directory.clone(),
+        server_names,
         other_directories,
         issuance: Issuance::new(config, client.clone(), LEDGER),
         journal: Journal(client.clone()),
@@ -131,6 +136,7 @@ pub async fn run(
 struct Issuer {
     dns: dns_challenge::Config,
     directory: String,
+    server_names: ServerNames,
     other_directories: ReadDirectories,
     issuance: Issuance,
     journal: Journal,
@@ -173,10 +179,10 @@ impl Attempts {
     }
 }
 
-/// A certificate that is due, and whom to tell about it.
+/// A certificate that is due, and the objects that get its events.
 struct Due<'a> {
     wildcard: &'a Wildcard,
-    audience: Vec<ObjectReference>,
+    event_targets: Vec<ObjectReference>,
 }
 
 fn label<'a>(secret: &'a Secret, key: &str) -> Option<&'a String> {
@@ -198,11 +204,11 @@ impl Issuer {
         self.events.forget_old();
         let mut classes = self.classes.list_typed(None);
         classes.retain(table::is_our_class);
-        let at_setting = Vec::from_iter(classes.iter().map(reference));
+        let class_references = Vec::from_iter(classes.iter().map(reference));
 
         let plan = self.plan(&classes);
         for (site, refusal) in &plan.refusals {
-            self.events.tell_objects_once(
+            self.events.record_once_on(
                 std::slice::from_ref(site),
                 EventType::Warning,
                 "CertificateRefused",
@@ -216,8 +222,14 @@ impl Issuer {
         if has_invalid_domains(&table::settings(&classes)) {
             let message =
                 format!("The annotation {DOMAINS_ANNOTATION} is not a list such as example.com,example.org");
-            self.events.tell_objects_once(&at_setting, EventType::Warning, "CertificateFailed", &message);
+            self.events.record_once_on(&class_references, EventType::Warning, "CertificateFailed", &message);
             problems.push(message);
+        }
+
+        let servers =
+            (self.server_names)().await.map_err(|error| format!("read the servers' names: {error:#}"));
+        if let Ok(servers) = &servers {
+            problems.extend(self.store_server_names(servers).await);
         }
 
         let disagreement = match (self.other_directories)().await {
@@ -234,8 +246,8 @@ impl Issuer {
                     "Secret {NAMESPACE}/{} has another certificate, which is not renewed",
                     wildcard.secret
                 );
-                self.events.tell_objects_once(
-                    &at_setting,
+                self.events.record_once_on(
+                    &class_references,
                     EventType::Warning,
                     "CertificateRefused",
                     &message,
@@ -252,30 +264,30 @@ impl Issuer {
                 continue;
             }
 
-            // Sites hear only of what keeps them from being trusted.
-            let mut audience = at_setting.clone();
+            // Sites get events only while they have no valid certificate.
+            let mut event_targets = class_references.clone();
             let certificate = secret.and_then(|secret| Certificate::of_secret(&secret).ok());
             if certificate.is_none_or(|certificate| certificate.expires <= now()) {
-                audience.extend(wildcard.sites.iter().cloned());
+                event_targets.extend(wildcard.sites.iter().cloned());
             }
 
             let obstacle = match &solver {
-                Ok(solver) => self.try_credentials(solver, &wildcard.listed_domain, &at_setting).await,
+                Ok(solver) => self.try_credentials(solver, &wildcard.listed_domain, &class_references).await,
                 Err(error) => Some(format!("{error:#}")),
             };
-            let obstacle = obstacle.or_else(|| disagreement.clone());
+            let obstacle = obstacle.or_else(|| servers.as_ref().err().or(disagreement.as_ref()).cloned());
             if let Some(why) = obstacle.as_ref().or(self.state.failed_orders.get(&wildcard.domain)) {
                 let message = format!("No new certificate for *.{}: {why}", wildcard.domain);
-                self.events.tell_objects_once(&audience, EventType::Warning, "CertificateFailed", &message);
+                self.events.record_once_on(&event_targets, EventType::Warning, "CertificateFailed", &message);
                 problems.push(message);
             }
-            all_due.extend((is_due && obstacle.is_none()).then_some(Due { wildcard, audience }));
+            all_due.extend((is_due && obstacle.is_none()).then_some(Due { wildcard, event_targets }));
         }
         (self.report)(problems);
 
-        let Ok(solver) = &solver else { return next };
+        let (Ok(solver), Ok(servers)) = (&solver, &servers) else { return next };
         for due in all_due {
-            match self.attempt(solver, &due).await {
+            match self.attempt(solver, &due, servers).await {
                 Ok(Some(allowed)) => next = next.min(allowed),
                 Ok(None) => return 0,
                 Err(error) => {
@@ -306,6 +318,34 @@ impl Issuer {
             |secret| Some((domain_of(secret)?.to_owned(), label(secret, REQUESTER_LABEL)?.clone()));
         let held: BTreeMap<String, String> = secrets.iter().filter_map(requested).collect();
         plan::plan(&table::settings(classes), &sites, &held)
+    }
+
+    /// Keeps the [`SERVER_NAMES`] of all wildcards up to date as servers come and go. Returns the failures.
+    async fn store_server_names(&self, servers: &BTreeSet<String>) -> Vec<String> {
+        let secrets = self.client.namespaced::<Secret>(NAMESPACE);
+        let mut failures = vec![];
+
+        for secret in self.secrets.list_typed(Some(NAMESPACE)) {
+            let Some(domain) = domain_of(&secret).filter(|_| is_automatic(&secret)) else { continue };
+            let names = server_names::in_domain(servers, domain).join(",");
+            if names == cluster_certificates::stored_server_names(&secret) {
+                continue;
+            }
+
+            let name = format!("{SECRET_PREFIX}{domain}");
+            let patch = Patch::Merge(json!({"metadata": {"annotations": {SERVER_NAMES: names}}}));
+            match secrets.patch(&name, &PatchParams::default(), &patch).await {
+                Ok(_) => tracing::info!(
+                    domain,
+                    names,
+                    "updated the servers' names that get no wildcard certificate"
+                ),
+                Err(error) => failures.push(format!(
+                    "Cannot store the servers' names in the Secret {NAMESPACE}/{name}: {error}"
+                )),
+            }
+        }
+        failures
     }
 
     /// A certificate that is no longer needed stays until it expires, so that a slip in the setting closes no site.
@@ -371,7 +411,7 @@ impl Issuer {
         &mut self,
         solver: &Solver,
         domain: &str,
-        at_setting: &[ObjectReference],
+        class_references: &[ObjectReference],
     ) -> Option<String> {
         let attempts = self.state.trials.entry(domain.to_owned()).or_default();
         if attempts.next > now() {
@@ -388,7 +428,12 @@ impl Issuer {
             Ok(()) => {
                 if attempts.next == 0 || attempts.error.is_some() {
                     let message = format!("The DNS provider accepts the credentials for {domain}");
-                    self.events.tell_objects(at_setting, EventType::Normal, "CredentialsAccepted", &message);
+                    self.events.record_on(
+                        class_references,
+                        EventType::Normal,
+                        "CredentialsAccepted",
+                        &message,
+                    );
                 }
                 *attempts = Attempts { next: now() + TRIAL_EVERY_SECONDS, ..Attempts::default() };
             }
@@ -398,8 +443,13 @@ impl Issuer {
     }
 
     /// Returns when the order will be allowed, or `None` once it has been placed.
-    async fn attempt(&mut self, solver: &Solver, due: &Due<'_>) -> Result<Option<i64>> {
-        let Due { wildcard, audience } = due;
+    async fn attempt(
+        &mut self,
+        solver: &Solver,
+        due: &Due<'_>,
+        servers: &BTreeSet<String>,
+    ) -> Result<Option<i64>> {
+        let Due { wildcard, event_targets } = due;
         let wanted = wildcard.wanted();
         let hosts = wanted.hosts.join(", ");
         // All namespaces share one allowance, so together they cannot use up the CA's limit for the domain.
@@ -409,7 +459,7 @@ impl Issuer {
         let allowed = ledger.next(payer, &wanted.hosts, Some(&self.state.version));
         if allowed > now() {
             let message = format!("The next order for {hosts} is at {}", time(allowed));
-            self.events.tell_objects_once(audience, EventType::Normal, "CertificateDelayed", &message);
+            self.events.record_once_on(event_targets, EventType::Normal, "CertificateDelayed", &message);
             if allowed > now() + TOLERATED_DELAY_SECONDS {
                 let why = format!("earlier orders delay the next until {}", time(allowed));
                 self.state.failed_orders.entry(wildcard.domain.clone()).or_insert(why);
@@ -433,15 +483,19 @@ impl Issuer {
         begun
             .labels
             .extend(wildcard.requester.clone().map(|namespace| (REQUESTER_LABEL.to_owned(), namespace)));
+        begun
+            .annotations
+            .insert(SERVER_NAMES.to_owned(), server_names::in_domain(servers, &wildcard.domain).join(","));
+
         let message = format!("Ordering a certificate for {hosts}");
-        self.events.tell_objects(audience, EventType::Normal, "CertificateOrdered", &message);
+        self.events.record_on(event_targets, EventType::Normal, "CertificateOrdered", &message);
 
         match self.issuance.complete(&wanted, begun, &mut proof).await {
             Ok(()) => {
                 self.state.failed_orders.remove(&wildcard.domain);
                 let message =
                     format!("Secret {NAMESPACE}/{} has a new certificate for {hosts}", wildcard.secret);
-                self.events.tell_objects(audience, EventType::Normal, "CertificateIssued", &message);
+                self.events.record_on(event_targets, EventType::Normal, "CertificateIssued", &message);
             }
             Err(error) => {
                 let doubt = proof.doubt.map(|doubt| format!(" (before that: {doubt:#})")).unwrap_or_default();

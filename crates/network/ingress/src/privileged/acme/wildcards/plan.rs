@@ -194,12 +194,12 @@ pub fn plan(settings: &Settings, sites: &[Site], held: &BTreeMap<String, String>
 }
 
 /// Why nothing may be ordered from the directory `own`: any server can lead, and each would replace the certificates of
-/// the other's CA. `others` has the directories by server.
+/// the other's CA. `others` has the directories of the running servers.
 pub fn disagreement(own: &str, others: &BTreeMap<String, String>) -> Option<String> {
     let (server, theirs) = others.iter().find(|(_, theirs)| *theirs != own)?;
     Some(format!(
         "server {server} would order from {theirs}, but the leading server from {own}. Set the same --acme-directory \
-         on all servers"
+         on all running servers"
     ))
 }
 
