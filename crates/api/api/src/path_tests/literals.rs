@@ -1,4 +1,4 @@
-//! Every path literal in this crate, the API server, `why` and `undo` must exist in some type.
+//! Every path literal in this crate, the API server, `why`, `undo`, `backup` and `compose` must exist in some type.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -67,6 +67,8 @@ fn every_path_literal_is_in_the_tables() {
         ("control-plane/kube-apiserver/src", 500),
         ("tools/why/src", 300),
         ("tools/undo/src", 100),
+        ("tools/backup/src", 20),
+        ("tools/compose/src", 100),
     ] {
         let (checked, found) = unknown_literals(directory);
         assert!(checked > at_least, "only {checked} paths were found in {directory}");
