@@ -72,7 +72,7 @@ pub fn is_inherited(data_dir: &Path, group: &Group) -> Result<bool> {
     let own = Seen::read(data_dir).groups.remove(group.name).unwrap_or_default();
     Ok(stored
         .get(group.name)
-        .is_some_and(|stored| stored.values() != own && !stored.leaves_apart(group, &own)))
+        .is_some_and(|stored| stored.values() != own && !stored.has_initial_conflict(group, &own)))
 }
 
 /// Needs no running server. It writes nothing but this server's copies of the others' files.
@@ -157,7 +157,7 @@ impl Resolved {
         let authors: BTreeSet<&str> = merged.flags.values().map(|entry| entry.server.as_str()).collect();
         let authors = Vec::from_iter(authors).join(" and ");
         now.retain(|flag, value| !value.is_empty() || flag == group.switch);
-        if merged.leaves_apart(group, &now) {
+        if merged.has_initial_conflict(group, &now) {
             self.report.warnings.push(format!(
                 "this server's {name} settings differ from the cluster's, which were set on {authors}. It keeps its own \
                  until you delete them, or edit one on any server"
