@@ -115,9 +115,8 @@ mod tests {
 
     #[test]
     fn a_certificate_is_for_its_own_names_unless_others_are_given() {
-        let names = ["a.example", "*.b.example"].map(str::to_owned).to_vec();
-        let made = rcgen::generate_simple_self_signed(names).unwrap();
-        let (chain, key) = (made.cert.pem(), made.signing_key.serialize_pem());
+        let fixtures::Certificate { pem: chain, key_pem: key, .. } =
+            fixtures::Certificate::for_hosts(&["a.example", "*.b.example"]);
         let own = NamedCertificate::new(chain.as_bytes(), key.as_bytes(), None).unwrap();
         let given =
             NamedCertificate::new(chain.as_bytes(), key.as_bytes(), Some(vec!["c.example".to_owned()]));

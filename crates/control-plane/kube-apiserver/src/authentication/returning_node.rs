@@ -102,9 +102,8 @@ fn last_renewal(lease: &Lease) -> Option<Timestamp> {
 mod tests {
     use std::collections::BTreeMap;
 
-    use rcgen::{
-        BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    };
+    use fixtures::Draft;
+    use rcgen::{DnType, ExtendedKeyUsagePurpose};
     use serde_json::json;
 
     use super::*;
@@ -115,49 +114,32 @@ mod tests {
         format!("{number}-01-01T00:00:00Z").parse().unwrap()
     }
 
-    fn ca() -> (String, Issuer<'static, KeyPair>) {
-        let key = KeyPair::generate().unwrap();
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        (params.self_signed(&key).unwrap().pem(), Issuer::new(params, key))
-    }
-
     /// A client certificate of the node `shed` that lasts for the year `begin`.
-    fn of_node(begin: i32) -> CertificateParams {
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, "system:node:shed");
-        params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        params.not_before = rcgen::date_time_ymd(begin, 1, 1);
-        params.not_after = rcgen::date_time_ymd(begin + 1, 1, 1);
-        params
-    }
-
-    fn sign(params: &CertificateParams, issuer: &Issuer<'static, KeyPair>) -> Vec<u8> {
-        params.signed_by(&KeyPair::generate().unwrap(), issuer).unwrap().der().to_vec()
+    fn of_node(begin: i32) -> Draft {
+        Draft::for_user("system:node:shed", "system:nodes").valid_from(begin).valid_until(begin + 1)
     }
 
     #[test]
     fn only_an_expired_client_certificate_of_a_node_from_a_trusted_ca_is_considered() {
-        let (pem, trusted) = ca();
-        let (_, revoked) = ca();
+        let trusted = fixtures::Certificate::ca("ca");
+        let revoked = fixtures::Certificate::ca("ca");
         let clock = Clock::from_fn(|| year(2030));
         let trust = Trust {
             request_header: None,
-            x509: Some(ClientCertificates::new(pem.as_bytes(), clock, &Families::default()).unwrap()),
+            x509: Some(ClientCertificates::new(trusted.pem.as_bytes(), clock, &Families::default()).unwrap()),
             token_file: None,
             own_tokens: Default::default(),
             revocable: None,
         };
         let named = |kind: DnType, name: &str| {
-            let mut params = of_node(2027);
-            params.distinguished_name.push(kind, name);
-            params
+            let mut draft = of_node(2027);
+            draft.params.distinguished_name.push(kind, name);
+            draft
         };
         let mut serving = of_node(2027);
-        serving.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        serving.params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
 
-        for (case, params, issuer, is_considered) in [
+        for (case, draft, issuer, is_considered) in [
             ("expired", of_node(2027), &trusted, true),
             ("of a revoked or foreign CA", of_node(2027), &revoked, false),
             ("not valid yet", of_node(2031), &trusted, false),
@@ -166,14 +148,15 @@ mod tests {
             ("of a component", named(DnType::CommonName, "system:kube-proxy"), &trusted, false),
             ("of another group", named(DnType::OrganizationName, "system:masters"), &trusted, false),
         ] {
-            assert_eq!(expired_node(&trust, &[sign(&params, issuer)]).is_some(), is_considered, "{case}");
+            let chain = [draft.signed_by(issuer).der.to_vec()];
+            assert_eq!(expired_node(&trust, &chain).is_some(), is_considered, "{case}");
         }
         assert!(expired_node(&trust, &[]).is_none() && expired_node(&trust, &[b"junk".to_vec()]).is_none());
     }
 
     #[test]
     fn a_node_returns_only_with_its_newest_certificate_and_while_it_has_its_node() {
-        let certificate = Certificate::parse(&sign(&of_node(2027), &ca().1)).unwrap();
+        let certificate = Certificate::parse(&of_node(2027).self_signed().der).unwrap();
         let key = &certificate.public_key[..];
         let joined = |number: i32, key: &[u8]| Holder::since(year(number)).with_key(key);
         let known = |holder: Holder| Known {

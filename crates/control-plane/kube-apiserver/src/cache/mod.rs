@@ -133,10 +133,6 @@ impl Cache {
         self.synced.load(Ordering::Acquire)
     }
 
-    pub fn subscribe_progress(&self) -> watch::Receiver<u64> {
-        self.progress.subscribe()
-    }
-
     /// Waits until the caches hold everything up to `revision`; false when that takes longer than `limit`.
     pub async fn wait_for(&self, revision: u64, limit: Duration) -> bool {
         if self.revision() >= revision {

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::documents::{Aggregated, hex};
+use super::documents::Aggregated;
 use crate::aggregation;
 use crate::http::Body;
 use crate::http::call::Call;
@@ -268,7 +268,7 @@ fn aggregated(server: &Server, call: &Call, named_groups: bool, version: &'stati
     let [core, named] = server.documents.aggregated([table.clone(), remote.clone()], || {
         [false, true].map(|named| {
             let body = serde_json::to_vec(&aggregate(&table, &remote, named)).unwrap_or_default();
-            let etag = format!("\"{}\"", hex(&Sha256::digest(&body)).to_uppercase());
+            let etag = format!("\"{:X}\"", Sha256::digest(&body));
             Aggregated { body: body.into(), etag }
         })
     });

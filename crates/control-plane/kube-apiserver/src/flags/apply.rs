@@ -326,10 +326,7 @@ mod tests {
 
     #[test]
     fn a_ca_of_both_clients_and_front_proxies_needs_allowed_names() {
-        let ca = || {
-            let key = rcgen::KeyPair::generate().unwrap();
-            rcgen::CertificateParams::default().self_signed(&key).unwrap().pem()
-        };
+        let ca = || fixtures::Draft::default().self_signed().pem;
         let (clients, proxies) = (ca(), ca());
         let both = format!("{proxies}{clients}");
         for (bundle, line, valid) in

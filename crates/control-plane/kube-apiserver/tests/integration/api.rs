@@ -27,7 +27,7 @@ use kube::discovery::ApiResource;
 use kube_apiserver::{Component, SourceEvent, Wanted};
 use serde_json::{Value, json};
 
-use crate::common::{cluster, cluster_on, code, engine};
+use crate::common::{WAIT, cluster, cluster_on, code, engine};
 
 fn config_map(name: &str, labels: Value, data: Value) -> ConfigMap {
     serde_json::from_value(json!({"metadata": {"name": name, "labels": labels}, "data": data})).unwrap()
@@ -389,12 +389,8 @@ async fn crds_add_served_resources() {
     let made = foos.create(&PostParams::default(), &foo(json!({"bogus": 1}))).await.unwrap();
     assert_eq!(made.data["spec"], json!({"size": 2}));
     definitions.delete("foos.example.com", &DeleteParams::default()).await.unwrap();
-    let gone = async {
-        while definitions.get_opt("foos.example.com").await.unwrap().is_some() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(10), gone).await.unwrap();
+    let is_gone = async || definitions.get_opt("foos.example.com").await.unwrap().is_none();
+    WAIT.until("the definition to go", is_gone).await;
     assert_eq!(code(foos.list(&ListParams::default()).await.unwrap_err()).0, 404);
 }
 

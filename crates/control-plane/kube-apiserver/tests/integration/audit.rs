@@ -6,36 +6,35 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use fixtures::{Answer, Service};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, ListParams, PostParams};
 use kube_apiserver::audit::{Batching, Config, Mode, Options, Truncation, WebhookConfig};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::common::https::{Answer, Https};
-use crate::common::{self, cluster_on, engine};
+use crate::common::{self, WAIT, cluster_on, engine};
 
 const POLICY: &[u8] = b"{apiVersion: audit.k8s.io/v1, kind: Policy, omitStages: [RequestReceived], rules: [
     {level: Request, resources: [{group: '', resources: [configmaps]}], verbs: [create], namespaces: [default]}]}";
 
 struct Hook {
-    https: Https,
+    https: Service,
     lists: Arc<Mutex<Vec<Value>>>,
     broken: Arc<AtomicBool>,
 }
 
-async fn hook() -> Hook {
+fn hook() -> Hook {
     let (lists, broken) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
     let (seen, refuse) = (lists.clone(), broken.clone());
-    let https = Https::serve(move |request| {
+    let https = Service::https(move |request| {
         assert_eq!(request.path, "/events?timeout=30s");
         if refuse.load(Ordering::SeqCst) {
             return Answer::code(403);
         }
-        seen.lock().push(serde_json::from_slice(&request.body).unwrap());
+        seen.lock().push(request.json());
         Answer { code: 200, headers: Vec::new(), body: Vec::new() }
-    })
-    .await;
+    });
     Hook { https, lists, broken }
 }
 
@@ -54,7 +53,7 @@ async fn create(client: &kube::Client, name: &str, bytes: usize) -> Result<Confi
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_come_in_batches() {
-    let (data, hook) = (tempfile::tempdir().unwrap(), hook().await);
+    let (data, hook) = (tempfile::tempdir().unwrap(), hook());
     let batching =
         Batching { size_max: 3, wait_max: Duration::from_secs(3600), ..Options::webhook().batching };
     let options =
@@ -67,12 +66,7 @@ async fn events_come_in_batches() {
         create(&cluster.client, name, if name == "b" { 5000 } else { 10 }).await.unwrap();
     }
     hook.broken.store(false, Ordering::SeqCst);
-    let mut tries = 0;
-    while hook.lists.lock().is_empty() && tries < 400 {
-        tokio::time::sleep(Duration::from_millis(25)).await;
-        tries += 1;
-    }
-    let list = hook.lists.lock().first().cloned().unwrap();
+    let list = WAIT.until("a batch", async || hook.lists.lock().first().cloned()).await;
     assert_eq!((&list["kind"], &list["apiVersion"]), (&json!("EventList"), &json!("audit.k8s.io/v1")));
     let items = list["items"].as_array().unwrap();
     assert_eq!(items.len(), 3);
@@ -84,7 +78,7 @@ async fn events_come_in_batches() {
 #[tokio::test(flavor = "multi_thread")]
 async fn blocking_modes_wait_for_the_backend() {
     for (mode, code) in [(Mode::Blocking, None), (Mode::BlockingStrict, Some(500))] {
-        let (data, hook) = (tempfile::tempdir().unwrap(), hook().await);
+        let (data, hook) = (tempfile::tempdir().unwrap(), hook());
         let policy =
             String::from_utf8(POLICY.to_vec()).unwrap().replace("omitStages: [RequestReceived], ", "");
         let audit = config(&hook, data.path(), policy.as_bytes(), Options { mode, ..Options::webhook() });

@@ -6,8 +6,8 @@ mod scope;
 mod tunnels;
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use fixtures::{Answer, Service};
 use k8s_openapi::api::authorization::v1::{SelfSubjectRulesReview, SubjectAccessReview};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::api::{Api, ListParams, PostParams};
@@ -15,17 +15,16 @@ use kube_apiserver::authorization::configuration::AuthorizationConfiguration;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::common::https::{Answer, Https};
-use crate::common::{self, client, cluster_on, code, engine};
+use crate::common::{self, WAIT, client, cluster_on, code, engine};
 
 type Received = Arc<Mutex<Vec<Value>>>;
 
 /// A webhook that knows a few users.
-async fn hook() -> (Https, Received) {
+fn hook() -> (Service, Received) {
     let received = Received::default();
     let seen = received.clone();
-    let https = Https::serve(move |request| {
-        let review: Value = serde_json::from_slice(&request.body).unwrap();
+    let https = Service::https(move |request| {
+        let review = request.json();
         seen.lock().push(review.clone());
         let spec = &review["spec"];
         let status = match (spec["user"].as_str().unwrap_or_default(), request.path.as_str()) {
@@ -41,8 +40,7 @@ async fn hook() -> (Https, Received) {
         Answer::json(
             &json!({"kind": "SubjectAccessReview", "apiVersion": review["apiVersion"], "status": status}),
         )
-    })
-    .await;
+    });
     (https, received)
 }
 
@@ -70,7 +68,7 @@ async fn review(cluster: &common::Cluster, spec: Value) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn webhook_decisions_are_applied_and_cached() {
     for version in ["v1", "v1beta1"] {
-        let (data, (https, received)) = (tempfile::tempdir().unwrap(), hook().await);
+        let (data, (https, received)) = (tempfile::tempdir().unwrap(), hook());
         let kubeconfig = data.path().join("good");
         std::fs::write(&kubeconfig, https.kubeconfig("/authorize")).unwrap();
         let conditions = ", matchConditionSubjectAccessReviewVersion: v1, matchConditions: [{expression: \
@@ -126,18 +124,9 @@ async fn webhook_decisions_are_applied_and_cached() {
         std::fs::write(&broken, https.kubeconfig("/broken")).unwrap();
         std::fs::write(&path, text.replace(&kubeconfig.display().to_string(), &broken.display().to_string()))
             .unwrap();
-        let mut tries = 0;
-        loop {
-            match pods.list(&ListParams::default()).await {
-                Err(error) => {
-                    assert_eq!(code(error).0, 500);
-                    break;
-                }
-                Ok(_) if tries < 400 => tokio::time::sleep(Duration::from_millis(25)).await,
-                Ok(_) => panic!("the change was not seen"),
-            }
-            tries += 1;
-        }
+        let error =
+            WAIT.until("the broken webhook", async || pods.list(&ListParams::default()).await.err()).await;
+        assert_eq!(code(error).0, 500);
         let status = review(&cluster, of("alice", "pods")).await;
         assert_eq!(status["evaluationError"], "the server could not find the requested resource");
         let metrics = http::Request::get("/metrics").body(Vec::new()).unwrap();
@@ -156,7 +145,7 @@ async fn webhook_decisions_are_applied_and_cached() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broken_webhook_without_an_opinion_leaves_it_to_others() {
-    let (data, (https, _)) = (tempfile::tempdir().unwrap(), hook().await);
+    let (data, (https, _)) = (tempfile::tempdir().unwrap(), hook());
     let kubeconfig = data.path().join("broken");
     std::fs::write(&kubeconfig, https.kubeconfig("/broken")).unwrap();
     let policies = "{\"user\": \"alice\", \"resource\": \"pods\", \"readonly\": true}\n";

@@ -4,21 +4,16 @@ mod apply_versions;
 mod life_cycle;
 mod redefinition;
 
-use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
+use fixtures::{Answer, Service};
 use futures::StreamExt;
-use http_body_util::{BodyExt, Full};
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
 use kube::api::{Api, ListParams, Patch, PatchParams, PostParams, WatchEvent, WatchParams};
 use kube::core::{DynamicObject, GroupVersionKind};
 use kube::discovery::ApiResource;
-use rustls_pki_types::PrivateKeyDer;
 use serde_json::{Value, json};
 
-use crate::common::{Cluster, cluster, until};
+use crate::common::{Cluster, WAIT, cluster};
 
 const GROUP: &str = "stable.example.com";
 
@@ -42,12 +37,7 @@ async fn define(cluster: &Cluster, versions: Value, conversion: Value) {
         "names": {"plural": "things", "kind": "Thing"}, "versions": versions, "conversion": conversion}});
     definitions.create(&PostParams::default(), &object(definition)).await.unwrap();
     let things = things(cluster, &first);
-    let served = async {
-        while things.list(&ListParams::default()).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(10), served).await.unwrap();
+    WAIT.until("the resource", async || things.list(&ListParams::default()).await).await;
 }
 
 fn things(cluster: &Cluster, version: &str) -> Api<DynamicObject> {
@@ -71,46 +61,15 @@ fn message(error: kube::Error) -> String {
 }
 
 /// A webhook server: `answer` builds the response of a review from its path and request. Returns the URL and certificate.
-async fn webhook(answer: fn(&str, &Value) -> Value) -> (String, String) {
-    let key = rcgen::KeyPair::generate().unwrap();
-    let certificate =
-        rcgen::CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap().self_signed(&key).unwrap();
-    let chain = vec![certificate.der().clone()];
-    let private = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
-    let tls = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(chain, private)
-        .unwrap();
-    let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            let acceptor = acceptor.clone();
-            tokio::spawn(async move {
-                let Ok(stream) = acceptor.accept(stream).await else { return };
-                let service = service_fn(move |request: http::Request<hyper::body::Incoming>| async move {
-                    let path = request.uri().path().to_owned();
-                    let body = request.into_body().collect().await.unwrap().to_bytes();
-                    let mut review: Value = serde_json::from_slice(&body).unwrap();
-                    let mut response = answer(&path, &review["request"]);
-                    response["uid"] = review["request"]["uid"].clone();
-                    review.as_object_mut().unwrap().remove("request");
-                    review["response"] = response;
-                    let body = Full::new(bytes::Bytes::from(serde_json::to_vec(&review).unwrap()));
-                    Ok::<_, Infallible>(http::Response::new(body))
-                });
-                let _ = hyper::server::conn::http1::Builder::new()
-                    .serve_connection(TokioIo::new(stream), service)
-                    .await;
-            });
-        }
+fn webhook(answer: fn(&str, &Value) -> Value) -> (String, String) {
+    let server = Service::https(move |received| {
+        let mut review = received.json();
+        let request = review.as_object_mut().unwrap().remove("request").unwrap();
+        review["response"] = answer(received.path.split('?').next().unwrap(), &request);
+        review["response"]["uid"] = request["uid"].clone();
+        Answer::json(&review)
     });
-    use base64::Engine;
-    let bundle = base64::engine::general_purpose::STANDARD.encode(certificate.pem());
-    (format!("https://{address}"), bundle)
+    (server.url.clone(), server.ca_bundle())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -152,14 +111,9 @@ async fn validation_rules_are_enforced() {
     let patch = Patch::Merge(json!({"spec": {"versions": version(stricter)}}));
     let name = format!("things.{GROUP}");
     definitions.patch(&name, &PatchParams::default(), &patch).await.unwrap();
-    let refused = async {
-        let dry = PostParams { dry_run: true, ..PostParams::default() };
-        let probe = thing("v1", "probe", json!({"spec": {"min": 1, "max": 2}}));
-        while things.create(&dry, &probe).await.is_ok() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(10), refused).await.unwrap();
+    let dry = PostParams { dry_run: true, ..PostParams::default() };
+    let probe = thing("v1", "probe", json!({"spec": {"min": 1, "max": 2}}));
+    WAIT.until("the stricter rule", async || things.create(&dry, &probe).await.is_err()).await;
     let labelled = Patch::Merge(json!({"metadata": {"labels": {"a": "b"}}}));
     things.patch("good", &PatchParams::default(), &labelled).await.unwrap();
     let changed = Patch::Merge(json!({"spec": {"max": 3}}));
@@ -184,8 +138,7 @@ async fn what_webhooks_add_is_pruned() {
             {"op": "add", "path": "/data/unknown", "value": "yes"}]);
         let patch = base64::engine::general_purpose::STANDARD.encode(patch.to_string());
         json!({"allowed": true, "patchType": "JSONPatch", "patch": patch})
-    })
-    .await;
+    });
     let schema = json!({"type": "object", "properties": {"data": {"type": "object", "properties": {"known": {"type": "string"}}}}});
     let versions =
         json!([{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]);
@@ -234,7 +187,7 @@ fn convert(_: &str, request: &Value) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn field_selectors_work_in_every_version() {
     let cluster = cluster().await;
-    let (url, bundle) = webhook(convert).await;
+    let (url, bundle) = webhook(convert);
     let schema = |fields: &[&str]| {
         let properties: serde_json::Map<String, Value> =
             fields.iter().map(|f| ((*f).to_owned(), json!({"type": "string"}))).collect();
@@ -306,8 +259,7 @@ async fn rules_match_versions_that_a_webhook_converts() {
         let patch = json!([{"op": "replace", "path": "/port", "value": "443"}]).to_string();
         let patch = base64::engine::general_purpose::STANDARD.encode(patch);
         json!({"allowed": true, "patchType": "JSONPatch", "patch": patch})
-    })
-    .await;
+    });
     let schema = |fields: &[&str]| {
         let properties: serde_json::Map<String, Value> =
             fields.iter().map(|f| ((*f).to_owned(), json!({"type": "string"}))).collect();
@@ -402,14 +354,10 @@ async fn versions_have_schemas_of_their_own() {
     );
     let patch = Patch::Merge(json!({"spec": {"versions": versions("v2")}}));
     definitions.patch(&format!("things.{GROUP}"), &PatchParams::default(), &patch).await.unwrap();
-    let switched = async {
-        let probe = thing("v2", "probe", json!({"spec": {"name": "p", "new": "z"}}));
-        let dry = PostParams { dry_run: true, ..PostParams::default() };
-        while v2.create(&dry, &probe).await.unwrap().data["spec"]["new"] != "z" {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(10), switched).await.unwrap();
+    let probe = thing("v2", "probe", json!({"spec": {"name": "p", "new": "z"}}));
+    let dry = PostParams { dry_run: true, ..PostParams::default() };
+    let has_switched = async || v2.create(&dry, &probe).await.unwrap().data["spec"]["new"] == "z";
+    WAIT.until("the new storage version", has_switched).await;
 
     // Stored as v1 still.
     assert_eq!(spec(v2.get("a").await.unwrap()), said("v2", json!({"name": "a"})));
@@ -620,16 +568,11 @@ async fn policies_report_type_checking_warnings() {
         "validations": [{"expression": "object.spec.replicas > 1"}, {"expression": "object.replicas > 1",
             "messageExpression": "'wants replicas > 1, got ' + object.spec.replicas"}]}});
     policies.create(&PostParams::default(), &object(policy)).await.unwrap();
-    let status = async {
-        loop {
-            let policy = policies.get("p").await.unwrap();
-            if let Some(warnings) = policy.data["status"]["typeChecking"]["expressionWarnings"].as_array() {
-                return warnings.clone();
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+    let read = async || {
+        let policy = policies.get("p").await.unwrap();
+        policy.data["status"]["typeChecking"]["expressionWarnings"].as_array().cloned()
     };
-    let warnings = tokio::time::timeout(Duration::from_secs(10), status).await.unwrap();
+    let warnings = WAIT.until("the warnings", read).await;
     assert_eq!(
         Value::from(warnings),
         json!([
@@ -656,14 +599,11 @@ async fn deleted_crds_are_removed() {
     );
     let name = format!("things.{GROUP}");
     definitions.delete(&name, &Default::default()).await.unwrap();
-    let gone = async {
-        while definitions.get_opt(&name).await.unwrap().is_some()
-            || things.list(&ListParams::default()).await.is_ok()
-        {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+    let is_gone = async || {
+        definitions.get_opt(&name).await.unwrap().is_none()
+            && things.list(&ListParams::default()).await.is_err()
     };
-    tokio::time::timeout(Duration::from_secs(10), gone).await.expect("the definition goes");
+    WAIT.until("the definition to go", is_gone).await;
 }
 
 #[tokio::test]
@@ -720,7 +660,7 @@ async fn selectors_see_fields_and_defaults_that_are_newer_than_the_objects() {
     versions[0]["selectableFields"] = json!([{"jsonPath": ".colour"}]);
     redefine(&cluster, json!({"spec": {"versions": versions}})).await;
     let others = ListParams::default().fields("colour!=blue");
-    until(async || things.list(&others).await.is_ok()).await;
+    WAIT.until("the list", async || things.list(&others).await.is_ok()).await;
 
     things.delete_collection(&Default::default(), &others).await.unwrap();
     let left = things.list(&ListParams::default()).await.unwrap().items;
@@ -738,7 +678,10 @@ async fn a_definition_that_serves_no_version_takes_its_objects_along() {
     unserved[0]["served"] = false.into();
     redefine(&cluster, json!({"spec": {"versions": unserved}})).await;
     definitions(&cluster).delete(THINGS, &Default::default()).await.unwrap();
-    until(async || definitions(&cluster).get_opt(THINGS).await.unwrap().is_none()).await;
+    WAIT.until("the definition to go", async || {
+        definitions(&cluster).get_opt(THINGS).await.unwrap().is_none()
+    })
+    .await;
 
     define(&cluster, versions, json!({"strategy": "None"})).await;
     assert!(things.list(&ListParams::default()).await.unwrap().items.is_empty());

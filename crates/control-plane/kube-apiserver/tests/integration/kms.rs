@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use fixtures::Wait;
 use http_body_util::{BodyExt, Full};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -19,7 +19,7 @@ use serde_json::json;
 use storage::{KeyRange, RangeRequest, Store};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::common::{self, cluster_on, engine};
+use crate::common::{self, WAIT, cluster_on, engine};
 
 #[derive(Clone, PartialEq, ::prost::Message)]
 struct StatusResponse {
@@ -197,12 +197,7 @@ async fn values_are_encrypted_through_a_kms_plugin() {
             Api::namespaced_with(cluster.client.clone(), "default", &of("example.com", "v1", "Panda"));
         let panda = json!({"apiVersion": "example.com/v1", "kind": "Panda", "metadata": {"name": "p"}, "food": "hidden"});
         let panda: DynamicObject = serde_json::from_value(panda).unwrap();
-        let mut tries = 0;
-        while let Err(error) = pandas.create(&PostParams::default(), &panda).await {
-            assert!(tries < 400, "{error}");
-            tries += 1;
-            tokio::time::sleep(Duration::from_millis(25)).await;
-        }
+        WAIT.until("the resource", async || pandas.create(&PostParams::default(), &panda).await).await;
         let stored = raw(&engine, "/registry/example.com/pandas/default/p").await;
         assert!(stored.starts_with(b"k8s:enc:kms:v2:one:"));
         assert_eq!(pandas.get("p").await.unwrap().data["food"], "hidden");
@@ -241,18 +236,9 @@ async fn values_are_encrypted_through_a_kms_plugin() {
     let reloads = |status: &str| {
         format!("apiserver_encryption_config_controller_automatic_reloads_total{{status={status:?}")
     };
-    let metrics_show = |text: String| {
-        let client = cluster.client.clone();
-        async move {
-            for _ in 0..1200 {
-                let metrics = health(&client, "/metrics").await.unwrap();
-                if metrics.contains(&text) {
-                    return;
-                }
-                tokio::time::sleep(Duration::from_millis(25)).await;
-            }
-            panic!("the metrics lack {text}");
-        }
+    let metrics_show = async |text: String| {
+        let is_shown = async || health(&cluster.client, "/metrics").await.unwrap().contains(&text);
+        Wait::seconds(120).until(&text, is_shown).await;
     };
     metrics_show(reloads("failure")).await;
     *two.healthz.lock() = "ok".to_owned();
@@ -283,11 +269,6 @@ async fn a_plugin_may_start_after_the_server() {
     assert_eq!(health(&cluster.client, "/healthz/kms-providers").await, Err(500));
     let one = plugin("key-1");
     let _serving = one.serve(&socket);
-    let mut tries = 0;
-    while health(&cluster.client, "/healthz/kms-providers").await.is_err() {
-        assert!(tries < 600);
-        tries += 1;
-        tokio::time::sleep(Duration::from_millis(25)).await;
-    }
+    WAIT.until("the plugin", async || health(&cluster.client, "/healthz/kms-providers").await).await;
     secrets.create(&PostParams::default(), &secret("a")).await.unwrap();
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use fixtures::{Answer, Service};
 use k8s_openapi::api::authentication::v1::{SelfSubjectReview, TokenReview, UserInfo};
 use kube::api::{Api, PostParams};
 use kube_apiserver::Handle;
@@ -19,12 +20,11 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use signing::{Signer, key_set};
 
-use crate::common::https::{Answer, Https};
-use crate::common::{self, client, cluster_on, engine};
+use crate::common::{self, WAIT, client, cluster_on, engine};
 
 /// An issuer whose keys can be changed.
 struct Issuer {
-    https: Https,
+    https: Service,
     keys: Arc<Mutex<Vec<u8>>>,
     fetched: Arc<AtomicUsize>,
 }
@@ -35,7 +35,7 @@ impl Issuer {
         let fetched = Arc::new(AtomicUsize::new(0));
         let (served, counted, url) = (keys.clone(), fetched.clone(), Arc::new(Mutex::new(String::new())));
         let own_url = url.clone();
-        let https = Https::serve(move |requested| match requested.path.as_str() {
+        let https = Service::https(move |requested| match requested.path.as_str() {
             "/.well-known/openid-configuration" | "/elsewhere" => {
                 let url = own_url.lock().clone();
                 Answer::json(&json!({"issuer": url, "jwks_uri": format!("{url}/keys")}))
@@ -45,8 +45,7 @@ impl Issuer {
                 Answer { body: served.lock().clone(), ..Answer::json(&Value::Null) }
             }
             _ => Answer::code(404),
-        })
-        .await;
+        });
         *url.lock() = https.url.clone();
         Issuer { https, keys, fetched }
     }
@@ -82,18 +81,6 @@ async fn who(handle: &Handle, token: Option<&str>) -> Result<UserInfo, u16> {
     }
 }
 
-/// Polls until the result satisfies `good`.
-async fn until<T, F: Future<Output = T>>(mut ask: impl FnMut() -> F, good: impl Fn(&T) -> bool) -> T {
-    for _ in 0..400 {
-        let answer = ask().await;
-        if good(&answer) {
-            return answer;
-        }
-        tokio::time::sleep(Duration::from_millis(25)).await;
-    }
-    panic!("it never came")
-}
-
 async fn review(cluster: &common::Cluster, token: &str, audiences: &[&str]) -> Value {
     let reviews: Api<TokenReview> = Api::all(cluster.client.clone());
     let review = json!({"spec": {"token": token, "audiences": audiences}});
@@ -116,7 +103,7 @@ async fn tokens_of_configured_issuers_authenticate() {
     .await;
     let handle = &cluster.handle;
     let good = first.sign(&issuer.claims("jane"));
-    let jane = until(|| who(handle, Some(&good)), Result::is_ok).await.unwrap();
+    let jane = WAIT.until("the issuer's keys", async || who(handle, Some(&good)).await.ok()).await;
     assert_eq!(jane.username.as_deref(), Some("i:jane"));
     assert_eq!(jane.groups.unwrap(), ["dev", "system:authenticated"]);
     assert_eq!(jane.extra.unwrap()["authentication.kubernetes.io/credential-id"], ["JTI=7"]);
@@ -159,7 +146,7 @@ async fn tokens_of_configured_issuers_authenticate() {
     let livez = http::Request::get("/livez").body(Vec::new()).unwrap();
     assert_eq!(client(handle, None).request_text(livez).await.unwrap(), "ok");
     // On reload, an invalid file is rejected and a valid one applied.
-    let reloads = |status: &'static str| async move {
+    let reloads = async |status: &str| {
         let metrics = http::Request::get("/metrics").body(Vec::new()).unwrap();
         let text = cluster.client.request_text(metrics).await.unwrap();
         let name =
@@ -167,7 +154,7 @@ async fn tokens_of_configured_issuers_authenticate() {
         text.lines().any(|l| l.starts_with(&name))
     };
     std::fs::write(&path, issuer.yaml(anonymous).replace("prefix: 'i:'", "prefixx: 'j:'")).unwrap();
-    until(|| reloads.clone()("failure"), |failed| *failed).await;
+    WAIT.until("a failed reload", async || reloads("failure").await).await;
     assert!(
         who(handle, Some(&second.sign(&issuer.claims("jim"))))
             .await
@@ -177,7 +164,7 @@ async fn tokens_of_configured_issuers_authenticate() {
             .starts_with("i:")
     );
     std::fs::write(&path, issuer.yaml(anonymous).replace("prefix: 'i:'", "prefix: 'j:'")).unwrap();
-    until(|| reloads.clone()("success"), |done| *done).await;
+    WAIT.until("a reload", async || reloads("success").await).await;
     assert_eq!(
         who(handle, Some(&second.sign(&issuer.claims("jon")))).await.unwrap().username.unwrap(),
         "j:jon"
@@ -198,7 +185,7 @@ async fn an_issuer_may_start_late_and_use_a_discovery_url() {
     })
     .await;
     let token = signer.sign(&issuer.claims("jane"));
-    let jane = until(|| who(&cluster.handle, Some(&token)), Result::is_ok).await.unwrap();
+    let jane = WAIT.until("the issuer's keys", async || who(&cluster.handle, Some(&token)).await.ok()).await;
     assert_eq!(jane.username.unwrap(), "i:jane");
     // Static tokens still work.
     assert_eq!(who(&cluster.handle, Some("alice-token")).await.unwrap().username.unwrap(), "alice");
@@ -209,13 +196,13 @@ async fn webhooks_authenticate_tokens() {
     for version in ["v1", "v1beta1"] {
         let (data, requested) = (tempfile::tempdir().unwrap(), Arc::new(Mutex::new(Vec::<Value>::new())));
         let seen = requested.clone();
-        let https = Https::serve(move |request| {
+        let https = Service::https(move |request| {
             assert_eq!(
                 (request.method.as_str(), request.path.as_str()),
                 ("POST", "/authenticate?timeout=30s")
             );
             assert_eq!(request.headers["authorization"], "Bearer hook");
-            let review: Value = serde_json::from_slice(&request.body).unwrap();
+            let review = request.json();
             seen.lock().push(review.clone());
             let times = seen.lock().iter().filter(|r| r["spec"]["token"] == review["spec"]["token"]).count();
             let status = match review["spec"]["token"].as_str().unwrap() {
@@ -233,8 +220,7 @@ async fn webhooks_authenticate_tokens() {
             let review =
                 json!({"kind": review["kind"], "apiVersion": review["apiVersion"], "status": status});
             Answer::json(&review)
-        })
-        .await;
+        });
         let path = data.path().join("kubeconfig");
         std::fs::write(&path, https.kubeconfig("/authenticate")).unwrap();
         let cluster = cluster_on(engine(&data), |c| {

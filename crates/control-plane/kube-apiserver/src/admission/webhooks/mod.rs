@@ -500,14 +500,13 @@ fn repair_managed_fields(object: &mut Value, before: &Value) -> Option<String> {
 mod tests {
     use std::sync::Arc;
 
+    use fixtures::{Answer, Certificate, Service};
     use serde_json::json;
 
     use super::*;
     use crate::admission::testing::{Request, context};
     use crate::admission::versions::VersionsOf;
     use crate::security::testing::FakeObjects;
-    use http_body_util::{BodyExt as _, Full};
-    use hyper_util::rt::TokioIo;
 
     #[test]
     fn denials_map_to_status_message_and_code() {
@@ -547,53 +546,26 @@ mod tests {
     }
 
     /// A webhook server that adds a label, or denies objects that are named `denied`.
-    async fn serve() -> (u16, String, tokio::task::JoinHandle<()>) {
-        let certificate = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
-        let pem = certificate.cert.pem();
-        let key = rustls_pki_types::PrivateKeyDer::Pkcs8(certificate.signing_key.serialize_der().into());
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = rustls::ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .unwrap()
-            .with_no_client_auth()
-            .with_single_cert(vec![certificate.cert.der().clone()], key)
-            .unwrap();
-        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let task = tokio::spawn(async move {
-            loop {
-                let Ok((stream, _)) = listener.accept().await else { return };
-                let Ok(stream) = acceptor.accept(stream).await else { continue };
-                let service = hyper::service::service_fn(
-                    |request: http::Request<hyper::body::Incoming>| async {
-                        let body = request.into_body().collect().await.unwrap().to_bytes();
-                        let review: Value = serde_json::from_slice(&body).unwrap();
-                        let request = &review["request"];
-                        let patch = STANDARD
-                            .encode(r#"[{"op":"add","path":"/metadata/labels","value":{"seen":"yes"}}]"#);
-                        let response = if request["name"] == "denied" {
-                            json!({"uid": request["uid"], "allowed": false, "status": {"message": "not this one"}})
-                        } else {
-                            json!({"uid": request["uid"], "allowed": true, "patchType": "JSONPatch", "patch": patch,
-                               "warnings": ["careful"]})
-                        };
-                        let answer = json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "response": response});
-                        Ok::<_, std::convert::Infallible>(http::Response::new(Full::new(bytes::Bytes::from(
-                            answer.to_string(),
-                        ))))
-                    },
-                );
-                let connection = hyper::server::conn::http1::Builder::new();
-                let _ = connection.serve_connection(TokioIo::new(stream), service).await;
-            }
-        });
-        (port, pem, task)
+    fn serve() -> Service {
+        Service::https_for(&["localhost"], |received| {
+            let request = &received.json()["request"];
+            let patch = STANDARD.encode(r#"[{"op":"add","path":"/metadata/labels","value":{"seen":"yes"}}]"#);
+            let response = if request["name"] == "denied" {
+                json!({"uid": request["uid"], "allowed": false, "status": {"message": "not this one"}})
+            } else {
+                json!({"uid": request["uid"], "allowed": true, "patchType": "JSONPatch", "patch": patch,
+                    "warnings": ["careful"]})
+            };
+            let review =
+                json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "response": response});
+            Answer::json(&review)
+        })
     }
 
     #[tokio::test]
     async fn webhook_calls_patch_warn_deny_or_fail() {
-        let (port, pem, task) = serve().await;
+        let Service { address, authority: pem, .. } = serve();
+        let port = address.port();
         let objects = Arc::new(FakeObjects::default());
         let hook = |bundle: &str, policy: &str| {
             json!({"metadata": {"name": "c"}, "webhooks": [{
@@ -640,7 +612,7 @@ mod tests {
             result.unwrap_err(),
             "admission webhook \"h.example.com\" denied the request: not this one"
         );
-        let other = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap().cert.pem();
+        let other = Certificate::for_hosts(&["localhost"]).pem;
         objects.put(GROUP, "mutatingwebhookconfigurations", hook(&other, "Fail"));
         let (result, _, _) = run("x").await;
         assert!(result.unwrap_err().starts_with(
@@ -649,7 +621,6 @@ mod tests {
         objects.put(GROUP, "mutatingwebhookconfigurations", hook(&other, "Ignore"));
         let (result, object, _) = run("x").await;
         assert_eq!((result, object["metadata"].get("labels")), (Ok(()), None));
-        task.abort();
     }
 
     #[test]

@@ -6,7 +6,6 @@
 //! belong to the node that asks, those named `node2` to another.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use apimachinery::resources::{self, ResourceInfo, Subresource};
 use apimachinery::version::Minor;
@@ -291,13 +290,7 @@ async fn identities(admin: &kube::Client) -> BTreeMap<String, Option<String>> {
 /// Waits until the server's caches know enough to let `client` read `path`.
 async fn wait_for_access(client: &kube::Client, path: &str) {
     let question = Question { verb: "get", path: path.to_owned(), body: Value::Null };
-    for _ in 0..600 {
-        if !is_refused(client, &question).await {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    panic!("{path} stays refused");
+    fixtures::Wait::seconds(90).until(path, async || !is_refused(client, &question).await).await;
 }
 
 /// The lines of `access.tsv` as the empty server at `url` answers them.

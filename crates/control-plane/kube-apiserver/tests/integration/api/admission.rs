@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use fixtures::{Answer, Service};
 use http_body_util::BodyExt;
 use kube_apiserver::admission::PluginSettings;
 use serde_json::{Value, json};
 
-use crate::common::https::{Answer, Https};
 use crate::common::{Cluster, client, cluster_on, engine};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -163,15 +163,14 @@ async fn admission_sees_the_old_state_of_an_updated_node() {
     let server = Server::start(&[]).await;
     let admin = server.admin();
     admin.post(NODES, json!({"metadata": {"name": "n", "labels": {"zone": "a"}}})).await.accepted();
-    let hook = Https::serve(|received| {
-        let review: Value = serde_json::from_slice(&received.body).unwrap();
+    let hook = Service::https(|received| {
+        let review = received.json();
         let request = &review["request"];
         let allowed = request["object"]["metadata"]["labels"] == request["oldObject"]["metadata"]["labels"];
         Answer::json(&json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview",
             "response": {"uid": request["uid"], "allowed": allowed}}))
-    })
-    .await;
-    let bundle = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, &hook.authority);
+    });
+    let bundle = hook.ca_bundle();
     let configuration = json!({"metadata": {"name": "h"}, "webhooks": [{"name": "h.example.com", "sideEffects": "None",
         "admissionReviewVersions": ["v1"], "clientConfig": {"url": hook.url, "caBundle": bundle},
         "rules": [{"operations": ["UPDATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["nodes/*"]}]}]});
@@ -229,17 +228,16 @@ async fn endpoints_cannot_name_local_addresses_in_any_notation() {
 async fn the_image_policy_reviews_every_kind_of_container() {
     let calls = Arc::new(AtomicUsize::new(0));
     let counted = calls.clone();
-    let backend = Https::serve(move |received| {
+    let backend = Service::https(move |received| {
         counted.fetch_add(1, Ordering::Relaxed);
-        let mut review: Value = serde_json::from_slice(&received.body).unwrap();
+        let mut review = received.json();
         let spec = review["spec"].to_string();
         if spec.contains("broken") {
             return Answer::code(403);
         }
         review["status"] = json!({"allowed": !spec.contains("bad"), "reason": spec});
         Answer::json(&review)
-    })
-    .await;
+    });
     let kubeconfig = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&kubeconfig, backend.kubeconfig("/review")).unwrap();
     let start = async |open: bool| {

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use fixtures::{Answer, Service};
 use kube_apiserver::admission::PluginSettings;
 use serde_json::{Value, json};
 
-use crate::common::https::{Answer, Https};
 use crate::common::raw::ADMIN;
-use crate::common::{Cluster, cluster_on, engine, until};
+use crate::common::{Cluster, WAIT, cluster_on, engine};
 
 const CREATE_MAP: &str = "POST /api/v1/namespaces/default/configmaps?dryRun=All";
 const CREATE_WEBHOOKS: &str = "POST /apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations";
@@ -68,7 +68,7 @@ async fn a_policy_follows_its_file_and_outlasts_a_mistake_in_it() {
     assert_eq!(create(&cluster, CREATE_WEBHOOKS, NAME).await, 422);
 
     require("request.name !=");
-    until(async || {
+    WAIT.until("the failure to be counted", async || {
         let metrics = cluster.send(ADMIN, "GET /metrics", &[], &Value::Null).await.text;
         metrics.lines().any(|line| line.starts_with("apiserver_manifest") && line.contains("failure"))
     })
@@ -76,11 +76,11 @@ async fn a_policy_follows_its_file_and_outlasts_a_mistake_in_it() {
     assert_eq!(create(&cluster, CREATE_MAP, "a").await, 403);
 
     require("request.name != 'b'");
-    until(async || create(&cluster, CREATE_MAP, "b").await == 403).await;
+    WAIT.until("a denial", async || create(&cluster, CREATE_MAP, "b").await == 403).await;
     assert_eq!(create(&cluster, CREATE_MAP, "a").await, 201);
 
     std::fs::remove_file(directory.path().join("rule.yaml")).unwrap();
-    until(async || create(&cluster, CREATE_MAP, "b").await == 201).await;
+    WAIT.until("an admission", async || create(&cluster, CREATE_MAP, "b").await == 201).await;
 }
 
 #[tokio::test]
@@ -103,14 +103,13 @@ async fn a_policy_from_a_file_mutates_objects() {
 
 #[tokio::test]
 async fn a_webhook_from_a_file_judges_webhook_configurations_but_no_reviews() {
-    let webhook = Https::serve(|received| {
-        let mut review: Value = serde_json::from_slice(&received.body).unwrap();
+    let webhook = Service::https(|received| {
+        let mut review = received.json();
         review["response"] =
             json!({"uid": review["request"]["uid"], "allowed": false, "status": {"code": 418}});
         Answer::json(&review)
-    })
-    .await;
-    let authority = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, &webhook.authority);
+    });
+    let authority = webhook.ca_bundle();
     let webhooks = json!([{"name": "no.example.com", "sideEffects": "None", "admissionReviewVersions": ["v1"],
         "rules": rules(), "clientConfig": {"url": webhook.url, "caBundle": authority}}]);
 

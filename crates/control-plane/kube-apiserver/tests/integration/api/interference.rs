@@ -8,7 +8,7 @@ use kube_apiserver::interfaces::{Admission, AdmissionRequest, Policy};
 use tokio::sync::Notify;
 
 use super::*;
-use crate::common::{Cluster, until};
+use crate::common::{Cluster, WAIT};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -65,7 +65,7 @@ async fn a_forced_deletion_that_has_begun_finishes_without_its_client() {
     let pod = create_ready_pod(&cluster).await;
 
     drop_after_change(&cluster, &pod, send(&cluster, "DELETE", &pod, json!({"gracePeriodSeconds": 0}))).await;
-    until(async || !exists(&cluster, &pod).await).await;
+    WAIT.until("the pod to go", async || !exists(&cluster, &pod).await).await;
 }
 
 #[tokio::test]
@@ -85,7 +85,7 @@ async fn an_eviction_that_has_charged_its_budget_finishes_without_its_client() {
 
     let eviction = json!({"metadata": {"name": "p"}, "deleteOptions": {"gracePeriodSeconds": 0}});
     drop_after_change(&cluster, &budget, send(&cluster, "POST", &format!("{pod}/eviction"), eviction)).await;
-    until(async || !exists(&cluster, &pod).await).await;
+    WAIT.until("the pod to go", async || !exists(&cluster, &pod).await).await;
 }
 
 /// Holds a request after mutating admission, as a slow webhook does.
@@ -206,7 +206,7 @@ async fn servers_that_race_for_a_quota_admit_exactly_what_it_allows() {
 #[tokio::test]
 async fn deleted_default_objects_come_back() {
     let data = tempfile::tempdir().unwrap();
-    let ca = rcgen::generate_simple_self_signed(Vec::<String>::new()).unwrap().cert.pem();
+    let ca = fixtures::Certificate::for_hosts(&[]).pem;
     let cluster = cluster_on(engine(&data), |config| config.security.client_ca = Some(ca.into_bytes())).await;
     let paths = [
         "/apis/flowcontrol.apiserver.k8s.io/v1/flowschemas/catch-all",
@@ -219,9 +219,9 @@ async fn deleted_default_objects_come_back() {
     ];
 
     for path in paths {
-        until(async || send(&cluster, "DELETE", path, json!({})).await.0 == 200).await;
+        WAIT.until(path, async || send(&cluster, "DELETE", path, json!({})).await.0 == 200).await;
     }
     for path in paths {
-        until(async || exists(&cluster, path).await).await;
+        WAIT.until(path, async || exists(&cluster, path).await).await;
     }
 }

@@ -38,16 +38,10 @@ async fn whatever_is_stored_can_be_sent_back() {
     send(&cluster, "POST", definitions, JSON, &definition).await.unwrap();
     let thing = json!({"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"name": "t"},
         "first": "x".repeat(2 << 20), "deep": nested(114)});
-    let served = async {
-        while send(&cluster, "POST", THINGS, JSON, &thing)
-            .await
-            .inspect_err(|code| assert_eq!(*code, 404))
-            .is_err()
-        {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+    let create = async || {
+        send(&cluster, "POST", THINGS, JSON, &thing).await.inspect_err(|code| assert_eq!(*code, 404))
     };
-    tokio::time::timeout(Duration::from_secs(60), served).await.unwrap();
+    fixtures::Wait::seconds(60).until("the resource", create).await;
 
     let path = format!("{THINGS}/t");
     let sink = json!([{"op": "add", "path": "/b", "value": nested(100)},

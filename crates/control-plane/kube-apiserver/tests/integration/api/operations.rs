@@ -83,16 +83,9 @@ async fn all_verbs_work(group: &str, kind: &str, spec: Value, condition: Option<
 
 #[tokio::test]
 async fn all_verbs_work_on_cluster_trust_bundles() {
-    let mut params = rcgen::CertificateParams::default();
-    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let authority = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
-    all_verbs_work(
-        "certificates.k8s.io",
-        "ClusterTrustBundle",
-        json!({"trustBundle": authority.pem()}),
-        None,
-    )
-    .await;
+    let authority = fixtures::Certificate::ca("ca");
+    all_verbs_work("certificates.k8s.io", "ClusterTrustBundle", json!({"trustBundle": authority.pem}), None)
+        .await;
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use storage::{Change, Expect, KeyRange, RangeRequest, WriteRequest};
 
 use crate::common::raw::ADMIN;
-use crate::common::{cluster, previous_cluster, until};
+use crate::common::{WAIT, cluster, previous_cluster};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
@@ -87,7 +87,7 @@ async fn a_definition_shows_its_versions_and_keeps_observed_generations() {
     let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
     let spec = json!({"group": "example.com", "scope": "Cluster", "names": {"kind": "A", "plural": "as"}, "versions": [version]});
     cluster.add(definitions, json!({"metadata": {"name": "as.example.com"}, "spec": spec})).await;
-    until(async || cluster.rows(definitions).await[0][7] == true).await;
+    WAIT.until("the definition's row", async || cluster.rows(definitions).await[0][7] == true).await;
     assert_eq!(cluster.rows(definitions).await[0][2], "v1(storage)");
 
     let path = format!("{definitions}/as.example.com/status");
@@ -97,7 +97,7 @@ async fn a_definition_shows_its_versions_and_keeps_observed_generations() {
     assert_eq!(reply.code, 200, "{}", reply.text);
 
     // The server restores its own conditions.
-    until(async || cluster.rows(definitions).await[0][7] == true).await;
+    WAIT.until("the definition's row", async || cluster.rows(definitions).await[0][7] == true).await;
     let stored = cluster.send(ADMIN, &format!("GET {path}"), &[], &Value::Null).await.json();
     assert_eq!(stored["status"]["observedGeneration"], 1);
     assert_eq!(stored["status"]["conditions"][0]["observedGeneration"], 1);
@@ -133,7 +133,7 @@ async fn resource_metrics_are_served_in_both_versions() {
     let cluster = cluster().await;
     for version in ["metrics.k8s.io/v1", "metrics.k8s.io/v1beta1"] {
         let line = format!("GET /apis/{version}/nodes");
-        until(async || cluster.code_of(ADMIN, &line).await == 200).await;
+        WAIT.until(&line, async || cluster.code_of(ADMIN, &line).await == 200).await;
         assert_eq!(cluster.send(ADMIN, &line, &[], &Value::Null).await.json()["apiVersion"], version);
     }
 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use fixtures::{Answer, Received, Service, Wait};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::common::https::{Answer, Https, Received};
 use crate::common::raw::{ADMIN, ALICE};
 use crate::common::{Cluster, cluster};
 
@@ -20,32 +20,26 @@ struct Backend {
     cluster: Cluster,
     port: u16,
     received: Arc<Mutex<Vec<Received>>>,
-    _https: Https,
+    https: Service,
 }
 
 /// Waits until the administrator's request gets this code.
 async fn answers(cluster: &Cluster, line: &str, code: u16) {
-    let waiting = async {
-        while cluster.code_of(ADMIN, line).await != code {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), waiting).await.expect(line);
+    Wait::seconds(60).until(line, async || cluster.code_of(ADMIN, line).await == code).await;
 }
 
 /// The mock answers everything but discovery with `code` and a Location header.
 async fn backend(code: u16) -> Backend {
     let received = Arc::new(Mutex::new(Vec::new()));
     let seen = received.clone();
-    let https = Https::serve(move |request| {
+    let https = Service::https(move |request| {
         if request.path == "/apis/example.com/v1" {
             return Answer::json(&json!({"resources": []}));
         }
         seen.lock().push(request);
         Answer { headers: vec![("location", "/elsewhere".to_owned())], ..Answer::code(code) }
-    })
-    .await;
-    let port: u16 = https.url.rsplit(':').next().unwrap().parse().unwrap();
+    });
+    let port = https.address.port();
     let cluster = cluster().await;
     let status = json!({"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],
         "daemonEndpoints": {"kubeletEndpoint": {"Port": port}}});
@@ -59,12 +53,12 @@ async fn backend(code: u16) -> Backend {
     let api_service = json!({"metadata": {"name": "v1.example.com"}, "spec": spec});
     cluster.add(API_SERVICES, api_service).await;
     answers(&cluster, "GET /apis/example.com/v1", 200).await;
-    Backend { cluster, port, received, _https: https }
+    Backend { cluster, port, received, https }
 }
 
 #[tokio::test]
 async fn streams_into_a_pod_need_the_verb_create_also_over_websockets() {
-    let Backend { cluster, received, _https, .. } = backend(400).await;
+    let Backend { cluster, received, .. } = backend(400).await;
     for (verb, want, reached) in [("get", 403, 0), ("create", 400, 3)] {
         cluster.grant(json!([{"verbs": [verb], "apiGroups": [""], "resources": ["*"]}])).await;
         for stream in ["exec", "attach", "portforward"] {
@@ -77,7 +71,7 @@ async fn streams_into_a_pod_need_the_verb_create_also_over_websockets() {
 
 #[tokio::test]
 async fn backends_get_no_credentials_of_the_caller() {
-    let Backend { cluster, received, _https, .. } = backend(400).await;
+    let Backend { cluster, received, .. } = backend(400).await;
     let headers = [
         ("connection", "Upgrade, X-Remote-Group"),
         ("upgrade", "websocket"),
@@ -105,7 +99,7 @@ async fn backends_get_no_credentials_of_the_caller() {
 /// CVE-2018-1002102, CVE-2020-8559, CVE-2022-3172
 #[tokio::test]
 async fn redirects_of_backends_are_neither_followed_nor_passed_on() {
-    let Backend { cluster, received, _https, .. } = backend(302).await;
+    let Backend { cluster, received, .. } = backend(302).await;
     for (path, headers, want) in [
         (format!("{POD}/exec"), UPGRADE, 500),
         (format!("{POD}/log"), &[], 500),
@@ -121,7 +115,7 @@ async fn redirects_of_backends_are_neither_followed_nor_passed_on() {
 /// CVE-2018-1002105
 #[tokio::test]
 async fn a_failed_upgrade_leaves_no_connection_to_the_backend() {
-    let Backend { cluster, received, _https, .. } = backend(400).await;
+    let Backend { cluster, received, .. } = backend(400).await;
     for path in [&format!("{POD}/exec"), THINGS] {
         // The client's one connection carries both requests, so the second shows who is at its other end.
         let request =
@@ -135,7 +129,7 @@ async fn a_failed_upgrade_leaves_no_connection_to_the_backend() {
 /// CVE-2020-8562, CVE-2022-3294
 #[tokio::test]
 async fn proxies_do_not_reach_the_servers_loopback() {
-    let Backend { cluster, port, received, _https } = backend(200).await;
+    let Backend { cluster, port, received, .. } = backend(200).await;
     let status = json!({"addresses": [{"type": "Hostname", "address": "localhost"}]});
     cluster.add("/api/v1/nodes", json!({"metadata": {"name": "named"}, "status": status})).await;
     let spec = json!({"hostNetwork": true, "containers": [{"name": "c", "image": "i"}]});
@@ -161,7 +155,7 @@ async fn proxies_do_not_reach_the_servers_loopback() {
 
 #[tokio::test]
 async fn extension_servers_get_the_request_that_was_authorized() {
-    let Backend { cluster, received, _https, .. } = backend(200).await;
+    let Backend { cluster, received, .. } = backend(200).await;
     let rule = json!({"verbs": ["get", "list"], "apiGroups": ["*"], "resources": ["things"], "resourceNames": ["a"]});
     cluster.grant(json!([rule])).await;
     assert_eq!(cluster.code_of(ALICE, &format!("GET {THINGS}/a%2Fsecret")).await, 403);
@@ -177,7 +171,7 @@ async fn extension_servers_get_the_request_that_was_authorized() {
 
 #[tokio::test]
 async fn streams_through_the_node_proxy_need_the_verb_create() {
-    let Backend { cluster, _https, .. } = backend(200).await;
+    let Backend { cluster, .. } = backend(200).await;
     let base = "/apis/rbac.authorization.k8s.io/v1";
     // 400: authorized, and then refused for the node's address.
     for (verb, want) in [("get", 403), ("create", 400)] {
@@ -196,7 +190,7 @@ async fn streams_through_the_node_proxy_need_the_verb_create() {
 
 #[tokio::test]
 async fn a_node_with_a_loopback_address_is_reached_for_its_volumes_only() {
-    let Backend { cluster, port, received, _https } = backend(200).await;
+    let Backend { cluster, port, received, .. } = backend(200).await;
     // A node whose kubelet is at another port than the mock.
     let status = json!({"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]});
     cluster.add("/api/v1/nodes", json!({"metadata": {"name": "m"}, "status": status})).await;
@@ -215,7 +209,7 @@ async fn a_node_with_a_loopback_address_is_reached_for_its_volumes_only() {
 
 #[tokio::test]
 async fn an_extension_server_that_is_not_available_gets_no_requests() {
-    let Backend { cluster, port, received, _https } = backend(400).await;
+    let Backend { cluster, port, received, .. } = backend(400).await;
     // The mock fails the discovery of this version.
     let spec = json!({"group": "example.com", "version": "v2", "groupPriorityMinimum": 1, "versionPriority": 1,
         "insecureSkipTLSVerify": true, "service": {"namespace": "default", "name": "s", "port": port}});
@@ -232,7 +226,7 @@ async fn an_extension_server_that_is_not_available_gets_no_requests() {
 
 #[tokio::test]
 async fn a_definition_does_not_take_over_the_version_of_an_extension_server() {
-    let Backend { cluster, _https, .. } = backend(418).await;
+    let Backend { cluster, .. } = backend(418).await;
     let version = |name: &str| json!({"name": name, "served": true, "storage": name == "v1", "schema": {"openAPIV3Schema": {"type": "object"}}});
     let spec = json!({"group": "example.com", "scope": "Namespaced", "versions": [version("v1"), version("v2")],
         "names": {"plural": "things", "kind": "Thing"}});
@@ -247,8 +241,8 @@ async fn a_definition_does_not_take_over_the_version_of_an_extension_server() {
 /// CVE-2020-8561
 #[tokio::test]
 async fn the_redirect_of_an_admission_webhook_is_not_followed() {
-    let Backend { cluster, received, _https: https, .. } = backend(307).await;
-    let bundle = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, &https.authority);
+    let Backend { cluster, received, https, .. } = backend(307).await;
+    let bundle = https.ca_bundle();
     let configuration = json!({"metadata": {"name": "h"}, "webhooks": [{"name": "h.example.com", "sideEffects": "None",
         "admissionReviewVersions": ["v1"], "clientConfig": {"url": https.url, "caBundle": bundle},
         "rules": [{"operations": ["DELETE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}]}]});

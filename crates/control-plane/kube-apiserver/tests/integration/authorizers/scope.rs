@@ -208,10 +208,9 @@ async fn an_eviction_whose_precondition_fails_changes_nothing() {
 async fn a_starting_server_answers_once_it_knows_what_is_stored() {
     let first = cluster().await;
     add_widgets(&first).await;
-    let key = rcgen::KeyPair::generate().unwrap();
-    let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
+    let own = fixtures::Draft::default().self_signed();
     let store = first.handle.registry().store.clone();
-    let mut config = kube_apiserver::Config::new(store, certificate.pem().into(), key.serialize_pem().into());
+    let mut config = kube_apiserver::Config::new(store, own.pem.into(), own.key_pem.into());
     (config.bind_address, config.secure_port) = ([127, 0, 0, 1].into(), 0);
     config.security.advertise_address = [192, 0, 2, 2].into();
     let (handle, prepared) = kube_apiserver::prepare(config).await.unwrap();

@@ -7,22 +7,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use apimachinery::clock::Clock;
 use apimachinery::user::UserInfo;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use fixtures::{Answer, Certificate, Draft, Service};
 use jiff::Timestamp;
 use kube_apiserver::Body;
 use kube_apiserver::authentication::node_holder::{self, Holder};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::json;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::common::https::{Answer, Https};
 use crate::common::raw::NODE;
-use crate::common::{Cluster, client, cluster_on, engine, until};
+use crate::common::{Cluster, WAIT, client, cluster_on, engine};
 
 /// A server that accepts tunnels, and a kubelet whose certificate is for the name `a` and for 127.0.0.1.
 struct Fixture {
     cluster: Cluster,
-    ca: CertifiedIssuer<'static, KeyPair>,
-    kubelet: Https,
+    ca: Certificate,
+    kubelet: Service,
     /// Moves the server's clock past the end of all client certificates.
     has_expired: Arc<AtomicBool>,
     _data: tempfile::TempDir,
@@ -30,16 +29,14 @@ struct Fixture {
 
 impl Fixture {
     async fn start() -> Fixture {
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        let kubelet = Https::serve_as(&["a", "127.0.0.1"], |_| Answer::json(&json!("the log"))).await;
+        let ca = Certificate::ca("ca");
+        let kubelet = Service::https_for(&["a", "127.0.0.1"], |_| Answer::json(&json!("the log")));
 
         let has_expired = Arc::new(AtomicBool::new(false));
         let is_late = has_expired.clone();
         let data = tempfile::tempdir().unwrap();
         let cluster = cluster_on(engine(&data), |config| {
-            config.security.client_ca = Some(ca.pem().into_bytes());
+            config.security.client_ca = Some(ca.pem.clone().into_bytes());
             config.security.enable_admission_plugins.push("NodeRestriction".to_owned());
             config.kubelet.ca = Some(kubelet.authority.clone().into_bytes());
             config.clock = Clock::from_fn(move || match is_late.load(Ordering::SeqCst) {
@@ -57,18 +54,13 @@ impl Fixture {
     }
 
     fn client(&self, user: &str, group: &str) -> kube::Client {
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, user);
-        params.distinguished_name.push(DnType::OrganizationName, group);
-        params.not_after = rcgen::date_time_ymd(2100, 1, 1);
-        let key = KeyPair::generate().unwrap();
-        let certificate = params.signed_by(&key, &self.ca).unwrap();
+        let certificate = Draft::for_user(user, group).valid_until(2100).signed_by(&self.ca);
 
         let mut config =
             kube::Config::new(format!("https://{}", self.cluster.handle.address()).parse().unwrap());
         config.accept_invalid_certs = true;
-        config.auth_info.client_certificate_data = Some(BASE64_STANDARD.encode(certificate.pem()));
-        config.auth_info.client_key_data = Some(BASE64_STANDARD.encode(key.serialize_pem()).into());
+        config.auth_info.client_certificate_data = Some(BASE64_STANDARD.encode(certificate.pem));
+        config.auth_info.client_key_data = Some(BASE64_STANDARD.encode(certificate.key_pem).into());
         kube::Client::try_from(config).unwrap()
     }
 
@@ -102,7 +94,7 @@ impl Fixture {
             let response = self.cluster.handle.call(request.body(Body::Empty).unwrap(), admin).await;
             String::from_utf8_lossy(&response.into_body().collect(4096).await.unwrap()).contains(text)
         };
-        until(has_text).await;
+        WAIT.until(text, has_text).await;
     }
 }
 
@@ -144,7 +136,10 @@ async fn only_the_certificate_of_a_node_opens_a_tunnel() {
         }
         client.send(request.body(kube::client::Body::empty()).unwrap()).await.unwrap().status()
     };
-    until(async || open(fixture.client("system:node:a", "system:nodes"), &[]).await == 101).await;
+    WAIT.until("the tunnel", async || {
+        open(fixture.client("system:node:a", "system:nodes"), &[]).await == 101
+    })
+    .await;
 
     let as_node = [("impersonate-user", "system:node:a"), ("impersonate-group", "system:nodes")];
     assert_eq!(open(fixture.client("root", "system:masters"), &as_node).await, 403);

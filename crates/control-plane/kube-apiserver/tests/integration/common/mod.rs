@@ -1,18 +1,20 @@
 //! A server to test against, with a client that may do anything.
 
-pub mod https;
 pub mod raw;
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use etcd::{Directory, Engine, Options};
+use fixtures::{Certificate, Wait};
 use k8s_openapi::api::core::v1::ServiceAccount;
 use kube::api::{Api, PostParams};
 use kube_apiserver::Handle;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
+
+/// For the server to act on a change.
+pub const WAIT: Wait = Wait::seconds(30);
 
 pub struct Cluster {
     pub client: kube::Client,
@@ -49,14 +51,8 @@ pub fn engine(data: &tempfile::TempDir) -> Engine {
 
 /// A server on a store that may have been used before.
 pub async fn cluster_on(engine: Engine, change: impl FnOnce(&mut kube_apiserver::Config)) -> Cluster {
-    let key = rcgen::KeyPair::generate().unwrap();
-    let certificate =
-        rcgen::CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap().self_signed(&key).unwrap();
-    let mut config = kube_apiserver::Config::new(
-        Arc::new(engine),
-        certificate.pem().into_bytes(),
-        key.serialize_pem().into_bytes(),
-    );
+    let own = Certificate::for_hosts(&["127.0.0.1"]);
+    let mut config = kube_apiserver::Config::new(Arc::new(engine), own.pem.into(), own.key_pem.into());
     config.bind_address = IpAddr::from([127, 0, 0, 1]);
     config.secure_port = 0;
     config.security.tokens = Some(include_str!("tokens.csv").to_owned());
@@ -92,14 +88,4 @@ pub fn code(error: kube::Error) -> (u16, String) {
         kube::Error::Api(status) => (status.code, status.reason.clone()),
         other => panic!("{other}"),
     }
-}
-
-/// Waits until a condition holds.
-pub async fn until(holds: impl AsyncFn() -> bool) {
-    let waiting = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap();
 }

@@ -42,7 +42,7 @@ fn rename(_: &str, request: &Value) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ownership_follows_a_field_that_a_webhook_renames() {
     let cluster = cluster().await;
-    let (url, bundle) = webhook(rename).await;
+    let (url, bundle) = webhook(rename);
     let v1 = coloured(json!({"type": "string"}))[0].take();
     let v2 = json!({"name": "v2", "served": true, "storage": false,
         "schema": {"openAPIV3Schema": {"type": "object", "properties": {"color": {"type": "string"}}}}});

@@ -23,7 +23,7 @@ async fn create(cluster: &Cluster, definition: Value) -> String {
 }
 
 async fn until_reason(cluster: &Cluster, name: &str, reason: &str) {
-    until(async || {
+    WAIT.until(reason, async || {
         let status = definitions(cluster).get(name).await.unwrap().data["status"].take();
         status["conditions"].as_array().is_some_and(|all| all.iter().any(|c| c["reason"] == reason))
     })
@@ -55,7 +55,7 @@ async fn a_definition_with_a_conflict_keeps_its_names_and_takes_none() {
 async fn a_definition_is_established_only_with_a_valid_ca_bundle_and_then_keeps_one() {
     const PLACEHOLDER: &str = "Cg==";
     let cluster = cluster().await;
-    let (url, bundle) = webhook(convert).await;
+    let (url, bundle) = webhook(convert);
     let conversion = |bundle: &str| {
         json!({"strategy": "Webhook",
         "webhook": {"conversionReviewVersions": ["v1"], "clientConfig": {"url": url, "caBundle": bundle}}})

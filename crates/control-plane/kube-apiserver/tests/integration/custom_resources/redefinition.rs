@@ -96,7 +96,10 @@ async fn a_creation_that_waited_does_not_outlive_its_definition() {
     let request = http::Request::post(things.resource_url()).header("content-type", "application/json");
     let meanwhile = async {
         definitions(&cluster).delete(THINGS, &Default::default()).await.unwrap();
-        until(async || definitions(&cluster).get_opt(THINGS).await.unwrap().is_none()).await;
+        WAIT.until("the definition to go", async || {
+            definitions(&cluster).get_opt(THINGS).await.unwrap().is_none()
+        })
+        .await;
     };
 
     assert_eq!(delayed(&cluster, request, json!(thing("v1", "late", json!({}))), meanwhile).await, 404);
@@ -130,7 +133,7 @@ async fn a_field_that_is_removed_from_the_definition_is_not_served() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn field_selectors_fail_while_objects_cannot_be_converted() {
     let cluster = cluster().await;
-    let (url, bundle) = webhook(|_, _| json!({"result": {"status": "Failure"}})).await;
+    let (url, bundle) = webhook(|_, _| json!({"result": {"status": "Failure"}}));
     let v1 = coloured(json!({"type": "string"}))[0].take();
     let v2 = json!({"name": "v2", "served": true, "storage": false, "schema": v1["schema"],
         "selectableFields": [{"jsonPath": ".colour"}]});
@@ -153,7 +156,7 @@ async fn field_selectors_fail_while_objects_cannot_be_converted() {
 async fn definitions_are_followed_while_a_clean_up_hangs() {
     let (cluster, things) = cluster_with(json!({}), json!({})).await;
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (_, bundle) = webhook(convert).await;
+    let (_, bundle) = webhook(convert);
     let conversion = json!({"strategy": "Webhook", "webhook": {"conversionReviewVersions": ["v1"],
         "clientConfig": {"url": format!("https://{}", silent.local_addr().unwrap()), "caBundle": bundle}}});
     let mut v1 = versions(json!({}))[0].take();
@@ -169,7 +172,10 @@ async fn definitions_are_followed_while_a_clean_up_hangs() {
     if let Err(error) = things.get("a").await {
         assert!(matches!(&error, kube::Error::Api(status) if status.code == 404), "{error:?}");
     }
-    until(async || definitions(&cluster).get_opt(THINGS).await.unwrap().is_none()).await;
+    WAIT.until("the definition to go", async || {
+        definitions(&cluster).get_opt(THINGS).await.unwrap().is_none()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -202,7 +208,7 @@ async fn the_metric_series_of_a_deleted_definition_are_dropped() {
     assert!(has_series("things").await);
 
     definitions(&cluster).delete(THINGS, &Default::default()).await.unwrap();
-    until(async || !has_series("things").await).await;
+    WAIT.until("the series to go", async || !has_series("things").await).await;
     assert!(has_series("customresourcedefinitions").await);
 }
 
