@@ -52,8 +52,13 @@ pub struct Chain {
 }
 
 impl Chain {
-    fn unless_replaced(&self, user: UserInfo, chain: &[Vec<u8>]) -> Result<UserInfo, Status> {
-        let Some(refusal) = node_holder::refusal(&*self.objects, &user, chain) else {
+    fn unless_replaced(
+        &self,
+        certificates: &x509::ClientCertificates,
+        user: UserInfo,
+        chain: &[Vec<u8>],
+    ) -> Result<UserInfo, Status> {
+        let Some(refusal) = node_holder::refusal(&*self.objects, certificates, &user, chain) else {
             return Ok(authenticated(user));
         };
         self.rejections.log("client certificate", &refusal.message);
@@ -200,7 +205,7 @@ impl Authenticator for Chain {
                     Ok(user) if trust.is_revoked(&user) => {
                         format!("this certificate of {} is revoked", user.name)
                     }
-                    Ok(user) => return self.unless_replaced(user, credentials.peer_certificates),
+                    Ok(user) => return self.unless_replaced(x509, user, credentials.peer_certificates),
                     Err(why) => match self.returning_node(&trust, &credentials) {
                         Some(outcome) => return outcome,
                         None => why.to_string(),

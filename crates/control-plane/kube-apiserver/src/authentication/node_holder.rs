@@ -8,7 +8,9 @@
 //! ([`super::returning_node`]).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use apimachinery::object::Encoded;
 use apimachinery::status::Status;
 use apimachinery::user::UserInfo;
 pub use client::node_identity::REPLACED;
@@ -17,6 +19,7 @@ use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 use x509::Certificate;
 
+use super::x509::ClientCertificates;
 use crate::authorization::node::node_name;
 use crate::interfaces::Objects;
 
@@ -91,15 +94,22 @@ impl Holder {
 
     /// The record of a node, if there is one.
     pub(super) fn of(objects: &dyn Objects, node: &str) -> Option<Holder> {
+        Holder::from_record(&*record_of(objects, node)?)
+    }
+
+    fn from_record(record: &Encoded) -> Option<Holder> {
         #[derive(Deserialize)]
         struct ConfigMap {
             data: BTreeMap<String, String>,
         }
 
-        let record = objects.get("", "configmaps", NAMESPACE, &record_name(node))?;
         let record: ConfigMap = serde_json::from_slice(&record.body).ok()?;
         Holder::from_data(&record.data)
     }
+}
+
+fn record_of(objects: &dyn Objects, node: &str) -> Option<Arc<Encoded>> {
+    objects.get("", "configmaps", NAMESPACE, &record_name(node))
 }
 
 fn is_issued_since(certificate: &Certificate, time: Timestamp) -> bool {
@@ -113,14 +123,28 @@ pub fn record_name(node: &str) -> String {
 }
 
 fn fingerprint(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
+    format!("{:x}", Sha256::digest(bytes))
 }
 
 /// The answer to `user`, if its verified `chain` is that of a replaced machine.
-pub(super) fn refusal(objects: &dyn Objects, user: &UserInfo, chain: &[Vec<u8>]) -> Option<Status> {
+pub(super) fn refusal(
+    objects: &dyn Objects,
+    certificates: &ClientCertificates,
+    user: &UserInfo,
+    chain: &[Vec<u8>],
+) -> Option<Status> {
     let node = node_name(user)?;
-    let holder = Holder::of(objects, node)?;
-    if Certificate::parse(chain.first()?).is_ok_and(|certificate| holder.owns(&certificate)) {
+    let record = record_of(objects, node)?;
+    let leaf = chain.first()?;
+
+    // Every request of a node comes here, so record and certificate are parsed only when one of them is new.
+    if certificates.is_accepted_by(leaf, &record) {
+        return None;
+    }
+
+    let holder = Holder::from_record(&record)?;
+    if Certificate::parse(leaf).is_ok_and(|certificate| holder.owns(&certificate)) {
+        certificates.set_accepted_by(leaf, &record);
         return None;
     }
 
@@ -134,4 +158,39 @@ pub(super) fn replaced(node: &str, holder: &Holder) -> Status {
         "another machine joined as node {node} at {joined}, and replaced the holder of this certificate"
     );
     Status { reason: REPLACED.into(), message, ..Status::unauthorized() }
+}
+
+#[cfg(test)]
+mod tests {
+    use apimachinery::clock::Clock;
+    use fixtures::Draft;
+    use serde_json::json;
+
+    use super::*;
+    use crate::metrics::Families;
+    use crate::security::testing::FakeObjects;
+
+    #[test]
+    fn an_accepted_certificate_is_refused_as_soon_as_its_machine_is_replaced() {
+        let year = |number: i32| format!("{number}-01-01T00:00:00Z").parse::<Timestamp>().unwrap();
+        let ca = fixtures::Certificate::ca("ca");
+        let draft = Draft::for_user("system:node:shed", "system:nodes").valid_from(2027).valid_until(2031);
+        let chain = [draft.signed_by(&ca).der.to_vec()];
+
+        let clock = Clock::from_fn(move || year(2030));
+        let certificates = ClientCertificates::new(ca.pem.as_bytes(), clock, &Families::default()).unwrap();
+        let user = certificates.user(&chain).unwrap();
+        let objects = FakeObjects::default();
+
+        for (joined, is_refused) in [(2026, false), (2028, true), (2026, false)] {
+            let metadata = json!({"namespace": NAMESPACE, "name": record_name("shed")});
+            let data = Holder::since(year(joined)).to_data();
+            let record = objects.put("", "configmaps", json!({"metadata": metadata, "data": data}));
+
+            for _ in 0..2 {
+                assert_eq!(refusal(&objects, &certificates, &user, &chain).is_some(), is_refused);
+                assert_eq!(certificates.is_accepted_by(&chain[0], &record), !is_refused);
+            }
+        }
+    }
 }

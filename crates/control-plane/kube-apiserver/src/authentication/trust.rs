@@ -89,10 +89,12 @@ impl Trust {
 
     /// Like [`Trust::accepts`], with the chain's period of validity judged by `clock`, and without replaced nodes.
     pub fn accepts_at(&self, chain: &[Vec<u8>], clock: &Clock, objects: &dyn Objects) -> bool {
-        let user = self.x509.as_ref().and_then(|x509| x509.user_at(chain, clock).ok());
-        user.is_some_and(|user| {
-            !self.is_revoked(&user) && node_holder::refusal(objects, &user, chain).is_none()
-        }) || self.request_header.as_ref().is_some_and(|proxies| proxies.is_proxy_at(chain, clock))
+        let is_user = self.x509.as_ref().is_some_and(|x509| {
+            x509.user_at(chain, clock).is_ok_and(|user| {
+                !self.is_revoked(&user) && node_holder::refusal(objects, x509, &user, chain).is_none()
+            })
+        });
+        is_user || self.request_header.as_ref().is_some_and(|proxies| proxies.is_proxy_at(chain, clock))
     }
 }
 

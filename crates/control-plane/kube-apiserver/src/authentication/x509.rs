@@ -1,9 +1,10 @@
 //! Client certificates: common name → user, organizations → groups.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use apimachinery::clock::Clock;
+use apimachinery::object::Encoded;
 use apimachinery::user::UserInfo;
 use parking_lot::Mutex;
 use rustls::DistinguishedName;
@@ -39,6 +40,8 @@ struct CacheEntry {
     user: UserInfo,
     expires: i64,
     last_used: i64,
+    /// The revision of a node's record that last accepted this certificate.
+    accepted_by: Weak<Encoded>,
 }
 
 /// A client certificate that has authenticated a request. Times are in Unix seconds.
@@ -99,8 +102,20 @@ impl ClientCertificates {
         if cache.len() >= CACHE_ENTRIES_MAX {
             cache.clear();
         }
-        cache.insert(leaf.clone(), CacheEntry { user: user.clone(), expires, last_used: now });
+        let entry = CacheEntry { user: user.clone(), expires, last_used: now, accepted_by: Weak::new() };
+        cache.insert(leaf.clone(), entry);
         Ok(user)
+    }
+
+    /// Whether this very revision of a node's record has accepted the certificate before.
+    pub(super) fn is_accepted_by(&self, leaf: &[u8], record: &Arc<Encoded>) -> bool {
+        self.cache.lock().get(leaf).is_some_and(|entry| entry.accepted_by.as_ptr() == Arc::as_ptr(record))
+    }
+
+    pub(super) fn set_accepted_by(&self, leaf: &[u8], record: &Arc<Encoded>) {
+        if let Some(entry) = self.cache.lock().get_mut(leaf) {
+            entry.accepted_by = Arc::downgrade(record);
+        }
     }
 
     /// The time by which certificates are judged.
@@ -142,14 +157,9 @@ fn read(leaf: &[u8], fingerprint: &[u8; 32]) -> Result<UserInfo, x509::Error> {
         return Err(x509::Error::Malformed("subject: it has no common name"));
     }
     let groups = subject.organizations().map(str::to_owned).collect();
-    let mut hex = String::with_capacity(64);
-    for byte in fingerprint {
-        use std::fmt::Write as _;
-        let _ = write!(hex, "{byte:02x}");
-    }
     let extra = BTreeMap::from([(
         "authentication.kubernetes.io/credential-id".to_owned(),
-        vec![format!("X509SHA256={hex}")],
+        vec![format!("X509SHA256={}", hex::encode(fingerprint))],
     )]);
     Ok(UserInfo { name, uid, groups, extra })
 }
@@ -162,40 +172,25 @@ pub fn common_name(leaf: &[u8]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rcgen::{
-        BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    };
+    use fixtures::{Certificate, Draft};
 
-    fn ca() -> (String, Issuer<'static, KeyPair>) {
-        let key = KeyPair::generate().unwrap();
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, "ca");
-        let pem = params.self_signed(&key).unwrap().pem();
-        (pem, Issuer::new(params, key))
-    }
-
-    fn leaf(issuer: &Issuer<'static, KeyPair>) -> Vec<u8> {
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, "alice");
-        params.distinguished_name.push(DnType::OrganizationName, "dev");
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        params.signed_by(&KeyPair::generate().unwrap(), issuer).unwrap().der().to_vec()
+    fn leaf(ca: &Certificate) -> Vec<u8> {
+        Draft::for_user("alice", "dev").signed_by(ca).der.to_vec()
     }
 
     #[test]
     fn reads_the_subject_of_trusted_certificates_only() {
-        let (pem, issuer) = ca();
+        let ca = Certificate::ca("ca");
         let certificates =
-            ClientCertificates::new(pem.as_bytes(), Clock::system(), &Families::default()).unwrap();
+            ClientCertificates::new(ca.pem.as_bytes(), Clock::system(), &Families::default()).unwrap();
         for _ in 0..2 {
-            let user = certificates.user(&[leaf(&issuer)]).unwrap();
+            let user = certificates.user(&[leaf(&ca)]).unwrap();
             assert_eq!((user.name.as_str(), user.groups), ("alice", vec!["dev".to_owned()]));
         }
-        let (_, other) = ca();
+        let other = Certificate::ca("ca");
         assert!(certificates.user(&[leaf(&other)]).is_err());
         assert!(certificates.user(&[b"junk".to_vec()]).is_err());
-        let names = subjects([pem.as_bytes(), b"junk"].into_iter());
+        let names = subjects([ca.pem.as_bytes(), b"junk"].into_iter());
         assert_eq!(names.len(), 1);
         assert!(names[0].as_ref().windows(2).any(|w| w == b"ca"));
     }
