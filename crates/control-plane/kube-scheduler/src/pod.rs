@@ -207,7 +207,7 @@ impl Pod {
     }
 
     pub fn decode(object: &Encoded) -> Result<Pod, serde_json::Error> {
-        let raw: RawPod = apimachinery::object::read(&object.body)?;
+        let raw: RawPod = object.decode_without_managed_fields()?;
         let mut spec = raw.spec;
         spec.init_containers.iter_mut().for_each(|c| c.init = true);
         let mut asks = asks(&spec, &raw.status);

@@ -176,6 +176,8 @@ pub fn snapshot_of(objects: impl Fn(&str, &str) -> Vec<Encoded>) -> Result<Snaps
 fn controller(state: &mut State, delta: &Delta, plain: bool) -> Result<Option<Event>, serde_json::Error> {
     let selector = match delta {
         Delta::Deleted(_) => None,
+        // Only the plain selector of a ReplicationController can change.
+        Delta::Updated { old, new } if !plain && old.uid() == new.uid() => return Ok(None),
         _ => selector(delta.object(), plain)?,
     };
     state.snapshot.set_controller(delta.object().uid(), selector);
@@ -250,10 +252,13 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
     let shared = Arc::downgrade(shared);
     pods.subscribe(move |delta| {
         let Some(shared) = shared.upgrade() else { return };
+        let object = delta.object();
+        let has_finished = matches!(object.attributes.field("status.phase"), Some("Succeeded" | "Failed"));
         match delta {
-            Delta::Deleted(object) => shared.state.lock().pod_gone(object.uid()),
+            Delta::Deleted(_) => shared.state.lock().pod_gone(object.uid()),
+            _ if has_finished => shared.state.lock().pod_gone(object.uid()),
             // Decoding takes longer than everything else, and others wait for the lock.
-            _ => match Pod::decode(delta.object()).map(|pod| Arc::new(pod.trimmed())) {
+            _ => match Pod::decode(object).map(|pod| Arc::new(pod.trimmed())) {
                 Ok(pod) => shared.state.lock().pod_changed(pod),
                 Err(error) => {
                     let pod = delta.key();
@@ -313,4 +318,33 @@ let Some(shared) = shared.upgrade() else { return };
         shared.wake.notify_one();
     });
     rules.synced().await;
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_controllers_selector_follows_its_updates() {
+        let revision = |selector: &Value| {
+            let body = json!({"metadata": {"uid": "u"}, "spec": {"selector": selector}});
+            Arc::new(Encoded::new(body.to_string().into(), 1, |_| vec![]).unwrap())
+        };
+        let pod = Pod { controller: Some("u".into()), ..Pod::default() };
+        let fixed = json!({"matchLabels": {"app": "a"}});
+
+        for (plain, old, new, want) in [
+            (true, json!({"app": "a"}), json!({"app": "b"}), "app=b"),
+            (false, fixed.clone(), fixed, "app=a"),
+        ] {
+            let mut state = State::default();
+            let old = revision(&old);
+            controller(&mut state, &Delta::Added(old.clone()), plain).unwrap();
+            controller(&mut state, &Delta::Updated { old, new: revision(&new) }, plain).unwrap();
+
+            assert_eq!(state.snapshot.companions(&pod).unwrap().to_string(), want);
+        }
+    }
 }
