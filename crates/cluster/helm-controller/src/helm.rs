@@ -25,9 +25,8 @@ pub fn time_limit(timeout: Duration) -> Duration {
 }
 
 pub fn find_program(config: &Config) -> Result<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut candidates = std::env::split_paths(&path).map(|directory| directory.join("helm"));
-    candidates.find(|program| program.is_absolute() && program.is_file()).with_context(|| {
+    let directories = search_path::directories().into_iter().filter(|directory| directory.is_absolute());
+    search_path::find_in("helm", directories).with_context(|| {
         format!(
             "helm is not installed on the server {}. Install it as /usr/local/bin/helm on every server: https://helm.sh/docs/intro/install/",
             config.server_name

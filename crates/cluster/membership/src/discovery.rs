@@ -139,16 +139,12 @@ fn der(bundle: &str) -> Result<Vec<Vec<u8>>> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use base64::Engine as _;
     use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+    use fixtures::{Answer, Service, server_tls};
     use ring::hmac;
-    use rustls::pki_types::pem::PemObject as _;
-    use rustls::pki_types::{CertificateDer, PrivateKeyDer};
     use serde_json::json;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio_util::task::AbortOnDropHandle;
 
     use super::*;
     use pki::authority::Authority;
@@ -158,14 +154,12 @@ mod tests {
     const SECRET: &str = "0123456789abcdef";
 
     /// A server with a certificate of `pki` that publishes `bundle`, signed with the token.
-    async fn serve(pki: &Pki, bundle: &str) -> (String, AbortOnDropHandle<()>) {
+    fn serve(pki: &Pki, bundle: &str) -> String {
         let addresses = [std::net::Ipv4Addr::LOCALHOST.into()];
         let subject =
             Subject { common_name: "server", addresses: &addresses, server: true, ..Subject::default() };
         let pair = pki.leaf("server", &subject).unwrap();
-        let chain = CertificateDer::pem_slice_iter(pair.certificate.as_bytes()).flatten().collect();
-        let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).unwrap();
-        let tls = rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+        let tls = server_tls(&pair.certificate, &pair.key);
         let cluster = json!({"name": "", "cluster": {"certificate-authority-data": STANDARD.encode(bundle)}});
         let kubeconfig = json!({"apiVersion": "v1", "kind": "Config", "clusters": [cluster]}).to_string();
         let signed = format!("e30.{}", URL_SAFE_NO_PAD.encode(&kubeconfig));
@@ -173,22 +167,7 @@ mod tests {
         let signature = format!("e30..{}", URL_SAFE_NO_PAD.encode(tag));
         let body =
             json!({"metadata": {}, "data": {"kubeconfig": kubeconfig, "jws-kubeconfig-abcdef": signature}});
-        let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.to_string().len());
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("https://{}", listener.local_addr().unwrap());
-        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
-        let serving = tokio::spawn(async move {
-            while let Ok((socket, _)) = listener.accept().await {
-                let Ok(mut stream) = acceptor.accept(socket).await else { continue };
-                let mut head = Vec::new();
-                while !head.ends_with(b"\r\n\r\n") {
-                    head.push(stream.read_u8().await.unwrap());
-                }
-                stream.write_all(answer.as_bytes()).await.unwrap();
-                let _ = stream.shutdown().await;
-            }
-        });
-        (url, AbortOnDropHandle::new(serving))
+        Service::https_with(tls, pki.ca_certificate(), move |_| Answer::json(&body)).url
     }
 
     #[tokio::test]
@@ -200,9 +179,9 @@ mod tests {
         let token =
             Token::parse(&crate::join_token::pinned(own.ca_certificate(), "abcdef", SECRET), &[]).unwrap();
 
-        let (server, _serving) = serve(&own, &bundle).await;
+        let server = serve(&own, &bundle);
         assert_eq!(authorities(&server, &token).await.unwrap(), bundle);
-        let (impostor, _serving) = serve(&other, &bundle).await;
+        let impostor = serve(&other, &bundle);
         let refused = authorities(&impostor, &token).await.unwrap_err().to_string();
         assert!(refused.starts_with("verify the server with the token's CA"), "{refused}");
     }
@@ -225,7 +204,7 @@ mod tests {
         let rotated = open("own");
         let bundle = [rotated.ca_certificate(), other.ca_certificate()].concat();
         for (pki, is_reached) in [(&own, true), (&rotated, true), (&other, false)] {
-            let (server, _serving) = serve(pki, &bundle).await;
+            let server = serve(pki, &bundle);
             let client = pinned_client(&server, &bundle, &pin, "password").unwrap();
             let answer = kube::Api::<ConfigMap>::namespaced(client, "kube-public").get("cluster-info").await;
             assert_eq!(answer.is_ok(), is_reached, "{answer:?}");

@@ -221,7 +221,7 @@ fn is_hash(text: &str) -> bool {
 }
 
 fn sha256(bytes: &[u8]) -> String {
-    digest::digest(&digest::SHA256, bytes).as_ref().iter().map(|b| format!("{b:02x}")).collect()
+    hex::encode(digest::digest(&digest::SHA256, bytes))
 }
 
 /// Line ends differ between tools and do not count.
@@ -251,9 +251,7 @@ mod tests {
     const BEARER: &str = "abcdef.0123456789abcdef";
 
     fn authority(name: &str) -> String {
-        let mut params = rcgen::CertificateParams::default();
-        params.distinguished_name.push(rcgen::DnType::CommonName, name);
-        params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem()
+        fixtures::Draft::default().common_name(name).self_signed().pem
     }
 
     fn signature(content: &str, secret: &str) -> String {

@@ -9,5 +9,5 @@ pub fn random_text(length: usize) -> String {
 
 /// The hexadecimal SHA-256.
 pub fn fingerprint(bytes: &[u8]) -> String {
-    ring::digest::digest(&ring::digest::SHA256, bytes).as_ref().iter().map(|b| format!("{b:02x}")).collect()
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
 }

@@ -379,13 +379,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let certificates =
             Certificates { directory: directory.path().into(), node: "n".into(), addresses: Vec::new() };
-        let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
-        params.distinguished_name.push(rcgen::DnType::CommonName, "system:node:n");
-        params.not_before = rcgen::date_time_ymd(2200, 1, 1);
-        for (ending, text) in [("crt", params.self_signed(&key).unwrap().pem()), ("key", key.serialize_pem())]
-        {
-            std::fs::write(certificates.path(Identity::Node, ending), text).unwrap();
-        }
+        let own = fixtures::Draft::default().common_name("system:node:n").valid_from(2200).self_signed();
+        own.write(certificates.path(Identity::Node, "crt"), certificates.path(Identity::Node, "key"));
         for (date, is_premature) in [
             ("Fri, 01 Jan 2027 00:00:00 GMT", true),
             ("Thu, 02 Jan 2200 00:00:00 GMT", false),

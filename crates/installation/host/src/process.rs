@@ -1,6 +1,5 @@
 //! Finds programs, checks and terminates processes by PID, and receives the signals that end this one.
 
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -62,7 +61,4 @@ pub fn shutdown_on_signal() -> Result<CancellationToken> {
 }
 
 /// Looks a program up on PATH, to which `main` added the usual system directories.
-pub fn find_program(name: &str) -> Option<PathBuf> {
-    let path = std::env::var("PATH").unwrap_or_default();
-    path.split(':').filter(|d| !d.is_empty()).map(|d| Path::new(d).join(name)).find(|p| p.is_file())
-}
+pub use search_path::find as find_program;

@@ -83,12 +83,8 @@ mod tests {
 
         for content in ["nameserver 192.0.2.1", "nameserver 192.0.2.3"] {
             std::fs::write(&file, content).unwrap();
-            let copied = async {
-                while std::fs::read_to_string(&copy).unwrap_or_default() != content {
-                    tokio::time::sleep(Duration::from_millis(20)).await;
-                }
-            };
-            assert!(tokio::time::timeout(10 * REFRESH_EVERY, copied).await.is_ok(), "{content}");
+            let is_copied = async || std::fs::read_to_string(&copy).unwrap_or_default() == content;
+            fixtures::Wait::at_most(10 * REFRESH_EVERY).until(content, is_copied).await;
         }
     }
 }

@@ -18,11 +18,9 @@ pub fn apply_json(commands: &Value) -> io::Result<()> {
 
 /// Also looks in the system's directories, which the PATH of a plugin's caller may lack.
 fn command() -> Command {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let system =
-        ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"].map(PathBuf::from);
-    let mut candidates = std::env::split_paths(&path).chain(system).map(|directory| directory.join("nft"));
-    Command::new(candidates.find(|file| file.is_absolute() && file.is_file()).unwrap_or_else(|| "nft".into()))
+    let own = search_path::directories().into_iter().filter(|directory| directory.is_absolute());
+    let directories = own.chain(search_path::SYSTEM_DIRECTORIES.map(PathBuf::from));
+    Command::new(search_path::find_in("nft", directories).unwrap_or_else(|| "nft".into()))
 }
 
 fn feed(arguments: &[&str], script: &str) -> io::Result<()> {

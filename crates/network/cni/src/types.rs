@@ -16,7 +16,6 @@ pub const INVALID_ENVIRONMENT: u32 = 4;
 pub const IO_FAILURE: u32 = 5;
 pub const DECODING: u32 = 6;
 pub const INVALID_CONFIG: u32 = 7;
-pub const TRY_AGAIN: u32 = 11;
 pub const NOT_AVAILABLE: u32 = 50;
 pub const GENERIC: u32 = 100;
 

@@ -143,8 +143,7 @@ struct Port<'a> {
 }
 
 fn hash(text: &str) -> String {
-    let digest = Sha256::digest(text.as_bytes());
-    digest[..4].iter().map(|b| format!("{b:02x}")).collect()
+    format!("{:.8x}", Sha256::digest(text))
 }
 
 impl Port<'_> {

@@ -255,20 +255,16 @@ fn port_of_rejected(packet: &[u8], is_v4: bool) -> Option<u16> {
 #[cfg(test)]
 mod tests {
     use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
-    use std::time::Instant;
+
+    use fixtures::Wait;
 
     use super::*;
 
     fn await_answer(sockets: &mut Sockets, probe: Probe) -> (String, Path) {
-        let deadline = Instant::now() + Duration::from_secs(10);
-        loop {
+        Wait::seconds(10).block_until(&format!("an answer to {probe:?}"), || {
             assert!(sockets.send("peer", Path::Machine, probe), "{probe:?}");
-            if let Some(answer) = sockets.take_answers().pop() {
-                return answer;
-            }
-            assert!(Instant::now() < deadline, "{probe:?}");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+            sockets.take_answers().pop()
+        })
     }
 
     #[test]
@@ -318,12 +314,13 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let mut sockets = Sockets::new(&Families::default());
         let mut await_reaction = |reaction| {
-            let deadline = Instant::now() + Duration::from_secs(10);
-            while !sockets.take_reactions().contains(&("peer".to_owned(), reaction)) {
-                assert!(Instant::now() < deadline, "{reaction:?}");
-                sockets.knock("peer", Program::Dns, address);
-                std::thread::sleep(Duration::from_millis(100));
-            }
+            Wait::seconds(10).pausing_millis(100, 100).block_until(&format!("{reaction:?}"), || {
+                let has_reacted = sockets.take_reactions().contains(&("peer".to_owned(), reaction));
+                if !has_reacted {
+                    sockets.knock("peer", Program::Dns, address);
+                }
+                has_reacted
+            });
         };
         await_reaction(Reaction::IgnoredBy(Program::Dns));
 

@@ -381,7 +381,7 @@ fn selector_text(selector: Option<&ApiSelector>) -> String {
 }
 
 pub fn short_hash(text: &str) -> String {
-    Sha256::digest(text.as_bytes())[..6].iter().map(|b| format!("{b:02x}")).collect()
+    format!("{:.12x}", Sha256::digest(text.as_bytes()))
 }
 
 /// Pods of `namespace` or, with a selector, of the namespaces that it selects.

@@ -1,7 +1,6 @@
 //! Runs other programs.
 
 use std::ffi::OsStr;
-use std::path::PathBuf;
 use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
@@ -30,12 +29,4 @@ pub async fn output(command: &mut Command) -> Result<String> {
 
 pub async fn systemctl(arguments: &[&str]) -> Result<()> {
     output(command("systemctl").args(arguments)).await.with_context(|| arguments.join(" ")).map(drop)
-}
-
-pub fn search_path() -> Vec<PathBuf> {
-    std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).collect()
-}
-
-pub fn find(name: &str, directories: &[PathBuf]) -> Option<PathBuf> {
-    directories.iter().map(|directory| directory.join(name)).find(|path| path.is_file())
 }

@@ -3,8 +3,8 @@
 use client::{ApiError, JsonApi};
 use serde::de::DeserializeOwned;
 
-use crate::entry::{Entry, Page, Past};
-use crate::query::{Category, PATH, Query};
+use crate::entry::{Page, Past};
+use crate::query::{PATH, Query};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -35,23 +35,6 @@ impl Client {
     /// As [`Client::page`], from another path of the server that answers such queries.
     pub async fn page_from(&self, path: &str, query: &Query) -> Result<Page, Error> {
         self.ask(path, &Query { at: None, ..query.clone() }).await
-    }
-
-    /// The last changes of an object, newest first. `kind` is as kubectl takes it; `namespace` is empty if it has none.
-    pub async fn changes(
-        &self,
-        kind: &str,
-        namespace: &str,
-        name: &str,
-        limit: usize,
-    ) -> Result<Vec<Entry>, Error> {
-        let query = Query { only: vec![Category::Changes], limit, ..Query::object(kind, namespace, name) };
-        Ok(self.page(&query).await?.entries)
-    }
-
-    /// Who last created, changed or deleted an object, and which fields.
-    pub async fn last_change(&self, kind: &str, namespace: &str, name: &str) -> Result<Option<Entry>, Error> {
-        Ok(self.changes(kind, namespace, name, 1).await?.pop())
     }
 
     /// An object as it was at a time.

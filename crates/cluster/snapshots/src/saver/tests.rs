@@ -26,14 +26,7 @@ fn marker(saver: &Saver) -> Marker {
     Marker::read(&saver.config.data_dir).unwrap().unwrap()
 }
 
-async fn until(condition: impl Fn() -> bool) {
-    let wait = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), wait).await.unwrap();
-}
+const WAIT: fixtures::Wait = fixtures::Wait::seconds(60);
 
 #[tokio::test]
 async fn a_snapshot_that_was_missed_while_the_server_was_off_is_made_up_for_once() {
@@ -117,7 +110,7 @@ async fn a_missed_upload_is_made_after_a_restart_unless_its_file_was_deleted() {
 
     let restarted = Arc::new(Saver::new(first.config.clone(), first.engine.clone()));
     tokio::spawn(restarted.run(CancellationToken::new()));
-    until(|| marker(&first).snapshots.pending_uploads.is_empty()).await;
+    WAIT.until("the uploads", async || marker(&first).snapshots.pending_uploads.is_empty()).await;
 
     assert_eq!(marker(&first).snapshot_failure, None);
     assert!(matches!(&service.requests()[2..], [request] if request.starts_with("PUT /b/missed-")));
@@ -133,7 +126,7 @@ async fn a_late_upload_does_not_hide_that_a_newer_snapshot_has_failed() {
     records::failure(&saver.config, "the disk is full".into(), None);
 
     tokio::spawn(saver.clone().run(CancellationToken::new()));
-    until(|| marker(&saver).snapshots.pending_uploads.is_empty()).await;
+    WAIT.until("the uploads", async || marker(&saver).snapshots.pending_uploads.is_empty()).await;
     assert_eq!(marker(&saver).snapshot_failure.as_deref(), Some("the disk is full"));
 }
 
@@ -150,7 +143,7 @@ async fn the_snapshots_of_an_emptied_cluster_do_not_replace_the_last_good_one() 
     for _ in 0..2 {
         // File names have whole seconds.
         let second = Timestamp::now().as_second();
-        until(|| Timestamp::now().as_second() > second).await;
+        WAIT.until("the next second", async || Timestamp::now().as_second() > second).await;
         emptied.save_scheduled().await;
     }
 

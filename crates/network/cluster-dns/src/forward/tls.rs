@@ -94,25 +94,13 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
     use tokio_rustls::TlsAcceptor;
-    use tokio_rustls::rustls::pki_types::PrivateKeyDer;
-    use tokio_rustls::rustls::{ServerConfig, crypto};
 
     use super::*;
 
     /// A resolver `dns.test` that closes each connection after two queries. Only the second reply has the bit AA.
     async fn resolver() -> (SocketAddr, Trust) {
-        let key = rcgen::KeyPair::generate().unwrap();
-        let params = rcgen::CertificateParams::new(["dns.test".to_owned()]).unwrap();
-        let certificate = params.self_signed(&key).unwrap();
-        let config = ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .unwrap()
-            .with_no_client_auth()
-            .with_single_cert(
-                vec![certificate.der().clone()],
-                PrivateKeyDer::Pkcs8(key.serialize_der().into()),
-            );
-        let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
+        let own = fixtures::Certificate::for_hosts(&["dns.test"]);
+        let acceptor = TlsAcceptor::from(Arc::new(fixtures::server_tls(&own.pem, &own.key_pem)));
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -129,7 +117,7 @@ mod tests {
                 }
             }
         });
-        (address, Trust::Bundle(certificate.pem().into_bytes()))
+        (address, Trust::Bundle(own.pem.into_bytes()))
     }
 
     async fn ask(client: &TlsClient, address: SocketAddr, name: &'static str) -> io::Result<Message> {

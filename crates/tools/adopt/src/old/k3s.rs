@@ -8,8 +8,8 @@ use super::installation::{Found, Installation, Kind, Server, Store};
 use super::unit::{self, Unit};
 use super::{k3s_containerd, k3s_flags, k3s_kubelet, node};
 use crate::config::Host;
+use crate::files;
 use crate::settings::{Flags, KUBELET, Settings, last, list};
-use crate::{files, program};
 
 /// What k3s itself writes into `server/manifests`.
 const BUNDLED_MANIFESTS: [&str; 7] =
@@ -52,8 +52,8 @@ pub fn find(root: &Path, host: &dyn Host, settings: &mut Settings) -> Result<Opt
         uninstalled: vec![configuration, directory.clone(), kubelet_dir.clone()],
         data_files: data_files(&directory, &flags)?.into_iter().chain(logins).collect(),
         static_pods: files::entries(&static_pods)?,
-        killall_script: program::find("k3s-killall.sh", &script_dirs),
-        ctr_link: program::find("ctr", &script_dirs)
+        killall_script: search_path::find_in("k3s-killall.sh", &script_dirs),
+        ctr_link: search_path::find_in("ctr", &script_dirs)
             .filter(|ctr| ctr.read_link().is_ok_and(|target| target.ends_with("k3s"))),
         installation: Installation {
             kind: Kind::K3s,

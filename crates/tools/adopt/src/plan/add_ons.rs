@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 
 use super::dns;
 use super::draft::Plan;
-use crate::program;
 use crate::workloads::{full_name, ready_replicas};
 
 /// The Deployments that k3s bundles, and the parts of Isopod that replace them.
@@ -76,7 +75,7 @@ impl Plan<'_> {
     pub fn check_add_ons(&mut self, cluster: &Cluster, survey: &Survey) {
         let charts: Vec<Value> = cluster.objects("helmcharts.helm.cattle.io").collect();
         self.summary.extend(charts.iter().map(|chart| describe_chart(chart, &survey.helm_releases)));
-        if !charts.is_empty() && program::find("helm", &program::search_path()).is_none() {
+        if !charts.is_empty() && search_path::find("helm").is_none() {
             self.settings
                 .notes
                 .push("the releases of HelmCharts keep running; install helm to change them".into());

@@ -124,7 +124,8 @@ impl Plan<'_> {
             }
         }
 
-        if program::find("ip", &[program::search_path(), old.bundled_programs()].concat()).is_none() {
+        if search_path::find_in("ip", [search_path::directories(), old.bundled_programs()].concat()).is_none()
+        {
             settings.refusals.push("ip is missing. Install it (apt-get install iproute2)".into());
         }
 
@@ -182,7 +183,7 @@ impl Plan<'_> {
             self.steps.push(Step::Move { from: link, to: self.config.work_dir().join("ctr") });
         }
         if old.kind == Kind::Kubeadm {
-            self.steps.extend(reset_guard::step(&program::search_path(), &self.host.node_record()));
+            self.steps.extend(reset_guard::step(&search_path::directories(), &self.host.node_record()));
         }
         self.steps.push(Step::HandOver);
         Ok(())

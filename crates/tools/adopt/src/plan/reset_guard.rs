@@ -5,12 +5,11 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{AccessFlags, access};
 
-use crate::program;
 use crate::steps::Step;
 
 /// `None` without kubeadm, or without a writable `sbin` before it in the search path.
 pub fn step(search_path: &[PathBuf], node_record: &Path) -> Option<Step> {
-    let kubeadm = program::find("kubeadm", search_path)?;
+    let kubeadm = search_path::find_in("kubeadm", search_path)?;
     let path = search_path
         .iter()
         .filter(|directory| directory.is_absolute())

@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use super::context::Facts;
 use crate::old::Kind;
-use crate::program::{self, command, output};
+use crate::program::{command, output};
 
 const FLANNEL_INTERFACES: [&str; 5] = ["cni0", "flannel.1", "flannel-v6.1", "flannel-wg", "flannel-wg-v6"];
 
@@ -26,8 +26,8 @@ pub async fn clean(facts: &Facts) -> Result<()> {
         interfaces.extend(FLANNEL_INTERFACES);
     }
 
-    let search_path = [program::search_path(), facts.old.bundled_programs()].concat();
-    let find = |name: &str| program::find(name, &search_path);
+    let search_path = [search_path::directories(), facts.old.bundled_programs()].concat();
+    let find = |name: &str| search_path::find_in(name, &search_path);
     for variant in
         ["iptables", "ip6tables", "iptables-legacy", "ip6tables-legacy", "iptables-nft", "ip6tables-nft"]
     {

@@ -44,9 +44,9 @@ impl Runtime {
         let log_path = context.config.work_dir().join("containerd.log");
         let log = std::fs::File::create(&log_path)?;
         let bundled = old.bundled_programs();
-        let containerd = program::find("containerd", &bundled).unwrap_or_else(|| "containerd".into());
+        let containerd = search_path::find_in("containerd", &bundled).unwrap_or_else(|| "containerd".into());
         // As in k3s, the host's iptables goes before the bundled one.
-        let search_path = [&bundled[..1], &program::search_path(), &bundled[1..]].concat();
+        let search_path = [&bundled[..1], &search_path::directories(), &bundled[1..]].concat();
         let mut command = program::command(containerd);
         command.arg("--config").arg(config).arg("--root").arg(old.directory.join("agent/containerd"));
         command.args(["--address", K3S_SOCKET, "--state", K3S_STATE]);

@@ -29,7 +29,7 @@ fn fitting(name: &str) -> String {
     if name.len() <= NAME_MAX && !name.contains('.') && name.starts_with(|c: char| c.is_ascii_lowercase()) {
         return name.to_owned();
     }
-    let hash: String = Sha256::digest(name).iter().take(5).map(|byte| format!("{byte:02x}")).collect();
+    let hash = format!("{:.10x}", Sha256::digest(name));
     let start: String = name.replace('.', "-").chars().take(NAME_MAX - 2 - 1 - hash.len()).collect();
     format!("g-{start}-{hash}")
 }

@@ -51,7 +51,7 @@ impl Config {
     pub(super) fn key(&self) -> String {
         let hash =
             Sha256::digest(format!("{} {}", self.directory, self.email.as_deref().unwrap_or_default()));
-        hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+        format!("{hash:.16x}")
     }
 }
 
