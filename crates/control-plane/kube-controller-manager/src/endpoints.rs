@@ -1,5 +1,6 @@
 //! endpoints-controller: the Endpoints object of every service with a selector.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -132,7 +133,7 @@ impl Controller {
                 Err(error.into())
             }
             Ok(written) => {
-                self.written.record(key, &written);
+                self.written.record(key, &written.metadata);
                 Ok(None)
             }
         }
@@ -147,7 +148,7 @@ fn is_ours(endpoints: &Endpoints) -> bool {
 
 /// The desired object; `None` if it is up to date.
 fn plan(service: &Service, pods: &[Arc<PodView>], present: Option<&Endpoints>) -> Option<Endpoints> {
-    let spec = service.spec.clone().unwrap_or_default();
+    let spec = service.spec.as_ref().map(Cow::Borrowed).unwrap_or_default();
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     labels.remove(HEADLESS);
     if !has_address(&spec) {
@@ -189,10 +190,10 @@ type Ports = Vec<(String, String, i32, Option<String>)>;
 
 /// Pods with the same ports make one subset.
 fn subsets(service: &Service, pods: &[Arc<PodView>]) -> Vec<EndpointSubset> {
-    let spec = service.spec.clone().unwrap_or_default();
+    let spec = service.spec.as_ref().map(Cow::Borrowed).unwrap_or_default();
     let publish_unready = spec.publish_not_ready_addresses.unwrap_or(false);
     let ipv6 = spec.ip_families.as_ref().and_then(|f| f.first()).is_some_and(|f| f == "IPv6");
-    let service_ports = spec.ports.clone().unwrap_or_default();
+    let service_ports = spec.ports.as_deref().unwrap_or_default();
     let mut by_ports: BTreeMap<Ports, (Vec<EndpointAddress>, Vec<EndpointAddress>)> = BTreeMap::new();
     for pod in pods.iter().filter(|p| p.is_endpoint(publish_unready)) {
         let Some(ip) = pod.addresses().find(|ip| ip.contains(':') == ipv6) else { continue };

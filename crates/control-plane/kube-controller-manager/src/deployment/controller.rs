@@ -513,8 +513,12 @@ impl Controller {
 
     async fn replace_status(&self, deployment: &Deployment) -> kube::Result<Deployment> {
         let name = deployment.metadata.name.clone().unwrap_or_default();
-        let written = self.api(deployment).replace_status(&name, &PostParams::default(), deployment).await?;
+        let mut written =
+            self.api(deployment).replace_status(&name, &PostParams::default(), deployment).await?;
         self.statuses.record(uid(deployment), &written.metadata);
+
+        // Another write follows. Without managed fields it keeps the stored ones, and the server need not read them.
+        written.metadata.managed_fields = None;
         Ok(written)
     }
 

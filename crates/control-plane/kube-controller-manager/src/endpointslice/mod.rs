@@ -166,14 +166,14 @@ impl Controller {
         let api: Api<EndpointSlice> = self.ctx.client.namespaced(namespace);
         for slice in &plan.create {
             match decoding::save(&self.ctx.client.kube(), slice).await {
-                Ok(made) => self.written.wrote(key, &made),
+                Ok(made) => self.written.wrote(key, &made.metadata),
                 Err(error) if error.is_namespace_terminating() => return Ok(None),
                 Err(error) => return Err(self.failed(&service, "FailedToUpdateEndpointSlices", error)),
             }
         }
         for slice in &plan.update {
             match decoding::save(&self.ctx.client.kube(), slice).await {
-                Ok(made) => self.written.wrote(key, &made),
+                Ok(made) => self.written.wrote(key, &made.metadata),
                 Err(error) if error.is_not_found() => {}
                 Err(error) => return Err(self.failed(&service, "FailedToUpdateEndpointSlices", error)),
             }

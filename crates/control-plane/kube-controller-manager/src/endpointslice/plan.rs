@@ -1,5 +1,6 @@
 //! Which slices a service should have. Pure.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -62,7 +63,7 @@ pub(super) fn plan(
     shares: &Shares,
     zone: impl Fn(&str) -> Option<String>,
 ) -> Plan {
-    let spec = service.spec.clone().unwrap_or_default();
+    let spec = service.spec.as_ref().map(Cow::Borrowed).unwrap_or_default();
     let families = families(&spec);
     let mut plan = Plan::default();
     // A slice of an earlier service of this name is about to be collected.

@@ -9,7 +9,7 @@ mod resources;
 mod tests;
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use apimachinery::object::Encoded;
@@ -17,6 +17,7 @@ use client::{Delta, EventRecorder, Resource, Selection, WorkQueue, run_workers};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use memchr::memmem::Finder;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
@@ -459,11 +460,13 @@ struct Ties {
 }
 
 fn metadata(object: &Encoded) -> Ties {
-    object.decode::<Partial>().unwrap_or_default().metadata
+    object.decode_without_managed_fields::<Partial>().unwrap_or_default().metadata
 }
 
 fn finalizers(object: &Encoded) -> Vec<String> {
-    metadata(object).finalizers.unwrap_or_default()
+    // Every change of a terminating pod comes here, and few pods have finalizers.
+    static FIELD: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\"finalizers\""));
+    FIELD.find(&object.body).and_then(|_| metadata(object).finalizers).unwrap_or_default()
 }
 
 fn blocks(dependent: &Encoded, owner: &str) -> bool {

@@ -407,7 +407,8 @@ impl Controller {
             let pod = new_pod(&spec.template, owner, wanted[i], per_index);
             let (regarding, made) = (&regarding, &made);
             async move {
-                match create_pod(&self.ctx, &self.recorder, regarding, &pod).await {
+                let saved = create_pod(&self.ctx, &self.recorder, regarding, &pod).await;
+                match saved.and_then(|saved| saved.decode::<Pod>()) {
                     Err(error) if error.is_namespace_terminating() => {
                         self.expectations.creation_observed(key);
                         Ok(())

@@ -99,7 +99,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
 
 /// Others write leases too, as when they label them or store them anew. An earlier time counts: clocks are set back.
 fn is_renewal(delta: &Delta) -> bool {
-    let renewed = |lease: &Encoded| lease.decode::<Lease>().ok()?.spec?.renew_time;
+    let renewed = |lease: &Encoded| lease.decode_without_managed_fields::<Lease>().ok()?.spec?.renew_time;
     match delta {
         Delta::Added(_) => true,
         Delta::Updated { old, new } => renewed(old) != renewed(new),

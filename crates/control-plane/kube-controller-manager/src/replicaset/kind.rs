@@ -1,5 +1,6 @@
 //! A common interface for ReplicaSets and ReplicationControllers.
 
+use std::borrow::Cow;
 use std::fmt::Debug;
 
 use apimachinery::selector::LabelSelector;
@@ -42,7 +43,7 @@ pub(crate) trait Replicated:
     fn replicas(&self) -> i32;
     fn min_ready_seconds(&self) -> i32;
     fn selector(&self) -> LabelSelector;
-    fn template(&self) -> PodTemplateSpec;
+    fn template(&self) -> Cow<'_, PodTemplateSpec>;
     fn status(&self) -> Status;
     fn set_status(&mut self, status: Status);
 }
@@ -63,8 +64,8 @@ impl Replicated for ReplicaSet {
         selectors::from_typed(&self.spec.selector)
     }
 
-    fn template(&self) -> PodTemplateSpec {
-        self.spec.template.clone().unwrap_or_default()
+    fn template(&self) -> Cow<'_, PodTemplateSpec> {
+        self.spec.template.as_ref().map(Cow::Borrowed).unwrap_or_default()
     }
 
     fn status(&self) -> Status {
@@ -112,8 +113,8 @@ impl Replicated for ReplicationController {
         }
     }
 
-    fn template(&self) -> PodTemplateSpec {
-        self.spec.as_ref().and_then(|s| s.template.clone()).unwrap_or_default()
+    fn template(&self) -> Cow<'_, PodTemplateSpec> {
+        self.spec.as_ref().and_then(|s| s.template.as_ref()).map(Cow::Borrowed).unwrap_or_default()
     }
 
     fn status(&self) -> Status {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use apimachinery::object::Encoded;
+use apimachinery::selector::LabelSelector;
 use client::RawInformer;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ReplicaSetCondition;
@@ -44,8 +45,10 @@ pub(crate) struct Pods {
 
 impl Pods {
     pub(crate) fn of<K: Replicated>(set: &K, informer: &RawInformer, owned: &[Arc<Encoded>]) -> Pods {
-        let template =
-            selectors::from_map(&set.template().metadata.and_then(|m| m.labels).unwrap_or_default());
+        let template = set.template();
+        let labels = template.metadata.as_ref().and_then(|metadata| metadata.labels.as_ref());
+        let template = labels.map_or_else(LabelSelector::everything, selectors::from_map);
+
         let mut pods = Pods::default();
         for object in owned {
             match informer.view::<PodView>(object).filter(|pod| !pod.is_terminal()) {

@@ -7,9 +7,9 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::PostParams;
 
 use crate::Context;
+use crate::support::decoding::{self, Saved};
 use crate::support::deletion;
 use crate::support::errors::{ApiError, message};
 use crate::support::ownership::Owner;
@@ -41,9 +41,8 @@ pub(crate) async fn create_pod(
     recorder: &EventRecorder,
     regarding: &ObjectReference,
     pod: &Pod,
-) -> kube::Result<Pod> {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    match ctx.client.namespaced::<Pod>(namespace).create(&PostParams::default(), pod).await {
+) -> kube::Result<Saved> {
+    match decoding::save(&ctx.client.kube(), pod).await {
         Ok(created) => {
             let name = created.metadata.name.as_deref().unwrap_or_default();
             recorder.normal(regarding, "SuccessfulCreate", format!("Created pod: {name}"));

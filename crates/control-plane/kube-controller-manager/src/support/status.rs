@@ -39,7 +39,9 @@ where
     let request = objects
         .replace_subresource("status", &name, &PostParams::default(), body)
         .map_err(kube::Error::BuildRequest)?;
-    decoding::write(&ctx.client.kube(), request).await.ignore_not_found()
+
+    let saved = decoding::write(&ctx.client.kube(), request, meta.name.as_deref()).await;
+    saved.map(|saved| saved.metadata).ignore_not_found()
 }
 
 /// Like [`send_status`], with one retry after a conflict: `reapply` sets the status on the live object. An
