@@ -44,6 +44,7 @@ class Release:
 
         run("dpkg-deb", "--raw-extract", self.package, home / "tree")
         wrap(home / "tree" / PROGRAM, fault)
+        run("sed", "-i", "/^Program-Sha256:/d", home / "tree/DEBIAN/control")
         run("dpkg-deb", "-Zzstd", "-z1", "--build", home / "tree", package)
 
         top = tarball.name.removesuffix(".tar.gz")

@@ -112,6 +112,9 @@ def nothing_to_do(stage: Stage) -> Release:
     command = stage.upgrade(stage.present.files())
     expect(command.succeeds(), "the command has failed")
     command.await_line("^Nothing to do")
+
+    if stage.present is stage.new:
+        expect(": sending" not in command.output, "a file was sent in vain")
     return stage.present
 
 

@@ -14,6 +14,7 @@
 mod config;
 mod gate;
 mod image;
+mod interrupts;
 mod lock;
 mod package;
 mod plan;
@@ -23,18 +24,15 @@ mod rollout;
 #[cfg(test)]
 mod script_tests;
 mod session;
+mod snapshot;
 mod survey;
 mod waiting;
 
-use std::ops::ControlFlow;
 use std::time::Duration;
 
-use admin_api::{Call, Request};
 use anyhow::{Context, Result, ensure};
-use terminal::{Consent, Plan as _, note, print_line};
-use tokio::signal::unix::{SignalKind, signal};
+use terminal::{Consent, Plan as _, print_line};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 
 pub use crate::config::{Arguments, Config};
 use crate::gate::KnownProblems;
@@ -47,14 +45,14 @@ use crate::session::Session;
 const TIMEOUT_MIN: Duration = Duration::from_secs(30);
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
-/// Upgrades the cluster. Handles SIGINT and SIGTERM from when it has taken its lock.
+/// Upgrades the cluster. Handles SIGINT, SIGTERM and SIGHUP from when it has taken its lock.
 pub async fn run(config: &Config, arguments: &Arguments) -> Result<()> {
     ensure!((TIMEOUT_MIN..=TIMEOUT_MAX).contains(&arguments.timeout), "--timeout must be between 30s and 1h");
     let files = arguments.files.clone();
     let packages = tokio::task::spawn_blocking(move || package::open_all(&files)).await??;
 
     let session = Session::begin(config, arguments.timeout).await?;
-    let (interrupt, _listening) = listen_for_interrupts()?;
+    let (interrupt, _listening) = interrupts::listen()?;
     let outcome = Box::pin(upgrade(&session, config, arguments, &packages, &interrupt)).await;
     Box::pin(session.end()).await;
 
@@ -86,10 +84,7 @@ async fn upgrade(
             return Ok(None);
         }
         if !arguments.no_snapshot {
-            let failure =
-                "nothing was changed, as no snapshot was saved. To do without one, pass --no-snapshot";
-            // Otherwise a restore would bring their Jobs back, without the image.
-            session.without_helpers(async { save_snapshot(session, &plan).await.context(failure) }).await?;
+            snapshot::provide(session, &plan).await?;
         }
         anyhow::Ok(Some((plan, known)))
     };
@@ -124,43 +119,4 @@ async fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
     let (sender, answer) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || sender.send(consent.approve(&cluster, &plan)));
     answer.await?
-}
-
-/// Its name has the release that wrote it, as an earlier one may be unable to restore it.
-async fn save_snapshot(session: &Session, plan: &Plan) -> Result<()> {
-    let name = format!("before-upgrade-from-{}", plan.servers_version().unwrap_or("unknown"));
-    let call = Call::start(session.api.kube(), &Request::CreateSnapshot { name }).await?;
-    let server = call.server().to_owned();
-    let saved = call.finish(|_, _| ControlFlow::Continue(())).await?;
-
-    let path = saved["path"].as_str().context("the server does not name the file")?;
-    print_line!("saved a snapshot on {server}: {path}");
-    Ok(())
-}
-
-/// The first signal cancels the token, and the second ends the process. SIGHUP keeps its effect, also under nohup.
-fn listen_for_interrupts() -> Result<(CancellationToken, AbortOnDropHandle<()>)> {
-    let mut interrupts = signal(SignalKind::interrupt())?;
-    let mut terminations = signal(SignalKind::terminate())?;
-    let token = CancellationToken::new();
-    let interrupted = token.clone();
-
-    let listening = tokio::spawn(async move {
-        loop {
-            tokio::select! {
-                _ = interrupts.recv() => {}
-                _ = terminations.recv() => {}
-            }
-            if interrupted.is_cancelled() {
-                note!("Machines on trial go back by themselves. Repeat the command to finish the upgrade.");
-                std::process::exit(130);
-            }
-
-            note!(
-                "interrupted: trials are taken back, but installations are finished. Interrupt again to leave now"
-            );
-            interrupted.cancel();
-        }
-    });
-    Ok((token, AbortOnDropHandle::new(listening)))
 }

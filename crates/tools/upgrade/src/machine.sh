@@ -171,7 +171,7 @@ inspect_tarball() {
 do_describe() {
   require_owner
   head -c "$1" >$run/control.deb
-  for field in Package Version Architecture Installed-Size; do
+  for field in Package Version Architecture Installed-Size Program-Sha256; do
     value=$(dpkg-deb --field $run/control.deb $field 2>&1) || fail "$value"
     say $field "$value"
   done

@@ -37,6 +37,8 @@ impl Format {
 pub struct Contents {
     pub architecture: String,
     pub unpacked_bytes: u64,
+    /// The digest of its program. The Debian packages of 0.4.0 do not state it.
+    pub program_sha256: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,9 +104,7 @@ fn open(path: &Path, given: Option<&Checksums>) -> Result<Package> {
     let metadata = file.metadata()?;
     ensure!(metadata.is_file(), "it is not a file. Name a release's .deb or .tar.gz");
 
-    let mut hash = Sha256::new();
-    io::copy(&mut file, &mut hash)?;
-    let sha256 = format!("{:x}", hash.finalize());
+    let sha256 = digest(&mut file)?;
     let is_verified = verify(path, &sha256, given)?;
 
     let mut magic = [0; 8];
@@ -115,6 +115,12 @@ fn open(path: &Path, given: Option<&Checksums>) -> Result<Package> {
         _ => bail!("it is neither a .deb nor a .tar.gz"),
     };
     Ok(Package { path: path.to_owned(), layout, bytes: metadata.len(), sha256, is_verified })
+}
+
+fn digest(content: &mut impl Read) -> io::Result<String> {
+    let mut hash = Sha256::new();
+    io::copy(content, &mut hash)?;
+    Ok(format!("{:x}", hash.finalize()))
 }
 
 /// Checksums by the names of their files.
@@ -169,27 +175,37 @@ fn check_deb(file: &File, bytes: u64) -> Result<u64> {
 }
 
 fn check_tarball(file: File) -> Result<Contents> {
+    const NO_RELEASE: &str = "it is not a release of Isopod";
+
     let entries = list_tarball(file).context("it is damaged or cut off. Download it again")?;
 
     // The directory is named isopod-VERSION-linux-ARCHITECTURE.
-    let has = |path: String| entries.iter().any(|(present, _)| *present == path);
-    let directory = entries.iter().find_map(|(path, _)| path.strip_suffix("/install.sh"));
-    let directory = directory.filter(|name| !name.contains('/') && has(format!("{name}/bin/isopod")));
-    let (_, architecture) =
-        directory.and_then(|name| name.rsplit_once("-linux-")).context("it is not a release of Isopod")?;
+    let directory = entries.iter().find_map(|entry| entry.path.strip_suffix("/install.sh"));
+    let directory = directory.filter(|name| !name.contains('/')).context(NO_RELEASE)?;
+    let (_, architecture) = directory.rsplit_once("-linux-").context(NO_RELEASE)?;
+    let program_path = format!("{directory}/bin/isopod");
+    let program = entries.iter().rfind(|entry| entry.path == program_path).context(NO_RELEASE)?;
 
     Ok(Contents {
         architecture: architecture.into(),
-        unpacked_bytes: entries.iter().map(|entry| entry.1).sum(),
+        unpacked_bytes: entries.iter().map(|entry| entry.bytes).sum(),
+        program_sha256: Some(program.sha256.clone()),
     })
 }
 
-fn list_tarball(file: impl Read) -> io::Result<Vec<(String, u64)>> {
+struct Entry {
+    path: String,
+    bytes: u64,
+    sha256: String,
+}
+
+fn list_tarball(file: impl Read) -> io::Result<Vec<Entry>> {
     let mut archive = tar::Archive::new(flate2::bufread::MultiGzDecoder::new(BufReader::new(file)));
     let mut entries = Vec::new();
     for entry in archive.entries()? {
-        let entry = entry?;
-        entries.push((entry.path()?.to_string_lossy().into_owned(), entry.size()));
+        let mut entry = entry?;
+        let path = entry.path()?.to_string_lossy().into_owned();
+        entries.push(Entry { path, bytes: entry.size(), sha256: digest(&mut entry)? });
     }
 
     // The checksum of gzip comes after the end of the archive.
@@ -234,7 +250,8 @@ mod tests {
         let files = [("a", &deb()[..]), ("b", &tarball("isopod-1.0.0-linux-arm64"))];
         let packages = open_files(&files, &["a", "b", "a", "isopod.symbols.gz"]).unwrap();
 
-        let contents = Contents { architecture: "arm64".into(), unpacked_bytes: 8 };
+        let program_sha256 = Some(format!("{:x}", Sha256::digest("true")));
+        let contents = Contents { architecture: "arm64".into(), unpacked_bytes: 8, program_sha256 };
         assert_eq!(
             Vec::from_iter(packages.into_iter().map(|package| package.layout)),
             [Layout::Deb { description_bytes: 136 }, Layout::Tarball(contents)]

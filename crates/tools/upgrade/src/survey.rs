@@ -244,22 +244,35 @@ async fn inspect<'a>(
         }
     })?;
 
-    check_space(&found, package, &contents)?;
+    if !is_installed(&found, &contents) {
+        check_space(&found, package, &contents)?;
+    }
     Ok(Inspection { found, format, package, contents, rival: fitting.next().map(|(rival, _)| rival) })
 }
 
-/// Unpacks the file on a machine, and adds the change and further obstacles to it.
+/// Whether a machine has completely installed the file's program, and so needs no file.
+fn is_installed(found: &Answer, contents: &Contents) -> bool {
+    let is_same = |digest: &str| found.get("installed-digest") == Some(digest);
+    found.get("complete") == Some("yes") && contents.program_sha256.as_deref().is_some_and(is_same)
+}
+
+/// Unpacks the file on a machine that needs it, and adds the change and further obstacles to it.
 async fn check(session: &Session, machine: &mut Machine, inspection: Inspection<'_>) -> Result<()> {
     let Inspection { found, format, package, contents, .. } = inspection;
     let remote = session.remote(&machine.name)?;
     let from = release(&found, "installed")?;
 
-    note!("{}: sending and checking {} ({})", machine.name, package.name(), size(package.bytes));
-    let prepared = deliver(&remote, package, format).await.with_context(|| package.name())?;
-    machine.obstacles.extend(prepared.all("obstacle").map(str::to_owned));
+    let to = if is_installed(&found, &contents) {
+        from.clone()
+    } else {
+        note!("{}: sending and checking {} ({})", machine.name, package.name(), size(package.bytes));
+        let prepared = deliver(&remote, package, format).await.with_context(|| package.name())?;
+        machine.obstacles.extend(prepared.all("obstacle").map(str::to_owned));
+        release(&prepared, "new")?
+    };
     machine.change = Some(Change {
         from,
-        to: release(&prepared, "new")?,
+        to,
         file: package.name(),
         architecture: contents.architecture,
         is_complete: found.get("complete") == Some("yes"),
@@ -313,7 +326,11 @@ async fn describe(session: &Session, remote: &Remote, input: Input<'_>) -> Resul
     ensure!(fields.get("Package") == Some("isopod"), "it is not a package of Isopod");
 
     let kibibytes: u64 = fields.get("Installed-Size").and_then(|size| size.parse().ok()).unwrap_or_default();
-    Ok(Contents { architecture: fields.require("Architecture")?.to_owned(), unpacked_bytes: kibibytes << 10 })
+    Ok(Contents {
+        architecture: fields.require("Architecture")?.to_owned(),
+        unpacked_bytes: kibibytes << 10,
+        program_sha256: fields.require("Program-Sha256").ok().map(str::to_owned),
+    })
 }
 
 /// The release is unpacked twice: for the trial, and by the installer.
@@ -357,6 +374,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_file_is_sent_unless_its_program_is_known_to_be_completely_installed() {
+        for (program, complete, is_sent) in [
+            (Some("a"), "yes", false),
+            (Some("a"), "no", true),
+            (Some("b"), "yes", true),
+            (None, "yes", true),
+        ] {
+            let found = Answer::parse(&format!("installed-digest=a\ncomplete={complete}"));
+            let program_sha256 = program.map(str::to_owned);
+            let contents = Contents { architecture: "amd64".into(), unpacked_bytes: 0, program_sha256 };
+            assert_eq!(is_installed(&found, &contents), !is_sent, "{program:?} {complete}");
+        }
+    }
 
     #[test]
     fn machines_that_a_pod_cannot_reach_are_named_until_they_are_skipped() {
