@@ -2,10 +2,11 @@
 //!
 //! A path leads through lists as if they were their items.
 
+use apimachinery::field_name::field;
 use serde_json::Value;
 
 use crate::strategy::Rules;
-use crate::value::{Read, Write};
+use crate::value::{Read, Write, first};
 
 /// The path of some objects, and the paths of their fields.
 type Fields = (&'static str, &'static [&'static str]);
@@ -105,10 +106,14 @@ impl Rules {
 fn drop_fields(all: impl Iterator<Item = &'static Fields>, new: &mut Value, old: &Value) -> Vec<String> {
     let mut dropped = Vec::new();
     for (holder, fields) in all {
+        // Hardly any object has such a field, so the holders are looked up only once for all of them.
+        if !is_set_in(new, holder, fields) {
+            continue;
+        }
+
         for field in *fields {
-            let steps = holder.split('.').chain(field.split('.'));
-            if is_set(new, steps.clone()) && !is_set(old, steps.clone()) {
-                remove(new, &steps.collect::<Vec<_>>());
+            if is_set_in(new, holder, &[field]) && !is_set_in(old, holder, &[field]) {
+                remove(new, &holder.split('.').chain(field.split('.')).collect::<Vec<_>>());
                 dropped.push(format!("{holder}.{field}"));
             }
         }
@@ -116,11 +121,19 @@ fn drop_fields(all: impl Iterator<Item = &'static Fields>, new: &mut Value, old:
     dropped
 }
 
-fn is_set<'a>(value: &Value, mut steps: impl Iterator<Item = &'a str> + Clone) -> bool {
-    match value {
-        Value::Null => false,
-        Value::Array(items) => items.iter().any(|item| is_set(item, steps.clone())),
-        _ => steps.next().is_none_or(|name| is_set(&value[name], steps)),
+/// Whether one of the objects at the path `holder` has one of the fields.
+fn is_set_in(object: &Value, holder: &str, fields: &[&str]) -> bool {
+    let has_field = |holder: &Value| fields.iter().any(|field| any_at(holder, Some(field), &|_| true));
+    any_at(object, Some(holder), &has_field)
+}
+
+/// Whether `holds` is true of a value at the path. Null is no value.
+fn any_at(value: &Value, path: Option<&str>, holds: &dyn Fn(&Value) -> bool) -> bool {
+    match (value, path.map(first)) {
+        (Value::Null, _) => false,
+        (Value::Array(items), _) => items.iter().any(|item| any_at(item, path, holds)),
+        (_, Some((name, below))) => field(value, name).is_some_and(|member| any_at(member, below, holds)),
+        (_, None) => holds(value),
     }
 }
 

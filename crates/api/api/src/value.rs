@@ -47,7 +47,7 @@ fn iterate(map: &Map<String, Value>) -> serde_json::map::Iter<'_> {
 
 /// The first name of a dotted path, and the path behind it.
 #[inline]
-fn first(path: &str) -> (&str, Option<&str>) {
+pub(crate) fn first(path: &str) -> (&str, Option<&str>) {
     match find_dot(path.as_bytes()) {
         Some(dot) => (&path[..dot], Some(&path[dot + 1..])),
         None => (path, None),

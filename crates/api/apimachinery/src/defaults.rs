@@ -16,7 +16,7 @@ pub fn apply(value: &mut Value, schema: &Schema) {
 fn fill(value: &mut Value, schema: &Schema, added: &mut usize) {
     match (&schema.kind, value) {
         (Kind::Object(fields), Value::Object(object)) => {
-            for field in fields.iter() {
+            for field in fields.iter().filter(|field| field.has_default()) {
                 if *added > BYTES_MAX {
                     return;
                 }
@@ -29,7 +29,13 @@ fn fill(value: &mut Value, schema: &Schema, added: &mut usize) {
                     *added += field.name.len() + Extent::of(&default).bytes;
                     object.insert(field.name.clone().into_owned(), default);
                 }
-                if let Some(member) = object.get_mut(&*field.name) {
+            }
+
+            let mut expected = 0;
+            for (name, member) in
+                object.iter_mut().filter(|(_, member)| member.is_object() || member.is_array())
+            {
+                if let Some(field) = schema.field_near(name, &mut expected) {
                     fill(member, &field.schema, added);
                 }
             }

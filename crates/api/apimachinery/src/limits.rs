@@ -12,6 +12,17 @@ pub const DEPTH_MAX: usize = 120;
 /// The largest request body, and the largest object.
 pub const BYTES_MAX: usize = 3 << 20;
 
+/// Whether a value is nested more than `levels` deep.
+pub fn is_deeper(value: &Value, levels: usize) -> bool {
+    let holds_deeper =
+        |inner: &Value| (inner.is_object() || inner.is_array()) && is_deeper(inner, levels - 1);
+    match value {
+        Value::Array(items) => levels == 0 || items.iter().any(holds_deeper),
+        Value::Object(members) => levels == 0 || members.values().any(holds_deeper),
+        _ => false,
+    }
+}
+
 /// The limit that a value is beyond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Exceeded {
@@ -118,6 +129,7 @@ mod tests {
             (json!(["[[\"{\\", "\u{1}"]), 1, 13),
         ] {
             assert_eq!(Extent::of(&value), Extent { depth, bytes }, "{value}");
+            assert_eq!((0..9).position(|levels| !is_deeper(&value, levels)), Some(depth), "{value}");
             assert_eq!(Extent::of_json(value.to_string().as_bytes()), Extent { depth, bytes }, "{value}");
         }
     }

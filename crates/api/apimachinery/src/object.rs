@@ -5,6 +5,7 @@
 //! holds typed structs; they are decoded for the moment.
 
 use std::cell::RefCell;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -14,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
-use crate::codec::{DecodeError, protobuf};
+use crate::codec::{DecodeError, protobuf, scan};
 use crate::field_name::field;
 use crate::schema::Schema;
 
@@ -169,8 +170,11 @@ pub fn typed<T: DeserializeOwned>(value: &Value) -> Result<T, serde_json::Error>
 /// Deserializes from a string rather than bytes, like the client library, so that both share one deserializer.
 #[inline(never)]
 fn read_text<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
-    let text = std::str::from_utf8(json).map_err(<serde_json::Error as serde::de::Error>::custom)?;
-    serde_json::from_str(text)
+    serde_json::from_str(text_of(json)?)
+}
+
+fn text_of(json: &[u8]) -> Result<&str, serde_json::Error> {
+    std::str::from_utf8(json).map_err(serde::de::Error::custom)
 }
 
 fn drop_nulls(value: &mut Value) {
@@ -289,7 +293,7 @@ impl Encoded {
 
     /// Appends the JSON as clients get it.
     pub fn write_json(&self, out: &mut Vec<u8>) {
-        self.write_json_from(0, out);
+        self.write_json_of(0..self.body.len(), out);
     }
 
     /// As [`write_json`](Encoded::write_json), for items of built-in lists, which omit kind and version. `head` is the
@@ -297,16 +301,17 @@ impl Encoded {
     pub fn write_item(&self, head: &[u8], out: &mut Vec<u8>) {
         if !head.is_empty() && head.len() < self.splice as usize && self.body.starts_with(head) {
             out.push(b'{');
-            self.write_json_from(head.len(), out);
+            self.write_json_of(head.len()..self.body.len(), out);
         } else {
             self.write_json(out);
         }
     }
 
-    fn write_json_from(&self, start: usize, out: &mut Vec<u8>) {
+    /// Appends a part of the body that spans the place of the resource version, with the resource version.
+    fn write_json_of(&self, part: Range<usize>, out: &mut Vec<u8>) {
         let at = self.splice as usize;
-        let (before, after) = self.body.split_at(at.min(self.body.len()));
-        out.extend_from_slice(before.get(start..).unwrap_or_default());
+        let (before, after) = self.body[..part.end].split_at(at.min(part.end));
+        out.extend_from_slice(before.get(part.start..).unwrap_or_default());
         if at > 0 {
             out.extend_from_slice(b"\"resourceVersion\":\"");
             out.extend_from_slice(itoa::Buffer::new().format(self.resource_version).as_bytes());
@@ -344,33 +349,37 @@ impl Encoded {
     /// The generic object with its resource version, and its managed fields separately as JSON: they are often half of
     /// an object, and few updates read them.
     pub fn to_value_and_managed_fields(&self) -> Result<(Value, Option<String>), serde_json::Error> {
-        let json = self.to_json();
-        let Some((rest, managed)) = self.split_managed_fields(&json) else {
-            return Ok((read(&json)?, None));
-        };
-        let mut value: Value = read(&rest)?;
+        let Some(managed) = self.managed_fields() else { return Ok((self.to_value()?, None)) };
+        let mut value: Value = read(&self.to_json_with_null(managed.clone()))?;
         if let Some(metadata) = value["metadata"].as_object_mut() {
             metadata.remove("managedFields");
         }
-        Ok((value, Some(String::from_utf8_lossy(managed).into_owned())))
+        Ok((value, Some(text_of(&self.body[managed])?.to_owned())))
     }
 
     /// As [`Encoded::decode`], without the managed fields, which can cost more than all the rest. The object can still
     /// be written back: an update without managed fields keeps the stored ones.
     pub fn decode_without_managed_fields<T: DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
-        let json = self.to_json();
-        match self.split_managed_fields(&json) {
-            Some((rest, _)) => read(&rest),
-            None => read(&json),
+        match self.managed_fields() {
+            Some(managed) => read(&self.to_json_with_null(managed)),
+            None => self.decode(),
         }
     }
 
-    /// The result of [`Encoded::to_json`] with `null` in place of the managed fields, and those.
-    fn split_managed_fields<'a>(&self, json: &'a [u8]) -> Option<(Vec<u8>, &'a [u8])> {
+    /// Where the value of `metadata.managedFields` is in the body.
+    fn managed_fields(&self) -> Option<Range<usize>> {
         let splice = self.splice as usize;
-        let begin = member(json, splice, b"managedFields").filter(|_| splice > 0)?;
-        let end = end_of_value(json, begin);
-        Some(([&json[..begin], b"null", &json[end..]].concat(), &json[begin..end]))
+        let begin = scan::member(&self.body, splice, b"managedFields").filter(|_| splice > 0)?;
+        Some(begin..scan::end_of_value(&self.body, begin))
+    }
+
+    /// As [`Encoded::to_json`], with `null` in place of a value in the body that follows the resource version.
+    fn to_json_with_null(&self, value: Range<usize>) -> Vec<u8> {
+        let mut out = Vec::with_capacity(self.body.len() - value.len() + 48);
+        self.write_json_of(0..value.start, &mut out);
+        out.extend_from_slice(b"null");
+        out.extend_from_slice(&self.body[value.end..]);
+        out
     }
 
     /// The generic object, with its resource version.
@@ -416,64 +425,24 @@ pub fn object_key(namespace: &str, name: &str) -> String {
     if namespace.is_empty() { name.to_owned() } else { [namespace, "/", name].concat() }
 }
 
+/// A text field of an object's metadata. What follows it in `json` is not read, and so not checked either.
+pub fn metadata_text(json: &str, name: &str) -> Result<Option<String>, serde_json::Error> {
+    let json = json.trim_start().as_bytes();
+    let members = splice_offset(json) as usize;
+    if members == 0 {
+        return Err(serde::de::Error::missing_field("metadata"));
+    }
+
+    let Some(begin) = scan::member(json, members, name.as_bytes()) else { return Ok(None) };
+    serde_json::from_slice(json.get(begin..scan::end_of_value(json, begin)).unwrap_or_default())
+}
+
 /// Finds the top-level `"metadata":{` of a JSON object; 0 where there is none.
 fn splice_offset(body: &[u8]) -> u32 {
-    match member(body, 1, b"metadata") {
+    match scan::member(body, 1, b"metadata") {
         Some(at) if body.first() == Some(&b'{') && body.get(at) == Some(&b'{') => (at + 1) as u32,
         _ => 0,
     }
-}
-
-/// Where the value of a member begins. The members of its object begin at `at`.
-fn member(json: &[u8], mut at: usize, name: &[u8]) -> Option<usize> {
-    let spaces =
-        |at: usize| json.get(at..).unwrap_or_default().iter().take_while(|b| b.is_ascii_whitespace());
-    loop {
-        at += spaces(at).count();
-        if json.get(at) == Some(&b',') {
-            at += 1;
-            continue;
-        }
-        if json.get(at) != Some(&b'"') {
-            return None;
-        }
-        let end = end_of_string(json, at);
-        let found = json.get(at + 1..end - 1) == Some(name);
-        at = end + spaces(end).count() + 1;
-        at += spaces(at).count();
-        if found {
-            return Some(at);
-        }
-        at = end_of_value(json, at);
-    }
-}
-
-/// Behind the closing quote of the string that begins at `at`.
-fn end_of_string(json: &[u8], at: usize) -> usize {
-    let mut i = at + 1;
-    while json.get(i).is_some_and(|byte| *byte != b'"') {
-        i += if json[i] == b'\\' { 2 } else { 1 };
-    }
-    i + 1
-}
-
-/// The comma or bracket behind the value that begins at `at`.
-fn end_of_value(json: &[u8], at: usize) -> usize {
-    let (mut depth, mut i) = (0, at);
-    while let Some(byte) = json.get(i) {
-        match byte {
-            b'"' => {
-                i = end_of_string(json, i);
-                continue;
-            }
-            b'{' | b'[' => depth += 1,
-            b',' | b'}' | b']' if depth == 0 => return i,
-            b'}' | b']' => depth -= 1,
-            _ => {}
-        }
-        i += 1;
-    }
-    i
 }
 
 #[cfg(test)]
@@ -581,6 +550,18 @@ mod tests {
         assert!(Arc::ptr_eq(&interned("app"), &interned("app")));
         for text in (0..1000).map(|i| i.to_string()) {
             assert_eq!(*interned(&text), text);
+        }
+    }
+
+    #[test]
+    fn a_metadata_field_is_not_confused_with_a_nested_one() {
+        let name = |json| metadata_text(json, "name").ok();
+        let nested = r#" {"spec": {"metadata": {"name": "a"}}, "metadata": {"labels": {"name": "b"}, "name": "c\u0026" }}"#;
+
+        assert_eq!(name(nested), Some(Some("c&".to_owned())));
+        assert_eq!(name(r#"{"metadata":{},"name":"a"}"#), Some(None));
+        for wrong in ["", "<html>", "{}", r#"{"metadata":{"name":1}}"#, r#"{"metadata":{"name":"a"#] {
+            assert_eq!(name(wrong), None, "{wrong}");
         }
     }
 

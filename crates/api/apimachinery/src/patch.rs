@@ -1,7 +1,7 @@
 //! The three patch formats that need no knowledge of owners: JSON patch (RFC 6902), merge patch (RFC 7386) and
 //! strategic merge patch. Server-side apply is in [`crate::managed_fields`].
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use crate::codec::{self, MediaType};
 use crate::go;
@@ -225,7 +225,7 @@ fn merge_object(
         };
         let key = field.map_or("", |f| f.patch_merge_key);
         check_order(&additions, &order, key)?;
-        let before = current.clone();
+        let (order, before) = (identities(&order, key), identities(&current, key));
         let merged = merge_list(current, additions, field)?;
         target.insert(name, Value::Array(reorder(merged, &order, &before, key)));
     }
@@ -364,9 +364,7 @@ fn merge_list(
             })
             .collect());
     }
-    let ids = |list: &[Value]| -> Vec<Value> {
-        list.iter().filter_map(|v| Some(json!({key: v.get(key)?}))).collect()
-    };
+    let ids = |list: &[Value]| -> Vec<Value> { list.iter().filter_map(|v| v.get(key).cloned()).collect() };
     let (order, before) = (ids(&patch), ids(&current));
     for element in patch {
         let Value::Object(element) = element else {
@@ -403,13 +401,27 @@ fn merge_list(
     Ok(reorder(current, &order, &before, key))
 }
 
-/// Sorts the elements listed in `order`; the others keep their relative position from the live list.
+/// What tells an element from the others of its list: its merge key, or all of it if there is no such key.
+fn identity<'a>(element: &'a Value, key: &str) -> &'a Value {
+    if key.is_empty() { element } else { &element[key] }
+}
+
+fn identities(list: &[Value], key: &str) -> Vec<Value> {
+    list.iter().map(|element| identity(element, key).clone()).collect()
+}
+
+/// Sorts the elements listed in `order`; the others keep their relative position from the live list `before`. Both
+/// hold the [`identity`] of each element.
 fn reorder(list: Vec<Value>, order: &[Value], before: &[Value], key: &str) -> Vec<Value> {
-    let id = |v: &Value| if key.is_empty() { v.clone() } else { v.get(key).cloned().unwrap_or_default() };
-    let rank = |v: &Value| order.iter().position(|o| id(o) == id(v));
+    let position = |element: &Value, ids: &[Value]| {
+        let own = identity(element, key);
+        ids.iter().position(|id| id == own)
+    };
+    let rank = |element: &Value| position(element, order);
+    let server_rank = |element: &Value| position(element, before);
+
     let (mut ordered, others): (Vec<Value>, Vec<Value>) = list.into_iter().partition(|v| rank(v).is_some());
-    ordered.sort_by_key(|v| rank(v));
-    let server_rank = |v: &Value| before.iter().position(|b| id(b) == id(v));
+    ordered.sort_by_key(rank);
     let mut others = others.into_iter().peekable();
     let mut ordered = ordered.into_iter().peekable();
     let mut out = vec![];

@@ -176,6 +176,10 @@ impl Field {
         self.flags & OMIT_ZERO != 0
     }
 
+    pub(crate) fn has_default(&self) -> bool {
+        !self.default.is_empty() || self.schema.default().is_some()
+    }
+
     pub fn default(&self) -> Option<Value> {
         if !self.default.is_empty() {
             return serde_json::from_str(self.default).ok();
@@ -208,10 +212,6 @@ impl Field {
 
     pub fn merges(&self) -> bool {
         self.patch_strategy.split(',').any(|s| s == "merge")
-    }
-
-    pub fn retains_keys(&self) -> bool {
-        self.patch_strategy.split(',').any(|s| s == "retainKeys")
     }
 }
 

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use super::json::special_bytes;
 use super::numbers;
+use super::scan::{is_special, special_bytes};
 
 /// Appends compact JSON.
 pub fn write_json(out: &mut Vec<u8>, value: &Value) {
@@ -39,7 +39,7 @@ pub(crate) fn needs_escapes(text: &[u8]) -> bool {
     let special = |word: &[u8; 8]| special_bytes(u64::from_le_bytes(*word)) != 0;
     match text.last_chunk() {
         Some(last) => special(last) || text.as_chunks().0.iter().any(special),
-        None => text.iter().any(|byte| matches!(byte, 0..0x20 | b'"' | b'\\')),
+        None => text.iter().copied().any(is_special),
     }
 }
 

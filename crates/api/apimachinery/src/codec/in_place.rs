@@ -55,7 +55,7 @@ pub(crate) fn normalize(value: &mut Value, schema: &Schema) -> Option<()> {
             list.iter_mut().try_for_each(|v| normalize(v, items))?
         }
         (Kind::String | Kind::IntOrString, Value::String(_)) | (Kind::Bool, Value::Bool(_)) => {}
-        (Kind::Any | Kind::Raw, _) => {}
+        (Kind::Any | Kind::Raw, _) | (Kind::FieldsV1, Value::Object(_)) => {}
         (Kind::Int64, Value::Number(n)) if n.is_i64() => {}
         (Kind::Int32 | Kind::IntOrString, Value::Number(n)) if i32::try_from(n.as_i64()?).is_ok() => {}
         (Kind::Bytes, Value::String(text)) => {
@@ -107,11 +107,28 @@ mod tests {
                 if normalize(&mut value, schema).is_some() {
                     handled += 1;
                     let decoded = crate::codec::normalize(&document, schema, Strictness::Warn);
+                    let again = crate::codec::normalize(&value, schema, Strictness::Warn);
+                    assert_eq!(again, decoded, "{document}");
                     assert_eq!(decoded, Ok(Decoded { value, strict_errors: vec![] }), "{document}");
                     assert_eq!(crate::patch::unrestorable(&document, schema), None, "{document}");
                 }
             }
             assert!(handled > 100, "{kind}: {handled}");
+        }
+    }
+
+    #[test]
+    fn the_decoder_finishes_a_value_that_is_half_done() {
+        let schema = crate::schema::for_kind("", "v1", "Pod").unwrap();
+        for last in [json!({}), json!({"unknown": 1}), json!({"phase": 1}), json!({"podIPs": [null]})] {
+            let container = json!({"args": [], "image": null, "resources": {"limits": {"memory": "1024Mi"}}});
+            let metadata = json!({"creationTimestamp": "2026-01-01T01:00:00+01:00", "labels": {},
+                "managedFields": [{"fieldsV1": {"f:spec": {}}}]});
+            let pod = json!({"metadata": metadata, "spec": {"containers": [container]}, "status": last});
+
+            let decoded =
+                crate::codec::normalize(&pod, schema, Strictness::Ignore).map(|decoded| decoded.value);
+            assert_eq!(crate::codec::into_normalized(pod, schema), decoded, "{last}");
         }
     }
 }

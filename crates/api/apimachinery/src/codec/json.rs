@@ -6,7 +6,7 @@ use base64::Engine;
 use serde_json::{Map, Number, Value};
 
 use super::inlined::inlined;
-use super::{DecodeError, Decoded, normalize_micro_time, normalize_time, numbers};
+use super::{DecodeError, Decoded, normalize_micro_time, normalize_time, numbers, scan};
 use crate::limits::DEPTH_MAX;
 use crate::schema::{Field, Kind, Schema};
 use crate::{prune, quantity, text};
@@ -236,6 +236,13 @@ impl<'a> Reader<'a> {
         let start = self.at;
         self.skip()?;
         Ok(&self.text[start..self.at])
+    }
+
+    /// As [`Reader::raw`] for stored JSON, which need not be checked again.
+    pub(crate) fn raw_unchecked(&mut self) -> &'a str {
+        let start = self.at;
+        self.at = scan::end_of_value(self.bytes, start);
+        self.text.get(start..self.at).unwrap_or_default()
     }
 
     /// Skips a value.
@@ -737,30 +744,19 @@ impl<'a> Reader<'a> {
     }
 
     /// A string, from its opening quote.
+    #[inline]
     pub(crate) fn string(&mut self) -> Result<Cow<'a, str>> {
-        self.at += 1;
-        let start = self.at;
-        while let Some(eight) = self.bytes.get(self.at..self.at + 8) {
-            let special = special_bytes(u64::from_le_bytes(eight.try_into().unwrap_or_default()));
-            if special != 0 {
-                self.at += special.trailing_zeros() as usize / 8;
-                break;
+        let start = self.at + 1;
+        self.at = scan::next_special(self.bytes, start);
+        match self.peek() {
+            Some(b'"') => {
+                let text = &self.text[start..self.at];
+                self.at += 1;
+                Ok(Cow::Borrowed(text))
             }
-            self.at += 8;
+            Some(b'\\') => self.escaped(start).map(Cow::Owned),
+            _ => Err(self.unexpected("in string literal")),
         }
-        while let Some(b) = self.peek() {
-            match b {
-                b'"' => {
-                    let text = &self.text[start..self.at];
-                    self.at += 1;
-                    return Ok(Cow::Borrowed(text));
-                }
-                b'\\' => return self.escaped(start).map(Cow::Owned),
-                0..0x20 => return Err(self.unexpected("in string literal")),
-                _ => self.at += 1,
-            }
-        }
-        Err(self.unexpected("in string literal"))
     }
 
     #[inline(never)]
@@ -906,16 +902,6 @@ impl<'a> Reader<'a> {
             self.strict_errors.push(warning);
         }
     }
-}
-
-/// The top bit of every byte that is a quote, a backslash or a control character, of eight at once. Bytes behind the
-/// first such one may be marked wrongly.
-pub(super) fn special_bytes(eight: u64) -> u64 {
-    const ONES: u64 = u64::MAX / 255;
-    const TOPS: u64 = ONES << 7;
-    let zero = |x: u64| x.wrapping_sub(ONES) & !x;
-    let control = eight.wrapping_sub(ONES * 0x20) & !eight;
-    (zero(eight ^ (ONES * u64::from(b'"'))) | zero(eight ^ (ONES * u64::from(b'\\'))) | control) & TOPS
 }
 
 fn parse_number(text: &str) -> Value {

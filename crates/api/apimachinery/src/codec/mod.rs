@@ -11,6 +11,7 @@ pub mod json;
 pub mod numbers;
 pub mod partial;
 pub mod protobuf;
+pub(crate) mod scan;
 mod time;
 mod transcode;
 pub mod yaml;
@@ -34,16 +35,6 @@ pub enum MediaType {
 }
 
 impl MediaType {
-    /// From a `Content-Type`; parameters are ignored.
-    pub fn from_content_type(value: &str) -> Option<MediaType> {
-        match value.split(';').next().unwrap_or("").trim().to_ascii_lowercase().as_str() {
-            "application/json" | "" | "*/*" | "application/*" => Some(MediaType::Json),
-            "application/yaml" | "application/x-yaml" | "text/yaml" => Some(MediaType::Yaml),
-            "application/vnd.kubernetes.protobuf" => Some(MediaType::Protobuf),
-            _ => None,
-        }
-    }
-
     pub fn content_type(self) -> &'static str {
         match self {
             MediaType::Json => "application/json",
@@ -200,6 +191,16 @@ pub fn read_applied(bytes: &[u8], strictness: Strictness) -> Result<Decoded, Dec
 /// Normalizes a value built by a patch or webhook into the form that [`decode`] returns.
 pub fn normalize(value: &Value, schema: &Schema, strictness: Strictness) -> Result<Decoded, DecodeError> {
     decode(&encode_json(value), MediaType::Json, schema, strictness)
+}
+
+/// As [`normalize`] for an object of a built-in kind, without warnings. It changes the value in place where it can.
+pub fn into_normalized(mut value: Value, schema: &Schema) -> Result<Value, DecodeError> {
+    if in_place::normalize(&mut value, schema).is_some() {
+        return Ok(value);
+    }
+
+    // The parts that are normalized already stay as they are.
+    normalize(&value, schema, Strictness::Ignore).map(|decoded| decoded.value)
 }
 
 /// Any JSON or YAML, without a schema.

@@ -70,8 +70,8 @@ impl<'a> Undecoded<'a> {
     fn read(&mut self, reader: &mut Reader<'a>, unread: Mask) -> Result<Value, DecodeError> {
         match reader.peek() {
             _ if unread.is_all() => {
-                self.texts.push(reader.raw()?.into());
-                Ok(format!("{PLACEHOLDER}{}", self.texts.len() - 1).into())
+                self.texts.push(reader.raw_unchecked().into());
+                Ok([PLACEHOLDER, itoa::Buffer::new().format(self.texts.len() - 1)].concat().into())
             }
             Some(b'{') => {
                 let mut fields = Map::new();

@@ -86,7 +86,7 @@ impl<'a> StoredEntry<'a> {
         let mut entry = StoredEntry { strings: Default::default(), fields: "", json: reader.rest() };
         each_member(reader, b"{}", &mut |reader| {
             match (&*reader.key().ok()?, reader.peek()?) {
-                ("fieldsV1", b'{') => entry.fields = reader.raw().ok()?,
+                ("fieldsV1", b'{') => entry.fields = reader.raw_unchecked(),
                 (name, b'"') => {
                     entry.strings[STRINGS.iter().position(|s| *s == name)?] = reader.string().ok()?
                 }

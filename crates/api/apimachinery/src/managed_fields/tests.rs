@@ -2,6 +2,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::codec::{Strictness, normalize, read_applied};
+use crate::schema;
 
 fn deployment() -> &'static Schema {
     schema::for_kind("apps", "v1", "Deployment").unwrap()
