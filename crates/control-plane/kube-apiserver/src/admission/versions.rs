@@ -72,6 +72,8 @@ impl Versions for VersionsOf<'_> {
         custom.or(schema::for_kind(group, version, kind))
     }
 
+    /// Reads the patched object as a request's body is read. Validation relies on that, and one stored field of the wrong
+    /// type would fail every typed client's list of the resource.
     fn restore(&self, object: Value, original: &Value) -> Result<Value, Status> {
         let mut restored = match original["apiVersion"].as_str() {
             Some(own) if object["apiVersion"] != own => self.convert(&object, own)?,
@@ -83,10 +85,11 @@ impl Versions for VersionsOf<'_> {
         let built_in = entry.filter(|entry| !entry.strategy.is_unstructured());
         let version = restored["apiVersion"].as_str().unwrap_or_default();
         if let Some(schema) = built_in.and_then(|entry| entry.strategy.converted_schema(version)) {
-            restored = decoded(&restored, schema)?;
+            restored = codec::into_normalized(restored, schema).map_err(failure::internal)?;
             apimachinery::defaults::apply(&mut restored, schema);
         } else if restored["metadata"].is_object() {
-            decoded(&restored["metadata"], schema::object_meta())?;
+            codec::normalize(&restored["metadata"], schema::object_meta(), Strictness::Ignore)
+                .map_err(failure::internal)?;
         }
 
         // The plugins, policies and webhooks that follow rely on defaults.
@@ -95,13 +98,6 @@ impl Versions for VersionsOf<'_> {
         }
         Ok(restored)
     }
-}
-
-/// Reads a patched value as a request's body is read. Validation relies on that, and one stored field of the wrong type
-/// would fail every typed client's list of the resource.
-fn decoded(value: &Value, schema: &Schema) -> Result<Value, Status> {
-    let decoded = codec::normalize(value, schema, Strictness::Ignore);
-    decoded.map(|decoded| decoded.value).map_err(failure::internal)
 }
 
 impl<'a> VersionsOf<'a> {

@@ -186,12 +186,17 @@ impl Call {
 
     /// Reads a body that must be of a kind, checked against its schema.
     pub async fn decode(&mut self, shape: Shape<'_>) -> Result<Value, Status> {
+        self.decode_keeping_body(shape).await.map(|(value, _)| value)
+    }
+
+    /// As [`Call::decode`], and also returns the body.
+    pub async fn decode_keeping_body(&mut self, shape: Shape<'_>) -> Result<(Value, Bytes), Status> {
         let (encoding, strictness) = (self.encoding_of_body()?, self.strictness()?);
         let body = self.take_body().await?;
         let (value, strict_errors) = decoding::decode(&body, encoding, strictness, shape)?;
         self.audit_object(&value);
         self.report_strict_errors(strictness, strict_errors)?;
-        Ok(value)
+        Ok((value, body))
     }
 
     /// Tells the audit record which object the body holds.

@@ -172,7 +172,7 @@ impl Writer for Access {
         let (namespace, name) =
             (meta::text(&object, "namespace").to_owned(), meta::text(&object, "name").to_owned());
         let mut write = Write { subresource, ..Write::own(&self.0, &entry, &user) };
-        write.update(&namespace, &name, Change::Replace(object)).await.map(|w| w.object)
+        write.update(&namespace, &name, Change::Replace(&|| Ok(object.clone()))).await.map(|w| w.object)
     }
 
     async fn apply(

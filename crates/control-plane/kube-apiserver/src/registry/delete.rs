@@ -107,28 +107,30 @@ pub enum Plan {
     Wait,
 }
 
-/// Decides how `old` is deleted.
-pub fn plan(entry: &Entry, old: &Value, options: &DeleteOptions, now: Timestamp) -> Plan {
-    let finalizers = meta::finalizers(old);
+/// Decides how an object is deleted.
+pub fn plan(entry: &Entry, mut object: Value, options: &DeleteOptions, now: Timestamp) -> Plan {
+    let finalizers = meta::finalizers(&object);
     let wanted = finalizers_for(entry.rules.garbage_collection, &finalizers, options);
-    let deleting = meta::is_deleting(old);
-    if !deleting && let Some(new) = (entry.rules.begin_deletion)(old, &wanted, &rfc3339_seconds(now)) {
+    let deleting = meta::is_deleting(&object);
+    if !deleting && let Some(new) = (entry.rules.begin_deletion)(&object, &wanted, &rfc3339_seconds(now)) {
         return Plan::Mark(new);
     }
     if deleting && let Some(held) = entry.rules.held {
-        return if held(old) || !finalizers.is_empty() { Plan::Wait } else { Plan::Remove };
+        return if held(&object) || !finalizers.is_empty() { Plan::Wait } else { Plan::Remove };
     }
-    let mut new = old.clone();
+
+    let present_grace = object["metadata"]["deletionGracePeriodSeconds"].as_i64();
+    let grace = entry.rules.graceful_deletion(&object, options.grace_period_seconds);
+    let may_run = entry.rules.graceful_deletion(&object, Some(1)) == Some(1);
     if wanted != finalizers {
         if wanted.is_empty() {
-            meta::clear(&mut new, "finalizers");
+            meta::clear(&mut object, "finalizers");
         } else {
-            meta::set(&mut new, "finalizers", wanted.clone());
+            meta::set(&mut object, "finalizers", wanted.clone());
         }
     }
-    let present_grace = old["metadata"]["deletionGracePeriodSeconds"].as_i64();
-    if let Some(grace) = entry.rules.graceful_deletion(old, options.grace_period_seconds) {
-        let may_run = entry.rules.graceful_deletion(old, Some(1)) == Some(1);
+
+    if let Some(grace) = grace {
         if deleting {
             match present_grace {
                 Some(present) if present > 0 => {
@@ -139,42 +141,44 @@ pub fn plan(entry: &Entry, old: &Value, options: &DeleteOptions, now: Timestamp)
                     if goes && !may_run {
                         return Plan::Remove;
                     }
-                    let end = meta::text(old, "deletionTimestamp").parse::<Timestamp>().ok();
+                    let end = meta::text(&object, "deletionTimestamp").parse::<Timestamp>().ok();
                     // An end that was cut to the last date does not tell when the period began.
                     let end = end.map(Timestamp::as_second).filter(|end| *end < Timestamp::MAX.as_second());
                     let began = end.and_then(|end| Timestamp::from_second(end.saturating_sub(present)).ok());
                     let began = began.unwrap_or(now);
                     if began.as_second().saturating_add(grace) < now.as_second() {
                         // It is over, but only a period of 0 may remove the object without its kubelet.
-                        mark(&mut new, now, 0);
-                        meta::set(&mut new, "deletionGracePeriodSeconds", grace.min(1));
+                        mark(&mut object, now, 0);
+                        meta::set(&mut object, "deletionGracePeriodSeconds", grace.min(1));
                     } else {
-                        mark(&mut new, began, grace);
+                        mark(&mut object, began, grace);
                     }
-                    return if goes { Plan::MarkAndRemove(new) } else { Plan::Mark(new) };
+                    return if goes { Plan::MarkAndRemove(object) } else { Plan::Mark(object) };
                 }
                 _ => {}
             }
         } else if grace > 0 {
-            mark(&mut new, now, grace);
-            bump_generation(&mut new);
-            return Plan::Mark(new);
+            mark(&mut object, now, grace);
+            bump_generation(&mut object);
+            return Plan::Mark(object);
         } else if may_run || !wanted.is_empty() {
-            mark(&mut new, now, 0);
-            bump_generation(&mut new);
-            return if wanted.is_empty() { Plan::MarkAndRemove(new) } else { Plan::Mark(new) };
+            mark(&mut object, now, 0);
+            bump_generation(&mut object);
+            return if wanted.is_empty() { Plan::MarkAndRemove(object) } else { Plan::Mark(object) };
         }
     }
     if wanted.is_empty() {
         return Plan::Remove;
     }
     if !deleting {
-        mark(&mut new, now, 0);
-        bump_generation(&mut new);
+        mark(&mut object, now, 0);
+        bump_generation(&mut object);
     } else if present_grace != Some(0) {
-        meta::set(&mut new, "deletionGracePeriodSeconds", 0);
+        meta::set(&mut object, "deletionGracePeriodSeconds", 0);
+    } else if wanted == finalizers {
+        return Plan::Wait;
     }
-    if new == *old { Plan::Wait } else { Plan::Mark(new) }
+    Plan::Mark(object)
 }
 
 fn mark(object: &mut Value, since: Timestamp, grace: i64) {
@@ -280,7 +284,7 @@ impl Write<'_> {
             let (old, managed) = self.decode_stored(Operation::Delete, &stored)?;
             options.check_preconditions(entry, &old)?;
             self.admit_deletion(namespace, name, &old).await?;
-            let plan = plan(entry, &old, options, registry.clock.now());
+            let plan = plan(entry, old, options, registry.clock.now());
             let gone = matches!(plan, Plan::MarkAndRemove(_));
             let outcome = match plan {
                 Plan::Wait => return Ok(Deleted { object: stored, gone: false }),
@@ -373,7 +377,7 @@ mod tests {
                 (Some(0), forced),
             ] {
                 let options = DeleteOptions { grace_period_seconds: asked, ..DeleteOptions::default() };
-                assert_eq!(plan(&pods, &pod, &options, at(120)), want, "{phase} {asked:?}");
+                assert_eq!(plan(&pods, pod.clone(), &options, at(120)), want, "{phase} {asked:?}");
             }
         }
     }

@@ -29,9 +29,10 @@ impl Write<'_> {
     ) -> Result<Option<Arc<Encoded>>, Status> {
         let Some((stored, unread)) = self.cached(namespace, name) else { return Ok(None) };
         let amended = decode(&stored, unread).and_then(|(mut object, undecoded)| {
-            matches!(change(&mut object), Ok(true)).then(|| self.encode_partial(&stored, object, &undecoded))
+            matches!(change(&mut object), Ok(true)).then_some(())?;
+            self.encode_partial(&stored, object, &undecoded)
         });
-        match amended.filter(|new| check_limits(new, Some(&stored)).is_ok()) {
+        match amended {
             Some(new) => self.replace(&stored, new).await,
             None => Ok(None),
         }
@@ -52,7 +53,6 @@ impl Write<'_> {
             && !self.has_external_admission(Operation::Update)
             && let Some(patch) = patching::plain(patch, kind, entry.shape())
             && let Some(new) = self.with_patched_status(&stored, unread, patch).await
-            && check_limits(&new, Some(&stored)).is_ok()
             && let Some(written) = self.replace(&stored, new).await?
         {
             return Ok(Some(written));
@@ -79,11 +79,11 @@ impl Write<'_> {
     ) -> Option<Encoded> {
         let entry = self.entry;
         let patch = patch.into_status(stored.uid(), stored.resource_version)?;
-        let (old, mut undecoded) = decode(stored, unread)?;
+        let (mut old, mut undecoded) = decode(stored, unread)?;
 
         // Defaults and ownership walk all that they are given, so they get the status alone.
-        let before = json!({"status": old.get("status")?});
-        let mut after = json!({});
+        let (mut before, mut after) = (json!({}), json!({}));
+        before["status"] = old.get_mut("status")?.take();
         after["status"] = patch.apply(&before["status"]).filter(|status| *status != before["status"])?;
         entry.strategy.defaults(&mut after);
         let managed = undecoded.text_mut(&old["metadata"]["managedFields"])?;
@@ -92,6 +92,7 @@ impl Write<'_> {
         })??;
         *managed = updated.into();
         let mut new = old.clone();
+        old["status"] = before["status"].take();
         new["status"] = after["status"].take();
 
         let name = stored.name();
@@ -111,10 +112,16 @@ impl Write<'_> {
         if self.has_external_admission(Operation::Update) {
             return None;
         }
-        Some(self.encode_partial(stored, new, &undecoded))
+        self.encode_partial(stored, new, &undecoded)
     }
 
-    fn encode_partial(&self, stored: &Encoded, mut object: Value, undecoded: &Undecoded<'_>) -> Encoded {
+    /// `None` if the object is beyond the limits.
+    fn encode_partial(
+        &self,
+        stored: &Encoded,
+        mut object: Value,
+        undecoded: &Undecoded<'_>,
+    ) -> Option<Encoded> {
         meta::clear(&mut object, "resourceVersion");
         // In its exact size: it stays in memory for as long as the revision does.
         let body = Bytes::copy_from_slice(&undecoded.encode(&object));
@@ -122,7 +129,7 @@ impl Write<'_> {
         if new.attributes == stored.attributes {
             new.attributes = stored.attributes.clone();
         }
-        new
+        check_limits(&new, &object, Some(stored)).is_ok().then_some(new)
     }
 
     /// `None` if another write came first.

@@ -7,6 +7,7 @@ use apimachinery::openapi::deletes_to_object;
 use apimachinery::status::Status;
 use apimachinery::user::UserInfo;
 use http::{Response, StatusCode};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::delete::DeleteOptions;
@@ -220,22 +221,26 @@ pub async fn update(
     sub: &str,
 ) -> Result<Response<Body>, Status> {
     let show = call.show(entry, registry)?;
-    let mut object = call.decode(entry.shape()).await?;
-    check_name(&call.info, &object)?;
-    check_identity(entry, &call.info, &mut object)?;
-    entry.strategy.read_request(&mut object);
-    finish(registry, entry, call, sub, Change::Replace(object), show).await
-}
+    let (object, body) = call.decode_keeping_body(entry.shape()).await?;
+    let (encoding, info) = (call.encoding_of_body()?, &call.info);
+    let working_form = |mut object: Value| -> Result<Value, Status> {
+        check_name(info, &object)?;
+        check_identity(entry, info, &mut object)?;
+        entry.strategy.read_request(&mut object);
+        Ok(object)
+    };
 
-async fn finish(
-    registry: &Registry,
-    entry: &Entry,
-    call: &mut Call,
-    sub: &str,
-    change: Change<'_>,
-    show: Show<'_>,
-) -> Result<Response<Body>, Status> {
-    let Written { object, created } = change_stored(registry, entry, call, sub, change).await?;
+    // Few updates need a second attempt, so that one decodes the body again, and the first needs no copy.
+    let first = Mutex::new(Some(working_form(object)?));
+    let replacement = || match first.lock().take() {
+        Some(object) => Ok(object),
+        None => working_form(decoding::decode(&body, encoding, Strictness::Ignore, entry.shape())?.0),
+    };
+
+    let mut write = call.write(registry, entry, &call.user, sub)?;
+    let written = write.update(&info.namespace, &info.name, Change::Replace(&replacement)).await;
+    call.notes.append(&mut write.notes);
+    let Written { object, created } = written?;
     show.response(if created { StatusCode::CREATED } else { StatusCode::OK }, &object)
 }
 
@@ -289,7 +294,9 @@ pub async fn patch(
             meta::set(&mut config, "name", call.info.name.as_str());
         }
         check_identity(entry, &call.info, &mut config)?;
-        return Box::pin(finish(registry, entry, call, sub, Change::Apply { config, force }, show)).await;
+        let applying = change_stored(registry, entry, call, sub, Change::Apply { config, force });
+        let Written { object, created } = Box::pin(applying).await?;
+        return show.response(if created { StatusCode::CREATED } else { StatusCode::OK }, &object);
     }
     let info = &call.info;
     let mut write = call.write(registry, entry, &call.user, sub)?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use apimachinery::clock::Clock;
 use apimachinery::codec::partial::{write_fields, write_json, write_name};
-use apimachinery::limits::Extent;
+use apimachinery::limits::{self, BYTES_MAX, DEPTH_MAX, Extent};
 use apimachinery::managed_fields::Unusual;
 use apimachinery::object::{Encoded, in_order};
 use apimachinery::status::{FieldError, Status};
@@ -34,6 +34,9 @@ const CREATIONS_MAX: usize = 8;
 /// Names tried for an object with `generateName`.
 const NAMES_MAX: usize = 8;
 const AFTER_ADMISSION: &str = " after mutating admission happens";
+/// How much deeper than an object its managed fields can be: they repeat its fields four levels down, with a level for each
+/// scalar.
+const MANAGED_FIELDS_LEVELS: usize = 5;
 /// Memory a thread keeps for encoding.
 const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
@@ -58,8 +61,8 @@ pub struct Write<'a> {
 /// The change that an update applies to the stored object, all in its [working form](crate::resource::Resource) except
 /// for apply configurations.
 pub enum Change<'a> {
-    /// Puts this in its place, decoded and with schema defaults.
-    Replace(Value),
+    /// Puts another object in its place, which this returns for each attempt, decoded and with schema defaults.
+    Replace(&'a (dyn Fn() -> Result<Value, Status> + Send + Sync)),
     /// Computes the new object from the old one. Also returns warnings.
     With(&'a (dyn Fn(&Value) -> Result<(Value, Vec<String>), Status> + Send + Sync)),
     /// Server-side apply.
@@ -412,7 +415,7 @@ impl Write<'_> {
         }
         entry.strategy.to_stored(&mut object)?;
         let mut encoded = encode_with(entry, &mut object, managed);
-        check_limits(&encoded, None)?;
+        check_limits(&encoded, &object, None)?;
 
         if self.dry_run {
             return match cache.get(&entry.key(namespace, &name)) {
@@ -565,7 +568,7 @@ impl Write<'_> {
             }
             let mut encoded = encode_with(entry, &mut new, managed.as_deref());
             if !removing {
-                check_limits(&encoded, Some(&stored))?;
+                check_limits(&encoded, &new, Some(&stored))?;
             }
             // The watch cache keeps recent revisions, and few updates change labels or selectable fields.
             if encoded.attributes == stored.attributes {
@@ -657,12 +660,12 @@ impl Write<'_> {
         let entry = self.entry;
         let missing = || Status::not_found(&entry.resource, &entry.group, name);
         match change {
-            Change::Replace(object) if self.subresource.is_empty() && entry.rules.create_on_update => {
-                let uid = meta::text(object, "uid");
+            Change::Replace(replacement) if self.subresource.is_empty() && entry.rules.create_on_update => {
+                let mut object = replacement()?;
+                let uid = meta::text(&object, "uid");
                 if !uid.is_empty() {
                     return Err(self.other_uid(namespace, name, uid, "")?);
                 }
-                let mut object = object.clone();
                 meta::clear(&mut object, "resourceVersion");
                 self.authorize_create(namespace, name).await?;
                 self.create(namespace, object).await
@@ -702,7 +705,7 @@ impl Write<'_> {
     ) -> Result<Value, Status> {
         let entry = self.entry;
         let mut new = match change {
-            Change::Replace(object) => object.clone(),
+            Change::Replace(replacement) => replacement()?,
             Change::With(compute) => {
                 let (new, warnings) = compute(old)?;
                 self.notes.warnings.extend(warnings);
@@ -822,7 +825,7 @@ impl Write<'_> {
             let encoded = encode_with(entry, &mut object, managed.as_deref());
             // An object of any size can be removed.
             if self.subresource != "eviction" && !meta::is_deleting(&object) {
-                check_limits(&encoded, Some(&stored))?;
+                check_limits(&encoded, &object, Some(&stored))?;
             }
             drop(object);
             if self.dry_run {
@@ -848,8 +851,14 @@ pub fn should_remove(entry: &Entry, new: &Value, old: &Value) -> bool {
     }
 }
 
-/// Refuses to store what could not be sent back in a request, with its defaults and managed fields.
-pub(super) fn check_limits(new: &Encoded, stored: Option<&Encoded>) -> Result<(), Status> {
+/// Refuses to store what could not be sent back in a request, with its defaults and managed fields. `decoded` is what
+/// `new` was encoded from. It may lack the managed fields, and parts that were copied from `stored`.
+pub(super) fn check_limits(new: &Encoded, decoded: &Value, stored: Option<&Encoded>) -> Result<(), Status> {
+    // Only an object near a limit is worth reading through.
+    if new.body.len() <= BYTES_MAX && !limits::is_deeper(decoded, DEPTH_MAX - MANAGED_FIELDS_LEVELS) {
+        return Ok(());
+    }
+
     let before = || stored.map(|stored| Extent::of_json(&stored.body)).unwrap_or_default();
     Ok(Extent::of_json(&new.body).check_change(before)?)
 }
@@ -1062,6 +1071,31 @@ mod tests {
         assert_eq!((refused.code, refused.message.as_str()), (503, "the roles are not up to date yet"));
     }
 
+    #[tokio::test]
+    async fn managed_fields_that_are_kept_apart_count_towards_the_depth_limit() {
+        let (registry, _data) = lagging_registry();
+        let entry = registry.table.load().find_any("", "configmaps").unwrap().clone();
+        let schema = apimachinery::schema::Schema::custom(&Value::Null);
+        let writer = apimachinery::managed_fields::Writer {
+            manager: "m",
+            api_version: "v1",
+            subresource: "",
+            now: "2026-01-01T00:00:00Z",
+            reset_fields: &[],
+        };
+
+        for depth in DEPTH_MAX - 8..=DEPTH_MAX {
+            let mut object = (0..depth).fold(json!(1), |inner, _| json!({"a": inner}));
+            apimachinery::managed_fields::update(None, &mut object, &schema, &writer);
+            let fits = Extent::of(&object).check().is_ok();
+            assert_eq!(fits, depth + MANAGED_FIELDS_LEVELS <= DEPTH_MAX, "{depth}");
+
+            let managed = meta::clear(&mut object, "managedFields").unwrap().to_string();
+            let encoded = encode_with(&entry, &mut object, Some(&managed));
+            assert_eq!(check_limits(&encoded, &object, None).is_ok(), fits, "{depth}");
+        }
+    }
+
     #[test]
     fn managed_fields_are_serialized_in_field_order() {
         for metadata in [
@@ -1109,7 +1143,7 @@ mod tests {
             let patched =
                 write.update("n", "d", Change::With(&patch)).await.unwrap().object.to_value().unwrap();
             write.dry_run = false;
-            stored = write.update("n", "d", Change::Replace(sent.clone())).await.unwrap().object;
+            stored = write.update("n", "d", Change::Replace(&|| Ok(sent.clone()))).await.unwrap().object;
             let replaced = stored.to_value().unwrap();
             assert!(meta::same(&replaced, &patched), "{replaced}\n{patched}");
         }
@@ -1124,7 +1158,7 @@ mod tests {
         let entry = registry.table.load().find_any("", "configmaps").unwrap().clone();
 
         Write::own(&registry, &entry, &UserInfo::default())
-            .update("n", "a", Change::Replace(stored))
+            .update("n", "a", Change::Replace(&|| Ok(stored.clone())))
             .await
             .unwrap();
         assert!(registry.read(registry.cache_of(&entry).unwrap(), "n/a").await.unwrap().is_none());
