@@ -72,9 +72,15 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The settings in a namespace's metadata. `None` if it has none, or if they cannot be read.
+    /// The settings in a namespace's metadata. `None` if it has none.
+    pub fn read(namespace: &ObjectMeta) -> serde_json::Result<Option<Settings>> {
+        let stored = annotation(namespace, SETTINGS).filter(|text| !text.is_empty());
+        stored.map(serde_json::from_str).transpose()
+    }
+
+    /// As [`Settings::read`], but also `None` if they are malformed. Whoever saves or restores data must report that.
     pub fn of(namespace: &ObjectMeta) -> Option<Settings> {
-        serde_json::from_str(annotation(namespace, SETTINGS)?).ok()
+        Settings::read(namespace).ok().flatten()
     }
 
     /// As [`Settings::of`], for a whole namespace as JSON.

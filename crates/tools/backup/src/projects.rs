@@ -25,6 +25,11 @@ pub fn is_service(pod: &Pod) -> bool {
     pod.label(PROJECT_LABEL).is_some()
 }
 
+/// Says why a project's settings cannot be read. It leaves out the error's text, which can quote the annotation.
+pub fn malformed_settings(error: &serde_json::Error) -> String {
+    format!("the namespace's annotation {SETTINGS} is malformed at column {}", error.column())
+}
+
 /// Records on a node of this machine that a file belongs to the project in `namespace`, so that backups save it.
 pub fn declare_project_file(data_dir: &Path, namespace: &str, file: &str) -> Result<()> {
     let records = data_dir.join(host_paths::RECORDS);
@@ -75,8 +80,11 @@ pub fn following(
             continue;
         }
 
-        let ties_it = |path: &str| !is_interface(path) || compose_pod::claim_at(path).is_some();
-        if let Some(mount) = host_mounts(&workload.pod).iter().find(|mount| ties_it(&mount.path)) {
+        let exists_only_on_its_node =
+            |path: &str| !is_interface(path) || compose_pod::claim_at(path).is_some();
+        if let Some(mount) =
+            host_mounts(&workload.pod).iter().find(|mount| exists_only_on_its_node(&mount.path))
+        {
             bail!(
                 "the Compose project {project} cannot leave its node, because {} mounts {}",
                 workload.name(),

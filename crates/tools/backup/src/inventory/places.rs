@@ -259,8 +259,15 @@ impl Finder<'_> {
     }
 
     fn add_project_files(&mut self, scope: &Namespace) {
-        let Some(Project { node: Some(node), files_node, files, .. }) = Project::of(&scope.metadata) else {
-            return;
+        let (node, files_node, files) = match Project::read(&scope.metadata) {
+            Ok(Some(Project { node: Some(node), files_node, files, .. })) => (node, files_node, files),
+            Ok(_) => return,
+            Err(error) => {
+                let label = format!("the files of the Compose project {}", scope.name());
+                let why = format!("{}. Correct or remove it", projects::malformed_settings(&error));
+                self.add(label.clone(), label, None, scope.name(), Rule::Uncovered(why));
+                return;
+            }
         };
         let exists = |wanted: &String| self.objects.nodes.iter().any(|node| node.name() == wanted);
         let node = files_node.filter(exists).unwrap_or(node);

@@ -131,6 +131,17 @@ fn the_files_of_a_moved_project_are_saved_from_its_first_node_while_that_exists(
 }
 
 #[test]
+fn a_project_whose_settings_are_malformed_is_a_problem() {
+    let problem = ["problem the files of the Compose project shop"];
+    for (stored, want) in
+        [(r#"{"node":"n","files":"/srv/.env"}"#, &problem[..]), ("{", &problem[..]), ("", &[][..])]
+    {
+        let namespaces = shop(json!({"compose.isopod.io/settings": stored}));
+        assert_eq!(verdicts(&Objects { namespaces, ..Objects::default() }, &[]), want, "{stored}");
+    }
+}
+
+#[test]
 fn every_volume_is_saved_excluded_or_a_problem() {
     let mut volumes = ["db", "retained", "cache", "velero", "nfs", "static"].map(volume);
     volumes[4..].iter_mut().for_each(|volume| volume.edit(|volume| volume.metadata.annotations = None));

@@ -14,7 +14,7 @@ use super::{Contents, Planner, Saved, Stored, immovable};
 use crate::inventory::inner_disks::is_below;
 use crate::inventory::system::is_interface;
 use crate::inventory::{Objects, State, is_excluded, writes_to};
-use crate::projects::Project;
+use crate::projects::{Project, malformed_settings};
 use crate::roots::{HostPath, Root};
 use crate::volumes::{Volume, host_mounts, normalized};
 use crate::workloads::Workload;
@@ -121,7 +121,18 @@ impl Planner<'_> {
 
     /// Returns the node of the namespace's Compose project, if it has one.
     fn add_project(&mut self, scope: &Namespace) -> Result<Option<String>> {
-        let project = Project::of(&scope.metadata).unwrap_or_default();
+        let project = match Project::read(&scope.metadata) {
+            Ok(project) => project.unwrap_or_default(),
+            Err(error) => {
+                self.plan.warnings.push(format!(
+                    "{} is not restored as a Compose project, because in the backup {}",
+                    scope.name(),
+                    malformed_settings(&error)
+                ));
+                return Ok(None);
+            }
+        };
+
         let is_compose_file = |file: &&String| {
             (file.ends_with(".yaml") || file.ends_with(".yml"))
                 && Path::new(file).parent() == Some(project.directory())
