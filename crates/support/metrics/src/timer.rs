@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::Histogram;
 use crate::native::NativeGate;
-use crate::{Bounds, Histogram};
 
 /// The number of shards per timer, so that threads seldom contend for a lock.
 const SHARDS: usize = 4;
@@ -18,7 +18,7 @@ const BATCH: usize = 14;
 
 /// A handle to one histogram of durations; recording takes no label lookup.
 pub struct Timer {
-    bounds: Bounds,
+    bounds: &'static [f64],
     native: NativeGate,
     shards: [Shard; SHARDS],
     /// Locked after a shard.
@@ -38,7 +38,7 @@ struct Batch {
 }
 
 impl Timer {
-    pub(crate) fn new(bounds: Bounds, native: &NativeGate) -> Timer {
+    pub(crate) fn new(bounds: &'static [f64], native: &NativeGate) -> Timer {
         Timer { bounds, native: native.clone(), shards: Default::default(), histogram: Mutex::default() }
     }
 
