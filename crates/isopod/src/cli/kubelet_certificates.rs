@@ -326,12 +326,9 @@ mod tests {
         assert!(is_valid(&file));
         write("{client-certificate: missing.pem, client-key: missing.pem}");
         assert!(!is_valid(&file));
-        let mut params = rcgen::CertificateParams::default();
         for (year, valid) in [(2020, false), (2100, true)] {
-            params.not_after = rcgen::date_time_ymd(year, 1, 1);
-            params.not_before = rcgen::date_time_ymd(2019, 1, 1);
-            let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
-            std::fs::write(directory.path().join("a.pem"), certificate.pem()).unwrap();
+            let certificate = fixtures::Draft::default().valid_from(2019).valid_until(year).self_signed();
+            std::fs::write(directory.path().join("a.pem"), certificate.pem).unwrap();
             write("{client-certificate: a.pem, client-key: a.pem}");
             assert_eq!(is_valid(&file), valid, "{year}");
         }

@@ -1,7 +1,6 @@
 //! The server's own tasks beside add-ons, against a real API server.
 
-use std::time::Duration;
-
+use fixtures::Wait;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::IngressClass;
@@ -15,14 +14,7 @@ use super::node_objects::NodeObjects;
 use super::testing::TwoServers;
 use super::{local_storage, own_node};
 
-async fn until(what: &str, holds: impl AsyncFn() -> bool) {
-    let waiting = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    assert!(tokio::time::timeout(Duration::from_secs(30), waiting).await.is_ok(), "{what}");
-}
+const WAIT: Wait = Wait::seconds(30);
 
 #[tokio::test]
 async fn a_restart_keeps_the_administrators_default_classes() {
@@ -56,7 +48,7 @@ async fn a_new_server_gets_the_role_label_of_the_others() {
     }
 
     tokio::spawn(own_node::keep_role(servers.admin.clone(), "b".into(), CancellationToken::new()));
-    until("the label", async || json!(nodes.get("b").await.unwrap().metadata.labels) == labels).await;
+    WAIT.until("the label", async || json!(nodes.get("b").await.unwrap().metadata.labels) == labels).await;
 }
 
 #[tokio::test]
@@ -72,7 +64,7 @@ async fn the_address_from_another_load_balancer_stays() {
         let service =
             json!({"metadata": {"name": name}, "spec": {"type": "LoadBalancer", "ports": [{"port": 81}]}});
         services.create(&PostParams::default(), &from_value(service).unwrap()).await.unwrap();
-        until("an address", async || read().await["status"]["loadBalancer"]["ingress"].is_array()).await;
+        WAIT.until("an address", async || read().await["status"]["loadBalancer"]["ingress"].is_array()).await;
         if name == "disabled" {
             stop.cancel();
             controller.await.unwrap().unwrap();
@@ -90,7 +82,7 @@ async fn the_address_from_another_load_balancer_stays() {
             }
             read().await["metadata"]["finalizers"][0].is_null()
         };
-        until("no finalizer", is_handed_over).await;
+        WAIT.until("no finalizer", is_handed_over).await;
         assert_eq!(read().await["status"]["loadBalancer"]["ingress"][0]["ip"], "198.51.100.1", "{name}");
         stop.cancel();
     }
@@ -109,7 +101,8 @@ async fn agents_of_a_server_without_a_node_have_cluster_dns() {
 
     let slices = servers.admin.namespaced::<EndpointSlice>("kube-system");
     let read = async || json!(slices.get("kube-dns-isopod").await.ok());
-    until("the agent's endpoint", async || read().await["endpoints"][0]["addresses"][0] == "192.0.2.7").await;
+    WAIT.until("the agent's endpoint", async || read().await["endpoints"][0]["addresses"][0] == "192.0.2.7")
+        .await;
 }
 
 #[tokio::test]
@@ -180,6 +173,6 @@ async fn an_address_that_another_load_balancer_assigned_is_not_given_out_again()
     let config = service_lb::Config { pools: vec!["192.0.2.16/28".parse().unwrap()], ..Default::default() };
     tokio::spawn(service_lb::run(config, servers.admin.clone(), CancellationToken::new()));
     let read = async || json!(services.get("ours").await.unwrap().status);
-    until("the next address", async || read().await["loadBalancer"]["ingress"][0]["ip"] == "192.0.2.17")
+    WAIT.until("the next address", async || read().await["loadBalancer"]["ingress"][0]["ip"] == "192.0.2.17")
         .await;
 }

@@ -23,7 +23,6 @@ pub fn start(components: &mut Supervisor, api: &ApiConfig, signers: watch::Recei
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use serde_json::{Value, json};
     use tokio_util::sync::CancellationToken;
@@ -43,14 +42,7 @@ mod tests {
         client.kube().request(request.body(body).unwrap()).await
     }
 
-    async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
-        let poll = async {
-            while !condition().await {
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(90), poll).await.expect(what);
-    }
+    const WAIT: fixtures::Wait = fixtures::Wait::seconds(90).pausing_millis(100, 100);
 
     #[tokio::test(flavor = "multi_thread")]
     async fn all_rights_in_a_namespace_do_not_suffice_to_install_or_change_a_chart() {
@@ -69,7 +61,7 @@ mod tests {
         send(admin, "DELETE", policy, Value::Null).await.unwrap();
         let chart = json!({"apiVersion": "helm.cattle.io/v1", "kind": "HelmChart", "metadata": {"name": "a"},
             "spec": {"chartContent": "AAAA", "valuesSecrets": [{"name": "a", "keys": ["values"]}]}});
-        eventually("the chart is created", async || {
+        WAIT.until("the chart is created", async || {
             send(tenant, "POST", CHARTS, chart.clone()).await.is_ok()
         })
         .await;
@@ -82,7 +74,7 @@ mod tests {
         let reports = async |text: &str| {
             let status =
                 async || send(admin, "GET", &chart_path, Value::Null).await.unwrap()["status"].to_string();
-            eventually(text, async || status().await.contains(text)).await;
+            WAIT.until(text, async || status().await.contains(text)).await;
         };
 
         reports("isopod.io/unreviewed-").await;

@@ -71,9 +71,7 @@ mod tests {
 
     /// A request of node `n`, with a certificate that begins in `year`.
     fn issued(year: i32, revision: u64) -> CertificateSigningRequest {
-        let mut params = rcgen::CertificateParams::default();
-        params.not_before = rcgen::date_time_ymd(year, 1, 1);
-        let pem = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
+        let pem = fixtures::Draft::default().valid_from(year).self_signed().pem;
 
         let requested = format!("{year}-01-01T00:00:00Z");
         let csr = json!({"metadata": {"resourceVersion": revision.to_string(), "creationTimestamp": requested},

@@ -7,7 +7,7 @@ use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 
-use crate::control_plane::{ControlPlane, TIMEOUT};
+use crate::control_plane::{ControlPlane, WAIT};
 use crate::features::create_for_all;
 
 const DRIVER: &str = "gpu.example.com";
@@ -64,8 +64,7 @@ async fn admin_access_needs_a_label_on_the_namespace() {
         .patch("default", &PatchParams::default(), &label)
         .await
         .unwrap();
-    let allowed = async { while errors().await != ["", "", ""] {} };
-    tokio::time::timeout(TIMEOUT, allowed).await.expect("admin access is allowed");
+    WAIT.until("admin access", async || errors().await == ["", "", ""]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -93,9 +92,8 @@ async fn allocations_and_device_statuses_need_permissions_of_their_own() {
             "subjects": [{"kind": "ServiceAccount", "namespace": "default", "name": account}]});
         create_for_all::<ClusterRoleBinding>(&plane, binding).await;
         let (user, nothing) = (user(account), json!({}));
-        let bound =
-            async { while !try_status(&plane, &[("impersonate-user", &user)], &nothing).await.is_empty() {} };
-        tokio::time::timeout(TIMEOUT, bound).await.expect("the role takes effect");
+        let is_bound = async || try_status(&plane, &[("impersonate-user", &user)], &nothing).await.is_empty();
+        WAIT.until("the role to take effect", is_bound).await;
     }
     let reserve = json!({"reservedFor": [{"resource": "pods", "name": "p", "uid": "u"}]});
     let report = json!({"devices": [{"driver": DRIVER, "pool": "p", "device": "d"}]});

@@ -2,11 +2,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::features::Features;
 use component::accepted::FeatureGates;
 use etcd::{Directory, Engine, Options};
+use fixtures::{Certificate, Wait};
 use k8s_openapi::api::core::v1::{Node, Pod, ResourceQuota, ServiceAccount};
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
@@ -14,7 +14,7 @@ use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const WAIT: Wait = Wait::seconds(60).pausing_millis(5, 50);
 /// The controllers and their service accounts. Claim templates are read with the manager's own identity.
 const CONTROLLERS: [(&str, &str); 6] = [
     ("device-taint-eviction-controller", "device-taint-eviction-controller"),
@@ -46,14 +46,8 @@ impl ControlPlane {
         let data = tempfile::tempdir().unwrap();
         let disk = Arc::new(Directory::open(data.path()).unwrap());
         let engine = Engine::open(disk, Options { sync: false, ..Options::default() }).unwrap();
-        let key = rcgen::KeyPair::generate().unwrap();
-        let certificate =
-            rcgen::CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap().self_signed(&key).unwrap();
-        let mut config = kube_apiserver::Config::new(
-            Arc::new(engine),
-            certificate.pem().into_bytes(),
-            key.serialize_pem().into_bytes(),
-        );
+        let own = Certificate::for_hosts(&["127.0.0.1"]);
+        let mut config = kube_apiserver::Config::new(Arc::new(engine), own.pem.into(), own.key_pem.into());
         config.bind_address = IpAddr::from([127, 0, 0, 1]);
         config.secure_port = 0;
         config.runtime_config = runtime_config.iter().map(|(name, on)| ((*name).to_owned(), *on)).collect();
@@ -184,43 +178,31 @@ impl ControlPlane {
     }
 
     pub async fn pods_become(&self, want: &[&str]) {
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        loop {
+        WAIT.until(&format!("{want:#?}"), async || {
             let pods = self.pods().await;
-            if pods == want {
-                return;
-            }
-            assert!(tokio::time::Instant::now() < deadline, "{pods:#?}, not {want:#?}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+            (pods == want, pods)
+        })
+        .await;
     }
 
     /// Waits until a quota's usage of each of `limits` is `want`.
     pub async fn usage_becomes(&self, quota: &str, limits: &[&str], want: &str) {
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        loop {
+        WAIT.until(&format!("a usage of {want}"), async || {
             let quota = self.api::<ResourceQuota>().get(quota).await.unwrap();
             let used = quota.status.and_then(|status| status.used).unwrap_or_default();
-            if limits.iter().all(|name| used.get(*name).is_some_and(|amount| amount.0 == want)) {
-                return;
-            }
-            assert!(tokio::time::Instant::now() < deadline, "{used:?}, not {want}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+            (limits.iter().all(|name| used.get(*name).is_some_and(|amount| amount.0 == want)), used)
+        })
+        .await;
     }
 
     /// Status, reason and message of the PodGroup's condition.
     pub async fn group_becomes(&self, want: [&str; 3]) {
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        loop {
+        WAIT.until(&format!("{want:?}"), async || {
             let group = self.api::<PodGroup>().get("group").await.unwrap();
             let conditions = group.status.and_then(|status| status.conditions).unwrap_or_default();
-            let found = conditions.iter().find(|c| c.type_ == "PodGroupInitiallyScheduled");
-            if found.is_some_and(|c| [&*c.status, &*c.reason, &*c.message] == want) {
-                return;
-            }
-            assert!(tokio::time::Instant::now() < deadline, "{found:?}, not {want:?}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+            let found = conditions.into_iter().find(|c| c.type_ == "PodGroupInitiallyScheduled");
+            (found.as_ref().is_some_and(|c| [&*c.status, &*c.reason, &*c.message] == want), found)
+        })
+        .await;
     }
 }

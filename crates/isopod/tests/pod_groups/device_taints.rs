@@ -1,7 +1,5 @@
 //! DeviceTaintRules: keep pods off devices, and evict pods that use them.
 
-use std::time::Duration;
-
 use api::features::Features;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
@@ -9,7 +7,7 @@ use k8s_openapi::api::resource::v1beta2::DeviceTaintRule;
 use kube::api::{Api, DeleteParams, Patch, PatchParams};
 use serde_json::json;
 
-use crate::control_plane::{ControlPlane, TIMEOUT};
+use crate::control_plane::{ControlPlane, WAIT};
 use crate::features::create_for_all;
 
 async fn create_user(plane: &ControlPlane, name: &str) {
@@ -22,19 +20,15 @@ async fn create_user(plane: &ControlPlane, name: &str) {
 }
 
 async fn rule_reports(rules: &Api<DeviceTaintRule>, status: &str, reason: &str, start: &str) {
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    loop {
+    WAIT.until(&format!("{status} {reason} {start}"), async || {
         let conditions = rules.get("rule").await.unwrap().status.and_then(|status| status.conditions);
         let found = conditions.unwrap_or_default().into_iter().find(|c| c.type_ == "EvictionInProgress");
-        let matches = |c: &k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition| {
-            c.status == status && c.reason == reason && c.message.starts_with(start)
-        };
-        if found.as_ref().is_some_and(matches) {
-            return;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "{found:?}, not {status} {reason} {start}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        let matches = found
+            .as_ref()
+            .is_some_and(|c| c.status == status && c.reason == reason && c.message.starts_with(start));
+        (matches, found)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

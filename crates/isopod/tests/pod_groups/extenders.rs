@@ -4,36 +4,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use api::features::Features;
+use fixtures::{Answer, Service};
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpListener;
 
 use crate::control_plane::ControlPlane;
 
 const GPU_MEMORY: &str = "example.com/gpu-memory";
 
 /// Serves `respond` over HTTP until the test's runtime ends, and returns the URL.
-async fn extender(respond: impl Fn(Value) -> Value + Send + 'static) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}/scheduler", listener.local_addr().unwrap());
-    tokio::spawn(async move {
-        loop {
-            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
-            let (mut line, mut body) = (String::new(), Vec::new());
-            while stream.read_line(&mut line).await.unwrap() > "\r\n".len() {
-                if let Some(length) = line.to_lowercase().strip_prefix("content-length:") {
-                    body.resize(length.trim().parse().unwrap(), 0);
-                }
-                line.clear();
-            }
-            stream.read_exact(&mut body).await.unwrap();
-            let body = respond(serde_json::from_slice(&body).unwrap()).to_string();
-            let head =
-                format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", body.len());
-            stream.write_all((head + &body).as_bytes()).await.unwrap();
-        }
-    });
-    url
+fn extender(respond: impl Fn(Value) -> Value + Send + Sync + 'static) -> String {
+    let server = Service::http(move |request| Answer::json(&respond(request.json())));
+    format!("{}/scheduler", server.url)
 }
 
 /// A control plane whose scheduler `extended` has these extenders.
@@ -49,7 +30,7 @@ async fn create_pod(plane: &ControlPlane, name: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_need_not_offer_a_resource_that_only_the_extender_checks() {
-    let url = extender(|request| json!({"NodeNames": request["NodeNames"]})).await;
+    let url = extender(|request| json!({"NodeNames": request["NodeNames"]}));
     let plane = start(json!([{"urlPrefix": url, "filterVerb": "filter", "nodeCacheCapable": true,
         "managedResources": [{"name": GPU_MEMORY, "ignoredByScheduler": true}]}]))
     .await;
@@ -62,7 +43,7 @@ async fn nodes_need_not_offer_a_resource_that_only_the_extender_checks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_zero_timeout_and_an_unused_list_of_names_are_ignored() {
-    let url = extender(|request| json!({"Nodes": request["Nodes"], "NodeNames": []})).await;
+    let url = extender(|request| json!({"Nodes": request["Nodes"], "NodeNames": []}));
     let plane = start(json!([{"urlPrefix": url, "filterVerb": "filter", "httpTimeout": "0s"}])).await;
     create_pod(&plane, "a").await;
     plane.pods_become(&["a: node"]).await;
@@ -70,11 +51,10 @@ async fn a_zero_timeout_and_an_unused_list_of_names_are_ignored() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ignorable_extenders_filter_last_and_a_rejected_node_counts_once() {
-    let optional = extender(|_| json!({"FailedNodes": {"node": "optional"}})).await;
+    let optional = extender(|_| json!({"FailedNodes": {"node": "optional"}}));
     let required = extender(
         |_| json!({"FailedNodes": {"node": "busy"}, "FailedAndUnresolvableNodes": {"node": "no GPU"}}),
-    )
-    .await;
+    );
     let plane = start(json!([{"urlPrefix": optional, "filterVerb": "filter", "ignorable": true},
         {"urlPrefix": required, "filterVerb": "filter"}]))
     .await;
@@ -91,8 +71,7 @@ async fn a_pod_that_an_extender_rejected_without_a_reason_is_retried_when_pods_c
             true => json!({"Nodes": request["Nodes"]}),
             false => json!({}),
         }
-    })
-    .await;
+    });
     let plane = start(json!([{"urlPrefix": url, "filterVerb": "filter"}])).await;
     create_pod(&plane, "a").await;
     let message = "a: 0/1 nodes are available: preemption: 0/1 nodes are available: 1 Preemption is not helpful for scheduling.";
@@ -112,8 +91,7 @@ async fn an_extender_can_add_victims_of_the_same_node() {
         let victims = request["NodeNameToMetaVictims"]["node"]["Pods"].as_array_mut().unwrap();
         victims.push(json!({"UID": holder}));
         json!({"NodeNameToMetaVictims": request["NodeNameToMetaVictims"]})
-    })
-    .await;
+    });
     plane.start_scheduler(json!({"profiles": [{"schedulerName": "extended"}],
         "extenders": [{"urlPrefix": url, "preemptVerb": "preempt", "nodeCacheCapable": true}]}));
     plane.create_pod("urgent", "1", json!({"schedulerName": "extended", "priorityClassName": "high"})).await;

@@ -1,7 +1,5 @@
 //! Feature-gated pod group behaviour: topology-aware scheduling, group preemption and shared devices.
 
-use std::time::Duration;
-
 use api::features::Features;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice};
@@ -9,7 +7,7 @@ use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use serde_json::{Value, json};
 
-use crate::control_plane::{ControlPlane, TIMEOUT};
+use crate::control_plane::{ControlPlane, WAIT};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_is_scheduled_to_the_topology_domain_that_fits_it() {
@@ -25,30 +23,26 @@ async fn a_group_is_scheduled_to_the_topology_domain_that_fits_it() {
     plane.create::<PodGroup>(group).await;
     plane.create_members(&["a", "b", "c", "d"]).await;
     plane.group_becomes(["True", "Scheduled", ""]).await;
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    loop {
+    WAIT.until("two pods on each node", async || {
         let pods = plane.pods().await;
         let mut nodes: Vec<&str> = pods.iter().filter_map(|pod| Some(pod.split_once(": ")?.1)).collect();
         nodes.sort_unstable();
-        if nodes == ["b1", "b1", "b2", "b2"] {
-            break;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "{pods:#?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        (nodes == ["b1", "b1", "b2", "b2"], pods)
+    })
+    .await;
     // Later pods join the group's domain, although another has room.
     plane.create_members(&["e"]).await;
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while !plane.pods().await[4].contains("2 node(s) were outside the topology domain") {
-        assert!(tokio::time::Instant::now() < deadline, "{:#?}", plane.pods().await);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    WAIT.until("the fifth pod to be refused", async || {
+        let pods = plane.pods().await;
+        (pods[4].contains("2 node(s) were outside the topology domain"), pods)
+    })
+    .await;
     plane.api::<Pod>().delete("a", &DeleteParams::default()).await.unwrap();
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while !plane.pods().await[3].starts_with("e: b") {
-        assert!(tokio::time::Instant::now() < deadline, "{:#?}", plane.pods().await);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    WAIT.until("the fifth pod to be bound", async || {
+        let pods = plane.pods().await;
+        (pods[3].starts_with("e: b"), pods)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,11 +129,8 @@ async fn a_pod_gets_its_own_claims_though_its_group_comes_later() {
     // The controller must create the claim whether it syncs the pod before or after its group exists.
     plane.pods_become(&["a: "]).await;
     plane.create_group(json!({"basic": {}})).await;
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while plane.api::<ResourceClaim>().list(&ListParams::default()).await.unwrap().items.is_empty() {
-        assert!(tokio::time::Instant::now() < deadline, "no claim was made");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let claims = plane.api::<ResourceClaim>();
+    WAIT.until("a claim", async || claims.list(&ListParams::default()).await.unwrap().items.pop()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -176,11 +167,11 @@ async fn the_pods_of_a_group_share_a_device() {
         plane.api::<Pod>().delete(name, &DeleteParams::default()).await.unwrap();
     }
     plane.api::<PodGroup>().delete("group", &DeleteParams::default()).await.unwrap();
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while reserved().await != [Vec::<String>::new()] {
-        assert!(tokio::time::Instant::now() < deadline, "{:?}", reserved().await);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    WAIT.until("the claim to be released", async || {
+        let all = reserved().await;
+        (all == [Vec::<String>::new()], all)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

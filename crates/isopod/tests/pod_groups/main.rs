@@ -12,8 +12,6 @@ mod resize_quota;
 mod standalone;
 mod volume_binder;
 
-use std::time::Duration;
-
 use api::features::Features;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
@@ -21,7 +19,7 @@ use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use serde_json::json;
 
-use control_plane::{ControlPlane, TIMEOUT};
+use control_plane::{ControlPlane, WAIT};
 
 const TOO_FEW: &str = "pod group is unschedulable, waiting for minCount pods from a gang to be scheduled";
 const FULL: &str = "0/1 nodes are available: 1 Insufficient cpu";
@@ -98,11 +96,11 @@ async fn a_deleted_group_stays_until_its_last_pod_has_ended() {
     let group = groups.get("group").await.unwrap();
     assert!(group.metadata.deletion_timestamp.is_some(), "{group:?}");
     plane.api::<Pod>().delete("a", &DeleteParams::default()).await.unwrap();
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while let Some(group) = groups.get_opt("group").await.unwrap() {
-        assert!(tokio::time::Instant::now() < deadline, "{group:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    WAIT.until("the group to go", async || {
+        let group = groups.get_opt("group").await.unwrap();
+        (group.is_none(), group)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -124,15 +122,11 @@ async fn jobs_whose_pods_run_together_are_gangs_if_that_is_switched_on() {
         found
     };
     for (want, then) in [([FULL, TOO_FEW, TOO_FEW], true), (["node"; 3], false)] {
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        loop {
+        WAIT.until(&format!("{want:#?}"), async || {
             let found = pods().await;
-            if found == want {
-                break;
-            }
-            assert!(tokio::time::Instant::now() < deadline, "{found:#?}, not {want:#?}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+            (found == want, found)
+        })
+        .await;
         if then {
             plane.api::<Pod>().delete("blocker", &DeleteParams::default()).await.unwrap();
         }

@@ -1,13 +1,11 @@
 //! Binding and recycling of persistent volumes. No kubelet runs, so the tests set the phases of pods.
 
-use std::time::Duration;
-
 use api::features::Features;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 
-use crate::control_plane::{ControlPlane, TIMEOUT};
+use crate::control_plane::{ControlPlane, WAIT};
 
 const RECYCLER: &str = "recycler-for-v";
 
@@ -16,15 +14,11 @@ async fn wait_for<K>(api: &Api<K>, name: &str, condition: impl Fn(&Value) -> boo
 where
     K: Clone + std::fmt::Debug + serde::Serialize + serde::de::DeserializeOwned,
 {
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    loop {
+    WAIT.until(name, async || {
         let object = json!(api.get_opt(name).await.unwrap());
-        if !object.is_null() && condition(&object) {
-            return object;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "{name}: {object:#}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        (!object.is_null() && condition(&object), object)
+    })
+    .await
 }
 
 fn phase_is(phase: &'static str) -> impl Fn(&Value) -> bool {

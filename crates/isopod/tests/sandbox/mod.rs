@@ -1,6 +1,8 @@
 //! Each test of `system` and `disasters` runs in process, mount and network namespaces of its own. So it reaches nothing
 //! outside, sees and kills only its own processes, and leaves none behind, however it ends.
 
+pub mod cgroups;
+mod programs;
 pub mod runner;
 
 use std::fs;
@@ -10,6 +12,8 @@ use std::process::Command;
 
 use nix::mount::{MsFlags, mount};
 use nix::sys::signal::Signal;
+
+pub use programs::{TEST_TOOLS, curl, path_with};
 
 /// A sandbox's name is this and the ID of the process that made it.
 const PREFIX: &str = "isopod-box-";
@@ -45,9 +49,8 @@ impl Sandbox {
 
     /// Removes what outlives the namespaces.
     fn remove(&self) {
-        let top = Path::new("/sys/fs/cgroup");
-        for hierarchy in subdirectories(top).chain([top.to_owned()]) {
-            remove_cgroup(&hierarchy.join(&self.name));
+        for cgroup in cgroups::cgroups_below(&self.name).iter().rev() {
+            let _ = fs::remove_dir(cgroup);
         }
 
         let _ = fs::remove_dir_all(&self.directory);
@@ -118,13 +121,4 @@ fn remove_abandoned() {
             Sandbox::named(name).remove();
         }
     }
-}
-
-fn remove_cgroup(path: &Path) {
-    subdirectories(path).for_each(|child| remove_cgroup(&child));
-    let _ = fs::remove_dir(path);
-}
-
-fn subdirectories(path: &Path) -> impl Iterator<Item = PathBuf> {
-    fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path()).filter(|path| path.is_dir())
 }

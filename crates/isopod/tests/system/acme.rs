@@ -34,16 +34,11 @@ impl Drop for Running {
 
 /// Starts the CA on the machine `d`, and saves its certificate there as `root.crt`.
 pub fn start_pebble(m: &Machines, valid_seconds: u32, resolver: &str) -> Running {
-    let own =
-        rcgen::generate_simple_self_signed(vec![m.machines[3].address.to_string()]).expect("a certificate");
+    let own = fixtures::Certificate::for_hosts(&[&m.machines[3].address.to_string()]);
     let config = json!({"pebble": {"listenAddress": ":14000", "managementListenAddress": "127.0.0.1:15000", "httpPort": 80,
         "tlsPort": 443, "certificate": "api.crt", "privateKey": "api.key", "certificateValidityPeriod": valid_seconds,
         "profiles": {"default": {"validityPeriod": valid_seconds}}}});
-    let files = [
-        ("api.crt", own.cert.pem()),
-        ("api.key", own.signing_key.serialize_pem()),
-        ("pebble.json", config.to_string()),
-    ];
+    let files = [("api.crt", own.pem), ("api.key", own.key_pem), ("pebble.json", config.to_string())];
     for (name, text) in files {
         std::fs::write(m.directory.join("d").join(name), text).expect("write the CA's files");
     }

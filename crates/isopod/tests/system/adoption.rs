@@ -9,6 +9,7 @@ use serde_json::json;
 
 use crate::cluster::{BUSYBOX, Cluster, until};
 use crate::machine::{output, try_output};
+use crate::sandbox::path_with;
 
 const VOLUME: &str = "k3s/storage/pvc-1_default_data";
 const SYSTEMCTL: &str = "#!/bin/sh\n[ \"$1\" != is-active ] && echo \"$1\" >>/run/systemctl.log\n";
@@ -19,7 +20,7 @@ struct Host(PathBuf);
 impl Host {
     fn isopod(&self, line: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_isopod"));
-        command.env("PATH", format!("{}:{}", self.0.join("bin").display(), std::env::var("PATH").unwrap()));
+        command.env("PATH", path_with(&[self.0.join("bin")]));
         command.env("ISOPOD_DATA_DIR", self.0.join("data")).env("ISOPOD_RUN_DIR", self.0.join("run"));
         command.args(line.split(' '));
         command

@@ -1,9 +1,9 @@
 //! The cluster under test, and helpers to access it.
 
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::machine::{Machine, Network, output, try_output};
 use crate::sandbox::{self, Sandbox};
@@ -94,13 +94,7 @@ impl Cluster {
 
     /// Control groups of this cluster that exist.
     pub fn cgroups(&self) -> Vec<PathBuf> {
-        let top = Path::new("/sys/fs/cgroup");
-        let hierarchies = std::fs::read_dir(top).expect("read the cgroups").flatten().map(|e| e.path());
-        std::iter::once(top.to_owned())
-            .chain(hierarchies)
-            .map(|h| h.join(self.cgroup_root.trim_start_matches('/')))
-            .filter(|p| p.exists())
-            .collect()
+        sandbox::cgroups::cgroups(&self.cgroup_root)
     }
 
     /// kubectl on the machine, as administrator.
@@ -212,15 +206,8 @@ impl Namespace<'_> {
 }
 
 /// Polls until there is a value; panics on timeout.
-pub fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
-    loop {
-        if let Some(seen) = poll() {
-            return seen;
-        }
-        assert!(begun.elapsed() < TIMEOUT, "gave up waiting for {what}");
-
-        // Most polls start a program, which takes CPU time from the other tests.
-        std::thread::sleep((begun.elapsed() / 4).clamp(Duration::from_millis(100), Duration::from_secs(1)));
-    }
+#[track_caller]
+pub fn until<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
+    // Most polls start a program, which takes CPU time from the other tests.
+    fixtures::Wait::at_most(TIMEOUT).pausing_millis(100, 1000).block_until(what, poll)
 }

@@ -4,9 +4,7 @@ use std::process::Stdio;
 
 use crate::cluster::{Cluster, until};
 use crate::machine::try_output;
-
-/// Where `scripts/install-dependencies` puts Compose.
-pub const TEST_TOOLS: &str = "/usr/local/lib/isopod-test-tools/bin";
+use crate::sandbox::{TEST_TOOLS, path_with};
 
 const PROJECT: &str = r#"
 services:
@@ -37,8 +35,7 @@ pub fn a_project_answers_over_https_and_keeps_its_files(cluster: &Cluster) {
     }
     let run = |program: &str, line: &str| {
         let mut command = cluster.machine.command(program);
-        command
-            .env("PATH", format!("{}:{TEST_TOOLS}:{}", directory.display(), std::env::var("PATH").unwrap()));
+        command.env("PATH", path_with(&[&directory, std::path::Path::new(TEST_TOOLS)]));
         command.env("KUBECONFIG", cluster.kubeconfig()).env("ISOPOD_RUN_DIR", cluster.run_dir());
         try_output(command.current_dir(&directory).args(line.split_whitespace()).stdin(Stdio::null()))
     };

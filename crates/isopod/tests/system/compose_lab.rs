@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, until};
 use crate::machine::try_output;
+use crate::sandbox::path_with;
 
 const COMPOSE: &str = r#"#!/bin/sh
 case "$*" in
@@ -34,7 +35,7 @@ pub fn run(cluster: &Cluster, project: &Value, arguments: &[&str]) -> Result<Str
 
     let services: Vec<&str> = project["services"].as_object().unwrap().keys().map(String::as_str).collect();
     let mut command = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
-    command.env("PATH", format!("{}:{}", directory.display(), std::env::var("PATH").unwrap()));
+    command.env("PATH", path_with(&[&directory]));
     command.env("KUBECONFIG", cluster.kubeconfig()).env("ISOPOD_RUN_DIR", cluster.run_dir());
     command.env("PROJECT", project.to_string()).env("SERVICES", services.join("\n"));
     try_output(command.current_dir(&directory).arg("compose").args(arguments).stdin(Stdio::null()))

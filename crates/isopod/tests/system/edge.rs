@@ -86,11 +86,9 @@ fn resolve(name: &str) -> std::io::Result<Ipv4Addr> {
 /// A web server at the host `NAMESPACE.test`, and over HTTPS at `secure.NAMESPACE.test`.
 fn site<'a>(cluster: &'a Cluster, name: &'static str) -> Namespace<'a> {
     let n = web(cluster, name);
-    let own = rcgen::generate_simple_self_signed(vec![format!("secure.{name}.test")]).expect("a certificate");
     let (certificate, key) =
         (cluster.directory.join(format!("{name}.crt")), cluster.directory.join("site.key"));
-    std::fs::write(&certificate, own.cert.pem()).expect("write the certificate");
-    std::fs::write(&key, own.signing_key.serialize_pem()).expect("write the key");
+    fixtures::Certificate::for_hosts(&[&format!("secure.{name}.test")]).write(&certificate, &key);
     n.kubectl(&format!("create secret tls web --cert {} --key {}", certificate.display(), key.display()));
     n.kubectl("expose deployment web --port=80");
     n.kubectl(&format!(

@@ -4,17 +4,12 @@ use std::process::{Command, Stdio};
 
 use crate::cluster::{Cluster, until};
 use crate::machine::output;
+pub use crate::sandbox::curl as ask;
 
 #[allow(dead_code, reason = "the disaster tests use the rest")]
 #[path = "../disasters/owner/registry.rs"]
 mod registry;
 use registry::Registry;
-
-/// What curl prints for these arguments, or why it has failed.
-pub fn ask(arguments: &str) -> String {
-    let script = format!("exec 2>&1; curl -gsS --noproxy '*' -m 10 {arguments}");
-    String::from_utf8_lossy(&Command::new("sh").args(["-c", &script]).output().unwrap().stdout).into_owned()
-}
 
 pub fn until_true(what: &str, mut poll: impl FnMut() -> bool) {
     until(what, || poll().then_some(()));

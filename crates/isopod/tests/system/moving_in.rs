@@ -4,6 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use crate::cluster::{Cluster, until};
 use crate::machine::{output, try_output};
+use crate::sandbox::path_with;
 use crate::several::{Several, with_nodes};
 
 const WEB: &str = r#"
@@ -64,7 +65,7 @@ fn images_are_removed_and_loaded(cluster: &Cluster, several: &Several) {
         format!("#!/bin/sh\n[ \"$1\" != save ] || exec cat {}\n", cluster.image("nginx.tar").display());
     std::fs::write(&docker, script).unwrap();
     std::fs::set_permissions(&docker, std::fs::Permissions::from_mode(0o755)).unwrap();
-    let path = format!("{}:{}", docker.parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let path = path_with(&[docker.parent().unwrap()]);
     let printed =
         output(several.isopod("images").args(["load", NGINX]).env("PATH", path).env_remove("SUDO_UID"));
     assert!(printed.contains(NGINX), "{printed}");

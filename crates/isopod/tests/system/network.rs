@@ -23,9 +23,9 @@ pub fn load_balancers_and_ingresses_reach_services(cluster: &Cluster) {
     let events = n.kubectl("get events");
     assert!(events.contains("EnsuredLoadBalancer"), "{events}");
 
-    let own = rcgen::generate_simple_self_signed(vec!["web.test".to_owned()]).expect("a certificate");
-    let encode = |text: String| base64::engine::general_purpose::STANDARD.encode(text);
-    let (certificate, key) = (encode(own.cert.pem()), encode(own.signing_key.serialize_pem()));
+    let own = fixtures::Certificate::for_hosts(&["web.test"]);
+    let [certificate, key] =
+        [&own.pem, &own.key_pem].map(|text| base64::engine::general_purpose::STANDARD.encode(text));
     n.apply(&format!(
         "
 apiVersion: v1
@@ -49,7 +49,7 @@ spec:
     assert_eq!(n.field("ingress/web", "{.spec.ingressClassName}"), "isopod");
     until("the ingress's address", || (given("ingress/web") == address).then_some(()));
     let authority = cluster.directory.join("web.crt");
-    std::fs::write(&authority, own.cert.pem()).expect("write the certificate");
+    std::fs::write(&authority, own.pem).expect("write the certificate");
     let at = |host: &str, port: u16| format!("{host}:{port}:{address}");
     let (https, http, plain) = (at("web.test", 443), at("web.test", 80), at("plain.test", 80));
     until("the page over HTTPS", || {

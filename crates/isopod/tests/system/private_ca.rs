@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::cluster::{Cluster, until};
-use crate::compose::TEST_TOOLS;
 use crate::history::limited_user;
 use crate::machine::{output, try_output};
+use crate::sandbox::{TEST_TOOLS, path_with};
 
 const PROJECT: &str = "services: {web: {image: 'isopod.local/examples/nginx:1', expose: [80]}}";
 
@@ -19,12 +19,7 @@ struct Desktop<'a> {
 impl Desktop<'_> {
     fn shell(&self, line: &str) -> Command {
         let programs = Path::new(env!("CARGO_BIN_EXE_isopod")).parent().unwrap();
-        let path = format!(
-            "{}:{}:{TEST_TOOLS}:{}",
-            self.home.display(),
-            programs.display(),
-            std::env::var("PATH").unwrap()
-        );
+        let path = path_with(&[self.home, programs, Path::new(TEST_TOOLS)]);
         let mut shell = self.cluster.machine.command("sh");
         shell.env("PATH", path).env("HOME", self.home).env("KUBECONFIG", self.cluster.kubeconfig());
         shell.env("ISOPOD_RUN_DIR", self.cluster.run_dir());
@@ -112,9 +107,8 @@ fn the_default_certificate_follows_its_secret(desktop: &Desktop<'_>) {
     });
 
     for _ in 0..2 {
-        let own = rcgen::generate_simple_self_signed(vec!["*.example.org".to_owned()]).unwrap();
-        std::fs::write(desktop.home.join("own.crt"), own.cert.pem()).unwrap();
-        std::fs::write(desktop.home.join("own.key"), own.signing_key.serialize_pem()).unwrap();
+        let own = fixtures::Certificate::for_hosts(&["*.example.org"]);
+        own.write(desktop.home.join("own.crt"), desktop.home.join("own.key"));
         cluster.apply(&desktop.run("kubectl create secret tls wildcard -n team --cert own.crt --key own.key --dry-run=client -o yaml"));
         desktop.await_site("shop.example.org", "own.crt");
     }

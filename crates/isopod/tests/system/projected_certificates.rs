@@ -3,12 +3,10 @@
 
 use std::time::Duration;
 
+use fixtures::Certificate;
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::PodCertificateRequest;
-use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType, IsCa, Issuer, KeyPair,
-    SanType,
-};
+use rcgen::{CertificateSigningRequestParams, DnType, SanType};
 use serde_json::{Value, json};
 
 use crate::cluster::{BUSYBOX, Cluster, Namespace, until};
@@ -19,48 +17,30 @@ const HOUR: i64 = 3600;
 /// The image has no TLS program, so pods borrow the machine's. Their volumes are below this root too.
 const OPENSSL: &str = "chroot /jail openssl";
 
-struct Authority {
-    issuer: Issuer<'static, KeyPair>,
-    pem: String,
-}
+/// Issues a certificate for as long as the request allows, with the SPIFFE path that it asks for.
+fn answer(authority: &Certificate, namespace: &Namespace<'_>, request: &PodCertificateRequest) {
+    let spec = &request.spec;
+    let start = Timestamp::now().as_second() - 30;
+    let end = start + i64::from(spec.max_expiration_seconds.expect("a lifetime"));
+    let path = spec.unverified_user_annotations.as_ref().and_then(|all| all.get(PATH_ANNOTATION));
+    let identity = format!("spiffe://example.com/{}", path.unwrap_or(&spec.pod_name));
 
-impl Authority {
-    fn new(number: usize) -> Authority {
-        let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, format!("CA {number}"));
-        let pem = params.self_signed(&key).expect("a CA certificate").pem();
-        Authority { issuer: Issuer::new(params, key), pem }
-    }
+    let mut leaf = CertificateSigningRequestParams::from_der(&spec.stub_pkc_s10_request.0.as_slice().into())
+        .expect("a signing request");
+    let date = |second: i64| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(second.unsigned_abs());
+    leaf.params.not_before = date(start);
+    leaf.params.not_after = date(end);
+    leaf.params.distinguished_name.push(DnType::CommonName, &spec.pod_name);
+    leaf.params.subject_alt_names = vec![SanType::URI(identity.try_into().expect("an ASCII name"))];
 
-    /// Issues a certificate for as long as the request allows, with the SPIFFE path that it asks for.
-    fn answer(&self, namespace: &Namespace<'_>, request: &PodCertificateRequest) {
-        let spec = &request.spec;
-        let start = Timestamp::now().as_second() - 30;
-        let end = start + i64::from(spec.max_expiration_seconds.expect("a lifetime"));
-        let path = spec.unverified_user_annotations.as_ref().and_then(|all| all.get(PATH_ANNOTATION));
-        let identity = format!("spiffe://example.com/{}", path.unwrap_or(&spec.pod_name));
-
-        let mut leaf =
-            CertificateSigningRequestParams::from_der(&spec.stub_pkc_s10_request.0.as_slice().into())
-                .expect("a signing request");
-        let date =
-            |second: i64| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(second.unsigned_abs());
-        leaf.params.not_before = date(start);
-        leaf.params.not_after = date(end);
-        leaf.params.distinguished_name.push(DnType::CommonName, &spec.pod_name);
-        leaf.params.subject_alt_names = vec![SanType::URI(identity.try_into().expect("an ASCII name"))];
-
-        let time = |second| Timestamp::from_second(second).expect("a time");
-        let mut answered = json!(request);
-        answered["status"] = json!({
-            "conditions": [{"type": "Issued", "status": "True", "reason": "Signed", "message": "", "lastTransitionTime": time(start)}],
-            "certificateChain": leaf.signed_by(&self.issuer).expect("a certificate").pem(),
-            "notBefore": time(start), "beginRefreshAt": time((start + end) / 2), "notAfter": time(end),
-        });
-        namespace.cluster.kubectl_with("replace --subresource=status -f -", &answered.to_string());
-    }
+    let time = |second| Timestamp::from_second(second).expect("a time");
+    let mut answered = json!(request);
+    answered["status"] = json!({
+        "conditions": [{"type": "Issued", "status": "True", "reason": "Signed", "message": "", "lastTransitionTime": time(start)}],
+        "certificateChain": leaf.signed_by(&authority.issuer).expect("a certificate").pem(),
+        "notBefore": time(start), "beginRefreshAt": time((start + end) / 2), "notAfter": time(end),
+    });
+    namespace.cluster.kubectl_with("replace --subresource=status -f -", &answered.to_string());
 }
 
 fn bundle_name(number: usize) -> String {
@@ -97,7 +77,8 @@ fn pod(name: &str, command: &str, sources: &[Value]) -> String {
 pub fn pods_get_trust_bundles_and_certificates(cluster: &Cluster) {
     assert!(prerequisites::program("openssl"));
     let namespace = cluster.namespace("projected");
-    let authorities: Vec<Authority> = (0..110).map(Authority::new).collect();
+    let authorities: Vec<Certificate> =
+        (0..110).map(|number| Certificate::ca(&format!("CA {number}"))).collect();
     let bundles = authorities.iter().enumerate().map(|(number, authority)| {
         json!({"apiVersion": "certificates.k8s.io/v1", "kind": "ClusterTrustBundle",
             "metadata": {"name": bundle_name(number), "labels": {"pair": (number / 2).to_string()}},
@@ -120,7 +101,7 @@ pub fn pods_get_trust_bundles_and_certificates(cluster: &Cluster) {
     annotations_reach_the_signer(&namespace);
 }
 
-fn each_volume_has_the_bundles_that_it_selects(namespace: &Namespace<'_>, authorities: &[Authority]) {
+fn each_volume_has_the_bundles_that_it_selects(namespace: &Namespace<'_>, authorities: &[Certificate]) {
     let pair = |pair: &str| json!({"matchLabels": {"pair": pair}});
     let mut cases = vec![
         (json!({"signerName": SIGNER, "labelSelector": {}}), 0..authorities.len()),
@@ -174,7 +155,7 @@ fn lifetimes_out_of_range_are_refused(namespace: &Namespace<'_>) {
     }
 }
 
-fn start_server_and_client(namespace: &Namespace<'_>, authority: &Authority) {
+fn start_server_and_client(namespace: &Namespace<'_>, authority: &Certificate) {
     let trust = bundle(json!({"name": bundle_name(0)}));
     let serve = format!(
         "{OPENSSL} s_server -accept 8443 -www -cert /0/own.pem -CAfile /1/ca.pem -Verify 1 -verify_return_error"
@@ -191,7 +172,7 @@ fn start_server_and_client(namespace: &Namespace<'_>, authority: &Authority) {
             serde_json::from_str(&namespace.kubectl("get podcertificaterequests -o json")).ok()?;
         serde_json::from_value(list["items"].clone()).ok()
     });
-    requests.iter().for_each(|request| authority.answer(namespace, request));
+    requests.iter().for_each(|request| answer(authority, namespace, request));
     namespace.wait("condition=Ready", "pod/server pod/client");
 }
 

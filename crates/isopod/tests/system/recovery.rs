@@ -8,6 +8,7 @@ use nix::unistd::Pid;
 
 use crate::cluster::{Cluster, until};
 use crate::machine::{Machine, output, try_output};
+use crate::sandbox::path_with;
 
 const RUNBOOKS: &str = include_str!("../../../../docs/guides/recovery.md");
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
@@ -50,7 +51,7 @@ impl Machines {
         let programs = std::path::Path::new(env!("CARGO_BIN_EXE_isopod")).parent().expect("its directory");
         let mut shell = machine.command("bash");
         shell.args(["-euc", line]).current_dir(&home).env("HOME", &home);
-        shell.env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap_or_default()));
+        shell.env("PATH", path_with(&[&programs]));
         shell.env("ISOPOD_DATA_DIR", home.join("data")).env("ISOPOD_RUN_DIR", home.join("run"));
         shell
             .env("ISOPOD_WRITE_KUBECONFIG", home.join("kubeconfig"))

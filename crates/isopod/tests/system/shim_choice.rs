@@ -7,6 +7,7 @@ use nix::unistd::Pid;
 
 use crate::cluster::{BUSYBOX, Cluster, Namespace, until};
 use crate::machine::output;
+use crate::sandbox::path_with;
 
 const BROKEN_CRUN: &str = "#!/bin/sh\nexit 1\n";
 /// Works for containerd's shim only. The real one is next in the search path.
@@ -24,7 +25,7 @@ pub fn pods_outlive_a_fallback_to_containerds_shim_and_the_return(cluster: &Clus
     std::fs::create_dir(&programs).unwrap();
     atomic_file::write(&programs.join("crun"), BROKEN_CRUN, 0o755).unwrap();
     atomic_file::write(&programs.join("runc"), CHOOSY_RUNC, 0o755).unwrap();
-    let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
+    let path = path_with(&[&programs]);
     kill_server(cluster);
     output(cluster.isopod("up", &["--default-runtime=crun".as_ref()]).env("PATH", path));
     assert_status(cluster, &["on runc, with containerd's shim", "failed on Isopod's", "failed on crun"]);
@@ -42,7 +43,7 @@ pub fn a_pod_leaves_a_runtime_that_is_gone_when_its_container_exits(cluster: &Cl
     let programs = cluster.directory.join("passing-runtimes");
     std::fs::create_dir(&programs).unwrap();
     atomic_file::write(&programs.join("crun"), "#!/bin/sh\nexec runc \"$@\"\n", 0o755).unwrap();
-    let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
+    let path = path_with(&[&programs]);
 
     kill_server(cluster);
     output(cluster.isopod("up", &["--default-runtime=crun".as_ref()]).env("PATH", path));

@@ -17,12 +17,9 @@ pub struct Service(Child);
 impl Service {
     pub fn start(m: &Machines) -> Service {
         let directory = m.directory.join("a/s3");
-        let certificate =
-            rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
         std::fs::create_dir(&directory).expect("make its directory");
-        std::fs::write(directory.join("tls.crt"), certificate.cert.pem()).expect("write it");
-        std::fs::write(directory.join("tls.key"), certificate.signing_key.serialize_pem())
-            .expect("write its key");
+        fixtures::Certificate::for_hosts(&["127.0.0.1"])
+            .write(directory.join("tls.crt"), directory.join("tls.key"));
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/s3_server.py");
         let line = format!("exec /usr/bin/python3 '{script}' \"$PWD/s3\" >s3/log 2>&1");
         let mut service = Service(m.shell("a", &line).spawn().expect("start the S3 service"));

@@ -223,7 +223,7 @@ pub fn has_opted_out(owner: &ObjectMeta) -> bool {
 
 /// 32 hexadecimal digits that follow from the parts.
 pub fn short_hash(parts: &[&str]) -> String {
-    Sha256::digest(parts.join("\n")).iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+    format!("{:.32x}", Sha256::digest(parts.join("\n")))
 }
 
 /// The path without repeated or final slashes.

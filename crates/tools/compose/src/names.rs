@@ -27,7 +27,7 @@ pub const SOURCE_FILE: &str = "compose.isopod.io/file";
 const NAME_BYTES_MAX: usize = 52;
 
 pub fn digest(text: &str) -> String {
-    Sha256::digest(text)[..5].iter().map(|byte| format!("{byte:02x}")).collect()
+    format!("{:.10x}", Sha256::digest(text))
 }
 
 /// The Secret with a service's copy of one of the `secrets` or `configs`.

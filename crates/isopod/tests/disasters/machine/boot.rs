@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::rc::Rc;
 
@@ -12,6 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use testkit::netns::Namespace;
 
+use crate::sandbox::cgroups::cgroups_below;
 use crate::waiting::until_true;
 
 /// The directories that are on a machine's disk.
@@ -123,27 +124,4 @@ impl Boot {
 fn children(parent: Pid) -> Vec<Pid> {
     let line = format!("PPid:\t{parent}\n");
     super::all_processes().filter(|pid| super::status(*pid).contains(&line)).collect()
-}
-
-/// A control group and its descendants in all hierarchies, parents first.
-pub fn cgroups_below(root: &str) -> Vec<PathBuf> {
-    let top = Path::new("/sys/fs/cgroup");
-    let hierarchies = subdirectories(top).into_iter().chain([top.to_owned()]);
-    let mut pending: Vec<PathBuf> = hierarchies.map(|path| path.join(root.trim_start_matches('/'))).collect();
-    pending.retain(|path| path.exists());
-
-    let mut found = Vec::new();
-    while let Some(path) = pending.pop() {
-        pending.extend(subdirectories(&path));
-        found.push(path);
-    }
-    found
-}
-
-fn subdirectories(path: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    entries
-        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
-        .map(|entry| entry.path())
-        .collect()
 }

@@ -18,16 +18,14 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use crate::sandbox::{TEST_TOOLS, curl, path_with};
 use crate::waiting::{until, until_true};
 use boot::Boot;
-pub use boot::cgroups_below;
 use disk::Disk;
 
 const NODE_DISK_BYTES: u64 = 8 << 30;
 /// The disk of a server without a node is quick to fill.
 const SERVER_DISK_BYTES: u64 = 128 << 20;
-/// Where scripts/install-dependencies puts the programs that Debian lacks.
-const TEST_TOOLS: &str = "/usr/local/lib/isopod-test-tools/bin";
 /// Stands for a pod's volume on a server without a node.
 const VOLUME: &str = "volumes/pvc-1_default_data/table";
 
@@ -39,20 +37,13 @@ pub fn enter_new_network() {
     sh("ip link set switch up; ip link set lo up");
 }
 
-/// The `PATH` of the machines.
-pub fn search_path() -> String {
-    format!("{TEST_TOOLS}:{}", std::env::var("PATH").expect("PATH is set"))
-}
-
 pub fn sh(script: &str) {
     assert!(Command::new("sh").args(["-ec", script]).status().expect("run sh").success(), "{script}");
 }
 
 /// What curl prints for a client at the switch, errors included. A shell reads `arguments`.
 pub fn ask(arguments: &str) -> String {
-    let script = format!("exec 2>&1; curl -gsS --noproxy '*' --connect-timeout 2 -m 10 {arguments}");
-    let output = Command::new("sh").args(["-c", &script]).output().expect("run sh");
-    String::from_utf8_lossy(&output.stdout).into_owned()
+    curl(&format!("--connect-timeout 2 {arguments}"))
 }
 
 pub struct Machine {
@@ -226,7 +217,10 @@ impl Machine {
         let mut command = Command::new(&self.program);
         command.args(line.split_whitespace()).current_dir(&self.home);
         command.env_clear().envs(std::env::var_os("ISOPOD_LOG").map(|level| ("ISOPOD_LOG", level)));
-        command.env("HOME", &self.home).env("PATH", search_path()).env("ISOPOD_NODE_NAME", self.name);
+        command
+            .env("HOME", &self.home)
+            .env("PATH", path_with(&[TEST_TOOLS]))
+            .env("ISOPOD_NODE_NAME", self.name);
         command.env("TMPDIR", "/run/tmp");
         match &self.cgroup_root {
             Some(root) => command.env("ISOPOD_CGROUP_ROOT", root),

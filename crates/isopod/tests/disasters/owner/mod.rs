@@ -22,7 +22,8 @@ use serde_json::{Value, json};
 use testkit::example_images::STAND_INS;
 
 use crate::cluster::{Cluster, WORKER};
-use crate::machine::{self, ask};
+use crate::machine::ask;
+use crate::sandbox::{TEST_TOOLS, path_with};
 use crate::waiting::{until, until_true};
 use crate::workloads::create;
 use door::{Door, Site};
@@ -63,7 +64,7 @@ impl Owner {
     /// Fills a registry. Isopod must not run on the node yet.
     pub fn new(cluster: &Cluster, node: usize) -> Owner {
         for program in ["helm", "docker-compose"] {
-            let is_there = std::env::split_paths(&machine::search_path()).any(|at| at.join(program).exists());
+            let is_there = search_path::find_in(program, path_with(&[TEST_TOOLS]).split(':')).is_some();
             assert!(is_there, "{program} is missing; see make deps");
         }
 

@@ -68,8 +68,7 @@ impl Registry {
     /// Returns the blob's descriptor.
     fn push_blob(&self, name: &str, kind: &str, bytes: &[u8]) -> Value {
         let hash = ring::digest::digest(&ring::digest::SHA256, bytes);
-        let digest =
-            hash.as_ref().iter().fold("sha256:".to_owned(), |text, byte| format!("{text}{byte:02x}"));
+        let digest = format!("sha256:{}", hex::encode(hash));
 
         let answer = ask(&format!("-m 120 -i -X POST http://{ADDRESS}/v2/{name}/blobs/uploads/"));
         let upload = answer.lines().find_map(|line| line.strip_prefix("Location: ")).expect(&answer);

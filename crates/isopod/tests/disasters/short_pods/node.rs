@@ -54,7 +54,7 @@ impl Node<'_> {
         found.retain(|entry| !self.earlier.contains(entry));
 
         let root = self.machine.cgroup_root.as_ref().expect("a node");
-        let cgroups = machine::cgroups_below(&format!("{root}/kubepods"));
+        let cgroups = crate::sandbox::cgroups::cgroups_below(&format!("{root}/kubepods"));
         assert!(!cgroups.is_empty(), "no hierarchy has {root}/kubepods");
         for path in cgroups {
             if !["kubepods", "besteffort", "burstable"].iter().any(|name| path.ends_with(name)) {

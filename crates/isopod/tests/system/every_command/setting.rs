@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::cluster::Cluster;
 use crate::machine::{Machine, output};
+use crate::sandbox::path_with;
 
 /// The user's files are in /run/test, because the checkout may be in a directory that only root can enter.
 const PREPARE: &str = r#"
@@ -160,7 +161,7 @@ impl Setting<'_> {
 
         let mut command = machine.command("setpriv");
         command.args(["--reuid", id, "--regid", id, "--clear-groups", "sh", "-c", line]);
-        command.env("PATH", format!("/run/test/bin:{}", std::env::var("PATH").unwrap()));
+        command.env("PATH", path_with(&["/run/test/bin"]));
         command.env("HOME", &home).env("TMPDIR", &home).current_dir(&home).env_remove("SUDO_UID");
         command.env("SELECTOR", self.kind.selector()).env("DATA", format!("/var/lib/{}", place.directory));
         command.env("KUBECTL", "kubectl --kubeconfig /run/test/kubeconfig");

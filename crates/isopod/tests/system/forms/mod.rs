@@ -11,9 +11,8 @@ use self::deployers::{Compose, Helm, Manifests};
 use crate::cluster::{Cluster, until};
 use crate::lab::{Lab, ask, until_true};
 use crate::machine::output;
+use crate::sandbox::{TEST_TOOLS, path_with};
 
-/// Where `scripts/install-dependencies` puts Helm and Compose.
-const TEST_TOOLS: &str = "/usr/local/lib/isopod-test-tools/bin";
 const PORT: u16 = 8081;
 const TAG: &str = "stable";
 
@@ -84,7 +83,7 @@ impl Owner<'_> {
     /// Returns all that the command has printed, also if it has failed.
     fn run(&self, mut command: Command, line: &str) -> Result<String, String> {
         let cluster = self.lab.cluster;
-        command.env("PATH", format!("{TEST_TOOLS}:{}", std::env::var("PATH").unwrap()));
+        command.env("PATH", path_with(&[TEST_TOOLS]));
         let ended = command.current_dir(&cluster.directory).output().unwrap();
 
         let printed = String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned();
