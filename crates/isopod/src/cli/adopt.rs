@@ -6,10 +6,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use host::{node_cleanup, run_dir};
 
-use crate::cli::server::preflight;
+use crate::cli::server::ServerParts;
 use crate::server::{manifests, secrets_encryption};
 use crate::settings::catalogue::Catalogue;
-use crate::settings::{ServerFlags, Settings, catalogue, configuration, k3s};
+use crate::settings::{Settings, catalogue, configuration, k3s};
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
@@ -44,16 +44,20 @@ pub async fn run(flags: Flags, settings: &Settings) -> Result<()> {
         values.extend((!value.is_empty()).then(|| value.to_owned()));
     }
 
-    let server = server_flags(settings, &overrides)?;
+    let server = server_with(settings, &overrides)?;
     overrides.retain(|name, _| !["data-dir", "run-dir"].contains(&name.as_str()));
-    anyhow::ensure!(server.config.is_none(), "isopod adopt writes to /etc/isopod. Unset ISOPOD_CONFIG_FILE");
+    anyhow::ensure!(
+        server.config_file().is_none(),
+        "isopod adopt writes to /etc/isopod. Unset ISOPOD_CONFIG_FILE"
+    );
 
     let url = flags.server.as_deref().map(membership::discovery::server_url).transpose()?;
     anyhow::ensure!(flags.revert || url.is_some() || flags.token.is_none(), "--token needs --server");
+    let paths = server.paths();
     let config = adopt::Config {
-        data_dir: server.data_dir.clone(),
-        run_dir: server.run_dir.clone(),
-        kubeconfig: server.write_kubeconfig.clone(),
+        data_dir: paths.data_dir,
+        run_dir: paths.run_dir,
+        kubeconfig: paths.kubeconfig,
         consent: flags.consent,
         join: url.zip(flags.token).map(|(server, token)| adopt::Join { server, token }),
         overrides,
@@ -66,7 +70,7 @@ pub async fn run(flags: Flags, settings: &Settings) -> Result<()> {
 }
 
 /// What `isopod up` would make of these flags and of Isopod's configuration.
-fn server_flags(settings: &Settings, flags: &adopt::Flags) -> Result<ServerFlags> {
+fn server_with(settings: &Settings, flags: &adopt::Flags) -> Result<ServerParts> {
     let catalogue = Catalogue::new();
     let mut input = settings.input.clone();
     // This variable holds the token of `adopt` itself.
@@ -79,8 +83,7 @@ fn server_flags(settings: &Settings, flags: &adopt::Flags) -> Result<ServerFlags
         input.command_line.entry(name).or_insert(values);
     }
 
-    let flags = Settings::load(input, settings.reader).complete();
-    flags.map(|(flags, _)| flags).map_err(|error| {
+    ServerParts::of_start(&Settings::load(input, settings.reader)).map_err(|error| {
         let text = error.to_string();
         anyhow::anyhow!("{}", text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default())
     })
@@ -88,7 +91,7 @@ fn server_flags(settings: &Settings, flags: &adopt::Flags) -> Result<ServerFlags
 
 struct Host {
     settings: Settings,
-    server: ServerFlags,
+    server: ServerParts,
 }
 
 #[async_trait::async_trait(?Send)]
@@ -102,30 +105,21 @@ impl adopt::Host for Host {
 
     fn check_flag_name(&self, name: &str) -> Result<()> {
         anyhow::ensure!(
-            catalogue::flags_of::<ServerFlags>().iter().any(|flag| flag.get_long() == Some(name)),
+            catalogue::server_flags().iter().any(|flag| flag.get_long() == Some(name)),
             k3s::counterpart(name).unwrap_or_else(|| format!("Isopod has no counterpart of --{name}"))
         );
         Ok(())
     }
 
     fn check_start(&self, flags: &adopt::Flags) -> Vec<String> {
-        let flags = match server_flags(&self.settings, flags) {
-            Ok(flags) => flags,
-            Err(error) => return vec![format!("{error:#}")],
-        };
-
-        let mut problems = preflight::mistakes(&flags);
-        let kubeconfig = pki::kubeconfigs::check_replaceable(&flags.write_kubeconfig);
-        problems.extend(kubeconfig.err().map(|error| format!("{error:#}")));
-        if !flags.disable_agent {
-            problems.extend(preflight::check_privileges(&flags).err().map(|error| error.to_string()));
-            node::requirements::node(&flags.node_config(), &mut problems);
+        match server_with(&self.settings, flags) {
+            Ok(server) => server.problems_of_takeover(),
+            Err(error) => vec![format!("{error:#}")],
         }
-        problems
     }
 
     fn kubelet_config(&self, flags: &adopt::Flags) -> Result<kubelet::Config> {
-        node::requirements::kubelet_config(&server_flags(&self.settings, flags)?.node_config())
+        node::requirements::kubelet_config(&server_with(&self.settings, flags)?.node())
     }
 
     fn read_manifest(&self, file: &Path) -> Result<Vec<serde_json::Value>> {
@@ -141,11 +135,11 @@ impl adopt::Host for Host {
     }
 
     fn is_running(&self) -> bool {
-        run_dir::server(&self.server.run_dir).is_some()
+        run_dir::server(&self.server.paths().run_dir).is_some()
     }
 
     fn node_record(&self) -> PathBuf {
-        self.server.run_dir.join(run_dir::RECORD)
+        self.server.paths().run_dir.join(run_dir::RECORD)
     }
 
     fn unmount_below(&self, directories: &[PathBuf]) -> Result<Vec<PathBuf>> {

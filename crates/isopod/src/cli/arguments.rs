@@ -9,8 +9,8 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, Subcommand};
 
 use super::components::Component;
-use crate::settings::catalogue::{self, equip, flags_of};
-use crate::settings::{AgentFlags, Flags, LogFlags, Reader, Selectors, ServerFlags, k3s};
+use crate::settings::catalogue::{self, equip, flags_of, server_flags};
+use crate::settings::{AgentFlags, Flags, LogFlags, Reader, Selectors, k3s};
 
 /// Commands that accept all flags of a server, so that scripts can repeat those of `up`.
 pub const WITH_SERVER_FLAGS: [&str; 8] =
@@ -31,14 +31,14 @@ pub fn reader(command: &str) -> Option<Reader> {
 
 fn shared_flags(command: &str) -> Vec<Arg> {
     match command {
-        "up" | "server" | "config" => flags_of::<ServerFlags>(),
+        "up" | "server" | "config" => server_flags(),
         "agent" => flags_of::<AgentFlags>(),
         "adopt" => selectors(&["data-dir", "run-dir"]),
         // These programs have flags named --kubeconfig and --context themselves.
         "kubectl" | "ctr" | "crictl" => {
             selectors(&["name", "data-dir", "run-dir", "write-kubeconfig", "config"])
         }
-        _ if WITH_SERVER_FLAGS.contains(&command) => [flags_of::<ServerFlags>(), remote_selectors()].concat(),
+        _ if WITH_SERVER_FLAGS.contains(&command) => [server_flags(), remote_selectors()].concat(),
         _ if reader(command).is_some() => flags_of::<Selectors>(),
         _ => Vec::new(),
     }

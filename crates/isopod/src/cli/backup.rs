@@ -14,9 +14,9 @@ use terminal::print_line;
 use tokio::runtime::Handle;
 
 use crate::cli::installation::Installation;
-use crate::cli::server::{backup_config, snapshots_config};
+use crate::cli::server::ServerParts;
 use crate::cli::{rehearsal, remote};
-use crate::settings::{CONFIG, ServerFlags, configuration, runtime_flags, secret_flags};
+use crate::settings::{CONFIG, ClusterPaths, configuration, runtime_flags, secret_flags};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -76,7 +76,7 @@ pub async fn run_here(installation: &Installation, command: Command) -> Result<(
     if let Command::List(options) = &command
         && !installation.is_local()
     {
-        let config = backup_config(&remote::flags_for_listing(installation)?)?;
+        let config = remote::server_for_listing(installation)?.backups()?;
         let options = options.clone();
         return tokio::task::spawn_blocking(move || backup::list(&config, None, &options)).await?;
     }
@@ -88,10 +88,10 @@ pub async fn run_here(installation: &Installation, command: Command) -> Result<(
     let only_reads = matches!(command, Command::List { .. } | Command::Verify { .. });
     let server = ThisServer::find(installation)?;
     if !only_reads {
-        check_live(&server.flags.data_dir)?;
+        check_live(&server.paths.data_dir)?;
     }
 
-    let config = backup_config(&server.flags)?;
+    let config = server.parts.backups()?;
     if matches!(command, Command::Create(CreateOptions { if_due: false, .. }))
         && config.flags.repository().is_none()
     {
@@ -124,15 +124,15 @@ pub async fn run_here(installation: &Installation, command: Command) -> Result<(
 /// Carries out a move that the user has approved.
 pub async fn move_here(installation: &Installation, options: MoveOptions) -> Result<()> {
     let server = ThisServer::find(installation)?;
-    check_live(&server.flags.data_dir)?;
-    let config = backup_config(&server.flags)?;
+    check_live(&server.paths.data_dir)?;
+    let config = server.parts.backups()?;
     tokio::task::spawn_blocking(move || backup::move_volumes(&config, &server.connect()?, &options)).await?
 }
 
 pub async fn complete_interrupted(installation: &Installation) -> Result<()> {
     let server = ThisServer::find(installation)?;
-    check_live(&server.flags.data_dir)?;
-    let config = backup_config(&server.flags)?;
+    check_live(&server.paths.data_dir)?;
+    let config = server.parts.backups()?;
     tokio::task::spawn_blocking(move || backup::interrupted::complete(&config, &server.connect()?)).await?
 }
 
@@ -162,7 +162,8 @@ pub fn check_live(data_dir: &Path) -> Result<()> {
 struct ThisServer {
     installation: Installation,
     /// With the directories and names that the running server has.
-    flags: ServerFlags,
+    parts: ServerParts,
+    paths: ClusterPaths,
     given: Settings,
     /// Whether it is the first of `--nodes`.
     is_simulated: bool,
@@ -170,20 +171,21 @@ struct ThisServer {
 
 impl ThisServer {
     fn find(installation: &Installation) -> Result<ThisServer> {
-        let flags = installation.server_flags()?;
-        let is_simulated = installation.local()?.plan.is_some() || flags.nodes.is_some();
+        let parts = installation.server()?;
+        let is_simulated = installation.local()?.plan.is_some() || parts.has_simulated_nodes();
         Ok(ThisServer {
             installation: installation.clone(),
             is_simulated,
-            flags,
+            paths: parts.paths(),
+            parts,
             given: installation.settings().given(),
         })
     }
 
     /// The flags that `up` has saved, and those of the configuration files.
     fn configured(&self) -> Result<Settings> {
-        let saved = configuration::read(&self.flags.data_dir.join(data_dir::UP_FLAGS), false)?;
-        let files = configuration::read(self.flags.config.as_deref().unwrap_or(Path::new(CONFIG)), false)?;
+        let saved = configuration::read(&self.paths.data_dir.join(data_dir::UP_FLAGS), false)?;
+        let files = configuration::read(self.parts.config_file().unwrap_or(Path::new(CONFIG)), false)?;
         let remembered =
             saved.iter().find(|setting| setting.flag == "config").and_then(|setting| setting.values.first());
         let remembered = remembered.map(|file| configuration::read(Path::new(file), false)).transpose()?;
@@ -194,7 +196,7 @@ impl ThisServer {
 
 impl backup::Server for ThisServer {
     fn snapshot(&self, api: &Connection) -> Result<Option<File>> {
-        if !self.flags.datastore_endpoint.is_empty() || !self.flags.data_dir.join("etcd").exists() {
+        if self.parts.has_external_datastore() || !self.paths.data_dir.join("etcd").exists() {
             return Ok(None);
         }
         let saved = Handle::current()
@@ -212,7 +214,7 @@ impl backup::Server for ThisServer {
         let mut settings = sources.of_cluster()?.map_or_else(|| sources.of_server(), |cluster| cluster.flags);
 
         // The server may have inherited it, and a restore needs it before it has unpacked the snapshot.
-        if let Some(path) = &self.flags.default_local_storage_path {
+        if let Some(path) = self.parts.node().cluster.default_local_storage_path {
             settings.insert("default-local-storage-path".into(), vec![path.display().to_string()]);
         }
 
@@ -220,7 +222,7 @@ impl backup::Server for ThisServer {
         for group in
             cluster_settings::GROUPS.iter().filter(|group| group.name != cluster_settings::BACKUP.name)
         {
-            if cluster_settings::is_inherited(&self.flags.data_dir, group)? {
+            if cluster_settings::is_inherited(&self.paths.data_dir, group)? {
                 settings.retain(|flag, _| group.flags().all(|shared| shared != flag));
             }
         }
@@ -243,7 +245,7 @@ impl Machine for ThisServer {
     }
 
     fn is_running(&self) -> bool {
-        run_dir::server(&self.flags.run_dir).is_some()
+        run_dir::server(&self.paths.run_dir).is_some()
     }
 
     fn check_restorable(&self, force: bool) -> Result<()> {
@@ -252,7 +254,7 @@ impl Machine for ThisServer {
             "a whole cluster is restored on one node, without --nodes. Choose another --name or --data-dir"
         );
         snapshots::check_restorable(
-            &snapshots_config(&self.flags)?,
+            &self.parts.snapshots()?,
             snapshots::RestoreOptions { force, rehearse: false },
         )
     }
@@ -260,17 +262,14 @@ impl Machine for ThisServer {
     fn volumes_dir(&self, saved: &Settings) -> PathBuf {
         let saved =
             saved.get("default-local-storage-path").and_then(|values| values.last()).map(PathBuf::from);
-        self.flags
-            .default_local_storage_path
-            .clone()
-            .or(saved)
-            .unwrap_or_else(|| self.flags.data_dir.join("volumes"))
+        let configured = self.parts.node().cluster.default_local_storage_path;
+        configured.or(saved).unwrap_or_else(|| self.paths.data_dir.join("volumes"))
     }
 
     fn restore_snapshot(&self, snapshot: &Path, force: bool) -> Result<()> {
         let options = snapshots::RestoreOptions { force, rehearse: false };
         if let Some(directory) =
-            snapshots::restore(snapshot, &snapshots_config(&self.flags)?, options)?.previous_state
+            snapshots::restore(snapshot, &self.parts.snapshots()?, options)?.previous_state
         {
             print_line!("moved the previous state to {}", directory.display());
         }
@@ -280,7 +279,7 @@ impl Machine for ThisServer {
     fn adopt(&self, mut settings: Settings) -> Result<()> {
         let own = self.configured()?;
         settings.retain(|flag, _| !own.contains_key(flag));
-        crate::settings::saved::keep_flags(&self.flags.data_dir.join(data_dir::UP_FLAGS), &settings)
+        crate::settings::saved::keep_flags(&self.paths.data_dir.join(data_dir::UP_FLAGS), &settings)
     }
 
     fn start(&self) -> Result<Option<String>> {
@@ -290,7 +289,7 @@ impl Machine for ThisServer {
         secret_flags::pass(up.arg("up"), &self.given);
         let status = up.stdout(process::Stdio::null()).status();
         ensure!(status.context("run isopod up")?.success(), "isopod up failed");
-        Ok(Record::read(&self.flags.run_dir)?.and_then(|record| record.node).map(|node| node.name))
+        Ok(Record::read(&self.paths.run_dir)?.and_then(|record| record.node).map(|node| node.name))
     }
 
     fn connect(&self) -> Result<Connection> {
@@ -299,7 +298,7 @@ impl Machine for ThisServer {
             "no server runs on this machine. Start it with {}",
             undo::advice::isopod("up")
         );
-        let kubeconfig = client::kubeconfig::read(&self.flags.write_kubeconfig)?;
+        let kubeconfig = client::kubeconfig::read(&self.paths.kubeconfig)?;
         Connection::new(Handle::current().block_on(client::kubeconfig::config(kubeconfig))?)
     }
 }

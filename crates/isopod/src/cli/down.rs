@@ -15,7 +15,7 @@ use terminal::{Consent, note, print_line};
 use crate::cli::down_plan::Teardown;
 use crate::cli::installation::{Installation, Local, Outage, Scope};
 use crate::cli::{impact, local_cluster, rehearsal};
-use crate::settings::ServerFlags;
+use crate::settings::ClusterPaths;
 
 pub const SERVER_ENDS_WITHIN: Duration = Duration::from_secs(40);
 /// The wait to learn what stops, with `--force` or where no dead server can delay the answer.
@@ -50,11 +50,12 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     }
 
     let given = &installation.settings().given();
-    let mut flags = installation.server_flags()?;
-    if rehearsal::is_marked(&flags.data_dir) {
-        rehearsal::prepare_stop(&mut flags)?;
+    let server = installation.server()?.restricted_if_rehearsal();
+    let own_node = server.node();
+    let mut paths = server.paths();
+    if rehearsal::is_marked(&paths.data_dir) {
+        rehearsal::prepare_stop(&mut paths)?;
     }
-    let flags = &flags;
 
     let record = match (&local.plan, &local.first().record) {
         (Some(plan), _) => {
@@ -66,14 +67,14 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
             Some(record.clone())
         }
         (None, None) => {
-            check_node_name(given, &own_names(None, &flags.data_dir))?;
-            unrecorded(flags)?
+            check_node_name(given, &own_names(None, &paths.data_dir))?;
+            unrecorded(&paths, &own_node, server.has_node())?
         }
     };
 
     let mut teardown = Teardown::survey(local, options.purge, options.force)?;
     if !teardown.is_harmless() {
-        teardown.impact = Box::pin(read_impact(local, flags, options)).await;
+        teardown.impact = Box::pin(read_impact(local, &own_node, options)).await;
     }
 
     let is_agent = local.is_worker();
@@ -87,8 +88,8 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     // What a stopped cluster has left behind is cleaned up without a question.
     let consent = Consent { yes: options.consent.yes || teardown.is_harmless(), ..options.consent };
     let act = async || match &local.plan {
-        Some(plan) => local_cluster::down(plan, &flags.write_kubeconfig, options).await,
-        None => end_machine(flags, record.as_ref(), options).await,
+        Some(plan) => local_cluster::down(plan, &paths.kubeconfig, options).await,
+        None => end_machine(&paths, record.as_ref(), options).await,
     };
     let check = async |_: &()| teardown.check_outcome(local);
 
@@ -108,17 +109,19 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
 
 /// `None` where there is nothing to ask: all nodes of `--nodes` stop together, nothing depends on a rehearsal, and the
 /// only server may be down already with its pods.
-async fn read_impact(local: &Local, flags: &ServerFlags, options: Options) -> Option<Impact> {
+async fn read_impact(local: &Local, own_node: &node::Config, options: Options) -> Option<Impact> {
     let machine = local.first();
     let is_down = machine.process().is_none() && machine.record.is_none();
-    if local.plan.is_some() || rehearsal::is_marked(&flags.data_dir) || is_down && !local.has_other_servers()
+    if local.plan.is_some()
+        || rehearsal::is_marked(&own_node.data_dir)
+        || is_down && !local.has_other_servers()
     {
         return None;
     }
 
     let is_brief = (options.force || !local.has_other_servers()) && !options.consent.dry_run;
     let within = if is_brief { BRIEF_READ_WITHIN } else { impact::READ_WITHIN };
-    Some(match flags.node_name() {
+    Some(match own_node.node_name() {
         Ok(name) => impact::read_facts(local, &name, within).await.impact_of(&name),
         Err(error) => Facts::unreadable(format!("{error:#}")).impact_of("this machine"),
     })
@@ -134,43 +137,43 @@ pub fn without_cluster(outage: Outage, options: Options) -> Result<()> {
     Ok(())
 }
 
-async fn end_machine(flags: &ServerFlags, record: Option<&Record>, options: Options) -> Result<()> {
+async fn end_machine(paths: &ClusterPaths, record: Option<&Record>, options: Options) -> Result<()> {
     let Options { purge, force, .. } = options;
-    let data_dir = record.map_or(&flags.data_dir, |record| &record.data_dir).clone();
+    let data_dir = record.map_or(&paths.data_dir, |record| &record.data_dir).clone();
 
-    if let Some(pid) = run_dir::server(&flags.run_dir)
-        && let Err(error) = departure::mark(&flags.run_dir, pid)
+    if let Some(pid) = run_dir::server(&paths.run_dir)
+        && let Err(error) = departure::mark(&paths.run_dir, pid)
     {
         note!("isopod: warning: the addresses of load balancers are not handed over first: {error}");
     }
-    unit::stop(&flags.run_dir, run_dir::server(&flags.run_dir)).await?;
-    if let Some(pid) = run_dir::server(&flags.run_dir) {
+    unit::stop(&paths.run_dir, run_dir::server(&paths.run_dir)).await?;
+    if let Some(pid) = run_dir::server(&paths.run_dir) {
         print_line!("stopping the server (process {pid})");
-        process::end(pid, SERVER_ENDS_WITHIN, || run_dir::server(&flags.run_dir) == Some(pid)).await?;
+        process::end(pid, SERVER_ENDS_WITHIN, || run_dir::server(&paths.run_dir) == Some(pid)).await?;
     }
-    departure::unmark(&flags.run_dir);
+    departure::unmark(&paths.run_dir);
 
     match record {
         Some(record) => {
             record.remove_api_vip();
             if let Some(node) = &record.node {
-                end_node(node, &record.data_dir, &flags.run_dir, force).await?;
+                end_node(node, &record.data_dir, &paths.run_dir, force).await?;
             } else {
                 remove_stand_in(&record.data_dir)?;
             }
             // After the pods, which resolve names and answer requests until they have stopped.
-            node::edge::stop(&flags.run_dir).await?;
-            Record::remove(&flags.run_dir);
+            node::edge::stop(&paths.run_dir).await?;
+            Record::remove(&paths.run_dir);
         }
-        None => print_line!("no cluster runs with the run directory {}", flags.run_dir.display()),
+        None => print_line!("no cluster runs with the run directory {}", paths.run_dir.display()),
     }
     // Also without a record, which a reboot deletes.
     if purge || record.is_some() || node_lock::take()?.is_some() {
-        release_host_paths(&UsualPaths::new(&data_dir, &flags.run_dir), purge);
+        release_host_paths(&UsualPaths::new(&data_dir, &paths.run_dir), purge);
     }
     if purge {
-        let kubeconfig = record.map_or(&flags.write_kubeconfig, |record| &record.kubeconfig);
-        delete(&data_dir, &flags.run_dir, kubeconfig)?;
+        let kubeconfig = record.map_or(&paths.kubeconfig, |record| &record.kubeconfig);
+        delete(&data_dir, &paths.run_dir, kubeconfig)?;
     }
     Ok(())
 }
@@ -212,26 +215,26 @@ fn release_host_paths(paths: &UsualPaths, purge: bool) {
 
 /// Finds nodes without a record (older releases, standalone components) by the containerd that belongs to both
 /// directories.
-fn unrecorded(flags: &ServerFlags) -> Result<Option<Record>> {
-    let runtime = purge::runtime_state(&flags.data_dir);
+fn unrecorded(paths: &ClusterPaths, own_node: &node::Config, has_node: bool) -> Result<Option<Record>> {
+    let runtime = purge::runtime_state(&paths.data_dir);
     let own_runtime =
-        runtime.is_some_and(|state| state == flags.run_dir.join("containerd") && state.exists());
-    if !own_runtime && run_dir::server(&flags.run_dir).is_none() {
+        runtime.is_some_and(|state| state == paths.run_dir.join("containerd") && state.exists());
+    if !own_runtime && run_dir::server(&paths.run_dir).is_none() {
         return Ok(None);
     }
     let node = NodeRecord {
-        name: flags.node_name()?,
-        container_runtime_endpoint: flags.container_runtime_endpoint.clone(),
-        cgroup_root: flags.cgroup_root.clone(),
+        name: own_node.node_name()?,
+        container_runtime_endpoint: own_node.container_runtime_endpoint.clone(),
+        cgroup_root: own_node.cgroup_root.clone(),
         cgroup_root_existed: false,
         enabled_forwarding: Vec::new(),
     };
     Ok(Some(Record {
-        data_dir: flags.data_dir.clone(),
-        kubeconfig: flags.write_kubeconfig.clone(),
+        data_dir: paths.data_dir.clone(),
+        kubeconfig: paths.kubeconfig.clone(),
         unit: None,
         api_vip: None,
-        node: (!flags.disable_agent).then_some(node),
+        node: has_node.then_some(node),
     }))
 }
 
@@ -362,14 +365,14 @@ mod tests {
             "data-dir={0}/data run-dir={0}/run write-kubeconfig={0}/kubeconfig node-name=two",
             directory.path().display()
         ));
-        let flags = installation.server_flags().unwrap();
-        node::kubelet_certificate(&pki::Pki::open(&flags.data_dir.join("pki")).unwrap(), "one", &[]).unwrap();
+        let paths = installation.server().unwrap().paths();
+        node::kubelet_certificate(&pki::Pki::open(&paths.data_dir.join("pki")).unwrap(), "one", &[]).unwrap();
         let naming = |name: &str| BTreeMap::from([("node-name".to_owned(), vec![name.to_owned()])]);
 
         let error = run(&installation, Options { purge: true, force: true, consent: Consent::YES })
             .await
             .unwrap_err();
         assert!(error.to_string().contains("--node-name two"), "{error}");
-        check_node_name(&naming("one"), &own_names(None, &flags.data_dir)).unwrap();
+        check_node_name(&naming("one"), &own_names(None, &paths.data_dir)).unwrap();
     }
 }

@@ -1,8 +1,8 @@
 //! The layout of `--help`: commands grouped by task, examples, and only the flags that bear on a command.
 
-use clap::{Arg, Args, Command};
+use clap::{Arg, Command};
 
-use crate::settings::{CLUSTER, ServerFlags};
+use crate::settings::{CLUSTER, catalogue};
 
 const GROUPS: [(&str, &str); 9] = [
     ("Run a cluster", "up down status server agent adopt upgrade config"),
@@ -142,9 +142,9 @@ fn bears_on(command: &str, flag: &Arg) -> bool {
 
 /// Some commands accept all of the server's flags, so that scripts can repeat those of `up`.
 fn hide_server_flags(mut definition: Command) -> Command {
-    let server = ServerFlags::augment_args(Command::new("server"));
+    let server = catalogue::server_flags();
     let hide = |command: &str, flag: Arg| {
-        let is_servers = server.get_arguments().any(|other| other.get_id() == flag.get_id());
+        let is_servers = server.iter().any(|other| other.get_id() == flag.get_id());
         if PLACE.contains(&flag.get_long().unwrap_or_default()) {
             flag.help_heading(CLUSTER)
         } else if is_servers && !bears_on(command, &flag) {

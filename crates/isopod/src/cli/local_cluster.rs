@@ -25,7 +25,7 @@ use crate::cli::installation::shell_word;
 use crate::cli::{published_ports, shared_registries, status};
 use crate::server::node_token;
 use crate::settings;
-use crate::settings::{Flags, Part, ServerFlags, secret_flags};
+use crate::settings::{Flags, Part, secret_flags};
 
 const FILE: &str = "nodes.json";
 const DNS_RELAY: &str = "dns-relay";
@@ -49,6 +49,19 @@ enum Family {
 /// The default for clusters created before other IP families were supported.
 fn ipv4() -> Vec<Family> {
     vec![Family::V4]
+}
+
+/// What `up` asks for. The first machine's server gets the other flags as the user has given them.
+pub struct Config {
+    /// `--nodes`, which a later start may omit.
+    pub nodes: Option<u8>,
+    /// What all nodes have in common. Each gets its own name, cgroup and directories below these.
+    pub node: node::Config,
+    /// False with `--disable-agent`.
+    pub has_node: bool,
+    pub kubeconfig: PathBuf,
+    pub api_port: u16,
+    pub publish: Vec<settings::publish::PortOrNone>,
 }
 
 /// The machines of a cluster and their layout on this host.
@@ -86,26 +99,26 @@ impl Plan {
         Ok(Some(plan))
     }
 
-    fn new(flags: &ServerFlags, nodes: u8) -> Result<Plan> {
+    fn new(node: &node::Config, nodes: u8) -> Result<Plan> {
         // In the form used by the mount table.
         let real = |directory: &Path| {
             std::fs::create_dir_all(directory)
                 .and_then(|()| std::fs::canonicalize(directory))
                 .with_context(|| format!("create {}", directory.display()))
         };
-        let (data_dir, run_dir) = (real(&flags.data_dir)?, real(&flags.run_dir)?);
+        let (data_dir, run_dir) = (real(&node.data_dir)?, real(&node.run_dir)?);
         let mut hasher = DefaultHasher::new();
         (&data_dir, &run_dir).hash(&mut hasher);
         let hash = hasher.finish();
         let id = format!("{:06x}", hash & 0xff_ffff);
-        let cgroup_root = match flags.cgroup_root.trim_end_matches('/') {
+        let cgroup_root = match node.cgroup_root.trim_end_matches('/') {
             "" => format!("/isopod-{id}"),
             root => root.to_owned(),
         };
         let subnet = free_subnet(hash)?;
-        let prefix = flags.node_name.clone().unwrap_or_else(|| "node".into());
+        let prefix = node.node_name.clone().unwrap_or_else(|| "node".into());
         let family = |range: &IpNet| if range.addr().is_ipv4() { Family::V4 } else { Family::V6 };
-        let families = flags.cluster_cidr.iter().map(family).collect();
+        let families = node.cluster.cluster_cidr.iter().map(family).collect();
         let mut plan = Plan {
             nodes,
             prefix,
@@ -252,16 +265,17 @@ fn common_flags(given: &Flags) -> Flags {
 
 /// Starts the cluster and waits until all nodes are Ready. `plan` is that of an earlier start. Returns a
 /// description of the pods that do not run, if there are any.
-pub async fn up(flags: &ServerFlags, plan: Option<Plan>, given: &Flags) -> Result<Option<String>> {
-    if flags.disable_agent || flags.container_runtime_endpoint.is_some() {
+pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Option<String>> {
+    let node = &config.node;
+    if !config.has_node || node.container_runtime_endpoint.is_some() {
         bail!(
             "--nodes gives each node its own runtime: omit --disable-agent and --container-runtime-endpoint"
         );
     }
-    if flags.node.flannel_iface.is_some() || !flags.node.node_external_ip.is_empty() {
+    if node.components.flannel_iface.is_some() || !node.components.node_external_ip.is_empty() {
         bail!("--nodes gives each node its own network: omit --flannel-iface and --node-external-ip");
     }
-    let ports = published_ports::wanted(&flags.publish)?;
+    let ports = published_ports::wanted(&config.publish)?;
     for program in ["ip", "nft"] {
         if process::find_program(program).is_none() {
             bail!("{program} is missing. Install it (apt-get install iproute2 nftables)");
@@ -269,22 +283,22 @@ pub async fn up(flags: &ServerFlags, plan: Option<Plan>, given: &Flags) -> Resul
     }
     let started = Instant::now();
     let progress = |what: &str| print_line!("  {:>6.2} s  {what}", started.elapsed().as_secs_f64());
-    let plan = match (plan, flags.nodes) {
+    let plan = match (plan, config.nodes) {
         (Some(plan), Some(nodes)) if nodes < plan.nodes => bail!(
             "the cluster has {} nodes. To make it smaller, remove it first: isopod down --purge --data-dir {} \
              --run-dir {} --write-kubeconfig {}",
             plan.nodes,
             shell_word(&plan.data_dir),
             shell_word(&plan.run_dir),
-            shell_word(&flags.write_kubeconfig)
+            shell_word(&config.kubeconfig)
         ),
         (Some(plan), nodes) => Plan { nodes: nodes.unwrap_or(plan.nodes), ..plan },
-        (None, nodes) if flags.data_dir.join("etcd").exists() => bail!(
+        (None, nodes) if node.data_dir.join("etcd").exists() => bail!(
             "{} holds a cluster whose node is this machine itself. Choose another --data-dir and --run-dir for one of {} nodes",
-            flags.data_dir.display(),
+            node.data_dir.display(),
             nodes.unwrap_or(1)
         ),
-        (None, nodes) => Plan::new(flags, nodes.unwrap_or(1))?,
+        (None, nodes) => Plan::new(node, nodes.unwrap_or(1))?,
     };
     plan.save()?;
     for node_data in plan.data_dirs() {
@@ -292,7 +306,7 @@ pub async fn up(flags: &ServerFlags, plan: Option<Plan>, given: &Flags) -> Resul
             print_line!("this node uses its own settings, not the cluster's: {}", path.display());
         }
     }
-    make_machines(&plan, flags)?;
+    make_machines(&plan, node)?;
     let networks: Result<Vec<_>> = plan.numbers().map(|number| Ok(machine(&plan, number)?.network)).collect();
     dns_relay::start(&plan.run_dir.join(DNS_RELAY), &networks?)
         .await
@@ -310,7 +324,7 @@ pub async fn up(flags: &ServerFlags, plan: Option<Plan>, given: &Flags) -> Resul
     secret_flags::pass(server.arg("up").args(plan.place(1)), &common_flags(given));
     let address = plan.server_address().to_string();
     server.args(["--node-ip", &settings::join(&plan.addresses(1)), "--advertise-address", &address]);
-    if flags.load_balancer_pool.is_empty() && !plan.load_balancer_pool.is_empty() {
+    if node.cluster.load_balancer_pool.is_empty() && !plan.load_balancer_pool.is_empty() {
         server.args(["--load-balancer-pool", &plan.load_balancer_pool.join(",")]);
     }
     let server = tokio::task::spawn_blocking(move || run(server));
@@ -320,23 +334,22 @@ pub async fn up(flags: &ServerFlags, plan: Option<Plan>, given: &Flags) -> Resul
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     if !server.is_finished() {
-        start_agents(&plan, flags, &program, &token)?;
+        start_agents(&plan, config, &program, &token)?;
     }
     server.await?.with_context(|| format!("start {}", plan.name(1)))?;
-    let word = if flags.has(Part::Flannel) { "Ready" } else { "there" };
+    let word = if node.has(Part::Flannel) { "Ready" } else { "there" };
     progress(&format!("node {} is {word}", plan.name(1)));
     // When readiness is not awaited, the node may register before the token exists.
     while plan.nodes > 1 && !token.exists() && started.elapsed() < READY_WITHIN {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     // The cluster may already have existed, with this command only adding nodes.
-    start_agents(&plan, flags, &program, &token)?;
-    wait_ready(&plan, flags, &progress).await?;
+    start_agents(&plan, config, &program, &token)?;
+    wait_ready(&plan, config, &progress).await?;
 
     let runtime = |number| kubelet::Config::new("", plan.data_of(number), plan.run_of(number)).containerd;
-    let with_node = plan.numbers().skip(flags.disable_agent.into());
-    let nodes = Vec::from_iter(with_node.map(|number| (plan.name(number), runtime(number).endpoint())));
-    let client = super::up::client_of(&flags.write_kubeconfig).await?;
+    let nodes = Vec::from_iter(plan.numbers().map(|number| (plan.name(number), runtime(number).endpoint())));
+    let client = super::up::client_of(&config.kubeconfig).await?;
     Ok(super::node_check::pods::not_running(&client, &nodes).await)
 }
 
@@ -344,8 +357,8 @@ fn machine(plan: &Plan, number: u8) -> Result<Machine> {
     plan.namespace_dir().find(&plan.name(number)).with_context(|| format!("{} is gone", plan.name(number)))
 }
 
-fn start_agents(plan: &Plan, flags: &ServerFlags, program: &Path, token: &Path) -> Result<()> {
-    let server = settings::url(plan.server_address(), flags.https_listen_port);
+fn start_agents(plan: &Plan, config: &Config, program: &Path, token: &Path) -> Result<()> {
+    let server = settings::url(plan.server_address(), config.api_port);
     for number in plan.numbers().skip(1) {
         if run_dir::server(&plan.run_of(number)).is_some() {
             continue;
@@ -357,8 +370,8 @@ fn start_agents(plan: &Plan, flags: &ServerFlags, program: &Path, token: &Path) 
         let mut agent = machine(plan, number)?.command(program)?;
         agent.arg("agent").args(plan.place(number)).args(["--server", &server, "--token-file"]).arg(token);
         agent.args(["--node-ip", &settings::join(&plan.addresses(number))]);
-        agent.args(flags.node.words());
-        if let Some(image) = &flags.pod_infra_container_image {
+        agent.args(config.node.components.words());
+        if let Some(image) = &config.node.pod_infra_container_image {
             agent.args(["--pod-infra-container-image", image]);
         }
         agent.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
@@ -372,18 +385,19 @@ fn start_agents(plan: &Plan, flags: &ServerFlags, program: &Path, token: &Path) 
     Ok(())
 }
 
-async fn wait_ready(plan: &Plan, flags: &ServerFlags, progress: &impl Fn(&str)) -> Result<()> {
-    let nodes: kube::Api<Node> = kube::Api::all(super::up::client_of(&flags.write_kubeconfig).await?);
+async fn wait_ready(plan: &Plan, config: &Config, progress: &impl Fn(&str)) -> Result<()> {
+    let nodes: kube::Api<Node> = kube::Api::all(super::up::client_of(&config.kubeconfig).await?);
     let started = Instant::now();
     let mut waiting: Vec<u8> = plan.numbers().skip(1).collect();
-    let word = if flags.has(Part::Flannel) { "Ready" } else { "there" };
+    let has_flannel = config.node.has(Part::Flannel);
+    let word = if has_flannel { "Ready" } else { "there" };
     while !waiting.is_empty() {
         if let Ok(list) = nodes.list(&Default::default()).await {
             waiting.retain(|number| {
                 let name = plan.name(*number);
                 let node = list.items.iter().find(|n| n.metadata.name.as_ref() == Some(&name));
                 // Without flannel, nodes become Ready only after the user installs a network plugin.
-                let ready = node.is_some_and(|node| status::is_ready(node) || !flags.has(Part::Flannel));
+                let ready = node.is_some_and(|node| status::is_ready(node) || !has_flannel);
                 if ready {
                     progress(&format!("node {name} is {word}"));
                 }
@@ -411,14 +425,14 @@ async fn wait_ready(plan: &Plan, flags: &ServerFlags, progress: &impl Fn(&str)) 
 }
 
 /// Creates any missing machines and the network between them.
-fn make_machines(plan: &Plan, flags: &ServerFlags) -> Result<()> {
+fn make_machines(plan: &Plan, node: &node::Config) -> Result<()> {
     let namespace_dir = plan.namespace_dir();
     namespace_dir.prepare()?;
     let switch = match namespace_dir.find(SWITCH) {
         Some(switch) => switch,
         None => {
             let switch = namespace_dir.make_network(SWITCH)?;
-            connect_host(plan, flags, &switch).context("create the node network")?;
+            connect_host(plan, &node.cluster.service_cidr, &switch).context("create the node network")?;
             switch
         }
     };
@@ -427,7 +441,7 @@ fn make_machines(plan: &Plan, flags: &ServerFlags) -> Result<()> {
         if namespace_dir.find(&name).is_some() {
             continue;
         }
-        let machine = namespace_dir.make_machine(&name, overlays(plan, flags, number)?)?;
+        let machine = namespace_dir.make_machine(&name, overlays(plan, node, number)?)?;
         connect(plan, number, &switch, &machine).with_context(|| format!("connect {name}"))?;
     }
     Ok(())
@@ -440,7 +454,7 @@ fn on(machine: &Machine, arguments: &[&str]) -> Result<String> {
 }
 
 /// Connects the switch to the host, for traffic to and from the machines.
-fn connect_host(plan: &Plan, flags: &ServerFlags, switch: &Machine) -> Result<()> {
+fn connect_host(plan: &Plan, service_ranges: &[IpNet], switch: &Machine) -> Result<()> {
     let (link, range) = (plan.host_link(), plan.range());
     let switch_path = switch.network.display().to_string();
     on(switch, &["link", "add", "br0", "type", "bridge"])?;
@@ -454,7 +468,7 @@ fn connect_host(plan: &Plan, flags: &ServerFlags, switch: &Machine) -> Result<()
     run(ip(&["link", "set", &link, "up"]))?;
     on(switch, &["link", "set", "host", "master", "br0", "up"])?;
     // Services can be reached from here through the first node, unless another cluster has the same addresses.
-    for services in &flags.service_cidr {
+    for services in service_ranges {
         let first =
             plan.addresses(1).into_iter().find(|address| address.is_ipv4() == services.addr().is_ipv4());
         let Some(first) = first else { continue };
@@ -542,12 +556,12 @@ fn connect(plan: &Plan, number: u8, switch: &Machine, machine: &Machine) -> Resu
 }
 
 /// Host directories that need a per-machine copy, because nodes would conflict in them.
-fn overlays(plan: &Plan, flags: &ServerFlags, number: u8) -> Result<Vec<Overlay>> {
+fn overlays(plan: &Plan, node: &node::Config, number: u8) -> Result<Vec<Overlay>> {
     let mut overlays: Vec<Overlay> = vec![
         ("/run/netns".into(), plan.run_of(number).join("netns")),
         ("/var/log/pods".into(), plan.data_of(number).join("pod-logs")),
     ];
-    if !flags.has(Part::Flannel) {
+    if !node.has(Part::Flannel) {
         for directory in [node::usual_paths::CNI_BIN_DIR, node::usual_paths::CNI_CONF_DIR] {
             let own = plan.data_of(number).join(directory.trim_start_matches('/').replace('/', "-"));
             overlays.push((directory.into(), own));

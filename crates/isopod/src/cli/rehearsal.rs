@@ -12,7 +12,7 @@ use data_dir::Marker;
 use host::isolation::{self, Relay};
 use host::run_dir::Record;
 
-use crate::settings::{DATA_DIR, RUN_DIR, ServerFlags};
+use crate::settings::{ClusterPaths, DATA_DIR, RUN_DIR, ServerFlags};
 
 /// What `up` and `status` say about a rehearsal.
 pub const DESCRIPTION: &str = "this is a copy from a snapshot: it runs no pods and has no network access";
@@ -50,15 +50,13 @@ pub fn prepare_start(flags: &mut ServerFlags) -> Result<()> {
     Ok(())
 }
 
-/// Restricts the flags of `down`, so that a purge deletes nothing of the live cluster's.
-pub fn prepare_stop(flags: &mut ServerFlags) -> Result<()> {
-    restrict(flags);
-
+/// Checks and corrects the paths of `down`, so that a purge deletes nothing of the live cluster's.
+pub fn prepare_stop(paths: &mut ClusterPaths) -> Result<()> {
     // Until `up` has saved its flags, this may be the live server's kubeconfig, which a purge would recognize by its CA.
-    if !flags.data_dir.join(data_dir::UP_FLAGS).exists() {
-        flags.write_kubeconfig = flags.data_dir.join("kubeconfig");
+    if !paths.data_dir.join(data_dir::UP_FLAGS).exists() {
+        paths.kubeconfig = paths.data_dir.join("kubeconfig");
     }
-    check_run_dir(&flags.run_dir, &flags.data_dir)
+    check_run_dir(&paths.run_dir, &paths.data_dir)
 }
 
 /// Fails if the run directory is another server's, even a stopped one. That server could not start beside the copy, and

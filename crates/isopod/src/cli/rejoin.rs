@@ -10,7 +10,6 @@ use membership::{join, life};
 use terminal::{Consent, Steps, print_line};
 
 use crate::cli::installation::Installation;
-use crate::cli::server::membership_config;
 use crate::settings::secret_flags;
 
 const SERVER_ENDS_WITHIN: Duration = Duration::from_secs(40);
@@ -27,23 +26,24 @@ fn plan(source: Option<&str>, is_running: bool) -> Steps {
 
 pub async fn run(installation: &Installation, consent: Consent) -> Result<()> {
     let machine = installation.local()?.first();
-    let flags = &installation.server_flags()?;
+    let parts = installation.server()?;
+    let data_dir = &machine.data_dir;
     let given = installation.settings().given();
 
     // This finishes the moves of an interrupted command, which was approved then.
-    if !consent.dry_run && Marker::read(&flags.data_dir).is_ok() {
-        life::resume(&flags.data_dir)?;
+    if !consent.dry_run && Marker::read(data_dir).is_ok() {
+        life::resume(data_dir)?;
     }
-    let marker = life::marker_to_rejoin(&flags.data_dir)?;
+    let marker = life::marker_to_rejoin(data_dir)?;
     ensure!(
-        life::has_had_others(&marker) || !flags.datastore_endpoint.is_empty(),
+        life::has_had_others(&marker) || parts.has_external_datastore(),
         "{} does not belong to a multi-server cluster. A new server joins with isopod up --server",
-        flags.data_dir.display()
+        data_dir.display()
     );
     // After a restore, the servers that this one knows may still be those of the old cluster.
     let known = if given.contains_key("server") { &[][..] } else { &marker.peers };
     let inherits = installation.settings().left_to_cluster();
-    let config = membership::Config { inherits, ..membership_config(flags)? };
+    let config = membership::Config { inherits, ..parts.membership()? };
     let source = match join::find_willing(&config, known).await {
         Ok(server) => Some(server),
         // The quorum may depend on the new store of a rejoin that was interrupted.
@@ -65,7 +65,7 @@ pub async fn run(installation: &Installation, consent: Consent) -> Result<()> {
     }
 
     if let Some(server) = source {
-        life::rejoin(&flags.data_dir, server)?;
+        life::rejoin(data_dir, server)?;
     }
     if let Some(pid) = machine.process() {
         print_line!("stopping the server (process {pid}); its pods keep running");

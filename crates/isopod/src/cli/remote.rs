@@ -11,7 +11,7 @@ use serde_json::Value;
 use terminal::note;
 
 use crate::cli::installation::Installation;
-use crate::settings::ServerFlags;
+use crate::cli::server::ServerParts;
 
 /// Has a server work on the request, and prints its output. Returns `None` if the caller is to do the work itself.
 pub async fn ask_unless_local(installation: &Installation, request: &Request) -> Result<Option<Value>> {
@@ -69,8 +69,8 @@ pub fn is_for_this_machine(installation: &Installation, request: &Request) -> bo
 }
 
 /// The settings for a listing on this machine. If the cluster is elsewhere, the user has named the storage.
-pub fn flags_for_listing(installation: &Installation) -> Result<ServerFlags> {
-    if installation.is_local() { installation.server_flags() } else { installation.readable_server_flags() }
+pub fn server_for_listing(installation: &Installation) -> Result<ServerParts> {
+    if installation.is_local() { installation.server() } else { installation.readable_server() }
 }
 
 /// A server uses only its own storage, so that no caller of the API can have the cluster's keys sent elsewhere.

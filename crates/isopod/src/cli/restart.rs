@@ -1,5 +1,7 @@
 //! `isopod up --restart`: replaces a running server with one that has the present settings, and leaves its pods alone.
 
+use std::path::Path;
+
 use anyhow::{Context, Result, bail, ensure};
 use host::{process, run_dir, unit};
 use terminal::print_line;
@@ -22,10 +24,10 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
 
     // Any other process may have flags that are saved nowhere, and a supervisor that would start it again.
     let is_unit = flags.has_unit().await && unit::of_process(pid).as_deref() == Some(unit::SERVER);
-    if !is_unit && !writes_to_log_file(flags, pid) {
+    if !is_unit && !writes_to(&flags.log_file(), pid) {
         bail!("isopod up did not start process {pid}. Restart it in the way that it was started");
     }
-    preflight::check_restart(flags, present_port(flags))
+    preflight::check_restart(flags, present_port(&flags.run_dir))
         .and_then(|()| up::check_given(flags, &settings.given()))
         .context("the server was not restarted")?;
 
@@ -44,15 +46,15 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
 }
 
 /// The port in the kubeconfig that the running server has written.
-fn present_port(flags: &ServerFlags) -> Option<u16> {
-    let record = run_dir::Record::read(&flags.run_dir).ok()??;
+fn present_port(run_dir: &Path) -> Option<u16> {
+    let record = run_dir::Record::read(run_dir).ok()??;
     let kubeconfig = client::kubeconfig::read(&record.kubeconfig).ok()?;
     let url = kubeconfig.clusters.first()?.cluster.as_ref()?.server.as_ref()?;
     url.rsplit_once(':')?.1.parse().ok()
 }
 
 /// Whether a process has the output that `up` gives to a server in the background.
-fn writes_to_log_file(flags: &ServerFlags, pid: i32) -> bool {
+fn writes_to(log_file: &Path, pid: i32) -> bool {
     let Ok(output) = std::fs::read_link(format!("/proc/{pid}/fd/2")) else { return false };
-    flags.log_file().canonicalize().is_ok_and(|log| log == output)
+    log_file.canonicalize().is_ok_and(|log| log == output)
 }

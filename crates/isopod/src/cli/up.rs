@@ -50,8 +50,17 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         {
             bail!("--nodes gives each node its own address: omit --{flag}");
         }
-        let not_running = local_cluster::up(flags, plan, given).await?;
+        let config = local_cluster::Config {
+            nodes: flags.nodes,
+            node: flags.node_config(),
+            has_node: !flags.disable_agent,
+            kubeconfig: flags.write_kubeconfig.clone(),
+            api_port: flags.https_listen_port,
+            publish: flags.publish.clone(),
+        };
+        let not_running = local_cluster::up(&config, plan, given).await?;
         keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &lasting(given))?;
+        warn(settings.lost_at_next_start(&lasting(given)));
         return conclude(flags, settings, not_running).await;
     }
     if flags.publish.iter().any(|port| port.0.is_some()) {
@@ -86,7 +95,7 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         let pid = unit::start().await?;
         print_line!("starting isopod ({}, process {pid}, log: isopod logs)", unit::SERVER);
         let outcome = follow(flags, pid, Log::Journal).await;
-        if has_started(flags, pid) {
+        if has_started(&flags.run_dir, pid) {
             trial.confirm();
             remember(flags, BTreeMap::new())?;
         } else if !process::alive(pid) {
@@ -118,8 +127,9 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
     print_line!("starting isopod (process {}, log {})", child.id(), log_path.display());
     let outcome = follow(flags, child.id() as i32, Log::File(log_begins)).await;
     // Flags that a server did not start with must not spoil the next attempt.
-    if has_started(flags, child.id() as i32) {
+    if has_started(&flags.run_dir, child.id() as i32) {
         remember(flags, lasting(given))?;
+        warn(settings.lost_at_next_start(&lasting(given)));
     }
     outcome?;
     finish(&as_joined(flags, settings)?, settings).await
@@ -220,8 +230,8 @@ fn new_flags(given: &BTreeMap<String, Vec<String>>, saved: &Path) -> Vec<String>
 }
 
 /// Whether the server runs and has not refused its flags.
-fn has_started(flags: &ServerFlags, pid: i32) -> bool {
-    process::alive(pid) && Progress::read(&flags.run_dir).is_none_or(|progress| progress.refusal.is_none())
+fn has_started(run_dir: &Path, pid: i32) -> bool {
+    process::alive(pid) && Progress::read(run_dir).is_none_or(|progress| progress.refusal.is_none())
 }
 
 /// Saves flags in the data directory, with the node's name: volumes and pods are bound to that, so it outlasts a change

@@ -9,7 +9,6 @@ use update::{Login, NodeSettings};
 use crate::cli::backup::check_live;
 use crate::cli::compose::Cluster;
 use crate::cli::installation::Installation;
-use crate::cli::server::backup_config;
 use crate::settings::runtime_flags::REGISTRIES;
 
 #[derive(Debug, clap::Args)]
@@ -30,9 +29,9 @@ pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
 
 /// If this is `None` although the cluster has a repository, the plan explains the consequence.
 fn local_backups(installation: &Installation) -> Option<backup::Config> {
-    let flags = installation.server_flags().ok()?;
-    let is_usable = check_live(&flags.data_dir).is_ok() && flags.data_dir.join("pki").read_dir().is_ok();
-    backup_config(&flags).ok().filter(|config| is_usable && config.flags.repository().is_some())
+    let config = installation.server().ok()?.backups().ok()?;
+    let is_usable = check_live(&config.data_dir).is_ok() && config.data_dir.join("pki").read_dir().is_ok();
+    (is_usable && config.flags.repository().is_some()).then_some(config)
 }
 
 fn local_registries(installation: &Installation) -> NodeSettings {

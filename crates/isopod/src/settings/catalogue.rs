@@ -20,12 +20,8 @@ pub struct Catalogue(Vec<Arg>);
 
 impl Catalogue {
     pub fn new() -> Catalogue {
-        let groups = [
-            flags_of::<ServerFlags>(),
-            flags_of::<AgentFlags>(),
-            flags_of::<Selectors>(),
-            flags_of::<LogFlags>(),
-        ];
+        let groups =
+            [server_flags(), flags_of::<AgentFlags>(), flags_of::<Selectors>(), flags_of::<LogFlags>()];
         Catalogue(groups.into_iter().flatten().collect())
     }
 
@@ -70,6 +66,11 @@ fn normal_values(flag: &Arg, text: &str) -> Vec<String> {
         _ => value.to_owned(),
     };
     text.split(|character| Some(character) == flag.get_value_delimiter()).map(normal).collect()
+}
+
+/// The definitions of a server's flags.
+pub fn server_flags() -> Vec<Arg> {
+    flags_of::<ServerFlags>()
 }
 
 /// The definitions of the flags of `T`.

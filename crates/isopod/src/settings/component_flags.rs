@@ -5,8 +5,6 @@ use clap::{ArgMatches, Args, FromArgMatches as _};
 use component::feature_gates::Component;
 use node::flags::{NodeFlags, ReservedFlags, parse, warn_of_ignored};
 
-use crate::settings::ServerFlags;
-
 /// Flags of the components of the control plane.
 #[derive(Clone, Debug, Default, Args)]
 pub struct ControlPlaneFlags {
@@ -50,15 +48,15 @@ impl ControlPlaneFlags {
         }
     }
 
-    /// The flags that override the API server's configuration, if there are any.
-    pub fn kube_apiserver(&self, cluster: &ServerFlags) -> Result<Option<ArgMatches>> {
-        let has_any = !self.kube_apiserver_arg.is_empty() || cluster.service_node_port_range.is_some();
-        has_any.then(|| self.kube_apiserver_matches(cluster)).transpose()
+    /// The flags that override the API server's configuration, if there are any. `node_ports` is the server's
+    /// `--service-node-port-range`.
+    pub fn kube_apiserver(&self, node_ports: Option<&str>) -> Result<Option<ArgMatches>> {
+        let has_any = !self.kube_apiserver_arg.is_empty() || node_ports.is_some();
+        has_any.then(|| self.kube_apiserver_matches(node_ports)).transpose()
     }
 
-    fn kube_apiserver_matches(&self, cluster: &ServerFlags) -> Result<ArgMatches> {
-        let ports =
-            cluster.service_node_port_range.iter().map(|range| format!("--service-node-port-range={range}"));
+    fn kube_apiserver_matches(&self, node_ports: Option<&str>) -> Result<ArgMatches> {
+        let ports = node_ports.iter().map(|range| format!("--service-node-port-range={range}"));
         parse::<kube_apiserver::Flags>(
             "kube-apiserver",
             KUBE_APISERVER,
@@ -112,27 +110,23 @@ fn make_optional(serving: &mut Option<component::flags::Serving>) {
 }
 
 /// Fails if a component would reject its flags, and warns about those that it ignores.
-pub fn check(flags: &ServerFlags) -> Result<()> {
-    kube_apiserver::Flags::from_arg_matches(&flags.control_plane.kube_apiserver_matches(flags)?)?
-        .check_given()?;
-    flags.control_plane.kube_controller_manager(vec![], vec![])?;
-    flags.control_plane.kube_scheduler(vec![])?;
+pub fn check(given: &ControlPlaneFlags, node_ports: Option<&str>) -> Result<()> {
+    kube_apiserver::Flags::from_arg_matches(&given.kube_apiserver_matches(node_ports)?)?.check_given()?;
+    given.kube_controller_manager(vec![], vec![])?;
+    given.kube_scheduler(vec![])?;
 
-    let given = &flags.control_plane;
     warn_of_ignored::<kube_apiserver::Flags>("kube-apiserver", &given.kube_apiserver_arg)?;
     warn_of_ignored::<kube_controller_manager::Flags>(
         "kube-controller-manager",
         &given.kube_controller_manager_arg,
     )?;
     warn_of_ignored::<kube_scheduler::Flags>("kube-scheduler", &given.kube_scheduler_arg)?;
-
-    flags.node_config().check_flags()
+    Ok(())
 }
 
 /// Logs the warnings about feature gates that the control plane would log at its start.
-pub fn warn_of_control_plane_gates(flags: &ServerFlags) -> Result<()> {
-    let given = flags.control_plane.with_emulation(&flags.node);
-    let api_server = kube_apiserver::Flags::from_arg_matches(&given.kube_apiserver_matches(flags)?)?;
+pub fn warn_of_control_plane_gates(given: &ControlPlaneFlags) -> Result<()> {
+    let api_server = kube_apiserver::Flags::from_arg_matches(&given.kube_apiserver_matches(None)?)?;
 
     for (component, gates) in [
         (Component::ApiServer, api_server.feature_gates),
@@ -156,9 +150,8 @@ pub fn warn_of_node_settings(node: &node::Config) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Command;
-
     use super::*;
+    use crate::settings::flags_of;
 
     fn words(text: &str) -> Vec<String> {
         text.split_whitespace().map(str::to_owned).collect()
@@ -178,12 +171,10 @@ mod tests {
 
     #[test]
     fn the_emulated_version_reaches_every_component_that_has_none_of_its_own() {
-        let line = words("isopod --emulated-version=kube=1.36 --kube-scheduler-arg=emulated-version=1.37");
-        let matches = ServerFlags::augment_args(Command::new("isopod")).get_matches_from(line);
-        let flags = ServerFlags::from_arg_matches(&matches).unwrap();
+        let flags = flags_of("--emulated-version=kube=1.36 --kube-scheduler-arg=emulated-version=1.37");
 
         let given = flags.control_plane.with_emulation(&flags.node);
-        let api_server = given.kube_apiserver(&flags).unwrap().unwrap();
+        let api_server = given.kube_apiserver(None).unwrap().unwrap();
         let versions = [
             kube_apiserver::Flags::from_arg_matches(&api_server).unwrap().feature_gates.emulated,
             given.kube_controller_manager(vec![], vec![]).unwrap().feature_gates.emulated,
@@ -207,9 +198,10 @@ mod tests {
             ("--service-node-port-range=9-8", "expected FIRST-LAST"),
             ("--kube-scheduler-arg=tls-sni-cert-key=a,b", "tls-sni-cert-key"),
         ] {
-            let matches =
-                ServerFlags::augment_args(Command::new("isopod")).get_matches_from(["isopod", argument]);
-            let error = check(&ServerFlags::from_arg_matches(&matches).unwrap()).unwrap_err().to_string();
+            let flags = flags_of(argument);
+            let error = check(&flags.control_plane, flags.service_node_port_range.as_deref())
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(want), "{error}");
         }
     }

@@ -345,6 +345,14 @@ impl ServerFlags {
         self.is_replicated() || !self.datastore_endpoint.is_empty()
     }
 
+    pub fn paths(&self) -> ClusterPaths {
+        ClusterPaths {
+            data_dir: self.data_dir.clone(),
+            run_dir: self.run_dir.clone(),
+            kubeconfig: self.write_kubeconfig.clone(),
+        }
+    }
+
     pub fn log_file(&self) -> PathBuf {
         self.data_dir.join("isopod.log")
     }

@@ -38,11 +38,11 @@ pub fn pass(command: &mut Command, flags: &Flags) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::{ServerFlags, catalogue, pairs};
+    use crate::settings::{catalogue, pairs};
 
     #[test]
     fn each_secret_flag_of_a_server_moves_to_the_variable_that_it_reads() {
-        let mut secret = catalogue::flags_of::<ServerFlags>();
+        let mut secret = catalogue::server_flags();
         secret.retain(|flag| flag.is_hide_env_values_set());
         assert_eq!(secret.len(), SECRET.len());
 

@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn every_flag_for_backups_uploads_and_notifications_is_shared() {
-        let all = crate::settings::catalogue::flags_of::<ServerFlags>();
+        let all = crate::settings::catalogue::server_flags();
         let is_meant =
             |flag: &&str| ["backup-", "etcd-s3", "notify-"].iter().any(|prefix| flag.starts_with(prefix));
         let meant: std::collections::BTreeSet<_> =

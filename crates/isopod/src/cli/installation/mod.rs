@@ -27,7 +27,8 @@ use self::local::Relation;
 pub use self::local::{Local, Machine};
 pub use self::outage::Outage;
 pub use self::refusal::WorksOn;
-use crate::settings::{ServerFlags, Settings};
+use crate::cli::server::ServerParts;
+use crate::settings::{ClusterPaths, Settings};
 
 /// Where a command looks for its cluster if no flag selects one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -244,30 +245,29 @@ impl Installation {
     }
 
     /// The server's settings, with the directories and the node name that it really has.
-    pub fn server_flags(&self) -> Result<ServerFlags> {
+    pub fn server(&self) -> Result<ServerParts> {
         self.data_dir()?;
         self.settings.check_complete()?;
-        self.readable_server_flags()
+        self.readable_server()
     }
 
-    /// As [`Installation::server_flags`], from the files that this user may read. For a cluster elsewhere, they are
+    /// As [`Installation::server`], from the files that this user may read. For a cluster elsewhere, they are
     /// still this machine's.
-    pub fn readable_server_flags(&self) -> Result<ServerFlags> {
+    pub fn readable_server(&self) -> Result<ServerParts> {
         if let Some(unread) =
             self.settings.unread.as_ref().filter(|unread| self.is_local() && !unread.is_denied)
         {
             bail!("{unread}");
         }
 
-        let (mut flags, _) = self.settings.typed::<ServerFlags>()?;
         let first = self.local.first();
-        flags.data_dir = first.data_dir.clone();
-        flags.run_dir = first.run_dir.clone();
-        flags.write_kubeconfig = self.local.kubeconfig.clone();
-        if self.local.plan.is_some() || !self.settings.is_given("node-name") {
-            flags.node_name = first.name.clone().or(flags.node_name);
-        }
-        Ok(flags)
+        let paths = ClusterPaths {
+            data_dir: first.data_dir.clone(),
+            run_dir: first.run_dir.clone(),
+            kubeconfig: self.local.kubeconfig.clone(),
+        };
+        let uses_own_name = self.local.plan.is_some() || !self.settings.is_given("node-name");
+        ServerParts::of_existing(&self.settings, paths, first.name.clone().filter(|_| uses_own_name))
     }
 
     pub fn settings(&self) -> &Settings {

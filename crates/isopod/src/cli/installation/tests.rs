@@ -201,10 +201,7 @@ fn a_copied_kubeconfig_gives_no_access_to_the_local_clusters_files() {
     for (keys, server) in [("elsewhere", HERE), (own, "https://127.0.0.1:16443"), (own, THERE)] {
         home.write_kubeconfig("copy", keys, server);
         let copy = home.resolve(Scope::Server, "kubeconfig=~/copy", "").unwrap();
-        assert!(
-            !copy.is_local() && copy.data_dir().is_err() && copy.server_flags().is_err(),
-            "{keys} {server}"
-        );
+        assert!(!copy.is_local() && copy.data_dir().is_err() && copy.server().is_err(), "{keys} {server}");
     }
 }
 
@@ -297,10 +294,9 @@ fn failed_requests_are_told_apart() {
         assert_eq!(probe::explain(&error, &config).cause, cause);
     }
 
-    let mut expired = rcgen::CertificateParams::default();
-    expired.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    let expired = fixtures::Draft::default().valid_until(2020).self_signed();
     let file = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&file, expired.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem()).unwrap();
+    fs::write(&file, expired.pem).unwrap();
     config.auth_info.client_certificate = Some(file.path().display().to_string());
     assert!(probe::explain(&status(401), &config).to_string().contains("expired on 2020-01-01"));
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::merge::{Entries, merged};
 use crate::cli::installation::{Installation, Local};
-use crate::settings::ServerFlags;
+use crate::cli::server::ServerParts;
 
 /// The UID of this namespace tells clusters apart, and outlives a change of their keys.
 const SYSTEM_NAMESPACE: &str = "/api/v1/namespaces/kube-system";
@@ -74,12 +74,12 @@ impl Export {
         let local = installation.local()?;
         ensure!(!local.is_worker(), "this machine is an agent. Run the command on a server");
         let namespace = JsonApi::new(installation.client().await?).get(SYSTEM_NAMESPACE).await?;
-        let flags = installation.readable_server_flags()?;
+        let parts = installation.readable_server()?;
         let mut config = installation.kube_config().await?;
 
         let address = match options.address {
             Some(address) => address,
-            None => default_address(local, &flags, &config.cluster_url, user.is_none())?,
+            None => default_address(local, &parts, &config.cluster_url, user.is_none())?,
         };
         let url = address.url(config.cluster_url.port_u16().unwrap_or(443));
 
@@ -91,7 +91,7 @@ impl Export {
         })?;
 
         let id = namespace["metadata"]["uid"].as_str().context("the namespace kube-system has no UID")?;
-        let server = local.name.clone().map_or_else(|| flags.node_name(), Ok)?;
+        let server = local.name.clone().map_or_else(|| parts.node().node_name(), Ok)?;
         let owner = user.map(|user| format!("{user}@")).unwrap_or_default();
         Ok(Export {
             url,
@@ -109,12 +109,12 @@ impl Export {
 /// A colleague may work on this machine, so for one of them an address that only it reaches earns just a warning.
 fn default_address(
     local: &Local,
-    flags: &ServerFlags,
+    server: &ServerParts,
     own_url: &http::Uri,
     must_be_public: bool,
 ) -> Result<Address> {
     let own_host = own_url.host().unwrap_or_default().trim_matches(['[', ']']);
-    if local.plan.is_some() || flags.bind_address.is_loopback() {
+    if local.plan.is_some() || server.bind_address().is_loopback() {
         let why = format!(
             "only this machine reaches the API server at {own_host}. Pass the --address of a port that is forwarded to \
              it, by SSH or by the --publish of --nodes"
@@ -127,8 +127,8 @@ fn default_address(
     let virtual_address = local.first().record.as_ref().and_then(|record| record.api_vip);
     let advertised = own_host.parse::<IpAddr>().ok();
     let configured =
-        virtual_address.into_iter().chain(flags.node.node_external_ip.iter().copied()).chain(advertised);
-    let address = configured.chain(flags.node_ips()?).find(|address| !address.is_loopback());
+        virtual_address.into_iter().chain(server.node().components.node_external_ip).chain(advertised);
+    let address = configured.chain(server.node_ips()?).find(|address| !address.is_loopback());
     let address = address.context("this server has no address that other machines reach; pass --address")?;
     Ok(Address { host: address.to_string(), port: None })
 }

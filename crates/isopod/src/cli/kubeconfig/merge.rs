@@ -54,7 +54,7 @@ impl Entries {
 
 /// Merges this machine's cluster, with a credential for this user of this machine.
 pub async fn own(installation: &Installation) -> Result<()> {
-    let server = installation.readable_server_flags().and_then(|flags| flags.node_name());
+    let server = installation.readable_server().and_then(|server| server.node().node_name());
     let label = format!("{}@{}", calling_user()?.name, server.as_deref().unwrap_or("server"));
 
     let config = parse(admin::issue(installation, &label).await?.as_bytes())?;

@@ -3,6 +3,7 @@
 mod api_vip;
 mod config;
 mod membership_config;
+mod parts;
 pub mod preflight;
 mod snapshots_config;
 
@@ -18,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 use crate::server::serve;
 use crate::settings::{FlagValues, ServerFlags, Settings};
 pub use config::backup_config;
-pub use membership_config::membership_config;
-pub use snapshots_config::snapshots_config;
+use membership_config::membership_config;
+pub use parts::ServerParts;
 
 /// Runs until SIGTERM or SIGINT.
 pub async fn run(flags: &ServerFlags, flag_values: FlagValues, settings: &Settings) -> Result<()> {

@@ -15,9 +15,9 @@ use crate::settings::component_flags;
 use crate::settings::{ServerFlags, join};
 
 /// What is wrong with the flags and the files that they name, whether or not a server is running.
-pub fn mistakes(flags: &ServerFlags) -> Vec<String> {
+fn mistakes(flags: &ServerFlags) -> Vec<String> {
     let mut problems = Vec::new();
-    for check in [flags_agree, component_flags::check, files_are_usable] {
+    for check in [flags_agree, components_accept_flags, files_are_usable] {
         if let Err(error) = check(flags) {
             problems.push(format!("{error:#}"));
         }
@@ -48,7 +48,7 @@ pub fn check_configuration(flags: &ServerFlags) -> Result<()> {
     }
 
     if !agent::has_joined(&flags.data_dir) {
-        component_flags::warn_of_control_plane_gates(flags)?;
+        component_flags::warn_of_control_plane_gates(&flags.control_plane.with_emulation(&flags.node))?;
     }
     if !flags.disable_agent {
         component_flags::warn_of_node_settings(&flags.node_config())?;
@@ -110,6 +110,17 @@ pub fn check_restart(flags: &ServerFlags, present_port: Option<u16>) -> Result<(
     can_listen(flags, if is_new_port { flags.https_listen_port } else { 0 })
 }
 
+/// The checks that are possible while the cluster that is to be adopted still runs.
+pub fn problems_of_takeover(flags: &ServerFlags) -> Vec<String> {
+    let mut problems = mistakes(flags);
+    problems.extend(kubeconfig_is_free(flags).err().map(|error| format!("{error:#}")));
+    if !flags.disable_agent {
+        problems.extend(check_privileges(flags).err().map(|error| error.to_string()));
+        requirements::node(&flags.node_config(), &mut problems);
+    }
+    problems
+}
+
 fn can_listen(flags: &ServerFlags, port: u16) -> Result<()> {
     let address = SocketAddr::new(flags.bind_address, port);
     if let Err(error) = transport::socket::listen(address) {
@@ -120,6 +131,11 @@ fn can_listen(flags: &ServerFlags, port: u16) -> Result<()> {
         bail!("cannot listen on {address}: {error}. {remedy}");
     }
     Ok(())
+}
+
+fn components_accept_flags(flags: &ServerFlags) -> Result<()> {
+    component_flags::check(&flags.control_plane, flags.service_node_port_range.as_deref())?;
+    flags.node_config().check_flags()
 }
 
 /// Checks for flags that are valid individually but conflict.

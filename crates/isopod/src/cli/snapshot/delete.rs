@@ -12,7 +12,7 @@ use crate::cli::installation::Installation;
 
 /// Deletes nothing unless all of `files` exist.
 pub async fn by_name(installation: &Installation, files: &[PathBuf], consent: Consent) -> Result<()> {
-    let config = config_for_changes(installation.server_flags()?)?;
+    let config = config_for_changes(installation.server()?)?;
     let needs_bucket = files.iter().any(|file| is_name(file) || is_in_bucket(file));
     let bucket = if needs_bucket { Bucket::configured(&config).await? } else { None };
     let storage = Storage { config, bucket };
@@ -22,7 +22,7 @@ pub async fn by_name(installation: &Installation, files: &[PathBuf], consent: Co
 }
 
 pub async fn surplus(installation: &Installation, prefix: &str, consent: Consent) -> Result<()> {
-    let config = config_for_changes(installation.server_flags()?)?;
+    let config = config_for_changes(installation.server()?)?;
     ensure!(
         config.data_dir.try_exists()? || config.directory().try_exists()?,
         "there is no server in {}. Run the command on the server that saved the snapshots",

@@ -13,9 +13,8 @@ use snapshots::{Listing, RestoreOptions, SCHEDULED, Snapshot};
 use terminal::{Consent, Output};
 
 use crate::cli::installation::{Installation, Outage};
-use crate::cli::server::snapshots_config;
-use crate::cli::{rehearsal, remote};
-use crate::settings::ServerFlags;
+use crate::cli::remote;
+use crate::cli::server::ServerParts;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -80,7 +79,7 @@ pub async fn run(installation: &Installation, command: &Command) -> Result<()> {
     match command {
         Command::Save { prefix } => save::run(installation, prefix).await,
         Command::List(output) => list(installation, *output).await,
-        Command::Verify { file } => restore::verify(&config(&installation.server_flags()?)?, file).await,
+        Command::Verify { file } => restore::verify(&config(&installation.server()?)?, file).await,
         Command::Delete { files, consent } => delete::by_name(installation, files, *consent).await,
         Command::Prune { prefix, consent } => delete::surplus(installation, prefix, *consent).await,
         Command::Restore { file, force, rehearse, consent } => {
@@ -90,23 +89,21 @@ pub async fn run(installation: &Installation, command: &Command) -> Result<()> {
     }
 }
 
-fn config(flags: &ServerFlags) -> Result<snapshots::Config> {
-    flags.snapshots.s3.source()?;
-    snapshots_config(flags)
+fn config(server: &ServerParts) -> Result<snapshots::Config> {
+    let config = server.snapshots()?;
+    config.flags.s3.source()?;
+    Ok(config)
 }
 
 /// For a command that adds or deletes snapshots, which in a rehearsal must not be those of the live cluster.
-fn config_for_changes(mut flags: ServerFlags) -> Result<snapshots::Config> {
-    if rehearsal::is_marked(&flags.data_dir) {
-        rehearsal::restrict(&mut flags);
-    }
-    config(&flags)
+fn config_for_changes(server: ServerParts) -> Result<snapshots::Config> {
+    config(&server.restricted_if_rehearsal())
 }
 
 async fn list(installation: &Installation, output: Output) -> Result<()> {
     let listing: Listing = match remote::ask_unless_local(installation, &Request::ListSnapshots).await? {
         Some(result) => serde_json::from_value(result)?,
-        None => Listing::read(&config(&remote::flags_for_listing(installation)?)?).await?,
+        None => Listing::read(&config(&remote::server_for_listing(installation)?)?).await?,
     };
 
     let mut lines = Vec::new();

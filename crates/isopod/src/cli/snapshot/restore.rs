@@ -25,10 +25,11 @@ pub async fn run(
     options: RestoreOptions,
     consent: Consent,
 ) -> Result<()> {
-    let flags = installation.server_flags()?;
-    let config = super::config(&flags)?;
-    let data_dir = &flags.data_dir;
-    check_stopped(installation, &flags.run_dir, data_dir, options)?;
+    let server = installation.server()?;
+    let config = super::config(&server)?;
+    let paths = server.paths();
+    let data_dir = &paths.data_dir;
+    check_stopped(installation, &paths.run_dir, data_dir, options)?;
     snapshots::check_restorable(&config, options)?;
 
     let (path, _scratch) = fetch(&config, file).await?;
@@ -51,7 +52,7 @@ pub async fn run(
     let plan = Steps::new("Restore the snapshot?", steps);
     let act = || {
         // The user may have taken long to answer.
-        check_stopped(installation, &flags.run_dir, data_dir, options)?;
+        check_stopped(installation, &paths.run_dir, data_dir, options)?;
         snapshots::restore(&path, &config, options)
     };
     let check = |_: &Restored| {

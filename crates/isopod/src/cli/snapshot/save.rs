@@ -18,7 +18,7 @@ const NOT_UPLOADED: &str = "the snapshot was saved, but not uploaded";
 pub async fn run(installation: &Installation, name: &str) -> Result<()> {
     let request = Request::CreateSnapshot { name: name.to_owned() };
     let own_config = if remote::is_for_this_machine(installation, &request) {
-        Some(super::config_for_changes(installation.readable_server_flags()?)?)
+        Some(super::config_for_changes(installation.readable_server()?)?)
     } else {
         remote::refuse_storage_flags(installation, &request)?;
         None

@@ -15,7 +15,6 @@ use super::{is_ready, print_details, print_section};
 use crate::cli::installation::Local;
 use crate::cli::node_check::{self, Finding};
 use crate::cli::{backup, secrets_encrypt, volume};
-use crate::settings::ServerFlags;
 
 const SERVICE_WITHIN: Duration = Duration::from_secs(2);
 /// The problems that can also make the trial pod or the probes fail.
@@ -56,7 +55,7 @@ struct PodCounts {
 impl Cluster {
     pub async fn read(
         local: &Local,
-        flags: &ServerFlags,
+        own_node: &node::Config,
         config: kube::Config,
         server_version: &str,
     ) -> Result<Cluster> {
@@ -71,15 +70,21 @@ impl Cluster {
         let can_try = local.plan.is_none() && nodes.iter().any(|node| is_own(node) && is_ready(node));
         let trying_pod = async {
             let record = record.filter(|_| can_try)?;
-            let tried =
-                node_check::try_pod(&flags.run_dir, &flags.disable, record, &client, SERVICE_WITHIN).await;
+            let tried = node_check::try_pod(
+                &own_node.run_dir,
+                &own_node.cluster.disable,
+                record,
+                &client,
+                SERVICE_WITHIN,
+            )
+            .await;
             tried.unwrap_or_else(|error| Some(Finding::Problem(format!("{error:#}"))))
         };
         let trying_peers = async {
             let absent = health::absent_nodes(&client).await;
             let present =
                 Vec::from_iter(nodes.iter().filter(|node| !absent.contains_key(&node.name_any())).cloned());
-            node_check::peers::check(&flags.run_dir, &flags.disable, &present)
+            node_check::peers::check(&own_node.run_dir, &own_node.cluster.disable, &present)
                 .await
                 .unwrap_or_else(|error| vec![Finding::Unknown(format!("cannot try other nodes: {error:#}"))])
         };
@@ -88,7 +93,7 @@ impl Cluster {
         let (mut trial, network, trash) =
             tokio::join!(trying_pod, trying_peers, volume::trash::summary(&client));
         let tried = trial.iter().chain(&network).cloned().collect();
-        let runtime = record.and_then(|record| node_check::runtime_report(record, &flags.run_dir));
+        let runtime = record.and_then(|record| node_check::runtime_report(record, &own_node.run_dir));
 
         let describe = |node: &Node| NodeStatus::of(node, trial.take_if(|_| is_own(node)), server_version);
         let is_running =
@@ -105,7 +110,7 @@ impl Cluster {
             tried,
             redundancy: None,
             releases: Vec::new(),
-            secrets: secrets_encrypt::status(&flags.data_dir).await,
+            secrets: secrets_encrypt::status(&own_node.data_dir).await,
             node_objects: nodes,
         })
     }

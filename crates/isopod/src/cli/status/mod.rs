@@ -220,8 +220,8 @@ impl Status {
     /// Keeps each part as soon as it is known, because the next one may fail.
     async fn gather(&mut self, installation: &Installation) -> Result<()> {
         let local = installation.local()?;
-        let flags = installation.readable_server_flags()?;
-        let machine = self.server.insert(ThisMachine::read(local.first(), flags.node_name().ok()));
+        let own_node = installation.readable_server()?.node();
+        let machine = self.server.insert(ThisMachine::read(local.first(), own_node.node_name().ok()));
 
         let config = if local.is_worker() {
             read_config(&installation.kubeconfig_path()).await?
@@ -238,7 +238,10 @@ impl Status {
         let client = client::connect(config.clone())?;
         let (members, cluster) = tokio::join!(
             timeout(CONTROL_PLANE_TIMEOUT, servers::list(&client)),
-            timeout(CLUSTER_TIMEOUT, Box::pin(Cluster::read(local, &flags, config, &control_plane.version))),
+            timeout(
+                CLUSTER_TIMEOUT,
+                Box::pin(Cluster::read(local, &own_node, config, &control_plane.version))
+            ),
         );
         control_plane.members = members.context("the API server does not list the servers")?;
 

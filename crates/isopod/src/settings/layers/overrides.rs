@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use anyhow::Result;
 use host::{unit, unit_variables};
 
-use super::{Catalogue, Input, Setting, Settings, configuration};
+use super::{Catalogue, Flags, Input, Origin, Setting, Settings, configuration};
 use crate::settings::ClusterPaths;
 
 impl Settings {
@@ -26,23 +26,49 @@ impl Settings {
         Ok(Settings::load(Input { unit, ..self.input.clone() }, self.reader))
     }
 
-    /// A sentence for each setting in a configuration file that another source overrides. Values may be secret.
+    /// A sentence for each setting in a configuration file, or among the saved flags, that another source overrides.
+    /// Values may be secret.
     pub fn overridden(&self) -> Vec<String> {
         let catalogue = Catalogue::new();
+        let saved_file = self.paths().data_dir.join(data_dir::UP_FLAGS);
         let describe = |setting: Setting| {
             let (flag, values) = catalogue.normalize(&setting.flag, &setting.values)?;
             let origin = self.origin(&flag).or_else(|| self.origin(configuration::alternative(&flag)?))?;
             let has_effect = values.iter().all(|value| self.values(&flag).contains(value));
-            (!has_effect).then(|| {
+
+            // A saved flag is meant to be replaced by one that the user passes later.
+            let is_from_configuration =
+                matches!(origin, Origin::File(file) if file != Path::new(unit::FLAGS));
+            let is_replaced = setting.file == saved_file && !is_from_configuration;
+            (!has_effect && !is_replaced).then(|| {
                 format!("{flag} in {} has no effect, because {origin} overrides it", setting.file.display())
             })
         };
 
         // A file that cannot be read is in `unread`.
         self.configuration_files()
+            .chain([saved_file.clone()])
             .flat_map(|file| configuration::read_one(&file).unwrap_or_default())
             .filter_map(describe)
             .collect()
+    }
+
+    /// A sentence for each of the flags `saved` in the data directory that a configuration file will override.
+    pub fn lost_at_next_start(&self, saved: &Flags) -> Vec<String> {
+        let catalogue = Catalogue::new();
+        let mut configured = Settings { entries: Default::default(), ..self.clone() };
+        for file in &self.main_files {
+            configured.add_files(&catalogue, configuration::read(file, false));
+        }
+
+        let describe = |(flag, values): (&String, &Vec<String>)| {
+            let origin = configured.origin(flag).filter(|_| configured.values(flag) != values.as_slice())?;
+            Some(format!(
+                "--{flag} holds only for this start, because {origin} overrides the saved flags. To keep the value, \
+                 change or remove {flag} there"
+            ))
+        };
+        saved.iter().filter_map(describe).collect()
     }
 
     /// The configuration files that were edited after a time.

@@ -189,6 +189,26 @@ fn an_edit_without_effect_is_reported_with_what_overrides_it() {
 }
 
 #[test]
+fn a_flag_that_loses_to_the_configuration_is_reported_when_it_is_saved_and_at_later_starts() {
+    let machine = Machine::new("node-name: file\ncluster-domain: same\ntls-san: a\ndisable: []");
+    let short = |lines: Vec<String>| lines.join("\n").replace(machine.0.path().to_str().unwrap(), "");
+    let line = "node-name=given cluster-domain=same disable=ingress https-listen-port=1";
+
+    assert_eq!(
+        short(machine.settings(line).lost_at_next_start(&pairs(line))),
+        "--node-name holds only for this start, because /config.yaml overrides the saved flags. To keep the value, \
+         change or remove node-name there"
+    );
+
+    machine.remember(line);
+    assert_eq!(machine.flags("").node_name.as_deref(), Some("file"));
+    assert_eq!(
+        short(machine.settings("https-listen-port=2").overridden()),
+        "node-name in /up.yaml has no effect, because /config.yaml overrides it"
+    );
+}
+
+#[test]
 fn a_command_that_a_server_starts_has_its_settings_whatever_the_files_say() {
     for file in ["backup-keep-daily: many\nbackup-env-file: /new", "half: [edited"] {
         let machine = Machine::new(file);
