@@ -24,12 +24,13 @@ mod rollout;
 #[cfg(test)]
 mod script_tests;
 mod session;
-mod snapshot;
 mod survey;
 mod waiting;
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
+use admin_api::{Call, Request};
 use anyhow::{Context, Result, ensure};
 use terminal::{Consent, Plan as _, print_line};
 use tokio_util::sync::CancellationToken;
@@ -84,7 +85,10 @@ async fn upgrade(
             return Ok(None);
         }
         if !arguments.no_snapshot {
-            snapshot::provide(session, &plan).await?;
+            let failure =
+                "nothing was changed, as no snapshot was saved. To do without one, pass --no-snapshot";
+            // Otherwise a restore would bring their Jobs back, without the image.
+            session.without_helpers(async { save_snapshot(session, &plan).await.context(failure) }).await?;
         }
         anyhow::Ok(Some((plan, known)))
     };
@@ -119,4 +123,16 @@ async fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
     let (sender, answer) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || sender.send(consent.approve(&cluster, &plan)));
     answer.await?
+}
+
+/// Its name has the release that wrote it, as an earlier one may be unable to restore it.
+async fn save_snapshot(session: &Session, plan: &Plan) -> Result<()> {
+    let name = format!("before-upgrade-from-{}", plan.servers_version().unwrap_or("unknown"));
+    let call = Call::start(session.api.kube(), &Request::CreateSnapshot { name }).await?;
+    let server = call.server().to_owned();
+    let saved = call.finish(|_, _| ControlFlow::Continue(())).await?;
+
+    let path = saved["path"].as_str().context("the server does not name the file")?;
+    print_line!("saved a snapshot on {server}: {path}");
+    Ok(())
 }

@@ -173,16 +173,11 @@ impl Plan {
         trials
     }
 
-    /// It has the latest version that a server runs now, as an earlier one may be unable to restore the snapshot. The
-    /// digest of a new program tells this upgrade from others.
-    pub fn snapshot_name(&self) -> String {
+    /// The latest version that a server runs now.
+    pub fn servers_version(&self) -> Option<&str> {
         let servers = self.machines.iter().filter(|machine| machine.is_server());
         let versions = servers.filter_map(|machine| machine.version.as_deref()?.split('+').next());
-        let version = versions.max_by_key(|version| numbers(version)).unwrap_or("unknown");
-
-        let digests =
-            self.machines.iter().filter_map(|machine| Some(machine.change.as_ref()?.to.sha256.as_str()));
-        format!("before-upgrade-from-{version}-to-{:.8}", digests.min().unwrap_or_default())
+        versions.max_by_key(|version| numbers(version))
     }
 
     fn count_obstacles(&self) -> usize {
@@ -408,16 +403,6 @@ mod tests {
         assert_eq!(left.machines.iter().filter_map(Machine::work).count(), 2);
 
         assert!(plan("s1:0.5.0 a1:0.5.0", "0.5.0").is_empty());
-    }
-
-    #[test]
-    fn a_snapshot_is_named_after_the_release_that_writes_it_and_the_new_program() {
-        for (cluster, target, want) in [
-            ("s1:0.4.0+abc a1:0.3.0", "0.5.0", "before-upgrade-from-0.4.0-to-sha-0.5."),
-            ("s1:0.5.0 s2:0.4.0", "0.4.0", "before-upgrade-from-0.5.0-to-sha-0.4."),
-        ] {
-            assert_eq!(plan(cluster, target).snapshot_name(), want);
-        }
     }
 
     #[test]
