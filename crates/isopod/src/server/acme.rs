@@ -137,14 +137,15 @@ fn other_directories(claims: Claims) -> acme::wildcards::ReadDirectories {
     Arc::new(move || -> acme::wildcards::Reading { Box::pin(directories_of_others(claims.clone())) })
 }
 
-/// A stopped server orders nothing, so its directory counts only once it runs again.
 async fn directories_of_others(claims: Claims) -> Result<acme::wildcards::Directories> {
-    let mut others = claims.of_others(Subject::AcmeDirectory).await?;
-    for stopped in claims.keyring.servers().await?.iter().filter(|state| !state.running) {
-        others.remove(&stopped.server.name);
+    let states = claims.keyring.servers().await?;
+    let mut directories = acme::wildcards::Directories::new();
+    for (server, claimed) in claims.of_others(Subject::AcmeDirectory).await? {
+        let Some(url) = claimed.and_then(|mut urls| urls.pop_first()) else { continue };
+        let is_stopped = states.iter().any(|state| state.server.name == server && !state.running);
+        directories.insert(server, acme::wildcards::Directory { url, is_server_running: !is_stopped });
     }
-
-    Ok(others.into_iter().filter_map(|(server, claimed)| Some((server, claimed?.pop_first()?))).collect())
+    Ok(directories)
 }
 
 pub fn start(
@@ -214,8 +215,6 @@ async fn run_as_leader<F: Future<Output = ()>>(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::server::Config;
 
@@ -236,31 +235,24 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_directory_of_another_server_counts_only_while_it_runs() {
+    async fn the_directory_of_another_server_says_whether_it_runs() {
         let servers = crate::server::testing::TwoServers::start().await;
         let [a, b] = &servers.claims;
         b.set(Subject::AcmeDirectory, &["staging".to_owned()].into()).await.unwrap();
-        let directories = async || directories_of_others(a.clone()).await.unwrap();
-        assert!(directories().await.is_empty());
+        let of_b = async || directories_of_others(a.clone()).await.unwrap().remove("b").unwrap();
+        assert_eq!(of_b().await.url, "staging");
+        assert!(!of_b().await.is_server_running);
 
+        let wait = fixtures::Wait::seconds(60);
         let stop_b = CancellationToken::new();
         let while_b_runs = async {
-            while directories().await.is_empty() {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            assert_eq!(directories().await["b"], "staging");
+            wait.until("b to run", async || of_b().await.is_server_running).await;
             stop_b.cancel();
         };
-        let both = async { tokio::join!(b.keyring.follow(stop_b.clone()), while_b_runs) };
-        tokio::time::timeout(Duration::from_secs(60), both).await.unwrap();
+        tokio::join!(b.keyring.follow(stop_b.clone()), while_b_runs);
 
         // Its mark is revoked as it stops, or else expires.
-        let until_stopped = async {
-            while !directories().await.is_empty() {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(60), until_stopped).await.unwrap();
+        wait.until("b to stop", async || !of_b().await.is_server_running).await;
     }
 
     #[tokio::test]

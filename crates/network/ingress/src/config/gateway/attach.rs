@@ -446,7 +446,8 @@ fn listener_certificates(
 
     let tls = listener.tls.as_ref();
     let references = tls.map(|tls| tls.certificate_refs.as_slice()).unwrap_or_default();
-    let needs_none = is_covered || cluster.default_certificate().is_some();
+    let is_reserved = hostname.is_some_and(|host| cluster.is_reserved_for_server(host));
+    let needs_none = is_covered || cluster.default_certificate().is_some() && !is_reserved;
     let mode = tls.and_then(|tls| tls.mode.as_deref()).unwrap_or("Terminate");
     if mode != "Terminate" || references.is_empty() && !needs_none {
         return Err(invalid("TLS is ended here, which takes a certificate".into()));

@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::dns01::Dns01;
 use self::journal::Journal;
+pub use self::plan::Directory;
 use self::plan::{Plan, SECRET_PREFIX, Wildcard};
 use crate::NAMESPACE;
 use crate::config::certificates::Certificate;
@@ -51,8 +52,8 @@ const TRIAL_EVERY_SECONDS: i64 = 24 * 3600;
 /// A longer wait for the rate limits is a problem.
 const TOLERATED_DELAY_SECONDS: i64 = 5 * 60;
 
-/// The ACME directories of the other running servers, by the servers' names.
-pub type Directories = BTreeMap<String, String>;
+/// The ACME directories of the other servers, by the servers' names.
+pub type Directories = BTreeMap<String, Directory>;
 /// A read of the [`Directories`] that is under way.
 pub type Reading = Pin<Box<dyn Future<Output = Result<Directories>> + Send>>;
 /// Reads the [`Directories`].
@@ -232,10 +233,7 @@ impl Issuer {
             problems.extend(self.store_server_names(servers).await);
         }
 
-        let disagreement = match (self.other_directories)().await {
-            Ok(others) => plan::disagreement(&self.directory, &others),
-            Err(error) => Some(format!("read the other servers' ACME directories: {error:#}")),
-        };
+        let directories = (self.other_directories)().await;
 
         let mut next = i64::MAX;
         let mut all_due = vec![];
@@ -264,6 +262,12 @@ impl Issuer {
                 continue;
             }
 
+            let is_current_from = |url: &str| wildcard.wanted().due(secret.as_ref(), url) > Some(now());
+            let disagreement = match &directories {
+                Ok(others) => plan::disagreement(&self.directory, others, is_current_from),
+                Err(error) => Some(format!("read the other servers' ACME directories: {error:#}")),
+            };
+
             // Sites get events only while they have no valid certificate.
             let mut event_targets = class_references.clone();
             let certificate = secret.and_then(|secret| Certificate::of_secret(&secret).ok());
@@ -275,7 +279,7 @@ impl Issuer {
                 Ok(solver) => self.try_credentials(solver, &wildcard.listed_domain, &class_references).await,
                 Err(error) => Some(format!("{error:#}")),
             };
-            let obstacle = obstacle.or_else(|| servers.as_ref().err().or(disagreement.as_ref()).cloned());
+            let obstacle = obstacle.or_else(|| servers.as_ref().err().cloned()).or(disagreement);
             if let Some(why) = obstacle.as_ref().or(self.state.failed_orders.get(&wildcard.domain)) {
                 let message = format!("No new certificate for *.{}: {why}", wildcard.domain);
                 self.events.record_once_on(&event_targets, EventType::Warning, "CertificateFailed", &message);

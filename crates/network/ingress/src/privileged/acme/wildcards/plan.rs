@@ -193,13 +193,26 @@ pub fn plan(settings: &Settings, sites: &[Site], held: &BTreeMap<String, String>
     Plan { wildcards, refusals }
 }
 
-/// Why nothing may be ordered from the directory `own`: any server can lead, and each would replace the certificates of
-/// the other's CA. `others` has the directories of the running servers.
-pub fn disagreement(own: &str, others: &BTreeMap<String, String>) -> Option<String> {
-    let (server, theirs) = others.iter().find(|(_, theirs)| *theirs != own)?;
+/// The ACME directory that another server orders from.
+pub struct Directory {
+    pub url: String,
+    pub is_server_running: bool,
+}
+
+/// Why a certificate may not be ordered from the directory `own`: any server can lead, and each would replace the
+/// certificates of the other's CA. A stopped server counts only while the certificate is from its directory and not
+/// yet due, which `is_current_from` says.
+pub fn disagreement(
+    own: &str,
+    others: &BTreeMap<String, Directory>,
+    is_current_from: impl Fn(&str) -> bool,
+) -> Option<String> {
+    let objects =
+        |other: &Directory| other.url != own && (other.is_server_running || is_current_from(&other.url));
+    let (server, Directory { url, .. }) = others.iter().find(|(_, other)| objects(other))?;
     Some(format!(
-        "server {server} would order from {theirs}, but the leading server from {own}. Set the same --acme-directory \
-         on all running servers"
+        "server {server} would order from {url}, but the leading server from {own}. Set the same --acme-directory \
+         on all servers"
     ))
 }
 
@@ -266,14 +279,23 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_ordered_while_a_server_has_another_directory() {
-        let others =
-            |second: &str| BTreeMap::from([("b".into(), "staging".into()), ("c".into(), second.into())]);
-        assert_eq!(disagreement("staging", &BTreeMap::new()), None);
-        assert_eq!(disagreement("staging", &others("staging")), None);
+    fn another_directory_blocks_orders_while_its_server_runs_or_its_certificate_is_current() {
+        for (url, is_server_running, current_from, is_blocked) in [
+            ("staging", true, Some("production"), false),
+            ("production", true, None, true),
+            ("production", false, None, false),
+            ("production", false, Some("third"), false),
+            ("production", false, Some("production"), true),
+        ] {
+            let others = BTreeMap::from([
+                ("b".into(), Directory { url: "staging".into(), is_server_running: true }),
+                ("c".into(), Directory { url: url.into(), is_server_running }),
+            ]);
 
-        let message = disagreement("staging", &others("production")).unwrap();
-        assert!(message.starts_with("server c would order from production"), "{message}");
+            let message = disagreement("staging", &others, |url| Some(url) == current_from);
+            assert_eq!(message.is_some(), is_blocked, "{url} {is_server_running} {current_from:?}");
+            assert!(message.is_none_or(|text| text.starts_with("server c would order from production")));
+        }
     }
 
     #[test]
