@@ -106,25 +106,22 @@ pub fn check(facts: &Facts, namespace: &str, name: &str) -> Flow {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, CustomExtension, DnType, Issuer, KeyPair};
+    use fixtures::Draft;
+    use rcgen::CustomExtension;
 
     use super::*;
 
     fn signed(subject: &str, issuer: &str, is_public: bool) -> Vec<u8> {
         const DOMAIN_VALIDATED: [u8; 12] = [0x30, 10, 0x30, 8, 6, 6, 0x67, 0x81, 0x0c, 1, 2, 1];
-        let named = |name: &str| {
-            let mut parameters = CertificateParams::new(vec!["shop.test".to_owned()]).unwrap();
-            parameters.distinguished_name.push(DnType::CommonName, name);
-            parameters
-        };
+        let named = |name: &str| Draft::for_hosts(&["shop.test"]).common_name(name);
 
         let mut own = named(subject);
         if is_public {
-            own.custom_extensions
+            own.params
+                .custom_extensions
                 .push(CustomExtension::from_oid_content(&[2, 5, 29, 32], DOMAIN_VALIDATED.to_vec()));
         }
-        let issuer = Issuer::new(named(issuer), KeyPair::generate().unwrap());
-        own.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap().der().to_vec()
+        own.signed_by(&named(issuer).self_signed()).der.to_vec()
     }
 
     #[test]

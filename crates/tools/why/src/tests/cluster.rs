@@ -2,11 +2,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::Engine as _;
 use client::Client;
 use etcd::{Directory, Engine};
+use fixtures::{Certificate, Draft, Wait};
 use http::Method;
 use jiff::SignedDuration;
 use pod_report::{Query, Report};
@@ -43,16 +43,8 @@ fn connect(address: SocketAddr, token: &str, namespace: &str) -> Client {
 }
 
 /// Polls until there is a result; the error says what was seen instead.
-pub async fn until<T>(mut poll: impl AsyncFnMut() -> Result<T, String>) -> Result<T, String> {
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
-    loop {
-        match poll().await {
-            Err(_) if tokio::time::Instant::now() < deadline => {
-                tokio::time::sleep(Duration::from_millis(80)).await
-            }
-            result => return result,
-        }
-    }
+pub async fn until<T>(poll: impl AsyncFnMut() -> Result<T, String>) -> Result<T, String> {
+    Wait::seconds(60).pausing_millis(80, 80).try_until(poll).await
 }
 
 pub fn yaml(text: &str) -> Value {
@@ -73,11 +65,9 @@ fn merge(target: &mut Value, patch: &Value) {
 }
 
 fn certificate(host: &str, last_year: i32) -> Value {
-    let key = rcgen::KeyPair::generate().unwrap();
-    let mut parameters = rcgen::CertificateParams::new(vec![host.to_owned()]).unwrap();
-    parameters.not_after = rcgen::date_time_ymd(last_year, 1, 1);
+    let own = Draft::for_hosts(&[host]).valid_until(last_year).self_signed();
     let encode = |text: String| base64::engine::general_purpose::STANDARD.encode(text);
-    let data = json!({"tls.crt": encode(parameters.self_signed(&key).unwrap().pem()), "tls.key": encode(key.serialize_pem())});
+    let data = json!({"tls.crt": encode(own.pem), "tls.key": encode(own.key_pem)});
     json!({"type": "kubernetes.io/tls", "data": data})
 }
 
@@ -145,8 +135,8 @@ impl Cluster {
         let data = tempfile::tempdir().unwrap();
         let disk = Arc::new(Directory::open(data.path()).unwrap());
         let engine = Engine::open(disk, etcd::Options { sync: false, ..etcd::Options::default() }).unwrap();
-        let own = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
-        let (chain, key) = (own.cert.pem().into_bytes(), own.signing_key.serialize_pem().into_bytes());
+        let own = Certificate::for_hosts(&["127.0.0.1"]);
+        let (chain, key) = (own.pem.into_bytes(), own.key_pem.into_bytes());
         let mut config = kube_apiserver::Config::new(Arc::new(engine), chain, key.clone());
         config.bind_address = IpAddr::from([127, 0, 0, 1]);
         config.secure_port = 0;
