@@ -2,7 +2,8 @@
 //! line.
 //!
 //! `ServerFlags` ends in `cli/server`, which checks it and builds a `server::Config`. `server` gives each part its
-//! share of that. `settings/layers` merges flags, variables and files, and knows the origin of each value.
+//! share of that. Commands that start no server ask `ServerParts` for the configuration of the part that they need.
+//! `settings/layers` merges flags, variables and files, and knows the origin of each value.
 //! `cli/installation` decides from them which cluster is meant, with the command's row in `cli/scope.rs`.
 //!
 //! Controllers, scheduler and the parts of `server/cluster_tasks.rs` run on one server at a time, by leader
@@ -160,7 +161,7 @@ fn prepare_environment() {
 /// Adds the system's directories to PATH, which lacks them after `su` on Debian: nft, modprobe and runc are installed there.
 fn complete_path() {
     let mut path = std::env::var("PATH").unwrap_or_default();
-    for directory in ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"] {
+    for directory in search_path::SYSTEM_DIRECTORIES {
         if !path.split(':').any(|d| d == directory) {
             let separator = if path.is_empty() { "" } else { ":" };
             path = format!("{path}{separator}{directory}");
