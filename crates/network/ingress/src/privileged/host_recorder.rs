@@ -39,7 +39,7 @@ struct Recorder {
 
 /// Records which namespace claimed each host first. Runs until `shutdown`, once for a cluster.
 ///
-/// `serves_sites` is told whether sites need ports 80 and 443 of the nodes, which they do during a short absence too.
+/// `serves_sites` is set to whether sites need ports 80 and 443 of the nodes, which they do during a short absence too.
 pub async fn record_hosts(
     client: Client,
     serves_sites: watch::Sender<bool>,
