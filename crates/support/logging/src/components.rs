@@ -77,6 +77,7 @@ pub const COMPONENTS: Table = &[
             "private_key",
             "privsep",
             "report",
+            "search_path",
             "terminal",
             "transport",
             "undo",
