@@ -19,18 +19,16 @@ jobs:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 180
-    # mmdebstrap mounts file systems while it builds the image's base, and the profile's training runs a node.
+    # mmdebstrap mounts file systems while it builds the image's base.
     container:
       image: rust:1-bookworm
       options: --privileged --cgroupns=host --init --volume /tmp --volume /lib/modules:/lib/modules:ro
     steps:
       - uses: actions/checkout@v6
-      - run: scripts/install-dependencies profile
       - name: Build the package, the tarball, the SBOM and the image
         env:
           # Git in the container refuses to read a checkout that another user owns.
           ISOPOD_COMMIT: ${{ github.sha }}
-          PGO: "yes"
         run: make image
       - uses: actions/upload-artifact@v6
         with:
