@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// On a node's Lease: its [`Running`] as JSON.
 pub const ANNOTATION: &str = "isopod.io/release";
+/// On the Node of each server.
+pub const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 const ADVICE: &str = "Upgrade the servers first, one minor version at a time";
 
 /// The release that a machine runs.
@@ -61,6 +63,12 @@ pub fn skew_of_node(kubelet: &str, server: &str) -> Option<String> {
     let server = within(server)?;
     (!is_same_or_next(release(node)?, release(server)?))
         .then(|| format!("a node of version {node} is not supported with a server of {server}. {ADVICE}"))
+}
+
+/// Like [`skew_of_node`], but a server's own node may also be ahead of the server that answers, as in every upgrade.
+pub fn skew_of_machine(kubelet: &str, is_server: bool, server: &str) -> Option<String> {
+    let is_next_server = is_server && skew_of_node(server, kubelet).is_none();
+    skew_of_node(kubelet, server).filter(|_| !is_next_server)
 }
 
 #[cfg(test)]

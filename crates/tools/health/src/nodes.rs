@@ -7,6 +7,7 @@ use api::value::Read as _;
 use client::JsonApi;
 use futures::StreamExt as _;
 use liveness::report::Report;
+use membership::version::{SERVER_LABEL, skew_of_machine};
 use serde_json::Value;
 use tokio::time::Instant;
 use why::{AbsentNodes, Object, Step, Verdict};
@@ -42,7 +43,9 @@ pub async fn check(api: &JsonApi, absent: &AbsentNodes) -> (Findings, Listings) 
         }
     }
 
-    check_versions(api, &ready, &mut findings).await;
+    if let Some(version) = findings.read("versions", "node/", api.get("/version").await) {
+        add_version_skew(version.text("gitVersion"), &ready, &mut findings);
+    }
     if ready.len() > 1 {
         let reports = findings.read("pod network", "node/", silence_reports(api).await).unwrap_or_default();
         add_pod_network(&reports, &ready, &mut findings);
@@ -51,13 +54,12 @@ pub async fn check(api: &JsonApi, absent: &AbsentNodes) -> (Findings, Listings) 
     (findings, listings)
 }
 
-async fn check_versions(api: &JsonApi, ready: &ReadyNodes<'_>, findings: &mut Findings) {
+fn add_version_skew(server: &str, ready: &ReadyNodes<'_>, findings: &mut Findings) {
     const CAUSE: &str = "version-skew";
-    let Some(version) = findings.read("versions", "node/", api.get("/version").await) else { return };
-
     for (name, node) in ready.iter().filter(|(_, node)| !why::is_ignored(node, CAUSE)) {
         let kubelet = node.text("status.nodeInfo.kubeletVersion");
-        if let Some(skew) = membership::version::skew_of_node(kubelet, version.text("gitVersion")) {
+        let is_server = node.at("metadata.labels").get(SERVER_LABEL).is_some();
+        if let Some(skew) = skew_of_machine(kubelet, is_server, server) {
             let text = format!("The version of Node {name} does not fit that of the servers.");
             let step = Step::broken(CAUSE, Object::new("Node", None, name), text);
             findings.add(format!("node/{name}/{CAUSE}/"), step.with([skew]));
@@ -122,4 +124,31 @@ async fn check_disks(api: &JsonApi, ready: &ReadyNodes<'_>, findings: &mut Findi
         }
     }
     listings
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_servers_node_may_be_one_version_ahead_of_the_server_that_answers() {
+        let (server, agent) = (json!({SERVER_LABEL: ""}), json!({}));
+        for (labels, version, problems) in [
+            (&server, "0.2.0", 1),
+            (&server, "0.3.0", 0),
+            (&server, "0.5.0", 0),
+            (&server, "0.6.0", 1),
+            (&agent, "0.3.0", 0),
+            (&agent, "0.5.0", 1),
+        ] {
+            let info = json!({"kubeletVersion": format!("v1.37.0+isopod.{version}")});
+            let node = json!({"metadata": {"labels": labels}, "status": {"nodeInfo": info}});
+
+            let mut findings = Findings::default();
+            add_version_skew("v1.37.0+isopod.0.4.0", &ReadyNodes::from([("a", &node)]), &mut findings);
+            assert_eq!(findings.problems.len(), problems, "{labels} {version}");
+        }
+    }
 }

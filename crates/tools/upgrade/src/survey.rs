@@ -8,7 +8,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Node;
 use membership::members::Server;
-use membership::version;
+use membership::version::{self, SERVER_LABEL};
 use terminal::{count, note, size};
 
 use crate::config::Arguments;
@@ -20,7 +20,6 @@ use crate::rollout;
 use crate::session::Session;
 use crate::waiting::until;
 
-const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 const MACHINES_AT_ONCE: usize = 4;
 /// For sending a file over a slow line, or unpacking it on a slow disk.
 const TRANSFER_LIMIT: Duration = Duration::from_secs(3600);

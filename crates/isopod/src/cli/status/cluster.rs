@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::ResourceExt as _;
 use kube::api::ListParams;
 use membership::members::Server;
+use membership::version::{SERVER_LABEL, skew_of_machine};
 use serde::Serialize;
 
 use super::redundancy::Redundancy;
@@ -148,7 +149,7 @@ impl NodeStatus {
     fn of(node: &Node, trial: Option<Finding>, server_version: &str) -> NodeStatus {
         let kubelet =
             node.status.clone().and_then(|status| status.node_info).unwrap_or_default().kubelet_version;
-        let skew = membership::version::skew_of_node(&kubelet, server_version);
+        let skew = skew_of_machine(&kubelet, node.labels().contains_key(SERVER_LABEL), server_version);
 
         let conditions = node_check::conditions(node).into_iter().map(Finding::Problem);
         let findings = conditions.chain(trial).chain(skew.map(Finding::Problem)).collect();

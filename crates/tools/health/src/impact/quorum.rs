@@ -1,11 +1,11 @@
 //! Whether the API outlasts a machine. Pure.
 
 use kube::ResourceExt as _;
+use membership::version::SERVER_LABEL;
 
 use super::answer::ApiImpact;
 use super::facts::Facts;
 
-const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 pub(super) const API_SERVICE: &str = "default/kubernetes";
 
 pub(super) fn impact(facts: &Facts, machine: &str) -> ApiImpact {
