@@ -199,7 +199,8 @@ impl Tracked {
     }
 
     fn is_unchanged(&self, file: &File, record: &Record) -> bool {
-        file.metadata().is_ok_and(|metadata| self.stamps.version(&metadata) == record.version)
+        tree::refresh(file).is_ok()
+            && file.metadata().is_ok_and(|metadata| self.stamps.version(&metadata) == record.version)
     }
 
     /// Has `read` read a listed file, and returns whether that was the listed version.

@@ -9,12 +9,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom};
+use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, SeekFrom, StatxFlags};
 use rustix::io::Errno;
 
 use crate::archive::{Entry, Kind};
 use crate::exclusions::{Exclusions, Pattern};
-use crate::listing::{ROOT, join};
+use crate::listing::{ROOT, ancestors, join};
 
 /// The kernel's limit for an extended attribute's value, and for the list of their names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
@@ -136,6 +136,19 @@ impl Tree {
         rustix::fs::openat2(&self.root, path, flags, Mode::empty(), limits).map(File::from)
     }
 
+    /// Like [`Tree::resolve`], for a handle whose metadata has had its [`refresh`].
+    fn resolve_current(&self, path: &[u8]) -> Result<File, Errno> {
+        let attempt = |path| self.resolve(path).and_then(|handle| refresh(&handle).map(|()| handle));
+        match attempt(path) {
+            // Another machine has removed or replaced it. The kernel forgets a name once its directory has changed.
+            Err(Errno::STALE) => {
+                ancestors(path).skip(1).for_each(|above| drop(attempt(above)));
+                attempt(path)
+            }
+            outcome => outcome,
+        }
+    }
+
     /// Whether a write through a memory mapping is known to change a file's times after [`write_back`].
     pub fn tracks_mapped_writes(&self) -> io::Result<bool> {
         Ok(TRACK_MAPPED_WRITES.contains(&(rustix::fs::fstatfs(&self.root)?.f_type as u32)))
@@ -237,7 +250,7 @@ impl Walk {
             return Ok(None);
         }
 
-        let handle = match tree.resolve(path) {
+        let handle = match tree.resolve_current(path) {
             Ok(handle) => handle,
             // It was deleted, or a directory above it was replaced.
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
@@ -348,6 +361,13 @@ pub fn extents(file: &File, length: u64) -> io::Result<Vec<Range<u64>>> {
         extents.push(extent.start..offset);
     }
     Ok(extents)
+}
+
+/// Makes a network file system ask its server for a file's metadata. Otherwise, the kernel answers from its cache, and
+/// hides what other machines wrote in the last minute. For a directory, this also renews the cached names.
+pub fn refresh(file: &File) -> Result<(), Errno> {
+    let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+    rustix::fs::statx(file, "", flags, StatxFlags::BASIC_STATS).map(drop)
 }
 
 /// Writes a file's dirty pages to the disk. A write through a memory mapping changes the file's times only if it finds

@@ -14,7 +14,7 @@ use crate::watch::Allowance;
 use crate::{Place, WRITE_DURATION_MAX, priority};
 
 impl TestNode {
-    fn open<T>(&self, client: impl FnOnce(&Source, &mut [Listing]) -> T) -> T {
+    pub(super) fn open<T>(&self, client: impl FnOnce(&Source, &mut [Listing]) -> T) -> T {
         self.ask(|stream| {
             let (source, mut listings) =
                 Source::open(stream, vec![Place::Volume("v".into())]).unwrap().unwrap();
@@ -26,7 +26,7 @@ impl TestNode {
         Mirror::new(Target::local(&self.root().join(name), false).unwrap())
     }
 
-    fn copy(&self, source: &Source, listing: &Listing, name: &str) -> io::Result<Placed> {
+    pub(super) fn copy(&self, source: &Source, listing: &Listing, name: &str) -> io::Result<Placed> {
         let mut mirror = self.mirror(name);
         mirror.update(listing, &mut source.contents(0, listing))?;
         mirror.commit()

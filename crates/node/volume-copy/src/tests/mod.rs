@@ -3,6 +3,7 @@
 mod exclusions;
 mod files;
 mod model;
+mod share;
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
