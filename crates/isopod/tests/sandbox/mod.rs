@@ -23,6 +23,8 @@ const INSIDE: &str = "ISOPOD_SANDBOX";
 const WRITTEN_BY_NODES: [&str; 3] = ["/run", "/var/log", "/var/lib/cni"];
 /// The settings and data of a cluster that is installed on the host.
 const OF_THE_HOSTS_CLUSTER: [&str; 4] = ["/etc/isopod", "/var/lib/isopod", "/etc/cni", "/opt/cni"];
+/// `compose up` asks Podman for images. With an empty `/run`, Podman assumes a reboot, and marks its containers as ended.
+const OF_THE_HOSTS_PODMAN: &str = "/var/lib/containers";
 
 pub struct Sandbox {
     /// Of its directory and of its control group. Process IDs repeat in every sandbox, so only this name is unique.
@@ -61,8 +63,8 @@ fn hide_the_hosts_directories() {
     // With systemd-resolved, this is a link into /run.
     let resolvers = fs::canonicalize("/etc/resolv.conf").ok().filter(|path| path.starts_with("/run"));
 
-    let installed = OF_THE_HOSTS_CLUSTER.into_iter().filter(|path| Path::new(path).is_dir());
-    for path in installed.chain(WRITTEN_BY_NODES) {
+    let of_the_host = OF_THE_HOSTS_CLUSTER.into_iter().chain([OF_THE_HOSTS_PODMAN]);
+    for path in of_the_host.filter(|path| Path::new(path).is_dir()).chain(WRITTEN_BY_NODES) {
         mount_memory(Path::new(path), "mode=755");
     }
 
