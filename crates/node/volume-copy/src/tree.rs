@@ -136,11 +136,12 @@ impl Tree {
         rustix::fs::openat2(&self.root, path, flags, Mode::empty(), limits).map(File::from)
     }
 
-    /// Like [`Tree::resolve`], for a handle whose metadata has had its [`refresh`].
+    /// Like [`Tree::resolve`], but also calls [`refresh`], so that the handle's metadata is current.
     fn resolve_current(&self, path: &[u8]) -> Result<File, Errno> {
         let attempt = |path| self.resolve(path).and_then(|handle| refresh(&handle).map(|()| handle));
         match attempt(path) {
-            // Another machine has removed or replaced it. The kernel forgets a name once its directory has changed.
+            // Another machine has removed or replaced the file. The kernel looks its name up again only after it has
+            // seen the directory change, so the directories are refreshed first. The retry reports any lasting error.
             Err(Errno::STALE) => {
                 ancestors(path).skip(1).for_each(|above| drop(attempt(above)));
                 attempt(path)

@@ -124,7 +124,7 @@ impl Writer<'_> {
         let stamps = Stamps::of(&tree)?;
         send_changes(self.connection, |receiver| {
             for top in tops {
-                // On a share, only a look at a directory shows the names that other machines have changed in it.
+                // From the root down: on a share, visiting a directory invalidates its outdated cached entries.
                 for path in ancestors(top).collect::<Vec<_>>().into_iter().rev() {
                     tree.walk_from(path, if path == top { Depth::All } else { Depth::Top }, |found| {
                         (self.proceed)()?;
