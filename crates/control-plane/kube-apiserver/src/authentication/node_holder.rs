@@ -126,7 +126,7 @@ fn fingerprint(bytes: &[u8]) -> String {
     format!("{:x}", Sha256::digest(bytes))
 }
 
-/// The answer to `user`, if its verified `chain` is that of a replaced machine.
+/// The answer to `user`, if its verified `chain` is that of a replaced machine, or may be.
 pub(super) fn refusal(
     objects: &dyn Objects,
     certificates: &ClientCertificates,
@@ -142,7 +142,7 @@ pub(super) fn refusal(
         return None;
     }
 
-    let holder = Holder::from_record(&record)?;
+    let Some(holder) = Holder::from_record(&record) else { return Some(damaged(node)) };
     if Certificate::parse(leaf).is_ok_and(|certificate| holder.owns(&certificate)) {
         certificates.set_accepted_by(leaf, &record);
         return None;
@@ -160,37 +160,82 @@ pub(super) fn replaced(node: &str, holder: &Holder) -> Status {
     Status { reason: REPLACED.into(), message, ..Status::unauthorized() }
 }
 
+/// Not [`REPLACED`], at which an agent gives up: this machine may well hold the name, and must return after the repair.
+fn damaged(node: &str) -> Status {
+    let record = record_name(node);
+    let message = format!(
+        "the certificate of node {node} cannot be checked, because the ConfigMap {NAMESPACE}/{record} is malformed; \
+         undo the change to it, or delete it"
+    );
+    Status { message, ..Status::unauthorized() }
+}
+
 #[cfg(test)]
 mod tests {
     use apimachinery::clock::Clock;
     use fixtures::Draft;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::metrics::Families;
     use crate::security::testing::FakeObjects;
 
-    #[test]
-    fn an_accepted_certificate_is_refused_as_soon_as_its_machine_is_replaced() {
-        let year = |number: i32| format!("{number}-01-01T00:00:00Z").parse::<Timestamp>().unwrap();
+    fn year(number: i32) -> Timestamp {
+        format!("{number}-01-01T00:00:00Z").parse().unwrap()
+    }
+
+    /// A verifier, with the user and the chain of the node `shed`, whose certificate was issued in 2027.
+    fn verified_node() -> (ClientCertificates, UserInfo, [Vec<u8>; 1]) {
         let ca = fixtures::Certificate::ca("ca");
         let draft = Draft::for_user("system:node:shed", "system:nodes").valid_from(2027).valid_until(2031);
         let chain = [draft.signed_by(&ca).der.to_vec()];
 
-        let clock = Clock::from_fn(move || year(2030));
+        let clock = Clock::from_fn(|| year(2030));
         let certificates = ClientCertificates::new(ca.pem.as_bytes(), clock, &Families::default()).unwrap();
         let user = certificates.user(&chain).unwrap();
+        (certificates, user, chain)
+    }
+
+    fn put_record(objects: &FakeObjects, data: Value) -> Arc<Encoded> {
+        let metadata = json!({"namespace": NAMESPACE, "name": record_name("shed")});
+        objects.put("", "configmaps", json!({"metadata": metadata, "data": data}))
+    }
+
+    #[test]
+    fn an_accepted_certificate_is_refused_as_soon_as_its_machine_is_replaced() {
+        let (certificates, user, chain) = verified_node();
         let objects = FakeObjects::default();
 
         for (joined, is_refused) in [(2026, false), (2028, true), (2026, false)] {
-            let metadata = json!({"namespace": NAMESPACE, "name": record_name("shed")});
-            let data = Holder::since(year(joined)).to_data();
-            let record = objects.put("", "configmaps", json!({"metadata": metadata, "data": data}));
+            let record = put_record(&objects, json!(Holder::since(year(joined)).to_data()));
 
             for _ in 0..2 {
                 assert_eq!(refusal(&objects, &certificates, &user, &chain).is_some(), is_refused);
                 assert_eq!(certificates.is_accepted_by(&chain[0], &record), !is_refused);
             }
+        }
+    }
+
+    #[test]
+    fn a_malformed_record_refuses_the_node_until_it_is_repaired() {
+        let (certificates, user, chain) = verified_node();
+        let objects = FakeObjects::default();
+        let joined = year(2026).to_string();
+
+        for data in [
+            Value::Null,
+            json!({"keys": ""}),
+            json!({"joined": "yesterday", "keys": ""}),
+            json!({"joined": joined, "keys": "", "renewed": "yesterday 0a"}),
+        ] {
+            put_record(&objects, data.clone());
+            let answer = refusal(&objects, &certificates, &user, &chain).unwrap_or_else(|| panic!("{data}"));
+            assert!(answer.message.contains("kube-system/isopod-node-shed is malformed"), "{data}");
+            assert_ne!(answer.reason, REPLACED);
+
+            // Earlier releases write no entry for renewals.
+            put_record(&objects, json!({"joined": joined, "keys": ""}));
+            assert!(refusal(&objects, &certificates, &user, &chain).is_none());
         }
     }
 }
