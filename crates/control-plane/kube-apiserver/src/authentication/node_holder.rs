@@ -126,7 +126,7 @@ fn fingerprint(bytes: &[u8]) -> String {
     format!("{:x}", Sha256::digest(bytes))
 }
 
-/// The answer to `user`, if its verified `chain` is that of a replaced machine, or may be.
+/// The answer to `user`, if its verified `chain` is that of a replaced machine or its node has a malformed record.
 pub(super) fn refusal(
     objects: &dyn Objects,
     certificates: &ClientCertificates,
@@ -160,7 +160,8 @@ pub(super) fn replaced(node: &str, holder: &Holder) -> Status {
     Status { reason: REPLACED.into(), message, ..Status::unauthorized() }
 }
 
-/// Not [`REPLACED`], at which an agent gives up: this machine may well hold the name, and must return after the repair.
+/// The answer to a node whose record is malformed. Its reason is not [`REPLACED`], because an agent stops retrying at
+/// that one, and this agent must reconnect once the record is repaired.
 fn damaged(node: &str) -> Status {
     let record = record_name(node);
     let message = format!(
