@@ -1,8 +1,9 @@
-//! What all commands share to talk to their user: output, tables, progress, JSON, durations, and the one path that
-//! every command takes before it deletes or replaces something ([`Consent`]).
+//! What all commands share to talk to their user: output, tables, progress, JSON, durations, advised commands, and
+//! the one path that every command takes before it deletes or replaces something ([`Consent`]).
 
 #![forbid(unsafe_code)]
 
+mod command_line;
 mod dialog;
 pub mod duration;
 mod format;
@@ -11,9 +12,10 @@ mod progress;
 mod streams;
 mod text;
 
+pub use command_line::{CommandLine, shell_word};
 pub use dialog::{Scripted, StandardStreams, Terminal};
 pub use format::{Format, Output};
 pub use plan::{Consent, Plan, Steps, WithoutTerminal};
 pub use progress::Progress;
 pub use streams::{check_written, message, write, write_bytes, write_note};
-pub use text::{count, printable, shell_word, size, table};
+pub use text::{count, printable, size, table};

@@ -26,20 +26,8 @@ pub(crate) fn escape(text: &str, kept: &[char]) -> String {
     escaped
 }
 
-fn is_unsafe(character: char) -> bool {
+pub(crate) fn is_unsafe(character: char) -> bool {
     character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-}
-
-/// One argument of an advised command, in quotes if a shell would split or expand it. It never takes a second line.
-pub fn shell_word(word: &str) -> String {
-    if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=,@".contains(c)) {
-        return word.to_owned();
-    }
-    if word.chars().any(is_unsafe) {
-        // Only in this kind of quotes does a shell turn the escapes back into the characters.
-        return format!("$'{}'", printable(&word.replace('\\', r"\\").replace('\'', r"\'")));
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// A size in decimal units, such as `1.5 MB`.
@@ -84,13 +72,6 @@ mod tests {
     #[test]
     fn a_cell_cannot_add_a_row_or_command_the_terminal() {
         assert_eq!(table([["a\nb\x1b[2J", "c"]]), r"a\nb\u001b[2J   c");
-    }
-
-    #[test]
-    fn an_advised_argument_stays_one_word() {
-        let words = ["/srv/a-b", "", "media old", "it's", "$(id)"];
-        assert_eq!(words.map(shell_word), ["/srv/a-b", "''", "'media old'", r"'it'\''s'", "'$(id)'"]);
-        assert_eq!(shell_word("it's\nDone.\\"), r"$'it\'s\nDone.\\'");
     }
 
     #[test]
