@@ -85,6 +85,12 @@ impl From<&'static str> for CommandLine {
     }
 }
 
+impl AsRef<str> for CommandLine {
+    fn as_ref(&self) -> &str {
+        &self.0
+    }
+}
+
 impl Display for CommandLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
