@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fmt;
 
+use apimachinery::validation::{is_dns1123_label, is_dns1123_subdomain};
 use compose_pod::PROJECT_LABEL;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
@@ -74,10 +75,18 @@ impl Deployer {
         }
     }
 
+    /// `None` unless the marks are valid names. Whoever may write an object can put any text there, which must pass for
+    /// a name neither in advice nor in notifications. The namespace is empty for an object outside of namespaces.
+    fn marked(kind: DeployerKind, namespace: Option<&str>, name: &str) -> Option<Deployer> {
+        let is_valid = is_dns1123_subdomain(name)
+            && namespace.is_none_or(|namespace| namespace.is_empty() || is_dns1123_label(namespace));
+        is_valid.then(|| Deployer::new(kind, namespace, Some(name)))
+    }
+
     /// The deployer whose marks an object bears, even a deleted one. Its `name` is that of the application.
     ///
     /// The metadata does not distinguish a HelmChart's release from another, and has no `status`. Whoever may write the
-    /// object may also forge its marks.
+    /// object may also forge its marks. A mark that is not a valid name is ignored.
     pub fn of(metadata: &ObjectMeta) -> Option<Deployer> {
         // Operators copy the labels of their resource to what they create, and GitOps controllers run Helm.
         operator(metadata)
@@ -232,11 +241,13 @@ fn has_manager(metadata: &ObjectMeta, wanted: &str) -> bool {
 /// Of the built-in kinds, only those in groups without a dot own workloads.
 fn operator(metadata: &ObjectMeta) -> Option<Deployer> {
     let owners = metadata.owner_references.iter().flatten();
-    let custom = owners.filter(|owner| group_of(&owner.api_version).contains('.'));
+    let custom = owners.filter(|owner| {
+        group_of(&owner.api_version).contains('.') && is_dns1123_label(&owner.kind.to_lowercase())
+    });
     let owner = custom.min_by_key(|owner| owner.controller != Some(true))?;
 
     let kind = DeployerKind::Operator { api_version: owner.api_version.clone(), kind: owner.kind.clone() };
-    Some(Deployer::new(kind, metadata.namespace.as_deref(), Some(&owner.name)))
+    Deployer::marked(kind, metadata.namespace.as_deref(), &owner.name)
 }
 
 fn argo(metadata: &ObjectMeta) -> Option<Deployer> {
@@ -244,23 +255,30 @@ fn argo(metadata: &ObjectMeta) -> Option<Deployer> {
     let tracked = annotation(metadata, "argocd.argoproj.io/tracking-id")
         .filter(|id| id.rsplit('/').next() == Some(name_of(metadata)))
         .and_then(|id| id.split(':').next());
-    let instance = match tracked.or(label(metadata, "argocd.argoproj.io/instance")) {
-        Some(instance) => Some(instance),
-        // Most charts set this label too, so it counts only if Argo CD has written the object.
-        None if has_manager(metadata, "argocd-controller") => label(metadata, "app.kubernetes.io/instance"),
-        None => return None,
-    };
+    let marked = tracked
+        .and_then(argo_application)
+        .or_else(|| argo_application(label(metadata, "argocd.argoproj.io/instance")?));
+    if marked.is_some() || !has_manager(metadata, "argocd-controller") {
+        return marked;
+    }
 
-    Some(match instance.and_then(|instance| instance.split_once('_')) {
-        Some((namespace, name)) => Deployer::new(DeployerKind::ArgoCd, Some(namespace), Some(name)),
-        None => Deployer::new(DeployerKind::ArgoCd, None, instance),
-    })
+    // Most charts set this label too, so it counts only if Argo CD has written the object.
+    let named = label(metadata, "app.kubernetes.io/instance").and_then(argo_application);
+    named.or(Some(Deployer::new(DeployerKind::ArgoCd, None, None)))
+}
+
+/// `instance` is NAME, or NAMESPACE_NAME for an Application outside of Argo CD's own namespace.
+fn argo_application(instance: &str) -> Option<Deployer> {
+    match instance.split_once('_') {
+        Some((namespace, name)) => Deployer::marked(DeployerKind::ArgoCd, Some(namespace), name),
+        None => Deployer::marked(DeployerKind::ArgoCd, None, instance),
+    }
 }
 
 fn flux(metadata: &ObjectMeta, kind: DeployerKind, group: &str) -> Option<Deployer> {
     let name = label(metadata, &format!("{group}/name"))?;
     let namespace = label(metadata, &format!("{group}/namespace")).unwrap_or(namespace_of(metadata));
-    Some(Deployer::new(kind, Some(namespace), Some(name)))
+    Deployer::marked(kind, Some(namespace), name)
 }
 
 fn helm(metadata: &ObjectMeta) -> Option<Deployer> {
@@ -268,12 +286,12 @@ fn helm(metadata: &ObjectMeta) -> Option<Deployer> {
     let recorded = label(metadata, "name").filter(|_| label(metadata, "owner") == Some("helm"));
     let name = annotation(metadata, "meta.helm.sh/release-name").or(recorded)?;
     let namespace = annotation(metadata, "meta.helm.sh/release-namespace").unwrap_or(namespace_of(metadata));
-    Some(Deployer::new(DeployerKind::Helm, Some(namespace), Some(name)))
+    Deployer::marked(DeployerKind::Helm, Some(namespace), name)
 }
 
 fn compose(metadata: &ObjectMeta) -> Option<Deployer> {
     let project = label(metadata, PROJECT_LABEL)?;
-    Some(Deployer::new(DeployerKind::Compose, Some(project), Some(project)))
+    Deployer::marked(DeployerKind::Compose, Some(project), project)
 }
 
 fn manifests(metadata: &ObjectMeta) -> Option<Deployer> {

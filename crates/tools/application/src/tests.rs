@@ -103,6 +103,34 @@ fn the_marks_on_an_object_name_its_deployer() {
 }
 
 #[test]
+fn a_mark_that_is_not_a_valid_name_is_ignored() {
+    let owned = |kind: &str, name: &str| {
+        let owner = json!({"apiVersion": "db.example.test/v1", "kind": kind, "name": name, "uid": "1"});
+        json!({"ownerReferences": [owner]})
+    };
+    let mut also_compose = helm("blog;id", "a");
+    also_compose["labels"] = json!({"compose.isopod.io/project": "a"});
+    let mut written_by_argo = argo("blog;id", "web");
+    written_by_argo["managedFields"] = json!([{"manager": "argocd-controller"}]);
+
+    for (metadata, want) in [
+        (helm("blog", "a$(id)"), ""),
+        (helm("--kube-context=x", "a"), ""),
+        (helm("", "a"), ""),
+        (argo("blog;id", "web"), ""),
+        (argo("a b_blog", "web"), ""),
+        (json!({"labels": {"kustomize.toolkit.fluxcd.io/name": "My_Apps"}}), ""),
+        (owned("Cluster", "db;id"), ""),
+        (owned("Cluster;id", "db"), ""),
+        (also_compose, "the Compose project a"),
+        (written_by_argo, "Argo CD"),
+    ] {
+        let object = deployment("a/web", metadata);
+        assert_eq!(texts(Deployer::of_object(&object)).concat(), want, "{object}");
+    }
+}
+
+#[test]
 fn a_workload_without_a_deployer_has_what_leads_to_it_and_what_it_uses() {
     let container = json!({"name": "web", "image": "web:1", "ports": [{"name": "http", "containerPort": 8080}],
         "envFrom": [{"secretRef": {"name": "login"}}], "env": [{"name": "PASSWORD", "value": "sesame"}]});
