@@ -3,6 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use erased::Sort;
 use anyhow::{Context, Result};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -51,7 +52,7 @@ pub fn describe(path: &Path) -> io::Result<Snapshot> {
 
 /// Puts the oldest snapshot first.
 pub fn sort_by_age(snapshots: &mut [Snapshot]) {
-    snapshots.sort_by(|a, b| (a.saved, &a.path).cmp(&(b.saved, &b.path)));
+    snapshots.order_by(|a, b| (a.saved, &a.path).cmp(&(b.saved, &b.path)));
 }
 
 pub fn file_name(path: &Path) -> String {

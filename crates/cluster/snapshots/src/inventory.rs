@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use erased::Sort;
 use anyhow::Result;
 use data_dir::{ScheduledSnapshot, SnapshotRecords};
 use jiff::Timestamp;
@@ -101,7 +102,7 @@ impl Inventory {
 
     fn largest(&self) -> BTreeMap<String, usize> {
         let mut namespaces = Vec::from_iter(self.namespaces.clone());
-        namespaces.sort_by_key(|(_, objects)| Reverse(*objects));
+        namespaces.order_by_key(|(_, objects)| Reverse(*objects));
         namespaces.into_iter().take(MAX_NAMESPACES).collect()
     }
 

@@ -31,7 +31,7 @@ impl Listing {
         // The directory may be a network mount that hangs.
         let path = config.directory();
         let read_directory = move || anyhow::Ok(Location { snapshots: list(&path)?, path });
-        let locations = vec![tokio::task::spawn_blocking(read_directory).await??];
+        let locations = vec![erased::spawn_blocking(read_directory).await??];
 
         let mut listing = Listing { server: config.node_name.clone(), locations, bucket_failure: None };
         match read_bucket(config).await {

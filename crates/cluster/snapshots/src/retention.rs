@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use erased::Sort;
 use anyhow::{Context, Result, ensure};
 use data_dir::{Marker, SnapshotRecords};
 use jiff::Timestamp;
@@ -80,7 +81,7 @@ impl Series {
             time_of(snapshot)
                 .is_some_and(|time| time.as_second() >= earliest && time.max(snapshot.saved) <= latest)
         });
-        snapshots.sort_by_cached_key(time_of);
+        snapshots.order_by_key(time_of);
 
         snapshots.truncate(snapshots.len().saturating_sub(kept));
         snapshots.retain(|snapshot| !self.is_held(&file_name(&snapshot.path)));

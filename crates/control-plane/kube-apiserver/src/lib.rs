@@ -393,8 +393,8 @@ fn spawn_request_tasks(
 ) -> [tokio::task::JoinHandle<()>; 2] {
     let ending = &server.registry.ending;
     [
-        tokio::spawn(server.registry.cache.clone().run(ending.clone())),
-        tokio::spawn(http::connection::serve(listener, tls, server.clone(), ending.clone(), grace)),
+        erased::spawn(server.registry.cache.clone().run(ending.clone())),
+        erased::spawn(http::connection::serve(listener, tls, server.clone(), ending.clone(), grace)),
     ]
 }
 
@@ -409,7 +409,7 @@ impl Prepared {
         let mut ready = bootstrap.ready();
         let starting = {
             let (registry, ending, server) = (registry.clone(), ending.clone(), server.clone());
-            tokio::spawn(async move {
+            erased::spawn(async move {
                 // Wait for the caches to sync before writing: bootstrap reads the existing objects from them.
                 tokio::select! {
                     () = ending.cancelled() => return,

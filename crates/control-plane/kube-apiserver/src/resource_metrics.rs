@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use erased::Sort;
 use apimachinery::object::Encoded;
 use apimachinery::selector::{FieldSelector, LabelSelector};
 use apimachinery::status::Status;
@@ -302,7 +303,7 @@ impl ResourceMetrics {
                 && labels.matches(&o.attributes)
                 && fields.matches(&o.attributes)
         });
-        selected.sort_by(|a, b| (a.namespace(), a.name()).cmp(&(b.namespace(), b.name())));
+        selected.order_by(|a, b| (a.namespace(), a.name()).cmp(&(b.namespace(), b.name())));
         // The node of each object.
         let of_node = |object: &Encoded| -> String {
             if info.resource == "nodes" {

@@ -32,8 +32,8 @@ impl Tasks {
     /// Spawns a task that is dropped on cancellation.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let ending = self.ending.clone();
-        self.tracker.spawn(async move {
+        erased::spawn(self.tracker.track_future(async move {
             ending.run_until_cancelled(work).await;
-        });
+        }));
     }
 }

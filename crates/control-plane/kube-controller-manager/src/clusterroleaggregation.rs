@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use erased::Sort;
 use client::{Informer, run_workers};
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use kube::api::{Patch, PatchParams};
@@ -59,7 +60,7 @@ fn plan(roles: &[ClusterRole]) -> Vec<(&ClusterRole, Vec<PolicyRule>)> {
             .filter(|r| r.metadata.name != role.metadata.name)
             .filter(|r| chosen.iter().any(|s| selectors::matches(s, r.metadata.labels.as_ref())))
             .collect();
-        sources.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
+        sources.order_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
         let mut rules: Vec<PolicyRule> = Vec::new();
         for rule in sources.iter().flat_map(|s| s.rules.iter().flatten()) {
             if !rules.contains(rule) {

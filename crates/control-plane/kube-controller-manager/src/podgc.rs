@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use erased::Sort;
 use apimachinery::object::Encoded;
 use client::{Delta, Informer, WorkQueue, run_workers};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -184,7 +185,7 @@ impl Controller {
                 ((!evicted, pod.metadata.creation_timestamp.map(|t| t.0)), p)
             })
             .collect();
-        aged.sort_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.name().cmp(b.1.name())));
+        aged.order_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.name().cmp(b.1.name())));
         self.delete_all(aged.into_iter().take(surplus).map(|(_, pod)| pod).collect(), Reason::Finished).await
     }
 

@@ -37,9 +37,9 @@ pub fn follow(
     machine::prepare(&config, &assumed)?;
     assumed.record(&config.file);
 
-    tokio::spawn(end.clone().run_until_cancelled_owned(keep_certified(member.clone())));
+    erased::spawn(end.clone().run_until_cancelled_owned(keep_certified(member.clone())));
     let end = end.clone();
-    tokio::spawn(async move {
+    erased::spawn(async move {
         end.run_until_cancelled(machine::changed(move || config.clone(), &assumed)).await;
         end.cancel();
     });

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use erased::Sort;
 use anyhow::{Context as _, Result};
 use client::{Client, Informers, RemoteSource};
 use tokio::sync::watch;
@@ -70,7 +71,7 @@ impl Connection {
     /// Changes the order of preference among the known servers. Their connections and tunnels stay.
     pub fn reorder(&self, servers: &[String]) {
         let mut clients = self.shared.service.clients.write();
-        Arc::make_mut(&mut clients).sort_by_key(|(url, _)| servers.iter().position(|server| server == url));
+        Arc::make_mut(&mut clients).order_by_key(|(url, _)| servers.iter().position(|server| server == url));
     }
 
     /// A client for each server, replaced at every reload.

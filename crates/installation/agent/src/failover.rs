@@ -53,7 +53,7 @@ impl Choice {
         };
         *self.checked.lock() = Some(Instant::now());
         let (choice, clients) = (self.clone(), clients.clone());
-        tokio::spawn(async move {
+        erased::spawn(async move {
             let _checking = checking;
             choice.check(&clients).await;
             tokio::time::sleep(CHECK_INTERVAL).await;

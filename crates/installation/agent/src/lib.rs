@@ -150,10 +150,10 @@ async fn serve(config: &Config, token: Option<&Token>, shutdown: &CancellationTo
             (follower.clone(), data_dir.clone(), first.clone());
         async move { member.follow(&node, &reader, &data_dir, &first, &end, shutdown).await }
     });
-    tokio::spawn(end.clone().run_until_cancelled_owned(warn_of_skew(member.node.kube())));
-    tokio::spawn(end.clone().run_until_cancelled_owned(replaced::watch(member.node.kube(), end.clone())));
+    erased::spawn(end.clone().run_until_cancelled_owned(warn_of_skew(member.node.kube())));
+    erased::spawn(end.clone().run_until_cancelled_owned(replaced::watch(member.node.kube(), end.clone())));
     if let Some(token) = token {
-        tokio::spawn(end.clone().run_until_cancelled_owned(use_later(
+        erased::spawn(end.clone().run_until_cancelled_owned(use_later(
             member.clone(),
             token.clone(),
             end.clone(),
@@ -164,10 +164,10 @@ async fn serve(config: &Config, token: Option<&Token>, shutdown: &CancellationTo
         let (member, token) = (renewing.clone(), token.clone());
         async move { member.keep_certificates(token.as_ref(), shutdown).await }
     });
-    tokio::spawn(heap::release_when_idle(end.clone()));
+    erased::spawn(heap::release_when_idle(end.clone()));
     let logs =
         vec![config.node.data_dir.join("isopod.log"), config.node.data_dir.join("containerd/containerd.log")];
-    tokio::spawn(log_files::rotate_periodically(logs, end.clone()));
+    erased::spawn(log_files::rotate_periodically(logs, end.clone()));
     end.cancelled().await;
     tracing::info!("stopping");
     if shutdown.is_cancelled() {

@@ -48,10 +48,10 @@ impl Relay {
         let listener = TcpListener::from_std(self.listener)?;
         let address = self.address;
 
-        tokio::spawn(async move {
+        erased::spawn(async move {
             loop {
                 match listener.accept().await {
-                    Ok((client, _)) => drop(tokio::spawn(forward(client, address))),
+                    Ok((client, _)) => drop(erased::spawn(forward(client, address))),
                     Err(error) => {
                         tracing::warn!(%error, %address, "failed to accept a connection to the rehearsal's API server");
                         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;

@@ -50,7 +50,7 @@ pub fn shutdown_on_signal() -> Result<CancellationToken> {
     let shutdown = CancellationToken::new();
     let signalled = shutdown.clone();
     // Lives as long as the process does.
-    tokio::spawn(async move {
+    erased::spawn(async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use erased::Sort;
 use anyhow::{Context, Result, bail};
 use data_dir::{ENTRIES, MARKER, SET_ASIDE, USER_DIRECTORIES};
 
@@ -87,7 +88,7 @@ pub fn delete_entries(directory: &Path, own: impl Fn(&str) -> bool) -> Result<Ve
     let mut entries =
         entries.collect::<Result<Vec<_>, _>>().with_context(|| format!("read {}", directory.display()))?;
     // Without the marker, a deletion that was interrupted could not be repeated.
-    entries.sort_by_key(|entry| entry.file_name() == MARKER);
+    entries.order_by_key(|entry| entry.file_name() == MARKER);
     let mut left = Vec::new();
     for entry in entries {
         let name = entry.file_name();

@@ -156,7 +156,7 @@ impl Edge {
         let outcome = runtime.block_on(async {
             let shutdown = process::shutdown_on_signal()?;
             let client = privsep::connect(control, self.component(), &shutdown)?;
-            tokio::spawn(heap::release_when_idle(shutdown.clone()));
+            erased::spawn(heap::release_when_idle(shutdown.clone()));
             match self {
                 Edge::Ingress => {
                     Box::pin(ingress::serve(serde_json::from_str(config)?, client, shutdown)).await

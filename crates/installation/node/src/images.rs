@@ -42,7 +42,7 @@ pub async fn import_one(socket: &Path, archive: &Path) -> Result<Vec<String>> {
             let child = command.spawn().context("run ctr")?;
             // The command holds its end of the pipe, which would stay open.
             drop(command);
-            let copy = tokio::task::spawn_blocking(move || std::io::copy(&mut content, &mut ours));
+            let copy = erased::spawn_blocking(move || std::io::copy(&mut content, &mut ours));
             let output = child.wait_with_output().await?;
             match copy.await? {
                 // The command stopped reading; its own error gives the reason.

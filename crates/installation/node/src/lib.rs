@@ -67,7 +67,7 @@ pub fn report_ready(settings: &Config, mut ready: watch::Receiver<bool>, name: S
         progress::ready();
         return;
     }
-    tokio::spawn(async move {
+    erased::spawn(async move {
         // Fails only when the kubelet's configuration is dropped, which means that the process is exiting.
         if ready.wait_for(|ready| *ready).await.is_ok() {
             progress::step(format!("node {name} is Ready"));
@@ -257,7 +257,7 @@ pub fn start(
     } else if flannel::is_set_up(&config) {
         disabled::keep_removed(components, "flannel", move || {
             let config = config.clone();
-            async move { tokio::task::spawn_blocking(move || flannel::cleanup(&config)).await? }
+            async move { erased::spawn_blocking(move || flannel::cleanup(&config)).await? }
         });
     }
 

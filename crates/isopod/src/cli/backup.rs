@@ -78,7 +78,7 @@ pub async fn run_here(installation: &Installation, command: Command) -> Result<(
     {
         let config = remote::server_for_listing(installation)?.backups()?;
         let options = options.clone();
-        return tokio::task::spawn_blocking(move || backup::list(&config, None, &options)).await?;
+        return erased::spawn_blocking(move || backup::list(&config, None, &options)).await?;
     }
 
     if matches!(command, Command::Create(_)) {
@@ -118,7 +118,7 @@ pub async fn run_here(installation: &Installation, command: Command) -> Result<(
         }
         Command::Restore(options) => backup::restore::run(&config, &server, &options),
     };
-    tokio::task::spawn_blocking(work).await?
+    erased::spawn_blocking(work).await?
 }
 
 /// Carries out a move that the user has approved.
@@ -126,19 +126,19 @@ pub async fn move_here(installation: &Installation, options: MoveOptions) -> Res
     let server = ThisServer::find(installation)?;
     check_live(&server.paths.data_dir)?;
     let config = server.parts.backups()?;
-    tokio::task::spawn_blocking(move || backup::move_volumes(&config, &server.connect()?, &options)).await?
+    erased::spawn_blocking(move || backup::move_volumes(&config, &server.connect()?, &options)).await?
 }
 
 pub async fn complete_interrupted(installation: &Installation) -> Result<()> {
     let server = ThisServer::find(installation)?;
     check_live(&server.paths.data_dir)?;
     let config = server.parts.backups()?;
-    tokio::task::spawn_blocking(move || backup::interrupted::complete(&config, &server.connect()?)).await?
+    erased::spawn_blocking(move || backup::interrupted::complete(&config, &server.connect()?)).await?
 }
 
 /// The lines of `isopod status`.
 pub async fn summary(config: kube::Config) -> Result<Vec<String>> {
-    Ok(match tokio::task::spawn_blocking(|| backup::status::describe(&Connection::new(config)?)).await? {
+    Ok(match erased::spawn_blocking(|| backup::status::describe(&Connection::new(config)?)).await? {
         Ok(lines) => lines,
         // A worker's identity may not read them.
         Err(error)

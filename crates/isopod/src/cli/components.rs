@@ -57,7 +57,7 @@ pub enum Component {
 /// Runs a component until it gets a termination signal. `flag_values` are those of its command line.
 pub async fn run(component: Component, flag_values: FlagValues) -> Result<()> {
     let shutdown = shutdown_on_signal()?;
-    tokio::spawn(heap::release_when_idle(shutdown.clone()));
+    erased::spawn(heap::release_when_idle(shutdown.clone()));
     match component {
         Component::KubeApiserver(flags) => Box::pin(apiserver::run(&flags, flag_values, shutdown)).await,
         Component::Etcd { tool: Some(tool), .. } => etcd::tools::run(tool).await,

@@ -1,5 +1,6 @@
 //! Generates docs/reference/flags.md from the definition of the command line.
 
+use erased::Sort;
 use clap::{Arg, Command};
 
 const HEAD: &str = "# Commands and flags
@@ -72,7 +73,7 @@ fn row(flag: &Arg) -> Row {
 fn list_commands(page: &mut String, path: &str, parent: &Command) {
     let mut commands: Vec<&Command> =
         parent.get_subcommands().filter(|command| !command.is_hide_set()).collect();
-    commands.sort_by_key(|command| command.get_name().to_owned());
+    commands.order_by_key(|command| command.get_name().to_owned());
 
     for command in commands {
         let path = format!("{path} {}", command.get_name());

@@ -69,7 +69,7 @@ pub async fn connect(
         purposes.push(Purpose::Server);
     }
     if !purposes.is_empty() {
-        tokio::spawn(certificates.keep(client.kube(), purposes, shutdown.clone()));
+        erased::spawn(certificates.keep(client.kube(), purposes, shutdown.clone()));
     }
     Ok(client)
 }

@@ -327,7 +327,7 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Op
     if node.cluster.load_balancer_pool.is_empty() && !plan.load_balancer_pool.is_empty() {
         server.args(["--load-balancer-pool", &plan.load_balancer_pool.join(",")]);
     }
-    let server = tokio::task::spawn_blocking(move || run(server));
+    let server = erased::spawn_blocking(move || run(server));
     // With an existing token, agents can start concurrently: they retry until the server responds.
     let token = node_token::file(&plan.data_of(1));
     while !token.exists() && !server.is_finished() {
@@ -587,7 +587,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: crate::cli::down::Opt
         let Ok(machine) = machine(plan, number) else { continue };
         let mut command = machine.command(&program)?;
         command.args(["down", "--yes"]).args(plan.place(number)).args(options.force.then_some("--force"));
-        ending.push((number, tokio::task::spawn_blocking(move || run(command))));
+        ending.push((number, erased::spawn_blocking(move || run(command))));
     }
     let mut failure = None;
     for (number, end) in ending {

@@ -18,7 +18,7 @@ pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
     let kube = installation.client().await?;
     let config = installation.kube_config().await?;
     let refill = async move |refills: Vec<Refill>| {
-        tokio::task::spawn_blocking(move || refill_claims(&Connection::new(config)?, &refills)).await?
+        erased::spawn_blocking(move || refill_claims(&Connection::new(config)?, &refills)).await?
     };
     flags.arguments.run(kube, &installation.name_for_plan(), refill).await
 }

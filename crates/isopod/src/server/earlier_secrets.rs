@@ -38,7 +38,7 @@ impl Keeper {
 
         let migrated = Arc::new(Notify::new());
         let stop = CancellationToken::new();
-        let task = tokio::spawn(run(secrets.clone(), api.clone(), migrated.clone(), stop.clone()));
+        let task = erased::spawn(run(secrets.clone(), api.clone(), migrated.clone(), stop.clone()));
         Keeper { secrets, migrated, stop, task: AbortOnDropHandle::new(task) }
     }
 

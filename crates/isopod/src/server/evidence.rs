@@ -24,7 +24,7 @@ pub fn serve(handle: &Handle, shutdown: CancellationToken) {
 
     // The client refers to the API server, which would never be dropped if its route owned the client.
     let weak = Arc::downgrade(&admin);
-    tokio::spawn(async move {
+    erased::spawn(async move {
         shutdown.cancelled().await;
         drop(admin);
     });

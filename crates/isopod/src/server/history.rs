@@ -69,7 +69,7 @@ impl Recording {
         let copying = history.clone();
         api.add_reader(history::COPY_PATH, Box::new(move |asked| blocks(copying.clone(), asked).boxed()));
         let stop = CancellationToken::new();
-        Recording(Some((history.clone(), tokio::spawn(history.run(stop.clone())), stop.drop_guard())))
+        Recording(Some((history.clone(), erased::spawn(history.run(stop.clone())), stop.drop_guard())))
     }
 
     /// Copies the history of each other server among the endpoints of the Service `kubernetes`.
@@ -90,7 +90,7 @@ impl Recording {
                         following.entry(address).or_insert_with(|| {
                             let url = settings::url(address, port);
                             let server = Server { url, pki_dir: pki_dir.clone(), client: Mutex::default() };
-                            AbortOnDropHandle::new(tokio::spawn(history.clone().follow(Arc::new(server))))
+                            AbortOnDropHandle::new(erased::spawn(history.clone().follow(Arc::new(server))))
                         });
                     }
                     match shutdown.run_until_cancelled(changes.changed()).await {

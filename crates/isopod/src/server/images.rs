@@ -30,7 +30,7 @@ pub fn serve(handle: &Handle, store: Arc<dyn storage::Store>, shutdown: Cancella
     };
     handle.add_reader(CATALOG_PATH, Box::new(answer));
 
-    tokio::spawn(async move {
+    erased::spawn(async move {
         shutdown.cancelled().await;
         catalog.close();
     });

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use erased::Sort;
 use anyhow::{Context, Result, bail};
 use api::value::Read as _;
 use backoff::Backoff;
@@ -325,7 +326,7 @@ fn read(directory: &Path) -> Result<Wanted> {
         "HelmChart" => 3,
         _ => 2,
     };
-    wanted.objects.sort_by_key(|(object, _)| rank(object));
+    wanted.objects.order_by_key(|(object, _)| rank(object));
     Ok(wanted)
 }
 

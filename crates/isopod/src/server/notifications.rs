@@ -35,7 +35,7 @@ pub fn watch_start(
     config.delay = config.delay.max(START_DELAY_MIN);
 
     let reporting = notify::report_slow_start(config, move || ready.is_cancelled());
-    Some(AbortOnDropHandle::new(tokio::spawn(reporting)))
+    Some(AbortOnDropHandle::new(erased::spawn(reporting)))
 }
 
 /// `config` is `None` if notifications are off.

@@ -25,7 +25,7 @@ pub fn serve(handle: &Handle, local: Local, shutdown: CancellationToken) {
     // The API server would never be dropped if its route owned a client of it.
     let owned = Arc::new(local);
     let local = Arc::downgrade(&owned);
-    tokio::spawn(shutdown.cancelled_owned().map(move |()| drop(owned)));
+    erased::spawn(shutdown.cancelled_owned().map(move |()| drop(owned)));
 
     let answer = move |asked: Asked| {
         let local = local.upgrade();

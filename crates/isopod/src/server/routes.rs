@@ -32,7 +32,7 @@ pub fn serve_admin_commands(handle: &Handle, config: admin_api::Config) {
     // The API server would never be dropped if its route owned the handle.
     let owned = Arc::new(handle.clone());
     let server = Arc::downgrade(&owned);
-    tokio::spawn(config.shutdown.clone().cancelled_owned().map(move |()| drop(owned)));
+    erased::spawn(config.shutdown.clone().cancelled_owned().map(move |()| drop(owned)));
 
     let service = Arc::new(admin_api::Service::new(config));
     let answer = move |StreamingRequest { path, user, request }| {

@@ -223,7 +223,7 @@ impl Server<'_> {
 
         super::evidence::serve(&handle, shutdown.clone());
         super::images::serve(&handle, self.opened.store.clone(), shutdown.clone());
-        let task = tokio::spawn(prepared.run(shutdown.clone()));
+        let task = erased::spawn(prepared.run(shutdown.clone()));
         Ok(ApiServer { handle, task, shutdown, history, earlier_secrets, manages_encryption })
     }
 
@@ -288,7 +288,7 @@ impl Server<'_> {
         let own_node = config.has_node.then(|| (config.name.clone(), config.api.node_ips.clone()));
         super::node_objects::NodeObjects::new(&config.node, own_node)?.start(&mut components, admin.clone());
         if !config.has_node {
-            tokio::spawn(async move {
+            erased::spawn(async move {
                 if token_written.wait_for(|written| *written).await.is_ok() {
                     progress::ready();
                 }
@@ -438,11 +438,11 @@ impl Server<'_> {
 
     /// Returns free memory to the system and rotates the logs, for as long as the API server runs.
     fn start_housekeeping(&self, api: &ApiServer) {
-        tokio::spawn(heap::release_when_idle(api.shutdown.clone()));
-        tokio::spawn(heap::release_freed(api.handle.freed(), api.shutdown.clone()));
+        erased::spawn(heap::release_when_idle(api.shutdown.clone()));
+        erased::spawn(heap::release_freed(api.handle.freed(), api.shutdown.clone()));
 
         let logs = vec![self.config.log_file.clone(), self.config.data_dir.join("containerd/containerd.log")];
-        tokio::spawn(log_files::rotate_periodically(logs, api.shutdown.clone()));
+        erased::spawn(log_files::rotate_periodically(logs, api.shutdown.clone()));
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
+use erased::Sort;
 use anyhow::Context;
 use cni::BRIDGE;
 use ipnet::IpNet;
@@ -68,7 +69,7 @@ pub fn find_external(
                 .iter()
                 .filter(|r| r.dst.prefix_len() == 0 && Family::of(r.dst.addr()) == family && r.device != 0)
                 .collect();
-            defaults.sort_by_key(|r| r.metric);
+            defaults.order_by_key(|r| r.metric);
             let by_route = defaults.first().map(|r| r.device);
             let any = || links.iter().find(|l| l.up && !is_ours(l) && first_of(l.index).is_some());
             let index = by_route.or_else(by_node).or_else(|| any().map(|l| l.index));

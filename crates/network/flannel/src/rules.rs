@@ -183,5 +183,5 @@ impl Rules {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    erased::spawn_blocking(work).await.map_err(io::Error::other)?
 }

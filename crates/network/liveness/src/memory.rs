@@ -34,7 +34,7 @@ pub async fn keep_proven(file: &Path, mut proven: watch::Receiver<ProvenNodes>) 
     while proven.changed().await.is_ok() {
         let text = serde_json::json!(*proven.borrow_and_update()).to_string();
         let path = file.to_owned();
-        let written = tokio::task::spawn_blocking(move || atomic_file::write(&path, text, 0o600)).await;
+        let written = erased::spawn_blocking(move || atomic_file::write(&path, text, 0o600)).await;
 
         if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
             tracing::warn!(file = %file.display(), %error, "failed to record the answering nodes for the next boot");

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use erased::Sort;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use liveness::OwnFault;
@@ -171,7 +172,7 @@ pub fn plan(
     mut addresses_taken: BTreeSet<IpAddr>,
 ) -> BTreeMap<String, Outcome> {
     let mut wanted: Vec<&Service> = services.iter().filter(|s| is_wanted(s)).collect();
-    wanted.sort_by_cached_key(|s| {
+    wanted.order_by_key(|s| {
         let created = s.metadata.creation_timestamp.as_ref().map(|t| t.0);
         (addresses_now(s).is_empty(), created, key(s))
     });
@@ -244,7 +245,7 @@ pub fn announcers<'a>(
     let with_endpoints = nodes_with_endpoints(slices);
     let mut eligible: Vec<&Serving> =
         nodes.iter().filter(|node| !local || with_endpoints.contains(node.name.as_str())).collect();
-    eligible.sort_by_cached_key(|&node| Reverse((rank(&node.name, address), &node.name)));
+    eligible.order_by_key(|&node| Reverse((rank(&node.name, address), &node.name)));
     eligible
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use erased::Sort;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use liveness::Failover;
@@ -44,7 +45,7 @@ impl Survey<'_> {
         }
         let is_silent = |node: &str| liveness::is_avoided(self.silent, node, address);
         candidates.retain(|node| !is_silent(&node.name));
-        candidates.sort_by_key(|node| node.is_cordoned);
+        candidates.order_by_key(|node| node.is_cordoned);
 
         let own = candidates.iter().find(|node| node.name == self.node_name);
         let with_endpoints = nodes_with_endpoints(slices);

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
+use erased::Sort;
+
 pub struct File {
     /// `NAMESPACE.FAMILY.` and more. A family is the workloads whose names begin with the same word, such as the Jobs
     /// that one program keeps creating.
@@ -21,7 +23,7 @@ type Families<'a> = BTreeMap<&'a str, Group<Vec<&'a File>>>;
 
 /// Takes the oldest file of the largest family in the largest namespace, until the rest fits into `limit`.
 pub fn excess(files: &mut [File], limit: u64) -> Vec<&str> {
-    files.sort_by_key(|file| std::cmp::Reverse(file.modified));
+    files.order_by_key(|file| std::cmp::Reverse(file.modified));
 
     let mut total = 0;
     let mut namespaces: BTreeMap<&str, Group<Families<'_>>> = BTreeMap::new();

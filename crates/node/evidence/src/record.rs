@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use erased::Sort;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -89,7 +90,7 @@ pub struct Evidence {
 impl Evidence {
     /// Sorts the records, and makes one point of those with the same time.
     pub(crate) fn arrange(&mut self, combine: fn(&mut Point, Point)) {
-        self.failures.sort_by_key(|failure| std::cmp::Reverse(failure.finished));
+        self.failures.order_by_key(|failure| std::cmp::Reverse(failure.finished));
         self.failures.truncate(FAILURES_MAX);
 
         let mut points = BTreeMap::new();

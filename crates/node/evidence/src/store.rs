@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 
+use erased::Sort;
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -80,7 +81,7 @@ impl Store {
 
         let mut after = before.clone();
         after.push(failure);
-        after.sort_by_key(|failure| failure.finished);
+        after.order_by_key(|failure| failure.finished);
         while after.len() > FAILURES_PER_WORKLOAD {
             after.remove(most_dispensable(&after));
         }

@@ -284,38 +284,37 @@ async fn run_with(
         ("DRAPlugin", dra_drivers.clone() as Arc<dyn Handler>),
     ]);
 
-    let spawn = |task: futures::future::BoxFuture<'static, ()>| drop(tasks.spawn(task));
     let shutdown = || tasks.shutdown.clone();
     // First, so that a node whose server cannot start does not become Ready.
     server::start(&api)?;
-    spawn(Box::pin(node::run(status)));
+    tasks.spawn(node::run(status));
     if let Some(address) = config.healthz {
         own_health(&tasks, address, config.heartbeat.clone()).await;
     }
-    spawn(Box::pin(plugins::run(paths, handlers, shutdown())));
+    tasks.spawn(plugins::run(paths, handlers, shutdown()));
     if let Some(layers) = layers {
-        spawn(Box::pin(layers.keep_synced(shutdown())));
+        tasks.spawn(layers.keep_synced(shutdown()));
     }
     csi::staging::release_all(&csi);
-    spawn(Box::pin(csi::limits::run(csi)));
-    spawn(Box::pin(devices::registration::run(device_plugins)));
-    spawn(Box::pin(pod_resources::run(config.root_dir.clone(), resources.clone(), shutdown())));
+    tasks.spawn(csi::limits::run(csi));
+    tasks.spawn(devices::registration::run(device_plugins));
+    tasks.spawn(pod_resources::run(config.root_dir.clone(), resources.clone(), shutdown()));
     if config.feature_gates.is_on("PodsAPI") {
-        spawn(Box::pin(pods_api::run(config.root_dir.clone(), pods.clone(), resources.clone(), shutdown())));
+        tasks.spawn(pods_api::run(config.root_dir.clone(), pods.clone(), resources.clone(), shutdown()));
     }
     let (all_pods, own_cri, stop) = (pods.clone(), cri.clone(), shutdown());
-    spawn(Box::pin(async move { alignment::run(&resources.alignment, &all_pods, &own_cri, &stop).await }));
+    tasks.spawn(async move { alignment::run(&resources.alignment, &all_pods, &own_cri, &stop).await });
     // Drivers register again and republish their slices.
-    spawn(Box::pin(async move { dra::registration::delete_slices(&dra_drivers, None).await }));
+    tasks.spawn(async move { dra::registration::delete_slices(&dra_drivers, None).await });
     if let Some(limits) = memory_limits.clone() {
-        spawn(Box::pin(limits.run(shutdown())));
+        tasks.spawn(limits.run(shutdown()));
     }
-    spawn(Box::pin(runtime_events(cri, pods, node, memory_limits, shutdown())));
-    spawn(Box::pin(pod::sources::run(workers.clone())));
-    spawn(Box::pin(node::eviction::run(reclaim.clone())));
-    spawn(Box::pin(node::eviction::trash::run(reclaim.clone())));
-    spawn(Box::pin(node::gc::run(reclaim)));
-    spawn(Box::pin(node::shutdown::run(workers)));
+    tasks.spawn(runtime_events(cri, pods, node, memory_limits, shutdown()));
+    tasks.spawn(pod::sources::run(workers.clone()));
+    tasks.spawn(node::eviction::run(reclaim.clone()));
+    tasks.spawn(node::eviction::trash::run(reclaim.clone()));
+    tasks.spawn(node::gc::run(reclaim));
+    tasks.spawn(node::shutdown::run(workers));
     tasks.shutdown.cancelled().await;
     if tokio::time::timeout(Duration::from_secs(5), tasks.ended()).await.is_err() {
         tracing::warn!("timed out waiting for the kubelet's tasks to stop; shutting down anyway");

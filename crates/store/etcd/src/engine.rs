@@ -79,7 +79,7 @@ impl Shared {
             return read(&self.files);
         }
         let shared = self.clone();
-        tokio::task::spawn_blocking(move || read(&shared.files))
+        erased::spawn_blocking(move || read(&shared.files))
             .await
             .map_err(|e| Error::Unavailable(format!("read values: {e}")))?
     }
@@ -499,7 +499,7 @@ impl Engine {
             return Err(Error::FutureRevision { requested: revision, current: snapshot.header.revision });
         }
         let revision = if revision == 0 { snapshot.header.revision } else { revision };
-        tokio::task::spawn_blocking(move || snapshot.hash_kv(revision))
+        erased::spawn_blocking(move || snapshot.hash_kv(revision))
             .await
             .map_err(|e| Error::Unavailable(format!("hash: {e}")))?
     }
@@ -507,7 +507,7 @@ impl Engine {
     /// A hash of the whole state.
     pub async fn hash(&self) -> Result<u32, Error> {
         let mut snapshot = self.snapshot();
-        tokio::task::spawn_blocking(move || snapshot.hash())
+        erased::spawn_blocking(move || snapshot.hash())
             .await
             .map_err(|e| Error::Unavailable(format!("hash: {e}")))?
     }
@@ -522,7 +522,7 @@ impl Engine {
         }
         let shared = self.shared.clone();
         let refusing = move || shared.files.disk_health.refusing(&*shared.disk);
-        tokio::task::spawn_blocking(refusing).await.ok().flatten()
+        erased::spawn_blocking(refusing).await.ok().flatten()
     }
 
     /// The fatal error that blocks all writes until a restart, if any.

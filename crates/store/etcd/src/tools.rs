@@ -185,12 +185,12 @@ pub async fn run(tool: Tool) -> Result<()> {
     match tool {
         Tool::Snapshot { command: SnapshotTool::Save { target, path } } => save(&target, &path).await,
         Tool::Snapshot { command: SnapshotTool::Status { path, write_out } } => {
-            let status = tokio::task::spawn_blocking(move || backup::status(&path)).await??;
+            let status = erased::spawn_blocking(move || backup::status(&path)).await??;
             println!("{}", described(&status, write_out));
             Ok(())
         }
         Tool::Snapshot { command: SnapshotTool::Restore(restore) } => {
-            tokio::task::spawn_blocking(move || restored(&restore)).await?
+            erased::spawn_blocking(move || restored(&restore)).await?
         }
         Tool::Defrag { target } => {
             for (endpoint, client) in target.clients().await? {
@@ -249,7 +249,7 @@ async fn save(target: &Target, path: &Path) -> Result<()> {
     }
 
     let saved = file.temporary_path().to_owned();
-    let status = tokio::task::spawn_blocking(move || backup::status(&saved)).await?;
+    let status = erased::spawn_blocking(move || backup::status(&saved)).await?;
     let status = status.context("the received snapshot is incomplete")?;
     file.commit().with_context(|| format!("write {}", path.display()))?;
     println!("Snapshot saved at {} (revision {})", path.display(), status.revision);

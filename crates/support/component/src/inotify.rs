@@ -81,7 +81,7 @@ impl Reader {
         // SAFETY: `Source` owns one descriptor, and nothing replaces or closes it while `AsyncFd` has it.
         let source = unsafe { AsyncFd::register(Source(inotify))? };
         let instance = Arc::new(Instance { source, watches: Mutex::default() });
-        let task = AbortOnDropHandle::new(tokio::spawn(instance.clone().read()));
+        let task = AbortOnDropHandle::new(erased::spawn(instance.clone().read()));
 
         let reader = Arc::new(Reader { runtime, instance, _task: task });
         readers.push(Arc::downgrade(&reader));

@@ -68,7 +68,7 @@ impl Supervisor {
                 let (started, run) = (Instant::now(), shutdown.child_token());
                 let ended = run.clone().drop_guard();
                 // A task of its own, so that a panic is an error here and not the end of the supervisor.
-                let task = AbortOnDropHandle::new(tokio::spawn(start(run)));
+                let task = AbortOnDropHandle::new(erased::spawn(start(run)));
                 let outcome = task.await;
                 drop(ended);
                 match outcome {

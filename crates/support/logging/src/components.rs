@@ -60,6 +60,7 @@ pub const COMPONENTS: Table = &[
             "compose_pod",
             "console",
             "data_dir",
+            "erased",
             "evidence",
             "health",
             "host",

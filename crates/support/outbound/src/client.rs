@@ -176,7 +176,7 @@ async fn start_http(
     duplicate: Option<Arc<Socket>>,
 ) -> Result<SendRequest<Boxed>, Error> {
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(async move {
+    erased::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "an outbound connection failed");
         }

@@ -88,7 +88,7 @@ impl Pool {
         state.entries.push((Instant::now() + IDLE_TIMEOUT, connection));
 
         if !std::mem::replace(&mut state.has_expiry_task, true) {
-            tokio::spawn(expire(Arc::downgrade(&self.0)));
+            erased::spawn(expire(Arc::downgrade(&self.0)));
         }
     }
 

@@ -94,8 +94,8 @@ pub fn connect(
 ) -> io::Result<Client> {
     let link = LINK.get_or_init(Link::default);
     // Lives as long as the process does.
-    tokio::spawn(link.run(UnixListener::from_std(control)?, shutdown.clone()));
-    tokio::spawn(silence::expire(silence::VERDICT.clone()));
+    erased::spawn(link.run(UnixListener::from_std(control)?, shutdown.clone()));
+    erased::spawn(silence::expire(silence::VERDICT.clone()));
 
     let refuse = tower::service_fn(|_: http::Request<kube::client::Body>| async {
         Err::<http::Response<kube::client::Body>, _>(io::Error::other(
@@ -208,7 +208,7 @@ impl Link {
                     let stream = UnixStream::from_std(descriptor?.into())?;
                     let is_serving = || LINK.get().is_some_and(|link| link.0.lock().serving);
                     // Ends with this parent.
-                    tokio::spawn(roll_call::answer_checks(stream, is_serving));
+                    erased::spawn(roll_call::answer_checks(stream, is_serving));
                 }
                 ToChild::LogFilter(filter) => logging::set(filter.parse().map_err(io::Error::other)?),
                 ToChild::SilentNodes(names) => drop(silence::VERDICT.send_replace(Arc::new(names))),

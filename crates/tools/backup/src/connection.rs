@@ -96,7 +96,7 @@ impl Connection {
             let (ours, relayed) = UnixStream::pair()?;
             relayed.set_nonblocking(true)?;
             let mut relayed = tokio::net::UnixStream::from_std(relayed)?;
-            tokio::spawn(async move {
+            erased::spawn(async move {
                 tokio::io::copy_bidirectional_with_sizes(
                     &mut remote,
                     &mut relayed,

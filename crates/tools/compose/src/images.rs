@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
 use api::value::Read;
+use erased::Sort;
 use serde_json::{Value, json};
 
 use crate::engine::Engine;
@@ -76,7 +77,7 @@ fn depth(project: &Project, service: &Service, limit: usize) -> usize {
 pub fn in_build_order<'a>(project: &'a Project, chosen: &Services) -> Vec<(&'a String, &'a Service)> {
     let count = project.services.len();
     let mut services: Vec<_> = project.services.iter().filter(|(name, _)| chosen.contains(*name)).collect();
-    services.sort_by_cached_key(|(_, service)| (service.build.is_none(), depth(project, service, count)));
+    services.order_by_key(|(_, service)| (service.build.is_none(), depth(project, service, count)));
     services
 }
 

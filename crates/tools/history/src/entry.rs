@@ -1,5 +1,6 @@
 //! What the history answers.
 
+use erased::Sort;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -98,7 +99,7 @@ impl Entry {
         }
         let mut shown: Vec<&FieldChange> = self.changes.iter().collect();
         // Tools and controllers change annotations beside what their user meant.
-        shown.sort_by_key(|change| change.path.starts_with("metadata."));
+        shown.order_by_key(|change| change.path.starts_with("metadata."));
         // Several containers may have got the same image.
         shown.dedup_by(|one, other| {
             one.is_of_image() && (&one.before, &one.after) == (&other.before, &other.after)

@@ -89,7 +89,7 @@ impl History {
         work: impl FnOnce(&Shared) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let shared = self.0.clone();
-        tokio::task::spawn_blocking(move || work(&shared)).await?
+        erased::spawn_blocking(move || work(&shared)).await?
     }
 
     /// Writes what is recorded and deletes what is old or encrypted, until `shutdown`; then it writes the rest.
@@ -218,7 +218,7 @@ impl History {
         let abandoned = CancellationToken::new();
         let _waiting = abandoned.clone().drop_guard();
         let shared = self.0.clone();
-        let searching = tokio::task::spawn_blocking(move || {
+        let searching = erased::spawn_blocking(move || {
             let _permit = permit;
             shared.flush();
             let failing = |since| format!("this server cannot record writes since {}", timestamp(since));

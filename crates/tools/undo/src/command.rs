@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use client::JsonApi;
+use erased::Sort;
 use jiff::Timestamp;
 use serde_json::Value;
 use terminal::{Consent, WithoutTerminal, note, print_line, printable};
@@ -197,7 +198,7 @@ impl Arguments {
         let mut objects = restarted;
         objects.extend(plan.objects.iter().chain(plan.reverts.iter().map(|revert| &revert.live)).cloned());
         objects.extend(plan.application.iter().flatten().cloned());
-        objects.sort_by_key(Id::of);
+        objects.order_by_key(Id::of);
         objects.dedup_by_key(|object| Id::of(object));
         if plan.deployer.is_some() {
             watch_reverts(api, &plan).await?;

@@ -2,6 +2,7 @@
 
 use application::{Application, Deployer, DeployerKind, FindError, ObjectRef, Objects};
 use client::{ApiError, JsonApi};
+use erased::Sort;
 use history::{Category, Entry, Query};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
@@ -206,7 +207,7 @@ async fn last_deleted_workload(
         for kind in WORKLOAD_KINDS {
             entries.extend(deletions(records, kind, namespace, "").await?.into_iter().filter(is_meant));
         }
-        entries.sort_by_key(|entry| (entry.time, entry.revision));
+        entries.order_by_key(|entry| (entry.time, entry.revision));
         if let Some(last) = timeline::last_deletion(&entries) {
             return Ok(Some(last.clone()));
         }

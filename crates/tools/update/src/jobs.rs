@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use erased::Sort;
 use anyhow::{Context, Result, bail, ensure};
 use application::compose::FAILED_IMAGES;
 use application::{Application, ObjectRef, Workload};
@@ -38,7 +39,7 @@ pub fn stages(application: &Application, journal: &Journal) -> Vec<Journal> {
     // A Job has more prerequisites than any of those has.
     let mut jobs =
         Vec::from_iter(application.workloads.iter().filter(|job| runs_once(job)).filter(is_changed));
-    jobs.sort_by_cached_key(|job| prerequisites(application, job).len());
+    jobs.order_by_key(|job| prerequisites(application, job).len());
 
     let mut stages = Vec::new();
     for job in jobs {

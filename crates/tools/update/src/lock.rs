@@ -55,7 +55,7 @@ impl Lock {
             lost.cancelled_owned()
         });
         // Its log lines do not belong in a command's output.
-        let elector = tokio::spawn(election.with_subscriber(NoSubscriber::default()));
+        let elector = erased::spawn(election.with_subscriber(NoSubscriber::default()));
 
         let giving_up = release.drop_guard();
         let began = tokio::time::Instant::now();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use erased::Sort;
 use anyhow::Result;
 use application::compose::{FAILED_IMAGES, FAILED_IMAGES_PREFIX};
 use application::{Application, ContainerImage, Listing, ObjectRef, Objects, Workload};
@@ -90,7 +91,7 @@ impl Survey {
         };
 
         let mut pods = Vec::from_iter(self.objects.pods.iter().filter(is_own));
-        pods.sort_by_key(|pod| pod.metadata.creation_timestamp.clone());
+        pods.order_by_key(|pod| pod.metadata.creation_timestamp.clone());
         pods
     }
 

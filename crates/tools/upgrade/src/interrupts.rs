@@ -17,7 +17,7 @@ pub fn listen() -> Result<(CancellationToken, AbortOnDropHandle<()>)> {
     let token = CancellationToken::new();
     let interrupted = token.clone();
 
-    let listening = tokio::spawn(async move {
+    let listening = erased::spawn(async move {
         let mut is_repeated = false;
         loop {
             tokio::select! {

@@ -50,7 +50,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 pub async fn run(config: &Config, arguments: &Arguments) -> Result<()> {
     ensure!((TIMEOUT_MIN..=TIMEOUT_MAX).contains(&arguments.timeout), "--timeout must be between 30s and 1h");
     let files = arguments.files.clone();
-    let packages = tokio::task::spawn_blocking(move || package::open_all(&files)).await??;
+    let packages = erased::spawn_blocking(move || package::open_all(&files)).await??;
 
     let session = Session::begin(config, arguments.timeout).await?;
     let (interrupt, _listening) = interrupts::listen()?;

@@ -59,7 +59,7 @@ impl Lock {
         };
 
         let lost = CancellationToken::new();
-        let renewing = tokio::spawn(renew(api.clone(), lease.clone(), lost.clone()));
+        let renewing = erased::spawn(renew(api.clone(), lease.clone(), lost.clone()));
         Ok(Lock { api: api.clone(), lease, lost, _renewing: AbortOnDropHandle::new(renewing) })
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::time::Duration;
 
+use erased::Sort;
 use membership::members::Server;
 use serde::Serialize;
 use terminal::{WithoutTerminal, count};
@@ -197,7 +198,7 @@ fn numbers(version: &str) -> [u32; 3] {
 
 /// An agent is never newer than the servers. So it follows them to a later release, and precedes them to an earlier one.
 fn sort(machines: &mut [Machine]) {
-    machines.sort_by_cached_key(|machine| {
+    machines.order_by_key(|machine| {
         let goes_back = |change: &Change| numbers(&change.to.version) < numbers(&change.from.version);
         let is_first = !machine.is_server() && machine.work().is_some_and(goes_back);
         (!is_first, machine.role, machine.name.clone())

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use erased::Sort;
 use anyhow::{Context, Result, anyhow, ensure};
 use terminal::{note, print_line};
 use tokio::time::{Instant, sleep};
@@ -264,7 +265,7 @@ impl<'a> Rollout<'a> {
         let is_down = |name: &str| members.iter().any(|member| member.name == name && !member.answers);
 
         let mut trials = Vec::from_iter(self.trials.iter().rev());
-        trials.sort_by_key(|trial| !is_down(trial.remote.name()));
+        trials.order_by_key(|trial| !is_down(trial.remote.name()));
         trials
     }
 }

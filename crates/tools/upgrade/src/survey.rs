@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use erased::Sort;
 use futures::StreamExt;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Node;
@@ -205,7 +206,7 @@ async fn end_earlier_trials(
 ) {
     let machines = candidates.iter_mut().map(|candidate| &mut candidate.machine);
     let mut machines = Vec::from_iter(machines.filter(|machine| names.contains(&machine.name)));
-    machines.sort_by_key(|machine| std::cmp::Reverse((machine.role, machine.name.clone())));
+    machines.order_by_key(|machine| std::cmp::Reverse((machine.role, machine.name.clone())));
 
     for machine in machines {
         if is_dry_run {

@@ -3,6 +3,7 @@
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeSet, HashMap};
 
+use erased::Sort;
 use application::Listing;
 use client::Resource;
 use jiff::{SignedDuration, Timestamp};
@@ -301,7 +302,7 @@ impl Facts {
         let all = self.list(EVENT, namespace)?;
         let mut events: Vec<&Value> = range(all, namespace, Some(object.uid())).iter().collect();
         let version = |event: &Value| event.text("metadata.resourceVersion").parse::<u64>().ok();
-        events.sort_by_cached_key(|event| std::cmp::Reverse((event_time(event), version(event))));
+        events.order_by_key(|event| std::cmp::Reverse((event_time(event), version(event))));
         Ok(events)
     }
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use erased::Sort;
 use client::path::{query_value, segment};
 use client::{ApiError, JsonApi, Resource};
 use futures::StreamExt;
@@ -115,7 +116,7 @@ async fn list(
         }
     }
 
-    objects.sort_by(|a, b| order(a).cmp(&order(b)));
+    objects.order_by(|a, b| order(a).cmp(&order(b)));
     Ok(Reply::List(objects))
 }
 

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use erased::Sort;
 use serde_json::Value;
 
 use crate::answer::{Object, Overview, Problem, Step, Verdict};
@@ -53,7 +54,7 @@ impl Overview {
     /// Sorts the problems, and derives the verdict.
     pub fn new(mut problems: Vec<Problem>, unread: Vec<String>) -> Overview {
         // One that names nothing as affected is of a machine or of the whole cluster.
-        problems.sort_by_key(|problem| {
+        problems.order_by_key(|problem| {
             Reverse((problem.step.verdict, problem.affected.is_empty(), problem.affected.len()))
         });
 

@@ -1,5 +1,7 @@
 //! Which values an answer must not show, and how they are taken out of what a container has written.
 
+use erased::Sort;
+
 /// Shorter values would match ordinary words.
 const LENGTH_MIN: usize = 4;
 /// A word of this length is taken for a token.
@@ -96,7 +98,7 @@ pub fn redact<'s>(text: &str, secrets: impl IntoIterator<Item = (&'s str, &'s st
 
     let trimmed = parts.into_iter().map(|part| part.trim_matches([' ', '"', '\'', ',']));
     let mut parts = Vec::from_iter(trimmed.filter(|part| part.len() >= LENGTH_MIN));
-    parts.sort_by_key(|part| std::cmp::Reverse(part.len()));
+    parts.order_by_key(|part| std::cmp::Reverse(part.len()));
 
     let mut text = text.to_owned();
     for part in parts {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use erased::Sort;
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -167,7 +168,7 @@ impl Records {
             reports.iter().map(|report| state(&report.server, Some(report))).collect();
         servers.extend(generation.servers.iter().map(|server| state(server, None)));
         // A server that was renamed or got a new key is there twice; the entry that runs, or else the newer, counts.
-        servers.sort_by_key(|state| !state.running);
+        servers.order_by_key(|state| !state.running);
         let mut keys = BTreeSet::new();
         let mut names = BTreeSet::new();
         servers.retain(|ServerState { server, .. }| {
@@ -175,7 +176,7 @@ impl Records {
             keys.insert(server.key.clone()) && names.insert(name)
         });
 
-        servers.sort_by(|a, b| a.server.name.cmp(&b.server.name));
+        servers.order_by(|a, b| a.server.name.cmp(&b.server.name));
         let mut stranger = None;
         let mut known = servers.iter().filter(|state| state.running).count();
         if let Some(members) = &self.members {

@@ -171,7 +171,7 @@ impl Bucket {
         ensure!(bytes <= MAX_UPLOAD_BYTES, "upload {}: it is larger than 5 GiB", file.display());
 
         let source = file.to_owned();
-        let checksum = tokio::task::spawn_blocking(move || checksum(&source)).await?.with_context(reading)?;
+        let checksum = erased::spawn_blocking(move || checksum(&source)).await?.with_context(reading)?;
 
         let path = self.path(&file_name(file));
         self.retry("upload", &path, || self.put_object(file, bytes, &checksum)).await?;

@@ -119,7 +119,7 @@ impl Saver {
         let inventory = if quorum.is_ok() { self.take_inventory().await } else { None };
         let saver = self.clone();
         let series = name.to_owned();
-        let snapshot = tokio::task::spawn_blocking(move || saver.write(&series)).await??;
+        let snapshot = erased::spawn_blocking(move || saver.write(&series)).await??;
         tracing::info!(path = %snapshot.path.display(), bytes = snapshot.bytes, "saved a snapshot");
 
         if let Some(inventory) = inventory {
@@ -249,7 +249,7 @@ impl Saver {
         let saving = self.save_on_request(request.name).map_err(bad_request)?;
 
         // A task of its own, because the upload may outlast the request.
-        let task = tokio::spawn(saving);
+        let task = erased::spawn(saving);
         let Ok(outcome) = tokio::time::timeout(REQUEST_TIMEOUT, task).await else {
             return Err(Status::internal(
                 "the snapshot is still being saved or uploaded; isopod status will show if that fails",

@@ -1,6 +1,7 @@
 //! Small defaulting plugins: taints of new nodes, tolerations, default classes, protection finalizers, the overhead and
 //! placement of a runtime class, topology labels.
 
+use erased::Sort;
 use api::value::Read;
 use apimachinery::object::Encoded;
 use apimachinery::status::Status;
@@ -68,7 +69,7 @@ fn marked_default(
         .filter(|o| annotations.iter().any(|a| o["metadata"]["annotations"][*a] == "true"))
         .collect();
     let text = |o: &Value, field: &str| o["metadata"][field].as_str().unwrap_or_default().to_owned();
-    marked.sort_by(|a, b| {
+    marked.order_by(|a, b| {
         let newer = text(b, "creationTimestamp").cmp(&text(a, "creationTimestamp"));
         newer.then_with(|| text(a, "name").cmp(&text(b, "name")))
     });

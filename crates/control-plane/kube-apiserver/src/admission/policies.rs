@@ -6,6 +6,7 @@ pub mod type_checking;
 
 use std::sync::Arc;
 
+use erased::Sort;
 use apimachinery::limits::Extent;
 use apimachinery::patch::json::{JsonPatch, PatchError};
 use apimachinery::status::{Cause, FieldError, Status};
@@ -71,7 +72,7 @@ impl Source {
                     Some((o.name().to_owned(), value["spec"].clone()))
                 })
                 .collect();
-            out.sort_by(|a, b| a.0.cmp(&b.0));
+            out.order_by(|a, b| a.0.cmp(&b.0));
             Ok(out)
         };
         let bindings = list(self.bindings)?;

@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use erased::Sort;
 use api::value::Read;
 use apimachinery::status::Status;
 use memchr::memmem::Finder;
@@ -25,7 +26,7 @@ fn default_class(context: &Context) -> Result<Option<Value>, Status> {
         .filter(|c| c["globalDefault"] == true)
         .collect();
     // Two can exist for a moment; the lower one is the safer default.
-    defaults.sort_by_key(|c| c["value"].as_i64());
+    defaults.order_by_key(|c| c["value"].as_i64());
     Ok(defaults.into_iter().next())
 }
 

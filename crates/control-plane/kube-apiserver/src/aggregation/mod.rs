@@ -8,6 +8,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use erased::Sort;
 use apimachinery::clock::Clock;
 use apimachinery::status::Status;
 use apimachinery::user::{SYSTEM_MASTERS, UserInfo};
@@ -477,9 +478,9 @@ fn grouped(known: &[Version]) -> Vec<(&str, Vec<&Version>)> {
         }
     }
     for (_, versions) in &mut groups {
-        versions.sort_by_key(|v| (std::cmp::Reverse(v.version_priority), v.version.clone()));
+        versions.order_by_key(|v| (std::cmp::Reverse(v.version_priority), v.version.clone()));
     }
-    groups.sort_by_key(|(name, versions)| {
+    groups.order_by_key(|(name, versions)| {
         (std::cmp::Reverse(versions.iter().map(|v| v.group_priority).max()), (*name).to_owned())
     });
     groups

@@ -16,6 +16,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use erased::Sort;
 use apimachinery::status::Status;
 use async_trait::async_trait;
 use ipnet::IpNet;
@@ -136,7 +137,7 @@ impl ServiceAllocators {
     /// ServiceCIDR names.
     fn all_ranges(&self) -> Vec<Range> {
         let mut objects = self.objects.list(NETWORKING, "servicecidrs", None);
-        objects.sort_by_key(|object| object.name() != "kubernetes");
+        objects.order_by_key(|object| object.name() != "kubernetes");
 
         let mut ranges: Vec<Range> = Vec::new();
         let mut unnamed = self.ranges.clone();

@@ -68,7 +68,7 @@ impl Backend {
         if options.mode == Mode::Batch {
             let (sender, receiver) = mpsc::channel(options.batching.buffer_size.max(1));
             worker =
-                Some(tokio::spawn(send_batches(receiver, sink.clone(), options.batching, errors.clone())));
+                Some(erased::spawn(send_batches(receiver, sink.clone(), options.batching, errors.clone())));
             queue = Some(sender);
         }
         Backend { sink, options, errors, queue: Mutex::new(queue), worker: Mutex::new(worker) }

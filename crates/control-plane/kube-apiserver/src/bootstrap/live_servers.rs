@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use erased::Sort;
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde_json::json;
 use storage::{Change, Error, Expect, KeyRange, LeaseId, RangeRequest, Store, WriteRequest};
@@ -121,7 +122,7 @@ impl LiveServers {
 fn addresses<'a>(keys: impl Iterator<Item = &'a [u8]>) -> Vec<IpAddr> {
     let address = |key: &'a [u8]| std::str::from_utf8(key).ok()?.strip_prefix(KEYS)?.parse().ok();
     let mut addresses: Vec<IpAddr> = keys.filter_map(address).collect();
-    addresses.sort_by_key(IpAddr::to_string);
+    addresses.order_by_key(IpAddr::to_string);
     addresses.dedup();
     addresses
 }

@@ -7,6 +7,7 @@
 //! One departure from upstream: roles of controllers (`system:controller:*`) that may update may also patch, because
 //! Isopod's controllers send what changes instead of whole objects.
 
+use erased::Sort;
 use serde_json::{Map, Value, json};
 
 use crate::authorization::rule::PolicyRule;
@@ -204,7 +205,7 @@ pub fn aggregated_rules(role: &Value, roles: &[Value]) -> Option<Value> {
     for selector in selectors {
         let mut selected: Vec<&Value> =
             roles.iter().filter(|r| matches(selector, &r["metadata"]["labels"])).collect();
-        selected.sort_by_key(|r| r["metadata"]["name"].as_str().unwrap_or_default());
+        selected.order_by_key(|r| r["metadata"]["name"].as_str().unwrap_or_default());
         for other in selected {
             if other["metadata"]["name"] == role["metadata"]["name"] {
                 continue;

@@ -87,7 +87,7 @@ impl OpenApi {
         if let Some(document) = self.kept(path, fingerprint) {
             return Ok(Some(document));
         }
-        let made = tokio::task::spawn_blocking(|| compression::gzip(write)).await;
+        let made = erased::spawn_blocking(|| compression::gzip(write)).await;
         let (exists, body) = made.map_err(Status::internal)?.map_err(Status::internal)?;
         let document = Document { fingerprint: fingerprint.to_owned(), body };
         if exists {

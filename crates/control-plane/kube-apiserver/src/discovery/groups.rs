@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use erased::Sort;
 use apimachinery::resources::{api_version, version_rank};
 use apimachinery::status::Status;
 use http::{HeaderValue, Response, StatusCode, header};
@@ -55,11 +56,11 @@ fn ordered(table: &Table) -> Vec<(&str, Versions<'_>)> {
         .groups()
         .map(|(group, versions)| {
             let mut versions: Versions<'_> = versions.iter().map(|(v, r)| (v.as_str(), r)).collect();
-            versions.sort_by_cached_key(|(v, _)| version_rank(v));
+            versions.order_by_key(|(v, _)| version_rank(v));
             (group, versions)
         })
         .collect();
-    groups.sort_by_key(|(group, _)| {
+    groups.order_by_key(|(group, _)| {
         (ORDER.iter().position(|g| g == group).unwrap_or(ORDER.len()), (*group).to_owned())
     });
     groups

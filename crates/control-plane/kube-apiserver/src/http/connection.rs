@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use erased::Sort;
 use anyhow::Context as _;
 use apimachinery::status::Status;
 use futures::FutureExt as _;
@@ -242,7 +243,7 @@ pub fn tls_config(
 ) -> anyhow::Result<rustls::ServerConfig> {
     let mut provider = tls::provider(cipher_suites).context("--tls-cipher-suites")?;
     // AES-128 before AES-256, as upstream's: the cheaper of two that are strong enough.
-    provider.cipher_suites.sort_by_key(|suite| !format!("{:?}", suite.suite()).contains("AES_128_GCM"));
+    provider.cipher_suites.order_by_key(|suite| !format!("{:?}", suite.suite()).contains("AES_128_GCM"));
     let provider = Arc::new(provider);
     let verifier = Arc::new(x509::ClientVerifier::deferring(authorities));
     let mut config = rustls::ServerConfig::builder_with_provider(provider)

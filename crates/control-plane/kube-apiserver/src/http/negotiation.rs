@@ -1,5 +1,6 @@
 //! Content negotiation: the requested response format, and the format of the request body.
 
+use erased::Sort;
 use http::{HeaderMap, header};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -89,7 +90,7 @@ pub fn clauses(accept: &str) -> Vec<Clause<'_>> {
             Some(Clause { media_type, parameters, quality })
         })
         .collect();
-    all.sort_by(|a, b| b.quality.total_cmp(&a.quality));
+    all.order_by(|a, b| b.quality.total_cmp(&a.quality));
     all
 }
 

@@ -83,7 +83,7 @@ pub(super) async fn handshake(
 
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     // The task ends with the response.
-    tokio::spawn(async move {
+    erased::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "a connection through a tunnel failed");
         }

@@ -298,7 +298,7 @@ impl Controller {
         };
         let stop = CancellationToken::new();
         drop(known.clean_up.replace(stop.clone().drop_guard()));
-        tokio::spawn(async move { stop.run_until_cancelled(clean_up.run()).await });
+        erased::spawn(async move { stop.run_until_cancelled(clean_up.run()).await });
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use erased::Sort;
 use api::features::Features;
 use api::scale::Scale;
 use api::strategy::{Errors, Rules};
@@ -257,7 +258,7 @@ fn from_info(info: &'static ResourceInfo, cache: &Cache, features: Features, has
             verbs: own(s.verbs),
         })
         .collect();
-    subresources.sort_by(|a, b| a.name.cmp(&b.name));
+    subresources.order_by(|a, b| a.name.cmp(&b.name));
     Entry {
         group: info.group.to_owned(),
         version: info.version.to_owned(),

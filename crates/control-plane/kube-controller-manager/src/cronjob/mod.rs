@@ -3,6 +3,7 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use erased::Sort;
 use apimachinery::cron::Schedule;
 use client::{EventRecorder, Informer, reference, run_workers};
 use jiff::Timestamp;
@@ -248,7 +249,7 @@ impl Controller {
                 .iter()
                 .filter(|j| ended(j.status.as_ref()) == Some(how) && j.metadata.deletion_timestamp.is_none())
                 .collect();
-            ended.sort_by_key(|j| {
+            ended.order_by_key(|j| {
                 let start = j.status.as_ref().and_then(|s| s.start_time.as_ref()).map(|t| t.0);
                 (start.is_none(), start, j.metadata.name.clone())
             });

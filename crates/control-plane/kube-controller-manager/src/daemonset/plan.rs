@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
+use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{
@@ -169,7 +170,7 @@ pub(super) fn manage(o: &Observed<'_>) -> Plan {
                     _ => running.push(pod),
                 }
             }
-            running.sort_by_key(|p| (!p.is_scheduled(), age(p)));
+            running.order_by_key(|p| (!p.is_scheduled(), age(p)));
             if !o.surges() {
                 plan.delete.extend(running.into_iter().skip(1).cloned());
                 continue;
@@ -282,7 +283,7 @@ pub(super) fn status(o: &Observed<'_>, observe_generation: bool, collisions: Opt
     let (mut updated, mut available) = (0, 0);
     for node in o.nodes {
         let mut here: Vec<&Pod> = o.on(node).iter().filter(|pod| !is_gone(pod)).collect();
-        here.sort_by_key(|p| (p.is_deleting(), !p.is_scheduled(), age(p)));
+        here.order_by_key(|p| (p.is_deleting(), !p.is_scheduled(), age(p)));
         if !fits(&spec, node).0 {
             s.number_misscheduled += i32::from(!here.is_empty());
             continue;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use erased::Sort;
 use apimachinery::object::Encoded;
 use client::{Api, Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet, ReplicaSetSpec};
@@ -417,7 +418,7 @@ impl Controller {
         let mut cleanable: Vec<&ReplicaSet> =
             sets.old.iter().filter(|s| s.metadata.deletion_timestamp.is_none()).collect();
         let surplus = cleanable.len().saturating_sub(limit.max(0) as usize);
-        cleanable.sort_by_key(|s| (revision(s), created(s)));
+        cleanable.order_by_key(|s| (revision(s), created(s)));
         for set in cleanable.into_iter().take(surplus) {
             let status = set.status.clone().unwrap_or_default();
             let settled = status.observed_generation.unwrap_or(0) >= set.metadata.generation.unwrap_or(0);
@@ -578,7 +579,7 @@ fn same_template(deployment: &Deployment, set: &ReplicaSet) -> bool {
 
 /// If several ReplicaSets match the template, the oldest is the new one for as long as it exists.
 fn split_new_and_old(deployment: &Deployment, mut sets: Vec<ReplicaSet>) -> Sets {
-    sets.sort_by(|a, b| created(a).cmp(&created(b)).then_with(|| name(a).cmp(name(b))));
+    sets.order_by(|a, b| created(a).cmp(&created(b)).then_with(|| name(a).cmp(name(b))));
     let new = sets.iter().position(|s| same_template(deployment, s)).map(|i| sets.remove(i));
     Sets { new, old: sets }
 }

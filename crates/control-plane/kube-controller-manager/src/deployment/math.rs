@@ -1,5 +1,6 @@
 //! How many replicas each ReplicaSet should have. Pure.
 
+use erased::Sort;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
@@ -122,7 +123,7 @@ pub(crate) fn proportional(t: Targets, deployment_replicas: i32, active: &[Repli
     let to_add = allowed - total;
     let mut order: Vec<usize> = (0..active.len()).collect();
     // Largest first; on ties, the newer grow first and the older shrink first.
-    order.sort_by(|&a, &b| {
+    order.order_by(|&a, &b| {
         let by_age = created(&active[a])
             .cmp(&created(&active[b]))
             .then_with(|| name(&active[a]).cmp(name(&active[b])));

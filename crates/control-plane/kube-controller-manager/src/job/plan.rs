@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
@@ -332,7 +333,7 @@ fn surplus(spec: &JobSpec, active: &[Pod], wanted: usize, plan: &Plan) -> Vec<Po
     let mut order: Vec<&Pod> = active.iter().collect();
     let created = |p: &Pod| p.metadata.creation_timestamp.as_ref().map(|t| t.0);
     // Those to keep come first.
-    order.sort_by_key(|p| {
+    order.order_by_key(|p| {
         let unassigned = pods::node_name(p).is_empty();
         (unassigned, pods::phase(p) != "Running", !pods::is_ready(p), created(p))
     });

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use erased::Sort;
 use jiff::Timestamp;
 
 use super::spares::Spares;
@@ -27,7 +28,7 @@ pub(super) fn choose(
     // Only the order of magnitude counts. Always taking the youngest would undo each recovery of a failed zone.
     let age = |since: Option<Timestamp>| now.duration_since(since?).as_nanos().checked_ilog2();
     let mut ranked: Vec<&Arc<PodView>> = active.iter().collect();
-    ranked.sort_by_cached_key(|&pod| {
+    ranked.order_by_key(|&pod| {
         (
             pod.is_scheduled(),
             phase_order(pod),

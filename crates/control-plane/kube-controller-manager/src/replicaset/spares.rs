@@ -11,6 +11,7 @@ use jiff::Timestamp;
 
 use super::ready_times::ReadyTimes;
 use crate::support::pod_view::PodView;
+use erased::Sort;
 
 /// The annotation of a spare. Its value is the name of the replica's first pod.
 pub(super) const SPARE_FOR: &str = "isopod.io/spare-for";
@@ -43,7 +44,7 @@ impl Spares {
 
         replicas.retain(|_, copies| copies.len() > 1 || copies[0].is_stranded());
         for copies in replicas.values_mut() {
-            copies.sort_by_key(|pod| (pod.spare_for().is_some(), pod.metadata.creation_timestamp));
+            copies.order_by_key(|pod| (pod.spare_for().is_some(), pod.metadata.creation_timestamp));
         }
         Spares(replicas)
     }

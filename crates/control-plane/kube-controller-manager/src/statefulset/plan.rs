@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetStatus};
 use k8s_openapi::api::core::v1::{
@@ -168,7 +169,7 @@ pub(super) fn plan(
             None => {}
         }
     }
-    condemned.sort_by_key(|(n, _)| -n);
+    condemned.order_by_key(|(n, _)| -n);
 
     let (mut steps, mut shrinks) = (Vec::new(), false);
     // Without `rollingUpdate`, a pod that the rollout has not reached comes back as it was.

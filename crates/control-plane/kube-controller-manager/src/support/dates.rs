@@ -10,7 +10,7 @@ use wall_clock::Timer;
 /// Timeouts, such as a rollout's deadline or a toleration, do without this, so that a step does not cut them short.
 pub(crate) fn when_clock_is_set(requeue: impl Fn() + Send + 'static) -> AbortOnDropHandle<()> {
     let mut timer = Timer::new();
-    AbortOnDropHandle::new(tokio::spawn(async move {
+    AbortOnDropHandle::new(erased::spawn(async move {
         loop {
             timer.clock_set().await;
             requeue();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use erased::Sort;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
@@ -113,7 +114,7 @@ where
     let owned =
         ownership::claim::<O, ControllerRevision>(ctx, informer, owner, selector, Terms::default()).await?;
     let mut all: Vec<ControllerRevision> = owned.iter().filter_map(|r| informer.decode(r)).collect();
-    all.sort_by_key(|r| (r.revision, r.metadata.creation_timestamp.as_ref().map(|t| t.0)));
+    all.order_by_key(|r| (r.revision, r.metadata.creation_timestamp.as_ref().map(|t| t.0)));
     let wanted = canonical(template);
     let same = |r: &ControllerRevision| holds(r, &wanted);
     let newest = all.last().and_then(|r| r.revision).unwrap_or(0);

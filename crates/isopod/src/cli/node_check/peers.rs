@@ -30,7 +30,7 @@ pub async fn check(run_dir: &Path, disabled: &[Part], nodes: &[Node]) -> Result<
     }
 
     let name = own.name.clone();
-    let survey = tokio::task::spawn_blocking(move || probe(pid, &name, &ready)).await??;
+    let survey = erased::spawn_blocking(move || probe(pid, &name, &ready)).await??;
     Ok(findings(&own.name, survey))
 }
 

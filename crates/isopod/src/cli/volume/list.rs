@@ -1,5 +1,6 @@
 //! `isopod volume list`.
 
+use erased::Sort;
 use anyhow::{Context, Result};
 use apimachinery::quantity::Quantity;
 use client::JsonApi;
@@ -73,7 +74,7 @@ pub async fn run(api: &JsonApi, only: Option<&str>, output: Output) -> Result<()
     let objects = api.list("/api/v1/persistentvolumes").await.context("list the volumes")?;
     let mut volumes: Vec<Volume> = objects.iter().map(Volume::of).collect::<Result<_>>()?;
     volumes.retain(|volume| only.is_none_or(|node| volume.is_on(node)));
-    volumes.sort_by(|a, b| a.claim.cmp(&b.claim));
+    volumes.order_by(|a, b| a.claim.cmp(&b.claim));
 
     // A deleted node may still have volumes, so only a name without any is checked.
     if volumes.is_empty() && only.is_some() {

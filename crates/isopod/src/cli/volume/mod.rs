@@ -55,7 +55,7 @@ async fn move_volumes(installation: &Installation, options: MoveOptions) -> Resu
     let cluster = installation.name_for_plan();
     let planned = options.clone();
     let is_approved =
-        tokio::task::spawn_blocking(move || backup::approve_move(&api, &cluster, &planned)).await??;
+        erased::spawn_blocking(move || backup::approve_move(&api, &cluster, &planned)).await??;
 
     if is_approved && remote::ask_unless_local(installation, &request).await?.is_none() {
         move_here(installation, options).await?;

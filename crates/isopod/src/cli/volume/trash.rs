@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use erased::Sort;
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::duration::human;
 use backup::Connection;
@@ -148,7 +149,7 @@ impl DeletedVolume {
 
         let api = Connection::new(installation.kube_config().await?)?;
         let DeletedVolume { node, directory, .. } = self.clone();
-        tokio::task::spawn_blocking(move || {
+        erased::spawn_blocking(move || {
             bring_back::erase(&api, &node, &directory.name, directory.persistent_volume.as_deref())
         })
         .await?
@@ -257,7 +258,7 @@ async fn read(api: &JsonApi, only: Option<&str>, timeout: Duration) -> Result<Co
             Err(error) => contents.failures.push((node, error)),
         }
     }
-    contents.volumes.sort_by_key(|volume| volume.directory.deleted);
+    contents.volumes.order_by_key(|volume| volume.directory.deleted);
 
     // A user who may not list them sees the names of the PersistentVolumes.
     if contents.volumes.iter().any(|volume| volume.directory.persistent_volume.is_some())
@@ -444,7 +445,7 @@ async fn restore(
     let blocking = Arc::new(Connection::new(installation.kube_config().await?)?);
     let planner = blocking.clone();
     let Restoration { returns, directories, steps } =
-        tokio::task::spawn_blocking(move || Restoration::plan(&planner, volumes, &options)).await??;
+        erased::spawn_blocking(move || Restoration::plan(&planner, volumes, &options)).await??;
     for volume in &directories {
         if let Some(path) = volume.path_in_place(api).await? {
             bail!("{path} exists on node {}; rename it first", volume.node);
@@ -468,7 +469,7 @@ async fn restore(
     }
 
     if !returns.is_empty() {
-        let workloads = tokio::task::spawn_blocking(move || bring_back::run(&blocking, &returns)).await??;
+        let workloads = erased::spawn_blocking(move || bring_back::run(&blocking, &returns)).await??;
         for line in await_readiness(api, &workloads, READINESS_TIMEOUT).await?.lines() {
             print_line!("{line}");
         }

@@ -44,8 +44,8 @@ pub async fn run(flags: &Flags, flag_values: FlagValues, shutdown: CancellationT
     flags.apply(&mut config)?;
     config.flags = flag_values;
     let (handle, prepared) = kube_apiserver::prepare(config).await?;
-    tokio::spawn(heap::release_freed(handle.freed(), shutdown.clone()));
-    tokio::spawn(renewals.follow(handle, shutdown.clone()));
+    erased::spawn(heap::release_freed(handle.freed(), shutdown.clone()));
+    erased::spawn(renewals.follow(handle, shutdown.clone()));
     prepared.run(shutdown).await
 }
 

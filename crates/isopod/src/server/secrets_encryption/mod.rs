@@ -115,7 +115,7 @@ impl Secrets {
         drop(applied);
         match keys.active().filter(|_| !keys.is_rotating()).cloned() {
             // A large store takes longer than the keyring waits for one attempt.
-            Some(key) => tokio::spawn(async move { self.erase_before(&key).await }).await?,
+            Some(key) => erased::spawn(async move { self.erase_before(&key).await }).await?,
             None => Ok(()),
         }
     }

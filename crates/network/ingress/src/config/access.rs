@@ -60,7 +60,7 @@ impl Login {
             return true;
         }
         let (login, permit) = (self.clone(), CHECKING.acquire().await);
-        let checking = tokio::task::spawn_blocking(move || {
+        let checking = erased::spawn_blocking(move || {
             let _permit = permit;
             login.users.admit(&credentials)
         });

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use erased::Sort;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use rustls::sign::CertifiedKey;
@@ -107,7 +108,7 @@ impl ClusterCertificates {
                 default_error = error;
             }
         }
-        all.sort_by(|a, b| a.secret.cmp(&b.secret));
+        all.order_by(|a, b| a.secret.cmp(&b.secret));
         all.dedup_by(|a, b| a.secret == b.secret);
 
         let default_problem =

@@ -5,6 +5,7 @@ mod cost;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use erased::Sort;
 use k8s_openapi::api::networking::v1::{
     HTTPIngressPath, Ingress, IngressBackend, IngressClass, IngressServiceBackend, IngressTLS,
 };
@@ -135,7 +136,7 @@ pub fn make(
     claims: &Claims,
     settings: &Settings,
 ) -> Table {
-    ingresses.sort_by_cached_key(|i| (i.metadata.creation_timestamp.as_ref().map(|t| t.0), key(i)));
+    ingresses.order_by_key(|i| (i.metadata.creation_timestamp.as_ref().map(|t| t.0), key(i)));
     let (table, backends, certificates, defaults, regex_hosts, restricted_hosts) = Default::default();
     let mut maker = Maker {
         objects,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use client::Client;
+use erased::Sort;
 use k8s_openapi::api::core::v1::Event;
 use kube::ResourceExt;
 use kube::api::{ListParams, ObjectMeta, PostParams};
@@ -31,7 +32,7 @@ fn withdrawals(events: &[Event], node: &str, started: SystemTime) -> Vec<Event> 
         .filter(|event| event.source.as_ref().is_some_and(|source| source.host.as_deref() == Some(node)))
         .filter(|event| is_failure(event) || event.reason.as_deref() == Some(CLEARED))
         .collect();
-    reports.sort_by_key(|event| (time(event), !is_failure(event)));
+    reports.order_by_key(|event| (time(event), !is_failure(event)));
 
     let mut latest = BTreeMap::new();
     for event in reports {

@@ -17,6 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use erased::Sort;
+
 use self::hang::Hang;
 pub use self::hang::{Program, Reaction};
 pub use self::probes::{Network, Path, Probe};
@@ -199,7 +201,7 @@ impl Detector {
             deleted.host.standing = Standing::Silent;
             self.peers.push(deleted);
         }
-        self.peers.sort_by(|a, b| a.name.cmp(&b.name));
+        self.peers.order_by(|a, b| a.name.cmp(&b.name));
     }
 
     /// Whether rounds have nothing to do.
@@ -269,7 +271,7 @@ impl Detector {
         self.peers.iter_mut().for_each(|peer| peer.judge(round));
 
         let mut due = Vec::from_iter(self.peers.iter_mut().filter(|peer| peer.is_due(round)));
-        due.sort_by_key(|peer| peer.order_of_checks());
+        due.order_by_key(|peer| peer.order_of_checks());
         for peer in due.into_iter().take(CHECKED_PER_ROUND) {
             peer.check(round, network);
         }
@@ -280,7 +282,7 @@ impl Detector {
                 && peer.hang.is_due(round)
         };
         let mut due = Vec::from_iter(self.peers.iter_mut().filter(is_due));
-        due.sort_by_key(|peer| peer.hang.order_of_knocks(round));
+        due.order_by_key(|peer| peer.hang.order_of_knocks(round));
         for peer in due.into_iter().take(KNOCKED_PER_ROUND) {
             peer.knock(round, self.dns_port, network);
         }

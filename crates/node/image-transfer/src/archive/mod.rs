@@ -95,7 +95,7 @@ impl Archive {
                     self.blobs.get(&blob.digest).filter(|content| content.size() == blob.size).cloned();
                 let content =
                     content.ok_or_else(|| io::Error::other(format!("there is no blob {}", blob.digest)))?;
-                tokio::task::spawn_blocking(move || content.read(offset, PART_BYTES)).await?
+                erased::spawn_blocking(move || content.read(offset, PART_BYTES)).await?
             });
         parts.boxed()
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use erased::Sort;
 use anyhow::{Context, Result, ensure};
 use serde::Serialize;
 use terminal::{Consent, Plan, print_line};
@@ -140,7 +141,7 @@ fn older_tags(earlier: &[Binding], loaded: &[&str], keep: usize) -> BTreeSet<Str
     let repository = |name: &str| name.rsplit_once(':').map(|(repository, _)| repository.to_owned());
     let mut earlier =
         Vec::from_iter(earlier.iter().filter(|binding| !loaded.contains(&binding.image.name.as_str())));
-    earlier.sort_by_key(|binding| std::cmp::Reverse(binding.loaded_at));
+    earlier.order_by_key(|binding| std::cmp::Reverse(binding.loaded_at));
 
     let mut older = BTreeSet::new();
     for own in loaded.iter().map(|name| repository(name)) {

@@ -48,7 +48,7 @@ impl Records {
         }
 
         let path = self.path.clone();
-        let writing = tokio::task::spawn_blocking(move || {
+        let writing = erased::spawn_blocking(move || {
             atomic_file::write(&path, serde_json::to_vec(&state)?, 0o600)
         });
         if let Err(error) = writing.await.unwrap_or_else(|error| Err(error.into())) {

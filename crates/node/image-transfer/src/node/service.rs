@@ -40,7 +40,7 @@ async fn respond(node: Arc<Node>, request: Request<Incoming>) -> Result<Response
     };
     ensure!(protocol == UPLOAD_PROTOCOL, "this node speaks only {UPLOAD_PROTOCOL}");
 
-    tokio::spawn(async move {
+    erased::spawn(async move {
         if let Err(error) = serve_upload(&node, request).await {
             tracing::debug!(%error, "the connection of an image's upload broke");
         }

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use erased::Sort;
 use anyhow::{Context as _, Result, anyhow};
 use apimachinery::patch::merge_patch;
 
@@ -30,7 +31,7 @@ pub(super) fn merge(configuration: &[u8], default_hard: Option<&Texts>, director
 /// Lists the `*.conf` files of a directory recursively, sorted by name.
 fn files(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
     let mut entries = std::fs::read_dir(directory)?.collect::<Result<Vec<_>, _>>()?;
-    entries.sort_by_key(std::fs::DirEntry::file_name);
+    entries.order_by_key(std::fs::DirEntry::file_name);
     let mut found = Vec::new();
     for path in entries.into_iter().map(|entry| entry.path()) {
         if path.is_dir() {

@@ -67,9 +67,7 @@ pub async fn blocking<T: Send + 'static, E: From<io::Error> + Send + 'static>(
     if super::clock::SIMULATED.get().is_some() {
         return work();
     }
-    // Boxed, so that the task machinery is instantiated per result type instead of per closure.
-    let work: Box<dyn FnOnce() -> Result<T, E> + Send> = Box::new(work);
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    erased::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 /// The entries of a directory; none if there is no such directory.

@@ -19,7 +19,7 @@ impl Tasks {
     }
 
     pub fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-        self.tracker.spawn(task)
+        erased::spawn(self.tracker.track_future(task))
     }
 
     /// Sleeps; returns false if shutdown interrupts it.

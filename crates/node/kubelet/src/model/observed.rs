@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 
@@ -131,8 +132,8 @@ pub struct Observed {
 impl Observed {
     /// By count before time: the clock may have gone back, as on a machine without a battery.
     pub fn sort(&mut self) {
-        self.sandboxes.sort_by_key(|s| std::cmp::Reverse((s.attempt, s.created_at)));
-        self.instances.sort_by_key(|i| std::cmp::Reverse((i.restarts, i.created_at)));
+        self.sandboxes.order_by_key(|s| std::cmp::Reverse((s.attempt, s.created_at)));
+        self.instances.order_by_key(|i| std::cmp::Reverse((i.restarts, i.created_at)));
     }
 
     pub fn newest(&self, name: &str) -> Option<&Arc<Instance>> {

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::time::Instant;
 
+use erased::Sort;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::admission::{self, Claims};
@@ -40,7 +41,7 @@ impl Request {
         }
         let capacity = pod_rules::Resources::from_typed(Some(allocatable));
         others.retain(|(_, request)| request.as_ref().is_some_and(|other| other.rank < self.rank));
-        others.sort_by_key(|(_, request)| request.as_ref().map(|request| request.rank));
+        others.order_by_key(|(_, request)| request.as_ref().map(|request| request.rank));
         for (held, request) in &others {
             if let Some(request) = request
                 && request.fits(held, &used, &capacity).is_ok()

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use erased::Sort;
 use apimachinery::quantity::Quantity;
 
 use super::pressure::{Condition, Pressure};
@@ -272,7 +273,7 @@ impl Watch {
                 due.push(threshold.clone());
             }
         }
-        due.sort_by_key(|threshold| threshold.signal.condition() != Condition::Memory);
+        due.order_by_key(|threshold| threshold.signal.condition() != Condition::Memory);
         due
     }
 

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use erased::Sort;
 use jiff::SignedDuration;
 use tokio::time::Instant;
 
@@ -56,7 +57,7 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
 async fn remove_superseded_images(deps: &ReclaimDependencies) {
     let mut unused = unused_images(deps, Age::Unused(superseded_images::UNUSED_FOR)).await;
     // All images that this kubelet has not seen in use have the same time of last use.
-    unused.sort_by_cached_key(|image| {
+    unused.order_by_key(|image| {
         let used_at = deps.images_in_use.lock().get(&image.id).copied();
         (used_at, deps.images.access.pulled_at(&image.id))
     });
@@ -210,7 +211,7 @@ pub(super) fn removable(
             unused.push((*used_at, i));
         }
     }
-    unused.sort_by_key(|(at, _)| *at);
+    unused.order_by_key(|(at, _)| *at);
     unused.into_iter().map(|(_, image)| image).collect()
 }
 

@@ -32,7 +32,7 @@ pub async fn run(deps: Arc<Dependencies>) {
     }
     let mut warned = false;
     loop {
-        match tokio::task::spawn_blocking(move || Logind::connect(grace)).await {
+        match erased::spawn_blocking(move || Logind::connect(grace)).await {
             Ok(Ok(logind)) => {
                 warned = false;
                 tokio::select! {

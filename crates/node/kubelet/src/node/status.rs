@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
@@ -233,7 +234,7 @@ pub async fn compute(
             })
             .collect();
         // containerd lists them in another order each time.
-        handlers.sort_by(|a: &NodeRuntimeHandler, b| a.name.cmp(&b.name));
+        handlers.order_by(|a: &NodeRuntimeHandler, b| a.name.cmp(&b.name));
         features = answer
             .features
             .as_ref()
@@ -343,7 +344,7 @@ fn adopt(capacity: &mut Amounts, allocatable: &mut Amounts, reported: Option<&Am
 
 async fn images(deps: &StatusDependencies) -> Vec<ContainerImage> {
     let mut list = deps.cri.list_images().await.unwrap_or_default();
-    list.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
+    list.order_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
     list.truncate(deps.config.node_status_max_images);
     list.into_iter()
         .map(|i| {

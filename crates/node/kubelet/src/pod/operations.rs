@@ -280,7 +280,7 @@ impl PodContext {
         for (volume, path) in env::files(container) {
             let Some(root) = mounted.get(volume).map(|mounted| mounted.path.clone()) else { continue };
             let (key, path) = ((volume.to_owned(), path.to_owned()), path.to_owned());
-            let read = tokio::task::spawn_blocking(move || env_file::read(&root, &path)).await;
+            let read = erased::spawn_blocking(move || env_file::read(&root, &path)).await;
             sources.files.insert(key, read?);
         }
         let services = self

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use erased::Sort;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::placement::NodeView;
 
@@ -42,7 +43,7 @@ fn preempt(deps: &Dependencies, pod: &Pod) -> Option<Vec<(Pod, Arc<PodHandle>)>>
             false => candidates.push((claims, (other, handle))),
         }
     }
-    candidates.sort_by_key(|(claims, (other, handle))| {
+    candidates.order_by_key(|(claims, (other, handle))| {
         let leaves = handle.has_verdict() || other.metadata.deletion_timestamp.is_some();
         let class =
             [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort].iter().position(|q| *q == spec::qos(other));

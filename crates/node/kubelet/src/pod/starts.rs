@@ -27,7 +27,7 @@ impl Starts {
             drop(under_way);
             answer
         };
-        tokio::spawn(call).await.map_err(|panic| CriError::Failed(panic.to_string()))?
+        erased::spawn(call).await.map_err(|panic| CriError::Failed(panic.to_string()))?
     }
 
     /// Returns when no call is under way.

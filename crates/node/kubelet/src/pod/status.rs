@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
@@ -467,7 +468,7 @@ fn container_statuses(
         })
         .collect();
     if kind != Kind::Init {
-        out.sort_by(|a, b| a.name.cmp(&b.name));
+        out.order_by(|a, b| a.name.cmp(&b.name));
     }
     out
 }

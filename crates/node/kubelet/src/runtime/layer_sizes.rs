@@ -85,7 +85,7 @@ impl LayerSizes {
         F: Future<Output = cri::Result<SnapshotUsage>> + Send + 'static,
     {
         for id in self.claim_outdated(usage) {
-            tokio::spawn(self.clone().record(id.clone(), measure(id)));
+            erased::spawn(self.clone().record(id.clone(), measure(id)));
         }
 
         let mut changes = self.by_container.subscribe();

@@ -21,7 +21,7 @@ enum Found {
 }
 
 pub async fn serve(parts: Vec<String>) -> Response<Body> {
-    let found = tokio::task::spawn_blocking(move || find(Path::new(BASE), &parts)).await;
+    let found = erased::spawn_blocking(move || find(Path::new(BASE), &parts)).await;
     match found.unwrap_or_else(|error| Err(io::Error::other(error))) {
         Ok(Found::Listing(listing)) => text(StatusCode::OK, listing),
         Ok(Found::File(file)) => text(StatusCode::OK, "").map(|_| stream(file)),
@@ -37,7 +37,7 @@ pub async fn serve(parts: Vec<String>) -> Response<Body> {
 /// The log of a service that writes a file, or a line that says that there is none.
 pub async fn of_service(name: String) -> Body {
     let missing = full(format!("\nlog not found for {name}\n"));
-    let found = tokio::task::spawn_blocking(move || find_service(Path::new(BASE), &name)).await;
+    let found = erased::spawn_blocking(move || find_service(Path::new(BASE), &name)).await;
     found.ok().flatten().map_or(missing, stream)
 }
 

@@ -89,12 +89,12 @@ pub fn start(deps: &Arc<Dependencies>) -> Result<()> {
         let (own, auth) = (deps.clone(), Arc::new(auth::Auth::new(deps)));
         let serve =
             move |stream, ticket| serve_tls(own.clone(), auth.clone(), tls.acceptor().accept(stream), ticket);
-        deps.tasks.spawn(Box::pin(accept(deps.clone(), listen(deps.config.port)?, serve)));
+        deps.tasks.spawn(accept(deps.clone(), listen(deps.config.port)?, serve));
     }
     if let Some(port) = deps.config.read_only_port {
         let own = deps.clone();
         let serve = move |stream, _| serve_http(own.clone(), stream, None);
-        deps.tasks.spawn(Box::pin(accept(deps.clone(), listen(port)?, serve)));
+        deps.tasks.spawn(accept(deps.clone(), listen(port)?, serve));
     }
     Ok(())
 }

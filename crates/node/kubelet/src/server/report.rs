@@ -83,7 +83,7 @@ async fn collect(
     }
 
     let report = handle.progress.report();
-    let answer = tokio::task::spawn_blocking(move || {
+    let answer = erased::spawn_blocking(move || {
         let _turn = turn;
         sources.answer(&query, report)
     });

@@ -93,7 +93,7 @@ async fn prepare(mounter: &Mounter, device: &Path, fs_type: &str) -> Result<(), 
             false => check(&mounter, &device).await,
         }
     };
-    tokio::spawn(work.in_current_span()).await.map_err(io::Error::other)?
+    erased::spawn(work.in_current_span()).await.map_err(io::Error::other)?
 }
 
 /// Whether a disk is being formatted or checked, perhaps for a pod that has ended.

@@ -40,6 +40,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
@@ -122,7 +123,7 @@ impl PodVolumes {
         self.resync_at = None;
         let mut volumes = spec::used_volumes(pod);
         // Some CSI drivers put a socket into an emptyDir of the pod.
-        volumes.sort_by_key(|volume| volume.empty_dir.is_none());
+        volumes.order_by_key(|volume| volume.empty_dir.is_none());
         for volume in volumes {
             let next_resync = &mut self.resync_at;
             let mut setup = Setup { deps, handle, pod, pod_ips, tokens: &mut self.tokens, next_resync };

@@ -99,7 +99,7 @@ impl Usages {
     ) -> Option<Usage> {
         self.measure(
             path.clone(),
-            async move { tokio::task::spawn_blocking(move || measure(&path)).await.ok()? },
+            async move { erased::spawn_blocking(move || measure(&path)).await.ok()? },
         )
         .await
     }
@@ -112,7 +112,7 @@ impl Usages {
     ) -> Option<Usage> {
         self.keep(path.clone(), None, true);
         let usages = self.clone();
-        let task = tokio::spawn(async move {
+        let task = erased::spawn(async move {
             let usage = work.await;
             usages.keep(path, usage, false);
             usage

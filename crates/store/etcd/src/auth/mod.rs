@@ -544,5 +544,5 @@ fn no_password(user: &User) -> bool {
 
 /// bcrypt takes a tenth of a second by design, which belongs on a thread of its own.
 async fn hashing<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
-    tokio::task::spawn_blocking(work).await.map_err(|e| Status::internal(e.to_string()))
+    erased::spawn_blocking(work).await.map_err(|e| Status::internal(e.to_string()))
 }

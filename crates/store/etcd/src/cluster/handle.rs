@@ -108,7 +108,7 @@ impl Engine {
         let received = if self.shared.options.tasks {
             transfer::receive(&shared, message, frames)?
         } else {
-            tokio::task::spawn_blocking(move || transfer::receive(&shared, message, frames))
+            erased::spawn_blocking(move || transfer::receive(&shared, message, frames))
                 .await
                 .map_err(|e| Error::Unavailable(format!("receive the leader's snapshot: {e}")))??
         };

@@ -338,7 +338,7 @@ impl Peers {
         let (frames, mut arriving) = mpsc::channel::<Vec<u8>>(4);
         let engine = engine.upgrade().ok_or_else(cut)?;
         let written =
-            tokio::spawn(async move { engine.take_state(message, move || arriving.blocking_recv()).await });
+            erased::spawn(async move { engine.take_state(message, move || arriving.blocking_recv()).await });
         while let Some(bytes) = read_frame(stream).await? {
             if bytes.is_empty() || frames.send(bytes).await.is_err() {
                 break;
@@ -477,7 +477,7 @@ impl Peers {
         codec::put_message(&mut bytes, message);
         write_frame(&mut stream, &bytes).await?;
         let (sender, mut frames) = mpsc::channel(2);
-        let reading = tokio::task::spawn_blocking(move || {
+        let reading = erased::spawn_blocking(move || {
             for frame in Sending::new(snapshot) {
                 if sender.blocking_send(frame).is_err() {
                     return;

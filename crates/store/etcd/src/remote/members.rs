@@ -59,7 +59,7 @@ impl Members {
         for (address, endpoint) in endpoints {
             let member = Arc::new(Member { address, channel: Mutex::new(None), lost: Notify::new() });
             all.push(member.clone());
-            tasks.push(AbortOnDropHandle::new(tokio::spawn(keep(member, endpoint, made.clone()))));
+            tasks.push(AbortOnDropHandle::new(erased::spawn(keep(member, endpoint, made.clone()))));
         }
         // Every client begins with another member, so that the first does not get all requests.
         let next = AtomicUsize::new(rand::random_range(0..all.len().max(1)));

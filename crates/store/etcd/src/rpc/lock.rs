@@ -164,7 +164,7 @@ impl Drop for Waiting {
         if let Some(key) = self.key.take() {
             let engine = self.member.engine.clone();
             // Detached: the task is short, and the caller is gone.
-            tokio::spawn(async move {
+            erased::spawn(async move {
                 let delete = crate::DeleteRange { range: KeyRange::key(key.clone()), previous: false };
                 if let Err(error) = engine.delete_range(delete).await {
                     tracing::warn!(

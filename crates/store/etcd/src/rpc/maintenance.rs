@@ -191,7 +191,7 @@ impl Member {
         let (sender, receiver) = mpsc::channel::<Result<Bytes, Status>>(SNAPSHOT_PIECES_MAX);
         let member = self.clone();
         // Reads the disk; ends with the snapshot, or when the client is gone.
-        let work = tokio::task::spawn_blocking(move || {
+        let work = erased::spawn_blocking(move || {
             let begun = Instant::now();
             let written = member.write_snapshot(&sender);
             member.metrics.snapshots.observe(begun.elapsed());

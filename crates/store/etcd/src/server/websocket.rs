@@ -63,7 +63,7 @@ pub fn answer(
         out.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
     }
     let (member, path) = (member.clone(), path.to_owned());
-    tokio::spawn(async move {
+    erased::spawn(async move {
         let ending = member.shutdown.clone();
         tokio::select! {
             () = ending.cancelled() => {}

@@ -1,5 +1,6 @@
 //! Saves the nodes' imported images.
 
+use erased::Sort;
 use anyhow::{Result, ensure};
 use undo::typed::Node;
 use volume_copy::client::{self, Download};
@@ -14,7 +15,7 @@ use crate::wait::Wait;
 impl Run<'_> {
     pub(super) fn save_images(&mut self) -> Result<()> {
         let mut nodes = self.api.list_all::<Node>().wait()?;
-        nodes.sort_by_key(|node| node.name() != self.config.node_name);
+        nodes.order_by_key(|node| node.name() != self.config.node_name);
         self.index.nodes = nodes.iter().map(|node| node.name().to_owned()).collect();
 
         for node in &nodes {

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::LazyLock;
 
+use erased::Sort;
 use anyhow::Result;
 use client::pod_admission::{PodRefusal, try_workload};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -247,7 +248,7 @@ pub fn groups(places: Vec<&Place>, pods: &[Pod]) -> Vec<Vec<Root>> {
 
     // Storage that hangs must not keep the node's own disks from being saved.
     let needs_mount = |place: &&Place| place.root.as_ref().and_then(Root::mounted).is_some();
-    groups.sort_by_cached_key(|group| (group.iter().any(needs_mount), group[0].label.clone()));
+    groups.order_by_key(|group| (group.iter().any(needs_mount), group[0].label.clone()));
     groups.iter().map(|group| group.iter().filter_map(|place| place.root.clone()).collect()).collect()
 }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use erased::Sort;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use undo::typed::{Namespace, Node, PersistentVolume, Pod};
 
@@ -44,7 +45,7 @@ pub fn find(objects: &Objects, earlier: &[Entry]) -> Vec<Place> {
     refused.into_iter().for_each(|workload| finder.add_mounts(&workload.pod, Some(workload)));
 
     let mut places: Vec<Place> = finder.places.into_values().collect();
-    places.sort_by(|a, b| a.label.cmp(&b.label));
+    places.order_by(|a, b| a.label.cmp(&b.label));
     places
 }
 

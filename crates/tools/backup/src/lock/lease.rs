@@ -65,7 +65,7 @@ impl Lease {
             lost.cancelled_owned()
         });
         // Its log lines do not belong in a command's output.
-        let elector = tokio::spawn(election.with_subscriber(NoSubscriber::default()));
+        let elector = erased::spawn(election.with_subscriber(NoSubscriber::default()));
 
         let lost = acquisition.recv_timeout(Duration::from_secs(3)).or_else(|_| {
             say!("{WAITING}: see the Lease kube-system/{name}");

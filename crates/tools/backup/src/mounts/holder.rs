@@ -64,7 +64,7 @@ impl<'a> Holder<'a> {
         }
 
         let pod = create(pod, |pod| Ok(api.create_object(pod).wait()?))?;
-        let heartbeats = tokio::spawn(send_heartbeats(JsonApi::clone(api), pod.clone()));
+        let heartbeats = erased::spawn(send_heartbeats(JsonApi::clone(api), pod.clone()));
         Ok(Holder { api, pod, heartbeats })
     }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
 use application::{Application, FindError, Listing, Storage};
+use erased::Sort;
 use serde_json::Value;
 use terminal::shell_word;
 use undo::advice;
@@ -156,7 +157,7 @@ fn find_in_backups(config: &Config, api: &Connection, options: &Options, name: &
         Some(own) => chosen.into_iter().chain([own]).collect(),
         None => vec![chosen?],
     };
-    candidates.sort_by_key(|backup| std::cmp::Reverse(backup.began));
+    candidates.order_by_key(|backup| std::cmp::Reverse(backup.began));
 
     for backup in &candidates {
         let objects = read_objects(&restic, backup, |object| !undo::values::has_values(object))?;

@@ -1,5 +1,6 @@
 //! Imports the images that restored workloads need.
 
+use erased::Sort;
 use anyhow::Result;
 use undo::typed::{Node, Pod};
 
@@ -16,7 +17,7 @@ pub fn restore<'a>(restore: &Restore<'_>, node: &str, workloads: impl IntoIterat
     let workloads = &Vec::from_iter(workloads);
     // Of several images with one name, the first is imported. That should be the one that the node had in this backup.
     let mut archives: Vec<_> = restore.source.images.iter().collect();
-    archives.sort_by_key(|(backup, saved)| saved.node != node || backup.name != restore.source.backup.name);
+    archives.order_by_key(|(backup, saved)| saved.node != node || backup.name != restore.source.backup.name);
 
     for (backup, saved) in archives {
         if let Err(error) = restore_archive(restore, backup, saved, node, workloads) {

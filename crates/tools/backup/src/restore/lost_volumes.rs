@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use erased::Sort;
 use anyhow::{Context, Result, ensure};
 use undo::local_volumes::{ListedDirectory, LocalVolumes};
 use undo::typed::Pod;
@@ -140,7 +141,7 @@ fn point_to(restore: &Restore<'_>, transfer: &Transfer, placed: Volume, stored_p
     let known = stranded.iter().chain(stored_pods.iter().filter(|_| is_node_gone));
     let mut pods: Vec<Pod> =
         known.filter(|pod| volume.is_used_by(pod) && pod.controller().is_none()).cloned().collect();
-    pods.sort_by(|a, b| a.name().cmp(b.name()));
+    pods.order_by(|a, b| a.name().cmp(b.name()));
     pods.dedup_by(|a, b| a.name() == b.name());
 
     // Without a node, no kubelet will confirm their end.

@@ -1,6 +1,7 @@
 //! Runs a command in a service's container.
 
 use anyhow::{Context, Result, ensure};
+use erased::Sort;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use serde_json::{Value, json};
 
@@ -50,7 +51,7 @@ pub async fn running_pods(namespace: &Namespace, service: &str, index: Option<us
 /// The pods of a service in any state, or the one with this index.
 pub fn replicas(mut pods: Vec<Pod>, service: &str, index: Option<usize>) -> Result<Vec<Pod>> {
     pods.retain(|pod| pod.member() == object_name(service));
-    pods.sort_by_key(|pod| (pod.is_being_deleted(), pod.name().len(), pod.name().to_owned()));
+    pods.order_by_key(|pod| (pod.is_being_deleted(), pod.name().len(), pod.name().to_owned()));
     if let Some(index @ 1..) = index {
         pods = vec![
             pods.get(index - 1)

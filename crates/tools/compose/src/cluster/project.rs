@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use application::Workload;
 use client::{JsonApi, Resource, Selection};
+use erased::Sort;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{self, Pod, Secret};
@@ -123,7 +124,7 @@ impl Namespace {
     pub async fn pods(&self) -> Result<Vec<Pod>> {
         let mut pods = self.own::<Pod>().await?;
         pods.retain(|pod| !pod.member().is_empty());
-        pods.sort_by_key(|pod| pod.metadata.creation_timestamp.clone());
+        pods.order_by_key(|pod| pod.metadata.creation_timestamp.clone());
         Ok(pods)
     }
 }

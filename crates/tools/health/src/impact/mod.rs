@@ -16,6 +16,8 @@ mod text;
 
 use std::collections::BTreeSet;
 
+use erased::Sort;
+
 pub use self::answer::{ApiImpact, Impact, Kind, Recovery, Stopped};
 pub use self::facts::Facts;
 pub use self::read::Reader;
@@ -36,7 +38,7 @@ impl Facts {
 
         let mut volumes =
             Vec::from_iter(self.node_volumes.iter().filter(|volume| volume.node == machine).cloned());
-        volumes.sort_by_key(|volume| volume.backup.time);
+        volumes.order_by_key(|volume| volume.backup.time);
 
         let machines = self.machines();
         let mut unknown = self.unknown.clone();

@@ -6,6 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use erased::Sort;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::Endpoint;
 
@@ -35,7 +36,7 @@ pub(super) fn stopped(facts: &Facts, machine: &str, pods: &Recoveries) -> (Vec<S
     survey.add_services();
     survey.add_host_ports();
 
-    survey.sites.sort_by_key(|site| (Reverse(site.recovery), site.kind));
+    survey.sites.order_by_key(|site| (Reverse(site.recovery), site.kind));
     (survey.sites, survey.addresses)
 }
 

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::fmt::{self, Display};
 
+use erased::Sort;
 use backup::NodeVolume;
 use jiff::Timestamp;
 use why::words::{count, list, span};
@@ -73,7 +74,7 @@ impl Impact {
 /// Lines about the machines that lack redundancy, the worst first.
 pub fn notes(impacts: &[Impact], now: Timestamp) -> Vec<String> {
     let mut needed = Vec::from_iter(impacts.iter().filter(|impact| impact.lacks_redundancy()));
-    needed.sort_by_key(|impact| {
+    needed.order_by_key(|impact| {
         Reverse((impact.api.is_down(), impact.sites.first().map(|site| site.recovery)))
     });
 

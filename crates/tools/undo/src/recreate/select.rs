@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 
+use erased::Sort;
 use api::value::Read;
 use serde_json::Value;
 
@@ -143,7 +144,7 @@ pub fn select(stored: Vec<Value>) -> Selection {
         }
     }
 
-    selection.objects.sort_by_cached_key(|object| {
+    selection.objects.order_by_key(|object| {
         let chain = std::iter::successors(owner_of.get(uid(object)), |owner| owner_of.get(*owner));
         (stage(object), Reverse(chain.take(OWNER_DEPTH_MAX).count()), Id::of(object))
     });

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::value::Read;
 use application::{Application, Deployer, DeployerKind, ObjectRef};
 use client::ApiError;
+use erased::Sort;
 use history::{Action, Category, Entry};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
@@ -233,7 +234,7 @@ impl Survey<'_> {
             return Err(still_terminating(object));
         }
 
-        entries.sort_by_key(|entry| (entry.time, entry.revision));
+        entries.order_by_key(|entry| (entry.time, entry.revision));
         let (entries, others): (Vec<Entry>, Vec<Entry>) =
             entries.into_iter().partition(|entry| members.contains(&timeline::id(entry)));
         if let Some(entry) =

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use client::ApiError;
+use erased::Sort;
 use history::{Category, Entry, Query};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
@@ -99,7 +100,7 @@ impl Survey<'_> {
         let returning = recreate::select(deleted.clone()).objects;
         let reverted = self.facts.reverts.iter().map(|revert| &revert.earlier);
         let mut needed: Vec<_> = returning.iter().chain(reverted).flat_map(volumes::needed_claims).collect();
-        needed.sort_by_key(|claim| claim.since);
+        needed.order_by_key(|claim| claim.since);
         let mut known: BTreeSet<Id> = deleted.iter().map(Id::of).collect();
 
         for claim in needed.into_iter().filter(|claim| known.insert(claim.id.clone())) {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use erased::Sort;
 use api::value::Read;
 use client::{ApiError, JsonApi};
 use serde_json::{Value, json};
@@ -76,11 +77,11 @@ impl Values {
             let Some(copy) = live.find(&Id { name: copy.clone(), ..id.clone() }) else { continue };
             pods.extend(live.pods.iter().filter(|pod| can_restart(pod) && started_with(pod, copy)).cloned());
         }
-        pods.sort_by(|one, other| one.uid().cmp(other.uid()));
+        pods.order_by(|one, other| one.uid().cmp(other.uid()));
         pods.dedup_by(|one, other| one.uid() == other.uid());
 
         // Those that serve nobody go first.
-        pods.sort_by_key(Pod::is_ready);
+        pods.order_by_key(Pod::is_ready);
 
         let mut groups: BTreeMap<Id, (Value, Vec<Pod>)> = BTreeMap::new();
         for pod in pods {

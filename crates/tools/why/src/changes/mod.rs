@@ -3,6 +3,7 @@
 mod rollback;
 mod window;
 
+use erased::Sort;
 use history::{Action, Category, Entry, FieldChange};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
@@ -307,7 +308,7 @@ fn suspects(facts: &Facts, step: &Step, object: &Object, cause: &str) -> Flow<Ve
         _ => suspects.truncate(1),
     }
 
-    suspects.sort_by_key(|entry| std::cmp::Reverse((entry.time, entry.revision)));
+    suspects.order_by_key(|entry| std::cmp::Reverse((entry.time, entry.revision)));
     suspects.dedup_by_key(|entry| entry.revision);
     Ok(suspects)
 }

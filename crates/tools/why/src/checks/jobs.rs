@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use erased::Sort;
 use apimachinery::cron::Schedule;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -26,7 +27,7 @@ pub fn job(chain: &mut Chain<'_>, job: &Value) -> Flow {
     }
 
     let mut pods = workload::pods(chain, job)?;
-    pods.sort_by_key(|pod| Reverse(pod.time("metadata.creationTimestamp")));
+    pods.order_by_key(|pod| Reverse(pod.time("metadata.creationTimestamp")));
     let failed = pods.iter().copied().filter(|pod| pod["status"]["phase"] == "Failed" && !pod.is_deleting());
     if let Some(failure) = job.condition("Failed", "True").or(job.condition("FailureTarget", "True")) {
         if failure["reason"] == "DeadlineExceeded" {
@@ -84,7 +85,7 @@ pub fn job(chain: &mut Chain<'_>, job: &Value) -> Flow {
 pub fn runs<'a>(facts: &'a Facts, cron: &Value) -> Flow<Vec<&'a Value>> {
     let mut jobs: Vec<&Value> =
         facts.list(JOB, cron.namespace())?.iter().filter(|job| job.is_controlled_by(cron)).collect();
-    jobs.sort_by_key(|job| Reverse(job.time("metadata.creationTimestamp")));
+    jobs.order_by_key(|job| Reverse(job.time("metadata.creationTimestamp")));
     Ok(jobs)
 }
 

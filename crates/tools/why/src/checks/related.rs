@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use erased::Sort;
 use serde_json::Value;
 
 use super::{autoscaler, causes, pod, service, workload};
@@ -63,7 +64,7 @@ pub fn check(chain: &mut Chain<'_>, object: &Value) -> Flow {
 /// Looks into the oldest pod of each controller, which is the one most likely to have old settings.
 fn inspect(chain: &mut Chain<'_>, mut pods: Vec<&Value>) -> Flow {
     pods.retain(|pod| pod::is_ready(pod) || !chain.is_brief && pod.text("status.phase") == "Succeeded");
-    pods.sort_by_key(|pod| pod.time("metadata.creationTimestamp"));
+    pods.order_by_key(|pod| pod.time("metadata.creationTimestamp"));
     let mut seen = HashSet::new();
     // The pods of a StatefulSet have roles of their own.
     pods.retain(|pod| {

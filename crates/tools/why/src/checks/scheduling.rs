@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use apimachinery::object::Encoded;
+use erased::Sort;
 use kube_scheduler::node::Node;
 use kube_scheduler::pod::Pod;
 use kube_scheduler::profile::{Plugin, PluginSet, Profile};
@@ -147,7 +148,7 @@ fn filter(facts: &Facts, snapshot: &Snapshot, pod: Pod, source: Object) -> Flow<
         .filter(|(_, misses)| !misses.is_empty())
         .collect();
     let distance = |misses: &[Miss]| misses.iter().map(|miss| 1.0 + miss.distance).sum::<f64>();
-    nodes.sort_by(|a, b| distance(&a.1).total_cmp(&distance(&b.1)).then(a.0.name.cmp(&b.0.name)));
+    nodes.order_by(|a, b| distance(&a.1).total_cmp(&distance(&b.1)).then(a.0.name.cmp(&b.0.name)));
     match nodes.first() {
         Some((nearest, misses)) => {
             if misses[0].cause == "node-condition" {

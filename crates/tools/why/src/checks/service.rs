@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use erased::Sort;
 use apimachinery::selector::LabelSelector;
 use serde_json::Value;
 
@@ -302,7 +303,7 @@ fn selection<'a>(chain: &mut Chain<'a>, service: &Value) -> Flow<Vec<&'a Value>>
     let all = chain.facts.list(POD, service.namespace())?;
     let live = || all.iter().filter(|pod| !pod::has_ended(pod));
     let mut selected: Vec<&Value> = live().filter(|pod| selector.matches_map(pod.labels())).collect();
-    selected.sort_by_key(|pod| pod.is_deleting());
+    selected.order_by_key(|pod| pod.is_deleting());
     let is_published = |pod: &Value| service.flag("spec.publishNotReadyAddresses") && pod.has("status.podIP");
     let ready: Vec<&Value> =
         selected.iter().copied().filter(|pod| pod::is_ready(pod) || is_published(pod)).collect();

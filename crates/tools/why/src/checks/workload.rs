@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use apimachinery::object::typed;
+use erased::Sort;
 use k8s_openapi::api::apps::v1::Deployment;
 use kube_controller_manager::decisions::rollout_is_complete;
 use serde_json::Value;
@@ -27,7 +28,7 @@ fn pod_owners<'a>(facts: &'a Facts, workload: &'a Value) -> Flow<Vec<&'a Value>>
     }
     let all = facts.list(REPLICA_SET, workload.namespace())?.iter();
     let mut sets: Vec<&Value> = all.filter(|set| set.is_controlled_by(workload)).collect();
-    sets.sort_by_key(|set| Reverse(set.annotation("deployment.kubernetes.io/revision").parse::<u64>().ok()));
+    sets.order_by_key(|set| Reverse(set.annotation("deployment.kubernetes.io/revision").parse::<u64>().ok()));
     Ok(sets)
 }
 
@@ -41,7 +42,7 @@ pub fn pods<'a>(chain: &Chain<'a>, workload: &Value) -> Flow<Vec<&'a Value>> {
         uids.iter().position(|uid| *uid == owner)
     };
     let mut pods: Vec<&Value> = all?.iter().filter(|pod| rank(pod).is_some()).collect();
-    pods.sort_by_cached_key(|pod| (pod.is_deleting(), rank(pod)));
+    pods.order_by_key(|pod| (pod.is_deleting(), rank(pod)));
     Ok(pods)
 }
 

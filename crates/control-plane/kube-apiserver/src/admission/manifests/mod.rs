@@ -124,7 +124,7 @@ impl Directory {
             loop {
                 watch.changed().await;
                 let path = path.clone();
-                let files = tokio::task::spawn_blocking(move || read(&path)).await;
+                let files = erased::spawn_blocking(move || read(&path)).await;
                 let loaded = match files.unwrap_or_else(|error| Err(error.into())) {
                     Ok(files) if files == in_force => continue,
                     Ok(files) => objects::parse(&files, plugin.kinds).map(|objects| (files, objects)),

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use erased::Sort;
 use anyhow::{Context as _, Result, bail, ensure};
 use api::admissionregistration_v1::{GROUP, STATIC_SUFFIX};
 use api::value::{Read as _, Write as _};
@@ -35,7 +36,7 @@ pub(super) fn parse(files: &[(PathBuf, String)], kinds: &[&str]) -> Result<Vec<V
         );
     }
 
-    objects.sort_by(|a, b| name(a).cmp(name(b)));
+    objects.order_by(|a, b| name(a).cmp(name(b)));
     Ok(objects)
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use erased::Sort;
 use apimachinery::field_path::Path;
 use expression::{Decl, Type};
 use serde_json::{Value, json};
@@ -84,7 +85,7 @@ pub fn warnings(spec: &Value, table: &Table) -> Vec<Value> {
             }
         }
     }
-    found.sort_by(|a, b| a.0.cmp(&b.0));
+    found.order_by(|a, b| a.0.cmp(&b.0));
     found.into_iter().map(|(path, texts)| json!({"fieldRef": path, "warning": texts.join("\n")})).collect()
 }
 

@@ -8,6 +8,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use erased::Sort;
 use apimachinery::managed_fields;
 use apimachinery::patch::json::JsonPatch;
 use apimachinery::status::Status;
@@ -74,7 +75,7 @@ impl Source {
             .iter()
             .filter_map(|c| serde_json::from_slice(&c.body).ok())
             .collect();
-        configurations.sort_by(|a, b| a["metadata"]["name"].as_str().cmp(&b["metadata"]["name"].as_str()));
+        configurations.order_by(|a, b| a["metadata"]["name"].as_str().cmp(&b["metadata"]["name"].as_str()));
         Ok(hooks_of(&configurations))
     }
 }

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use apimachinery::selector::LabelSelector;
+use erased::Sort;
 use serde_json::{Value, json};
 
 use super::api::{
@@ -233,7 +234,7 @@ pub fn attach(input: &Input, objects: &impl Objects) -> Attached {
         addresses.push(balancer.addresses);
     }
     let mut routes: Vec<&HttpRoute> = input.routes.iter().collect();
-    routes.sort_by_cached_key(|r| (r.metadata.creation_timestamp.clone(), r.key()));
+    routes.order_by_key(|r| (r.metadata.creation_timestamp.clone(), r.key()));
     let (policies, udp) = (Policies::new(&input.policies, objects), balancers::udp_ports(input));
     let (backends, named, users) = Default::default();
     let mut made = Made { input, objects, claims: &claims, policies, udp, backends, named, users };

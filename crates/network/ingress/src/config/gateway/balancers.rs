@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
+use erased::Sort;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -92,7 +93,7 @@ pub type UdpPorts = HashMap<(String, u16), u16>;
 /// Proxies and the writer of services come to the same ports by themselves, so no edit of a service takes another's.
 pub fn udp_ports(input: &Input) -> UdpPorts {
     let mut gateways: Vec<&Gateway> = input.gateways().collect();
-    gateways.sort_by_cached_key(|gateway| (gateway.metadata.creation_timestamp.clone(), gateway.key()));
+    gateways.order_by_key(|gateway| (gateway.metadata.creation_timestamp.clone(), gateway.key()));
     let (mut out, mut taken) = (UdpPorts::new(), BTreeSet::new());
     for gateway in gateways {
         for listener in gateway.spec.listeners.iter().filter(|listener| listener.protocol == "UDP") {

@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 
+use erased::Sort;
+
 use super::api::{Gateway, Listener};
 use super::attach::{Input, allows};
 use crate::config::claims::{Claims, YOUNGEST};
@@ -31,8 +33,7 @@ pub fn claims(input: &Input) -> Claims {
     };
     let listeners = input.gateways().flat_map(|g| g.spec.listeners.iter().map(move |listener| (g, listener)));
     let mut listeners: Vec<_> = listeners.filter(|(_, listener)| is_shared(listener)).collect();
-    listeners
-        .sort_by_cached_key(|(g, listener)| (standing(g, listener), &g.metadata.creation_timestamp, g.key()));
+    listeners.order_by_key(|(g, listener)| (standing(g, listener), &g.metadata.creation_timestamp, g.key()));
     let mut claims = input.ingress_claims.clone();
     let mut holders: HashMap<&str, &str> = HashMap::new();
     for (gateway, listener) in listeners {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use erased::Sort;
 use serde_json::{Value, json};
 use x509::Authorities;
 
@@ -95,9 +96,7 @@ fn read<'a>(object: &'a TlsPolicy, objects: &impl Objects) -> Policy<'a> {
 impl<'a> Policies<'a> {
     pub fn new(all: &'a [TlsPolicy], objects: &impl Objects) -> Policies<'a> {
         let mut all: Vec<Policy<'a>> = all.iter().map(|object| read(object, objects)).collect();
-        all.sort_by_cached_key(|policy| {
-            (policy.object.metadata.creation_timestamp.clone(), policy.object.key())
-        });
+        all.order_by_key(|policy| (policy.object.metadata.creation_timestamp.clone(), policy.object.key()));
         Policies(all)
     }
 

@@ -4,6 +4,8 @@
 
 use std::sync::Arc;
 
+use erased::Sort;
+
 use super::{Path, PathType, Rule};
 use crate::config::paths::normalized;
 use crate::config::pattern::Pattern;
@@ -65,7 +67,7 @@ impl Locations {
             }
         }
 
-        locations.sort_by(|one, other| other.precedence().cmp(&one.precedence()));
+        locations.order_by(|one, other| other.precedence().cmp(&one.precedence()));
         Locations(locations)
     }
 

@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use client::{Client, EventType, Informer, Selection};
+use erased::Sort;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
@@ -173,7 +174,7 @@ impl Issuer {
         });
         all.retain(|wanted| wanted.listed.iter().any(|host| !private.contains(host)));
         // Renewals first, so that new hosts cannot use up the limits that they need.
-        all.sort_by_cached_key(|wanted| self.secrets.get(wanted.namespace, wanted.secret).is_none());
+        all.order_by_key(|wanted| self.secrets.get(wanted.namespace, wanted.secret).is_none());
 
         let mut still_due = BTreeSet::new();
         for wanted in all {

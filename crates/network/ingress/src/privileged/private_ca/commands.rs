@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use erased::Sort;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::networking::v1::IngressClass;
 use kube::Api;
@@ -134,7 +135,7 @@ async fn own_classes(client: &kube::Client) -> Result<Vec<IngressClass>> {
     let listed = Api::<IngressClass>::all(client.clone()).list(&ListParams::default()).await;
     let mut classes = listed.context("list the IngressClasses")?.items;
     classes.retain(table::is_our_class);
-    classes.sort_by_key(|class| class.metadata.name.as_deref() != Some(crate::CLASS));
+    classes.order_by_key(|class| class.metadata.name.as_deref() != Some(crate::CLASS));
 
     ensure!(
         !classes.is_empty(),

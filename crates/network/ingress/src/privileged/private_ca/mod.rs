@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use client::{Client, EventRecorder, EventType, Informer, Selection, reference};
+use erased::Sort;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use k8s_openapi::jiff::Timestamp;
@@ -214,7 +215,7 @@ impl Issuer {
         let is_covered = |host: &&str| overview.covers(host, now);
         all.retain(|wanted| !(is_new(wanted) && wanted.listed.iter().all(is_covered)));
         // Renewals first, so that new Secrets cannot push them beyond the limit.
-        all.sort_by_cached_key(|wanted| (wanted.namespace, is_new(wanted)));
+        all.order_by_key(|wanted| (wanted.namespace, is_new(wanted)));
 
         for of_namespace in all.chunk_by(|a, b| a.namespace == b.namespace) {
             for wanted in of_namespace.iter().take(CERTIFICATES_PER_NAMESPACE) {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use erased::Sort;
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::{Asks, Resources};
@@ -48,11 +49,11 @@ impl Measure {
         }
 
         // A container's name stands for its latest sample.
-        usage.sort_by_key(|usage| std::cmp::Reverse(usage.at));
+        usage.order_by_key(|usage| std::cmp::Reverse(usage.at));
         let measure = Measure { ..*self };
         let deps = deps.clone();
         // Files are counted one by one.
-        let counted = tokio::task::spawn_blocking(move || {
+        let counted = erased::spawn_blocking(move || {
             let handles = deps.pods.list().into_iter().filter(|handle| super::runs_on(handle));
             let pods = handles.filter_map(|handle| Some((handle.decode()?, handle)));
             let pods = pods.filter(|(pod, handle)| super::may_evict(handle, pod));

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use erased::Sort;
 use apimachinery::quantity::{Format, Quantity};
 
 use crate::model::thresholds::{Observations, Threshold};
@@ -38,7 +39,7 @@ impl<T> Candidate<T> {
 }
 
 pub fn sort<T>(candidates: &mut [Candidate<T>]) {
-    candidates.sort_by_key(Candidate::rank);
+    candidates.order_by_key(Candidate::rank);
 }
 
 /// The eviction message, in upstream's wording. `due` are the thresholds that are met.

@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use erased::Sort;
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::core::v1::Pod;
 use nix::sched::{CloneFlags, setns};
@@ -38,7 +39,7 @@ pub fn list(pods: &Pods) -> Vec<Neighbour> {
     handles.retain(|handle| {
         !handle.is_inactive() && handle.encoded().attributes.label(GROUP_LABEL) == Some(&handle.namespace)
     });
-    handles.sort_by(|a, b| a.uid.cmp(&b.uid));
+    handles.order_by(|a, b| a.uid.cmp(&b.uid));
 
     let neighbours = handles.iter().filter_map(|handle| {
         let pod = handle.decode().filter(|pod| !spec::host_network(pod))?;

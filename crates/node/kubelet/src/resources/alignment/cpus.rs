@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
+use erased::Sort;
 use serde::{Deserialize, Serialize};
 
 use super::distribution;
@@ -324,7 +325,7 @@ impl Accumulator<'_> {
         let ids: BTreeSet<usize> =
             self.left.iter().filter(inside).map(|cpu| level(&self.place(*cpu))).collect();
         let mut ids: Vec<usize> = ids.into_iter().collect();
-        ids.sort_by_key(|id| (self.members(level, *id, &self.left).len(), *id));
+        ids.order_by_key(|id| (self.members(level, *id, &self.left).len(), *id));
         ids
     }
 

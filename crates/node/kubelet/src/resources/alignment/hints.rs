@@ -1,6 +1,8 @@
 //! The topology manager: each resource hints at the NUMA nodes from which a container could have it, and the hints are
 //! merged into one affinity. Pure.
 
+use erased::Sort;
+
 use super::{Policy, TopologyOptions};
 
 /// NUMA nodes as bits.
@@ -28,7 +30,7 @@ pub fn choices(nodes: &[usize]) -> Vec<Mask> {
         })
         .collect();
     let mut all = all;
-    all.sort_by_key(|mask| (mask.count_ones(), mask.reverse_bits() ^ u64::MAX));
+    all.order_by_key(|mask| (mask.count_ones(), mask.reverse_bits() ^ u64::MAX));
     all
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use erased::Sort;
 use serde_json::Value;
 
 /// An anonymous volume that is mounted over a directory of a pod's volume.
@@ -56,7 +57,7 @@ pub fn find(id: &str, spec: &Value) -> Vec<Cover> {
     };
 
     let mut covers: Vec<Cover> = binds.iter().copied().filter(is_anonymous).filter_map(cover).collect();
-    covers.sort_by(|a, b| a.destination.cmp(&b.destination));
+    covers.order_by(|a, b| a.destination.cmp(&b.destination));
     covers
 }
 

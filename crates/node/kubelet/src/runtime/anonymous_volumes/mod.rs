@@ -17,6 +17,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
+use erased::Sort;
 use serde_json::Value;
 use tracing::Instrument;
 
@@ -132,7 +133,7 @@ pub async fn with_data(
     mut containers: Vec<Container>,
 ) -> Result<Vec<(Container, Vec<Cover>)>, Error> {
     containers.retain(|container| container.state() != ContainerState::Created);
-    containers.sort_by_key(|container| container.metadata.as_ref().map(|metadata| metadata.attempt));
+    containers.order_by_key(|container| container.metadata.as_ref().map(|metadata| metadata.attempt));
     let mut latest = BTreeMap::new();
     for container in containers {
         latest.insert(
@@ -154,7 +155,7 @@ pub async fn with_data(
 
     blocking(move || {
         let bytes = |covers: &[Cover]| covers.iter().map(|cover| disk_usage(&cover.source).0).sum::<u64>();
-        found.sort_by_cached_key(|(_, covers)| std::cmp::Reverse(bytes(covers)));
+        found.order_by_key(|(_, covers)| std::cmp::Reverse(bytes(covers)));
         Ok(found)
     })
     .await
@@ -195,7 +196,7 @@ pub async fn save(cri: &Cri, id: &str, occasion: Occasion) -> Result<Vec<String>
         }
         Ok(warnings)
     };
-    tokio::spawn(work.in_current_span()).await.map_err(io::Error::other)?
+    erased::spawn(work.in_current_span()).await.map_err(io::Error::other)?
 }
 
 async fn save_cover(cover: &Cover, occasion: Occasion) -> Result<Option<String>, Error> {

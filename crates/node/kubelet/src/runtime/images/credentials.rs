@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use erased::Sort;
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::config_file;
 use base64::Engine;
@@ -83,7 +84,7 @@ pub(super) fn by_server(map: &Value, image: &str) -> Vec<AuthConfig> {
     let fitting =
         map.iter().map(|(server, entry)| (location(server), entry)).filter(|(l, _)| matches(l, image));
     let mut found: Vec<(usize, AuthConfig)> = fitting.map(|(l, entry)| (l.len(), login(entry))).collect();
-    found.sort_by_key(|(length, _)| std::cmp::Reverse(*length));
+    found.order_by_key(|(length, _)| std::cmp::Reverse(*length));
     found.into_iter().map(|(_, login)| login).collect()
 }
 
@@ -296,7 +297,7 @@ impl Plugins {
                 }
             }
         }
-        found.sort_by_key(|(length, _)| std::cmp::Reverse(*length));
+        found.order_by_key(|(length, _)| std::cmp::Reverse(*length));
         found.into_iter().map(|(_, login)| login).collect()
     }
 

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::io;
 use std::time::Duration;
 
+use erased::Sort;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 
@@ -104,7 +105,7 @@ impl Sample {
         let resources = cri.leased_resources(lease).await?;
         let mut downloads = cri.ingests().await?;
         downloads.retain(|download| resources.iter().any(|resource| resource.id == download.r#ref));
-        downloads.sort_by(|a, b| a.r#ref.cmp(&b.r#ref));
+        downloads.order_by(|a, b| a.r#ref.cmp(&b.r#ref));
         Ok(Sample { resources, downloads, traffic: traffic(cri).await.ok() })
     }
 

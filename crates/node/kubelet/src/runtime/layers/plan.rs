@@ -3,6 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use erased::Sort;
+
 use crate::runtime::cri::image_store::{Snapshot, SnapshotKind};
 
 /// On a layer whose files have reached the disk.
@@ -27,7 +29,7 @@ pub fn to_discard<'a>(snapshots: &'a [Snapshot], needed: &BTreeSet<String>) -> V
 
     let mut discarded: Vec<&str> =
         by_name.keys().copied().filter(|name| stack(name).any(is_replaced)).collect();
-    discarded.sort_by_cached_key(|name| Reverse(stack(name).count()));
+    discarded.order_by_key(|name| Reverse(stack(name).count()));
     discarded
 }
 

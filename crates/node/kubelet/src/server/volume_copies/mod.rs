@@ -72,7 +72,7 @@ pub fn serve(deps: &Arc<Dependencies>, request: Request<Incoming>) -> Answer {
         .await
     }));
     let node = ThisNode { deps: deps.clone(), runtime: Handle::current(), lent: Mutex::default() };
-    deps.tasks.spawn(tokio::task::spawn_blocking(move || {
+    deps.tasks.spawn(erased::spawn_blocking(move || {
         if let Err(error) = volume_copy::serve(blocking, &node) {
             tracing::warn!(%error, directory = %node.deps.config.local_volumes_dir.display(), "failed to copy volumes or images to or from this node; see the output of the backup, restore or volume move");
         }

@@ -399,7 +399,7 @@ async fn detach_unused(host: &Host, root: &Path) -> Result<(), Error> {
             let busy = Error::Busy { lun: disk.lun, iqn: disk.iqn.clone() };
             let Some(guard) = DISKS.try_lock(&disk.lock_name(&root)) else { return Err(busy) };
             // It keeps the lock to its end: a disk leaves the mount table before its pages are written.
-            let task = tokio::spawn(async move {
+            let task = erased::spawn(async move {
                 let _guard = guard;
                 detach(&host, &root, &place, &disk).await
             });

@@ -125,7 +125,7 @@ fn start(deps: &Dependencies, handle: &Arc<PodHandle>, pod: &Pod) -> Vec<Source>
                 metrics: deps.metrics.clone(),
                 outcome: sender,
             };
-            let _task = AbortOnDropHandle::new(tokio::spawn(renewal.run().in_current_span()));
+            let _task = AbortOnDropHandle::new(erased::spawn(renewal.run().in_current_span()));
             sources.push(Source {
                 volume: volume.name.clone(),
                 index,

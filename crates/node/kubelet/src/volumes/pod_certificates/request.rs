@@ -77,7 +77,7 @@ impl Requester {
             let _permit = permit;
             NewKey::generate(kind)
         };
-        Ok(tokio::task::spawn_blocking(generate).await??)
+        Ok(erased::spawn_blocking(generate).await??)
     }
 
     /// Returns the new request's resource, in the version that is served, and its name.

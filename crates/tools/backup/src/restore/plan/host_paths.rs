@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::Result;
+use erased::Sort;
+use terminal::{command, shell_word};
 use undo::typed::{Namespace, Node, Pod};
 use volume_copy::HostPathState;
 use volume_copy::awaited::Hold;
@@ -74,7 +76,7 @@ impl Planner<'_> {
                 self.add_saved_path(saved, pinned.as_deref(), expected.contains(&saved.place.path))?;
             }
         }
-        self.plan.paths.sort_by(|(_, a), (_, b)| a.cmp(b));
+        self.plan.paths.order_by(|(_, a), (_, b)| a.cmp(b));
         self.settle_nested_paths();
         self.skip_paths_within_held();
         self.settle_kept_paths();

@@ -14,6 +14,7 @@ pub mod values;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
+use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::Value;
@@ -271,7 +272,7 @@ pub fn decide(
     // The first copy is not read in advance, so it should be the largest.
     let mut plan = planner.plan;
     for transfers in [&mut plan.new_volumes, &mut plan.lost_volumes] {
-        transfers.sort_by_key(|transfer| std::cmp::Reverse(transfer.saved().map(|saved| saved.bytes)));
+        transfers.order_by_key(|transfer| std::cmp::Reverse(transfer.saved().map(|saved| saved.bytes)));
     }
     Ok(plan)
 }

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 
 use anyhow::{Context, Result, bail, ensure};
+use erased::Sort;
 use serde_json::json;
 
 use self::labels::{Options, defined, get, items, key_of};
@@ -119,7 +120,7 @@ fn routes(
 
     let all = matched.into_iter().map(|(place, router)| route(draft, place, router, exposed));
     let mut all = all.collect::<Result<Vec<Route>>>()?;
-    all.sort_by_key(|route| std::cmp::Reverse(route.priority));
+    all.order_by_key(|route| std::cmp::Reverse(route.priority));
 
     let mut kept: Vec<Route> = Vec::new();
     for route in all {

@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use erased::Sort;
 use regex::Regex;
 
 use super::Subject;
@@ -29,7 +30,7 @@ pub struct Address {
 /// Replaces the variables in a text, except those from Secrets.
 pub fn substitute(subject: &Subject<'_>, text: &str) -> String {
     let mut all = expansions(text);
-    all.sort_by_key(|(written, _)| std::cmp::Reverse(written.len()));
+    all.order_by_key(|(written, _)| std::cmp::Reverse(written.len()));
     all.into_iter().fold(text.to_owned(), |text, (written, name)| {
         match subject
             .inputs
@@ -129,7 +130,7 @@ pub fn of(subject: &Subject<'_>) -> Vec<Address> {
     }
     failures.into_iter().for_each(|line| add(line, "its log".to_owned(), false));
 
-    all.sort_by_key(|address| !subject.output.names(&address.host));
+    all.order_by_key(|address| !subject.output.names(&address.host));
     all.truncate(ADDRESSES_MAX);
     all
 }

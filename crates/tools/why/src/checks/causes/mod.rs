@@ -19,6 +19,7 @@ mod permissions;
 mod resources;
 mod updates;
 
+use erased::Sort;
 use pod_report::{File, Query, Report};
 use serde_json::Value;
 
@@ -201,7 +202,7 @@ impl<'a> Subject<'a> {
                 *support = Support::Observed;
             }
         }
-        all.sort_by_key(|(support, _)| std::cmp::Reverse(*support));
+        all.order_by_key(|(support, _)| std::cmp::Reverse(*support));
 
         let mut kept: Findings = vec![];
         for (support, step) in all {

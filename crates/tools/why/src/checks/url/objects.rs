@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use erased::Sort;
 use application::{Address, AddressKind, Deployer, DeployerKind};
 use network_policy::verdict::{Direction, Verdict};
 use serde_json::Value;
@@ -425,7 +426,7 @@ fn unmatched<'a>(
         .end();
     }
     hosts.retain(|host| !host.is_empty());
-    hosts.sort_by_key(|other| {
+    hosts.order_by_key(|other| {
         std::cmp::Reverse(other.bytes().zip(host.bytes()).take_while(|(a, b)| a == b).count())
     });
     let has_pattern =

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use client::reference;
+use erased::Sort;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::networking::v1::Ingress;
 

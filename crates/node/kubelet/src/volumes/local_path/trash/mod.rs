@@ -15,6 +15,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use erased::Sort;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -254,7 +255,7 @@ impl Trash {
         let trash = self.volumes_dir.join(DIRECTORY);
         let mut slots = files::entries(&trash).map_err(at(&trash))?;
         slots.retain(|slot| number(slot).is_some());
-        slots.sort_by_cached_key(|slot| number(slot));
+        slots.order_by_key(|slot| number(slot));
 
         let highest = slots.last().and_then(|slot| number(slot)).unwrap_or(0);
         state.highest_number = state.highest_number.max(highest);
