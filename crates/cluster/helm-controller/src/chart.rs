@@ -157,6 +157,6 @@ mod tests {
             running: true,
             adopted: false,
         };
-        assert_eq!(Chart(serde_json::from_value(object).unwrap()).state(), Some(want));
+        assert_eq!(Chart(apimachinery::object::typed(&object).unwrap()).state(), Some(want));
     }
 }

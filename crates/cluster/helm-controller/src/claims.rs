@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn a_claim_is_lost_with_its_manifest_its_owner_or_its_namespace() {
         let owner = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db", "uid": "1"});
-        let claims: Vec<PersistentVolumeClaim> = serde_json::from_value(json!([
+        let claims: Vec<PersistentVolumeClaim> = apimachinery::object::typed(&json!([
             {"metadata": {"namespace": "shop", "name": "data"}},
             {"metadata": {"namespace": "shop", "name": "kept", "annotations": {RESOURCE_POLICY: "keep"}}},
             {"metadata": {"namespace": "shop", "name": "db-0", "ownerReferences": [owner]}},

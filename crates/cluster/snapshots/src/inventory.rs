@@ -56,7 +56,7 @@ impl Inventory {
         let request = RangeRequest::new(KeyRange::prefix("/registry/namespaces/kube-system"));
         let entries = store.range(request).await?.kvs;
         let namespace =
-            entries.first().and_then(|entry| serde_json::from_slice::<Namespace>(&entry.value).ok());
+            entries.first().and_then(|entry| apimachinery::object::read::<Namespace>(&entry.value).ok());
         let created = namespace.and_then(|namespace| namespace.metadata.creation_timestamp);
         let cluster_created = created.and_then(|time| Timestamp::from_second(time.0.as_second()).ok());
 

@@ -378,7 +378,7 @@ impl Controller {
                 Action::Attach { volume, node } => {
                     let name = volume.attachment(&node);
                     self.operations.start(&name, ATTACH, &csi_plugin(&volume.driver));
-                    let attachment: VolumeAttachment = serde_json::from_value(json!({
+                    let attachment: VolumeAttachment = apimachinery::object::typed(&json!({
                         "metadata": {"name": name},
                         "spec": {"attacher": volume.driver, "nodeName": node,
                             "source": {"persistentVolumeName": volume.name}}}))?;
@@ -822,7 +822,7 @@ mod tests {
         ] {
             let attachment = json!({"metadata": {"creationTimestamp": created}, "status": status,
                 "spec": {"attacher": "d", "nodeName": "n", "source": {"persistentVolumeName": "pv"}}});
-            let attachment = serde_json::from_value(attachment).unwrap();
+            let attachment = apimachinery::object::typed(&attachment).unwrap();
             assert_eq!(failure(&attachment, now).as_deref(), want, "{status}");
         }
     }
@@ -864,14 +864,14 @@ mod tests {
             ("a", "NoExecute", false),
         ] {
             let node = json!({"spec": {"taints": [{"key": key, "effect": effect}]}});
-            let state: NodeState = serde_json::from_value(node).unwrap();
+            let state: NodeState = apimachinery::object::typed(&node).unwrap();
             assert_eq!(state.out_of_service, want, "{key} {effect}");
         }
     }
 
     #[test]
     fn a_volume_is_attached_only_for_a_bound_claim_that_the_pod_may_use() {
-        let pod = |uid: &str| serde_json::from_value::<Pod>(json!({"metadata": {"uid": uid}})).unwrap();
+        let pod = |uid: &str| apimachinery::object::typed::<Pod>(&json!({"metadata": {"uid": uid}})).unwrap();
         for (phase, owner, want) in [
             ("Bound", None, Some("pv")),
             ("Pending", None, None),
@@ -883,7 +883,7 @@ mod tests {
                 json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "own", "controller": true});
             let claim = json!({"metadata": {"ownerReferences": [reference]},
                 "spec": {"volumeName": "pv"}, "status": {"phase": phase}});
-            let got = bound_volume(serde_json::from_value(claim).unwrap(), owner.map(pod).as_ref());
+            let got = bound_volume(apimachinery::object::typed(&claim).unwrap(), owner.map(pod).as_ref());
             assert_eq!(got.as_deref(), want, "{phase} {owner:?}");
         }
     }
@@ -891,7 +891,7 @@ mod tests {
     #[test]
     fn a_multi_attach_error_names_only_the_users_in_the_same_namespace() {
         let pod = |namespace: &str, name: &str| -> Pod {
-            serde_json::from_value(json!({"metadata": {"namespace": namespace, "name": name}})).unwrap()
+            apimachinery::object::typed(&json!({"metadata": {"namespace": namespace, "name": name}})).unwrap()
         };
         let (a, b, far) = (pod("here", "a"), pod("here", "b"), pod("there", "c"));
         for (users, want) in [

@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn aggregates_rules_of_selected_roles() {
-        let role = |v: serde_json::Value| -> ClusterRole { serde_json::from_value(v).unwrap() };
+        let role = |v: serde_json::Value| -> ClusterRole { apimachinery::object::typed(&v).unwrap() };
         let mut roles = vec![
             role(
                 json!({"metadata": {"name": "all"}, "aggregationRule": {"clusterRoleSelectors": [{"matchLabels": {"to": "all"}}]}}),

@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     fn pod(name: &str, ip: &str, ready: bool, port: i32) -> Arc<PodView> {
-        serde_json::from_value(json!({"metadata": {"name": name, "namespace": "n", "uid": name},
+        apimachinery::object::typed(&json!({"metadata": {"name": name, "namespace": "n", "uid": name},
             "spec": {"containers": [{"ports": [{"name": "http", "containerPort": port, "protocol": "TCP"}]}]},
             "status": {"phase": "Running", "podIP": ip, "podIPs": [{"ip": ip}],
                 "conditions": [{"type": "Ready", "status": if ready {"True"} else {"False"}}]}}))
@@ -284,8 +284,7 @@ mod tests {
     }
 
     fn service(spec: serde_json::Value) -> Service {
-        serde_json::from_value(
-            json!({"metadata": {"name": "s", "namespace": "n", "labels": {"a": "b"}}, "spec": spec}),
+        apimachinery::object::typed(&json!({"metadata": {"name": "s", "namespace": "n", "labels": {"a": "b"}}, "spec": spec}),
         )
         .unwrap()
     }
@@ -354,7 +353,7 @@ mod tests {
                 "status": {"podIP": "10.0.0.2", "conditions": [{"type": "Ready", "status": ready}]}})
         };
         let service = service(json!({"clusterIP": "None", "selector": {"a": "b"}}));
-        let listed = plan(&service, &[serde_json::from_value(pod("True")).unwrap()], None);
+        let listed = plan(&service, &[apimachinery::object::typed(&pod("True")).unwrap()], None);
         let objects =
             vec![("services", json!(service)), ("endpoints", json!(listed)), ("pods", pod("False"))];
         let api = crate::support::fake_api::FakeApi::with(objects).await;

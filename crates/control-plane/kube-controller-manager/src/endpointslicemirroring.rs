@@ -245,8 +245,7 @@ mod tests {
     fn mirrors_each_subset() {
         let endpoints = |ips: &[&str]| -> Endpoints {
             let addresses: Vec<_> = ips.iter().map(|ip| json!({"ip": ip})).collect();
-            serde_json::from_value(
-                json!({"metadata": {"name": "e", "namespace": "n", "uid": "u"}, "subsets": [
+            apimachinery::object::typed(&json!({"metadata": {"name": "e", "namespace": "n", "uid": "u"}, "subsets": [
                 {"addresses": addresses, "ports": [{"port": 80, "name": "w"}]}]}),
             )
             .unwrap()
@@ -263,7 +262,7 @@ mod tests {
 
     fn without_ports(uid: &str, ip: &str) -> Endpoints {
         let metadata = json!({"name": "e", "namespace": "n", "uid": uid});
-        serde_json::from_value(json!({"metadata": metadata, "subsets": [{"addresses": [{"ip": ip}]}]}))
+        apimachinery::object::typed(&json!({"metadata": metadata, "subsets": [{"addresses": [{"ip": ip}]}]}))
             .unwrap()
     }
 

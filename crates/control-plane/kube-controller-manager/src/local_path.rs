@@ -419,8 +419,7 @@ mod tests {
     use crate::support::fake_api::FakeApi;
 
     fn class() -> StorageClass {
-        serde_json::from_value(
-            json!({"metadata": {"name": "local-path", "annotations": {"defaultVolumeType": "local"}},
+        apimachinery::object::typed(&json!({"metadata": {"name": "local-path", "annotations": {"defaultVolumeType": "local"}},
             "provisioner": PROVISIONER, "reclaimPolicy": "Delete"}),
         )
         .unwrap()
@@ -433,7 +432,7 @@ mod tests {
         for (key, part) in spec.as_object().unwrap() {
             value["spec"][key] = part.clone();
         }
-        serde_json::from_value(value).unwrap()
+        apimachinery::object::typed(&value).unwrap()
     }
 
     #[test]
@@ -482,7 +481,7 @@ mod tests {
     #[test]
     fn directories_are_deleted_with_their_volume() {
         let volume = |policy: &str, phase: &str, deleted: bool, by: &str| -> PersistentVolume {
-            serde_json::from_value(json!({
+            apimachinery::object::typed(&json!({
                 "metadata": {"name": "v", "annotations": {PROVISIONED_BY: by}, "finalizers": [FINALIZER],
                     "deletionTimestamp": deleted.then_some("2026-01-01T00:00:00Z")},
                 "spec": {"persistentVolumeReclaimPolicy": policy, "claimRef": {"uid": "u1"}}, "status": {"phase": phase}}))
@@ -507,7 +506,7 @@ mod tests {
     fn volumes_have_the_size_that_their_claim_requests() {
         for (requests, want) in [(json!({"storage": "10Mi"}), 10 << 20), (json!({}), 0)] {
             let claim = json!({"spec": {"resources": {"requests": requests}}});
-            assert_eq!(bytes(&serde_json::from_value(claim).unwrap()), want);
+            assert_eq!(bytes(&apimachinery::object::typed(&claim).unwrap()), want);
         }
     }
 

@@ -450,7 +450,7 @@ mod tests {
     #[tokio::test]
     async fn a_namespace_that_was_just_deleted_is_emptied_again_before_it_is_finalized() {
         let api = crate::support::fake_api::FakeApi::with(Vec::new()).await;
-        let mut namespace: Namespace = serde_json::from_value(serde_json::json!({"metadata": {"name": "n"},
+        let mut namespace: Namespace = apimachinery::object::typed(&serde_json::json!({"metadata": {"name": "n"},
             "spec": {"finalizers": [FINALIZER]}, "status": {"phase": "Terminating"}}))
         .unwrap();
         update_conditions(&mut namespace, &Remains::default(), Timestamp::UNIX_EPOCH);

@@ -80,7 +80,7 @@ mod tests {
     fn a_group_is_released_after_its_last_pod() {
         let pod = |group: &str, phase: &str| -> Pod {
             let spec = json!({"containers": [], "schedulingGroup": {"podGroupName": group}});
-            serde_json::from_value(json!({"spec": spec, "status": {"phase": phase}})).unwrap()
+            apimachinery::object::typed(&json!({"spec": spec, "status": {"phase": phase}})).unwrap()
         };
         for (deleting, pods, want) in [
             (false, vec![], None),
@@ -92,7 +92,7 @@ mod tests {
             let time = deleting.then_some("2026-01-01T00:00:00Z");
             let group = json!({"metadata": {"name": "g", "finalizers": ["x", FINALIZER], "deletionTimestamp": time},
                 "spec": {"schedulingPolicy": {"basic": {}}}});
-            assert_eq!(released(&serde_json::from_value(group).unwrap(), || pods), want);
+            assert_eq!(released(&apimachinery::object::typed(&group).unwrap(), || pods), want);
         }
     }
 }

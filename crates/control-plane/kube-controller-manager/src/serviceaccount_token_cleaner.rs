@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn unused_tokens_are_invalidated_then_deleted() {
         let now = at("2030-06-01T12:00:00Z");
-        let account: ServiceAccount = serde_json::from_value(json!({
+        let account: ServiceAccount = apimachinery::object::typed(&json!({
             "metadata": {"name": "robot", "namespace": "n", "uid": "u"}, "secrets": [{"name": "s"}]}))
         .unwrap();
         let old = "2028-01-01T00:00:00Z";
@@ -236,7 +236,7 @@ mod tests {
             (old, json!({INVALID_SINCE: "once"}), "u", "s", Plan::Invalidate("2030-06-01".parse().unwrap())),
         ] {
             let annotations = json!({ACCOUNT_NAME: "robot", ACCOUNT_UID: uid});
-            let secret: Secret = serde_json::from_value(json!({"type": TYPE, "metadata": {"name": name,
+            let secret: Secret = apimachinery::object::typed(&json!({"type": TYPE, "metadata": {"name": name,
                 "namespace": "n", "creationTimestamp": created, "labels": labels, "annotations": annotations}}))
             .unwrap();
             assert_eq!(plan(&secret, Some(&account), now, YEAR), want, "{labels} {uid} {name}");

@@ -110,7 +110,7 @@ mod tests {
                 }
                 false => json!([]),
             };
-            let job: Job = serde_json::from_value(json!({"metadata": {}, "spec": {"template": {},
+            let job: Job = apimachinery::object::typed(&json!({"metadata": {}, "spec": {"template": {},
                 "ttlSecondsAfterFinished": ttl}, "status": {"conditions": conditions}}))
             .unwrap();
             assert_eq!(left(&job, now).map(|d| d.as_secs()), want);

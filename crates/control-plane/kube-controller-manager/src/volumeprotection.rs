@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn claims_protect_current_and_target_attributes_classes() {
-        let claim: PersistentVolumeClaim = serde_json::from_value(serde_json::json!({
+        let claim: PersistentVolumeClaim = apimachinery::object::typed(&serde_json::json!({
             "spec": {"volumeAttributesClassName": "new"},
             "status": {"currentVolumeAttributesClassName": "old",
                 "modifyVolumeStatus": {"status": "InProgress", "targetVolumeAttributesClassName": "next"}}}))
@@ -291,8 +291,8 @@ mod tests {
             ("web-tmp", user("own", "n", "Running", Some(0)), false),
             ("web-tmp", user("successor", "n", "Pending", None), false),
         ] {
-            let deleted = serde_json::from_value(deleted_claim(claim)).unwrap();
-            assert_eq!(uses(&serde_json::from_value(pod.clone()).unwrap(), &deleted), want, "{claim} {pod}");
+            let deleted = apimachinery::object::typed(&deleted_claim(claim)).unwrap();
+            assert_eq!(uses(&apimachinery::object::typed(&pod).unwrap(), &deleted), want, "{claim} {pod}");
         }
     }
 

@@ -453,7 +453,7 @@ mod tests {
             let ca = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(ca.path(), &server.bundle).unwrap();
             let config = json!({"urlPrefix": server.url(), "tlsConfig": {"caFile": ca.path()}});
-            let extender = Extender::connect(serde_json::from_value(config).unwrap()).await.unwrap();
+            let extender = Extender::connect(apimachinery::object::typed(&config).unwrap()).await.unwrap();
             let _ = extender.ask("filter", &Value::Null).await;
         })
         .await;

@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn requests_and_limits_are_exported_by_pod() {
         let pod = |phase: &str| {
-            serde_json::from_value(json!({
+            apimachinery::object::typed(&json!({
                 "metadata": {"namespace": "n", "name": "a"},
                 "spec": {"nodeName": "node", "schedulerName": "s", "priority": 5, "overhead": {"cpu": "50m", "memory": "1Mi"},
                     "containers": [

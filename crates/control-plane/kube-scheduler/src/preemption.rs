@@ -516,7 +516,7 @@ mod tests {
 
     #[test]
     fn makes_room_by_anti_affinity() {
-        let affinity = serde_json::from_value(serde_json::json!({"podAntiAffinity": {
+        let affinity = apimachinery::object::typed(&serde_json::json!({"podAntiAffinity": {
             "requiredDuringSchedulingIgnoredDuringExecution": [
                 {"labelSelector": {"matchLabels": {"app": "low"}}, "topologyKey": "kubernetes.io/hostname"}]}}))
         .unwrap();

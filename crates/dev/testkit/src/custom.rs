@@ -34,7 +34,7 @@ fn api(client: &Client, group: &str, version: &str, kind: &str) -> Api<DynamicOb
 }
 
 fn object(value: Value) -> Result<DynamicObject> {
-    Ok(serde_json::from_value(value)?)
+    Ok(apimachinery::object::typed(&value)?)
 }
 
 /// A CRD with enough described fields to reach a megabyte.

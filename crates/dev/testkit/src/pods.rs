@@ -83,7 +83,7 @@ fn ready(pod: &Pod) -> bool {
 /// Creates a pod, waits until it is Ready and deletes it. Returns the time from the request to the event.
 async fn one(client: &Client, image: &str, name: &str) -> Result<Duration> {
     let pods: Api<Pod> = Api::default_namespaced(client.clone());
-    let pod: Pod = serde_json::from_value(json!({
+    let pod: Pod = apimachinery::object::typed(&json!({
         "metadata": {"name": name},
         "spec": {"terminationGracePeriodSeconds": 0, "containers": [{"name": "c", "image": image}]},
     }))?;
@@ -116,7 +116,7 @@ async fn one(client: &Client, image: &str, name: &str) -> Result<Duration> {
 
 async fn many(client: &Client, image: &str, replicas: usize) -> Result<()> {
     let deployments: Api<Deployment> = Api::default_namespaced(client.clone());
-    let deployment: Deployment = serde_json::from_value(json!({
+    let deployment: Deployment = apimachinery::object::typed(&json!({
         "metadata": {"name": "many"},
         "spec": {
             "replicas": replicas,

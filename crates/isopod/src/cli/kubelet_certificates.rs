@@ -336,7 +336,7 @@ mod tests {
 
     #[test]
     fn a_servers_certificate_is_for_the_nodes_names_and_addresses() {
-        let node: Node = serde_json::from_value(json!({"metadata": {}, "status": {"addresses": [
+        let node: Node = apimachinery::object::typed(&json!({"metadata": {}, "status": {"addresses": [
             {"type": "InternalIP", "address": "192.0.2.1"}, {"type": "Hostname", "address": "a"},
             {"type": "ExternalIP", "address": "2001:db8::1"}, {"type": "ExternalDNS", "address": "a.example"}]}}))
         .unwrap();

@@ -7,7 +7,8 @@ use k8s_openapi::api::networking::v1::IngressClass;
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Patch, PatchParams, PostParams};
 use node::addons::{self, apply_ingress_class, is_marked};
-use serde_json::{from_value, json};
+use apimachinery::object::typed;
+use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::node_objects::NodeObjects;
@@ -33,7 +34,7 @@ async fn a_restart_keeps_the_administrators_default_classes() {
     let classes = servers.admin.all::<StorageClass>();
     let other =
         json!({"metadata": {"name": "other", "annotations": {STORAGE: "true"}}, "provisioner": "a.test/b"});
-    classes.create(&PostParams::default(), &from_value(other).unwrap()).await.unwrap();
+    classes.create(&PostParams::default(), &typed(&other).unwrap()).await.unwrap();
     local_storage::apply(&servers.admin).await.unwrap();
     assert!(!is_marked(&classes.get("local-path").await.unwrap().metadata, STORAGE));
 }
@@ -44,7 +45,7 @@ async fn a_new_server_gets_the_role_label_of_the_others() {
     let nodes = servers.admin.all::<Node>();
     let labels = json!({"node-role.kubernetes.io/control-plane": "true"});
     for node in [json!({"metadata": {"name": "a", "labels": labels}}), json!({"metadata": {"name": "b"}})] {
-        nodes.create(&PostParams::default(), &from_value(node).unwrap()).await.unwrap();
+        nodes.create(&PostParams::default(), &typed(&node).unwrap()).await.unwrap();
     }
 
     tokio::spawn(own_node::keep_role(servers.admin.clone(), "b".into(), CancellationToken::new()));
@@ -63,7 +64,7 @@ async fn the_address_from_another_load_balancer_stays() {
         let controller = tokio::spawn(service_lb::run(config.clone(), servers.admin.clone(), stop.clone()));
         let service =
             json!({"metadata": {"name": name}, "spec": {"type": "LoadBalancer", "ports": [{"port": 81}]}});
-        services.create(&PostParams::default(), &from_value(service).unwrap()).await.unwrap();
+        services.create(&PostParams::default(), &typed(&service).unwrap()).await.unwrap();
         WAIT.until("an address", async || read().await["status"]["loadBalancer"]["ingress"].is_array()).await;
         if name == "disabled" {
             stop.cancel();
@@ -97,7 +98,7 @@ async fn agents_of_a_server_without_a_node_have_cluster_dns() {
 
     let agent = json!({"metadata": {"name": "agent", "labels": {"isopod.io/cluster-dns": "true"}},
         "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.7"}]}});
-    servers.admin.all::<Node>().create(&PostParams::default(), &from_value(agent).unwrap()).await.unwrap();
+    servers.admin.all::<Node>().create(&PostParams::default(), &typed(&agent).unwrap()).await.unwrap();
 
     let slices = servers.admin.namespaced::<EndpointSlice>("kube-system");
     let read = async || json!(slices.get("kube-dns-isopod").await.ok());
@@ -108,7 +109,7 @@ async fn agents_of_a_server_without_a_node_have_cluster_dns() {
 #[tokio::test]
 async fn a_proxy_that_lost_its_ports_is_no_longer_listed() {
     let servers = TwoServers::start().await;
-    let node = from_value(json!({"metadata": {"name": "a"}})).unwrap();
+    let node = typed(&json!({"metadata": {"name": "a"}})).unwrap();
     servers.admin.all::<Node>().create(&PostParams::default(), &node).await.unwrap();
     let slices = servers.admin.namespaced::<EndpointSlice>("kube-system");
     let node_ips = vec![[192, 0, 2, 1].into()];
@@ -148,7 +149,7 @@ async fn the_administrators_dns_service_is_told_from_the_built_in_one() {
     for (name, address) in [("kube-dns", "10.96.0.11"), ("coredns", "10.96.0.12")] {
         let service =
             json!({"metadata": {"name": name}, "spec": {"clusterIP": address, "ports": [{"port": 53}]}});
-        services.create(&PostParams::default(), &from_value(service).unwrap()).await.unwrap();
+        services.create(&PostParams::default(), &typed(&service).unwrap()).await.unwrap();
         assert!(addons::has_other_dns(&servers.admin, &[[10, 96, 0, 12].into()]).await.unwrap(), "{name}");
         services.delete(name, &Default::default()).await.unwrap();
     }
@@ -164,7 +165,7 @@ async fn an_address_that_another_load_balancer_assigned_is_not_given_out_again()
     for name in ["theirs", "ours"] {
         let service =
             json!({"metadata": {"name": name}, "spec": {"type": "LoadBalancer", "ports": [{"port": 81}]}});
-        services.create(&PostParams::default(), &from_value(service).unwrap()).await.unwrap();
+        services.create(&PostParams::default(), &typed(&service).unwrap()).await.unwrap();
     }
     let other = PatchParams { field_manager: Some("other".into()), ..PatchParams::default() };
     let status = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.16"}]}}});

@@ -32,7 +32,7 @@ pub async fn apply(admin: &Client) -> Result<()> {
         .iter()
         .any(|class| is_marked(&class.metadata, DEFAULT) || is_marked(&class.metadata, DEFAULT_BETA));
 
-    let class: StorageClass = serde_json::from_value(json!({
+    let class: StorageClass = apimachinery::object::typed(&json!({
         "metadata": {"name": CLASS, "annotations": {
             DEFAULT: (!has_default).to_string(), "defaultVolumeType": "local"}},
         "provisioner": "rancher.io/local-path",

@@ -674,7 +674,7 @@ mod tests {
     #[test]
     fn the_value_of_a_rejected_secret_stays_out_of_the_log() {
         let logged = |kind, code: u16, message: &str| {
-            let status = serde_json::from_value(json!({"code": code, "message": message})).unwrap();
+            let status = apimachinery::object::typed(&json!({"code": code, "message": message})).unwrap();
             format!("{:#}", for_the_log(kind, kube::Error::Api(status)))
         };
 
@@ -687,7 +687,7 @@ mod tests {
 
     #[test]
     fn a_rejected_value_of_any_kind_stays_out_of_the_status() {
-        let status = serde_json::from_value(json!({"code": 422, "message": "got 987654321"})).unwrap();
+        let status = apimachinery::object::typed(&json!({"code": 422, "message": "got 987654321"})).unwrap();
         let shown = for_the_status(&for_the_log("Deployment", kube::Error::Api(status)));
         assert!(shown.contains("422") && !shown.contains("987654321"), "{shown}");
     }
@@ -868,7 +868,7 @@ mod tests {
     async fn a_line_that_k3s_applied_can_be_removed() {
         let servers = TwoServers::start().await;
         let map =
-            serde_json::from_value(json!({"metadata": {"name": "a"}, "data": {"a": "A", "b": "B"}})).unwrap();
+            apimachinery::object::typed(&json!({"metadata": {"name": "a"}, "data": {"a": "A", "b": "B"}})).unwrap();
         let as_k3s = kube::api::PostParams { field_manager: Some("deploy@one".into()), dry_run: false };
         servers.admin.namespaced::<ConfigMap>("default").create(&as_k3s, &map).await.unwrap();
 

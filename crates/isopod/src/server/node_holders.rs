@@ -77,7 +77,7 @@ mod tests {
         let csr = json!({"metadata": {"resourceVersion": revision.to_string(), "creationTimestamp": requested},
             "spec": {"request": "", "signerName": NODE_SIGNER, "username": "system:node:n"},
             "status": {"certificate": ByteString(pem.into_bytes())}});
-        serde_json::from_value(csr).unwrap()
+        apimachinery::object::typed(&csr).unwrap()
     }
 
     #[tokio::test(flavor = "multi_thread")]

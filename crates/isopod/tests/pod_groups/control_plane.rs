@@ -76,7 +76,7 @@ impl ControlPlane {
         plane.add_node("node", "4", json!({})).await;
         let class = json!({"metadata": {"name": "high"}, "value": 100});
         let classes: Api<PriorityClass> = Api::all(plane.client.clone());
-        classes.create(&PostParams::default(), &serde_json::from_value(class).unwrap()).await.unwrap();
+        classes.create(&PostParams::default(), &apimachinery::object::typed(&class).unwrap()).await.unwrap();
         let scheduler = kube_scheduler::Configuration::default();
         tokio::spawn(kube_scheduler::run_configured(scheduler, connect(address, "scheduler"), stop));
         plane
@@ -92,7 +92,7 @@ impl ControlPlane {
         let nodes: Api<Node> = Api::all(self.client.clone());
         let node = json!({"metadata": {"name": name, "labels": labels},
             "status": {"capacity": resources, "allocatable": resources}});
-        nodes.create(&PostParams::default(), &serde_json::from_value(node).unwrap()).await.unwrap();
+        nodes.create(&PostParams::default(), &apimachinery::object::typed(&node).unwrap()).await.unwrap();
         // New nodes are tainted until a controller sees them ready, and that controller does not run here.
         let untainted = Patch::Merge(json!({"spec": {"taints": null}}));
         nodes.patch(name, &PatchParams::default(), &untainted).await.unwrap();
@@ -140,7 +140,7 @@ impl ControlPlane {
             + serde::Serialize
             + serde::de::DeserializeOwned,
     {
-        self.api().create(&PostParams::default(), &serde_json::from_value(object).unwrap()).await.unwrap()
+        self.api().create(&PostParams::default(), &apimachinery::object::typed(&object).unwrap()).await.unwrap()
     }
 
     pub async fn create_group(&self, policy: Value) {

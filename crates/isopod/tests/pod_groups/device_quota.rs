@@ -4,7 +4,8 @@ use api::features::Features;
 use k8s_openapi::api::core::v1::ResourceQuota;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use kube::api::{Api, DeleteParams, PostParams};
-use serde_json::{from_value, json};
+use apimachinery::object::typed;
+use serde_json::json;
 
 use crate::control_plane::ControlPlane;
 
@@ -16,10 +17,10 @@ async fn claims_and_pods_share_a_quota_on_an_extended_resource() {
     plane.start_controllers("");
     let post = PostParams::default();
     let class = json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "example.com/gpu"}});
-    Api::<DeviceClass>::all(plane.client.clone()).create(&post, &from_value(class).unwrap()).await.unwrap();
+    Api::<DeviceClass>::all(plane.client.clone()).create(&post, &typed(&class).unwrap()).await.unwrap();
     let slice = json!({"metadata": {"name": "gpus"}, "spec": {"driver": "gpu.example.com", "nodeName": "node",
         "pool": {"name": "node", "generation": 1, "resourceSliceCount": 1}, "devices": [{"name": "a"}, {"name": "b"}]}});
-    Api::<ResourceSlice>::all(plane.client.clone()).create(&post, &from_value(slice).unwrap()).await.unwrap();
+    Api::<ResourceSlice>::all(plane.client.clone()).create(&post, &typed(&slice).unwrap()).await.unwrap();
     let quota = json!({"metadata": {"name": "gpus"}, "spec": {"hard": {LIMITS[0]: "3", LIMITS[1]: "3"}}});
     plane.create::<ResourceQuota>(quota).await;
     plane.usage_becomes("gpus", &LIMITS, "0").await;
@@ -33,7 +34,7 @@ async fn claims_and_pods_share_a_quota_on_an_extended_resource() {
     let claims = plane.api::<ResourceClaim>();
     let claim = |name: &str| {
         let request = json!({"name": "r", "exactly": {"deviceClassName": "gpu"}});
-        from_value(json!({"metadata": {"name": name}, "spec": {"devices": {"requests": [request]}}})).unwrap()
+        typed(&json!({"metadata": {"name": name}, "spec": {"devices": {"requests": [request]}}})).unwrap()
     };
     claims.create(&post, &claim("fits")).await.unwrap();
     plane.usage_becomes("gpus", &LIMITS, "3").await;

@@ -112,7 +112,7 @@ where
         + serde::de::DeserializeOwned,
 {
     let api: Api<K> = Api::all(plane.client.clone());
-    api.create(&PostParams::default(), &serde_json::from_value(object).unwrap()).await.unwrap();
+    api.create(&PostParams::default(), &apimachinery::object::typed(&object).unwrap()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -183,7 +183,7 @@ async fn a_pod_is_not_reported_unschedulable_before_its_claim_is_generated() {
     plane.pods_become(&["a: ", "b: node"]).await;
     // No claim is needed after all. This update conflicts with any write of the scheduler.
     pod.status.as_mut().unwrap().resource_claim_statuses =
-        serde_json::from_value(json!([{"name": "gpu"}])).unwrap();
+        apimachinery::object::typed(&json!([{"name": "gpu"}])).unwrap();
     plane.api::<Pod>().replace_status("a", &PostParams::default(), &pod).await.unwrap();
     plane.pods_become(&["a: node", "b: node"]).await;
 }

@@ -39,7 +39,7 @@ async fn start() -> (ControlPlane, Api<PersistentVolume>) {
 async fn create_volume(volumes: &Api<PersistentVolume>, name: &str, claim: Value) {
     let volume = json!({"metadata": {"name": name}, "spec": {"capacity": {"storage": "1Gi"}, "claimRef": claim,
         "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/nonexistent"}, "persistentVolumeReclaimPolicy": "Recycle"}});
-    volumes.create(&PostParams::default(), &serde_json::from_value(volume).unwrap()).await.unwrap();
+    volumes.create(&PostParams::default(), &apimachinery::object::typed(&volume).unwrap()).await.unwrap();
 }
 
 async fn create_claim(plane: &ControlPlane, name: &str) {

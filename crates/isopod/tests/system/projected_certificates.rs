@@ -170,7 +170,7 @@ fn start_server_and_client(namespace: &Namespace<'_>, authority: &Certificate) {
     let requests: [PodCertificateRequest; 2] = until("the requests of both pods", || {
         let list: Value =
             serde_json::from_str(&namespace.kubectl("get podcertificaterequests -o json")).ok()?;
-        serde_json::from_value(list["items"].clone()).ok()
+        apimachinery::object::typed(&list["items"]).ok()
     });
     requests.iter().for_each(|request| answer(authority, namespace, request));
     namespace.wait("condition=Ready", "pod/server pod/client");

@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     fn node(value: Value) -> Node {
-        serde_json::from_value(value).unwrap()
+        apimachinery::object::typed(&value).unwrap()
     }
 
     const VXLAN: Backend = Backend::Vxlan { vni: 1, port: 8472 };

@@ -83,7 +83,7 @@ mod tests {
             "spec": {"podCIDR": format!("10.244.{number}.0/24")},
             "status": {"addresses": [{"type": "ExternalIP", "address": format!("203.0.113.{number}")}],
                 "conditions": [{"type": "Ready", "status": ready}]}});
-        serde_json::from_value(node).unwrap()
+        apimachinery::object::typed(&node).unwrap()
     }
 
     #[test]

@@ -88,19 +88,19 @@ impl Api {
     fn serve(&mut self, name: &str, protocol: Value, endpoints: &[SocketAddr]) {
         let key = if name.contains('/') { name.to_owned() } else { format!("ns/{name}") };
         let service = json!({"spec": {"ports": [{"name": "web", "port": 80, "appProtocol": protocol}]}});
-        self.services.insert(key.clone(), serde_json::from_value(service).unwrap());
+        self.services.insert(key.clone(), apimachinery::object::typed(&service).unwrap());
         let slices = endpoints.iter().map(|address| {
             let slice = json!({"addressType": "IPv4", "ports": [{"name": "other", "port": 1}, {"name": "web", "port": address.port()}],
                 "endpoints": [{"addresses": [address.ip().to_string()]},
                     {"addresses": ["127.0.0.9"], "conditions": {"ready": false}}]});
-            serde_json::from_value(slice).unwrap()
+            apimachinery::object::typed(&slice).unwrap()
         });
         self.slices.insert(key, slices.collect());
     }
 }
 
 fn ingress(name: &str, spec: Value) -> Ingress {
-    serde_json::from_value(json!({"metadata": {"namespace": "ns", "name": name}, "spec": spec})).unwrap()
+    apimachinery::object::typed(&json!({"metadata": {"namespace": "ns", "name": name}, "spec": spec})).unwrap()
 }
 
 fn path(path: &str, service: &str) -> Value {
@@ -318,7 +318,7 @@ async fn tls_picks_certificates_by_name_and_speaks_http2() {
     api.serve("one", Value::Null, &[one]);
     api.serve("grpc", json!("kubernetes.io/h2c"), &[one]);
     let own = rcgen::generate_simple_self_signed(vec!["a.test".to_owned(), "*.b.test".to_owned()]).unwrap();
-    let secret: Secret = serde_json::from_value(json!({"type": "kubernetes.io/tls"})).unwrap();
+    let secret: Secret = apimachinery::object::typed(&json!({"type": "kubernetes.io/tls"})).unwrap();
     let data = [("tls.crt", own.cert.pem()), ("tls.key", own.signing_key.serialize_pem())];
     let data = data.map(|(name, pem)| (name.to_owned(), k8s_openapi::ByteString(pem.into_bytes())));
     api.secrets.insert("ns/tls".into(), Secret { data: Some(data.into()), ..secret });
@@ -437,7 +437,7 @@ async fn routes_send_requests_again_and_to_mirrors() {
 #[test]
 fn ingresses_belong_to_the_controller_of_their_class() {
     let class = |name: &str, controller: &str, default: &str| -> IngressClass {
-        serde_json::from_value(json!({"metadata": {"name": name, "annotations":
+        apimachinery::object::typed(&json!({"metadata": {"name": name, "annotations":
             {"ingressclass.kubernetes.io/is-default-class": default}}, "spec": {"controller": controller}}))
         .unwrap()
     };

@@ -43,7 +43,7 @@ fn service(spec: Value, ingress: Value) -> Service {
     for (key, value) in spec.as_object().unwrap() {
         object["spec"][key] = value.clone();
     }
-    Service::of(&serde_json::from_value(object).unwrap()).unwrap()
+    Service::of(&apimachinery::object::typed(&object).unwrap()).unwrap()
 }
 
 /// A slice of `(address, node, serving)` endpoints with `port` named `p80`.
@@ -53,7 +53,7 @@ fn slice(protocol: &str, port: u16, endpoints: &[(&str, &str)]) -> Slice {
         endpoints.iter().map(|(ip, node)| json!({"addresses": [ip], "nodeName": node})).collect();
     let object = json!({"metadata": {"namespace": "ns", "name": "svc-1"}, "addressType": if v6 {"IPv6"} else {"IPv4"},
         "ports": [{"name": "p80", "protocol": protocol, "port": port}], "endpoints": endpoints});
-    Slice::of(&serde_json::from_value(object).unwrap(), "n1", &["silent".to_owned()].into()).unwrap()
+    Slice::of(&apimachinery::object::typed(&object).unwrap(), "n1", &["silent".to_owned()].into()).unwrap()
 }
 
 fn rules(service: &Service, slices: &[Slice]) -> ServiceRules {

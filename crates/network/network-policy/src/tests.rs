@@ -23,17 +23,17 @@ fn pod(namespace: &str, name: &str, ip: &str, node: &str) -> Pod {
         "spec": {"nodeName": node, "containers": [{"name": "c", "ports": [
             {"name": "serve-80", "containerPort": 80}, {"name": "serve-81", "containerPort": 81, "protocol": "UDP"}]}]},
         "status": {"podIPs": [{"ip": ip}, {"ip": ip.replace("10.244.0.", "fd00::")}]}});
-    Pod::of_typed(&serde_json::from_value(object).unwrap()).unwrap()
+    Pod::of_typed(&apimachinery::object::typed(&object).unwrap()).unwrap()
 }
 
 fn policy(namespace: &str, name: &str, spec: &Value) -> Policy {
     let object = json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec});
-    Policy::of(&serde_json::from_value(object).unwrap())
+    Policy::of(&apimachinery::object::typed(&object).unwrap())
 }
 
 fn cluster_policy(kind: ClusterKind, name: &str, spec: &Value) -> ClusterPolicy {
     let object = json!({"metadata": {"name": name}, "spec": spec});
-    ClusterPolicy::of(kind, serde_json::from_value(object).unwrap()).unwrap()
+    ClusterPolicy::of(kind, apimachinery::object::typed(&object).unwrap()).unwrap()
 }
 
 struct Node {
@@ -329,7 +329,7 @@ fn a_policy_that_admits_a_node_admits_its_tunnel() {
     let from = |block: Value| json!({"podSelector": {}, "ingress": [{"from": [{"ipBlock": block}]}]});
     n.set("p", "x", from(json!({"cidr": "198.51.100.0/24"})));
     assert!(n.outside.ask_within("10.244.0.2:80", TIMEOUT).is_err());
-    n.cluster.set_tunnels(crate::tunnels::of_node(&serde_json::from_value(other).unwrap()));
+    n.cluster.set_tunnels(crate::tunnels::of_node(&apimachinery::object::typed(&other).unwrap()));
     n.apply();
     assert!(n.outside.ask("10.244.0.2:80").is_ok());
     n.set("p", "x", from(json!({"cidr": "198.51.100.0/24", "except": ["198.51.100.7/32"]})));
@@ -606,7 +606,7 @@ fn an_annotation_limits_the_ports_that_pods_reach_on_their_own_node() {
         let object = json!({"metadata": {"namespace": "x", "name": name, "annotations": {"isopod.io/own-node-ports": "6443"}},
             "spec": {"podSelector": {}, "policyTypes": ["Egress"]}});
         n.cluster
-            .set_policy(&format!("x/{name}"), Some(Policy::of(&serde_json::from_value(object).unwrap())));
+            .set_policy(&format!("x/{name}"), Some(Policy::of(&apimachinery::object::typed(&object).unwrap())));
     }
     n.cluster.set_pod("x/b", None);
     n.apply();

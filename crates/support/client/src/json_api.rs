@@ -346,7 +346,7 @@ impl JsonApi {
 }
 
 fn decode<T: DeserializeOwned>(answer: &[u8]) -> Result<T> {
-    serde_json::from_slice(if answer.is_empty() { b"null" } else { answer }).map_err(ApiError::Malformed)
+    apimachinery::object::read(if answer.is_empty() { b"null" } else { answer }).map_err(ApiError::Malformed)
 }
 
 /// A collection that is being read.

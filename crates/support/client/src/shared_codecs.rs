@@ -3,10 +3,16 @@
 //! rustc instantiates generic code in each crate that uses it, unless a dependency already has. Without this module the binary
 //! holds four copies of the pod's decoder alone, half a megabyte each. Crates at `opt-level = 3` share only functions that are
 //! never inlined, so they should decode through `apimachinery::object::read`.
+//!
+//! `serde_json::from_slice` and `from_value` each compile another decoder. So decode Kubernetes' types only with
+//! `apimachinery::object::read` and `typed`. `scripts/lint/decoders` checks the program for a second one.
 
 use std::hint::black_box;
 
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{
     ConfigMap, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service,
 };
@@ -24,21 +30,28 @@ pub fn instantiate() {
     black_box([
         codec::<CertificateSigningRequest>,
         codec::<ConfigMap>,
+        codec::<CronJob>,
         codec::<CSIDriver>,
         codec::<CSINode>,
+        codec::<DaemonSet>,
+        codec::<Deployment>,
         codec::<EndpointSlice>,
         codec::<Ingress>,
         codec::<IngressClass>,
+        codec::<Job>,
+        codec::<Lease>,
         codec::<Namespace>,
         codec::<Node>,
         codec::<PersistentVolume>,
         codec::<PersistentVolumeClaim>,
         codec::<Pod>,
         codec::<PodGroup>,
+        codec::<ReplicaSet>,
         codec::<ResourceClaim>,
         codec::<ResourceSlice>,
         codec::<Secret>,
         codec::<Service>,
+        codec::<StatefulSet>,
         codec::<StorageClass>,
         codec::<VolumeAttachment>,
     ]);

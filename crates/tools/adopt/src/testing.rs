@@ -23,7 +23,7 @@ pub struct TestHost;
 #[async_trait::async_trait(?Send)]
 impl Host for TestHost {
     fn read_flags(&self, file: &Path) -> Result<Flags> {
-        Ok(if file.exists() { serde_json::from_value(files::read_yaml(file)?)? } else { Flags::new() })
+        Ok(if file.exists() { apimachinery::object::typed(&files::read_yaml(file)?)? } else { Flags::new() })
     }
 
     fn check_flag_name(&self, name: &str) -> Result<()> {

@@ -100,7 +100,7 @@ impl Deployer {
 
     /// As [`Deployer::of`], for a whole object as JSON.
     pub fn of_object(object: &Value) -> Option<Deployer> {
-        Deployer::of(&ObjectMeta::deserialize(&object["metadata"]).ok()?)
+        Deployer::of(&apimachinery::object::typed(&object["metadata"]).ok()?)
     }
 
     /// Whether a controller will overwrite a change by hand without anybody asking it to. Helm and Compose do so only

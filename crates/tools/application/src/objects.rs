@@ -84,6 +84,6 @@ impl Objects {
 }
 
 fn push<T: DeserializeOwned>(list: &mut Vec<T>, value: &Value) -> Result<(), serde_json::Error> {
-    list.push(T::deserialize(value)?);
+    list.push(apimachinery::object::typed(value)?);
     Ok(())
 }

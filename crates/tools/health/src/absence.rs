@@ -6,9 +6,7 @@ use api::value::Read as _;
 use client::{ApiError, JsonApi};
 use futures::StreamExt as _;
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::coordination::v1::Lease;
 use liveness::report::{LABEL, NAMESPACE, Report};
-use serde::Deserialize as _;
 use serde_json::Value;
 use why::{Absence, AbsentNodes};
 
@@ -43,7 +41,7 @@ pub fn has_readiness(node: &Value, status: &str) -> bool {
 pub async fn silence_reports(api: &JsonApi) -> Result<Vec<Report>, ApiError> {
     let path = format!("/apis/coordination.k8s.io/v1/namespaces/{NAMESPACE}/leases?labelSelector={LABEL}");
     let leases = api.list(&path).await?;
-    Ok(leases.iter().filter_map(|lease| Report::of(&Lease::deserialize(lease).ok()?)).collect())
+    Ok(leases.iter().filter_map(|lease| Report::of(&apimachinery::object::typed(lease).ok()?)).collect())
 }
 
 /// A machine is down if its kubelet does not answer, and its pod network or its heartbeat has stopped too.

@@ -116,7 +116,7 @@ impl Filter {
         }
 
         let metadata =
-            entry.before.as_ref().and_then(|object| serde_json::from_value(object["metadata"].clone()).ok());
+            entry.before.as_ref().and_then(|object| apimachinery::object::typed(&object["metadata"]).ok());
         application.contains(&ObjectRef::new(&entry.kind, &entry.namespace, &entry.name))
             || metadata.is_some_and(|metadata| application.includes(&entry.kind, &metadata))
             || GENERATED.contains(&entry.kind.as_str()) && self.has_made(&entry.name)

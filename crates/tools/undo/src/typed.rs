@@ -370,7 +370,7 @@ mod tests {
 
         whole.set_path("/new");
         whole.reserve_for(("shop", "db"));
-        let stored: PersistentVolume = serde_json::from_value(json!(whole)).unwrap();
+        let stored: PersistentVolume = apimachinery::object::typed(&json!(whole)).unwrap();
 
         let claim =
             json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": "shop", "name": "db"});

@@ -236,7 +236,7 @@ mod tests {
             json!({"batch.kubernetes.io/controller-uid": "1", "app": "a"});
 
         let successor =
-            json!(successor(&serde_json::from_value(stored).unwrap(), &[&change("Job", "migrate")]));
+            json!(successor(&apimachinery::object::typed(&stored).unwrap(), &[&change("Job", "migrate")]));
         let template = &successor["spec"]["template"];
         assert_eq!(template["spec"]["containers"][0]["image"], "app:1@sha256:new");
         assert_eq!(template["metadata"]["labels"], json!({"app": "a"}));

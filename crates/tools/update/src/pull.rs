@@ -67,7 +67,7 @@ pub async fn provide(api: &JsonApi, survey: &Survey, journal: &Journal, wanted: 
             };
             let stored =
                 stored.with_context(|| format!("create a pod that pulls for {}", workload.object))?;
-            created.extend(serde_json::from_value::<Pod>(stored)?.metadata.name);
+            created.extend(apimachinery::object::typed::<Pod>(&stored)?.metadata.name);
         }
     }
 
@@ -188,7 +188,7 @@ mod tests {
             let pod =
                 json!({"spec": {"containers": [{"name": "a"}]}, "status": {"containerStatuses": [status]}});
             assert_eq!(
-                has_pulled(&serde_json::from_value(pod).unwrap(), Duration::ZERO).ok(),
+                has_pulled(&apimachinery::object::typed(&pod).unwrap(), Duration::ZERO).ok(),
                 expected,
                 "{state}"
             );

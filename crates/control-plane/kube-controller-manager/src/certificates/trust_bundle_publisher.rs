@@ -79,7 +79,7 @@ mod tests {
     #[tokio::test]
     async fn the_current_bundle_is_created_or_restored_before_others_are_deleted() {
         let bundle = |name: &str| -> ClusterTrustBundle {
-            serde_json::from_value(json!({"metadata": {"name": name}, "spec": {"trustBundle": "OLD"}}))
+            apimachinery::object::typed(&json!({"metadata": {"name": name}, "spec": {"trustBundle": "OLD"}}))
                 .unwrap()
         };
         for (present, method) in

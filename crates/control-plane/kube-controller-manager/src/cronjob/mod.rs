@@ -446,7 +446,7 @@ mod tests {
             (None, Some(90), (t("10:00"), 1)),
             (None, Some(20), (None, 0)),
         ] {
-            let cron: CronJob = serde_json::from_value(json!({
+            let cron: CronJob = apimachinery::object::typed(&json!({
                 "metadata": {"creationTimestamp": "2026-01-01T00:00:30Z"},
                 "spec": {"schedule": "", "jobTemplate": {}, "startingDeadlineSeconds": deadline},
                 "status": {"lastScheduleTime": last}}))
@@ -460,7 +460,7 @@ mod tests {
     #[test]
     fn only_the_last_of_thousands_of_missed_times_is_due() {
         let cron: CronJob =
-            serde_json::from_value(json!({"metadata": {"creationTimestamp": "2025-01-01T00:00:00Z"},
+            apimachinery::object::typed(&json!({"metadata": {"creationTimestamp": "2025-01-01T00:00:00Z"},
             "spec": {"schedule": "", "jobTemplate": {}, "startingDeadlineSeconds": i64::MAX}}))
             .unwrap();
         let at = |time: &str| format!("2026-01-01T{time}:00Z").parse::<Timestamp>().unwrap();
@@ -557,8 +557,7 @@ mod tests {
     #[test]
     fn an_edit_of_the_schedule_waits_for_its_next_time() {
         let cron = |schedule: &str| -> CronJob {
-            serde_json::from_value(
-                json!({"metadata": {}, "status": {"lastScheduleTime": "2026-01-01T03:00:00Z"},
+            apimachinery::object::typed(&json!({"metadata": {}, "status": {"lastScheduleTime": "2026-01-01T03:00:00Z"},
                 "spec": {"schedule": schedule, "timeZone": "UTC", "jobTemplate": {}}}),
             )
             .unwrap()

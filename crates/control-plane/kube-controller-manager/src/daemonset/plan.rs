@@ -310,8 +310,7 @@ mod tests {
     use crate::support::revisions::POD_REVISION;
 
     fn set(strategy: serde_json::Value) -> DaemonSet {
-        serde_json::from_value(
-            json!({"metadata": {"name": "d"}, "spec": {"selector": {}, "updateStrategy": strategy,
+        apimachinery::object::typed(&json!({"metadata": {"name": "d"}, "spec": {"selector": {}, "updateStrategy": strategy,
             "template": {"spec": {"containers": [], "nodeSelector": {"run": "yes"}}}}}),
         )
         .unwrap()
@@ -319,14 +318,13 @@ mod tests {
 
     fn node(name: &str, run: &str, taint: Option<&str>) -> Node {
         let taints = taint.map(|effect| vec![json!({"key": "x", "effect": effect})]);
-        serde_json::from_value(
-            json!({"metadata": {"name": name, "labels": {"run": run}}, "spec": {"taints": taints}}),
+        apimachinery::object::typed(&json!({"metadata": {"name": name, "labels": {"run": run}}, "spec": {"taints": taints}}),
         )
         .unwrap()
     }
 
     fn pod(name: &str, node: &str, hash: &str, ready: bool) -> Pod {
-        serde_json::from_value(json!({"metadata": {"name": name, "labels": {POD_REVISION: hash}},
+        apimachinery::object::typed(&json!({"metadata": {"name": name, "labels": {POD_REVISION: hash}},
             "spec": {"nodeName": node, "containers": []}, "status": {"phase": "Running", "conditions": [
                 {"type": "Ready", "status": if ready {"True"} else {"False"}, "lastTransitionTime": "2026-01-01T00:00:00Z"}]}}))
         .unwrap()
@@ -397,7 +395,7 @@ mod tests {
         let (set, nodes) = (set(json!({})), [&node("a", "yes", None)]);
         for (phase, want) in [("Running", 0), ("Failed", 1)] {
             let pod = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}, "status": {"phase": phase}});
-            let pods = BTreeMap::from([("a".to_owned(), vec![serde_json::from_value(pod).unwrap()])]);
+            let pods = BTreeMap::from([("a".to_owned(), vec![apimachinery::object::typed(&pod).unwrap()])]);
             let o = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1", now: Timestamp::UNIX_EPOCH };
             assert_eq!(manage(&o).create.len(), want, "{phase}");
             assert_eq!(status(&o, true, None).current_number_scheduled, 1 - want as i32, "{phase}");
@@ -433,7 +431,7 @@ mod tests {
     fn a_daemon_stays_on_an_unreachable_node_although_its_template_has_a_time_limit() {
         let limited = json!({"key": TOLERATED[1].0, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300});
         let template = json!({"spec": {"containers": [], "tolerations": [limited]}});
-        let set = serde_json::from_value(json!({"spec": {"selector": {}, "template": template}})).unwrap();
+        let set = apimachinery::object::typed(&json!({"spec": {"selector": {}, "template": template}})).unwrap();
         let tolerations = pod_spec(&set).tolerations.unwrap();
         assert_eq!(tolerations.len(), TOLERATED.len());
         assert!(tolerations.iter().all(|toleration| toleration.toleration_seconds.is_none()));
@@ -443,6 +441,6 @@ mod tests {
     fn a_pod_that_waits_for_the_scheduler_belongs_to_the_node_it_is_pinned_to() {
         let mut spec = PodSpec::default();
         pin(&mut spec, "a");
-        assert_eq!(serde_json::from_value::<Pod>(json!({"spec": spec})).unwrap().target_node(), Some("a"));
+        assert_eq!(apimachinery::object::typed::<Pod>(&json!({"spec": spec})).unwrap().target_node(), Some("a"));
     }
 }

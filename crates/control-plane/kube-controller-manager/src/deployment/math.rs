@@ -191,7 +191,7 @@ mod tests {
                           surge: serde_json::Value,
                           unavailable: serde_json::Value|
          -> Deployment {
-            serde_json::from_value(json!({"metadata": {}, "spec": {"replicas": replicas, "selector": {}, "template": {},
+            apimachinery::object::typed(&json!({"metadata": {}, "spec": {"replicas": replicas, "selector": {}, "template": {},
                 "strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}}}}))
             .unwrap()
         };
@@ -242,7 +242,7 @@ mod tests {
     #[test]
     fn scaling_in_a_rollout_keeps_proportions() {
         let set = |name: &str, replicas: i32, max: i32, age: u32| -> ReplicaSet {
-            serde_json::from_value(json!({
+            apimachinery::object::typed(&json!({
                 "metadata": {"name": name, "creationTimestamp": format!("2026-01-01T00:00:{age:02}Z"),
                     "annotations": {"deployment.kubernetes.io/max-replicas": max.to_string()}},
                 "spec": {"replicas": replicas, "selector": {}}}))

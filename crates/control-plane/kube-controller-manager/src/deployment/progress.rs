@@ -219,14 +219,13 @@ mod tests {
     use super::*;
 
     fn deployment(status: serde_json::Value) -> Deployment {
-        serde_json::from_value(json!({"metadata": {"name": "d", "generation": 2},
+        apimachinery::object::typed(&json!({"metadata": {"name": "d", "generation": 2},
             "spec": {"replicas": 2, "progressDeadlineSeconds": 60, "selector": {}, "template": {}}, "status": status}))
         .unwrap()
     }
 
     fn set(replicas: i32, available: i32) -> ReplicaSet {
-        serde_json::from_value(
-            json!({"metadata": {"name": "d-1"}, "spec": {"replicas": replicas, "selector": {}},
+        apimachinery::object::typed(&json!({"metadata": {"name": "d-1"}, "spec": {"replicas": replicas, "selector": {}},
             "status": {"replicas": replicas, "readyReplicas": available, "availableReplicas": available}}),
         )
         .unwrap()

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     fn template(v: Value) -> PodTemplateSpec {
-        serde_json::from_value(v).unwrap()
+        apimachinery::object::typed(&v).unwrap()
     }
 
     #[test]

@@ -105,7 +105,7 @@ mod tests {
         ] {
             let rule =
                 json!({"metadata": {"generation": 7}, "spec": {"taint": {"key": "a", "effect": effect}}});
-            let rule: DeviceTaintRule = serde_json::from_value(rule).unwrap();
+            let rule: DeviceTaintRule = apimachinery::object::typed(&rule).unwrap();
             let got = condition(&rule, counts, Timestamp::UNIX_EPOCH);
             assert_eq!((&*got.status, &*got.reason, &*got.message), want, "{effect} {counts:?}");
             assert_eq!(got.observed_generation, Some(7));

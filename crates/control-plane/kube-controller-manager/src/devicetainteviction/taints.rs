@@ -84,8 +84,7 @@ mod tests {
     fn claim(tolerations: serde_json::Value) -> ResourceClaim {
         let result =
             json!({"driver": "d", "pool": "p", "device": "x", "request": "r", "tolerations": tolerations});
-        serde_json::from_value(
-            json!({"metadata": {}, "spec": {}, "status": {"allocation": {"devices": {"results": [result]}}}}),
+        apimachinery::object::typed(&json!({"metadata": {}, "spec": {}, "status": {"allocation": {"devices": {"results": [result]}}}}),
         )
         .unwrap()
     }
@@ -93,8 +92,7 @@ mod tests {
     fn slice(generation: i64, taints: serde_json::Value) -> ResourceSlice {
         let pool = json!({"name": "p", "generation": generation, "resourceSliceCount": 1});
         let devices = json!([{"name": "x", "taints": taints}]);
-        serde_json::from_value(
-            json!({"metadata": {}, "spec": {"driver": "d", "pool": pool, "devices": devices}}),
+        apimachinery::object::typed(&json!({"metadata": {}, "spec": {"driver": "d", "pool": pool, "devices": devices}}),
         )
         .unwrap()
     }
@@ -129,7 +127,7 @@ mod tests {
             let taint = json!({"key": uid, "effect": effect, "timeAdded": time});
             let spec = json!({"deviceSelector": {"device": device}, "taint": taint});
             Arc::new(
-                serde_json::from_value::<DeviceTaintRule>(json!({"metadata": {"uid": uid}, "spec": spec}))
+                apimachinery::object::typed::<DeviceTaintRule>(&json!({"metadata": {"uid": uid}, "spec": spec}))
                     .unwrap(),
             )
         };

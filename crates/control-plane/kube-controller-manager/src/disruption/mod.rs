@@ -349,12 +349,12 @@ mod tests {
     #[test]
     fn evicted_pods_count_until_they_are_gone_or_overdue() {
         let now: Timestamp = "2026-01-01T00:03:00Z".parse().unwrap();
-        let status: PodDisruptionBudgetStatus = serde_json::from_value(json!({
+        let status: PodDisruptionBudgetStatus = apimachinery::object::typed(&json!({
             "currentHealthy": 0, "desiredHealthy": 0, "disruptionsAllowed": 0, "expectedPods": 0,
             "disruptedPods": {"a": "2026-01-01T00:02:00Z", "late": "2026-01-01T00:01:00Z", "gone": "2026-01-01T00:02:00Z"}}))
         .unwrap();
         let pod =
-            |n: &str| -> Arc<PodView> { serde_json::from_value(json!({"metadata": {"name": n}})).unwrap() };
+            |n: &str| -> Arc<PodView> { apimachinery::object::typed(&json!({"metadata": {"name": n}})).unwrap() };
         let (kept, next) = disrupted(&status, &[pod("a"), pod("late")], now);
         assert_eq!(kept.keys().collect::<Vec<_>>(), ["a"]);
         assert_eq!(next, Some(Duration::from_secs(60)));

@@ -68,7 +68,7 @@ mod tests {
         let pod = json!({"metadata": {"namespace": "default", "name": "p", "generation": 3},
             "status": {"phase": "Running", "conditions": [{"type": TARGET, "status": "True"}]}});
         let api = FakeApi::with(vec![]).await;
-        tokio::spawn(sync(api.ctx.clone(), Some(serde_json::from_value(pod).unwrap())));
+        tokio::spawn(sync(api.ctx.clone(), Some(apimachinery::object::typed(&pod).unwrap())));
         let patch = api.next("PATCH /api/v1/namespaces/default/pods/p/status").await.body;
         assert_eq!(patch["status"]["conditions"][0]["status"], "False");
         assert_eq!(patch["status"]["conditions"][0]["observedGeneration"], 3);
@@ -84,7 +84,7 @@ mod tests {
         ] {
             let condition = json!({"type": TARGET, "status": "True", "reason": reason,
                 "lastTransitionTime": format!("2026-01-01T00:{since}Z")});
-            let pod = serde_json::from_value(json!({"status": {"phase": phase, "conditions": [condition]}}))
+            let pod = apimachinery::object::typed(&json!({"status": {"phase": phase, "conditions": [condition]}}))
                 .unwrap();
             let left = left(&pod, "2026-01-01T00:03:00Z".parse().unwrap());
             assert_eq!(left.map(|left| left.as_secs()), want, "{phase} {reason} {since}");

@@ -371,7 +371,7 @@ mod tests {
         if deleting {
             value["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         }
-        serde_json::from_value(value).unwrap()
+        apimachinery::object::typed(&value).unwrap()
     }
 
     fn service(extra: serde_json::Value) -> Service {
@@ -379,7 +379,7 @@ mod tests {
         for (k, v) in extra.as_object().unwrap() {
             spec[k] = v.clone();
         }
-        serde_json::from_value(json!({"metadata": {"name": "s", "namespace": "n", "uid": "s"}, "spec": spec}))
+        apimachinery::object::typed(&json!({"metadata": {"name": "s", "namespace": "n", "uid": "s"}, "spec": spec}))
             .unwrap()
     }
 
@@ -476,7 +476,7 @@ mod tests {
     fn a_service_that_is_being_deleted_follows_its_pods_in_the_slices_that_it_has() {
         let mut s = service(json!({}));
         let empty = apply(vec![], plan(&s, &[], &[], 100, &Shares::new(), no_zone));
-        s.metadata.deletion_timestamp = serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
+        s.metadata.deletion_timestamp = apimachinery::object::typed(&json!("2026-01-01T00:00:00Z")).unwrap();
         let pods = [pod(0, true, false)];
         let step = plan(&s, &pods, &empty, 100, &Shares::new(), no_zone);
         assert_eq!((step.create.len(), step.update.len(), step.delete.len()), (0, 1, 0));

@@ -137,11 +137,11 @@ mod tests {
             for (name, zone) in nodes.chars().enumerate() {
                 let node = json!({"metadata": {"labels": {ZONE: zone.to_string().trim()}},
                     "status": {"allocatable": {"cpu": "2"}, "conditions": [{"type": "Ready", "status": "True"}]}});
-                assert!(capacities.set(&name.to_string(), Some(&serde_json::from_value(node).unwrap())));
+                assert!(capacities.set(&name.to_string(), Some(&apimachinery::object::typed(&node).unwrap())));
             }
             let endpoint = |zone: char| json!({"addresses": [], "zone": zone, "conditions": {"ready": true}});
             let mut endpoints: Vec<Endpoint> =
-                serde_json::from_value(zones.chars().map(endpoint).collect()).unwrap();
+                apimachinery::object::typed(&zones.chars().map(endpoint).collect()).unwrap();
             let result = hint(endpoints.iter_mut(), &capacities.shares());
             let hints = endpoints.into_iter().filter_map(|e| e.hints?.for_zones).flatten();
             let got: String = hints.map(|zone| zone.name).collect();

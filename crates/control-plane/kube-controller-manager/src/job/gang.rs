@@ -221,16 +221,16 @@ mod tests {
         ] {
             let mut spec = plain.clone();
             spec[member] = value;
-            assert_eq!(is_gang(&serde_json::from_value(spec.clone()).unwrap()), want, "{spec}");
+            assert_eq!(is_gang(&apimachinery::object::typed(&spec).unwrap()), want, "{spec}");
         }
         let single = json!({"parallelism": 1, "completions": 1, "completionMode": "Indexed", "template": {}});
-        assert!(!is_gang(&serde_json::from_value(single).unwrap()));
+        assert!(!is_gang(&apimachinery::object::typed(&single).unwrap()));
     }
 
     #[test]
     fn workload_and_group_reference_their_job() {
         let job: Job =
-            serde_json::from_value(json!({"metadata": {"name": "a", "namespace": "n", "uid": "1-2"}}))
+            apimachinery::object::typed(&json!({"metadata": {"name": "a", "namespace": "n", "uid": "1-2"}}))
                 .unwrap();
         let owner = Owner::of(&job);
         let workload = workload_of(&owner, 4);

@@ -373,8 +373,7 @@ mod tests {
         for (k, v) in spec.as_object().unwrap() {
             full[k] = v.clone();
         }
-        serde_json::from_value(
-            json!({"metadata": {"name": "j", "namespace": "n"}, "spec": full, "status": status}),
+        apimachinery::object::typed(&json!({"metadata": {"name": "j", "namespace": "n"}, "spec": full, "status": status}),
         )
         .unwrap()
     }
@@ -384,7 +383,7 @@ mod tests {
         if let Some(i) = index {
             annotations[INDEX] = json!(i.to_string());
         }
-        serde_json::from_value(json!({"metadata": {"name": name, "uid": name, "finalizers": [FINALIZER],
+        apimachinery::object::typed(&json!({"metadata": {"name": name, "uid": name, "finalizers": [FINALIZER],
             "annotations": annotations}, "status": {"phase": phase}}))
         .unwrap()
     }
@@ -495,7 +494,7 @@ mod tests {
         let j = job(json!({"podFailurePolicy": {"rules": [rule]}}), json!({}));
         let mut failed = pod("a", "Failed", None, 0);
         let status = json!({"phase": "Failed", "conditions": [{"type": "Ready", "status": "False"}]});
-        failed.status = serde_json::from_value(status).unwrap();
+        failed.status = apimachinery::object::typed(&status).unwrap();
         assert_eq!(reason(&run(&j, &[failed.clone()])), Some("PodFailurePolicy"));
         failed.metadata.finalizers = None;
         assert_eq!(reason(&run(&j, &[failed])), None);

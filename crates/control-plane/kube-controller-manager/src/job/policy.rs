@@ -114,13 +114,13 @@ mod tests {
 
     #[test]
     fn the_first_matching_failure_rule_applies() {
-        let policy: PodFailurePolicy = serde_json::from_value(json!({"rules": [
+        let policy: PodFailurePolicy = apimachinery::object::typed(&json!({"rules": [
             {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]},
             {"action": "FailJob", "onExitCodes": {"operator": "In", "values": [42]}},
             {"action": "FailIndex", "onExitCodes": {"containerName": "c", "operator": "NotIn", "values": [1]}}]}))
         .unwrap();
         let pod = |code: i32, disrupted: bool| -> Pod {
-            serde_json::from_value(json!({"metadata": {"name": "p", "namespace": "n"}, "status": {"phase": "Failed",
+            apimachinery::object::typed(&json!({"metadata": {"name": "p", "namespace": "n"}, "status": {"phase": "Failed",
                 "conditions": if disrupted {json!([{"type": "DisruptionTarget", "status": "True"}])} else {json!([])},
                 "containerStatuses": [{"name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0,
                     "state": {"terminated": {"exitCode": code}}}]}}))
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn success_policy_reports_the_matching_rule() {
-        let policy: SuccessPolicy = serde_json::from_value(json!({"rules": [
+        let policy: SuccessPolicy = apimachinery::object::typed(&json!({"rules": [
             {"succeededIndexes": "0,2-3"}, {"succeededCount": 4}, {"succeededIndexes": "5-9", "succeededCount": 1}]}))
         .unwrap();
         let met = |text: &str| success(Some(&policy), 10, &indexes::parse(text, 10));

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     fn node(conditions: serde_json::Value, taints: serde_json::Value, unschedulable: bool) -> Node {
-        serde_json::from_value(json!({"metadata": {"name": "n"},
+        apimachinery::object::typed(&json!({"metadata": {"name": "n"},
             "spec": {"taints": taints, "unschedulable": unschedulable}, "status": {"conditions": conditions}}))
         .unwrap()
     }
@@ -197,7 +197,7 @@ mod tests {
         let taints = ["other", UNREACHABLE].map(|key| json!({"key": key, "effect": "NoExecute"}));
         let node = json!({"spec": {"taints": taints},
             "status": {"conditions": [{"type": "Ready", "status": "Unknown", "reason": FOUND_SILENT}]}});
-        let mut node: Node = serde_json::from_value(node).unwrap();
+        let mut node: Node = apimachinery::object::typed(&node).unwrap();
         let keys = |node: &Node| Vec::from_iter(evicting_taints(node).into_iter().map(|taint| taint.key));
         assert_eq!(keys(&node), ["other"]);
 

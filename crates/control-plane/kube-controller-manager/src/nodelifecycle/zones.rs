@@ -253,7 +253,7 @@ mod tests {
                 "r:\0:z",
             ),
         ] {
-            let node: Node = serde_json::from_value(json!({"metadata": {"labels": labels}})).unwrap();
+            let node: Node = apimachinery::object::typed(&json!({"metadata": {"labels": labels}})).unwrap();
             assert_eq!(zone_of(&node), want, "{labels}");
         }
     }
@@ -263,7 +263,7 @@ mod tests {
         let node = json!({"metadata": {"labels": {"node.kubernetes.io/exclude-disruption": ""}},
             "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
         let mut zones = zones(&[("a", 0, 2)]);
-        zones.set("server", Some(("a".to_owned(), Standing::of(&serde_json::from_value(node).unwrap()))));
+        zones.set("server", Some(("a".to_owned(), Standing::of(&apimachinery::object::typed(&node).unwrap()))));
         assert_eq!(zones.take_turn("a-0", Instant::now()), Turn::Halted);
     }
 

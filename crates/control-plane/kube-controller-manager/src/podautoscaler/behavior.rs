@@ -234,7 +234,7 @@ mod tests {
     }
 
     fn behavior(value: Value) -> Option<HorizontalPodAutoscalerBehavior> {
-        (!value.is_null()).then(|| serde_json::from_value(value).unwrap())
+        (!value.is_null()).then(|| apimachinery::object::typed(&value).unwrap())
     }
 
     const FIVE_MINUTES: SignedDuration = SignedDuration::from_secs(300);

@@ -413,7 +413,7 @@ mod tests {
     fn computes_requests_per_pod_or_container() {
         let container = |name: &str, cpu: Option<&str>| json!({"name": name, "resources": {"requests": cpu.map(|c| json!({"cpu": c})).unwrap_or(json!({}))}});
         let pod = |spec| -> Pod {
-            serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap()
+            apimachinery::object::typed(&json!({"metadata": {"name": "p"}, "spec": spec})).unwrap()
         };
         let two = pod(json!({"containers": [container("a", Some("1")), container("b", Some("500m"))]}));
         let half = pod(json!({"containers": [container("a", Some("1")), container("b", None)]}));
@@ -452,7 +452,7 @@ mod tests {
             let ready = json!({"type": "Ready", "status": status, "lastTransitionTime": start});
             let pod = json!({"metadata": {"name": "p"},
                 "status": {"phase": "Running", "startTime": start, "conditions": [ready]}});
-            let pods = [state(&serde_json::from_value(pod).unwrap())];
+            let pods = [state(&apimachinery::object::typed(&pod).unwrap())];
             let samples = Samples::from([("p".to_owned(), replicas::Sample { value: 300, at: now, window })]);
             let found = replicas::per_pod(&pods, samples, &Target::Average(100), 1, tolerance, starting, now);
             assert_eq!(found.ok().map(|found| found.replicas), want, "{status}");

@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn a_pod_counts_only_with_metrics_for_all_containers() {
-        let pod: PodMetrics = serde_json::from_value(json!({
+        let pod: PodMetrics = apimachinery::object::typed(&json!({
             "metadata": {"name": "p"}, "timestamp": "2026-01-01T00:00:00Z", "window": "15.5s", "containers": [
                 {"name": "a", "usage": {"cpu": "250m", "memory": "1Ki"}}, {"name": "b", "usage": {"cpu": "1500000n"}}]}))
         .unwrap();
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn selectors_and_names_are_encoded_for_urls() {
-        let selector: LabelSelector = serde_json::from_value(json!({"matchLabels": {"a": "b"}, "matchExpressions": [
+        let selector: LabelSelector = apimachinery::object::typed(&json!({"matchLabels": {"a": "b"}, "matchExpressions": [
             {"key": "c", "operator": "NotIn", "values": ["d", "e"]}, {"key": "f", "operator": "DoesNotExist"}]}))
         .unwrap();
         assert_eq!(text(Some(&selector)), "a=b,c notin (d,e),!f");
@@ -291,8 +291,8 @@ mod tests {
             (json!({"value": 2}), 2000),
             (json!({"timestamp": "2026-01-01T00:00:00Z", "value": 0.25}), 250),
         ] {
-            let custom: MetricValue = serde_json::from_value(item.clone()).unwrap();
-            let external: ExternalValue = serde_json::from_value(item).unwrap();
+            let custom: MetricValue = apimachinery::object::typed(&item).unwrap();
+            let external: ExternalValue = apimachinery::object::typed(&item).unwrap();
             assert_eq!((milli(&custom.value), milli(&external.value)), (want, want));
         }
     }

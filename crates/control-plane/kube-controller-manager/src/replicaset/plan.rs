@@ -139,7 +139,7 @@ mod tests {
     use crate::support::fake_api::{FakeApi, encoded};
 
     fn set(replicas: i32, min_ready: i32) -> ReplicaSet {
-        serde_json::from_value(json!({"metadata": {"name": "s", "generation": 3}, "spec": {
+        apimachinery::object::typed(&json!({"metadata": {"name": "s", "generation": 3}, "spec": {
             "replicas": replicas, "minReadySeconds": min_ready, "selector": {"matchLabels": {"a": "b"}},
             "template": {"metadata": {"labels": {"a": "b", "v": "1"}}}}}))
         .unwrap()

@@ -69,7 +69,7 @@ mod tests {
                    cost: i32,
                    created: &str|
          -> Arc<PodView> {
-            serde_json::from_value(json!({
+            apimachinery::object::typed(&json!({
                 "metadata": {"name": name, "uid": name, "creationTimestamp": created,
                     "annotations": {"controller.kubernetes.io/pod-deletion-cost": cost.to_string()}},
                 "spec": {"nodeName": node, "containers": []},

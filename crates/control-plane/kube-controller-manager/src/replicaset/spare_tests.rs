@@ -61,8 +61,9 @@ async fn read_pods(set: &ReplicaSet, pods: &str) -> Pods {
 
 /// The controller has seen each pod become ready, and all clocks agree.
 async fn decide(set: Value, pods: &str) -> (String, Status) {
-    let set: ReplicaSet = serde_json::from_value(set).unwrap();
-    let mut pods = read_pods(&set, pods).await;
+    let set: ReplicaSet = apimachinery::object::typed(&set).unwrap();
+    let informer = FakeApi::with(Vec::new()).await.ctx.client.informer::<Pod>();
+    let owned: Vec<_> = pods.split(", ").map(|text| encoded(&pod(text))).collect();
 
     let mut times = Vec::from_iter(pods.spares.pods().filter_map(|pod| pod.ready_since()));
     times.sort();

@@ -525,16 +525,16 @@ mod tests {
             (false, false, &[], Some((true, 0))),
             (true, true, &["a", "b"], None),
         ] {
-            let mut claim: ResourceClaim = serde_json::from_value(json!({
+            let mut claim: ResourceClaim = apimachinery::object::typed(&json!({
                 "metadata": {"name": "c"}, "spec": {},
                 "status": {"allocation": {}, "reservedFor": [consumer("a"), consumer("b")]}}))
             .unwrap();
             claim.metadata.finalizers = finalizer.then(|| vec![FINALIZER.to_owned()]);
             if deleted {
                 claim.metadata.deletion_timestamp =
-                    serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
+                    apimachinery::object::typed(&json!("2026-01-01T00:00:00Z")).unwrap();
             }
-            let kept = kept.iter().map(|name| serde_json::from_value(consumer(name)).unwrap()).collect();
+            let kept = kept.iter().map(|name| apimachinery::object::typed(&consumer(name)).unwrap()).collect();
             let less = released(&claim, kept);
             let seen = less.map(|c| (claims::is_allocated(&c), claims::reserved_for(&c).len()));
             assert_eq!(seen, want, "{finalizer} {deleted}");

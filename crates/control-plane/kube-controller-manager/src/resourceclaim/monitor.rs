@@ -63,7 +63,7 @@ mod tests {
 
     fn claim(annotations: Value, admin: bool, allocated: bool) -> ResourceClaim {
         let request = json!({"name": "r", "exactly": {"deviceClassName": "c", "adminAccess": admin}});
-        serde_json::from_value(json!({"metadata": {"annotations": annotations},
+        apimachinery::object::typed(&json!({"metadata": {"annotations": annotations},
             "spec": {"devices": {"requests": [request]}}, "status": {"allocation": allocated.then(|| json!({}))}}))
         .unwrap()
     }

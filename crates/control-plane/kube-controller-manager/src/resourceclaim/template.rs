@@ -71,12 +71,12 @@ mod tests {
     use super::*;
 
     fn pod(name: &str) -> Pod {
-        serde_json::from_value(json!({"metadata": {"name": name, "uid": "u"}})).unwrap()
+        apimachinery::object::typed(&json!({"metadata": {"name": name, "uid": "u"}})).unwrap()
     }
 
     #[test]
     fn claims_are_built_from_their_template() {
-        let template: ResourceClaimTemplate = serde_json::from_value(json!({
+        let template: ResourceClaimTemplate = apimachinery::object::typed(&json!({
             "metadata": {"name": "t"}, "spec": {"metadata": {"labels": {"a": "b"}, "annotations": {"c": "d"}},
             "spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "x"}}]}}}}))
         .unwrap();

@@ -418,7 +418,7 @@ mod tests {
         for (k, v) in extra.as_object().unwrap() {
             spec[k] = v.clone();
         }
-        serde_json::from_value(json!({"metadata": {"name": "w", "namespace": "n", "uid": "u"}, "spec": spec}))
+        apimachinery::object::typed(&json!({"metadata": {"name": "w", "namespace": "n", "uid": "u"}, "spec": spec}))
             .unwrap()
     }
 
@@ -437,7 +437,7 @@ mod tests {
             if parts[2] == "d" {
                 pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
             }
-            serde_json::from_value(pod).unwrap()
+            apimachinery::object::typed(&pod).unwrap()
         };
         text.split_whitespace().map(one).collect()
     }

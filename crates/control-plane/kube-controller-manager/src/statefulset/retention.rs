@@ -75,7 +75,7 @@ mod tests {
                 Some("pod") => ("v1", "Pod", "db-1"),
                 _ => ("example.com/v1", "Backup", "b"),
             };
-            serde_json::from_value(json!({"apiVersion": api_version, "kind": kind, "name": name, "uid": uid,
+            apimachinery::object::typed(&json!({"apiVersion": api_version, "kind": kind, "name": name, "uid": uid,
                 "controller": *uid != "user"}))
             .unwrap()
         };
@@ -95,8 +95,8 @@ mod tests {
         ] {
             let set = json!({"metadata": {"name": "db", "uid": "set"}, "spec": {"replicas": replicas, "selector": {},
                 "template": {}, "persistentVolumeClaimRetentionPolicy": {"whenDeleted": deleted, "whenScaled": scaled}}});
-            let set = serde_json::from_value(set).unwrap();
-            let pod = serde_json::from_value(json!({"metadata": {"name": "db-1", "uid": "pod"}})).unwrap();
+            let set = apimachinery::object::typed(&set).unwrap();
+            let pod = apimachinery::object::typed(&json!({"metadata": {"name": "db-1", "uid": "pod"}})).unwrap();
             let owners: Vec<OwnerReference> = present.iter().map(reference).collect();
             let got = retention(&set, &pod, &owners);
             let uids: Vec<&str> = got.owners.iter().map(|owner| owner.uid.as_str()).collect();

@@ -131,7 +131,7 @@ mod tests {
                 {"resource": "as", "responseKind": {"kind": "A"}, "scope": "Namespaced", "verbs": ["list"]},
                 {"resource": "bs", "responseKind": {"kind": "B"}, "scope": "Cluster", "verbs": ["delete"]}]}]}]});
         let mut found = Discovery::default();
-        collect(serde_json::from_value(groups).unwrap(), &mut found);
+        collect(apimachinery::object::typed(&groups).unwrap(), &mut found);
         let got: Vec<_> = found
             .resources
             .iter()

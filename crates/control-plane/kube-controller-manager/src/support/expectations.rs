@@ -242,7 +242,7 @@ mod tests {
 
         let job =
             |version: &str| json!({"metadata": {"namespace": "n", "name": "j", "resourceVersion": version}});
-        let cached: Job = serde_json::from_value(job("5")).unwrap();
+        let cached: Job = apimachinery::object::typed(&job("5")).unwrap();
         let api = crate::support::fake_api::FakeApi::with(Vec::new()).await;
         for (live, want) in [("9", true), ("5", false)] {
             let writes = OwnWrites::default();

@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn revisions_carry_hash_labels_and_change_cause() {
-        let set: DaemonSet = serde_json::from_value(json!({
+        let set: DaemonSet = apimachinery::object::typed(&json!({
             "metadata": {"name": "d", "namespace": "n", "uid": "u",
                 "annotations": {"kubernetes.io/change-cause": "apply"}},
             "spec": {"selector": {}, "template": {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": []}}}}))
@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn a_new_default_does_not_outdate_a_revision() {
         let template = |container: Value| -> PodTemplateSpec {
-            serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap()
+            apimachinery::object::typed(&json!({"spec": {"containers": [container]}})).unwrap()
         };
         let held = data(&template(json!({"name": "c", "image": "i:1"})));
         let revision = ControllerRevision { data: RawExtension(held), ..ControllerRevision::default() };

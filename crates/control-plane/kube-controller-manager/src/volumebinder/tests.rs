@@ -14,13 +14,13 @@ fn volume_with(annotations: Value, more: Value) -> PersistentVolume {
     let mut volume = json!({"metadata": {"name": "v", "annotations": annotations},
         "spec": {"capacity": {"storage": "4Gi"}, "accessModes": ["ReadWriteOnce"]}});
     volume["spec"].as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-    serde_json::from_value(volume).unwrap()
+    apimachinery::object::typed(&volume).unwrap()
 }
 
 fn claim_for(volume: &str, annotations: Value) -> PersistentVolumeClaim {
     let claim = json!({"metadata": {"name": "c", "uid": "u", "annotations": annotations}, "status": {"phase": "Pending"},
         "spec": {"volumeName": volume, "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}}}});
-    serde_json::from_value(claim).unwrap()
+    apimachinery::object::typed(&claim).unwrap()
 }
 
 #[test]
@@ -35,8 +35,7 @@ fn a_volume_without_claim_is_released_unless_nobody_can_delete_it() {
         let annotations =
             if provisioned { json!({"pv.kubernetes.io/provisioned-by": "p"}) } else { json!({}) };
         let deleted = deleting.then_some("2026-01-01T00:00:00Z");
-        let volume = serde_json::from_value(
-            json!({"metadata": {"annotations": annotations, "deletionTimestamp": deleted},
+        let volume = apimachinery::object::typed(&json!({"metadata": {"annotations": annotations, "deletionTimestamp": deleted},
             "spec": {"persistentVolumeReclaimPolicy": policy, "claimRef": {"uid": "u"}}, "status": {"phase": phase}}),
         );
         let volume: PersistentVolume = volume.unwrap();
@@ -51,7 +50,7 @@ fn a_volume_without_claim_is_released_unless_nobody_can_delete_it() {
 #[test]
 fn the_newest_default_class_counts() {
     let class = |name: &str, default: &str, day: u8| -> StorageClass {
-        serde_json::from_value(json!({"provisioner": "p", "metadata": {"name": name,
+        apimachinery::object::typed(&json!({"provisioner": "p", "metadata": {"name": name,
             "creationTimestamp": format!("2026-01-{day:02}T00:00:00Z"),
             "annotations": {"storageclass.kubernetes.io/is-default-class": default}}}))
         .unwrap()
@@ -66,12 +65,12 @@ fn the_newest_default_class_counts() {
 #[test]
 fn the_smallest_matching_volume_is_chosen() {
     let volume = |name: &str, size: &str, class: &str, claim: Value| -> PersistentVolume {
-        serde_json::from_value(json!({"metadata": {"name": name}, "spec": {"capacity": {"storage": size},
+        apimachinery::object::typed(&json!({"metadata": {"name": name}, "spec": {"capacity": {"storage": size},
             "accessModes": ["ReadWriteOnce"], "storageClassName": class, "claimRef": claim}}))
         .unwrap()
     };
     let claim = |size: &str, class: &str| -> PersistentVolumeClaim {
-        serde_json::from_value(json!({"metadata": {"name": "c", "namespace": "n", "uid": "u"}, "spec": {
+        apimachinery::object::typed(&json!({"metadata": {"name": "c", "namespace": "n", "uid": "u"}, "spec": {
             "accessModes": ["ReadWriteOnce"], "storageClassName": class, "resources": {"requests": {"storage": size}}}}))
         .unwrap()
     };
@@ -174,7 +173,7 @@ fn only_the_created_recycler_pod_can_succeed() {
         (json!({"uid": "own", "deletionTimestamp": "2026-01-01T00:00:00Z"}), "Succeeded", None),
     ] {
         let pod: Pod =
-            serde_json::from_value(json!({"metadata": metadata, "status": {"phase": phase}})).unwrap();
+            apimachinery::object::typed(&json!({"metadata": metadata, "status": {"phase": phase}})).unwrap();
         assert_eq!(has_succeeded(Some(&pod), "own").ok(), want, "{metadata} {phase}");
     }
 }

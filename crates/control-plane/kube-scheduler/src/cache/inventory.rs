@@ -388,12 +388,12 @@ mod tests {
             serde_json::json!({"driver": "d", "pool": "p", "device": device, "request": "r", "shareID": share,
                 "consumedCapacity": share.map(|_| serde_json::json!({"memory": "2Gi"}))})
         });
-        serde_json::from_value(serde_json::json!({"devices": {"results": results.collect::<Vec<_>>()}}))
+        apimachinery::object::typed(&serde_json::json!({"devices": {"results": results.collect::<Vec<_>>()}}))
             .unwrap()
     }
 
     fn allocated(name: &str, version: u32, allocation: Option<&AllocationResult>) -> ResourceClaim {
-        serde_json::from_value(serde_json::json!({
+        apimachinery::object::typed(&serde_json::json!({
             "metadata": {"name": name, "namespace": "a", "uid": name, "resourceVersion": version.to_string()},
             "spec": {}, "status": {"allocation": allocation},
         }))
@@ -443,7 +443,7 @@ mod tests {
     #[test]
     fn a_pod_finds_the_claim_of_its_extended_resources() {
         let claim = |name: &str, pod: &str, made_here: bool| -> ResourceClaim {
-            serde_json::from_value(serde_json::json!({
+            apimachinery::object::typed(&serde_json::json!({
                 "metadata": {"name": name, "namespace": "a", "uid": name, "resourceVersion": "1",
                     "annotations": {ANNOTATION: made_here.to_string()},
                     "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": pod, "uid": pod, "controller": true}]},

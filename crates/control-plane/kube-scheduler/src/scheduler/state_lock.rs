@@ -78,7 +78,7 @@ mod tests {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_time().build().unwrap();
         let shared = Arc::new(Shared::default());
-        let device_claims = serde_json::from_value(serde_json::json!([{"name": "c"}])).unwrap();
+        let device_claims = apimachinery::object::typed(&serde_json::json!([{"name": "c"}])).unwrap();
         let pod = Arc::new(Pod { uid: "p".into(), device_claims, ..Pod::default() });
         shared.state.lock().queue.put(pod.clone(), true);
 

@@ -34,19 +34,19 @@ fn inventory(devices: Value) -> Inventory {
         ("none", json!({"selectors": [{"cel": {"expression": "false"}}]})),
     ] {
         let class = json!({"metadata": {"name": name}, "spec": spec});
-        inventory.put_class(serde_json::from_value(class).unwrap());
+        inventory.put_class(apimachinery::object::typed(&class).unwrap());
     }
     inventory
 }
 
 fn slice(inventory: &mut Inventory, name: &str, spec: Value) {
     let slice = json!({"metadata": {"name": name}, "spec": spec});
-    inventory.put_slice(name, serde_json::from_value(slice).unwrap());
+    inventory.put_slice(name, apimachinery::object::typed(&slice).unwrap());
 }
 
 fn claim(name: &str, spec: Value) -> ResourceClaim {
     let meta = json!({"name": name, "namespace": "default", "uid": name});
-    serde_json::from_value(json!({"metadata": meta, "spec": {"devices": spec}})).unwrap()
+    apimachinery::object::typed(&json!({"metadata": meta, "spec": {"devices": spec}})).unwrap()
 }
 
 fn pod(claims: &[ResourceClaim]) -> Pod {
@@ -56,7 +56,7 @@ fn pod(claims: &[ResourceClaim]) -> Pod {
         namespace: "default".into(),
         name: "p".into(),
         uid: "p".into(),
-        device_claims: serde_json::from_value(json!(claims)).unwrap(),
+        device_claims: apimachinery::object::typed(&json!(claims)).unwrap(),
         ..Pod::default()
     }
 }
@@ -238,7 +238,7 @@ fn devices_are_shared_and_cut_as_their_pool_allows() {
     // A whole device and its halves consume the same memory counter.
     let takes = |amount: &str| json!([{"counterSet": "set", "counters": {"memory": {"value": amount}}}]);
     let mut cut = Inventory::default();
-    cut.put_class(serde_json::from_value(json!({"metadata": {"name": "any"}, "spec": {}})).unwrap());
+    cut.put_class(apimachinery::object::typed(&json!({"metadata": {"name": "any"}, "spec": {}})).unwrap());
     let pool = json!({"name": "n", "generation": 1, "resourceSliceCount": 2});
     let devices = json!([{"name": "half-1", "consumesCounters": takes("4")},
         {"name": "half-2", "consumesCounters": takes("4")}, {"name": "whole", "consumesCounters": takes("8")}]);
@@ -290,7 +290,7 @@ fn a_selector_that_fails_on_one_node_keeps_the_pod_from_all() {
 fn pods_wait_for_claims_that_are_still_to_be_made() {
     let entry = json!([{"name": "gpu", "resourceClaimTemplateName": "t"}]);
     let mut pod = pod(&[]);
-    pod.device_claims = serde_json::from_value(entry).unwrap();
+    pod.device_claims = apimachinery::object::typed(&entry).unwrap();
     let why = devices::of_pod(&Profile::default(), &pod, &Inventory::default()).unwrap_err();
     assert_eq!(why.reasons, ["pod \"default/p\": ResourceClaim not created yet"]);
     assert!(!why.resolvable);
@@ -303,7 +303,7 @@ fn device_classes_offer_extended_resources_where_nodes_have_none() {
     let mut snapshot = Snapshot::default();
     snapshot.devices = inventory(json!([{"name": "a"}, {"name": "b"}]));
     let class = json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "example.com/gpu"}});
-    snapshot.devices.put_class(serde_json::from_value(class).unwrap());
+    snapshot.devices.put_class(apimachinery::object::typed(&class).unwrap());
     // A device plugin on one node, devices for claims on another, and nothing on the third.
     for (name, gpus) in [("plugin", "1"), ("n", "0"), ("bare", "0")] {
         let allocatable = json!({"cpu": "4", "memory": "8Gi", "pods": "10", "example.com/gpu": gpus});

@@ -281,7 +281,7 @@ fn failed_requests_are_told_apart() {
     let network = |error: outbound::Error| kube::Error::Service(error.into());
     let tls =
         |problem| network(outbound::Error::Tls(io::Error::other(rustls::Error::InvalidCertificate(problem))));
-    let status = |code: u16| kube::Error::Api(serde_json::from_value(json!({"code": code})).unwrap());
+    let status = |code: u16| kube::Error::Api(apimachinery::object::typed(&json!({"code": code})).unwrap());
     for (error, cause) in [
         (network(outbound::Error::HandshakeTimeout), "server-silent"),
         (network(outbound::Error::NoAddress), "unreachable"),

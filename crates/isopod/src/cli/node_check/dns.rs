@@ -99,7 +99,8 @@ fn answers(socket: &UdpSocket, server: SocketAddr) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use apimachinery::object::typed;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -135,7 +136,7 @@ mod tests {
                 "spec": {"clusterIP": "10.96.0.10", "selector": selector}});
             let node = json!({"metadata": {"labels": {dns_endpoints::LABEL: serves}},
                 "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}});
-            addresses(&from_value(service).unwrap(), &from_value(node).unwrap()).is_some()
+            addresses(&typed(&service).unwrap(), &typed(&node).unwrap()).is_some()
         };
         assert!(is_checked("isopod", Value::Null, "true"));
         assert!(!is_checked("isopod", Value::Null, ""));

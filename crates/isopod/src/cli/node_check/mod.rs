@@ -153,7 +153,7 @@ mod tests {
             {"type": "DiskPressure", "status": "True"},
             {"type": "Ready", "status": "False", "message": "container runtime is down"},
         ]}});
-        let problems = conditions(&serde_json::from_value(node).unwrap());
+        let problems = conditions(&apimachinery::object::typed(&node).unwrap());
         assert!(
             matches!(&problems[..], [disk, ready] if disk.contains("Free space") && ready.ends_with("is down")),
             "{problems:?}"

@@ -95,7 +95,7 @@ mod tests {
             pod("job", "Failed"),
             mirror
         ]);
-        let pods: Vec<Pod> = serde_json::from_value(pods).unwrap();
+        let pods: Vec<Pod> = apimachinery::object::typed(&pods).unwrap();
 
         let names = waiting(&pods, &["web".into(), "static".into()].into());
 

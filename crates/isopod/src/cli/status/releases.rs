@@ -97,7 +97,7 @@ mod tests {
         let mut nodes = Vec::new();
         let mut leases = Vec::new();
         for (name, kubelet, published) in machines {
-            let mut node: Node = serde_json::from_value(json!({"metadata": {"name": name}})).unwrap();
+            let mut node: Node = apimachinery::object::typed(&json!({"metadata": {"name": name}})).unwrap();
             node.status.get_or_insert_default().node_info.get_or_insert_default().kubelet_version =
                 format!("v1.37.0{kubelet}");
             nodes.push(node);
@@ -105,7 +105,7 @@ mod tests {
             let annotations = published.map(|text| json!({version::ANNOTATION: text}));
             let lease = json!({"metadata": {"name": name, "annotations": annotations},
                 "spec": {"acquireTime": "2027-01-01T00:00:00.000000Z"}});
-            leases.push(serde_json::from_value(lease).unwrap());
+            leases.push(apimachinery::object::typed(&lease).unwrap());
         }
         lines(&group(&nodes, &leases, servers))
     }

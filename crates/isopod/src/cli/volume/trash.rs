@@ -511,7 +511,7 @@ mod tests {
     fn replaced() -> DeletedVolume {
         let listed =
             json!({"name": "b", "deleted": "2026-01-01T00:00:00Z", "bytes": 1, "persistentVolume": "pv"});
-        DeletedVolume::new("node", serde_json::from_value(listed).unwrap())
+        DeletedVolume::new("node", apimachinery::object::typed(&listed).unwrap())
     }
 
     #[test]

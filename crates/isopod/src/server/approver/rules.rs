@@ -211,7 +211,7 @@ mod tests {
     fn node(ready: &str) -> Node {
         let addresses = ["192.0.2.3", "10.96.0.7", "example.org"].map(|a| json!({"type": "t", "address": a}));
         let status = json!({"addresses": addresses, "conditions": [{"type": "Ready", "status": ready}]});
-        serde_json::from_value(json!({"metadata": {}, "status": status})).unwrap()
+        apimachinery::object::typed(&json!({"metadata": {}, "status": status})).unwrap()
     }
 
     fn reserved() -> Reserved {

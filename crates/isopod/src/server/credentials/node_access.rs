@@ -84,7 +84,7 @@ mod tests {
             ("example.org", "*", "*", false),
         ] {
             let rule = json!({"apiGroups": [group], "resources": [resource], "verbs": [verb]});
-            assert_eq!(runs_pods(&[serde_json::from_value(rule).unwrap()]), expected, "{resource} {verb}");
+            assert_eq!(runs_pods(&[apimachinery::object::typed(&rule).unwrap()]), expected, "{resource} {verb}");
         }
     }
 }

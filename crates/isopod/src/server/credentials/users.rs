@@ -211,11 +211,11 @@ async fn bind(admin: &kube::Client, user: &User, kind: &str) -> Result<()> {
     match &user.namespace {
         Some(namespace) => {
             Api::<RoleBinding>::namespaced(client, namespace)
-                .create(&params, &serde_json::from_value(binding)?)
+                .create(&params, &apimachinery::object::typed(&binding)?)
                 .await?;
         }
         None => {
-            Api::<ClusterRoleBinding>::all(client).create(&params, &serde_json::from_value(binding)?).await?;
+            Api::<ClusterRoleBinding>::all(client).create(&params, &apimachinery::object::typed(&binding)?).await?;
         }
     }
     Ok(())

@@ -214,7 +214,7 @@ mod tests {
 
         health
             .silent
-            .update(&["a".to_owned()].into(), std::iter::once(serde_json::from_value(slice).unwrap()));
+            .update(&["a".to_owned()].into(), std::iter::once(apimachinery::object::typed(&slice).unwrap()));
         assert_eq!(order(&health, 0, true), [2, 3, 1]);
         health.silent.update(&BTreeSet::new(), std::iter::empty());
         assert_eq!(order(&health, 0, true), [1, 2, 3]);

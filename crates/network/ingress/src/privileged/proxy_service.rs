@@ -58,7 +58,7 @@ mod tests {
     #[test]
     fn the_proxy_of_a_lost_node_gets_no_traffic() {
         let endpoint = json!({"addresses": ["192.0.2.1"], "nodeName": "a", "conditions": {"ready": true, "serving": true}});
-        let slice = serde_json::from_value(json!({"addressType": "IPv4", "endpoints": [endpoint]})).unwrap();
+        let slice = apimachinery::object::typed(&json!({"addressType": "IPv4", "endpoints": [endpoint]})).unwrap();
 
         assert_eq!(readiness_patch(&slice, |_| true), None);
         assert_eq!(readiness_patch(&slice, |_| false).unwrap()["endpoints"][0]["conditions"]["ready"], false);
@@ -69,7 +69,7 @@ mod tests {
         for (namespace, takes_ports) in [("kube-system", false), ("shop", true)] {
             let service = json!({"metadata": {"namespace": namespace, "name": "isopod-ingress"},
                 "spec": {"ports": [{"port": 80}]}, "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.200"}]}}});
-            let service = serde_json::from_value(service).unwrap();
+            let service = apimachinery::object::typed(&service).unwrap();
 
             assert_eq!(addresses(&service), Some(["192.0.2.200".to_owned()].into()));
             assert_eq!(

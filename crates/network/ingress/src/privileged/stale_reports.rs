@@ -73,7 +73,7 @@ mod tests {
     fn event(object: &str, node: &str, reason: &str, second: u8) -> Event {
         let event = json!({"metadata": {}, "involvedObject": {"uid": object}, "source": {"host": node},
             "reason": reason, "lastTimestamp": format!("1970-01-01T00:00:{second}Z")});
-        serde_json::from_value(event).unwrap()
+        apimachinery::object::typed(&event).unwrap()
     }
 
     #[test]

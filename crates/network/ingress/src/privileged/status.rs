@@ -123,13 +123,12 @@ mod tests {
     #[test]
     fn only_proxies_on_ready_nodes_count() {
         let node = |name: &str, ready: &str| -> Node {
-            serde_json::from_value(json!({"metadata": {"name": name},
+            apimachinery::object::typed(&json!({"metadata": {"name": name},
                 "status": {"conditions": [{"type": "Ready", "status": ready}]}}))
             .unwrap()
         };
         let proxy = |node: &str, ip: &str| -> EndpointSlice {
-            serde_json::from_value(
-                json!({"addressType": "IPv4", "endpoints": [{"addresses": [ip], "nodeName": node}]}),
+            apimachinery::object::typed(&json!({"addressType": "IPv4", "endpoints": [{"addresses": [ip], "nodeName": node}]}),
             )
             .unwrap()
         };

@@ -31,7 +31,7 @@ fn a_thousand_ordinary_expressions_are_served_and_costly_ones_are_not() {
 fn a_refused_ingress_leaves_neither_restricted_paths_nor_plain_http_to_its_neighbour() {
     let paths = many_paths(17_000, |number| format!("/admin/{number}/secret"));
     let mut large = annotated("a", paths, &[("whitelist-source-range", "192.0.2.1")]);
-    large.spec.as_mut().unwrap().tls = serde_json::from_value(json!([{"hosts": ["a.test"]}])).unwrap();
+    large.spec.as_mut().unwrap().tls = apimachinery::object::typed(&json!([{"hosts": ["a.test"]}])).unwrap();
     let ingresses = [large, annotated("b", json!([path("/", "one"), path("/admin/7", "one")]), &[])];
 
     let mut api = with_service();

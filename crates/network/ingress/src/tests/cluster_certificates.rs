@@ -65,8 +65,8 @@ fn cluster(default: &str) -> Api {
     api.serve("one", Value::Null, &[]);
     let class = json!({"metadata": {"annotations": {"ingress.isopod.local/default-certificate": default,
         "ingress.isopod.local/wildcard-domains": "w.test", "ingress.isopod.local/private-domains": "private.w.test"}}});
-    api.settings = Settings::of([&serde_json::from_value::<IngressClass>(class).unwrap()]);
-    api.settings.cluster_certificates = ClusterCertificates::read(&api.settings, api.secrets.values());
+    api.settings = Settings::of([&apimachinery::object::typed::<IngressClass>(&class).unwrap()]);
+    publish(&mut api, "");
     api
 }
 
@@ -273,8 +273,8 @@ fn a_listener_for_a_covered_host_needs_no_secret() {
         let gateway = json!({"metadata": {"namespace": "ns", "name": "g"},
             "spec": {"gatewayClassName": "own", "listeners": [listener]}});
         let input = Input {
-            classes: vec![serde_json::from_value(class).unwrap()],
-            gateways: vec![serde_json::from_value(gateway).unwrap()],
+            classes: vec![apimachinery::object::typed(&class).unwrap()],
+            gateways: vec![apimachinery::object::typed(&gateway).unwrap()],
             https_port: 443,
             settings: api.settings.clone(),
             ..Input::default()
@@ -289,7 +289,7 @@ fn a_listener_for_a_covered_host_needs_no_secret() {
 #[test]
 fn the_published_overview_keeps_its_form_and_has_no_key() {
     let stored = json!({"data": {"ca.crt": "pem", "overview.json": r#"{"privateNames":{"listed":["git.lan"],"reserved":true,"awaitsFirstUse":false,"hasAcme":true,"wildcardDomains":["w.lan"]},"clusterCertificates":{"all":[{"secret":"kube-system/w","isDefault":false,"isLabelled":true,"names":["*.w.lan"],"expires":9,"leaf":"AAAA"}],"defaultProblem":null}}"#}});
-    let stored: ConfigMap = serde_json::from_value(stored).unwrap();
+    let stored: ConfigMap = apimachinery::object::typed(&stored).unwrap();
     let overview = HttpsOverview::read(&stored).unwrap();
     assert!(overview.private_names.contains("a.lan") && overview.cluster_certificates.covers("a.w.lan", 8));
     assert_eq!(overview.data().ok(), stored.data);

@@ -18,8 +18,7 @@ struct Cluster {
 }
 
 fn object<T: serde::de::DeserializeOwned>(name: &str, spec: Value) -> T {
-    serde_json::from_value(
-        json!({"metadata": {"namespace": "ns", "name": name, "generation": 2}, "spec": spec}),
+    apimachinery::object::typed(&json!({"metadata": {"namespace": "ns", "name": name, "generation": 2}, "spec": spec}),
     )
     .unwrap()
 }
@@ -59,7 +58,7 @@ impl Cluster {
             "metadata": {"labels": {"app.kubernetes.io/managed-by": "isopod", "gateway.networking.k8s.io/gateway-name": "g"}},
             "spec": {"ports": ports.collect::<Vec<_>>()},
             "status": {"loadBalancer": {"ingress": [{"ip": std::net::Ipv4Addr::from(ADDRESS).to_string()}]}}});
-        self.api.services.insert("ns/g-isopod".into(), serde_json::from_value(service).unwrap());
+        self.api.services.insert("ns/g-isopod".into(), apimachinery::object::typed(&service).unwrap());
     }
 
     fn route(&mut self, kind: Kind, name: &str, section: &str, hosts: &[&str], rules: Value) {
@@ -164,7 +163,7 @@ async fn a_backend_tls_policy_is_followed_or_its_service_gets_no_requests() {
         cluster
             .api
             .config_maps
-            .insert(format!("ns/{name}"), serde_json::from_value(json!({"data": {"ca.crt": pem}})).unwrap());
+            .insert(format!("ns/{name}"), apimachinery::object::typed(&json!({"data": {"ca.crt": pem}})).unwrap());
     }
     cluster.route(Kind::Http, "r", "l", &[], to("tls"));
     let spec = |section: Option<&str>, (kind, map): (&str, &str), host: &str, names: Value| {
@@ -258,7 +257,7 @@ async fn tls_routes_pass_connections_through_or_end_their_tls_by_name() {
     cluster
         .api
         .config_maps
-        .insert("ns/ca".into(), serde_json::from_value(json!({"data": {"ca.crt": ca.chain}})).unwrap());
+        .insert("ns/ca".into(), apimachinery::object::typed(&json!({"data": {"ca.crt": ca.chain}})).unwrap());
     let validation =
         json!({"caCertificateRefs": [{"kind": "ConfigMap", "name": "ca"}], "hostname": "b.test"});
     cluster.input.policies.push(object(

@@ -8,7 +8,7 @@ const FAR: (&str, &str) = ("whitelist-source-range", "192.0.2.0/24");
 fn config_map(namespace: &str, data: &[(&str, &str)]) -> ConfigMap {
     let data: HashMap<&str, &str> = data.iter().copied().collect();
     let metadata = json!({"namespace": namespace, "name": "map", "labels": {global::LABEL: "ingress-nginx"}});
-    serde_json::from_value(json!({"metadata": metadata, "data": data})).unwrap()
+    apimachinery::object::typed(&json!({"metadata": metadata, "data": data})).unwrap()
 }
 
 /// The status of a request, and the reasons of the warnings.

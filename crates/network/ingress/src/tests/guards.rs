@@ -173,7 +173,7 @@ fn unmatched_requests_stay_with_the_ingress_of_their_host() {
     ];
     let ingresses = ingresses.map(|(name, host, at, has_default)| {
         let service = json!({"spec": {"ports": [{"port": 80}]}});
-        api.services.insert(format!("{name}/web"), serde_json::from_value(service).unwrap());
+        api.services.insert(format!("{name}/web"), apimachinery::object::typed(&service).unwrap());
         let default = has_default.then(|| path("/", "web")["backend"].clone());
         let rules = json!([{"host": host, "http": {"paths": [path(at, "web")]}}]);
         let mut ingress = ingress(name, json!({"rules": rules, "defaultBackend": default}));
@@ -252,7 +252,7 @@ fn mistakes_and_lost_ports_are_reported() {
     let mut api = Api::default();
     api.serve("one", Value::Null, &[]);
     let external = json!({"spec": {"type": "ExternalName", "externalName": "web.other.svc"}});
-    api.services.insert("ns/far".into(), serde_json::from_value(external).unwrap());
+    api.services.insert("ns/far".into(), apimachinery::object::typed(&external).unwrap());
     let mut wrong_port = path("/port", "one");
     wrong_port["backend"]["service"]["port"]["number"] = json!(81);
     let paths = json!([path("/", "one"), path("/a", "absent"), path("/far", "far"), wrong_port]);
@@ -261,7 +261,7 @@ fn mistakes_and_lost_ports_are_reported() {
     let far = &format!("Service far {}", objects::NoBackend::OtherNamespace);
     assert_eq!(messages, ["Service absent does not exist", far, "Service one has no port 81"]);
 
-    let classes = [serde_json::from_value(json!({"metadata": {"name": "other"}})).unwrap()];
+    let classes = [apimachinery::object::typed(&json!({"metadata": {"name": "other"}})).unwrap()];
     for (class, want) in [(json!("other"), false), (json!("typo"), true), (Value::Null, false)] {
         let ingress = ingress("a", json!({"ingressClassName": class}));
         assert_eq!(warnings::missing_class(&ingress, &classes).is_some(), want, "{class}");
@@ -272,7 +272,7 @@ fn mistakes_and_lost_ports_are_reported() {
         let service = json!({"metadata": {"namespace": "ns", "name": "s"},
             "spec": {"ports": [{"port": port, "protocol": protocol}]},
             "status": {"loadBalancer": {"ingress": [{"ip": format!("192.0.2.{ip}")}]}}});
-        let service = serde_json::from_value(service).unwrap();
+        let service = apimachinery::object::typed(&service).unwrap();
         let taken = crate::config::ports::ports_taken_by(&service, &[[192, 0, 2, 1].into()], [80, 443]);
         assert_eq!(taken.is_some(), want, "{ip} {port} {protocol}");
     }
@@ -286,7 +286,7 @@ fn addresses_that_the_api_does_not_check_are_no_endpoints() {
         [("FQDN", "127.0.0.1", 0), ("IPv6", "::ffff:127.0.0.1", 0), ("IPv6", "fd00::1", 1)]
     {
         let slice = json!({"addressType": kind, "ports": [{"name": "web", "port": 80}], "endpoints": [{"addresses": [address]}]});
-        api.slices.insert("ns/one".into(), vec![serde_json::from_value(slice).unwrap()]);
+        api.slices.insert("ns/one".into(), vec![apimachinery::object::typed(&slice).unwrap()]);
         assert_eq!(
             objects::backend(&api, &api.settings, "ns/one", Port::Tcp(80)).unwrap().0.endpoints.len(),
             want,

@@ -32,7 +32,7 @@ static TENANTS: LazyLock<Api> = LazyLock::new(|| {
 });
 
 fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
-    serde_json::from_value(value).unwrap()
+    apimachinery::object::typed(&value).unwrap()
 }
 
 fn with_tls(mut ingress: Ingress, hosts: &[&str], secret: &str) -> Ingress {

@@ -5,7 +5,7 @@ use crate::confined::proxy::Proxy;
 
 fn external_name(api: &mut Api, name: &str, host: &str, port: u16) {
     let service = json!({"spec": {"type": "ExternalName", "externalName": host, "ports": [{"port": 80, "targetPort": port}]}});
-    api.services.insert(format!("ns/{name}"), serde_json::from_value(service).unwrap());
+    api.services.insert(format!("ns/{name}"), apimachinery::object::typed(&service).unwrap());
 }
 
 #[tokio::test]
@@ -142,7 +142,7 @@ async fn the_proxy_protocol_is_required_of_trusted_proxies_and_of_nobody_else() 
 fn settings_of_the_class_that_have_no_effect_are_reported() {
     let class = |name: &str, value: &str| {
         let class = json!({"metadata": {"annotations": {format!("ingress.isopod.local/{name}"): value}}, "spec": {"controller": CONTROLLER}});
-        table::settings(&[serde_json::from_value(class).unwrap()])
+        table::settings(&[apimachinery::object::typed(&class).unwrap()])
     };
     assert_eq!(class("trusted-proxies", "10.0.0.0/8, ::1").trusted_proxies.len(), 2);
     for (name, value, want) in [

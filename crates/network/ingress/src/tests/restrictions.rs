@@ -89,7 +89,7 @@ async fn a_service_that_replaces_the_credentials_sees_the_clients_but_the_backen
 async fn the_authentication_service_learns_of_the_request_and_the_backend_of_its_answer() {
     let (running, mut api, mut heads) = with_login().await;
     let map = json!({"data": {"X-Forwarded-Uri": "$request_uri"}});
-    api.config_maps.insert("ns/more".into(), serde_json::from_value(map).unwrap());
+    api.config_maps.insert("ns/more".into(), apimachinery::object::typed(&map).unwrap());
     api.settings.cross_namespace_names = true;
     let copied = ("auth-response-headers", "X-User, X-Groups");
     let annotations = [
@@ -258,7 +258,7 @@ fn an_authentication_url_names_no_special_address_and_only_reads_in_other_namesp
     api.serve("auth/login", Value::Null, &[]);
     api.serve("login", Value::Null, &[]);
     let alias = json!({"spec": {"type": "ExternalName", "externalName": "login.auth.svc"}});
-    api.services.insert("ns/alias".into(), serde_json::from_value(alias).unwrap());
+    api.services.insert("ns/alias".into(), apimachinery::object::typed(&alias).unwrap());
     // Whether the Ingress is served, by default and with cross-namespace-names.
     for (host, method, want) in [
         ("login.auth.svc", "", [true, true]),
@@ -313,7 +313,7 @@ async fn with_authority() -> (Running, Api, Holder, impl Fn(Ingress) -> Ingress)
     api.secrets.insert("ns/tls".into(), Holder::new("s", &["a.test", "b.test"], Some(&ca)).secret());
     api.secrets.insert("ns/ca".into(), secret(&[("ca.crt", &ca.chain)]));
     let secure = |mut ingress: Ingress| {
-        ingress.spec.as_mut().unwrap().tls = serde_json::from_value(json!([{"secretName": "tls"}])).unwrap();
+        ingress.spec.as_mut().unwrap().tls = apimachinery::object::typed(&json!([{"secretName": "tls"}])).unwrap();
         ingress
     };
     (running, api, ca, secure)

@@ -232,7 +232,7 @@ fn source_ranges_come_from_the_field_or_else_the_annotation() {
             json!({"service.beta.kubernetes.io/load-balancer-source-ranges": "10.0.0.0/8, 192.0.2.7/24"});
         let object = json!({"metadata": {"annotations": annotations},
             "spec": {"type": "LoadBalancer", "clusterIP": "10.96.0.10", "loadBalancerSourceRanges": field}});
-        let ranges = Service::of(&serde_json::from_value(object).unwrap()).unwrap().source_ranges;
+        let ranges = Service::of(&apimachinery::object::typed(&object).unwrap()).unwrap().source_ranges;
         assert_eq!(ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "), want);
     }
 }

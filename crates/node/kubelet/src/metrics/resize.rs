@@ -138,7 +138,7 @@ mod tests {
         ] {
             let families = Families::default();
             let metrics = ResizeMetrics::new(&families);
-            let [old, new] = [old, new].map(|resources| serde_json::from_value(resources).unwrap());
+            let [old, new] = [old, new].map(|resources| apimachinery::object::typed(&resources).unwrap());
             metrics.requested(&old, &new);
             let mut text = String::new();
             families.render(&mut text);

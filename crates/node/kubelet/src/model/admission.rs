@@ -157,7 +157,7 @@ mod tests {
     use serde_json::json;
 
     fn pod(port: i32, ip: &str, cpu: &str) -> Pod {
-        serde_json::from_value(json!({"spec": {"containers": [{
+        apimachinery::object::typed(&json!({"spec": {"containers": [{
             "name": "a", "ports": [{"containerPort": 1, "hostPort": port, "hostIP": ip}],
             "resources": {"requests": {"cpu": cpu}},
         }]}}))
@@ -171,7 +171,7 @@ mod tests {
         {
             let taint = Taint { key: "reserved".into(), effect: effect.into(), ..Taint::default() };
             let spec = json!({"containers": [], "tolerations": [{"key": tolerated, "operator": "Exists"}]});
-            let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
+            let pod: Pod = apimachinery::object::typed(&json!({"spec": spec})).unwrap();
             assert_eq!(admit_tainted(&[taint], &pod).is_ok(), fits, "{effect} {tolerated}");
         }
     }
@@ -183,10 +183,10 @@ mod tests {
             Pressure { memory: true, disk: true, pids: false },
         );
         let best_effort: Pod =
-            serde_json::from_value(json!({"spec": {"containers": [{"name": "a"}]}})).unwrap();
+            apimachinery::object::typed(&json!({"spec": {"containers": [{"name": "a"}]}})).unwrap();
         let mut tolerant = best_effort.clone();
         let toleration = json!([{"key": "node.kubernetes.io/memory-pressure", "operator": "Exists"}]);
-        tolerant.spec.as_mut().unwrap().tolerations = serde_json::from_value(toleration).unwrap();
+        tolerant.spec.as_mut().unwrap().tolerations = apimachinery::object::typed(&toleration).unwrap();
         let mut critical = best_effort.clone();
         critical.spec.as_mut().unwrap().priority = Some(2_000_000_000);
         for (pod, pressure, fits) in [
@@ -234,7 +234,7 @@ mod tests {
         let node = NodeView { name: "n", labels: &labels };
         for (zone, fits) in [("a", true), ("b", false)] {
             let mut one = one.clone();
-            one.spec.as_mut().unwrap().affinity = serde_json::from_value(json!({"nodeAffinity": {
+            one.spec.as_mut().unwrap().affinity = apimachinery::object::typed(&json!({"nodeAffinity": {
                 "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [
                     {"matchExpressions": [{"key": "zone", "operator": "In", "values": [zone]}]}]}}}))
             .unwrap();

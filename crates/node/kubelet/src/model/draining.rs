@@ -27,7 +27,8 @@ fn selects(service: &Service, pod: &Pod) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use apimachinery::object::typed;
+    use serde_json::json;
 
     use super::*;
 
@@ -43,9 +44,9 @@ mod tests {
         ] {
             let pod = json!({"metadata": {"labels": {"app": "web"}, "deletionTimestamp": deletion},
                 "status": {"conditions": [{"type": "Ready", "status": ready}]}});
-            let services = || vec![from_value(json!({"spec": {"selector": selector}})).unwrap()];
+            let services = || vec![typed(&json!({"spec": {"selector": selector}})).unwrap()];
             assert_eq!(
-                is_needed(&from_value(pod).unwrap(), services),
+                is_needed(&typed(&pod).unwrap(), services),
                 want,
                 "{deletion:?} {ready} {selector}"
             );

@@ -387,7 +387,7 @@ mod tests {
     fn references_to_references_do_not_grow_without_bound() {
         let mut env = vec![serde_json::json!({"name": "A", "value": "0123456789"})];
         env.extend(std::iter::repeat_n(serde_json::json!({"name": "A", "value": "$(A)$(A)"}), 22));
-        let container = serde_json::from_value(serde_json::json!({"name": "c", "env": env})).unwrap();
+        let container = apimachinery::object::typed(&serde_json::json!({"name": "c", "env": env})).unwrap();
         let facts = Facts { host_ips: &[], pod_ips: &[], allocatable: &Default::default() };
         let outcome = variables(&Pod::default(), &container, &BTreeMap::new(), &Sources::default(), &facts);
         assert!(outcome.is_err());

@@ -92,7 +92,7 @@ mod tests {
                 for (path, is_allowed) in [(HOST_ACCESS, true), ("/srv", false)] {
                     let pod = json!({"metadata": {"annotations": {key: text}},
                         "spec": {"containers": [], "volumes": [{"name": "v", "hostPath": {"path": path}}]}});
-                    let options = of(&serde_json::from_value(pod).unwrap());
+                    let options = of(&apimachinery::object::typed(&pod).unwrap());
                     assert_eq!(options.is_ok(), is_allowed, "{key} {text} {path}");
                 }
             }
@@ -113,7 +113,7 @@ mod tests {
             ("data", 1, false),
         ] {
             let options =
-                serde_json::from_value(json!({"ulimits": {name: {"soft": 0, "hard": hard}}})).unwrap();
+                apimachinery::object::typed(&json!({"ulimits": {name: {"soft": 0, "hard": hard}}})).unwrap();
             assert_eq!(check_not_raised(&options, node).is_ok(), is_allowed, "{name} {hard}");
         }
     }

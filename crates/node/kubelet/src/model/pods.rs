@@ -521,7 +521,7 @@ mod tests {
         let encoded = Encoded::new(pod.to_string().into(), 1, |_| vec![]).unwrap();
         let handle = Arc::new(PodHandle::new(Arc::new(encoded), false));
         pods.insert(handle.clone());
-        let allocatable = serde_json::from_value(json!({"cpu": "4"})).unwrap();
+        let allocatable = apimachinery::object::typed(&json!({"cpu": "4"})).unwrap();
         let admitted = pods.admit(&handle, &handle.decode().unwrap(), false, &allocatable, None);
         admitted.map(|()| handle).map_err(|refusal| refusal.reason)
     }

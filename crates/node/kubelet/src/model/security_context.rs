@@ -127,7 +127,7 @@ mod tests {
     use serde_json::{Value, json};
 
     fn pod(pod: Value, container: Value, annotations: Value) -> Pod {
-        serde_json::from_value(json!({"metadata": {"name": "p", "annotations": annotations}, "spec": {
+        apimachinery::object::typed(&json!({"metadata": {"name": "p", "annotations": annotations}, "spec": {
             "securityContext": pod, "containers": [{"name": "c", "securityContext": container}]}}))
         .unwrap()
     }
@@ -157,7 +157,7 @@ mod tests {
         let mount = |value: Value| -> VolumeMount {
             let mut mount = json!({"name": "v", "mountPath": "/v", "readOnly": true});
             mount.as_object_mut().unwrap().extend(value.as_object().unwrap().clone());
-            serde_json::from_value(mount).unwrap()
+            apimachinery::object::typed(&mount).unwrap()
         };
         for (value, with, without) in [
             (json!({}), Ok(false), Ok(false)),

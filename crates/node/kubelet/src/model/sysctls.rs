@@ -90,7 +90,7 @@ mod tests {
         ] {
             let sysctls = json!({"sysctls": [{"name": name, "value": "1"}]});
             let pod = json!({"spec": {"containers": [], host: true, "securityContext": sysctls}});
-            let refusal = refusal(&serde_json::from_value(pod).unwrap(), &allowed).unwrap_or_default();
+            let refusal = refusal(&apimachinery::object::typed(&pod).unwrap(), &allowed).unwrap_or_default();
             assert_eq!(refusal.rsplit("\" ").next(), Some(want), "{name} {host}");
         }
     }

@@ -85,7 +85,7 @@ mod tests {
         for (limit, want) in [("0", (None, None)), ("2", (Some(2000), Some(2)))] {
             let pod = serde_json::json!({"spec": {"containers": [{"name": "c"}],
                 "resources": {"limits": {"cpu": limit, "memory": limit}}}});
-            let totals = pod_totals(&serde_json::from_value(pod).unwrap());
+            let totals = pod_totals(&apimachinery::object::typed(&pod).unwrap());
             assert_eq!((totals.cpu_limit, totals.memory_limit), want, "{limit}");
         }
     }

@@ -28,7 +28,7 @@ mod tests {
     #[test]
     fn labels_follow_the_runtimes() {
         let node = json!({"metadata": {"labels": {"runtime.isopod.io/crun": "true"}}});
-        let node: Node = serde_json::from_value(node).unwrap();
+        let node: Node = apimachinery::object::typed(&node).unwrap();
         assert_eq!(patch(&node, &[&RUNTIMES[0]]), None);
         assert_eq!(
             patch(&node, &[&RUNTIMES[1]]).unwrap()["metadata"]["labels"],

@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     fn pod(context: Value) -> Pod {
-        serde_json::from_value(json!({"spec": {"containers": [{"name": "c", "securityContext": context}]}}))
+        apimachinery::object::typed(&json!({"spec": {"containers": [{"name": "c", "securityContext": context}]}}))
             .unwrap()
     }
 
@@ -299,7 +299,7 @@ mod tests {
     #[test]
     fn a_command_can_refer_to_the_variables_of_devices() {
         let pod = json!({"spec": {"containers": [{"name": "c", "args": ["$(CARD)", "$(MODE)"]}]}});
-        let pod = serde_json::from_value(pod).unwrap();
+        let pod = apimachinery::object::typed(&pod).unwrap();
         let mut parts = parts(&pod, 0);
         parts.env = vec![("MODE".into(), "own".into())];
         parts.edits.env = vec![("CARD".into(), "0000:03:02.1".into()), ("MODE".into(), "plugin".into())];

@@ -78,7 +78,7 @@ mod tests {
             ("Never", "app", "current", "StartError", false),
         ] {
             let pod = serde_json::json!({"spec": {"restartPolicy": policy, "containers": [{"name": "app"}]}});
-            let pod = serde_json::from_value(pod).unwrap();
+            let pod = apimachinery::object::typed(&pod).unwrap();
             let run = Instance {
                 name: name.into(),
                 sandbox: sandbox.into(),

@@ -16,7 +16,7 @@ use crate::runtime::cri::api::ContainerState::{self, Created, Exited, Running};
 const NOW: i64 = 1_000_000;
 
 fn pod(restart: &str, init: Value, main: Value) -> Pod {
-    serde_json::from_value(json!({
+    apimachinery::object::typed(&json!({
         "metadata": {"name": "p", "namespace": "n", "uid": "u"},
         "spec": {"restartPolicy": restart, "initContainers": init, "containers": main},
     }))
@@ -224,7 +224,7 @@ fn quick_restarts_double_their_delay_and_a_run_of_ten_seconds_resets_them() {
         (&json!({}), 10, 40_000, None),
     ] {
         let mut pod = pod("Always", json!([]), json!([{"name": "a"}]));
-        pod.metadata = serde_json::from_value(metadata.clone()).unwrap();
+        pod.metadata = apimachinery::object::typed(&metadata).unwrap();
         let mut last = instance("a", Exited, 0);
         Arc::get_mut(&mut last).unwrap().started_at = (NOW - 1 - seconds_run) * 1_000_000_000;
         let known =
@@ -327,7 +327,7 @@ fn a_finished_container_that_the_runtime_forgot_does_not_run_again() {
     let mut pod = pod("OnFailure", json!([]), json!([{"name": "a"}, {"name": "b"}]));
     let ended = |name, code| json!({"name": name, "state": {"terminated": {"exitCode": code}}});
     pod.status =
-        serde_json::from_value(json!({"containerStatuses": [ended("a", 0), ended("b", 1)]})).unwrap();
+        apimachinery::object::typed(&json!({"containerStatuses": [ended("a", 0), ended("b", 1)]})).unwrap();
     assert_eq!(actions(pod, observed(&[])), [start(Kind::Main, "b", 1)]);
 }
 
@@ -336,7 +336,7 @@ fn an_ephemeral_container_that_has_ended_is_not_run_again() {
     let pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"},
         "spec": {"containers": [{"name": "a"}], "ephemeralContainers": [{"name": "old"}, {"name": "new"}]},
         "status": {"ephemeralContainerStatuses": [{"name": "old", "state": {"terminated": {"exitCode": 0}}}]}});
-    let planned = actions(serde_json::from_value(pod).unwrap(), observed(&[instance("a", Running, 0)]));
+    let planned = actions(apimachinery::object::typed(&pod).unwrap(), observed(&[instance("a", Running, 0)]));
     assert_eq!(planned, [start(Kind::Ephemeral, "new", 0)]);
 }
 

@@ -239,12 +239,12 @@ mod tests {
     fn pod(cpu: &str, memory: &str, is_guaranteed: bool) -> Pod {
         let size = json!({"cpu": cpu, "memory": memory});
         let resources = json!({"requests": size, "limits": is_guaranteed.then_some(&size)});
-        serde_json::from_value(json!({"spec": {"containers": [{"name": "a", "resources": resources}]}}))
+        apimachinery::object::typed(&json!({"spec": {"containers": [{"name": "a", "resources": resources}]}}))
             .unwrap()
     }
 
     fn allocatable() -> Resources {
-        serde_json::from_value(json!({"cpu": "4", "memory": "4Gi"})).unwrap()
+        apimachinery::object::typed(&json!({"cpu": "4", "memory": "4Gi"})).unwrap()
     }
 
     fn claims(cpu: &str) -> Claims {
@@ -331,7 +331,7 @@ mod tests {
             ("2", "3100m", "Ready", ["2", "3"]),
             ("2", "2", "PodResizePending", ["2", "2"]),
         ] {
-            let desired: Pod = serde_json::from_value(json!({
+            let desired: Pod = apimachinery::object::typed(&json!({
                 "spec": {"resources": requests("3"), "containers": [{"name": "a", "resources": requests("2")}]},
                 "status": {"resources": requests(pod_level), "conditions": [{"type": condition, "status": "True"}],
                     "containerStatuses": [{"name": "a", "resources": requests(container)}]}}))
@@ -360,9 +360,9 @@ mod tests {
             let desired = json!({"metadata": {"generation": 2},
                 "spec": {"resources": wanted, "overhead": {"cpu": "100m", "memory": "100M"}, "containers": []},
                 "status": {"observedGeneration": 1, "resources": totals}});
-            let allocated = as_reported(&serde_json::from_value(desired).unwrap());
+            let allocated = as_reported(&apimachinery::object::typed(&desired).unwrap());
             let found = spec::spec(&allocated).resources.as_ref().unwrap();
-            assert!(!resize::differs(found, &serde_json::from_value(want).unwrap()), "{totals}: {found:?}");
+            assert!(!resize::differs(found, &apimachinery::object::typed(&want).unwrap()), "{totals}: {found:?}");
         }
     }
 }

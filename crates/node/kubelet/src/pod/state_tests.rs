@@ -31,7 +31,7 @@ fn pod(spec: Value) -> Pod {
     let mut pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": "u", "generation": 1},
         "spec": {"containers": [{"name": "a"}], "terminationGracePeriodSeconds": 7}});
     pod["spec"].as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
-    serde_json::from_value(pod).unwrap()
+    apimachinery::object::typed(&pod).unwrap()
 }
 
 fn instance(name: &str, state: ContainerState) -> Arc<Instance> {
@@ -99,7 +99,7 @@ impl World {
     }
 
     fn delete(&mut self, grace: i64) {
-        self.pod.metadata.deletion_timestamp = serde_json::from_value(json!("2024-01-01T00:00:00Z")).unwrap();
+        self.pod.metadata.deletion_timestamp = apimachinery::object::typed(&json!("2024-01-01T00:00:00Z")).unwrap();
         self.pod.metadata.deletion_grace_period_seconds = Some(grace);
     }
 }
@@ -268,7 +268,7 @@ fn each_termination_cause_stops_the_pod() {
                 w.pod = pod(json!({"activeDeadlineSeconds": 60}));
                 let started = w.now - SignedDuration::from_secs(60);
                 w.pod.status =
-                    Some(serde_json::from_value(json!({"startTime": started.to_string()})).unwrap());
+                    Some(apimachinery::object::typed(&json!({"startTime": started.to_string()})).unwrap());
             }),
             Some(7),
             Some("DeadlineExceeded"),

@@ -53,11 +53,11 @@ fn instance(name: &str, state: ContainerState, exit_code: i32) -> Arc<Instance> 
 
 impl Case {
     fn status(&self) -> PodStatus {
-        let pod: Pod = serde_json::from_value(json!({
+        let pod: Pod = apimachinery::object::typed(&json!({
             "metadata": {"name": "p", "namespace": "n", "uid": "u", "generation": 3}, "spec": self.pod,
         }))
         .unwrap();
-        let old: PodStatus = serde_json::from_value(self.old.clone()).unwrap();
+        let old: PodStatus = apimachinery::object::typed(&self.old).unwrap();
         let sandbox =
             Sandbox { id: "s".into(), ready: true, ips: vec!["10.0.0.5".into()], ..Sandbox::default() };
         let observed = Observed {

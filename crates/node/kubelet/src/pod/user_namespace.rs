@@ -217,7 +217,7 @@ mod tests {
     use serde_json::json;
 
     fn pod(uid: &str, host_users: Option<bool>) -> Pod {
-        serde_json::from_value(json!({"metadata": {"name": "p", "uid": uid},
+        apimachinery::object::typed(&json!({"metadata": {"name": "p", "uid": uid},
             "spec": {"containers": [], "hostUsers": host_users}}))
         .unwrap()
     }

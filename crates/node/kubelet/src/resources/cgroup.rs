@@ -672,7 +672,7 @@ mod tests {
     #[test]
     fn pod_cgroups_are_below_the_cgroup_root() {
         let uid = "0a-1";
-        let pod: Pod = serde_json::from_value(serde_json::json!({
+        let pod: Pod = apimachinery::object::typed(&serde_json::json!({
             "metadata": {"uid": uid}, "spec": {"containers": [{"name": "c"}]}
         }))
         .unwrap();
@@ -691,7 +691,7 @@ mod tests {
     fn the_pod_pid_limit_is_applied() {
         let root = tempfile::tempdir().unwrap();
         let hierarchies = ["cpu", "memory", "pids"].map(|name| root.path().join(name)).to_vec();
-        let pod: Pod = serde_json::from_value(serde_json::json!({
+        let pod: Pod = apimachinery::object::typed(&serde_json::json!({
             "metadata": {"uid": "1"}, "spec": {"containers": [{"name": "c"}]}
         }))
         .unwrap();
@@ -714,7 +714,7 @@ mod tests {
 
     #[test]
     fn containers_groups_are_found_by_the_names_that_runtimes_give_them() {
-        let pod: Pod = serde_json::from_value(serde_json::json!({
+        let pod: Pod = apimachinery::object::typed(&serde_json::json!({
             "metadata": {"uid": "1"}, "spec": {"containers": [{"name": "c"}]}
         }))
         .unwrap();
@@ -739,7 +739,7 @@ mod tests {
 
     #[test]
     fn containers_without_limits_have_those_of_their_pod() {
-        let pod: Pod = serde_json::from_value(serde_json::json!({"spec": {
+        let pod: Pod = apimachinery::object::typed(&serde_json::json!({"spec": {
             "resources": {"limits": {"cpu": "2", "memory": "1Ki"}},
             "containers": [{"name": "a"}, {"name": "b", "resources": {"limits": {"cpu": "1"}}}]}}))
         .unwrap();
@@ -768,7 +768,7 @@ mod tests {
     fn a_pod_is_limited_to_the_huge_pages_that_it_requests() {
         let container = serde_json::json!({"name": "c", "resources": {"requests": {"hugepages-2Mi": "4Mi"}}});
         let pod = serde_json::json!({"spec": {"containers": [container, container]}});
-        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let pod: Pod = apimachinery::object::typed(&pod).unwrap();
         for (v2, suffix) in [(true, "max"), (false, "limit_in_bytes")] {
             let root = tempfile::tempdir().unwrap();
             let base = root.path().join("hugetlb");
@@ -837,7 +837,7 @@ mod tests {
                 serde_json::json!({"name": cpu, "resources": {"requests": size, "limits": size}})
             });
             let pod =
-                serde_json::from_value(serde_json::json!({"spec": {"containers": containers}})).unwrap();
+                apimachinery::object::typed(&serde_json::json!({"spec": {"containers": containers}})).unwrap();
             groups.static_cpus = static_cpus;
             assert_eq!(groups.has_cpu_quota(&pod), want, "{static_cpus} {cpu}");
         }
@@ -880,7 +880,7 @@ mod tests {
             }
             let container = serde_json::json!({"name": "c", "resources": {"limits": {"memory": limit}}});
             let pod = serde_json::json!({"metadata": {"uid": "1"}, "spec": {"containers": [container]}});
-            let pod: Pod = serde_json::from_value(pod).unwrap();
+            let pod: Pod = apimachinery::object::typed(&pod).unwrap();
             let refusal = groups.check_resize(&pod, &spec::spec(&pod).containers[0], "id").err();
             assert_eq!(refusal.map(|r| r.to_string()), want.map(|text| format!("attempting to {text}")));
         }
@@ -898,7 +898,7 @@ mod tests {
     #[test]
     fn a_limit_of_zero_for_a_page_size_that_the_node_lacks_is_left_out() {
         let limits = serde_json::json!({"limits": {"hugepages-1Gi": "0", "hugepages-2Mi": "0"}});
-        let (given, none) = (serde_json::from_value(limits).unwrap(), ResourceRequirements::default());
+        let (given, none) = (apimachinery::object::typed(&limits).unwrap(), ResourceRequirements::default());
         for (own, whole) in [(&given, &none), (&none, &given)] {
             assert_eq!(
                 hugepage_limits(&[2 << 20], own, whole),

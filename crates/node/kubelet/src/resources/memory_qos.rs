@@ -91,7 +91,7 @@ mod tests {
             (None, Some(sized("300")), levels(0, 0, None), levels(0, 100, Some(200))),
         ] {
             let pod = json!({"spec": {"resources": whole, "containers": [{"name": "c", "resources": own}]}});
-            let pod: Pod = serde_json::from_value(pod).unwrap();
+            let pod: Pod = apimachinery::object::typed(&pod).unwrap();
             assert_eq!(settings.of_container(&pod, &spec::spec(&pod).containers[0], 1000), of_container);
             assert_eq!(settings.of_pod(&pod), of_pod);
             assert_eq!(MemoryQos::default().of_pod(&pod), Levels::default());

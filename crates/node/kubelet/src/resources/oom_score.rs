@@ -101,7 +101,7 @@ mod tests {
                 800,
             ),
         ] {
-            let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
+            let pod: Pod = apimachinery::object::typed(&json!({"spec": spec})).unwrap();
             assert_eq!(adjustment(&pod, &spec::find(&pod, "c").unwrap().1, 1000), want, "{spec}");
         }
     }

@@ -53,7 +53,7 @@ mod tests {
             (LimitedSwap, "", json!({}), 0),
         ] {
             let priority = if class.is_empty() { 0 } else { 2_000_001_000 };
-            let pod: Pod = serde_json::from_value(json!({"metadata": {}, "spec": {"priority": priority,
+            let pod: Pod = apimachinery::object::typed(&json!({"metadata": {}, "spec": {"priority": priority,
                 "priorityClassName": class, "containers": [{"name": "a", "resources": resources}]}}))
             .unwrap();
             let container = &spec::spec(&pod).containers[0];

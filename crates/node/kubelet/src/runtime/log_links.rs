@@ -67,7 +67,7 @@ mod tests {
         std::fs::create_dir_all(log.parent().unwrap()).unwrap();
         std::fs::write(&log, "line").unwrap();
         let pod: Pod =
-            serde_json::from_value(serde_json::json!({"metadata": {"name": "p", "namespace": "ns"}}))
+            apimachinery::object::typed(&serde_json::json!({"metadata": {"name": "p", "namespace": "ns"}}))
                 .unwrap();
         add(&logs, &pod, "c", "0123", &log).unwrap();
         add(&logs, &pod, "c", "0123", &log).unwrap();

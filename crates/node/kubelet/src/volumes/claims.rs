@@ -216,7 +216,7 @@ mod tests {
         for (key, want) in [("volume.beta.kubernetes.io/mount-options", "ro soft"), ("other", "hard")] {
             let volume =
                 json!({"metadata": {"annotations": {key: "ro,,soft"}}, "spec": {"mountOptions": ["hard"]}});
-            assert_eq!(mount_options(&serde_json::from_value(volume).unwrap()).join(" "), want);
+            assert_eq!(mount_options(&apimachinery::object::typed(&volume).unwrap()).join(" "), want);
         }
     }
 
@@ -225,7 +225,7 @@ mod tests {
         for (uid, controller, want) in [("pod", true, true), ("pod", false, false), ("other", true, false)] {
             let owner =
                 json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid, "controller": controller});
-            let claim = serde_json::from_value(json!({"metadata": {"ownerReferences": [owner]}})).unwrap();
+            let claim = apimachinery::object::typed(&json!({"metadata": {"ownerReferences": [owner]}})).unwrap();
             assert_eq!(is_controlled_by(&claim, "pod"), want);
         }
     }
@@ -234,7 +234,7 @@ mod tests {
     fn devices_and_directories_are_not_confused() {
         let container = json!({"name": "c", "volumeMounts": [{"name": "files", "mountPath": "/a"}],
             "volumeDevices": [{"name": "disk", "devicePath": "/b"}]});
-        let pod: Pod = serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap();
+        let pod: Pod = apimachinery::object::typed(&json!({"spec": {"containers": [container]}})).unwrap();
         for (volume, block, fits) in [
             ("files", false, true),
             ("files", true, false),
@@ -249,11 +249,11 @@ mod tests {
 
     #[test]
     fn a_claim_gets_only_a_volume_that_is_bound_to_it() {
-        let claim = serde_json::from_value(json!({"metadata": {"uid": "own"}})).unwrap();
+        let claim = apimachinery::object::typed(&json!({"metadata": {"uid": "own"}})).unwrap();
         for (reference, fits) in
             [(json!({"uid": "own"}), true), (json!({"uid": "other"}), false), (json!(null), false)]
         {
-            let volume = serde_json::from_value(json!({"spec": {"claimRef": reference}})).unwrap();
+            let volume = apimachinery::object::typed(&json!({"spec": {"claimRef": reference}})).unwrap();
             assert_eq!(check_binding(&claim, &volume).is_ok(), fits, "{reference}");
         }
     }
@@ -266,7 +266,7 @@ mod tests {
             (Some("2026-01-01T00:00:00Z"), "example.org/hold", true),
         ] {
             let claim = json!({"metadata": {"deletionTimestamp": deleted, "finalizers": [finalizer]}});
-            assert_eq!(is_being_released(&serde_json::from_value(claim).unwrap()), want, "{finalizer}");
+            assert_eq!(is_being_released(&apimachinery::object::typed(&claim).unwrap()), want, "{finalizer}");
         }
     }
 }

@@ -155,8 +155,8 @@ mod tests {
             ("Tape", "0", json!({}), None),
         ] {
             let pod = json!({"spec": {"containers": [{"name": "c", "resources": {"limits": limits}}]}});
-            let source = serde_json::from_value(json!({"medium": medium, "sizeLimit": size})).unwrap();
-            let found = file_system(&serde_json::from_value(pod).unwrap(), &source, Some(900));
+            let source = apimachinery::object::typed(&json!({"medium": medium, "sizeLimit": size})).unwrap();
+            let found = file_system(&apimachinery::object::typed(&pod).unwrap(), &source, Some(900));
             assert_eq!(found.ok().map(|(_, options)| options).as_deref(), want, "{medium} {size} {limits}");
         }
     }

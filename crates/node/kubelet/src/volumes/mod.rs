@@ -254,7 +254,7 @@ mod tests {
             (json!({"csi": {"driver": "d", "volumeHandle": "h"}}), "kubernetes.io/csi:d"),
             (json!({}), "N/A"),
         ] {
-            let volume = serde_json::from_value(json!({"spec": spec})).unwrap();
+            let volume = apimachinery::object::typed(&json!({"spec": spec})).unwrap();
             assert_eq!(
                 plugin(&Volume::default(), Some(&BoundClaim { claim: Default::default(), volume })),
                 want
@@ -271,7 +271,7 @@ mod tests {
             "containers": [{"name": "c", "volumeDevices": [{"name": "device", "devicePath": "/a"}],
                 "env": [{"name": "E", "valueFrom": file}]}],
             "ephemeralContainers": [{"name": "e", "volumeMounts": [{"name": "debug", "mountPath": "/a"}]}]}});
-        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let pod: Pod = apimachinery::object::typed(&pod).unwrap();
         let used: Vec<&str> = spec::used_volumes(&pod).iter().map(|volume| &*volume.name).collect();
         assert_eq!(used, ["mount", "device", "env", "debug"]);
     }
@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn repositories_are_never_cloned_on_the_node() {
         let volume = json!({"name": "v", "gitRepo": {"repository": "/srv/other", "directory": "a/.git"}});
-        assert!(refuse_git_repo(&serde_json::from_value(volume).unwrap()).is_err());
+        assert!(refuse_git_repo(&apimachinery::object::typed(&volume).unwrap()).is_err());
         assert!(refuse_git_repo(&Volume::default()).is_ok());
     }
 
@@ -288,13 +288,13 @@ mod tests {
     fn disks_of_read_only_claims_are_not_written_to() {
         let iscsi = json!({"targetPortal": "p", "iqn": "i", "lun": 0});
         let volume = json!({"spec": {"claimRef": {"name": "data"}, "iscsi": iscsi}});
-        let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
+        let volume: PersistentVolume = apimachinery::object::typed(&volume).unwrap();
         for read_only in [true, false] {
             let source =
                 json!({"name": "v", "persistentVolumeClaim": {"claimName": "data", "readOnly": read_only}});
             let pod =
                 json!({"spec": {"containers": [], "securityContext": {"fsGroup": 7}, "volumes": [source]}});
-            let pod: Pod = serde_json::from_value(pod).unwrap();
+            let pod: Pod = apimachinery::object::typed(&pod).unwrap();
             let source = volume.spec.as_ref().and_then(|spec| spec.iscsi.as_ref()).unwrap();
             assert_eq!(iscsi::as_claimed(source, &pod, &volume).read_only == Some(true), read_only);
             assert_eq!(local::ownership(&pod, &volume).is_none(), read_only);

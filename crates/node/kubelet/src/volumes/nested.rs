@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn directories_are_made_for_what_is_mounted_directly_beneath() {
         let mount = |name: &str, path: &str| json!({"name": name, "mountPath": path});
-        let pod: Pod = serde_json::from_value(json!({"spec": {
+        let pod: Pod = apimachinery::object::typed(&json!({"spec": {
             "containers": [{"name": "a", "volumeMounts": [
                 mount("settings", "/etc/app/"), mount("more", "/etc/app/conf.d"), mount("deep", "/etc/app/conf.d/x/y"),
                 mount("far", "/etc/app/a/./b"), mount("beside", "/etc/app2"), mount("up", "/etc/app/../other"),

@@ -268,7 +268,7 @@ async fn a_persistent_host_path_without_a_type_may_be_a_file() {
     for (path, kind, mounts) in [(&file, "", true), (&file, "Directory", false), (&missing, "", true)] {
         let volume = json!({"spec": {"hostPath": {"path": path, "type": kind}}});
         let bound =
-            super::BoundClaim { claim: Default::default(), volume: serde_json::from_value(volume).unwrap() };
+            super::BoundClaim { claim: Default::default(), volume: apimachinery::object::typed(&volume).unwrap() };
         let mut setup = super::Setup {
             deps: &node.deps,
             handle: &handle,

@@ -156,7 +156,7 @@ mod tests {
             (json!({"signerName": "s", "labelSelector": {"matchLabels": {"stage": "live"}}}), Some("ab")),
             (json!({"signerName": "s"}), None),
         ] {
-            let merged = merge(&bundles, &serde_json::from_value(source.clone()).unwrap());
+            let merged = merge(&bundles, &apimachinery::object::typed(&source).unwrap());
             assert_eq!(merged.ok(), want.map(pem), "{source}");
         }
     }

@@ -82,8 +82,8 @@ where
 {
     let parameters = kube::api::ListParams::default().fields(fields);
     let request = kube::core::Request::new(K::url_path(&(), None)).list(&parameters)?;
-    let mut answer: Value = tokio::time::timeout(REQUEST_TIMEOUT, client.request(request)).await??;
-    Ok(serde_json::from_value(answer["items"].take())?)
+    let answer: Value = tokio::time::timeout(REQUEST_TIMEOUT, client.request(request)).await??;
+    Ok(apimachinery::object::typed(&answer["items"])?)
 }
 
 pub async fn is_listening(address: impl tokio::net::ToSocketAddrs) -> bool {

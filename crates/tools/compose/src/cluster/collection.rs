@@ -102,7 +102,7 @@ mod tests {
             {"replaced": {"db:1@a": "old", "db:2@b": "undoable", "db:3@c": "shared", "isopod.local/compose/a/web:d": "built"}},
             {"images": {"db": {"id": "shared"}}, "replaced": {"db@b": "undoable", "mine:1": "foreign"}},
         ]);
-        let projects: Vec<Settings> = serde_json::from_value(stored).unwrap();
+        let projects: Vec<Settings> = apimachinery::object::typed(&stored).unwrap();
 
         let expected = [("built", vec!["isopod.local/compose/a/web:d"]), ("old", vec!["db:1"])];
         assert_eq!(obsolete(&projects, &["db@b".to_owned()].into()), expected.into());

@@ -152,10 +152,10 @@ mod tests {
         let wildcard = json!({"secret": "kube-system/w", "isDefault": false, "isLabelled": true,
             "names": ["*.example.com"], "expires": 9, "leaf": ""});
         let overview = json!({"privateNames": {"listed": ["blog.lan"], "wildcardDomains": ["example.com"]}, "clusterCertificates": {"all": [wildcard]}});
-        let overview: HttpsOverview = serde_json::from_value(overview).unwrap();
+        let overview: HttpsOverview = apimachinery::object::typed(&overview).unwrap();
         let private =
             json!({"metadata": {"annotations": {ingress::ISSUER_ANNOTATION: "Isopod private CA 1"}}});
-        let private: Secret = serde_json::from_value(private).unwrap();
+        let private: Secret = apimachinery::object::typed(&private).unwrap();
         let users = Secret::default();
 
         for (host, secret, want) in [
@@ -185,8 +185,7 @@ mod tests {
         ] {
             let event = |(second, reason): (usize, &str)| -> Event {
                 let time = format!("2030-01-01T00:00:0{second}Z");
-                serde_json::from_value(
-                    json!({"reason": format!("Certificate{reason}"), "lastTimestamp": time}),
+                apimachinery::object::typed(&json!({"reason": format!("Certificate{reason}"), "lastTimestamp": time}),
                 )
                 .unwrap()
             };

@@ -217,7 +217,7 @@ mod tests {
     fn settings(id: &str) -> Settings {
         let stored =
             json!({"project": "blog", "images": {"app": {"id": id}}, "pins": {"app": format!("app@{id}")}});
-        serde_json::from_value(stored).unwrap()
+        apimachinery::object::typed(&stored).unwrap()
     }
 
     fn project() -> Project {

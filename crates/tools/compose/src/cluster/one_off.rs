@@ -215,7 +215,7 @@ mod tests {
     fn the_gate_starts_what_the_runtime_would_have_started() {
         let stored =
             json!({"launch": {"entrypoint": ["/entry"], "command": ["serve", "$(A)"], "preload": ""}});
-        let image: Image = serde_json::from_value(stored).unwrap();
+        let image: Image = apimachinery::object::typed(&stored).unwrap();
 
         for (container, expected) in [
             (json!({}), json!(["/entry", "serve", "$$(A)"])),

@@ -98,7 +98,7 @@ mod tests {
         ] {
             let conditions = json!([{"type": "NetworkUnavailable", "status": "False", "reason": reason}]);
             let node = json!({"spec": {"podCIDRs": ranges}, "status": {"conditions": conditions}});
-            assert_eq!(bridge_address(&serde_json::from_value(node).unwrap()).as_deref(), expected);
+            assert_eq!(bridge_address(&apimachinery::object::typed(&node).unwrap()).as_deref(), expected);
         }
     }
 }

@@ -32,7 +32,7 @@ fn load(objects: &[Value]) -> serde_json::Result<(Snapshot, Vec<Budget>)> {
         match value["kind"].as_str().unwrap() {
             "Node" => drop(snapshot.set_node(&object)?),
             "Namespace" => {
-                let labels = serde_json::from_value(value["metadata"]["labels"].clone())?;
+                let labels = apimachinery::object::typed(&value["metadata"]["labels"])?;
                 snapshot.namespace_labels.insert(object.name().into(), labels);
             }
             "Pod" => match Arc::new(Pod::decode(&object)?) {

@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_gateway_has_a_service_whose_endpoints_are_the_proxies() {
-        let gateway: Gateway = serde_json::from_value(json!({"metadata": {"namespace": "a", "name": "web", "uid": "1"},
+        let gateway: Gateway = apimachinery::object::typed(&json!({"metadata": {"namespace": "a", "name": "web", "uid": "1"},
             "spec": {"gatewayClassName": "isopod", "addresses": [{"value": "192.0.2.200"}],
                 "infrastructure": {"labels": {"team": "x"}},
                 "listeners": [{"name": "a", "port": 8080, "protocol": "HTTP"}, {"name": "b", "port": 8080, "protocol": "HTTP"},

@@ -59,7 +59,7 @@ mod tests {
             (json!({"type": "RegularExpression", "service": "a.*|c"}), "/b.a/c", false),
             (json!({"type": "RegularExpression", "method": "^Sa.$"}), "/b.Other/Say", true),
         ] {
-            let one = as_http_match(serde_json::from_value(json!({"method": method})).unwrap());
+            let one = as_http_match(apimachinery::object::typed(&json!({"method": method})).unwrap());
             assert_eq!(conditions(&one).unwrap().path.matches(path), taken, "{method} {path}");
         }
     }

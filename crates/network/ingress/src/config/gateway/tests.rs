@@ -25,7 +25,7 @@ impl Objects for Api {
                 "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.200"}]}}})));
         }
         let service = json!({"spec": {"ports": [{"port": 8080}]}});
-        ["a/web", "b/web"].contains(&key).then(|| serde_json::from_value(service).unwrap())
+        ["a/web", "b/web"].contains(&key).then(|| apimachinery::object::typed(&service).unwrap())
     }
     fn slices(&self, _: &str) -> Vec<EndpointSlice> {
         vec![]
@@ -42,7 +42,7 @@ impl Objects for Api {
 }
 
 fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
-    serde_json::from_value(value).unwrap()
+    apimachinery::object::typed(&value).unwrap()
 }
 
 fn input(listeners: Value, routes: Vec<Value>) -> Input {

@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn orders_without_a_namespace_are_read() {
         let text = json!([{"at": 1000, "hosts": [hash("a")], "issued": false, "notBefore": 0}]);
-        let ledger: Ledger = serde_json::from_value(text).unwrap();
+        let ledger: Ledger = apimachinery::object::typed(&text).unwrap();
         assert_eq!(ledger.next("ns", &["a".to_owned()], None), 1000 + MINUTE);
     }
 
@@ -254,7 +254,7 @@ mod tests {
         let hosts = ["a".to_owned()];
         let stored = json!([{"at": 0, "hosts": [hash("a")], "namespace": hash("ns"), "issued": true, "notBefore": 0,
             "renewAt": 16 * HOUR, "renewal": true}]);
-        let mut ledger: Ledger = serde_json::from_value(stored).unwrap();
+        let mut ledger: Ledger = apimachinery::object::typed(&stored).unwrap();
 
         let mut now = 16 * HOUR;
         for _ in 0..10 {
@@ -269,7 +269,7 @@ mod tests {
         let hosts = ["a".to_owned()];
         let stored =
             json!([{"at": 0, "hosts": [hash("a")], "issued": false, "notBefore": 9, "retry": hash("1")}]);
-        let mut ledger: Ledger = serde_json::from_value(stored).unwrap();
+        let mut ledger: Ledger = apimachinery::object::typed(&stored).unwrap();
         assert_eq!(
             [None, Some("1"), Some("2")].map(|retry| ledger.next("ns", &hosts, retry)),
             [MINUTE, MINUTE, 9]

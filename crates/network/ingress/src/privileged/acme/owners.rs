@@ -102,7 +102,7 @@ mod tests {
     fn object<T: DeserializeOwned>(namespace: &str, year: u32, spec: Value) -> T {
         let metadata =
             json!({"namespace": namespace, "creationTimestamp": format!("{year}-01-01T00:00:00Z")});
-        serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
+        apimachinery::object::typed(&json!({"metadata": metadata, "spec": spec})).unwrap()
     }
 
     #[test]
@@ -142,7 +142,7 @@ mod tests {
         };
         let grants = json!({"ingress.isopod.local/acme-hosts": "home.test=ns, given.test=other"});
         let class: IngressClass =
-            serde_json::from_value(json!({"metadata": {"annotations": grants}})).unwrap();
+            apimachinery::object::typed(&json!({"metadata": {"annotations": grants}})).unwrap();
         let holders =
             [("held.test", "ns"), ("api.test", "ns"), ("theirs.test", "other"), ("left.test", "other")];
         let mut owners = Owners {

@@ -139,8 +139,7 @@ mod tests {
 
     fn ingress(hosts: &[&str], secret: &str, annotations: Value) -> Ingress {
         let spec = json!({"tls": [{"hosts": hosts, "secretName": secret}]});
-        serde_json::from_value(
-            json!({"metadata": {"namespace": "ns", "annotations": annotations}, "spec": spec}),
+        apimachinery::object::typed(&json!({"metadata": {"namespace": "ns", "annotations": annotations}, "spec": spec}),
         )
         .unwrap()
     }

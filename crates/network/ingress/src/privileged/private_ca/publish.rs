@@ -96,7 +96,7 @@ mod tests {
             let annotations = noted.map(|time| json!({"isopod.io/earlier-certificate-expires": time}));
             let published =
                 json!({"metadata": {"annotations": annotations}, "data": {"ca.crt": authority.narrow.pem}});
-            let found = first_to_expire(&serde_json::from_value(published).unwrap(), now);
+            let found = first_to_expire(&apimachinery::object::typed(&published).unwrap(), now);
             assert_eq!(found, expected.parse().ok(), "{noted:?}");
         }
     }

@@ -194,7 +194,7 @@ fn a_private_acme_server_keeps_the_reserved_domains_unless_the_ca_is_given_them(
     ] {
         let acme_hosts = Some([held.to_owned()].into());
         let names = PrivateNames::new(&settings(annotations), Some(&secret_of_first_use()), acme_hosts);
-        let published: PrivateNames = serde_json::from_value(json!(names)).unwrap();
+        let published: PrivateNames = apimachinery::object::typed(&json!(names)).unwrap();
         assert_eq!([names.contains("new.lan"), published.is_reserved("new.lan")], [is_private; 2], "{held}");
     }
 }
@@ -300,7 +300,7 @@ fn a_site_cannot_pass_for_a_service_or_a_server() {
 /// An Ingress of the namespace `ns` that lists these hosts for one Secret.
 fn asking_for(hosts: &str) -> Ingress {
     let tls = json!([{"secretName": "s", "hosts": hosts.split(' ').collect::<Vec<_>>()}]);
-    serde_json::from_value(json!({"metadata": {"namespace": "ns"}, "spec": {"tls": tls}})).unwrap()
+    apimachinery::object::typed(&json!({"metadata": {"namespace": "ns"}, "spec": {"tls": tls}})).unwrap()
 }
 
 #[test]

@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn exceeded_storage_limits_are_identified() {
-        let pod: Pod = serde_json::from_value(json!({"spec": {
+        let pod: Pod = apimachinery::object::typed(&json!({"spec": {
             "containers": [
                 {"name": "a", "resources": {"limits": {"ephemeral-storage": "5Mi"}}},
                 {"name": "b", "resources": {"limits": {"ephemeral-storage": "20Mi"}}},
@@ -188,7 +188,7 @@ mod tests {
         let limited = |name: &str, limit: &str| json!({"name": name, "resources": {"limits": {"ephemeral-storage": limit}}});
         let pod = json!({"spec": {"initContainers": [limited("download", "10Mi")],
             "containers": [limited("serve", "1Mi")], "volumes": [{"name": "v", "emptyDir": {}}]}});
-        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let pod: Pod = apimachinery::object::typed(&pod).unwrap();
         let running = Used::from([("serve".to_owned(), 0)]);
         for (mebibytes, want) in [(8_u64, None), (11, Some("ephemeralpodfs.limit"))] {
             let volumes = Used::from([("v".to_owned(), mebibytes << 20)]);
@@ -202,7 +202,7 @@ mod tests {
         for policy in [None, Some("Always")] {
             let pod = json!({"spec": {"containers": [{"name": "main", "resources": limit("10Mi")}],
                 "initContainers": [{"name": "init", "restartPolicy": policy, "resources": limit("1Mi")}]}});
-            let pod: Pod = serde_json::from_value(pod).unwrap();
+            let pod: Pod = apimachinery::object::typed(&pod).unwrap();
             for (mebibytes, want) in
                 [(2_u64, policy.map(|_| "ephemeralcontainerfs.limit")), (12, Some("ephemeralpodfs.limit"))]
             {
@@ -217,7 +217,7 @@ mod tests {
         let limited =
             |name: &str| json!({"name": name, "resources": {"limits": {"ephemeral-storage": "4Mi"}}});
         let pod = json!({"spec": {"containers": [limited("a"), limited("b")]}});
-        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let pod: Pod = apimachinery::object::typed(&pod).unwrap();
         for (one_disk, mebibytes, want) in [
             (true, 4_u64, Some("ephemeralcontainerfs.limit")),
             (false, 4, None),
@@ -238,7 +238,7 @@ mod tests {
         let resources = json!({"limits": {"ephemeral-storage": "64Ki"}});
         let pod = json!({"metadata": {"uid": "u"}, "spec": {"containers": [{"name": "c"}],
             "initContainers": [{"name": "s", "restartPolicy": "Always", "resources": resources}]}});
-        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let pod: Pod = apimachinery::object::typed(&pod).unwrap();
         let exceeded =
             || over_limits(&pod, &volume_usage(root.path(), &pod), &Used::new()).map(|over| over.0);
         assert_eq!(exceeded(), None);

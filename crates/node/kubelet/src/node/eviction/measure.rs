@@ -180,7 +180,7 @@ mod tests {
         let pod = json!({"spec": {"containers": [{"name": "c", "resources": memory("8Gi")}]}, "status": {
             "conditions": [{"type": "PodResizePending", "status": "True", "reason": "Deferred"}],
             "containerStatuses": [{"name": "c", "allocatedResources": {"memory": "1Gi"}, "resources": memory("1Gi")}]}});
-        let (pod, requests) = granted(&serde_json::from_value(pod).unwrap());
+        let (pod, requests) = granted(&apimachinery::object::typed(&pod).unwrap());
         assert_eq!(requests.memory, 1 << 30);
         assert_eq!(json!(spec::spec(&pod).containers[0].resources), memory("1Gi"));
     }

@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn a_ulimit_replaces_the_runtimes_own_and_leaves_the_others() {
         let options =
-            serde_json::from_value(json!({"ulimits": {"memlock": {"soft": 8, "hard": -1}}})).unwrap();
+            apimachinery::object::typed(&json!({"ulimits": {"memlock": {"soft": 8, "hard": -1}}})).unwrap();
         let nofile = json!({"type": "RLIMIT_NOFILE", "soft": 1, "hard": 1});
         let mut spec =
             json!({"process": {"rlimits": [{"type": "RLIMIT_MEMLOCK", "soft": 1, "hard": 1}, nofile]}});

@@ -442,8 +442,8 @@ mod tests {
     #[test]
     fn an_exec_probe_sees_the_variables_of_the_spec() {
         let env = json!([{"name": "A", "value": "old"}, {"name": "A", "value": "new"}]);
-        let container = serde_json::from_value(json!({"name": "c", "env": env})).unwrap();
-        let exec = serde_json::from_value(json!({"command": ["$(A)", "$(B)"]})).unwrap();
+        let container = apimachinery::object::typed(&json!({"name": "c", "env": env})).unwrap();
+        let exec = apimachinery::object::typed(&json!({"command": ["$(A)", "$(B)"]})).unwrap();
         assert_eq!(command(&exec, &container).unwrap(), ["new", "$(B)"]);
     }
 }

@@ -473,7 +473,7 @@ mod tests {
             |name| serde_json::json!({"name": name, "resources": {"requests": size, "limits": size}});
         let containers: Vec<_> = containers.iter().map(container).collect();
         let pod = serde_json::json!({"metadata": {"uid": uid}, "spec": {"containers": containers}});
-        managers.allocate(&serde_json::from_value(pod).unwrap(), &Default::default()).await.is_ok()
+        managers.allocate(&apimachinery::object::typed(&pod).unwrap(), &Default::default()).await.is_ok()
     }
 
     #[tokio::test(start_paused = true)]
@@ -507,7 +507,7 @@ mod tests {
         let size = serde_json::json!({"cpu": "4", "memory": "1Gi"});
         let container = serde_json::json!({"name": "c", "resources": {"requests": size, "limits": size}});
         let spec = serde_json::json!({"resources": resources, "containers": [container]});
-        serde_json::from_value(serde_json::json!({"spec": spec})).unwrap()
+        apimachinery::object::typed(&serde_json::json!({"spec": spec})).unwrap()
     }
 
     #[test]

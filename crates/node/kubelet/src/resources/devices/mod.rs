@@ -447,7 +447,7 @@ mod tests {
         before.state.lock().allocations.insert("u".into(), [("c".into(), [(name, held)].into())].into());
         before.save();
         let container = serde_json::json!({"name": "c", "resources": {"limits": {"example.com/gpu": "1"}}});
-        let container = serde_json::from_value(container).unwrap();
+        let container = apimachinery::object::typed(&container).unwrap();
         let after = Devices::new(root.path());
         assert_eq!(after.prepare("u", &container).await.unwrap().len(), 1);
         assert!(after.prepare("new", &container).await.is_err(), "new devices need the plugin");
@@ -463,7 +463,7 @@ mod tests {
                 "spec": {"containers": [{"name": "c", "resources": {"limits": {"example.com/gpu": "1"}}}]},
                 "status": {"extendedResourceClaimStatus": {"resourceClaimName": "claim", "requestMappings": [
                     {"containerName": claimed_for, "resourceName": "example.com/gpu", "requestName": "r"}]}}});
-            assert_eq!(devices.are_wanted(&serde_json::from_value(pod).unwrap()), want, "{claimed_for}");
+            assert_eq!(devices.are_wanted(&apimachinery::object::typed(&pod).unwrap()), want, "{claimed_for}");
         }
     }
 }

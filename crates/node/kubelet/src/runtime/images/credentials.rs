@@ -459,7 +459,7 @@ mod tests {
 
         let plugin = json!({"name": "echo", "matchImages": [], "defaultCacheDuration": "0s", "apiVersion": "v1",
             "args": [r#"{"apiVersion": "v1", "auth": "hunter2"}"#]});
-        let answer = run(Path::new("/bin"), &serde_json::from_value(plugin).unwrap(), "r.io/a:1").await;
+        let answer = run(Path::new("/bin"), &apimachinery::object::typed(&plugin).unwrap(), "r.io/a:1").await;
         assert_eq!(format!("{:#}", answer.err().unwrap()), "its answer is not a CredentialProviderResponse");
     }
 
@@ -487,7 +487,7 @@ mod tests {
                 json!({"apiVersion": "v1", "cacheKeyType": "Image", "auth": {server: {"username": "u"}}});
             let plugin = json!({"name": "echo", "matchImages": ["docker.io"], "defaultCacheDuration": "0s",
                 "apiVersion": "v1", "args": [answer.to_string()]});
-            let plugins = vec![serde_json::from_value(plugin).unwrap()];
+            let plugins = vec![apimachinery::object::typed(&plugin).unwrap()];
             let plugins = Plugins { directory: "/bin".into(), plugins, ..Plugins::default() };
             assert_eq!(plugins.ask("docker.io/team/app:1").await.len(), 1, "{server}");
         }
@@ -523,7 +523,7 @@ mod tests {
         let answer = json!({"apiVersion": "v1", "cacheKeyType": "Image", "cacheDuration": "-5s", "auth": {"r.io": {}}});
         let plugin = json!({"name": "echo", "matchImages": ["r.io"], "defaultCacheDuration": "1h",
         "apiVersion": "v1", "args": [answer.to_string()]});
-        let plugins = vec![serde_json::from_value(plugin).unwrap()];
+        let plugins = vec![apimachinery::object::typed(&plugin).unwrap()];
         let plugins = Plugins { directory: "/bin".into(), plugins, ..Plugins::default() };
         assert_eq!(plugins.ask("r.io/app:1").await.len(), 1);
         assert!(plugins.answers.lock().is_empty());

@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn only_registries_within_the_private_domains_get_the_ca() {
         let published = serde_json::json!({"data": {"ca.crt": "pem", "domains": "home.arpa,lan"}});
-        let published = serde_json::from_value(published).unwrap();
+        let published = apimachinery::object::typed(&published).unwrap();
 
         for (image, want) in [
             ("git.home.arpa/a/b:1", Some("pem")),

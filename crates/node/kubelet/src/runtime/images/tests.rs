@@ -90,7 +90,7 @@ async fn gets_image(images: &Images, policy: &str) -> bool {
     let pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": "p"}, "spec": {
         "imagePullSecrets": [{"name": "login"}],
         "containers": [{"name": "c", "image": IMAGE, "imagePullPolicy": policy}]}});
-    let pod: Pod = serde_json::from_value(pod).unwrap();
+    let pod: Pod = apimachinery::object::typed(&pod).unwrap();
     let work = async {
         let candidates = credentials::of(&pod, IMAGE, secret).await;
         let container = &crate::model::spec::spec(&pod).containers[0];
@@ -106,7 +106,7 @@ async fn an_api_server_that_hangs_holds_up_no_restart() {
     assert!(gets_image(&images, "IfNotPresent").await);
     let pod = json!({"spec": {"imagePullSecrets": [{"name": "unread"}], "containers": [{"name": "c", "image": IMAGE}]},
         "status": {"containerStatuses": [{"name": "c", "imageID": "id"}]}});
-    let pod: Pod = serde_json::from_value(pod).unwrap();
+    let pod: Pod = apimachinery::object::typed(&pod).unwrap();
     let candidates = credentials::of(&pod, IMAGE, secret).await;
     let container = &crate::model::spec::spec(&pod).containers[0];
     images.ensure(&pod, container, &Default::default(), candidates, Default::default()).await.unwrap();

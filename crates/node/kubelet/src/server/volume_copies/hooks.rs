@@ -144,7 +144,7 @@ mod tests {
             "post.hook.backup.velero.io/timeout": "2m",
             "post.hook.backup.velero.io/on-error": "Continue",
         }}});
-        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let pod: Pod = apimachinery::object::typed(&pod).unwrap();
         let hook = |container: &str, command: &[&str], seconds, may_fail| {
             let command = command.iter().map(ToString::to_string).collect();
             Some(Hook {
@@ -170,7 +170,7 @@ mod tests {
         ] {
             let pod = json!({"spec": {"containers": [{"name": "db"}]},
                 "metadata": {"annotations": {"post.hook.backup.velero.io/command": command}}});
-            let pod: Pod = serde_json::from_value(pod).unwrap();
+            let pod: Pod = apimachinery::object::typed(&pod).unwrap();
 
             assert_eq!(Hook::of(&pod, Phase::Post).unwrap().only_freezes(), is_dispensable, "{command}");
             assert_eq!(has_unusable_hook(&pod), is_unusable, "{command}");

@@ -244,7 +244,7 @@ mod tests {
             let claim = json!({"status": {"capacity": {"storage": has}}});
             let volume = json!({"spec": {"capacity": {"storage": volume}}});
             let (claim, volume) =
-                (serde_json::from_value(claim).unwrap(), serde_json::from_value(volume).unwrap());
+                (apimachinery::object::typed(&claim).unwrap(), apimachinery::object::typed(&volume).unwrap());
             assert_eq!(grown(&claim, &volume).map(|q| q.0).as_deref(), want);
         }
     }
@@ -252,14 +252,13 @@ mod tests {
     #[test]
     fn expansion_requests_carry_the_access_mode() {
         let spec = json!({"accessModes": ["ReadWriteMany"], "csi": {"fsType": "xfs"}});
-        let capability = capability(&serde_json::from_value(spec).unwrap(), Capabilities::default());
+        let capability = capability(&apimachinery::object::typed(&spec).unwrap(), Capabilities::default());
         assert_eq!(capability.access_mode, Some(AccessMode { mode: 5 }));
         assert_eq!(capability.mount.unwrap().fs_type, "xfs");
     }
 
     fn claim(progress: &str, requested: &str) -> PersistentVolumeClaim {
-        serde_json::from_value(
-            json!({"spec": {"resources": {"requests": {"storage": requested}}}, "status": {
+        apimachinery::object::typed(&json!({"spec": {"resources": {"requests": {"storage": requested}}}, "status": {
             "allocatedResources": {"storage": "3Gi"}, "allocatedResourceStatuses": {"storage": progress}}}),
         )
         .unwrap()
@@ -308,7 +307,7 @@ mod tests {
             let missed = |capacity: &str| {
                 let claim = json!({"metadata": {"annotations": {annotation: "true"}},
                     "spec": {"accessModes": [mode]}, "status": {"capacity": {"storage": capacity}}});
-                sizes.missed(&key, &serde_json::from_value(claim).unwrap()).map(|size| size.0)
+                sizes.missed(&key, &apimachinery::object::typed(&claim).unwrap()).map(|size| size.0)
             };
             assert_eq!(missed("1Gi"), None);
             assert_eq!(missed("2Gi").as_deref(), want, "{mode} {annotation}");

@@ -104,7 +104,7 @@ mod tests {
                 CSIDriverSpec { node_allocatable_update_period_seconds: seconds, ..CSIDriverSpec::default() };
             let status = json!({"attached": false, "attachError": {"message": "full", "errorCode": code}});
             assert_eq!(
-                is_exceeded(&driver, &serde_json::from_value(status).unwrap()),
+                is_exceeded(&driver, &apimachinery::object::typed(&status).unwrap()),
                 want,
                 "{seconds:?} {code:?}"
             );

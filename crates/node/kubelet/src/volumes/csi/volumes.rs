@@ -566,7 +566,8 @@ async fn unpublish(csi: &Arc<Csi>, directory: PathBuf, record: Strings) -> Resul
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use apimachinery::object::typed;
+    use serde_json::json;
 
     use super::*;
 
@@ -575,14 +576,14 @@ mod tests {
         for (deleted, want) in [(None, true), (Some("2026-01-01T00:00:00Z"), false)] {
             let attachment =
                 json!({"metadata": {"deletionTimestamp": deleted}, "status": {"attached": true}});
-            assert_eq!(attachment_status(from_value(attachment).unwrap()).attached, want);
+            assert_eq!(attachment_status(typed(&attachment).unwrap()).attached, want);
         }
         assert!(!attachment_status(None).attached);
     }
 
     #[test]
     fn a_claim_is_read_only_if_every_use_is() {
-        let volume = from_value(json!({"spec": {"claimRef": {"name": "a"}}})).unwrap();
+        let volume = typed(&json!({"spec": {"claimRef": {"name": "a"}}})).unwrap();
         for (uses, want) in [
             (&[("a", true), ("b", false)][..], true),
             (&[("a", true), ("a", false)], false),
@@ -591,7 +592,7 @@ mod tests {
         ] {
             let source = |(name, read_only): &(&str, bool)| json!({"persistentVolumeClaim": {"claimName": name, "readOnly": read_only}});
             let pod = json!({"spec": {"volumes": uses.iter().map(source).collect::<Vec<_>>()}});
-            assert_eq!(is_claimed_read_only(&from_value(pod).unwrap(), &volume), want, "{uses:?}");
+            assert_eq!(is_claimed_read_only(&typed(&pod).unwrap(), &volume), want, "{uses:?}");
         }
     }
 

@@ -223,7 +223,7 @@ async fn set_up(
     mode: Mode,
     path: &Path,
 ) -> Result<bool, Error> {
-    let source: Source = serde_json::from_value(serde_json::to_value(source)?)?;
+    let source: Source = apimachinery::object::typed(&serde_json::to_value(source)?)?;
     let is_persistent = !matches!(mode, Mode::Inline);
     let (block, options) = match mode {
         Mode::Inline => (false, Vec::new()),

@@ -56,7 +56,7 @@ fn count(root: &Path, suffix: &str) -> usize {
 fn block_disk(initiator: &str) -> Disk {
     let source =
         json!({"targetPortal": "192.0.2.1", "iqn": disk().iqn, "lun": 3, "initiatorName": initiator});
-    Disk::new(&serde_json::from_value::<Source>(source).unwrap(), "data", true)
+    Disk::new(&apimachinery::object::typed::<Source>(&source).unwrap(), "data", true)
 }
 
 fn disk() -> Disk {

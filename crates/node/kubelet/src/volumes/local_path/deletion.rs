@@ -121,7 +121,7 @@ mod tests {
             for (field, value) in &changes {
                 *volume.pointer_mut(field).unwrap() = value.clone();
             }
-            let volume = serde_json::from_value(volume).unwrap();
+            let volume = apimachinery::object::typed(&volume).unwrap();
             assert_eq!(objection(&volume, "pvc-1_n_c").is_none(), confirms, "{changes:?}");
         }
     }

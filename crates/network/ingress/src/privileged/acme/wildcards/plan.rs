@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     fn object<T: DeserializeOwned>(namespace: &str, name: &str, spec: Value) -> T {
-        serde_json::from_value(json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec}))
+        apimachinery::object::typed(&json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec}))
             .unwrap()
     }
 
@@ -246,9 +246,8 @@ mod tests {
         let annotations = json!({"ingress.isopod.local/wildcard-domains": "*.Example.com.",
             "ingress.isopod.local/private-domains": "example.com, lan.example.com"});
         let class: IngressClass =
-            serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
-        let held = held.iter().map(|(domain, requester)| (domain.clone(), (*requester).to_owned())).collect();
-        plan(&Settings::of([&class]), &sites(ingresses, gateways, |_, secret| secret == "own"), &held)
+            apimachinery::object::typed(&json!({"metadata": {"annotations": annotations}})).unwrap();
+        plan(&Settings::of([&class]), &sites(ingresses, gateways, |_, secret| secret == "own"), inherited)
     }
 
     /// Each certificate's names, with the number of its sites.
