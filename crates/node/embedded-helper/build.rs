@@ -3,6 +3,8 @@
 //!
 //! That cargo works in a generated workspace. It therefore never writes to the source, and needs no library that the
 //! outer build has not downloaded.
+//!
+//! A trial build saves that time: it compiles `pod-helper` first, and gives its absolute path in `EMBEDDED_POD_HELPER`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -23,6 +25,15 @@ struct Build {
 
 fn main() -> Result<()> {
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);
+    let embedded = out_dir.join("pod-helper");
+
+    println!("cargo:rerun-if-env-changed=EMBEDDED_POD_HELPER");
+    if let Some(program) = env::var_os("EMBEDDED_POD_HELPER").map(PathBuf::from) {
+        println!("cargo:rerun-if-changed={}", program.display());
+        fs::copy(&program, embedded).map_err(|error| format!("failed to copy {}: {error}", program.display()))?;
+        return Ok(());
+    }
+
     let build = Build {
         source: Path::new(&env::var("CARGO_MANIFEST_DIR")?).join("../../..").canonicalize()?,
         workspace: shared_directory(&out_dir).join("pod-helper"),
@@ -36,7 +47,7 @@ fn main() -> Result<()> {
 
     build.write_manifest()?;
     let program = build.compile()?;
-    fs::copy(&program, out_dir.join("pod-helper"))?;
+    fs::copy(&program, embedded)?;
 
     for input in build.inputs(&program)? {
         println!("cargo:rerun-if-changed={}", input.display());
