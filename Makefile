@@ -1,8 +1,9 @@
 # make up       install what is missing, build, start a cluster on this machine, run examples/two-services
 # make test     install what is missing, run the tests without containers and ten scenarios with them
+# make test-containers  run all tests with containers, as the nightly workflow does (AREAS='compose undo': only those)
 # make test-all  the lints and every test, also with outside programs, on fresh machines and in virtual machines
 # make check    formatting, lints and the tests without containers
-# make check-changed  lints and tests of the crates that differ from main (or BASE=COMMIT), and one test with containers
+# make check-changed  lints and tests of the crates that differ from main (or BASE=COMMIT), and their areas' tests with containers
 # make disasters  run the failover events, then random disasters and power cuts with new seeds for an hour (or MINUTES=N)
 # make deny     check the licences and sources of the dependencies
 # make package  build Debian packages and tarballs for amd64 and arm64 (ARCH=amd64: only that)
@@ -25,8 +26,10 @@ KUBECONFIG := $(or $(ISOPOD_WRITE_KUBECONFIG),/etc/isopod/kubeconfig.yaml)
 export KUBECONFIG
 # Which tests `make test` runs: see scripts/test/tier.
 TIER := basic
+# Both steps of a quick build name all three packages, so that they share their libraries.
+QUICK := cargo build --profile quick --locked --no-default-features -p isopod -p testkit -p pod-helper
 
-.PHONY: up test test-all check check-changed disasters deny demo bench down purge deps node-deps build quick example lint package image release rust built
+.PHONY: up test test-containers test-all check check-changed disasters deny demo bench down purge deps node-deps build quick example lint package image release rust built
 
 up: rust
 	@scripts/setup/with-sudo scripts/quickstart/up
@@ -44,7 +47,8 @@ build: rust
 	cargo build --release --locked -p isopod
 
 quick: rust
-	cargo build --profile quick --locked --no-default-features -p isopod -p testkit
+	$(QUICK) --bin pod-helper
+	EMBEDDED_POD_HELPER="$(TARGET)/quick/pod-helper" $(QUICK)
 	mkdir -p "$(TARGET)/release"
 	ln -f "$(TARGET)/quick/isopod" "$(TARGET)/quick/example-images" "$(TARGET)/release"
 	@echo "This program was built quickly, for a trial. make build and make package optimize it."
@@ -57,6 +61,10 @@ demo:
 
 test: rust
 	@scripts/setup/with-sudo scripts/test/tier $(TIER)
+
+test-containers: rust
+	scripts/install-dependencies $(if $(AREAS),ci,all)
+	scripts/setup/with-sudo scripts/test/containers $(AREAS)
 
 test-all: rust
 	@scripts/setup/with-sudo scripts/test/tier all

@@ -26,6 +26,11 @@ jobs:
       - run: rustup component add clippy rustfmt
       # Installs kubectl, Helm and Compose for the system and disaster tests.
       - uses: mamba-org/setup-micromamba@v2
+      # Keeps the compiled dependencies, for the nightly workflow too.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: tests
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: .ci/run
       - if: ${{ !cancelled() }}
         uses: actions/upload-artifact@v6

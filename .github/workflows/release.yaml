@@ -13,6 +13,9 @@ jobs:
   test:
     uses: ./.github/workflows/ci.yaml
 
+  containers:
+    uses: ./.github/workflows/nightly.yaml
+
   build:
     strategy:
       matrix:
@@ -25,6 +28,7 @@ jobs:
       options: --privileged --cgroupns=host --init --volume /tmp --volume /lib/modules:/lib/modules:ro
     steps:
       - uses: actions/checkout@v6
+      # No cache is restored here, so that the attested files come from the source alone.
       - name: Build the package, the tarball, the SBOM and the image
         env:
           # Git in the container refuses to read a checkout that another user owns.
@@ -38,7 +42,7 @@ jobs:
 
   draft:
     if: github.ref_type == 'tag'
-    needs: [test, build]
+    needs: [test, containers, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:
