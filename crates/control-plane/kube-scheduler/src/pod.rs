@@ -159,8 +159,10 @@ impl Pod {
         apimachinery::object::object_key(&self.namespace, &self.name)
     }
 
+    /// `other` may have been a spare itself. All spares of a replica carry the name of its first pod.
     pub(crate) fn is_spare_for(&self, other: &Pod) -> bool {
-        self.spare_for.as_deref() == Some(other.name.as_str()) && self.namespace == other.namespace
+        let replica = other.spare_for.as_deref().unwrap_or(&other.name);
+        self.spare_for.as_deref() == Some(replica) && self.namespace == other.namespace
     }
 
     /// Drops the fields that only node selection needs, if the pod is bound. Members of a group are still compared with each other.

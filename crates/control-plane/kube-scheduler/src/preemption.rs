@@ -442,8 +442,13 @@ mod tests {
 
     #[test]
     fn a_spare_preempts_only_once_its_original_is_evicted() {
-        for (deleting, expected) in [(false, "not eligible"), (true, "low")] {
-            let original = Pod { deleting, ..pod("original", 1000, 400, "") };
+        let first = pod("original", 1000, 400, "");
+        let moved = Pod { spare_for: Some("original".into()), ..pod("moved", 1000, 400, "") };
+        for (original, expected) in [
+            (first.clone(), "not eligible"),
+            (moved, "not eligible"),
+            (Pod { deleting: true, ..first }, "low"),
+        ] {
             let snapshot = cluster(&[("a", 500, &[pod("low", 1, 400, "")]), ("b", 500, &[original])]);
             let spare = Pod { spare_for: Some("original".into()), ..pod("spare", 1000, 400, "") };
 

@@ -3,37 +3,34 @@
 mod kind;
 mod plan;
 mod ranking;
-mod ready_times;
 #[cfg(test)]
 mod spare_tests;
 mod spares;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use apimachinery::object::Encoded;
 use client::{Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use kube::ResourceExt as _;
-use parking_lot::Mutex;
 
 use crate::Context;
-use crate::support::errors::{ApiError, IgnoreNotFound, message};
+use crate::support::errors::{ApiError, message};
 use crate::support::expectations::{Expectations, OwnWrites, RECHECK};
 use crate::support::logging::some_names;
 use crate::support::ownership::{self, Owner, Terms};
-use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slow_start};
+use crate::support::pod_control::{create_pod, delete_pod_at, pod_from_template, slow_start};
 use crate::support::pod_view::PodView;
 use crate::support::rejections::Rejections;
 use crate::support::status::update_status_with_retry;
 use crate::support::{pacing, selectors};
 use kind::Replicated;
-use ready_times::ReadyTimes;
 
 pub(crate) async fn run_replica_sets(ctx: Context) -> anyhow::Result<()> {
     run::<ReplicaSet>(ctx, "concurrent-replicaset-syncs").await
@@ -50,8 +47,6 @@ struct Controller<K> {
     queue: WorkQueue<String>,
     expectations: Expectations,
     rejections: Rejections,
-    /// By the keys of the sets that have spares.
-    ready_times: Mutex<BTreeMap<String, ReadyTimes>>,
     statuses: OwnWrites,
     recorder: EventRecorder,
 }
@@ -68,7 +63,6 @@ async fn run<K: Replicated>(ctx: Context, workers_flag: &'static str) -> anyhow:
         queue: ctx.queue("replicaset"),
         expectations: Expectations::default(),
         rejections: Rejections::default(),
-        ready_times: Mutex::default(),
         statuses: OwnWrites::default(),
         ctx: ctx.clone(),
     });
@@ -95,7 +89,7 @@ async fn run<K: Replicated>(ctx: Context, workers_flag: &'static str) -> anyhow:
 impl<K: Replicated> Controller<K> {
     fn pod_changed(&self, delta: &Delta) {
         let pod = delta.object();
-        let set_of = |pod: &apimachinery::object::Encoded| {
+        let set_of = |pod: &Encoded| {
             let owner = pod.attributes.controller().filter(|o| *o.kind == *K::kind(&()))?;
             let set = self.sets.get(pod.namespace(), &owner.name)?;
             (set.uid() == &*owner.uid).then(|| set.key())
@@ -129,7 +123,6 @@ impl<K: Replicated> Controller<K> {
         else {
             self.expectations.forget(key);
             self.rejections.forget(key);
-            self.ready_times.lock().remove(key);
             self.statuses.forget(key);
             return Ok(None);
         };
@@ -142,15 +135,14 @@ impl<K: Replicated> Controller<K> {
         let terms = Terms { active_only: true, ..Terms::default() };
         let owned = ownership::claim::<K, Pod>(&self.ctx, &self.pods, &owner, &set.selector(), terms).await?;
         self.queue.rest(key.to_owned(), pacing::pause(owned.len()));
-        let mut pods = plan::Pods::of(&set, &self.pods, &owned);
-        pods.ready_times = self.observe_readiness(key, &pods.spares);
+        let pods = plan::Pods::of(&set, &self.pods, &owned);
         let active = &pods.active;
 
-        let lacks_pods = active.len() < usize::try_from(set.replicas()).unwrap_or_default()
-            || pods.spares.missing().next().is_some();
+        let lacks_spares = pods.spares.missing().next().is_some();
+        let lacks_pods = active.len() < usize::try_from(set.replicas()).unwrap_or_default() || lacks_spares;
         let pause = self.rejections.remaining(key, set.meta().generation).filter(|_| lacks_pods);
         let failure = match settled && !owner.deleting && pause.is_none() {
-            true => self.manage(key, &set, &owner, &pods).await.err(),
+            true => self.manage(key, &set, &owner, &pods, &owned).await.err(),
             false => None,
         };
         let now = self.ctx.clock.now();
@@ -179,22 +171,21 @@ impl<K: Replicated> Controller<K> {
         }
         // Ready pods become available after `minReadySeconds` without any event.
         let waits = active.iter().filter_map(|p| p.available_in(min_ready_seconds, now));
-        let review = (!pods.spares.is_empty()).then_some(spares::REVIEW_EVERY);
+        let retry = lacks_spares.then_some(spares::RETRY_EVERY);
         let soon =
-            waits.filter(|d| !d.is_zero()).chain(pause).chain(review).map(|d| d + Duration::from_millis(10));
+            waits.filter(|d| !d.is_zero()).chain(pause).chain(retry).map(|d| d + Duration::from_millis(10));
         Ok(soon.chain((!self.expectations.satisfied(key, self.pods.revision())).then_some(RECHECK)).min())
     }
 
-    fn observe_readiness(&self, key: &str, spares: &spares::Spares) -> ReadyTimes {
-        let mut times = self.ready_times.lock().remove(key).unwrap_or_default();
-        times.observe(spares.pods(), self.ctx.clock.now());
-        if !spares.is_empty() {
-            self.ready_times.lock().insert(key.to_owned(), times.clone());
-        }
-        times
-    }
-
-    async fn manage(&self, key: &str, set: &K, owner: &Owner, pods: &plan::Pods) -> kube::Result<()> {
+    /// `pods` is what the plan reads of the objects in `owned`.
+    async fn manage(
+        &self,
+        key: &str,
+        set: &K,
+        owner: &Owner,
+        pods: &plan::Pods,
+        owned: &[Arc<Encoded>],
+    ) -> kube::Result<()> {
         let active = &pods.active;
         let regarding = reference(set);
         match plan::replicas(set, pods, self.ctx.clock.now(), || self.related(owner, set)) {
@@ -246,29 +237,54 @@ impl<K: Replicated> Controller<K> {
                     "too many pods; deleting the surplus"
                 );
 
-                let uids = doomed.iter().map(|p| p.metadata.uid.clone());
-                self.expectations.expect_deletions(key, uids);
-                let mut deletions: FuturesUnordered<_> = doomed
-                    .iter()
-                    .map(|pod| {
-                        let regarding = &regarding;
-                        async move {
-                            let (name, uid) = (&pod.metadata.name, &pod.metadata.uid);
-                            let result = delete_pod(&self.ctx, &self.recorder, regarding, name, uid).await;
-                            if result.is_err() {
-                                self.expectations.deletion_observed(key, uid);
-                            }
-                            result.ignore_not_found()
-                        }
-                    })
-                    .collect();
-                let mut failure = None;
-                while let Some(result) = deletions.next().await {
-                    failure = failure.or(result.err());
-                }
-                failure.map_or(Ok(()), Err)
+                self.delete(key, set, &doomed, |_| None).await
+            }
+            plan::Replicas::DeleteCopies(doomed) => {
+                tracing::debug!(
+                    pods = some_names(doomed.iter().map(|pod| pod.metadata.name.as_str())),
+                    "other copies of these pods are ready; deleting them"
+                );
+
+                // An outdated cache may show a spare as unready although its original was already deleted for it.
+                let cached_version = |pod: &PodView| {
+                    let cached = owned.iter().find(|cached| cached.uid() == pod.metadata.uid);
+                    cached.map(|cached| cached.resource_version)
+                };
+                self.delete(key, set, &doomed, cached_version).await
             }
         }
+    }
+
+    /// A pod for which `required_version` returns a resource version stays if it has changed since.
+    async fn delete(
+        &self,
+        key: &str,
+        set: &K,
+        pods: &[Arc<PodView>],
+        required_version: impl Fn(&PodView) -> Option<u64>,
+    ) -> kube::Result<()> {
+        let regarding = &reference(set);
+        self.expectations.expect_deletions(key, pods.iter().map(|pod| pod.metadata.uid.clone()));
+
+        let mut deletions = FuturesUnordered::new();
+        for pod in pods {
+            let version = required_version(pod);
+            deletions.push(async move {
+                let (name, uid) = (&pod.metadata.name, &pod.metadata.uid);
+                let result = delete_pod_at(&self.ctx, &self.recorder, regarding, name, uid, version).await;
+                if result.is_err() {
+                    self.expectations.deletion_observed(key, uid);
+                }
+                result
+            });
+        }
+
+        // The event of a pod that has changed or is gone queues the set again.
+        let mut failure = None;
+        while let Some(result) = deletions.next().await {
+            failure = failure.or(result.err().filter(|error| !error.is_not_found() && !error.is_conflict()));
+        }
+        failure.map_or(Ok(()), Err)
     }
 
     async fn create(&self, key: &str, set: &K, pods: &[&Pod]) -> kube::Result<()> {

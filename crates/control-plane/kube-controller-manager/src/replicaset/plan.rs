@@ -11,7 +11,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::kind::{Replicated, Status};
 use super::ranking::choose;
-use super::ready_times::ReadyTimes;
 use super::spares::Spares;
 use crate::support::pod_view::PodView;
 use crate::support::pods::WAITING_MAX;
@@ -28,6 +27,8 @@ pub(crate) enum Replicas {
     /// One for each of the replicas with these names.
     CreateSpares(Vec<String>),
     Delete(Vec<Arc<PodView>>),
+    /// Originals and spares whose replicas have another pod that is ready.
+    DeleteCopies(Vec<Arc<PodView>>),
 }
 
 /// The pods that a set owns.
@@ -39,8 +40,6 @@ pub(crate) struct Pods {
     fully_labeled: i32,
     terminating: i32,
     pub(super) spares: Spares,
-    /// Of the pods in `spares`.
-    pub(super) ready_times: ReadyTimes,
 }
 
 impl Pods {
@@ -71,17 +70,16 @@ impl Pods {
 /// `related` returns the active pods of the set's siblings; called only when scaling down.
 pub(crate) fn replicas<K: Replicated>(
     set: &K,
-    Pods { active, spares, ready_times, .. }: &Pods,
+    Pods { active, spares, .. }: &Pods,
     now: Timestamp,
     related: impl FnOnce() -> Vec<Arc<PodView>>,
 ) -> Replicas {
     let wanted = set.replicas().max(0) as usize;
-    let is_ready = active.iter().filter(|pod| pod.is_ready()).count() >= wanted;
-    let surplus = spares.surplus(ready_times, is_ready, set.min_ready_seconds(), now);
+    let surplus = spares.surplus();
 
     // Surplus copies go first, because they may hold the quota that a new pod needs.
     if !surplus.is_empty() {
-        Replicas::Delete(surplus.into_iter().take(BURST).collect())
+        Replicas::DeleteCopies(surplus.into_iter().take(BURST).collect())
     } else if active.len() < wanted {
         let waiting = active.iter().filter(|pod| !pod.is_scheduled()).count();
         match (wanted - active.len()).min(BURST).min(WAITING_MAX.saturating_sub(waiting)) {
@@ -90,7 +88,7 @@ pub(crate) fn replicas<K: Replicated>(
         }
     } else if active.len() > wanted {
         let count = (active.len() - wanted).min(BURST);
-        let chosen = choose(active, &related(), spares, count, now);
+        let chosen = choose(active, &related(), count, now);
         Replicas::Delete(chosen.iter().flat_map(|pod| spares.copies(pod)).cloned().collect())
     } else if spares.missing().next().is_some() {
         Replicas::CreateSpares(spares.missing().take(BURST).cloned().collect())

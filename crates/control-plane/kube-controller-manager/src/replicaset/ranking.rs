@@ -7,14 +7,12 @@ use std::sync::Arc;
 use erased::Sort;
 use jiff::Timestamp;
 
-use super::spares::Spares;
 use crate::support::pod_view::PodView;
 
 /// The `count` pods whose deletion is least disruptive.
 pub(super) fn choose(
     active: &[Arc<PodView>],
     related: &[Arc<PodView>],
-    spares: &Spares,
     count: usize,
     now: Timestamp,
 ) -> Vec<Arc<PodView>> {
@@ -33,8 +31,6 @@ pub(super) fn choose(
             pod.is_scheduled(),
             phase_order(pod),
             pod.is_ready(),
-            // Without its spare, this replica would be unready and go first.
-            !spares.involve(pod),
             pod.deletion_cost(),
             Reverse(crowds.get(pod.spec.node_name.as_str()).copied()),
             age(pod.ready_since()),
@@ -89,13 +85,13 @@ mod tests {
         ];
         let colocated: Vec<_> =
             (0..9).map(|i| pod(&format!("r{i}"), "n3", "Running", Some(&t(1)), 0, &t(0))).collect();
-        let names: Vec<String> = choose(&all, &colocated, &Spares::default(), 6, t(6).parse().unwrap())
+        let names: Vec<String> = choose(&all, &colocated, 6, t(6).parse().unwrap())
             .iter()
             .map(|p| p.metadata.name.clone())
             .collect();
         assert_eq!(names, ["unassigned", "pending", "unready", "crowded", "young", "old"]);
         // A day later their ages are alike, and the UID decides.
-        let later = choose(&all[..3], &[], &Spares::default(), 1, "2026-01-02T00:00:00Z".parse().unwrap());
+        let later = choose(&all[..3], &[], 1, "2026-01-02T00:00:00Z".parse().unwrap());
         assert_eq!(later[0].metadata.name, "old");
     }
 }

@@ -65,15 +65,33 @@ pub(crate) async fn delete_pod(
     name: &str,
     uid: &str,
 ) -> kube::Result<()> {
+    delete_pod_at(ctx, recorder, regarding, name, uid, None).await
+}
+
+/// As [`delete_pod`]. With a resource `version`, it returns a 409 error if the pod has changed since.
+pub(crate) async fn delete_pod_at(
+    ctx: &Context,
+    recorder: &EventRecorder,
+    regarding: &ObjectReference,
+    name: &str,
+    uid: &str,
+    version: Option<u64>,
+) -> kube::Result<()> {
+    let expected = ObjectMeta {
+        uid: Some(uid.to_owned()),
+        resource_version: version.map(|version| version.to_string()),
+        ..ObjectMeta::default()
+    };
+
     let pods = kube::core::Request::new(Resource::of::<Pod>().path(regarding.namespace.as_deref()));
-    let request = pods.delete(&client::path::segment(name)?, &deletion::of_uid(Some(uid)));
+    let request = pods.delete(&client::path::segment(name)?, &deletion::if_unchanged(&expected));
     match ctx.client.write(request.map_err(kube::Error::BuildRequest)?).await {
         Ok(()) => {
             recorder.normal(regarding, "SuccessfulDelete", format!("Deleted pod: {name}"));
             Ok(())
         }
         Err(error) => {
-            if !error.is_not_found() {
+            if !error.is_not_found() && !error.is_conflict() {
                 recorder.warning(regarding, "FailedDelete", format!("Error deleting: {}", message(&error)));
             }
             Err(error)

@@ -220,11 +220,6 @@ impl PodView {
         since
     }
 
-    /// False for a pod that is stranded or unconfirmed, and so may well work.
-    pub(crate) fn is_reported_unready(&self) -> bool {
-        self.status.ready == Readiness::Unready
-    }
-
     /// Whether the pod is on a silent node, and may have a spare.
     pub(crate) fn is_stranded(&self) -> bool {
         matches!(self.status.ready, Readiness::Stranded { .. })
