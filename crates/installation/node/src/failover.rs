@@ -34,8 +34,11 @@ pub fn start(
 
     // Without probes no node is silent, and this only withdraws the report of an earlier run.
     if let Some(admin) = admin {
+        let assumed = settings.assumed.clone().unwrap_or_default();
         components.keep_running("pod-replacement", move |shutdown| {
-            liveness::replace_pods(config.clone(), admin.clone(), shutdown)
+            let assumed = assumed.clone();
+            let has_link = move || machine::has_link(&assumed);
+            liveness::replace_pods(config.clone(), admin.clone(), has_link, shutdown)
         });
     }
 }

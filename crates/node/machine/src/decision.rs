@@ -81,6 +81,15 @@ pub fn reconsider(config: &Config, facts: &Facts, assumed: &Assumptions) -> Assu
     }
 }
 
+/// See [`crate::has_link`].
+pub fn has_link(facts: &Facts, assumed: &Assumptions) -> bool {
+    // An address without an interface may be that of a NAT, whose link this machine cannot see.
+    let Some(address) = assumed.addresses.first().filter(|address| !address.interface.is_empty()) else {
+        return true;
+    };
+    !address.is_stand_in() && facts.find(address.ip).is_some_and(|found| found.link.has_carrier)
+}
+
 fn obstacle_to_restart(
     config: &Config,
     facts: &Facts,

@@ -40,6 +40,11 @@ pub fn default_address() -> Result<IpAddr> {
     Ok(found.context("no interface has an address")?.ip())
 }
 
+/// Whether the node's primary address is on an interface whose link is up now. It is not while the switch reboots.
+pub fn has_link(assumed: &Assumptions) -> Result<bool> {
+    Ok(decision::has_link(&Facts::read()?, assumed))
+}
+
 /// Whether other machines can reach this one over IPv6 only.
 pub fn is_ipv6_only() -> bool {
     Facts::read().is_ok_and(|facts| choice::is_ipv6_only(&facts))

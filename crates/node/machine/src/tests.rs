@@ -1,4 +1,4 @@
-use crate::decision::{decide, reconsider};
+use crate::decision::{decide, has_link, reconsider};
 use crate::facts::{Assigned, Facts, Link};
 use crate::{Assumptions, Config, Role, choice};
 
@@ -14,6 +14,7 @@ fn machine(text: &str) -> Facts {
             name: words[0].into(),
             mtu: 1500,
             is_up: true,
+            has_carrier: !words.contains(&"unplugged"),
             is_tunnel: words[0] == "wg0",
             is_uplink: words.contains(&"uplink"),
             ..Link::default()
@@ -73,6 +74,28 @@ fn a_node_follows_its_network_and_nothing_else() {
         assert_eq!(ips_after(&ipv4(), &[HOME, later, later]), [want], "again {later}");
         assert_eq!(ips_after(&ipv4(), &[HOME, later, HOME]), ["192.0.2.2"], "back from {later}");
     }
+}
+
+#[test]
+fn a_node_has_a_link_only_while_its_own_address_is_on_a_connected_interface() {
+    for (at_start, now, want) in [
+        (HOME, HOME, true),
+        (HOME, "eth0 192.0.2.2/24 unplugged", false),
+        (HOME, "eth0 192.0.2.2/24 unplugged, wlan0 203.0.113.5/24 default", false),
+        (HOME, "eth0 192.0.2.2/24, eth1 10.0.0.1/24 unplugged", true),
+        (HOME, "eth0", false),
+        ("eth0", "eth0, isopod-local 192.0.0.8/32", false),
+    ] {
+        let assumed = after(&ipv4(), &[at_start]).unwrap();
+        assert_eq!(has_link(&machine(now), &assumed), want, "{at_start}, then {now}");
+    }
+}
+
+#[test]
+fn a_node_behind_a_nat_counts_as_having_a_link() {
+    let config =
+        Config { node_ips: vec!["203.0.113.5".parse().unwrap()], may_have_mapped_ip: true, ..ipv4() };
+    assert!(has_link(&machine(HOME), &after(&config, &[HOME]).unwrap()));
 }
 
 #[test]

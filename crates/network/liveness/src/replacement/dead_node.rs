@@ -116,8 +116,10 @@ impl DeadNode<'_> {
             return Ok(());
         }
 
-        let message =
-            format!("{} The pod's ReplicaSet adds a spare until the pod works again.", self.evidence());
+        let message = format!(
+            "{} The pod's ReplicaSet adds a spare, and keeps the pod that is ready first.",
+            self.evidence()
+        );
         let patch = Patch::Strategic(request(pod, &message));
         self.client
             .namespaced::<Pod>(&namespace)

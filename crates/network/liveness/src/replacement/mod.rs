@@ -1,5 +1,5 @@
 //! Requests spares for the stateless pods of a dead node. It deletes no pod: the node may return, and a spare may
-//! never start. The ReplicaSet controller creates and removes the spares.
+//! never start. The ReplicaSet controller creates the spares, and keeps the copy that is ready first.
 //!
 //! Every server runs this, without a leader, because the dead machine may have been the leader. `suspects` decides
 //! about nodes and `stateless` about pods; `dead_node` acts.
@@ -34,13 +34,22 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 const FAILURES_TO_WARN: u64 = 10;
 
 /// Runs on a server's node until `shutdown`. It has no timer while no node is silent.
-pub async fn replace_pods(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
+///
+/// `has_link` tells whether the server's own network link is up. Without it every other node is silent, dead or not, so
+/// the server requests no spares.
+pub async fn replace_pods(
+    config: Config,
+    client: Client,
+    has_link: impl Fn() -> anyhow::Result<bool> + Send + Sync + 'static,
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
     let help = "Stateless pods of dead nodes for which this server requested a spare.";
     let server = Server {
         events: client.recorder(COMPONENT, config.node_name.clone()),
         spares: config.metrics.counter("isopod_liveness_evictions_total", help, &[]),
         config,
         client,
+        has_link: Box::new(has_link),
         suspects: Suspects::default(),
         published: None,
     };
@@ -55,6 +64,7 @@ struct Server {
     client: Client,
     events: EventRecorder,
     spares: Arc<Family>,
+    has_link: Box<dyn Fn() -> anyhow::Result<bool> + Send + Sync>,
     suspects: Suspects,
     /// `None` if it is unknown what the store holds.
     published: Option<Report>,
@@ -95,13 +105,8 @@ impl Server {
     }
 
     async fn step(&mut self, candidates: &[String]) -> anyhow::Result<()> {
-        for node in candidates {
-            let lease = self.client.namespaced::<Lease>(NODE_LEASES).get_opt(node).await?;
-            if lease.is_none() && self.client.all::<Node>().get_opt(node).await?.is_none() {
-                self.suspects.note_deleted(node);
-            } else {
-                self.suspects.note_lease(node, lease);
-            }
+        if !candidates.is_empty() {
+            self.read_heartbeats(candidates).await?;
         }
 
         let pod_network = self.config.verdicts.diagnoses.borrow().clone();
@@ -120,6 +125,24 @@ impl Server {
             }
         }
         Ok(outcome?)
+    }
+
+    async fn read_heartbeats(&mut self, candidates: &[String]) -> anyhow::Result<()> {
+        if !(self.has_link)()? {
+            tracing::debug!(?candidates, "this server's own link is down, so no silent node counts as dead");
+            self.suspects.note_link_down();
+            return Ok(());
+        }
+
+        for node in candidates {
+            let lease = self.client.namespaced::<Lease>(NODE_LEASES).get_opt(node).await?;
+            if lease.is_none() && self.client.all::<Node>().get_opt(node).await?.is_none() {
+                self.suspects.note_deleted(node);
+            } else {
+                self.suspects.note_lease(node, lease);
+            }
+        }
+        Ok(())
     }
 
     async fn publish(&self, report: &Report) -> kube::Result<()> {

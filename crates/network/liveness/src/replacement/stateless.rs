@@ -1,6 +1,7 @@
 //! Decides which pods of a dead node get a spare. Pure.
 //!
 //! The node may only be cut off, with its pods still running. So a pod qualifies only if a second copy does no harm.
+//! The pod is deleted once its spare is ready, which may cost no more than a restart of its containers.
 
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStrategy, ReplicaSet};
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Taint, Toleration, Volume};
@@ -58,7 +59,7 @@ pub fn may_run_twice(pod: &Pod, owners: &Owners) -> Result<(), Stays> {
         }
     }
 
-    if !spec.volumes.iter().flatten().all(ends_with_its_pod) || !pod_rules::claims::entries(pod).is_empty() {
+    if !spec.volumes.iter().flatten().all(is_reproducible) || !pod_rules::claims::entries(pod).is_empty() {
         return Err(Stays::VolumeOrDevice);
     }
 
@@ -85,9 +86,9 @@ fn forbids_surge(strategy: &DeploymentStrategy) -> bool {
     strategy.type_.as_deref() == Some("Recreate") || surge.is_some_and(is_zero)
 }
 
-fn ends_with_its_pod(volume: &Volume) -> bool {
-    volume.empty_dir.is_some()
-        || volume.config_map.is_some()
+/// Whether a spare gets the same content. An `emptyDir` outlasts a restart of its containers, but not its pod.
+fn is_reproducible(volume: &Volume) -> bool {
+    volume.config_map.is_some()
         || volume.secret.is_some()
         || volume.projected.is_some()
         || volume.downward_api.is_some()
@@ -131,11 +132,11 @@ mod tests {
     }
 
     #[test]
-    fn only_volumes_that_end_with_the_pod_allow_a_spare() {
-        for kind in ["emptyDir", "configMap", "secret", "projected", "downwardAPI", "image"] {
+    fn only_volumes_that_a_pod_cannot_write_to_allow_a_spare() {
+        for kind in ["configMap", "secret", "projected", "downwardAPI", "image"] {
             assert_eq!(verdict("pod.spec.volumes", json!([{kind: {}}])), None, "{kind}");
         }
-        for kind in ["persistentVolumeClaim", "hostPath", "nfs", "iscsi", "csi", "ephemeral"] {
+        for kind in ["emptyDir", "persistentVolumeClaim", "hostPath", "nfs", "iscsi", "csi", "ephemeral"] {
             assert_eq!(
                 verdict("pod.spec.volumes", json!([{kind: {}}])),
                 Some(Stays::VolumeOrDevice),

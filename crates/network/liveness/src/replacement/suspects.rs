@@ -36,6 +36,12 @@ struct Suspect {
     passes: u32,
 }
 
+impl Suspect {
+    fn new(silent_since: Instant) -> Suspect {
+        Suspect { silent_since, lease_version: String::new(), reads_until_late: i32::MAX, passes: 0 }
+    }
+}
+
 /// The nodes that are silent for this server.
 #[derive(Default)]
 pub struct Suspects(BTreeMap<String, Suspect>);
@@ -44,13 +50,7 @@ impl Suspects {
     pub fn follow(&mut self, silent: &BTreeSet<String>, now: Instant) {
         self.0.retain(|name, _| silent.contains(name));
         for name in silent {
-            let new = Suspect {
-                silent_since: now,
-                lease_version: String::new(),
-                reads_until_late: i32::MAX,
-                passes: 0,
-            };
-            self.0.entry(name.clone()).or_insert(new);
+            self.0.entry(name.clone()).or_insert_with(|| Suspect::new(now));
         }
     }
 
@@ -85,6 +85,13 @@ impl Suspects {
         if let Some(suspect) = self.0.get_mut(node) {
             suspect.reads_until_late = (suspect.reads_until_late - 1).min(0);
             suspect.lease_version = DELETED.to_owned();
+        }
+    }
+
+    /// No heartbeat can reach a server whose own link is down, so none is late. The count begins again with the link.
+    pub fn note_link_down(&mut self) {
+        for suspect in self.0.values_mut() {
+            *suspect = Suspect::new(suspect.silent_since);
         }
     }
 
@@ -172,6 +179,19 @@ mod tests {
         assert!(!is_late_after(&mut suspects, 15, Some("1")));
         assert!(is_late_after(&mut suspects, 1, Some("1")));
         assert!(!is_late_after(&mut suspects, 1, Some("2")));
+    }
+
+    #[test]
+    fn only_heartbeats_that_were_missed_since_the_own_link_returned_make_a_lease_late() {
+        let mut suspects = Suspects::default();
+        suspects.follow(&names("a"), Instant::now());
+        assert!(is_late_after(&mut suspects, 16, Some("1")));
+
+        suspects.note_link_down();
+        assert!(!suspects.is_due("a") && suspects.report("s1").late.is_empty());
+
+        assert!(!is_late_after(&mut suspects, 15, Some("1")));
+        assert!(is_late_after(&mut suspects, 1, Some("1")));
     }
 
     #[test]
