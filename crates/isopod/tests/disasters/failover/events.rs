@@ -22,6 +22,7 @@ pub enum Cargo {
     /// That of the site's Service, and on a server that of the Ingress.
     Addresses,
     Replica,
+    /// With the counters.
     SinglePod,
 }
 
@@ -34,6 +35,8 @@ pub struct Event {
     pub fault: Fault,
     pub victim: Victim,
     pub cargo: &'static [Cargo],
+    /// Whether the single pod works again before its spare can, and must therefore stay.
+    pub outruns_spare: bool,
     /// Objects that exist only during the event.
     pub manifest: Option<&'static str>,
     /// The fault stays until these answer steadily, and `isopod status` has named it. If there are none, only `lasts`
@@ -203,6 +206,7 @@ const fn event(name: &'static str, description: &'static str, fault: Fault) -> E
         fault,
         victim: Victim::Follower,
         cargo: &[Cargo::Addresses, Cargo::Replica, Cargo::SinglePod],
+        outruns_spare: false,
         manifest: None,
         served: &[Ingress, Balancer, Ipv6, Single, Database, Api],
         served_early: &[],
@@ -251,6 +255,7 @@ const CRASH: Event = Event {
 
 const DEATH_WITHOUT_IMAGE: Event = Event {
     victim: Victim::DatabaseNode,
+    outruns_spare: true,
     served: &[],
     lasts: seconds(30),
     ..event(
@@ -323,6 +328,7 @@ const LINK_FLAPS: Event =
 
 const CABLE_OUT_SLOW_START: Event = Event {
     victim: Victim::DatabaseNode,
+    outruns_spare: true,
     manifest: Some(include_str!("manifests/slow-start.yaml")),
     served: &[],
     lasts: seconds(25),

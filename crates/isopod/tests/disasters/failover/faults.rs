@@ -115,6 +115,23 @@ impl Fault {
         }
     }
 
+    /// Whether servers with a working link may find the victim dead, so that its stateless pods move.
+    pub fn may_silence_victim(self) -> bool {
+        use NetworkFault::{CableOut, CutOff, Deafness, Flapping, LatePort};
+        matches!(
+            self,
+            Fault::Death
+                | Fault::DeathWithoutImage
+                | Fault::Loss
+                | Fault::Blackout
+                | Fault::SyncedBlackout
+                | Fault::BlackoutWithStraggler
+                | Fault::Hang
+                | Fault::Down
+                | Fault::Network(CableOut | Flapping | LatePort | CutOff | Deafness)
+        )
+    }
+
     /// The machines that may serve nothing for a while.
     pub fn disabled(self, stage: &Stage<'_>, victim: usize) -> Vec<usize> {
         match self {

@@ -1,13 +1,15 @@
 //! Two clusters go through the same failures and maintenance at the same time, while visitors keep coming. One has the
 //! default failover, and the other `--failover upstream`.
 //!
-//! In no event may an application lose files, or clearly more requests than with upstream's timing. Both clusters must
-//! recover: each address has one holder, the sites have their original pods and no spare, and `isopod status --check`
-//! passes. Each of the `events` also says what the default failover must serve while the fault lasts.
+//! In no event may an application lose files, or clearly more requests than with upstream's timing, and no replica may
+//! move back. Both clusters must recover: each address has one holder, each replica has one pod, and
+//! `isopod status --check` passes. Only the stateless pods of a silent machine may have moved. Each of the `events` also
+//! says what the default failover must serve while the fault lasts.
 
 mod addresses;
 mod benchmark;
 mod comparison;
+mod counters;
 mod events;
 mod faults;
 mod layout;

@@ -1,4 +1,4 @@
-//! A cluster with two sites and a database, whose pods and addresses can be put on chosen machines.
+//! A cluster with two sites, two counters and a database, whose pods and addresses can be put on chosen machines.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::addresses::Balancer;
+use super::counters;
 use super::layout::Layout;
 use super::visitors::{Failure, PATIENCE, Target, Visitor, get_page};
 use crate::api::{self, Api};
@@ -55,7 +56,7 @@ pub struct Stage<'a> {
     pub witness: usize,
     pub rows: Arc<Record>,
     /// The machine whose node ports the visitors use.
-    door: Door,
+    pub door: Door,
     ipv6_door: Arc<Mutex<Ipv6Addr>>,
     ingress: Balancer,
     web: Balancer,
@@ -157,6 +158,7 @@ impl<'a> Stage<'a> {
     fn install_applications(&self) {
         self.allow("postgres", &[self.layout.database_node()]);
         self.apply(include_str!("manifests/applications.yaml"));
+        self.apply(include_str!("manifests/counters.yaml"));
         if self.layout.nodes.len() == 1 {
             self.kubectl("scale deployment/web --replicas 1");
         }
@@ -261,9 +263,15 @@ impl<'a> Stage<'a> {
         [self.ingress.address, self.web.address]
     }
 
-    /// Puts the sites' pods and addresses on these machines, from where the cluster is free to move them.
+    /// Puts the sites' pods and addresses on these machines, from where the cluster is free to move them. The
+    /// counters go with the single pod.
     pub fn arrange(&mut self, replicas: &[usize], single: usize, holder: usize) {
-        let places = [("web", replicas), ("single", &[single])];
+        let places = [
+            ("web", replicas),
+            ("single", &[single]),
+            (counters::IN_MEMORY, &[single]),
+            (counters::ON_DISK, &[single]),
+        ];
         for (app, nodes) in places {
             self.allow(app, nodes);
         }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 
 use super::addresses::only_holder;
+use super::counters::{self, Counters};
 use super::events::{Cargo, Event, Victim};
 use super::faults::Fault;
 use super::stage::{Stage, Timing, Visitors};
@@ -20,8 +21,10 @@ const RECOVERS_WITHIN: Duration = Duration::from_secs(150);
 /// Each `isopod status` starts a pod, which would load the machine in a tight loop.
 pub const PAUSE_BETWEEN_CHECKS: Duration = Duration::from_secs(3);
 const SITES: [&str; 2] = ["web", "single"];
-/// The applications that must never get a second pod.
-const WRITERS: [&str; 2] = ["postgres", "writer"];
+/// The applications whose pods may get spares.
+const STATELESS: [&str; 2] = ["single", counters::IN_MEMORY];
+/// The applications that must never get a further pod.
+const WRITERS: [&str; 4] = ["web", "postgres", "writer", counters::ON_DISK];
 
 pub struct Outcome {
     /// From the fault until all was well again in both clusters.
@@ -42,11 +45,11 @@ struct Original {
 }
 
 impl Original {
-    /// The path on its machine of a file in a site's `emptyDir`.
+    /// The path on its machine of a file in the `emptyDir` of the site with two replicas.
     fn note(&self) -> Option<String> {
         let path =
             format!("/var/lib/isopod/kubelet/pods/{}/volumes/kubernetes.io~empty-dir/work/note", self.uid);
-        SITES.contains(&self.app).then_some(path)
+        (self.app == "web").then_some(path)
     }
 }
 
@@ -54,6 +57,7 @@ struct Trial<'a> {
     event: &'a Event,
     victim: usize,
     visitors: Visitors,
+    counters: Counters,
     originals: Vec<Original>,
     complaints: Vec<String>,
 }
@@ -62,7 +66,9 @@ struct Trial<'a> {
 pub fn run(stage: &mut Stage<'_>, event: &Event) -> Outcome {
     let victim = prepare(stage, event);
     let visitors = stage.invite_visitors();
-    let mut trial = Trial { event, victim, visitors, originals: mark_pods(stage), complaints: Vec::new() };
+    let counters = Counters::start(&stage.door);
+    let mut trial =
+        Trial { event, victim, visitors, counters, originals: mark_pods(stage), complaints: Vec::new() };
 
     stage.meet();
     stage.cluster.note(format!("{}: the victim is {}", event.name, stage.name(victim)));
@@ -122,10 +128,10 @@ fn prepare(stage: &mut Stage<'_>, event: &Event) -> usize {
     victim
 }
 
-/// Lists the applications' pods, and leaves a file in each `emptyDir`.
+/// Lists the applications' pods, and leaves a file in the `emptyDir` of each pod of `web`.
 fn mark_pods(stage: &Stage<'_>) -> Vec<Original> {
     let mut originals = Vec::new();
-    for app in SITES.into_iter().chain(WRITERS) {
+    for app in STATELESS.into_iter().chain(WRITERS) {
         for (uid, node) in stage.living(app) {
             originals.push(Original { app, uid, node: node.expect("the pod has a node") });
         }
@@ -199,7 +205,7 @@ impl Trial<'_> {
         stage.rows.judge();
         stage.cluster.assert_writes();
 
-        let settled = within(RECOVERS_WITHIN, || self.has_only_originals(stage, &SITES));
+        let settled = within(RECOVERS_WITHIN, || self.has_only_originals(stage, &STATELESS));
         self.complaints.extend(settled.err());
         self.complaints.extend(self.has_only_originals(stage, &WRITERS).err());
 
@@ -216,11 +222,21 @@ impl Trial<'_> {
                 self.complaints.push(format!("{} lost its emptyDir on {}", pod.app, stage.name(pod.node)));
             }
         }
+
+        let must_keep_files =
+            self.originals.iter().any(|pod| pod.app == counters::ON_DISK && self.must_stay(stage, pod));
+        self.complaints.extend(self.counters.complaints(must_keep_files));
     }
 
     fn must_stay(&self, stage: &Stage<'_>, pod: &Original) -> bool {
         let is_updated = self.event.fault == Fault::RollingUpdates && SITES.contains(&pod.app);
-        !is_updated && !self.event.fault.deletes_pods(stage, self.victim, pod.node)
+        let may_move = stage.timing == Timing::Fast
+            && STATELESS.contains(&pod.app)
+            && pod.node == self.victim
+            && self.event.fault.may_silence_victim()
+            && !(pod.app == "single" && self.event.outruns_spare);
+
+        !is_updated && !may_move && !self.event.fault.deletes_pods(stage, self.victim, pod.node)
     }
 
     /// Whether the applications have all pods that must stay, and no more pods than before.

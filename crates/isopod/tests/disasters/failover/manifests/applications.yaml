@@ -29,11 +29,12 @@ spec:
     metadata: {labels: {app: single}}
     spec:
       nodeSelector: {single: allowed}
-      volumes: [{name: work, emptyDir: {}}, {name: slow, configMap: {name: slow-start, optional: true}}]
+      # It has no emptyDir, so that it gets a spare.
+      volumes: [{name: slow, configMap: {name: slow-start, optional: true}}]
       containers:
         - name: nginx
           image: registry.test/nginx:1
-          volumeMounts: [{name: work, mountPath: /work}, {name: slow, mountPath: /slow}]
+          volumeMounts: [{name: slow, mountPath: /slow}]
           readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 2, timeoutSeconds: 5}
           # With these, an event can keep a new pod from starting, or delay it.
           imagePullPolicy: Always
