@@ -12,7 +12,15 @@ use crate::projects::Project;
 use crate::roots::Root;
 use crate::volumes::{has_opted_out, host_mounts, writable_on_network};
 
+/// For one annotation. Patterns are compared with each other and with every file, while the cluster's backup waits.
+const ENTRIES_MAX: usize = 100;
+
+/// The entries that count. A backup saves what the later ones name, and warns of them.
 fn entries(owner: &ObjectMeta) -> impl Iterator<Item = &str> {
+    all_entries(owner).take(ENTRIES_MAX)
+}
+
+fn all_entries(owner: &ObjectMeta) -> impl Iterator<Item = &str> {
     let list = undo::typed::annotation(owner, EXCLUDE).unwrap_or_default();
     list.split([',', '\n']).map(str::trim).filter(|entry| !entry.is_empty())
 }
@@ -103,14 +111,22 @@ pub fn warnings(places: &[Place], objects: &Objects) -> BTreeSet<String> {
         ));
     };
 
+    let surplus =
+        format!("only the first {ENTRIES_MAX} count. Replace several of them by one pattern with *");
+
     let claims = objects.claims.iter().map(|claim| (&claim.metadata, claim.key()));
     for (owner, (scope, name)) in
         claims.chain(objects.volumes.iter().map(|volume| (&volume.metadata, volume.key())))
     {
+        let label = format!("{scope}/{name}");
+        let label = label.trim_start_matches('/');
         for entry in entries(owner) {
             if let Err(why) = entry.parse::<Pattern>() {
-                warn(entry, format!("{scope}/{name}").trim_start_matches('/'), why);
+                warn(entry, label, why);
             }
+        }
+        if let Some(entry) = all_entries(owner).nth(ENTRIES_MAX) {
+            warn(entry, label, &surplus);
         }
     }
 
@@ -123,10 +139,14 @@ pub fn warnings(places: &[Place], objects: &Objects) -> BTreeSet<String> {
 
         let owners = templates.iter().map(|template| (&template.metadata, paths_of(template), "a pod in"));
         for (owner, paths, kind) in owners.chain([(&scope.metadata, all_paths, "the namespace")]) {
+            let label = format!("{kind} {}", scope.name());
             for entry in entries(owner) {
                 if let Err(why) = check_reach(entry, &scope.metadata, &paths) {
-                    warn(entry, &format!("{kind} {}", scope.name()), why);
+                    warn(entry, &label, why);
                 }
+            }
+            if let Some(entry) = all_entries(owner).nth(ENTRIES_MAX) {
+                warn(entry, &label, &surplus);
             }
         }
     }

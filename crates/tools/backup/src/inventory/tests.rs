@@ -313,6 +313,20 @@ fn excluded_parts(objects: &Objects) -> (String, Vec<String>) {
 }
 
 #[test]
+fn only_the_first_hundred_exclusions_count_and_one_warning_says_so() {
+    for (count, expected_warnings) in [(100, 0), (101, 1), (20_000, 1)] {
+        let list = (0..count).map(|number| format!("d{number}")).collect::<Vec<_>>().join(",");
+        let claims = vec![typed(json!({"metadata": {"uid": "db", "annotations": {EXCLUDE: list}}}))];
+        let (parts, warnings) =
+            excluded_parts(&Objects { volumes: vec![volume("db")], claims, ..Objects::default() });
+
+        assert_eq!(parts.split(", ").count(), 100);
+        assert_eq!(warnings.len(), expected_warnings);
+        assert!(warnings.iter().all(|warning| warning.contains("d100") && warning.contains("the first 100")));
+    }
+}
+
+#[test]
 fn a_claim_excludes_parts_of_its_volume_and_is_warned_of_a_malformed_pattern() {
     let claims =
         vec![typed(json!({"metadata": {"uid": "db", "annotations": {EXCLUDE: "/cache, ../a\n**/*.tmp"}}}))];
