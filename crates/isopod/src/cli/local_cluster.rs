@@ -19,9 +19,8 @@ use host::{dns_relay, process, purge, run_dir};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use serde::{Deserialize, Serialize};
-use terminal::print_line;
+use terminal::{command, print_line};
 
-use crate::cli::installation::shell_word;
 use crate::cli::{published_ports, shared_registries, status};
 use crate::server::node_token;
 use crate::settings;
@@ -285,12 +284,16 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Op
     let progress = |what: &str| print_line!("  {:>6.2} s  {what}", started.elapsed().as_secs_f64());
     let plan = match (plan, config.nodes) {
         (Some(plan), Some(nodes)) if nodes < plan.nodes => bail!(
-            "the cluster has {} nodes. To make it smaller, remove it first: isopod down --purge --data-dir {} \
-             --run-dir {} --write-kubeconfig {}",
+            "the cluster has {} nodes. To make it smaller, remove it first: {}",
             plan.nodes,
-            shell_word(&plan.data_dir),
-            shell_word(&plan.run_dir),
-            shell_word(&config.kubeconfig)
+            command!(
+                "isopod down --purge --data-dir",
+                plan.data_dir.display(),
+                "--run-dir",
+                plan.run_dir.display(),
+                "--write-kubeconfig",
+                config.kubeconfig.display()
+            )
         ),
         (Some(plan), nodes) => Plan { nodes: nodes.unwrap_or(plan.nodes), ..plan },
         (None, nodes) if node.data_dir.join("etcd").exists() => bail!(

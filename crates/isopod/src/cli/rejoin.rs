@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use data_dir::{Marker, Stage};
 use host::{process, unit};
 use membership::{join, life};
-use terminal::{Consent, Steps, print_line};
+use terminal::{Consent, Steps, command, print_line};
 
 use crate::cli::installation::Installation;
 use crate::settings::secret_flags;
@@ -74,7 +74,7 @@ pub async fn run(installation: &Installation, consent: Consent) -> Result<()> {
     if let Some(unit) =
         machine.record.clone().and_then(|record| record.unit).filter(|unit| unit != unit::SERVER)
     {
-        print_line!("this server joins again at its next start: systemctl restart {unit}");
+        print_line!("this server joins again at its next start: {}", command!("systemctl restart", unit));
         return Ok(());
     }
 

@@ -5,7 +5,7 @@ use client::{Api, JsonApi};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::DeleteParams;
 use membership::members::{PATH, Removal, Server};
-use terminal::{Consent, Steps, print_line};
+use terminal::{Consent, Steps, command, print_line};
 
 use crate::cli::installation::Installation;
 
@@ -64,7 +64,9 @@ async fn remove(installation: &Installation, name: &str, consent: Consent) -> Re
         let left = api.request(http::Method::DELETE, PATH, Some(&body)).await;
         let left: Vec<Server> = left.with_context(|| format!("remove the server {name}"))?;
         if has_node(name) {
-            let advice = || format!("{name} was removed, but its Node is left: kubectl delete node {name}");
+            let advice = || {
+                format!("{name} was removed, but its Node is left: {}", command!("kubectl delete node", name))
+            };
             delete_node(api.kube().clone(), name).await.with_context(advice)?;
         }
         Ok(left)

@@ -75,6 +75,7 @@ pub async fn run(installation: &Installation, command: Command) -> Result<()> {
             create(&client, &id, &secret, ttl, &description).await?;
             let token = pinned(&ca, &id, &secret);
             match print_join_command {
+                // Scripts run this line with `$(...)`, which would keep quotes around an IPv6 address.
                 true => print_line!("isopod agent --server {server} --token {token}"),
                 false => print_line!("{token}"),
             }

@@ -12,9 +12,9 @@ use anyhow::{Context, Result, bail};
 use host::run_dir::{self, Progress, Record};
 use host::{process, unit};
 use k8s_openapi::api::core::v1::Node;
-use terminal::print_line;
+use terminal::{command, print_line, shell_word};
 
-use crate::cli::installation::{Installation, Local, is_under_sudo, shell_word};
+use crate::cli::installation::{Installation, Local, is_under_sudo};
 use crate::cli::{kubectl_version, local_cluster, node_check, rehearsal, status};
 use crate::settings::saved::{Trial, keep_flags, keep_flags_quietly};
 use crate::settings::{Input, Part, ServerFlags, Settings, secret_flags};
@@ -414,9 +414,15 @@ async fn conclude(flags: &ServerFlags, settings: &Settings, not_running: Option<
 /// The user who ran sudo cannot read the administrator's kubeconfig.
 fn commands_to_reach(local: &Local, is_under_sudo: bool) -> [String; 2] {
     if is_under_sudo {
-        [local.command("kubeconfig merge"), format!("kubectl --context {} get nodes", local.merged_context())]
+        [
+            local.command("kubeconfig merge"),
+            command!("kubectl --context", local.merged_context(), "get nodes").to_string(),
+        ]
     } else {
-        [format!("export KUBECONFIG={}", shell_word(&local.kubeconfig)), "kubectl get nodes".into()]
+        [
+            format!("export KUBECONFIG={}", shell_word(&local.kubeconfig.to_string_lossy())),
+            "kubectl get nodes".into(),
+        ]
     }
 }
 
@@ -425,12 +431,11 @@ fn print_next_steps(flags: &ServerFlags, local: &Local) {
         && local.plan.is_none()
         && let Ok(node) = flags.node_ip()
     {
+        let address = flags.api_vip().or(flags.advertise_address).unwrap_or(node);
+        let url = crate::settings::url(address, flags.https_listen_port);
         print_line!(
-            "Add servers with isopod up --server {} --token-file FILE, a copy of {}",
-            crate::settings::url(
-                flags.api_vip().or(flags.advertise_address).unwrap_or(node),
-                flags.https_listen_port
-            ),
+            "Add servers with {}, a copy of {}",
+            command!("isopod up --server", url, "--token-file FILE"),
             membership::token::file(&flags.data_dir).display()
         );
     }
@@ -468,7 +473,7 @@ mod tests {
             super::Installation::of("name=blue data-dir=/nonexistent/a&b run-dir=/nonexistent/r");
         let [merge, kubectl] = super::commands_to_reach(installation.local().unwrap(), true);
 
-        let program = super::shell_word(&std::env::current_exe().unwrap());
+        let program = terminal::command!(std::env::current_exe().unwrap().display());
         assert!(
             merge.contains(&format!("{program} kubeconfig merge --name blue --data-dir '/nonexistent/a&b'")),
             "{merge}"

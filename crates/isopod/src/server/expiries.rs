@@ -14,6 +14,7 @@ use membership::expiries::{self, CA, Expiry, FILE, KUBECONFIG};
 use pki::authority::Authority;
 use pki::certificate::{blocks, is_signed_by, key_id};
 use pki::holders::{self, Holders, User};
+use terminal::{CommandLine, command};
 use x509::Certificate;
 
 use super::Config;
@@ -125,9 +126,8 @@ fn of_user(user: &User, expires: Timestamp) -> Expiry {
     let remedy = match user.export_label() {
         Some(_) => REPLACE_ADMINS.to_owned(),
         None => {
-            let scope =
-                namespace.as_ref().map(|namespace| format!(" --namespace {namespace}")).unwrap_or_default();
-            format!("replace it with isopod kubeconfig create {name} --role {role}{scope}")
+            let scope = CommandLine::flags("--namespace", namespace);
+            format!("replace it with {}", command!("isopod kubeconfig create", name, "--role", role, ..scope))
         }
     };
 
@@ -138,7 +138,8 @@ fn of_user(user: &User, expires: Timestamp) -> Expiry {
         expires,
         remedy,
         details: format!(
-            "Do that on a server, with sudo. If nobody needs it any more: isopod kubeconfig revoke {name}"
+            "Do that on a server, with sudo. If nobody needs it any more: {}",
+            command!("isopod kubeconfig revoke", name)
         ),
     }
 }

@@ -11,6 +11,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, ListParams, ObjectMeta, PostParams};
 use membership::join_token::{derived, pinned, split};
+use terminal::command;
 
 use crate::server::cluster_info::JOINERS;
 
@@ -54,7 +55,7 @@ pub async fn create(
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     match secrets.create(&PostParams::default(), &object).await {
         Err(kube::Error::Api(status)) if status.code == 409 => {
-            let delete = ::undo::advice::isopod(&format!("token delete {id}"));
+            let delete = ::undo::advice::isopod(command!("token delete", id));
             bail!("a token with the id {id} exists already; delete it first: {delete}")
         }
         outcome => outcome.map(drop).context("create the token"),

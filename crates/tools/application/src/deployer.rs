@@ -6,7 +6,7 @@ use std::fmt;
 use apimachinery::validation::{is_dns1123_label, is_dns1123_subdomain};
 use compose_pod::PROJECT_LABEL;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::Value;
 
 use crate::object_ref::{annotation, label, name_of, namespace_of};

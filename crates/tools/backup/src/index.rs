@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use terminal::command;
 use volume_copy::exclusions::Exclusions;
 
 use crate::files::stored_listing;
@@ -226,7 +227,7 @@ impl Content {
     /// A failure that quotes no hook. Their output may hold secrets, and failures are stored in a ConfigMap.
     pub fn hook_failure(&self, backup: &str) -> Option<String> {
         let has_failed = !self.report.failed_hooks.is_empty();
-        has_failed.then(|| format!("a hook failed (isopod backup list {backup} shows why)"))
+        has_failed.then(|| format!("a hook failed ({} shows why)", command!("isopod backup list", backup)))
     }
 
     fn describe(&self) -> String {

@@ -10,6 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use terminal::command;
 use undo::advice;
 use undo::typed::{Claim, PersistentVolume};
 
@@ -430,7 +431,7 @@ impl Status {
             format!(
                 "{} from before the restore will never expire. To delete: {}",
                 terminal::count(*count, "scheduled backup"),
-                advice::isopod(&format!("backup delete --of-cluster {cluster:.8}"))
+                advice::isopod(command!("backup delete --of-cluster", format!("{cluster:.8}")))
             )
         });
         read_back.into_iter().chain(inherited).collect()

@@ -7,6 +7,7 @@ use jiff::{SignedDuration, Timestamp};
 use membership::expiries::{self, Expiry};
 use membership::members::{self, Server};
 use membership::tasks::{self, Task};
+use terminal::command;
 use tokio::time::{Instant, sleep};
 use why::{Object, Step, Verdict};
 
@@ -94,7 +95,8 @@ fn add_server(findings: &mut Findings, server: &Server, now: Timestamp) {
     let name = name(server);
     if !server.answers {
         let fix = format!(
-            "Start it, or see isopod logs there. If it is gone for good: isopod server remove {name}"
+            "Start it, or see isopod logs there. If it is gone for good: {}",
+            command!("isopod server remove", name)
         );
         findings.add(key(server, "down"), broken("server-down", server, "does not answer").fix(fix));
         findings.notices.undecided.push(format!("server/{name}/"));

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use application::{Application, DeployerKind, FindError, Listing, ObjectRef, Objects, derive};
 use client::{ApiError, JsonApi};
+use terminal::command;
 
 use crate::client::{Client, Error};
 use crate::command_error::CommandError;
@@ -135,12 +136,12 @@ impl Filter {
         match deployer {
             Some(release) if release.kind == DeployerKind::Helm => {
                 let home = release.namespace.as_ref().unwrap_or(namespace);
-                format!("to undo the last upgrade: helm rollback -n {home} {name}")
+                format!("to undo the last upgrade: {}", command!("helm rollback -n", home, name))
             }
             Some(controller) if controller.overwrites_changes() => {
                 format!("{controller} would overwrite an undo. {}", controller.advice())
             }
-            _ => format!("to undo the last change: isopod undo -n {namespace} {name}"),
+            _ => format!("to undo the last change: {}", command!("isopod undo -n", namespace, name)),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use apimachinery::status::qualified;
 use jiff::{SignedDuration, Timestamp};
+use terminal::{CommandLine, command};
 
 use crate::entry::{Action, Entry};
 use crate::query::{Category, LIMIT_MAX, Query};
@@ -11,13 +12,11 @@ const PAUSE_MAX: SignedDuration = SignedDuration::from_secs(2);
 /// How long a command may take that waits for hooks or pods, as Helm's do.
 const COMMAND_MAX: SignedDuration = SignedDuration::from_mins(15);
 
-/// The `isopod undo` command for one object. It is meant to be pasted into a shell, so there is none for a name with
-/// special characters, which roles may have.
-pub fn undo_command(group: &str, kind: &str, namespace: &str, name: &str) -> Option<String> {
+/// The `isopod undo` command for one object.
+pub fn undo_command(group: &str, kind: &str, namespace: &str, name: &str) -> CommandLine {
     let kind = qualified(&kind.to_lowercase(), group);
-    let scope = if namespace.is_empty() { String::new() } else { format!("-n {namespace} ") };
-    let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-.:_".contains(c));
-    is_plain.then(|| format!("isopod undo {scope}{kind}/{name}"))
+    let scope = CommandLine::flags("-n", (!namespace.is_empty()).then_some(namespace));
+    command!("isopod undo", ..scope, format!("{kind}/{name}"))
 }
 
 /// The last thing that somebody did among `listed`, which are of one namespace and oldest first.
@@ -50,7 +49,7 @@ pub fn undo(last: &Entry, context: &[Entry], clock: impl Fn(Timestamp) -> String
     let is_own = |entry: &Entry| entry.client.starts_with("isopod-");
     let just_before = |entry: &Entry| clock(entry.time - SignedDuration::from_millis(1));
     let namespace = scope(last);
-    let whole = format!("isopod undo namespace/{namespace}");
+    let whole = undo_command("", "Namespace", "", namespace);
 
     let mut writes: Vec<&Entry> = context
         .iter()
@@ -66,12 +65,15 @@ pub fn undo(last: &Entry, context: &[Entry], clock: impl Fn(Timestamp) -> String
     let start = start_of_deletions(&writes);
 
     if is_namespace(last) {
-        let to = start.map(|start| format!(" --to {}", just_before(start))).unwrap_or_default();
-        return Some(format!("to bring back the deleted namespace: {whole}{to}"));
+        let to = CommandLine::flags("--to", start.map(just_before));
+        return Some(format!("to bring back the deleted namespace: {}", whole.append(&to)));
     }
     let mut newest = *writes.first().filter(|entry| entry.action != Action::Created && !is_own(entry))?;
     if let Some(start) = start {
-        return Some(format!("to undo the last deletions: {whole} --to {}", just_before(start)));
+        return Some(format!(
+            "to undo the last deletions: {}",
+            command!(..whole, "--to", just_before(start))
+        ));
     }
 
     // Reverting Helm's record would leave the release pending, which blocks all upgrades.
@@ -82,12 +84,17 @@ pub fn undo(last: &Entry, context: &[Entry], clock: impl Fn(Timestamp) -> String
             // A rollback would put an empty claim in its place.
             Some(claim) => newest = claim,
             None if version == "1" => return None,
-            None => return Some(format!("to undo the last upgrade: helm rollback -n {namespace} {name}")),
+            None => {
+                return Some(format!(
+                    "to undo the last upgrade: {}",
+                    command!("helm rollback -n", namespace, name)
+                ));
+            }
         }
     }
 
-    let command = undo_command(&newest.group, &newest.kind, &newest.namespace, &newest.name)?;
-    Some(format!("to undo the last change: {command} --to {}", just_before(newest)))
+    let command = undo_command(&newest.group, &newest.kind, &newest.namespace, &newest.name);
+    Some(format!("to undo the last change: {}", command!(..command, "--to", just_before(newest))))
 }
 
 /// The first write of the deletions that `writes`, newest first, begin with; `None` unless there are several.
@@ -194,6 +201,11 @@ mod tests {
         assert_eq!(hint(&entries[..3]), "isopod undo namespace/shop --to 9000");
         assert_eq!(hint(&entries), "isopod undo namespace/shop --to 9000");
         assert_eq!(hint(&entries[3..]), "isopod undo namespace/shop");
+    }
+
+    #[test]
+    fn a_name_that_a_shell_would_run_is_quoted() {
+        assert_eq!(hint(&[deleted("Role", "a;id", 1001)]), "isopod undo -n shop 'role/a;id' --to 1000");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! An earlier state of an object, made fit for `kubectl apply`. Pure.
 
 use serde_json::Value;
+use terminal::command;
 
 use crate::diff::LAST_APPLIED;
 use crate::record::Millis;
@@ -55,9 +56,9 @@ pub fn manifest(stored: Value) -> (Value, Option<String>) {
         (Some("v1"), Some("PersistentVolumeClaim")) => {
             let volume = spec["volumeName"].as_str().map(|volume| format!(" in the volume {volume}"));
             Some(format!(
-                "a claim that is created from this does not get back its files{}; for those, run: isopod undo -n \
-                 {namespace} pvc/{name}",
-                volume.unwrap_or_default()
+                "a claim that is created from this does not get back its files{}; for those, run: {}",
+                volume.unwrap_or_default(),
+                command!("isopod undo -n", namespace, format!("pvc/{name}"))
             ))
         }
         (Some("apps/v1"), Some("StatefulSet")) if spec["volumeClaimTemplates"].is_array() => {
@@ -70,8 +71,8 @@ pub fn manifest(stored: Value) -> (Value, Option<String>) {
                 ""
             };
             Some(format!(
-                "{policy}pods whose claims are gone start on empty volumes, unless you run: isopod undo -n \
-                 {namespace} statefulset/{name}"
+                "{policy}pods whose claims are gone start on empty volumes, unless you run: {}",
+                command!("isopod undo -n", namespace, format!("statefulset/{name}"))
             ))
         }
         _ => None,

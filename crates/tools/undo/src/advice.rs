@@ -2,32 +2,33 @@
 
 use std::sync::OnceLock;
 
-static SELECTOR: OnceLock<String> = OnceLock::new();
+use terminal::{CommandLine, command};
 
-/// Sets the flags that select this process's cluster, each after a space, such as ` --name blue`.
-pub fn select_cluster(flags: String) {
+static SELECTOR: OnceLock<CommandLine> = OnceLock::new();
+
+/// Sets the flags that select this process's cluster, such as `--name blue`.
+pub fn select_cluster(flags: CommandLine) {
     SELECTOR.get_or_init(|| flags);
 }
 
-pub(crate) fn selector() -> &'static str {
-    SELECTOR.get().map_or("", String::as_str)
+pub(crate) fn selector() -> CommandLine {
+    SELECTOR.get().cloned().unwrap_or_default()
 }
 
-/// Such as `isopod down --name blue`.
-pub fn isopod(words: &str) -> String {
-    format!("isopod {words}{}", selector())
+/// Such as `isopod down --name blue`. `arguments` are a literal, or come from [`command!`].
+pub fn isopod(arguments: impl Into<CommandLine>) -> String {
+    command!("isopod", ..arguments.into(), ..selector()).to_string()
 }
 
 /// Plain kubectl would use the current context, whichever cluster that is.
-pub fn kubectl(words: &str) -> String {
-    match selector() {
-        "" => format!("kubectl {words}"),
-        flags => format!("isopod kubectl{flags} {words}"),
-    }
+pub fn kubectl(arguments: CommandLine) -> String {
+    let flags = selector();
+    let program = if flags.is_empty() { command!("kubectl") } else { command!("isopod kubectl", ..flags) };
+    program.append(&arguments).to_string()
 }
 
 /// What to do if a claim's volume is on another node than the files that it is to get.
 pub fn move_claim(namespace: &str, claim: &str, node: &str) -> String {
-    let command = isopod(&format!("volume move -n {namespace} {claim} --to {node}"));
+    let command = isopod(command!("volume move -n", namespace, claim, "--to", node));
     format!("the files are on the node {node}, and the claim's present volume is not. First run: {command}")
 }

@@ -6,7 +6,7 @@ use client::JsonApi;
 use erased::Sort;
 use jiff::Timestamp;
 use serde_json::Value;
-use terminal::{Consent, WithoutTerminal, note, print_line, printable};
+use terminal::{Consent, WithoutTerminal, command, note, print_line, printable};
 
 use crate::error::{Error, cannot};
 use crate::execute::execute;
@@ -81,7 +81,7 @@ impl terminal::Plan for Proposal<'_> {
         let backups = match lacks_files {
             true => format!(
                 ". If a backup has the files, run: {}",
-                crate::advice::isopod(&format!("backup restore latest -n {}", self.namespace))
+                crate::advice::isopod(command!("backup restore latest -n", self.namespace))
             ),
             false => String::new(),
         };

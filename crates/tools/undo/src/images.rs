@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use application::Application;
 use application::compose::FAILED_IMAGES;
 use serde_json::Value;
+use terminal::command;
 
 use crate::object::{annotation, copy, remove};
 use crate::plan::Revert;
@@ -34,8 +35,13 @@ pub(crate) fn restore_after(reverts: &[Revert], application: &Application) -> Op
     let backup = reverts.iter().find_map(|Revert { earlier, live }| {
         annotation(live, UPDATE_BACKUP).filter(|own| annotation(earlier, UPDATE_BACKUP) != Some(own))
     })?;
-    let [backup, name] = [backup, application.name.as_str()].map(terminal::shell_word);
-    Some(crate::advice::isopod(&format!("backup restore {backup} -n {} {name}", application.namespace)))
+    Some(crate::advice::isopod(command!(
+        "backup restore",
+        backup,
+        "-n",
+        application.namespace,
+        application.name
+    )))
 }
 
 /// The state to which `live` returns instead of `earlier`. It differs only if an update lies between the two.

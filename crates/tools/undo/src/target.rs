@@ -6,6 +6,7 @@ use erased::Sort;
 use history::{Category, Entry, Query};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
+use terminal::command;
 
 use crate::error::{Error, cannot};
 use crate::object::kind;
@@ -146,7 +147,7 @@ impl Target {
 
         // A controller has followed the deletion of something else, such as a HelmChart, and that has to return.
         if last.is_automatic() {
-            let history = advice::isopod(&format!("history -n {scope}"));
+            let history = advice::isopod(command!("history -n", scope));
             return Err(Error::Refused(format!(
                 "nothing was changed: a controller has deleted {name} from the namespace {scope}, as it does after the \
                  deletion of a HelmChart or an owner. Undo that instead. To find it, run: {history}"

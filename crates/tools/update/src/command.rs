@@ -8,7 +8,7 @@ use backup::status::Status;
 use backup::{Connection, Members};
 use clap::builder::Resettable;
 use client::{ApiError, JsonApi};
-use terminal::{Consent, Output};
+use terminal::{Consent, Output, command};
 use tokio::task::block_in_place;
 
 use crate::execute::Update;
@@ -151,8 +151,7 @@ impl Arguments {
         for Application { namespace, name, .. } in
             Journal::unfinished(&context.api, &survey.listing.applications).await?
         {
-            let command =
-                undo::advice::isopod(&format!("update -n {namespace} {}", terminal::shell_word(name)));
+            let command = undo::advice::isopod(command!("update -n", namespace, name));
             terminal::note!(
                 "warning: the update of {name} is unfinished. Unless it is still running, run: {command}"
             );

@@ -7,7 +7,7 @@ use application::Application;
 use backup::restore::Handover;
 use backup::status::Status;
 use client::JsonApi;
-use terminal::{Consent, StandardStreams, Terminal, note, print_line, shell_word};
+use terminal::{CommandLine, Consent, StandardStreams, Terminal, command, note, print_line};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use undo::advice;
@@ -97,7 +97,7 @@ impl Update<'_> {
     /// Does what is left of the journal. Succeeds only if the application answers on the new images.
     pub async fn finish(&self, mut journal: Journal) -> Result<()> {
         let ended = self.advance(&mut journal).await.map_err(|error| {
-            let command = advice::isopod(&format!("update {}", arguments(&journal)));
+            let command = advice::isopod(command!("update -n", journal.namespace, journal.application));
             anyhow!("{error:#}. The update is unfinished. To continue it, run: {command}")
         })?;
 
@@ -333,18 +333,13 @@ fn superseded(journal: &Journal, workload: &str) -> Ended {
     ))
 }
 
-fn arguments(journal: &Journal) -> String {
-    format!("-n {} {}", journal.namespace, shell_word(&journal.application))
-}
-
 /// It names each place, because the backup may lack some of the application's.
 fn restore_command(journal: &Journal) -> Option<String> {
-    let claims = journal.data.claims.iter().map(|claim| format!(" --claim {claim}"));
-    let paths = journal.data.host_paths.iter().map(|path| format!(" --bind-mount {}", shell_word(path)));
-    let places = String::from_iter(claims.chain(paths));
+    let claims = CommandLine::flags("--claim", &journal.data.claims);
+    let paths = CommandLine::flags("--bind-mount", &journal.data.host_paths);
 
     let backup = journal.backup.as_ref()?;
-    Some(advice::isopod(&format!("backup restore {backup} -n {}{places}", journal.namespace)))
+    Some(advice::isopod(command!("backup restore", backup, "-n", journal.namespace, ..claims, ..paths)))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use client::{JsonApi, Selection};
 use k8s_openapi::api::core::v1::Secret;
 use serde::Deserialize;
 use serde_json::Value;
-use terminal::shell_word;
+use terminal::{CommandLine, command};
 
 use crate::journal::Change;
 use crate::reference::{Reference, digest_in, without_digest};
@@ -79,20 +79,19 @@ impl Release {
             assignments.extend(found);
         }
 
-        let [home, name] = [home, name].map(shell_word);
         let ChartMetadata { name: chart, version } = &self.chart.metadata;
         let mut text = "With CHART as you installed it".to_owned();
-        let mut command = format!("helm upgrade -n {home} {name} CHART --reuse-values");
+        let mut command = command!("helm upgrade -n", home, name, "CHART --reuse-values");
         if !version.is_empty() {
             text += &format!(" (REPOSITORY/{chart}, or its directory)");
-            command += &format!(" --version {}", shell_word(version));
+            command = command!(..command, "--version", version);
         }
         if has_unknown {
-            text += &format!(", and the KEY of the image's tag from helm get values --all -n {home} {name}");
+            let get_values = command!("helm get values --all -n", home, name);
+            text += &format!(", and the KEY of the image's tag from {get_values}");
         }
 
-        let flags = assignments.iter().map(|assignment| format!(" --set-string {}", shell_word(assignment)));
-        format!("{text}, run: {command}{}", String::from_iter(flags))
+        format!("{text}, run: {}", command.append(&CommandLine::flags("--set-string", assignments)))
     }
 }
 
@@ -191,7 +190,7 @@ mod tests {
             let advice = serde_json::from_value::<Release>(record).unwrap().advice("home", "blog", &changes);
 
             let command = "helm upgrade -n home blog CHART --reuse-values --version 2.0 --set-string";
-            assert!(advice.ends_with(&format!("{command} {}", shell_word(expected))), "{advice}");
+            assert!(advice.ends_with(&format!("{command} {}", terminal::shell_word(expected))), "{advice}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use application::{Application, DeployerKind, Readiness, Workload};
 use backup::{ApplicationData, Members};
 use serde::Serialize;
-use terminal::WithoutTerminal;
+use terminal::{WithoutTerminal, command};
 use undo::advice;
 
 use crate::journal::{Change, Journal, Phase};
@@ -143,12 +143,11 @@ impl Plan {
         if let Some(deployer) = application.deployer.as_ref().filter(|_| plan.is_deployed_by_other)
             && !plan.changes.is_empty()
         {
-            let backup =
-                format!("backup create -n {} {}", plan.namespace, terminal::shell_word(&plan.application));
+            let backup = command!("backup create -n", plan.namespace, plan.application);
             plan.refusal = Some(format!(
                 "nothing was changed, because {deployer} deploys this application. {}. To save its data first, run: {}",
                 deployer.where_to_change(),
-                advice::isopod(&backup)
+                advice::isopod(backup)
             ));
         }
         plan

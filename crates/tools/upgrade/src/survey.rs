@@ -10,7 +10,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::Node;
 use membership::members::Server;
 use membership::version::{self, SERVER_LABEL};
-use terminal::{count, note, size};
+use terminal::{command, count, note, size};
 
 use crate::config::Arguments;
 use crate::package::{Contents, Format, Layout, Package};
@@ -121,7 +121,8 @@ fn list(nodes: &[Node], members: &[Server]) -> Vec<Candidate> {
         let is_ready =
             status.conditions.iter().flatten().any(|it| it.type_ == "Ready" && it.status == "True");
         if !is_ready || member.is_some_and(|member| !member.answers) {
-            machine.obstacles.push(format!("it is off or not Ready. See isopod why node/{name}"));
+            let why = command!("isopod why", format!("node/{name}"));
+            machine.obstacles.push(format!("it is off or not Ready. See {why}"));
         } else if member.is_some_and(|member| !member.votes) {
             machine.obstacles.push("it is still joining the servers".into());
         } else if !info.container_runtime_version.starts_with("containerd") {

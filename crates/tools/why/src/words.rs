@@ -1,6 +1,7 @@
 //! Pieces of sentences.
 
 use jiff::SignedDuration;
+use terminal::CommandLine;
 
 /// Names that a list shows before "and N more".
 const NAMED_MAX: usize = 5;
@@ -65,9 +66,9 @@ pub fn line(text: &str) -> String {
     line
 }
 
-/// The option of kubectl that selects a namespace, with a space before it.
-pub fn in_namespace(namespace: &str) -> String {
-    if namespace.is_empty() { String::new() } else { format!(" -n {namespace}") }
+/// The option of kubectl that selects a namespace. It is empty for an object outside of namespaces.
+pub fn in_namespace(namespace: &str) -> CommandLine {
+    CommandLine::flags("-n", (!namespace.is_empty()).then_some(namespace))
 }
 
 /// Whether a text has one of these lower-case phrases, in any case.

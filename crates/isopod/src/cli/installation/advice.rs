@@ -1,6 +1,6 @@
 //! Makes the commands that a message advises act on the cluster that the user has selected.
 
-use std::path::Path;
+use terminal::{CommandLine, command};
 
 use super::{Installation, resolve};
 
@@ -15,12 +15,12 @@ const ADVISED_BY_SERVERS: [&str; 6] = [
 ];
 
 impl Installation {
-    /// The flags of the command line that have selected the cluster, each after a space.
-    pub fn selecting_flags(&self) -> String {
+    /// The flags of the command line that have selected the cluster.
+    pub fn selecting_flags(&self) -> CommandLine {
         let selectors = resolve::LOCAL_SELECTORS.into_iter().chain(["kubeconfig", "context"]);
         let given = selectors.filter(|flag| self.settings.is_on_command_line(flag));
-        let written = |flag| Some(format!(" --{flag} {}", terminal::shell_word(self.settings.value(flag)?)));
-        given.filter_map(written).collect()
+        let written = |flag| Some(command!(format!("--{flag}"), self.settings.value(flag)?));
+        given.filter_map(written).fold(CommandLine::default(), |all, flag| all.append(&flag))
     }
 
     /// Adds those flags to each command in a server's answer.
@@ -35,24 +35,19 @@ pub fn is_under_sudo() -> bool {
 }
 
 /// This program in a command line: its name if both the shell and sudo find it by that, or else its path.
-pub(super) fn program() -> String {
+pub(super) fn program() -> CommandLine {
     let Ok(own) = std::env::current_exe() else { return "isopod".into() };
     let is_installed = host::process::find_program("isopod").is_some_and(|found| {
         ["/usr/local/bin", "/usr/bin", "/bin"].iter().any(|directory| found.starts_with(directory))
             && kubelet::files::is_same_file(&found, &own)
     });
-    if is_installed { "isopod".into() } else { shell_word(&own) }
+    if is_installed { "isopod".into() } else { command!(own.display()) }
 }
 
-/// A path as one word of a shell's command line.
-pub fn shell_word(path: &Path) -> String {
-    terminal::shell_word(&path.to_string_lossy())
-}
-
-fn with_flags(answer: &str, flags: &str) -> String {
+fn with_flags(answer: &str, flags: &CommandLine) -> String {
     let mut text = answer.to_owned();
     for command in ADVISED_BY_SERVERS {
-        text = text.replace(command, &format!("{command}{flags}"));
+        text = text.replace(command, CommandLine::from(command).append(flags).as_ref());
     }
     text
 }
@@ -64,7 +59,10 @@ mod tests {
     #[test]
     fn each_command_in_an_answer_names_the_cluster() {
         assert_eq!(
-            with_flags("use isopod token rotate and isopod certificates revoke --ca", " --name blue"),
+            with_flags(
+                "use isopod token rotate and isopod certificates revoke --ca",
+                &command!("--name blue")
+            ),
             "use isopod token rotate --name blue and isopod certificates revoke --name blue --ca"
         );
     }

@@ -4,10 +4,11 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
-use super::advice::{is_under_sudo, program, shell_word};
+use super::advice::{is_under_sudo, program};
 use super::{Local, Machine, Outage};
 use crate::settings::{ClusterPaths, DATA_DIR, RUN_DIR};
 use host::run_dir::Progress;
+use terminal::{CommandLine, command};
 
 const LOG_LINES: usize = 4;
 const LOG_BYTES_MAX: u64 = 16 * 1024;
@@ -54,7 +55,7 @@ impl Local {
         let progress = Progress::read(run_dir);
         let log_file = data_dir.join("isopod.log");
         let (log, log_lines) = match record.as_ref().and_then(|record| record.unit.as_ref()) {
-            Some(unit) => (format!("journalctl --unit {unit}"), Vec::new()),
+            Some(unit) => (command!("journalctl --unit", unit).to_string(), Vec::new()),
             None => (log_file.display().to_string(), last_lines(&log_file).unwrap_or_default()),
         };
 
@@ -100,27 +101,27 @@ impl Local {
     }
 
     /// A command line for this cluster. It names the directories, because sudo drops the variables that may have set them.
-    pub fn command(&self, words: &str) -> String {
+    pub fn command(&self, words: &'static str) -> String {
         let personal = std::env::home_dir().map(|home| ClusterPaths::personal(&home, self.name.as_deref()));
         let is_personal = personal.is_some_and(|paths| paths.data_dir == self.data_dir);
         let is_roots_shell = nix::unistd::geteuid().is_root() && !is_under_sudo();
-        let sudo = if is_personal || is_roots_shell { "" } else { "sudo " };
+        let sudo = if is_personal || is_roots_shell { "" } else { "sudo" };
 
-        let mut line = format!("{sudo}{} {words}", program());
+        let mut line = CommandLine::from(sudo).append(&program()).words(words);
         let mut suffix = String::new();
         if let Some(name) = &self.name {
-            line += &format!(" --name {name}");
+            line = command!(..line, "--name", name);
             suffix = format!("-{name}");
         }
 
         for (flag, path, usual) in
-            [("data-dir", &self.data_dir, DATA_DIR), ("run-dir", &self.run_dir, RUN_DIR)]
+            [("--data-dir", &self.data_dir, DATA_DIR), ("--run-dir", &self.run_dir, RUN_DIR)]
         {
             if !is_personal && path != Path::new(&format!("{usual}{suffix}")) {
-                line += &format!(" --{flag} {}", shell_word(path));
+                line = command!(..line, flag, path.display());
             }
         }
-        line
+        line.to_string()
     }
 }
 

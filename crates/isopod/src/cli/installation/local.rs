@@ -6,6 +6,7 @@ use anyhow::Result;
 use data_dir::Marker;
 use host::run_dir::{self, Record};
 use pki::certificate::blocks;
+use terminal::{CommandLine, command};
 
 use super::choice::Choice;
 use crate::cli::local_cluster::Plan;
@@ -167,10 +168,10 @@ impl Local {
     }
 
     /// The flag that selects this cluster whatever `KUBECONFIG` says.
-    pub fn selector(&self) -> String {
+    pub fn selector(&self) -> CommandLine {
         match &self.name {
-            Some(name) => format!("--name {name}"),
-            None => format!("--data-dir {}", self.data_dir.display()),
+            Some(name) => command!("--name", name),
+            None => command!("--data-dir", self.data_dir.display()),
         }
     }
 

@@ -20,7 +20,7 @@ use anyhow::{Result, bail};
 use host::privileges::NEEDS_ROOT;
 use nix::unistd::{Uid, User};
 
-pub use self::advice::{is_under_sudo, shell_word};
+pub use self::advice::is_under_sudo;
 pub use self::choice::UserFiles;
 use self::choice::{Choice, GET_KUBECONFIG};
 use self::local::Relation;
@@ -110,7 +110,7 @@ impl Installation {
                  --kubeconfig {}",
                 own.context(),
                 own.server(),
-                own.files()
+                terminal::shell_word(&own.files())
             );
         }
         self.name()

@@ -99,7 +99,7 @@ fn a_forwarded_port_does_not_hide_that_kubeconfig_means_another_local_cluster() 
 
     home.write_kubeconfig("forwarded", ".local/share/isopod-blue", THERE);
     let other = installation.other_for(Scope::Server, &user).unwrap();
-    assert_eq!(other.probably_local().unwrap().selector(), "--name blue");
+    assert_eq!(other.probably_local().unwrap().selector().to_string(), "--name blue");
 
     home.write_kubeconfig("forwarded", ".local/share/isopod", THERE);
     assert!(installation.other_for(Scope::Server, &user).is_none());

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use pki::files::Locked;
 use pki::holders::{Holders, User};
 use serde_json::json;
-use terminal::{Consent, Output, Steps, note, print_line};
+use terminal::{Consent, Output, Steps, command, note, print_line};
 
 use crate::cli::installation::Installation;
 use crate::server::credentials::node_access::NodeAccess;
@@ -36,8 +36,7 @@ fn node_access_warning(wanted: &Wanted, access: Result<Option<NodeAccess>>) -> O
         }
         Ok(NodeAccess::NoPodSecurity) => {
             let label = "pod-security.kubernetes.io/enforce=baseline";
-            let command =
-                ::undo::advice::kubectl(&format!("label --overwrite namespace {namespace} {label}"));
+            let command = ::undo::advice::kubectl(command!("label --overwrite namespace", namespace, label));
             format!(
                 "the namespace {namespace} admits privileged pods. To refuse those, and also pods with host paths or \
                  host ports, run: {command}"

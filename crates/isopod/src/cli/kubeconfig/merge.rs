@@ -11,7 +11,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use client::JsonApi;
 use nix::unistd::{Gid, Uid, User, chown, fchown};
 use serde_json::{Value, json};
-use terminal::print_line;
+use terminal::{command, print_line};
 
 use super::{admin, parse};
 use crate::cli::installation::Installation;
@@ -110,8 +110,9 @@ fn add_to_users(entries: &Entries) -> Result<()> {
 
     let name = &entries.name;
     print_line!(
-        "added the context {name} to {}; kubectl config use-context {name} selects it",
-        target.display()
+        "added the context {name} to {}; {} selects it",
+        target.display(),
+        command!("kubectl config use-context", name)
     );
     Ok(())
 }
@@ -218,11 +219,11 @@ fn check_names_are_free(config: &Value, new: &Entries) -> Result<()> {
         let has_user = context["user"] == new.user_name && !has_same(AUTHORITY);
         if (has_name || has_user) && !has_same("server") && !has_same(new.identity) {
             bail!(
-                "{} is the name of another cluster there, at {}. If that one is gone, run kubectl config delete-context {}; \
+                "{} is the name of another cluster there, at {}. If that one is gone, run {}; \
                  otherwise rename its cluster, user and context in the file",
                 new.name,
                 old["cluster"]["server"].as_str().unwrap_or("an unknown address"),
-                entry["name"].as_str().unwrap_or(&new.name)
+                command!("kubectl config delete-context", entry["name"].as_str().unwrap_or(&new.name))
             );
         }
     }
@@ -242,9 +243,9 @@ fn check_same_holder(config: &Value, new: &Entries) -> Result<()> {
         let old_holder = holder(&old["user"]);
         ensure!(
             old_holder == holder(&new.user),
-            "{name} has the credentials of {} there. Choose another --context-name, or discard them with kubectl config \
-             delete-user {name}",
-            old_holder.as_deref().unwrap_or("another user")
+            "{name} has the credentials of {} there. Choose another --context-name, or discard them with {}",
+            old_holder.as_deref().unwrap_or("another user"),
+            command!("kubectl config delete-user", name)
         );
     }
     Ok(())

@@ -10,7 +10,7 @@ use admin_api::Request;
 use anyhow::{Result, bail};
 use serde_json::json;
 use snapshots::{Listing, RestoreOptions, SCHEDULED, Snapshot};
-use terminal::{Consent, Output};
+use terminal::{Consent, Output, command};
 
 use crate::cli::installation::{Installation, Outage};
 use crate::cli::remote;
@@ -69,7 +69,8 @@ pub enum Command {
 pub fn explain_name(error: anyhow::Error, name: Option<&str>) -> anyhow::Error {
     match (error.downcast_ref::<Outage>(), name) {
         (Some(outage), Some(name)) if outage.cause == "no-cluster" => anyhow::anyhow!(
-            "{outage}\n  Unlike in k3s, --name chooses a cluster; to name a snapshot, run: isopod snapshot save {name}"
+            "{outage}\n  Unlike in k3s, --name chooses a cluster; to name a snapshot, run: {}",
+            command!("isopod snapshot save", name)
         ),
         _ => error,
     }

@@ -11,6 +11,7 @@ use apimachinery::validation::is_dns1123_subdomain;
 use ipnet::IpNet;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequestSpec;
 use k8s_openapi::api::core::v1::Node;
+use terminal::command;
 use x509::{AlternativeNames, Request};
 
 use crate::server::cluster_info::{JOINERS, NODES};
@@ -155,7 +156,8 @@ pub fn joins(name: &str, present: Option<&Node>, is_stale: bool, reserved: &Rese
     };
     Decision::Deny(format!(
         "the cluster has a node {name} already, and {state}. Choose another name (--node-name), or remove that node \
-         first: stop its agent, then kubectl delete node {name}"
+         first: stop its agent, then {}",
+        command!("kubectl delete node", name)
     ))
 }
 

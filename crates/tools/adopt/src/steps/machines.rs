@@ -9,7 +9,7 @@ use kube::api::{Patch, PatchParams};
 use membership::discovery;
 use membership::join_token::Token;
 use serde_json::json;
-use terminal::{print_line, shell_word};
+use terminal::{command, print_line};
 
 use super::context::{Context, Facts, POLL_INTERVAL, REQUEST_TIMEOUT, connect};
 use crate::config::Join;
@@ -27,13 +27,13 @@ pub fn instructions(context: &Context<'_>, for_servers: bool, token: &str) -> Op
     let machines = others.iter().filter(|machine| machine.is_server == for_servers);
     let names: Vec<_> = machines.map(|machine| machine.name.as_str()).collect();
 
-    let mut command = format!("sudo isopod adopt --server {} --token {}", shell_word(url), shell_word(token));
+    let mut command = command!("sudo isopod adopt --server", url, "--token", token);
     if !disabled.is_empty() {
-        command += &format!(" --set disable={}", disabled.join(","));
+        command = command!(..command, "--set", format!("disable={}", disabled.join(",")));
     }
     if *volumes_dir != context.config.data_dir.join("volumes") {
-        command +=
-            &format!(" --set default-local-storage-path={}", shell_word(&volumes_dir.to_string_lossy()));
+        command =
+            command!(..command, "--set", format!("default-local-storage-path={}", volumes_dir.display()));
     }
     (!names.is_empty()).then(|| format!("Now run this on {}:\n  {command}", names.join(", ")))
 }

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use terminal::print_line;
+use terminal::{command, print_line};
 
 use super::context::{Context, POLL_INTERVAL, is_listening};
 use super::machines;
@@ -40,7 +40,11 @@ pub async fn start_old(context: &Context<'_>, was_enabled: bool, was_active: boo
 
     let deadline = Instant::now() + context.config.timeout;
     while !is_listening(facts.api_address).await {
-        ensure!(Instant::now() < deadline, "the old API server has not come back. See journalctl -u {unit}");
+        ensure!(
+            Instant::now() < deadline,
+            "the old API server has not come back. See {}",
+            command!("journalctl -u", unit)
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())

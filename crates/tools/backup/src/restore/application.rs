@@ -7,7 +7,7 @@ use anyhow::{Result, anyhow, ensure};
 use application::{Application, FindError, Listing, Storage};
 use erased::Sort;
 use serde_json::Value;
-use terminal::shell_word;
+use terminal::{CommandLine, command};
 use undo::advice;
 
 use super::options::{Options, claim_name};
@@ -44,9 +44,9 @@ pub(super) fn run(config: &Config, machine: &dyn Machine, options: &Options, nam
             terminal::note!("warning: not restored, unless you name it with --claim or --bind-mount: {line}");
         }
         for place in saved_but_kept(&source.index, &ApplicationData::only_read(&members), &data) {
-            let (backup, name) = (&source.backup.name, shell_word(&application.name));
+            let (backup, name) = (&source.backup.name, &application.name);
             let command =
-                advice::isopod(&format!("backup restore {backup} -n {} {name} {place}", data.namespace));
+                advice::isopod(command!("backup restore", backup, "-n", data.namespace, name, ..place));
             terminal::note!(
                 "warning: what the application only reads stays as it is. To restore it, run: {command}"
             );
@@ -100,7 +100,7 @@ fn has_further_data(index: &Index, own: &ApplicationData, other: &ApplicationDat
 }
 
 /// The flag that selects each place of `read` which the backup has, and which does not return with `restored`.
-fn saved_but_kept(index: &Index, read: &ApplicationData, restored: &ApplicationData) -> Vec<String> {
+fn saved_but_kept(index: &Index, read: &ApplicationData, restored: &ApplicationData) -> Vec<CommandLine> {
     let volumes = index.volumes.iter().map(|saved| &saved.volume).chain(&index.static_volumes);
     let has_claim =
         |claim: &&String| volumes.clone().any(|volume| volume.claim() == (&*read.namespace, claim.as_str()));
@@ -110,17 +110,15 @@ fn saved_but_kept(index: &Index, read: &ApplicationData, restored: &ApplicationD
         index.paths.iter().any(|saved| saved.host.path == **path)
             && !restored.host_paths.iter().any(|outer| Path::new(path).starts_with(outer))
     };
-    let paths =
-        read.host_paths.iter().filter(is_kept).map(|path| format!("--bind-mount {}", shell_word(path)));
-    claims.map(|claim| format!("--claim {claim}")).chain(paths).collect()
+    let paths = read.host_paths.iter().filter(is_kept).map(|path| command!("--bind-mount", path));
+    claims.map(|claim| command!("--claim", claim)).chain(paths).collect()
 }
 
 /// An application's files may not fit a database that keeps its newer state.
 fn warn_of_dependencies(found: &Members<'_>, restored: &[&Application], backup: &Backup) {
     for Application { name, namespace, .. } in found.dependencies().filter(|other| !is_among(restored, other))
     {
-        let command =
-            advice::isopod(&format!("backup restore {} -n {namespace} {}", backup.name, shell_word(name)));
+        let command = advice::isopod(command!("backup restore", backup.name, "-n", namespace, name));
         let remedy = backup.is_of_whole_cluster().then(|| format!(". To roll that back too, run: {command}"));
         terminal::note!(
             "warning: {} seems to use {name}, whose data stays as it is{}",
@@ -185,8 +183,8 @@ fn advise_on_deleted(saved: &[Value], scope: Option<&str>, name: &str, backup: &
 
 /// The command that brings back an application's deleted objects with their files.
 fn restore_of_namespace(backup: &str, saved: &ApplicationData) -> String {
-    let host_paths = if saved.host_paths.is_empty() { "" } else { " --host-paths" };
-    advice::isopod(&format!("backup restore {backup} -n {}{host_paths}", saved.namespace))
+    let host_paths = if saved.host_paths.is_empty() { "" } else { "--host-paths" };
+    advice::isopod(command!("backup restore", backup, "-n", saved.namespace).words(host_paths))
 }
 
 /// A rollback of the data leaves alone the files that define a Compose project.
@@ -197,12 +195,11 @@ fn warn_of_missing_files(config: &Config, application: &Application, backup: &st
     }
 
     for file in project.files.iter().filter(|file| !Path::new(file).exists()) {
-        let (name, file) = (shell_word(&application.name), shell_word(file));
-        let command =
-            format!("backup restore {backup} -n {} {name} --bind-mount {file}", application.namespace);
+        let Application { name, namespace, .. } = application;
+        let command = command!("backup restore", backup, "-n", namespace, name, "--bind-mount", file);
         terminal::note!(
             "warning: the project's file {file} is missing. To get it, run: {}",
-            advice::isopod(&command)
+            advice::isopod(command)
         );
     }
 }
@@ -404,7 +401,8 @@ mod tests {
             ("/srv/blog/html/theme", ""),
             ("/etc/localtime", ""),
         ] {
-            assert_eq!(saved_but_kept(&index, &data(read), &data("/srv/blog/html")).concat(), expected);
+            let kept = saved_but_kept(&index, &data(read), &data("/srv/blog/html"));
+            assert_eq!(kept.iter().map(ToString::to_string).collect::<String>(), expected);
         }
     }
 

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use terminal::command;
 use undo::advice;
 use undo::typed::{PersistentVolume, Pod};
 use volume_copy::aside::{BringBack, Replaced, Stage};
@@ -224,7 +225,7 @@ fn move_files(api: &Connection, returns: &[Return], pods: &[Pod], displaced: &mu
     let running = users(api, returns)?;
     let journal = in_place::journal_for(api, &running)?;
     for pod in &journal.pods {
-        let command = advice::isopod(&format!("undo -n {} pod/{}", pod.namespace(), pod.name()));
+        let command = advice::isopod(command!("undo -n", pod.namespace(), format!("pod/{}", pod.name())));
         say!(
             "no controller replaces the pod {}. If an interruption leaves it deleted, run: {command}",
             pod.name()

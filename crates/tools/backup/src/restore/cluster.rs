@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use data_dir::RESTORED_IMAGES;
-use terminal::size;
+use terminal::{CommandLine, command, size};
 use terminal::{Consent, Steps, WithoutTerminal};
 use undo::advice;
 use undo::typed::{Node, Pod};
@@ -318,7 +318,7 @@ pub fn start_and_finish(
         execute::check(restore, &plan, &execute::live_workloads(api, |_| true)?).with_context(|| {
             format!(
                 "the cluster runs. For the rest, run {} without --force",
-                advice::isopod(&format!("backup restore {}", source.backup.name))
+                advice::isopod(command!("backup restore", source.backup.name))
             )
         })?;
     say!(
@@ -344,19 +344,20 @@ fn advise_on_kept_volumes<'a>(
             .any(|transfer| transfer.volume.name() == volume.name() && transfer.saved().is_some())
     };
 
-    let mut flags: BTreeMap<&str, String> = BTreeMap::new();
+    let mut claims: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for volume in saved.filter(|volume| !volume.needs_mount() && !is_written(volume)) {
         let (scope, claim) = volume.claim();
-        flags.entry(scope).or_default().push_str(&format!(" --claim {claim}"));
+        claims.entry(scope).or_default().push(claim);
     }
 
-    let advise = |(scope, flags)| {
-        let command = advice::isopod(&format!("backup restore {backup} -n {scope}{flags}"));
+    let advise = |(scope, claims): (&str, Vec<&str>)| {
+        let flags = CommandLine::flags("--claim", claims);
+        let command = advice::isopod(command!("backup restore", backup, "-n", scope, ..flags));
         format!(
             "volumes in {scope} were not rolled back, as their nodes still have them. For the backup's files, run: {command}"
         )
     };
-    flags.into_iter().map(advise).collect()
+    claims.into_iter().map(advise).collect()
 }
 
 /// The user has agreed to the restore, and is asked again only before a node is given up or files are moved aside.

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::json;
+use terminal::command;
 use undo::advice;
 use undo::typed::{Claim, Namespace, Pod};
 
@@ -178,7 +179,7 @@ fn run_to_end(api: &Connection, pod: &Pod, limit: Duration) -> Result<()> {
     if phase == "Failed" {
         // The pod stays for its log, and must not count towards the workload's disruption budget.
         api.patch_object(&pod, &json!({"metadata": {"labels": null, "ownerReferences": null}})).wait()?;
-        bail!("see {}", advice::kubectl(&format!("logs -n {} {}", pod.namespace(), pod.name())));
+        bail!("see {}", advice::kubectl(command!("logs -n", pod.namespace(), pod.name())));
     }
     waited.and(delete_pod(api, &pod, None))
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use terminal::{Steps, WithoutTerminal};
+use terminal::{Steps, WithoutTerminal, command};
 use undo::advice;
 use undo::typed::{Claim, PersistentVolume, Pod, Whole};
 use volume_copy::mounted::RESTORING;
@@ -72,7 +72,7 @@ fn check_claim(api: &Connection, claim: &MountedClaim) -> Result<()> {
             "the pod {} uses {label} and cannot be stopped, because its node is not Ready. If that machine is lost, \
              run {}, and repeat the command",
             pod.name(),
-            advice::kubectl(&format!("delete node {node}"))
+            advice::kubectl(command!("delete node", node))
         );
     }
     mounts::check_nodes(api, [&root])
@@ -321,8 +321,13 @@ fn displace(
             claim.saved.describe()
         ));
         if claim.is_held {
-            let command =
-                advice::kubectl(&format!("-n {} annotate pvc {} {RESTORING}-", claim.namespace, claim.name));
+            let command = advice::kubectl(command!(
+                "-n",
+                claim.namespace,
+                "annotate pvc",
+                claim.name,
+                format!("{RESTORING}-")
+            ));
             say!("note: to start the pods of {} on its present files instead, run: {command}", claim.label());
         }
     }

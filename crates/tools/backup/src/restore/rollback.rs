@@ -6,7 +6,7 @@ use std::path::{Component, Path};
 use anyhow::{Context, Result, bail, ensure};
 use serde::Serialize;
 use serde_json::Value;
-use terminal::WithoutTerminal;
+use terminal::{WithoutTerminal, command, shell_word};
 use undo::advice;
 use undo::object::{Id, kind};
 use undo::typed::{Claim, Namespace, Pod};
@@ -380,8 +380,12 @@ fn targets<'a>(restore: &Restore<'a>, status: &Status) -> Result<Vec<Target<'a>>
         ensure!(
             live.phase() != "Pending",
             "the claim {scope}/{claim} has no volume yet. Choose its node, and repeat this command: {}",
-            advice::kubectl(&format!(
-                "-n {scope} annotate pvc {claim} volume.kubernetes.io/selected-node=NODE"
+            advice::kubectl(command!(
+                "-n",
+                scope,
+                "annotate pvc",
+                claim,
+                "volume.kubernetes.io/selected-node=NODE"
             ))
         );
 
@@ -395,7 +399,7 @@ fn targets<'a>(restore: &Restore<'a>, status: &Status) -> Result<Vec<Target<'a>>
         ensure!(
             matches!(root, Root::Volume(_)) || options.allows(root.path()),
             "the claim {scope}/{claim} is the host path {root}. To write there, add --host-paths={}",
-            root.path()
+            shell_word(root.path())
         );
         targets.push(Target { files, root, occupant: None });
     }
@@ -459,7 +463,7 @@ fn files_of_claim<'a>(source: &'a Source<'a>, options: &Options, claim: &str) ->
 }
 
 fn list_command(source: &Source<'_>) -> String {
-    advice::isopod(&format!("backup list {}", source.backup.name))
+    advice::isopod(command!("backup list", source.backup.name))
 }
 
 /// The absolute path of a bind mount that is `written` as in the project's Compose file, such as `./html`.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use terminal::size;
+use terminal::{CommandLine, command, size};
 use undo::object;
 use undo::typed::{Node, Pod};
 use volume_copy::client::Upload;
@@ -31,7 +31,7 @@ pub const RESTORED_FROM: &str = "isopod.io/restored-from";
 /// Prints the command that brings back the replaced files of these names.
 pub(super) fn advise(names: &[String]) {
     if !names.is_empty() {
-        let command = undo::advice::isopod(&format!("trash restore {}", names.join(" ")));
+        let command = undo::advice::isopod(command!("trash restore", ..CommandLine::arguments(names)));
         say!("the replaced files are in the trash. To bring them back, run: {command}");
     }
 }
@@ -98,13 +98,12 @@ impl<'a> Source<'a> {
     ) -> Result<Source<'a>> {
         if let Some((namespace, name)) = backup.application.as_deref().and_then(|label| label.split_once('/'))
         {
-            let command =
-                format!("backup restore {} -n {namespace} {}", backup.name, terminal::shell_word(name));
+            let command = command!("backup restore", backup.name, "-n", namespace, name);
             ensure!(
                 options.namespace.as_deref() == Some(namespace),
                 "backup {} holds only the data of one application. To restore that, run: {}",
                 backup.name,
-                undo::advice::isopod(&command)
+                undo::advice::isopod(command)
             );
         }
 

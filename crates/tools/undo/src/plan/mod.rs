@@ -17,6 +17,7 @@ use apimachinery::selector::LabelSelector;
 use application::Deployer;
 use jiff::Timestamp;
 use serde_json::Value;
+use terminal::{CommandLine, command};
 
 use crate::error::Error;
 use crate::object::{CLAIM, DEFINITION, Id, NAMESPACE, VOLUME, has_manager, is_terminating, kind, name};
@@ -230,12 +231,12 @@ impl Plan {
 
         self.values.compare(&saved, live, &files, |present| {
             let id = Id::of(present);
-            let time = saved_at.get(&id).map(|time| format!(" --to {}", local(*time))).unwrap_or_default();
-            let undo = crate::advice::isopod(&format!("undo -n {} {id}{time}", id.namespace));
+            let time = CommandLine::flags("--to", saved_at.get(&id).map(|time| local(*time)));
+            let undo = crate::advice::isopod(command!("undo -n", id.namespace, id, ..time));
             match present.flag("immutable") {
                 true => format!(
                     "{} && {undo}",
-                    crate::advice::kubectl(&format!("-n {} delete {id}", id.namespace))
+                    crate::advice::kubectl(command!("-n", id.namespace, "delete", id))
                 ),
                 false => undo,
             }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use history::Entry;
 use serde_json::Value;
+use terminal::command;
 
 use super::Facts;
 use crate::advice;
@@ -75,7 +76,7 @@ impl Facts {
             let other = &id.namespace;
             self.warnings.push(format!(
                 "{id} in {other} stays deleted. If it is part of a Helm release in {scope}, run: {}",
-                advice::isopod(&format!("undo -n {other} {id}"))
+                advice::isopod(command!("undo -n", other, id))
             ));
         }
         trusted

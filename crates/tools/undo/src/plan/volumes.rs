@@ -3,6 +3,7 @@
 use api::value::Read;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
+use terminal::command;
 use volume_copy::occupant::{Occupant, Verdict, judge};
 
 use super::references::pod_specs;
@@ -118,8 +119,8 @@ pub fn recovery(claim: &Claim, live_claim: Option<&Claim>, facts: &VolumeFacts) 
 
     // The files of a volume that exists are only copied. With a successor, the node decides whether the move can go on.
     if facts.is_in_transit && facts.live.is_none() && facts.successor.is_none() {
-        let undo = advice::isopod(&format!("undo -n {} {}", claim.namespace(), Id::of(claim.json())));
-        let finish = advice::isopod(&format!("trash restore {volume_name}"));
+        let undo = advice::isopod(command!("undo -n", claim.namespace(), Id::of(claim.json())));
+        let finish = advice::isopod(command!("trash restore", volume_name));
         return Ok(Recovery::Postponed(format!(
             "their move into a later claim of that name was interrupted, so its volume may have a part of them. \
              Bring that claim back ({undo}), and finish the move ({finish})"
@@ -136,7 +137,7 @@ pub fn recovery(claim: &Claim, live_claim: Option<&Claim>, facts: &VolumeFacts) 
             format!("the volume {volume_name}")
         }
         (None, _) => {
-            let restore = advice::isopod(&format!("backup restore latest -n {}", claim.namespace()));
+            let restore = advice::isopod(command!("backup restore latest -n", claim.namespace()));
             return lost(format!(
                 "the provisioner has deleted the volume {volume_name}, and only local-path volumes go to the trash. \
                  If a backup has them, run {restore}, or name an earlier backup if one was made since"
@@ -151,7 +152,7 @@ pub fn recovery(claim: &Claim, live_claim: Option<&Claim>, facts: &VolumeFacts) 
         let before = facts.claim_deleted.map(|time| timeline::local(time - SignedDuration::from_millis(1)));
         let time = before.as_deref().unwrap_or("TIME");
         let command =
-            advice::isopod(&format!("undo -n {} {} --to {time}", claim.namespace(), Id::of(claim.json())));
+            advice::isopod(command!("undo -n", claim.namespace(), Id::of(claim.json()), "--to", time));
         return lost(format!(
             "a new claim has its name, and files move only between local-path volumes. The old files are in {place}. \
              To use them, pause whatever would create the claim again, such as Argo CD or Flux. \

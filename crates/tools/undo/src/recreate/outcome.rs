@@ -6,6 +6,7 @@ use client::{ApiError, JsonApi, view};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::Job;
 use serde_json::Value;
+use terminal::command;
 
 use crate::advice;
 use crate::object::{Id, JOB, POD, STATEFUL_SET, kind};
@@ -50,7 +51,7 @@ impl Readiness {
     pub fn lines(&self) -> Vec<String> {
         let ready = (self.ready > 0).then(|| format!("Ready: {}", terminal::count(self.ready, "workload")));
         let describe = |id: &Id| {
-            format!("Not ready: {id}. See {}", advice::isopod(&format!("why -n {} {id}", id.namespace)))
+            format!("Not ready: {id}. See {}", advice::isopod(command!("why -n", id.namespace, id)))
         };
         ready.into_iter().chain(self.unready.iter().map(describe)).collect()
     }

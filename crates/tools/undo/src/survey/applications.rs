@@ -9,6 +9,7 @@ use erased::Sort;
 use history::{Action, Category, Entry};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
+use terminal::command;
 
 use super::{Survey, Target, query};
 use crate::advice;
@@ -16,7 +17,7 @@ use crate::error::{Error, cannot};
 use crate::object::{CLAIM, Id, NAMESPACE, controller, core, is_terminating, kind, name, namespace, uid};
 use crate::plan::{releases, still_terminating};
 use crate::recreate::outcome::is_workload;
-use crate::story::{Story, project};
+use crate::story::{Story, additions, project};
 use crate::target::includes;
 use crate::timeline::{self, COMMAND_DURATION, REVERT_MANAGER, local};
 
@@ -71,16 +72,16 @@ fn refuse_release(application: &Application) -> Result<(), Error> {
         DeployerKind::Helm | DeployerKind::HelmChart if application.workloads.is_empty() => {
             format!(
                 "To find the command that brings it back, run: {}",
-                advice::isopod(&format!("history -n {namespace}"))
+                advice::isopod(command!("history -n", namespace))
             )
         }
         DeployerKind::Helm => {
             let home = release.namespace.as_ref().unwrap_or(namespace);
-            format!("To take back its last upgrade, run: helm rollback -n {home} {name}")
+            format!("To take back its last upgrade, run: {}", command!("helm rollback -n", home, name))
         }
         DeployerKind::HelmChart => {
             let home = release.namespace.as_ref().unwrap_or(namespace);
-            let undo = advice::isopod(&format!("undo -n {home} helmchart/{name}"));
+            let undo = advice::isopod(command!("undo -n", home, format!("helmchart/{name}")));
             format!("{}, or take back the last change of that resource: {undo}", release.advice())
         }
         _ => return Ok(()),
@@ -120,7 +121,7 @@ impl Survey<'_> {
             Some(deployer) if story.is_project => deployer.to_string(),
             _ => format!("{name} in the namespace {namespace}"),
         };
-        let history = advice::isopod(&format!("history -n {namespace} {name}"));
+        let history = advice::isopod(command!("history -n", namespace, name));
 
         let position = match to {
             Some(time) => story.entries.partition_point(|entry| entry.time <= time),
@@ -143,11 +144,31 @@ impl Survey<'_> {
         }
 
         let is_idle = steps.removals.is_empty() && steps.creations.is_empty() && steps.reverts.is_empty();
+        if to.is_none()
+            && is_idle
+            && let Some((id, _)) = steps.kept.first()
+        {
+            let undo = advice::isopod(command!("undo -n", namespace, id));
+            return Err(Error::Refused(format!(
+                "nothing was changed: the last change of {what} added these fields, which its undo keeps:{}\n\
+                 To take them back, run: {undo}\n\
+                 To take back an earlier change, pass --to with a time from: {history}",
+                additions::describe(&steps.kept)
+            )));
+        }
         if to.is_none() && (is_idle && steps.added.is_empty() || story.is_reversal(&steps)) {
             self.facts.title =
                 format!("The last change of {what} is undone already; --to TIME chooses another state.");
             self.facts.application = is_idle.then_some(steps.outcome);
             return Ok(Vec::new());
+        }
+
+        if !steps.lost.is_empty() {
+            return Err(Error::Refused(format!(
+                "nothing was changed, because the undo would drop what was added to these objects:{}\n\
+                 To do without it, first delete the object, or undo its own change",
+                additions::describe(&steps.lost)
+            )));
         }
 
         self.facts.title = match (to, story.entries.get(position)) {
@@ -183,10 +204,26 @@ impl Survey<'_> {
         let is_foreign = |object: &Value| !includes(application, object) && !is_made_by(application, object);
         let deleted = self.deleted_in_namespace_since(namespace, self.moment, is_foreign).await?;
         self.check_reach(target)?;
+        if is_project(application) {
+            self.revert_settings(namespace).await?;
+        }
 
         self.facts.title =
             format!("Bring back {name} in the namespace {namespace}, as it was at {}:", local(self.moment));
         Ok(deleted)
+    }
+
+    /// Brings back the settings of a project, which `down --volumes` has taken from its namespace.
+    async fn revert_settings(&mut self, scope: &str) -> Result<(), Error> {
+        let entries = self.records.read_permitted(query(Category::Changes, "Namespace", "", scope)).await?;
+        let later = entries.into_iter().filter(|entry| entry.time > self.moment);
+        let Some(stored) = later.min_by_key(|entry| entry.time).and_then(|entry| entry.before) else {
+            return Ok(());
+        };
+
+        let live = self.get(&core("Namespace", "", scope)).await?;
+        self.facts.reverts.extend(live.and_then(|live| project::revert_of_settings(&stored, &live)));
+        Ok(())
     }
 
     /// Also returns the writes of the namespace's other objects of the same kinds.
@@ -258,9 +295,9 @@ impl Survey<'_> {
             if is_simultaneous
                 && (&entry.user, &entry.client) == (&first.user, &first.client)
                 && named.insert(id.clone())
-                && let Some(command) = history::undo_command(&id.group, &id.kind, &id.namespace, &id.name)
             {
-                let command = format!("{command}{}", advice::selector());
+                let command = history::undo_command(&id.group, &id.kind, &id.namespace, &id.name)
+                    .append(&advice::selector());
                 self.facts.warnings.push(format!(
                     "{id} was changed at the same time, but is no part of this application. To revert it, run: {command}"
                 ));

@@ -11,6 +11,7 @@ use client::{ApiError, JsonApi};
 use history::{Action, Category, Entry, Query};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
+use terminal::command;
 
 use crate::advice;
 use crate::error::{Error, cannot};
@@ -293,7 +294,7 @@ impl Survey<'_> {
                 let scope = Id::of(&scope);
                 return Err(Error::Refused(format!(
                     "{scope} is gone. Create it, or run: {}",
-                    advice::isopod(&format!("undo {scope}"))
+                    advice::isopod(command!("undo", scope))
                 )));
             }
         }

@@ -7,6 +7,7 @@ use erased::Sort;
 use history::{Category, Entry, Query};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
+use terminal::command;
 
 use super::{CLOCK_MARGIN, Survey, core, query};
 use crate::advice;
@@ -189,14 +190,14 @@ impl Survey<'_> {
             let Some(change) = lasting_change(&entries, &live) else { continue };
 
             let time = timeline::local(change.time - SignedDuration::from_millis(1));
-            let remedy = history::undo_command(group, kind, namespace, name)
-                .map(|command| {
-                    format!(". To revert it, first run: {command} --to {time}{}", advice::selector())
-                })
-                .unwrap_or_default();
+            let undo = history::undo_command(group, kind, namespace, name);
+            let remedy = format!(
+                ". To revert it, first run: {}",
+                command!(..undo, "--to", time, ..advice::selector())
+            );
             // To its user, a Compose service and its variables are one thing.
             if project::is_member(workload) {
-                let whole = advice::isopod(&format!("undo {namespace}"));
+                let whole = advice::isopod(command!("undo", namespace));
                 self.facts.losses.push(format!(
                     "the service's earlier settings: {id} has changed too{remedy}. For the whole project, run: {whole}"
                 ));
@@ -245,9 +246,8 @@ fn lasting_change<'a>(entries: &'a [Entry], live: &Value) -> Option<&'a Entry> {
 }
 
 fn remedy(id: &Id) -> String {
-    history::undo_command(&id.group, &id.kind, &id.namespace, &id.name)
-        .map(|command| format!(". To bring it back, run: {command}{}", advice::selector()))
-        .unwrap_or_default()
+    let undo = history::undo_command(&id.group, &id.kind, &id.namespace, &id.name);
+    format!(". To bring it back, run: {}", undo.append(&advice::selector()))
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use api::value::Read;
 use application::{Deployer, DeployerKind};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
+use terminal::command;
 
 use crate::advice;
 use crate::object::{CONFIG_MAP, Id, SECRET, annotation, controller, kind, name, namespace, uid};
@@ -171,17 +172,18 @@ fn started_with(pod: &Pod, copy: &Value) -> bool {
 }
 
 fn way_back(id: &Id, copy: &str) -> String {
-    advice::isopod(&format!("undo -n {} {id} --values-from {copy}", id.namespace))
+    advice::isopod(command!("undo -n", id.namespace, id, "--values-from", copy))
 }
 
 /// Helm keeps a release's objects in each revision, and a rollback writes them again.
 fn helm_warning(replaced: &Value) -> Option<String> {
-    let release = annotation(replaced, "meta.helm.sh/release-name")?;
+    let release = annotation(replaced, "meta.helm.sh/release-name")
+        .filter(|name| apimachinery::validation::is_dns1123_subdomain(name))?;
     let id = Id::of(replaced);
     Some(format!(
         "the revisions of the Helm release {release} keep their own values of {id}. If a helm rollback brings those \
          back, run: {}",
-        advice::isopod(&format!("undo -n {} {id}", id.namespace))
+        advice::isopod(command!("undo -n", id.namespace, id))
     ))
 }
 

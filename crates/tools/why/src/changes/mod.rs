@@ -7,6 +7,7 @@ use erased::Sort;
 use history::{Action, Category, Entry, FieldChange};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
+use terminal::command;
 
 use self::window::Window;
 use crate::answer::{DeployedBy, Object, Step, Verdict};
@@ -182,7 +183,7 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
         step.deployer.as_deref_mut()
         && (step.changed.is_some() || has_recent_update(facts, namespace)?)
     {
-        let command = undo::advice::isopod(&format!("undo {project}"));
+        let command = undo::advice::isopod(command!("undo", project));
         advice.push_str(&format!(" If its last change broke it: {command}"));
     }
     Ok(())

@@ -6,7 +6,7 @@
 use history::{Entry, FieldChange};
 use jiff::Timestamp;
 use serde_json::Value;
-use terminal::shell_word;
+use terminal::command;
 use undo::images::{REPLACED_IMAGES, UPDATE_BACKUP};
 
 use crate::answer::Step;
@@ -85,16 +85,14 @@ pub fn remark(step: &Step, update: &Entry, now: Timestamp) -> String {
         Some(backup) => {
             let named = step.deployer.as_ref().and_then(|deployer| deployer.application.as_ref());
             let application = named.unwrap_or(&step.object.name);
-            let [backup, namespace, application] =
-                [backup, update.namespace.as_str(), application.as_str()].map(shell_word);
-            format!("backup restore {backup} -n {namespace} {application}")
+            command!("backup restore", backup, "-n", update.namespace, application)
         }
-        None => "backup list".to_owned(),
+        None => command!("backup list"),
     };
     format!(
         "Its image was taken back, but not its files. If the update of {age} ago has migrated them, restore a \
          backup from before it, which discards what was written since: {}",
-        undo::advice::isopod(&command)
+        undo::advice::isopod(command)
     )
 }
 

@@ -1,6 +1,7 @@
 //! Why the API server refuses a controller's request, from its message; and webhooks that cannot be called.
 
 use serde_json::Value;
+use terminal::command;
 
 use super::service;
 use crate::answer::Object;
@@ -138,9 +139,8 @@ fn webhook(chain: &Chain<'_>, configuration: &Value, hook: &Value) -> Flow {
         Err(Stop::End(cause)) if cause.cause == Some("missing-service") => {
             let text = format!("Webhook {name} of {id} fails every request that it matches: {}", cause.text);
             let fix = format!(
-                "Install its server. If that was uninstalled: kubectl delete {} {}",
-                id.kind.to_lowercase(),
-                id.name
+                "Install its server. If that was uninstalled: {}",
+                command!("kubectl delete", id.kind.to_lowercase(), id.name)
             );
             broken("webhook-down", id, text).fix(fix).end()
         }

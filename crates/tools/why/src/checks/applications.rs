@@ -2,7 +2,7 @@
 
 use application::Application;
 use serde_json::Value;
-use terminal::shell_word;
+use terminal::command;
 
 use super::{deployers, silence, unfinished_update, url};
 use crate::answer::{Object, Step, Verdict};
@@ -53,7 +53,7 @@ pub fn check_presence(chain: &mut Chain<'_>, namespace: &str) -> Flow {
     if listing.applications.is_empty() && listing.unread.is_empty() {
         let id = Object::new("Namespace", None, namespace);
         let step = stopped("not-deployed", id, format!("No application runs in {namespace}."));
-        let history = undo::advice::isopod(&format!("history -n {}", shell_word(namespace)));
+        let history = undo::advice::isopod(command!("history -n", namespace));
         chain.steps.push(step.fix(format!("If one was deleted, this shows how to bring it back: {history}")));
     }
     Ok(())
@@ -129,8 +129,10 @@ fn addresses(found: &mut Chain<'_>, application: &Application) -> Flow {
                 // A user who may not read the nodes sends no request to a published port.
                 let answer =
                     status.map_or("was not seen to answer".into(), |status| format!("answers with {status}"));
-                found
-                    .skip(id, format!("{address} {answer}. For details: isopod why {}", shell_word(address)));
+                found.skip(
+                    id,
+                    format!("{address} {answer}. For details: {}", command!("isopod why", address)),
+                );
             }
         }
     }

@@ -3,6 +3,7 @@
 use base64::Engine as _;
 use jiff::SignedDuration;
 use serde_json::Value;
+use terminal::command;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
 
@@ -98,8 +99,8 @@ pub fn check(facts: &Facts, namespace: &str, name: &str) -> Flow {
         false => ("certificate-expiring", format!("expires in {}", span(left))),
     };
     let fix = format!(
-        "Renew it: put a new certificate and its key into the Secret. If that is automatic, see why it fails: kubectl \
-         get events -n {namespace}"
+        "Renew it: put a new certificate and its key into the Secret. If that is automatic, see why it fails: {}",
+        command!("kubectl get events -n", namespace)
     );
     broken(cause, secret.id(), format!("The certificate of {} {when}.", secret.id())).fix(fix).end()
 }

@@ -2,6 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
+use terminal::command;
 
 use super::{causes, image, pod, probes, progress};
 use crate::answer::{Object, Step, Verdict};
@@ -340,13 +341,14 @@ impl Container<'_> {
                 .end();
         }
 
-        let command = format!(
-            "kubectl logs {}{} -c {}{}",
+        let command = command!(
+            "kubectl logs",
             self.pod.name(),
-            in_namespace(self.pod.namespace()),
-            self.name(),
-            if previous { " --previous" } else { "" }
-        );
+            ..in_namespace(self.pod.namespace()),
+            "-c",
+            self.name()
+        )
+        .words(if previous { "--previous" } else { "" });
         let step = if code == 0 {
             broken("exits", source, format!("{title} ends without an error and is started again{times}."))
                 .fix("Keep its program in the foreground. Work that ends belongs in a Job.")

@@ -3,7 +3,7 @@
 use apimachinery::object::typed;
 use kube_controller_manager::decisions::{borrows_claim, keeps_claim};
 use serde_json::Value;
-use terminal::shell_word;
+use terminal::command;
 
 use super::{admission, node, progress};
 use crate::answer::Object;
@@ -73,13 +73,17 @@ pub fn check(chain: &mut Chain<'_>, object: &Value) -> Flow {
             .end();
     };
     let index = finalizers.iter().position(|finalizer| finalizer == first).unwrap_or_default();
-    let fix = format!(
-        "Start the controller that removes it. To skip its cleanup: kubectl patch {} {}{} --type=json -p \
-         '[{{\"op\":\"remove\",\"path\":\"/metadata/finalizers/{index}\"}}]'",
+    let patch = format!(r#"[{{"op":"remove","path":"/metadata/finalizers/{index}"}}]"#);
+    let scope = in_namespace(object.namespace());
+    let command = command!(
+        "kubectl patch",
         object.kind().to_lowercase(),
-        shell_word(object.name()),
-        in_namespace(object.namespace()),
+        object.name(),
+        ..scope,
+        "--type=json -p",
+        patch
     );
+    let fix = format!("Start the controller that removes it. To skip its cleanup: {command}");
     let text =
         format!("The finalizer {} has held the deletion of {id} for {}.", list(foreign), span(overdue));
     broken("finalizer", id, text).fix(fix).after(overdue).end()

@@ -4,14 +4,14 @@ use application::compose::Settings;
 use application::{CONTROLLER_KINDS, Deployer, DeployerKind, ObjectRef};
 use compose_pod::SERVICE_LABEL;
 use serde_json::Value;
-use terminal::shell_word;
+use terminal::command;
 
 use super::applications;
 use crate::answer::{DeployedBy, Object, Step};
-use crate::chain::{Chain, broken};
+use crate::chain::{Chain, broken, stopped};
 use crate::facts::{Facts, Flow, Optional, Stop};
 use crate::json::{Json, Read};
-use crate::kinds::{Kind, NAMESPACE};
+use crate::kinds::{DEPLOYMENT, JOB, Kind, NAMESPACE, STATEFUL_SET};
 use crate::words::{capitalized, line, list};
 
 /// The kinds of Argo CD and Flux that the cluster has. The crate `health` watches HelmCharts, as a task of the servers.
@@ -117,7 +117,7 @@ pub fn advise(chain: &Chain<'_>, subject: &Value, flow: Flow) -> Flow {
         Err(Stop::Wanted) => return Err(Stop::Wanted),
         Err(_) => subject,
     };
-    let Some(deployer) = deployer_of(chain.facts, object)?.filter(has_valid_names) else { return step.end() };
+    let Some(deployer) = deployer_of(chain.facts, object)? else { return step.end() };
 
     let is_compose = deployer.kind == DeployerKind::Compose;
     let how = deployer.advice();
@@ -154,10 +154,29 @@ fn listed_deployers<'a>(facts: &'a Facts, object: &Value) -> Flow<Vec<&'a Deploy
     Ok(applications.into_iter().filter_map(|application| application.deployer.as_ref()).collect())
 }
 
-/// Marks can be annotations with any text, which must pass for a name neither in advice nor in notifications.
-fn has_valid_names(deployer: &Deployer) -> bool {
-    let mut names = deployer.name.iter().chain(&deployer.namespace);
-    names.all(|name| apimachinery::validation::is_dns1123_subdomain(name))
+/// Ends the chain at an Ingress that `compose down` has kept for a service that it has removed.
+pub fn is_service_up(facts: &Facts, ingress: &Value) -> Flow {
+    let service = ingress.label(SERVICE_LABEL);
+    if service.is_empty() || ingress.label(compose_pod::PROJECT_LABEL) != ingress.namespace() {
+        return Ok(());
+    }
+
+    // Collected first, so that all are asked for at once.
+    for workload in [DEPLOYMENT, STATEFUL_SET, JOB].map(|kind| facts.get(kind, ingress.namespace(), service))
+    {
+        if !matches!(workload.optional()?, Some(None)) {
+            return Ok(());
+        }
+    }
+
+    let id = ingress.id();
+    stopped(
+        "not-deployed",
+        id.clone(),
+        format!("{id} leads to the Compose service {service}, which is down."),
+    )
+    .fix(format!("In the project's directory, run: {}", undo::advice::isopod("compose up")))
+    .end()
 }
 
 /// Compose remembers how many replicas a stopped service had.
@@ -165,9 +184,9 @@ fn start_command(facts: &Facts, workload: &Value) -> Flow<String> {
     // Compose takes the names of its file, such as `my_shop`, which the objects cannot have.
     let namespace = facts.get(NAMESPACE, "", workload.namespace()).optional()?.flatten();
     let project = namespace.and_then(Settings::of_object).map(|settings| settings.project);
-    let project = shell_word(project.as_deref().unwrap_or(workload.namespace()));
+    let project = project.as_deref().unwrap_or(workload.namespace());
     let service = workload.at("spec.template.metadata.annotations")[SERVICE_LABEL].as_str();
-    let service = shell_word(service.unwrap_or(workload.name()));
+    let service = service.unwrap_or(workload.name());
 
-    Ok(line(&undo::advice::isopod(&format!("compose -p {project} start {service}"))))
+    Ok(line(&undo::advice::isopod(command!("compose -p", project, "start", service))))
 }

@@ -5,11 +5,11 @@ use ingress::explain::{
     Explanation, HOST_RECORD, NGINX_LABEL, NGINX_NAMESPACES, is_of_nginx, ports_taken_by,
 };
 use serde_json::{Value, json};
-use terminal::shell_word;
+use terminal::command;
 use x509_parser::extensions::GeneralName;
 
 use super::service::{self, Endpoint};
-use super::{certificates, traffic};
+use super::{certificates, deployers, traffic};
 use crate::answer::Object;
 use crate::chain::{Chain, broken, unknown, waiting};
 use crate::facts::{Facts, Flow, Optional};
@@ -239,6 +239,8 @@ fn nginx_config_maps(facts: &Facts) -> Flow<Option<Vec<Value>>> {
 
 /// What the proxies make of this Ingress alone; `None` if it is another controller's.
 pub fn served(chain: &mut Chain<'_>, ingress: &Value) -> Flow<Option<Explanation>> {
+    deployers::is_service_up(chain.facts, ingress)?;
+
     let (facts, id, key) = (chain.facts, ingress.id(), key(ingress));
     let mut objects = classes(facts)?;
     objects.extend(https_overview(facts)?);
@@ -438,11 +440,7 @@ pub fn certificate(
         .with(misplaced(facts, ingress.namespace(), name)?)
         .with(of_cluster.is_none().then(|| format!("Clients get {substitute} instead.")))
         .with(ways_to_certificate(facts, own, host))
-        .fix(format!(
-            "kubectl create secret tls {} -n {} --cert=FILE --key=FILE",
-            shell_word(name),
-            ingress.namespace()
-        ))
+        .fix(command!("kubectl create secret tls", name, "-n", ingress.namespace(), "--cert=FILE --key=FILE"))
         .end();
     }
     if host.is_empty() {

@@ -39,7 +39,7 @@ mod workload;
 
 use application::Deployer;
 use serde_json::Value;
-use terminal::shell_word;
+use terminal::command;
 
 use crate::answer::{Error, Object};
 use crate::chain::{Chain, broken, if_broken, noting, unknown};
@@ -166,8 +166,8 @@ fn api_service(chain: &mut Chain<'_>, api: &Value) -> Flow {
     broken("api-unavailable", id.clone(), format!("{id} is not available, so no namespace can be deleted."))
         .with([condition.text("message")])
         .fix(format!(
-            "Repair its server. If that was uninstalled: kubectl delete apiservice {}",
-            shell_word(api.name())
+            "Repair its server. If that was uninstalled: {}",
+            command!("kubectl delete apiservice", api.name())
         ))
         .end()
 }

@@ -1,6 +1,7 @@
 //! A pod, from its place on a node to its readiness.
 
 use serde_json::Value;
+use terminal::command;
 
 use super::{claim, container, deletion, lost_volume, node, scheduling};
 use crate::answer::{Object, Step};
@@ -177,10 +178,10 @@ fn failed(chain: &mut Chain<'_>, pod: &Value) -> Flow {
     let step = match pod.text("status.reason") {
         "" if is_interactive(pod) && pod.list("spec.containers").iter().all(has_exited) => {
             let text = format!("{source} was an interactive session, which has ended with an error.");
-            stopped("session-ended", source, text).fix(format!(
-                "kubectl delete pod {}{}",
+            stopped("session-ended", source, text).fix(command!(
+                "kubectl delete pod",
                 pod.name(),
-                in_namespace(pod.namespace())
+                ..in_namespace(pod.namespace())
             ))
         }
         "Evicted" if message.contains("The node ") => {
@@ -331,7 +332,7 @@ pub fn absent(facts: &Facts, kind: Kind<'_>, pod: &Value, name: &str, cause: &'s
         let age = span(facts.since(found, "metadata.creationTimestamp"));
         return Ok(waiting(id.clone(), format!("{id} was created {age} ago; the kubelet will try again.")));
     }
-    let command = format!("kubectl get {}{}", kind.plural, in_namespace(pod.namespace()));
+    let command = command!("kubectl get", kind.plural, ..in_namespace(pod.namespace()));
     let others = all.iter().map(Json::name).filter(|name| *name != "kube-root-ca.crt");
     let evidence = match others.clone().count() {
         0 => None,

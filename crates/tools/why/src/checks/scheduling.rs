@@ -12,6 +12,7 @@ use kube_scheduler::schedule::{Memory, Rejection, feasible};
 use kube_scheduler::snapshot::Snapshot;
 use pod_rules::placement;
 use serde_json::Value;
+use terminal::command;
 
 use super::{claim, node, pod};
 use crate::answer::{Object, Step};
@@ -200,7 +201,7 @@ fn misses(pod: &Pod, node: &Node, rejection: &Rejection) -> Vec<Miss> {
     let one = |reason: &str| match Plugin::find(rejection.plugin) {
         Some(Plugin::NodeUnschedulable) => Some(Miss {
             distance: 0.0,
-            ..miss("node-cordoned", "is cordoned".into(), &format!("kubectl uncordon {name}"))
+            ..miss("node-cordoned", "is cordoned".into(), &command!("kubectl uncordon", name))
         }),
         Some(Plugin::TaintToleration) => {
             let mut taints = node.taints.clone();
@@ -213,12 +214,19 @@ fn misses(pod: &Pod, node: &Node, rejection: &Rejection) -> Vec<Miss> {
             Some(match taint.key.starts_with("node.kubernetes.io/") {
                 true => Miss {
                     distance: 0.0,
-                    ..miss("node-condition", text, &format!("See isopod why node/{name}"))
+                    ..miss(
+                        "node-condition",
+                        text,
+                        &format!("See {}", command!("isopod why", format!("node/{name}"))),
+                    )
                 },
                 false => miss(
                     "taint",
                     text,
-                    &format!("Tolerate it in the pod, or kubectl taint node {name} {taint_text}-"),
+                    &format!(
+                        "Tolerate it in the pod, or {}",
+                        command!("kubectl taint node", name, format!("{taint_text}-"))
+                    ),
                 ),
             })
         }
@@ -228,7 +236,8 @@ fn misses(pod: &Pod, node: &Node, rejection: &Rejection) -> Vec<Miss> {
                     let has =
                         node.labels.get(key).map(|own| format!(" (it has {key}={own})")).unwrap_or_default();
                     let fix = format!(
-                        "Correct the nodeSelector, or kubectl label --overwrite node {name} {key}={value}"
+                        "Correct the nodeSelector, or {}",
+                        command!("kubectl label --overwrite node", name, format!("{key}={value}"))
                     );
                     miss(
                         "node-selector",

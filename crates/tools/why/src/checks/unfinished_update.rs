@@ -2,7 +2,7 @@
 
 use application::Application;
 use serde::Deserialize;
-use terminal::shell_word;
+use terminal::command;
 
 use crate::answer::{Object, Step};
 use crate::chain::doubt;
@@ -34,7 +34,7 @@ pub fn find(facts: &Facts, application: &Application) -> Flow<Option<Step>> {
 
         if journal.namespace == *namespace && journal.application == *name {
             let id = Object::new("Application", Some(namespace), name);
-            let command = undo::advice::isopod(&format!("update -n {namespace} {}", shell_word(name)));
+            let command = undo::advice::isopod(command!("update -n", namespace, name));
             let step = doubt(CAUSE, id, format!("An update of {name} still runs, or was interrupted."));
             return Ok(Some(step.fix(format!(
                 "If it was interrupted, continue it. It is taken back if {name} does not answer: {command}"

@@ -7,6 +7,7 @@ use erased::Sort;
 use k8s_openapi::api::apps::v1::Deployment;
 use kube_controller_manager::decisions::rollout_is_complete;
 use serde_json::Value;
+use terminal::command;
 
 use super::{admission, jobs, pod, rollout};
 use crate::answer::{Step, Verdict};
@@ -49,15 +50,14 @@ pub fn pods<'a>(chain: &Chain<'a>, workload: &Value) -> Flow<Vec<&'a Value>> {
 pub fn check(chain: &mut Chain<'_>, workload: &Value) -> Flow {
     let id = workload.id();
     if workload.flag("spec.suspend") {
-        let command = format!(
-            "kubectl patch {} {}{}",
+        let command = command!(
+            "kubectl patch",
             id.kind.to_lowercase(),
             id.name,
-            in_namespace(workload.namespace())
+            ..in_namespace(workload.namespace()),
+            r#"-p '{"spec":{"suspend":false}}'"#
         );
-        return stopped("suspended", id.clone(), format!("{id} is suspended."))
-            .fix(format!("{command} -p '{{\"spec\":{{\"suspend\":false}}}}'"))
-            .end();
+        return stopped("suspended", id.clone(), format!("{id} is suspended.")).fix(command).end();
     }
     match workload.kind() {
         "CronJob" => jobs::cron_job(chain, workload),
@@ -113,11 +113,11 @@ fn replicas(chain: &mut Chain<'_>, workload: &Value) -> Flow {
         return no_nodes(chain, workload);
     }
     if !is_daemon && wanted == 0 {
-        let command = format!(
-            "kubectl scale {}/{}{} --replicas=1",
-            id.kind.to_lowercase(),
-            id.name,
-            in_namespace(workload.namespace())
+        let command = command!(
+            "kubectl scale",
+            format!("{}/{}", id.kind.to_lowercase(), id.name),
+            ..in_namespace(workload.namespace()),
+            "--replicas=1"
         );
         return stopped("scaled-to-zero", id.clone(), format!("{id} is scaled to 0.")).fix(command).end();
     }
@@ -155,10 +155,10 @@ fn replicas(chain: &mut Chain<'_>, workload: &Value) -> Flow {
     }
     if workload.flag("spec.paused") && is_seen {
         return broken("paused", id.clone(), format!("The rollout of {id} is paused."))
-            .fix(format!(
-                "kubectl rollout resume deployment/{}{}",
-                id.name,
-                in_namespace(workload.namespace())
+            .fix(command!(
+                "kubectl rollout resume",
+                format!("deployment/{}", id.name),
+                ..in_namespace(workload.namespace())
             ))
             .end();
     }
@@ -214,7 +214,7 @@ fn stalled(workload: &Value, pods: &[&Value], step: Step) -> Step {
                 "{} is of an earlier revision, and is not replaced while it is not ready.",
                 pod.id()
             )])
-            .fix(format!("kubectl delete pod {}{}", pod.name(), in_namespace(pod.namespace()))),
+            .fix(command!("kubectl delete pod", pod.name(), ..in_namespace(pod.namespace()))),
         _ => step,
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use terminal::size;
+use terminal::{command, shell_word, size};
 
 use super::{Contents, Origin, Plan, Saved, Transfer};
 use crate::inventory::Entry;
@@ -90,19 +90,20 @@ impl Plan {
 }
 
 fn move_aside(path: &str) -> String {
-    format!("move aside {path}, which has other files than the backup. To keep those, add --keep-path {path}")
+    let keep = command!("--keep-path", path);
+    format!("move aside {path}, which has other files than the backup. To keep those, add {keep}")
 }
 
 pub fn immovable(host: &HostPath, why: &str) -> String {
     format!(
         "{host} has other files than the backup, and cannot be moved aside: {why}. Move the files away yourself, or \
-         keep them with --keep-path {}",
-        host.path
+         keep them with {}",
+        command!("--keep-path", host.path)
     )
 }
 
 fn withheld(path: &str) -> String {
-    format!("{path} is in the backup, but is written only with --host-paths={path}")
+    format!("{path} is in the backup, but is written only with --host-paths={}", shell_word(path))
 }
 
 /// The steps of a whole cluster's restore, as far as they are known before its server runs.

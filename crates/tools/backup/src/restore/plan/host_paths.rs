@@ -116,7 +116,7 @@ impl Planner<'_> {
         } else {
             self.plan.unresolved.push(format!(
                 "{path} is left out, because no pod of this namespace had mounted it at the backup. To get its files, \
-                 restore with --namespace {owner} --bind-mount {path} --to-dir DIR"
+                 restore with {}", command!("--namespace", owner, "--bind-mount", path, "--to-dir DIR")
             ));
         }
     }
@@ -214,7 +214,9 @@ impl Planner<'_> {
         } else if is_needed {
             self.plan.withheld.push(path.clone());
         } else {
-            self.plan.notes.push(format!("{target} is missing. To restore it, add --host-paths={path}"));
+            self.plan
+                .notes
+                .push(format!("{target} is missing. To restore it, add --host-paths={}", shell_word(path)));
         }
         Ok(())
     }
@@ -235,8 +237,8 @@ impl Planner<'_> {
             self.block(target);
         } else if !is_allowed {
             problems.push(format!(
-                "{target} has other files than the backup. To move them aside, add --host-paths={path}. To keep them, \
-                 add --keep-path {path}"
+                "{target} has other files than the backup. To move them aside, add --host-paths={0}. To keep them, \
+                 add --keep-path {0}", shell_word(path)
             ));
             self.block(target);
         } else {
@@ -294,8 +296,8 @@ impl Planner<'_> {
         for (host, verdict) in &self.plan.kept {
             self.plan.notes.push(match verdict {
                 Verdict::Edited => format!(
-                    "{host} was replaced since the backup, and stays as it is. For the saved file, use --bind-mount {}",
-                    host.path
+                    "{host} was replaced since the backup, and stays as it is. For the saved file, use {}",
+                    command!("--bind-mount", host.path)
                 ),
                 _ => format!("{host} exists, and keeps the files that it has"),
             });

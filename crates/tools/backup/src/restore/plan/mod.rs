@@ -18,6 +18,7 @@ use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::Value;
+use terminal::command;
 use undo::advice;
 use undo::local_volumes::LocalVolumes;
 use undo::object::Id;
@@ -304,7 +305,7 @@ impl<'a> Planner<'a> {
         } else {
             self.plan.unresolved.push(format!(
                 "{what}: node {node}: {why}. If that machine is lost, run {}, and repeat the restore",
-                advice::kubectl(&format!("delete node {node}"))
+                advice::kubectl(command!("delete node", node))
             ));
         }
     }

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, bail, ensure};
 use k8s_openapi::api::storage::v1::StorageClass;
+use terminal::command;
 use undo::advice;
 use undo::typed::{Claim, PersistentVolume, Pod, Whole};
 use volume_copy::HostPathState;
@@ -67,8 +68,13 @@ impl MountedClaim {
             return String::new();
         }
 
-        let command =
-            advice::kubectl(&format!("-n {} annotate pvc {} {RESTORING}-", self.namespace, self.name));
+        let command = advice::kubectl(command!(
+            "-n",
+            self.namespace,
+            "annotate pvc",
+            self.name,
+            format!("{RESTORING}-")
+        ));
         format!(". To start its pods on the present files, run: {command}")
     }
 

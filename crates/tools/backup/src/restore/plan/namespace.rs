@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::api::rbac::v1::RoleBinding;
 use serde_json::Value;
+use terminal::command;
 use undo::advice;
 use undo::object::Id;
 use undo::typed::{Claim, Namespace, PersistentVolume, Pod, Whole};
@@ -106,7 +107,7 @@ impl Planner<'_> {
             self.plan.warnings.push(format!(
                 "{id} has other containers than the saved one, and stays as it is. For the saved one, run {}, and \
                  repeat the command",
-                advice::kubectl(&format!("-n {} delete {id} --cascade=foreground", id.namespace))
+                advice::kubectl(command!("-n", id.namespace, "delete", id, "--cascade=foreground"))
             ));
         }
     }
@@ -299,7 +300,7 @@ impl Planner<'_> {
         if is_in_trash || is_retained {
             let place = if is_in_trash { "the trash" } else { "a released volume" };
             let (scope, claim) = volume.claim();
-            let undo = advice::isopod(&format!("undo -n {scope} pvc/{claim}"));
+            let undo = advice::isopod(command!("undo -n", scope, format!("pvc/{claim}")));
             self.plan.notes.push(format!(
                 "{place} has files of {volume} that may be newer than the backup. To get those instead, run: {undo}"
             ));

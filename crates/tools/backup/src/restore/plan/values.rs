@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result};
 use serde_json::Value;
+use terminal::{CommandLine, command};
 use undo::advice;
 use undo::object::Id;
 use undo::typed::Pod;
@@ -14,10 +15,16 @@ use crate::restore::options::Options;
 /// The command that gives an object its saved values.
 pub fn remedy(backup: &str, options: &Options, object: &Value) -> String {
     let scope = options.namespace.as_deref().unwrap_or_default();
-    let into = options.into.as_ref().map(|into| format!(" --into {into}")).unwrap_or_default();
-    let isolation = if options.no_isolation { " --no-isolation" } else { "" };
-    advice::isopod(&format!(
-        "backup restore {backup} -n {scope}{into}{isolation} --values-of {}",
+    let into = CommandLine::flags("--into", &options.into);
+    let isolation = CommandLine::from(if options.no_isolation { "--no-isolation" } else { "" });
+    advice::isopod(command!(
+        "backup restore",
+        backup,
+        "-n",
+        scope,
+        ..into,
+        ..isolation,
+        "--values-of",
         Id::of(object)
     ))
 }
@@ -67,13 +74,11 @@ impl Plan {
     fn advise_on_project_files(&self, backup: &str, options: &Options) -> Option<String> {
         let kept = self.kept.iter().filter(|(_, verdict)| *verdict != Verdict::Equivalent);
         let staying = kept.map(|(host, _)| host).chain(&self.blocked);
-        let flags: Vec<String> = staying
-            .filter(|host| self.project_files.contains(&host.path))
-            .map(|host| format!("--bind-mount {}", terminal::shell_word(&host.path)))
-            .collect();
+        let paths = staying.map(|host| &host.path).filter(|path| self.project_files.contains(*path));
+        let flags = CommandLine::flags("--bind-mount", paths);
 
         let scope = options.namespace.as_deref().filter(|_| !flags.is_empty())?;
-        let command = advice::isopod(&format!("backup restore {backup} -n {scope} {}", flags.join(" ")));
+        let command = advice::isopod(command!("backup restore", backup, "-n", scope, ..flags));
         Some(format!(
             "the backup has the project's files with the earlier values. To get them, run: {command}"
         ))

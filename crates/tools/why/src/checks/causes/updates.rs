@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use history::{Action, Category};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
+use terminal::command;
 
 use super::Support::{Certain, Likely, Possible};
 use super::{Findings, Subject};
@@ -25,12 +26,8 @@ pub fn check(subject: &Subject<'_>, found: &mut Findings) -> Flow {
     let name = subject.name();
     let restart = match subject.source.kind.as_str() {
         kind @ ("Deployment" | "StatefulSet" | "DaemonSet") => {
-            format!(
-                "kubectl rollout restart {}/{}{}",
-                kind.to_lowercase(),
-                subject.source.name,
-                in_namespace(subject.pod.namespace())
-            )
+            let workload = format!("{}/{}", kind.to_lowercase(), subject.source.name);
+            command!("kubectl rollout restart", workload, ..in_namespace(subject.pod.namespace())).to_string()
         }
         _ => "Replace the pod.".to_owned(),
     };

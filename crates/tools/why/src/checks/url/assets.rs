@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use regex::Regex;
-use terminal::shell_word;
+use terminal::command;
 
 use super::address::Url;
 use super::objects::Target;
@@ -178,7 +178,7 @@ fn advice(url: &Url, target: &Target<'_>, path: &str) -> String {
         _ if target.rule.is_some_and(|rule| rule["pathType"] == "Exact") => {
             "The rule's pathType is Exact, which takes only the page itself. Make it Prefix.".to_owned()
         }
-        _ => format!("See isopod why {}", shell_word(&url.join(path).as_ref().unwrap_or(url).to_string())),
+        _ => format!("See {}", command!("isopod why", url.join(path).as_ref().unwrap_or(url))),
     }
 }
 

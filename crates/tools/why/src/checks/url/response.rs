@@ -1,6 +1,7 @@
 //! Explains a response, or the lack of one, where the objects on its way are sound.
 
 use ingress::explain::Cause;
+use terminal::command;
 
 use super::address::Url;
 use super::arrival::Arrival;
@@ -67,7 +68,7 @@ pub fn check(
     };
     if let Some((_, pod)) = service::samples(&backend.endpoints).first() {
         step.object = pod::source(facts, pod)?;
-        step = step.fix(format!("See kubectl logs {} -n {}", pod.name(), pod.namespace()));
+        step = step.fix(format!("See {}", command!("kubectl logs", pod.name(), "-n", pod.namespace())));
     }
     if code == 404 {
         step = step.fix(match target.rewrite() {
