@@ -29,6 +29,7 @@ mod selection;
 mod source;
 #[cfg(test)]
 mod testing;
+mod time_limit;
 
 pub use command::Arguments;
 pub use container::Container;

@@ -1,19 +1,19 @@
 //! Reads a project through Compose, and the files that it names.
 
 use std::collections::BTreeSet;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use api::value::Read;
 use serde_json::{Value, json};
 
-use crate::child_input::allow_unread;
 use crate::file::{FileDefinition, FileReference, Project, Service};
 use crate::includes::Search;
 use crate::model::{Facts, File};
+use crate::time_limit::{self, PARSER_TIMEOUT};
 
 /// A Secret holds 1 MiB.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -76,15 +76,15 @@ fn find_compose() -> Result<Command> {
     )
 }
 
+fn run_parser(compose: &mut Command, input: Option<&Value>) -> Result<Output> {
+    let child = compose.spawn().context("run Compose")?;
+    time_limit::finish(child, input.map(Value::to_string).unwrap_or_default(), PARSER_TIMEOUT)
+}
+
 fn output_of(mut compose: Command, input: Option<&Value>) -> Result<String> {
     compose.stdin(if input.is_some() { Stdio::piped() } else { Stdio::inherit() }).stdout(Stdio::piped());
 
-    let mut child = compose.spawn().context("run Compose")?;
-    if let (Some(mut stdin), Some(input)) = (child.stdin.take(), input) {
-        allow_unread(stdin.write_all(input.to_string().as_bytes())).context("pass a file to Compose")?;
-    }
-
-    let output = child.wait_with_output()?;
+    let output = run_parser(&mut compose, input)?;
     ensure!(output.status.success(), "Compose could not read the project");
     Ok(String::from_utf8(output.stdout)?)
 }
@@ -177,8 +177,8 @@ impl Source {
 
     /// Runs Compose's own `config`, and returns its exit code.
     pub fn print_config(&self, arguments: &[String]) -> Result<i32> {
-        let status = self.config_command(&[])?.args(arguments).stdout(Stdio::inherit()).status();
-        Ok(status.context("run Compose")?.code().unwrap_or(1))
+        let output = run_parser(self.config_command(&[])?.args(arguments).stdout(Stdio::inherit()), None)?;
+        Ok(output.status.code().unwrap_or(1))
     }
 
     /// Has Compose resolve the short syntax of a service's keys, with paths relative to the current directory.
@@ -293,7 +293,8 @@ impl Source {
     /// The services' `env_file`s, if this release of Compose can print their names in place of their content.
     fn service_env_files(&self) -> Vec<PathBuf> {
         let found = ["--no-env-resolution", "--no-interpolate"].into_iter().find_map(|flag| {
-            let output = self.config_command(&["--format", "json", flag]).ok()?.output().ok()?;
+            let mut compose = self.config_command(&["--format", "json", flag]).ok()?;
+            let output = run_parser(compose.stdin(Stdio::null()).stderr(Stdio::null()), None).ok()?;
             let unresolved = parse(&String::from_utf8_lossy(&output.stdout)).ok()?;
             Some(env_files(&unresolved)).filter(|files| !files.is_empty())
         });
