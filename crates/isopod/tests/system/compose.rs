@@ -95,16 +95,34 @@ pub fn a_project_answers_over_https_and_keeps_its_files(cluster: &Cluster) {
 
     let address = || cluster.kubectl("get -n compose service web -o jsonpath={.spec.clusterIP}");
     let before = address();
+    cluster.kubectl("annotate -n compose ingress compose.lan example.org/owner=ada");
     isopod("compose down").unwrap();
+    assert!(
+        isopod("why -n compose ingress/compose.lan").unwrap_or_else(|said| said).contains("which is down")
+    );
     isopod("compose up").unwrap();
     assert_eq!(address(), before);
     await_runs(2);
     assert!(isopod("compose up").unwrap().contains("web: unchanged"));
     await_runs(3);
 
+    // What a user has added survives a new name and `down`, or stops the command.
+    assert!(isopod("compose up --host none").unwrap_err().contains("example.org/owner"));
+    cluster.kubectl("annotate -n compose statefulset/web job/fetch-page example.org/owner=ada");
+    isopod("compose up --host web=renamed.lan").unwrap();
+    assert!(isopod("compose down").unwrap().contains("stopping statefulset/web"));
+    isopod("compose up").unwrap();
+    for object in ["ingress/renamed.lan", "statefulset/web", "job/fetch-page"] {
+        assert!(cluster.kubectl(&format!("get -n compose {object} -o yaml")).contains("example.org/owner"));
+    }
+
     assert!(isopod("compose down -p kube-system").unwrap_err().contains("not a Compose project"));
     isopod("compose down --volumes").unwrap();
-    assert_eq!(cluster.kubectl("get -n compose pods,pvc,services,networkpolicies -o name").trim(), "");
+    assert_eq!(
+        cluster.kubectl("get -n compose pods,pvc,services,networkpolicies,ingresses -o name").trim(),
+        ""
+    );
+    assert!(!cluster.kubectl("get namespace compose -o yaml").contains("compose.isopod.io/settings"));
     assert!(!cluster.kubectl("get ingressclass isopod -o yaml").contains("private-domains"));
     cluster.kubectl("delete namespace compose --wait=false");
 }

@@ -32,6 +32,10 @@ pub const FAILED_IMAGES_PREFIX: &str = "failed-images.compose.isopod.io/";
 pub const LOCAL_PREFIX: &str = "isopod.local/compose/";
 /// The field manager with which `up` applies objects.
 pub const FIELD_MANAGER: &str = "isopod-compose";
+/// The field manager of what a user had added to an object, once `up` has created another object in its place.
+pub const ADDITIONS_MANAGER: &str = "isopod-compose-additions";
+/// On the Ingress of a `--host`: the flag's value, such as `web:8080=blog.lan`.
+pub const SITE: &str = "compose.isopod.io/site";
 /// On a claim: the name by which all projects of its node know the volume.
 pub const VOLUME_NAME: &str = "compose.isopod.io/volume";
 /// A label on the objects of `run`: the workload of the service that was copied.
@@ -59,7 +63,9 @@ pub struct Settings {
     pub mounts: Vec<String>,
     /// The node to which all its pods are tied.
     pub node: Option<String>,
-    pub sites: Vec<Site>,
+    /// The sites that 0.5.0 or earlier has stored here. Each stays only until its Ingress has the annotation [`SITE`].
+    #[serde(rename = "sites", skip_serializing_if = "Vec::is_empty")]
+    pub earlier_sites: Vec<Site>,
     /// Whether Traefik's labels become Ingresses.
     #[serde(rename = "traefikLabels", skip_serializing_if = "std::ops::Not::not")]
     pub traefik_labels: bool,
@@ -110,6 +116,15 @@ pub struct Site {
     pub service: String,
     pub port: Option<NonZeroU16>,
     pub host: String,
+}
+
+impl std::fmt::Display for Site {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.port {
+            Some(port) => write!(f, "{}:{port}={}", self.service, self.host),
+            None => write!(f, "{}={}", self.service, self.host),
+        }
+    }
 }
 
 impl std::str::FromStr for Site {

@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod additions;
 mod addresses;
 pub mod compose;
 mod data;

@@ -47,6 +47,8 @@ impl KnownVolume {
 #[derive(Debug, Default)]
 pub struct Facts {
     pub settings: Settings,
+    /// Those of `--host`, or else those that the project has.
+    pub sites: Vec<Site>,
     pub node_address: Option<String>,
     /// The address at which pods reach their node.
     pub host_gateway: Option<String>,

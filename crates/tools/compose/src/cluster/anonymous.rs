@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use application::Workload;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
-use terminal::print_line;
+use terminal::{command, print_line};
 
 use super::project::Namespace;
 use super::{changes, power, sharing};
@@ -31,8 +31,8 @@ pub fn note_of_new_image(volume: &Anonymous, last_used: &str) -> Option<String> 
     (is_comparable && last_used != image).then(|| {
         format!(
             "note: service {service}: volumes: the image is new, but {target} keeps its earlier files. \
-             To move them to the trash and start with the image's own, run isopod compose up -V {}",
-            terminal::shell_word(service)
+             To move them to the trash and start with the image's own, run {}",
+            command!("isopod compose up -V", service)
         )
     })
 }

@@ -8,6 +8,7 @@ use client::{ApiError, JsonApi};
 use k8s_openapi::api::core::v1::Secret;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use terminal::command;
 
 use crate::object::{Meta, Object, WORKLOAD_KINDS};
 
@@ -25,13 +26,18 @@ pub async fn find_live<T: DeserializeOwned>(api: &JsonApi, object: &impl Meta) -
 }
 
 pub async fn apply(api: &JsonApi, object: &Object) -> Result<Object> {
-    let applied = send_apply(api, object, "").await.with_context(|| format!("apply {}", object.id()))?;
+    apply_as(api, object, FIELD_MANAGER).await
+}
+
+pub async fn apply_as(api: &JsonApi, object: &Object, manager: &str) -> Result<Object> {
+    let applied =
+        send_apply(api, object, manager, "").await.with_context(|| format!("apply {}", object.id()))?;
     Ok(client::view(&applied)?)
 }
 
 /// Whether applying `object` would change `live`, the object that has its name.
 pub async fn would_change(api: &JsonApi, object: &Object, live: Value) -> Result<bool> {
-    match send_apply(api, object, "&dryRun=All").await {
+    match send_apply(api, object, FIELD_MANAGER, "&dryRun=All").await {
         Ok(applied) => Ok(!history::differences(live, applied).is_empty()),
         // The object has to be replaced.
         Err(error) if error.code() == Some(422) => Ok(true),
@@ -39,7 +45,7 @@ pub async fn would_change(api: &JsonApi, object: &Object, live: Value) -> Result
     }
 }
 
-async fn send_apply(api: &JsonApi, object: &Object, options: &str) -> Result<Value, ApiError> {
+async fn send_apply(api: &JsonApi, object: &Object, manager: &str, options: &str) -> Result<Value, ApiError> {
     let mut body = json!(object);
     if object.kind == "Secret" {
         // A key that leaves `stringData` would stay in the Secret.
@@ -51,7 +57,7 @@ async fn send_apply(api: &JsonApi, object: &Object, options: &str) -> Result<Val
     }
 
     let path = path(api, object).await?;
-    api.apply(&format!("{path}?fieldManager={FIELD_MANAGER}&force=true{options}"), &body).await
+    api.apply(&format!("{path}?fieldManager={manager}&force=true{options}"), &body).await
 }
 
 /// Has the server check the creation of an object like this one in `namespace`.
@@ -105,7 +111,11 @@ pub async fn wait_until_gone(api: &JsonApi, objects: &[impl Meta]) -> Result<()>
         {
             let seconds = object.grace_seconds().max(metadata.deletion_grace_period_seconds.unwrap_or(0));
             let timeout = DELETION_TIMEOUT + Duration::from_secs(seconds.unsigned_abs());
-            ensure!(begun.elapsed() < timeout, "{id} is not gone. See isopod why -n {namespace} {id}");
+            ensure!(
+                begun.elapsed() < timeout,
+                "{id} is not gone. See {}",
+                command!("isopod why -n", namespace, id)
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

@@ -1,16 +1,26 @@
 //! Removes a project's objects. The namespace stays: it has the settings and certificates, and perhaps a user's objects.
+//!
+//! What the file cannot bring back goes only with `down --volumes`. Without that flag, the Ingresses stay, and a service
+//! with a user's [`additions`] is only stopped.
+
+use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
-use application::Workload;
+use application::compose::FAILED_IMAGES_PREFIX;
+use application::{Workload, additions};
 use client::Resource;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use serde::{Serialize, Serializer};
+use serde_json::{Map, Value, json};
 use terminal::{Consent, print_line};
 
 use super::project::Namespace;
 use super::{addresses, anonymous, changes, kept_images, power, state};
 use crate::file::{Project, Service};
-use crate::names::{EXTERNAL, LAST_COMMAND, ONE_OFF, object_name, owner_of_anonymous};
+use crate::model::Settings;
+use crate::names::{
+    ADDRESS_PREFIX, EXTERNAL, IMAGE_PREFIX, LAST_COMMAND, ONE_OFF, SETTINGS, object_name, owner_of_anonymous,
+};
 use crate::object::{Meta, Object, mounts_claim, of_kind, service_of};
 use crate::selection::{Services, with_volume_borrowers};
 
@@ -45,6 +55,16 @@ impl Scope {
             true => self.only.is_empty() || self.only.iter().any(|name| object_name(name) == service),
             false => self.with_orphans && self.is_orphan(service),
         }
+    }
+
+    /// True for `down --volumes`.
+    fn forgets(&self) -> bool {
+        self.with_volumes && !self.spares_named_volumes
+    }
+
+    /// Whether the service's sites and additions go too.
+    fn forgets_service(&self, service: &str) -> bool {
+        self.forgets() && self.has_service(service)
     }
 
     fn has_workload(&self, workload: &Workload) -> bool {
@@ -90,7 +110,7 @@ fn owner<'a>(object: &'a impl Meta, service: &'a str) -> &'a str {
     if object.is_one_off() { object.label(ONE_OFF) } else { service }
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Removal {
     project: String,
@@ -105,6 +125,14 @@ struct Removal {
     kept_workloads: Vec<Workload>,
     #[serde(serialize_with = "ids")]
     kept_claims: Vec<PersistentVolumeClaim>,
+    /// The running workloads that are stopped instead of removed.
+    #[serde(serialize_with = "ids")]
+    stopped_workloads: Vec<Workload>,
+    #[serde(serialize_with = "ids")]
+    kept_sites: Vec<Object>,
+    /// The paths of the additions for which their services stay, by the IDs of their objects.
+    kept_additions: BTreeMap<String, String>,
+    forgets_project: bool,
 }
 
 fn ids<S: Serializer>(objects: &[impl Meta], serializer: S) -> Result<S::Ok, S::Error> {
@@ -136,7 +164,53 @@ impl Removal {
                 service.is_empty() || kept_workloads.iter().any(|workload| workload.name() == service);
             kept_workloads.is_empty() || !is_kept && scope.has_service(owner(object, service))
         });
-        Removal { project: project.into(), workloads, accessories, claims, kept_workloads, kept_claims }
+        let is_kept_site =
+            |object: &mut Object| object.kind == "Ingress" && !scope.forgets_service(object.member());
+        let kept_sites = accessories.extract_if(.., is_kept_site).collect();
+
+        let project = project.into();
+        Removal {
+            project,
+            workloads,
+            accessories,
+            claims,
+            kept_workloads,
+            kept_claims,
+            kept_sites,
+            ..Removal::default()
+        }
+    }
+
+    /// Keeps the services to whose `objects` a user has added something. Each stays whole, so that `start` finds its
+    /// variables and its network policy.
+    fn spare_additions(&mut self, scope: &Scope, objects: &[Object]) {
+        let removed: Vec<String> = self.removed().collect();
+        for object in objects.iter().filter(|object| !object.is_one_off() && removed.contains(&object.id())) {
+            let service = object.member();
+            let added = additions::of(&json!(object));
+            if added.is_empty() || scope.forgets_service(service) {
+                continue;
+            }
+
+            self.kept_additions.insert(object.id(), additions::names(&added));
+            self.accessories.retain(|other| other.member() != service || other.kind == "Pod");
+            let spared = self.workloads.extract_if(.., |workload| workload.name() == service);
+            self.stopped_workloads.extend(spared.filter(|workload| !state::is_idle(workload)));
+        }
+    }
+
+    /// Whether no service of the project is left, and the file is the project's. `record` is the Namespace object,
+    /// which names the services of a project that is down already.
+    fn ends_project(&self, scope: &Scope, record: &impl Meta) -> bool {
+        let keys = record.meta().annotations.iter().flat_map(|annotations| annotations.keys());
+        let earlier: Vec<&str> = keys.filter_map(|key| key.strip_prefix(IMAGE_PREFIX)).collect();
+        let is_own_file = !self.workloads.is_empty()
+            || earlier.is_empty()
+            || earlier.iter().any(|service| scope.has_service(service));
+
+        let keeps_service =
+            !self.kept_workloads.is_empty() || !self.kept_sites.is_empty() || !self.kept_additions.is_empty();
+        scope.forgets() && scope.only.is_empty() && is_own_file && !keeps_service
     }
 
     fn removed(&self) -> impl Iterator<Item = String> {
@@ -149,6 +223,7 @@ impl terminal::Plan for Removal {
     fn lines(&self) -> Vec<String> {
         let mut lines = vec![format!("Project: {}", self.project)];
         lines.extend(self.workloads.iter().map(|workload| format!("  - Stop and remove {}.", workload.id())));
+        lines.extend(self.stopped_workloads.iter().map(|workload| format!("  - Stop {}.", workload.id())));
         if !self.accessories.is_empty() {
             let objects = terminal::count(self.accessories.len(), "other object");
             lines.push(format!("  - Remove {objects}, such as Services and Secrets."));
@@ -156,12 +231,43 @@ impl terminal::Plan for Removal {
         lines.extend(
             self.claims.iter().map(|claim| format!("  - Delete the volume {} with its files.", claim.name())),
         );
+        if self.forgets_project {
+            lines.push(
+                "  - Forget the project's sites and settings. Backups no longer save its bind mounts.".into(),
+            );
+        }
         lines
     }
 
     fn is_empty(&self) -> bool {
-        self.removed().next().is_none()
+        self.removed().next().is_none() && self.stopped_workloads.is_empty() && !self.forgets_project
     }
+}
+
+/// The changes of annotations by which `record`, the Namespace object, forgets its project. While it `has_claims`, it
+/// keeps the project's name and node, by which this and other projects find those volumes.
+fn forgetting(record: &impl Meta, has_claims: bool) -> Map<String, Value> {
+    let prefixes = [ADDRESS_PREFIX, FAILED_IMAGES_PREFIX, IMAGE_PREFIX];
+    let keys = record.meta().annotations.iter().flat_map(|annotations| annotations.keys());
+    let remembered = keys.filter(|key| prefixes.iter().any(|prefix| key.starts_with(prefix)));
+    let mut annotations: Map<String, Value> = remembered.map(|key| (key.clone(), Value::Null)).collect();
+
+    let rest = Settings::of(record.meta()).filter(|_| has_claims).map(
+        |Settings { project, origin, node, .. }| {
+            json!(Settings { project, origin, node, ..Settings::default() }).to_string()
+        },
+    );
+    if rest.as_deref().unwrap_or_default() != record.annotation(SETTINGS) {
+        annotations.insert(SETTINGS.into(), json!(rest));
+    }
+    annotations
+}
+
+/// As [`forgetting`], for the namespace as it is now.
+async fn left_to_forget(namespace: &Namespace) -> Result<Map<String, Value>> {
+    let record = namespace.record().await?.unwrap_or_default();
+    let claims = namespace.api.list_in::<PersistentVolumeClaim>(&namespace.name).await?;
+    Ok(forgetting(&record, !claims.is_empty()))
 }
 
 pub async fn run(namespace: &Namespace, scope: &Scope, cluster: &str, consent: Consent) -> Result<()> {
@@ -179,6 +285,10 @@ pub async fn run(namespace: &Namespace, scope: &Scope, cluster: &str, consent: C
         let mut removal =
             Removal::new(&namespace.name, scope, workloads, namespace.own().await?, accessories);
         removal.kept_claims.extend(removal.claims.extract_if(.., |claim| lent.contains_key(claim.name())));
+        removal.spare_additions(scope, &namespace.objects().await?);
+
+        removal.forgets_project = removal.ends_project(scope, &namespace.record().await?.unwrap_or_default())
+            && (removal.removed().next().is_some() || !left_to_forget(namespace).await?.is_empty());
         anyhow::Ok(removal)
     };
 
@@ -204,6 +314,12 @@ pub async fn run(namespace: &Namespace, scope: &Scope, cluster: &str, consent: C
                 print_line!("keeping {}, because a profile of the file cannot be read", kept.id());
             }
         }
+        for (id, added) in &plan.kept_additions {
+            print_line!("keeping {id} and its stopped service, because of what was added to it: {added}");
+        }
+        for site in &plan.kept_sites {
+            print_line!("keeping {}, so that the site returns as it is. --volumes removes it", site.id());
+        }
         for claim in plan.kept_claims.iter().map(Meta::name) {
             let reason = lent.get(claim).map(|project| format!(", which the project {project} uses"));
             print_line!("keeping the volume {claim}{}", reason.unwrap_or_default());
@@ -220,9 +336,15 @@ async fn remove(namespace: &Namespace, plan: &Removal, grace_seconds: Option<u32
         terminal::note!("note: the next up gives the services the images of their tags: {error:#}");
     }
 
-    for next in power::in_stopping_order(plan.workloads.clone()) {
-        next.iter().for_each(|workload| print_line!("removing {}", workload.id()));
-        power::remove(namespace, &next, grace_seconds).await?;
+    for wave in power::in_stopping_order([&plan.workloads[..], &plan.stopped_workloads[..]].concat()) {
+        let is_removed =
+            |workload: &Workload| plan.workloads.iter().any(|other| other.object == workload.object);
+        let (removed, stopped): (Vec<_>, Vec<_>) = wave.into_iter().partition(is_removed);
+
+        stopped.iter().for_each(|workload| print_line!("stopping {}", workload.id()));
+        power::stop(namespace, &stopped, grace_seconds).await?;
+        removed.iter().for_each(|workload| print_line!("removing {}", workload.id()));
+        power::remove(namespace, &removed, grace_seconds).await?;
     }
 
     // A pod needs its network policy and its Services until it has stopped.
@@ -233,13 +355,19 @@ async fn remove(namespace: &Namespace, plan: &Removal, grace_seconds: Option<u32
     changes::delete(&namespace.api, &others).await?;
 
     plan.claims.iter().for_each(|claim| print_line!("removing the volume {}", claim.name()));
-    changes::delete(&namespace.api, &plan.claims).await
+    changes::delete(&namespace.api, &plan.claims).await?;
+
+    // This comes last, so that an interrupted command still finds the project.
+    if plan.forgets_project
+        && let Err(error) = namespace.remember(left_to_forget(namespace).await?).await
+    {
+        terminal::note!("warning: the namespace keeps the project's settings: {error:#}");
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
-
     use super::*;
     use crate::names::SERVICE_LABEL;
     use crate::testing::{claim, project, workload};
@@ -257,11 +385,85 @@ mod tests {
         let secret = Object::new("v1", "Secret", "shop", "db", json!({"data": "hunter2"}));
 
         let expected = json!({"project": "shop", "workloads": ["job/db"], "accessories": ["secret/db"], "claims": [],
-            "keptWorkloads": [], "keptClaims": ["persistentvolumeclaim/db"]});
+            "keptWorkloads": [], "keptClaims": ["persistentvolumeclaim/db"], "stoppedWorkloads": [], "keptSites": [],
+            "keptAdditions": {}, "forgetsProject": false});
         assert_eq!(
             json!(Removal::new("shop", &Scope::default(), vec![job], vec![claim("db")], vec![secret])),
             expected
         );
+    }
+
+    /// An object of the service `name`. A user has added a label to it if it `is_edited`.
+    fn member(kind: &str, name: &str, is_edited: bool) -> Object {
+        let entry =
+            json!({"manager": "kubectl-label", "fieldsV1": {"f:metadata": {"f:labels": {"f:team": {}}}}});
+        let managers = if is_edited { json!([entry]) } else { json!([]) };
+        let metadata =
+            json!({"name": name, "labels": {SERVICE_LABEL: name, "team": "a"}, "managedFields": managers});
+        crate::testing::typed(
+            json!({"apiVersion": "v1", "kind": kind, "metadata": metadata, "spec": {"replicas": 1}}),
+        )
+    }
+
+    #[test]
+    fn sites_and_additions_go_only_with_the_volumes() {
+        let workloads = [member("Deployment", "web", false), member("StatefulSet", "db", true)];
+        let accessories =
+            [member("Ingress", "web", true), member("Service", "web", false), member("Service", "db", false)];
+        let plan = |scope: &Scope| {
+            let decoded = workloads.iter().map(|object| object.workload().unwrap()).collect();
+            let mut removal = Removal::new("shop", scope, decoded, Vec::new(), accessories.to_vec());
+            removal.spare_additions(scope, &[&workloads[..], &accessories[..]].concat());
+            removal
+        };
+
+        let remove = Scope { with_volumes: true, spares_named_volumes: true, ..Scope::default() };
+        for scope in [Scope::default(), remove] {
+            let removal = plan(&scope);
+            assert_eq!(removal.removed().collect::<Vec<_>>(), ["deployment/web", "service/web"]);
+            assert_eq!(json!(removal)["stoppedWorkloads"], json!(["statefulset/db"]));
+            assert_eq!(json!(removal)["keptAdditions"], json!({"statefulset/db": "metadata.labels.team"}));
+            assert!(!removal.ends_project(&scope, &Object::default()));
+        }
+
+        let scope = Scope { with_volumes: true, ..Scope::default() };
+        assert_eq!(plan(&scope).removed().count(), 5);
+        assert!(plan(&scope).ends_project(&scope, &Object::default()));
+    }
+
+    #[test]
+    fn an_unrelated_file_does_not_end_a_project_that_is_down() {
+        let mut record = Object::default();
+        record.set_annotation("image.compose.isopod.io/web", "app@1 1");
+
+        for (service, is_own) in [("web", true), ("wiki", false)] {
+            let file = project(json!({"name": "shop", "services": {service: {}}}));
+            let scope = Scope { file: Some(file), with_volumes: true, ..Scope::default() };
+            let plan = |sites| Removal::new("shop", &scope, Vec::new(), Vec::new(), sites);
+
+            assert_eq!(plan(Vec::new()).ends_project(&scope, &record), is_own);
+            assert_eq!(plan(vec![member("Ingress", "web", false)]).kept_sites.is_empty(), is_own);
+        }
+    }
+
+    #[test]
+    fn a_forgotten_project_keeps_only_what_leads_to_its_remaining_volumes() {
+        let mut record = Object::default();
+        record.set_annotation(
+            SETTINGS,
+            r#"{"project":"shop","node":"one","mounts":["/srv"],"traefikLabels":true}"#,
+        );
+        record.set_annotation("address.compose.isopod.io/web", "10.96.0.9");
+        record.set_annotation("isopod.io/backup-exclude", "/srv/cache");
+        assert_eq!(
+            json!(forgetting(&record, false)),
+            json!({SETTINGS: null, "address.compose.isopod.io/web": null})
+        );
+
+        let rest = forgetting(&record, true)[SETTINGS].as_str().unwrap().to_owned();
+        assert!(rest.contains("one") && !rest.contains("/srv") && !rest.contains("traefik"), "{rest}");
+        record.set_annotation(SETTINGS, rest);
+        assert!(!forgetting(&record, true).contains_key(SETTINGS));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use base64::prelude::*;
 use client::JsonApi;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::json;
+use terminal::command;
 
 use super::changes::{self, find_live};
 use super::project::Namespace;
@@ -26,7 +27,8 @@ pub async fn refresh(namespace: &Namespace, project: &Project, service: &str, st
         match change(namespace, &file_secret(service, section, &reference.source), &path, starts).await {
             Ok(found) => updates.extend(found),
             Err(error) => terminal::note!(
-                "warning: {service} keeps its copy of {path}: {error:#}. To update it, run isopod compose up {service}"
+                "warning: {service} keeps its copy of {path}: {error:#}. To update it, run {}",
+                command!("isopod compose up", service)
             ),
         }
     }

@@ -165,7 +165,8 @@ mod tests {
             ("wiki.lan", Some(&private), "isopod private-ca --widen"),
             ("wiki.lan", Some(&users), "is_private: false"),
             ("shop.example.com", None, "is_private: false"),
-            ("a.shop.example.com", None, "AwaitsWildcard"),
+            ("example.com", None, "AwaitsWildcard"),
+            ("a.shop.example.com", None, "can add shop.example.com"),
             ("shop.example.org", None, "--acme-email"),
         ] {
             let state = format!("{:?}", State::of(host, secret, Some(&overview), 0));
@@ -185,7 +186,8 @@ mod tests {
         ] {
             let event = |(second, reason): (usize, &str)| -> Event {
                 let time = format!("2030-01-01T00:00:0{second}Z");
-                apimachinery::object::typed(&json!({"reason": format!("Certificate{reason}"), "lastTimestamp": time}),
+                apimachinery::object::typed(
+                    &json!({"reason": format!("Certificate{reason}"), "lastTimestamp": time}),
                 )
                 .unwrap()
             };

@@ -1,5 +1,6 @@
 //! A project in its cluster. `survey` and `preflight` only read; `up` and `down` change only objects with the project's
-//! label, and only `down --volumes`, `rm -v` and `up -V` delete a service's claim.
+//! label, and only `down --volumes`, `rm -v` and `up -V` delete a service's claim. What a user has added to an
+//! object goes only with `down --volumes`.
 
 mod addresses;
 pub mod anonymous;
@@ -11,6 +12,7 @@ pub mod down;
 pub mod exec;
 pub mod files;
 mod https;
+pub mod inheritance;
 pub mod kept_images;
 pub mod logs;
 pub mod one_off;
@@ -20,6 +22,7 @@ pub mod project;
 pub mod ps;
 pub mod rollout;
 pub mod sharing;
+mod sites;
 mod stand_in;
 pub mod state;
 pub mod streams;

@@ -9,6 +9,7 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{self, Pod, Secret};
 use k8s_openapi::api::networking::v1::{Ingress, NetworkPolicy};
 use serde_json::{Map, Value};
+use terminal::command;
 
 use super::changes;
 use crate::machine::Machine;
@@ -44,10 +45,14 @@ pub async fn all_projects(api: &JsonApi) -> Result<Vec<(Namespace, Settings)>> {
     Ok(projects)
 }
 
+fn workload_resources() -> [Resource; 3] {
+    [Resource::of::<Deployment>(), Resource::of::<StatefulSet>(), Resource::of::<Job>()]
+}
+
 /// The selected workloads of the kinds that services have.
 pub async fn list_workloads(api: &JsonApi, selection: &Selection) -> Result<Vec<Workload>> {
     let mut workloads = Vec::new();
-    for resource in [Resource::of::<Deployment>(), Resource::of::<StatefulSet>(), Resource::of::<Job>()] {
+    for resource in workload_resources() {
         for object in api.list_selected(&resource, selection).await? {
             workloads.push(Workload::decode(&object)?);
         }
@@ -82,8 +87,8 @@ impl Namespace {
         let Some(record) = self.record().await? else { return Ok(None) };
         ensure!(
             self.owns(&record),
-            "the namespace {name} is not a Compose project. Choose another name with -p, or share it: \
-             kubectl label namespace {name} {PROJECT_LABEL}={name}"
+            "the namespace {name} is not a Compose project. Choose another name with -p, or share it: {}",
+            command!("kubectl label namespace", name, format!("{PROJECT_LABEL}={name}"))
         );
 
         let Some(settings) = settings_of(&record)? else { return Ok(Some(Settings::default())) };
@@ -116,6 +121,15 @@ impl Namespace {
             Resource::of::<NetworkPolicy>,
         ] {
             objects.extend(self.api.list_selected::<Object>(&resource(), &self.selection()).await?);
+        }
+        Ok(objects)
+    }
+
+    /// The workloads and their accessories, with all of their fields.
+    pub async fn objects(&self) -> Result<Vec<Object>> {
+        let mut objects = self.accessories().await?;
+        for resource in workload_resources() {
+            objects.extend(self.api.list_selected::<Object>(&resource, &self.selection()).await?);
         }
         Ok(objects)
     }

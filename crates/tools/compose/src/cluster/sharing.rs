@@ -8,6 +8,7 @@ use client::{Resource, Selection};
 use cluster_dns::names::ALIASES_ANNOTATION;
 use compose_pod::Extras;
 use k8s_openapi::api::core::v1::{self, PersistentVolumeClaim, Pod, PodSpec};
+use terminal::command;
 
 use super::project::{Namespace, all_projects, list_workloads};
 use super::volumes::COPYING;
@@ -92,8 +93,10 @@ pub fn lost_volume(live: &Workload, planned: &Workload, known: &[KnownVolume]) -
         format!(
             "service {service}: volumes: {claim} of the project {owner} is gone from this node. \
              To bring it back, run isopod compose stop in each project that mounts it, \
-             and then isopod undo namespace/{owner}, or isopod undo -n {owner} pvc/{claim}. \
-             To start with an empty volume, first run isopod compose down {service}"
+             and then {}, or {}. To start with an empty volume, first run {}",
+            command!("isopod undo", format!("namespace/{owner}")),
+            command!("isopod undo -n", owner, format!("pvc/{claim}")),
+            command!("isopod compose down", service)
         )
     })
 }

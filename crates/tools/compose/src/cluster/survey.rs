@@ -79,6 +79,7 @@ pub async fn survey(machine: &impl Machine, namespace: &Namespace, chosen: Optio
         has_nvidia_runtime: node.is_some_and(|node| node.label("runtime.isopod.io/nvidia") == "true"),
         ..Facts::default()
     };
+    super::sites::add_facts(&namespace.own().await?, &mut facts);
     super::sharing::survey(namespace, &mut facts).await?;
     Ok(facts)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use application::Workload;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::api::networking::v1::Ingress;
@@ -12,12 +12,13 @@ use terminal::print_line;
 
 use super::anonymous::Renewal;
 use super::changes::{self, find_live};
+use super::inheritance::Inheritance;
 use super::project::Namespace;
 use super::rollout::{Change, Member, Rollout};
 use super::state::{self, State, is_stopped};
-use super::{addresses, files, https, kept_images, power, ps, volumes};
+use super::{addresses, files, https, kept_images, power, ps, sites, volumes};
 use crate::file::Dependencies;
-use crate::model::{Plan, Site, Unit};
+use crate::model::{Plan, Settings, Site, Unit};
 use crate::names::{LAST_COMMAND, REVISION, STOPPED, object_name};
 use crate::object::{Meta, Object, image_in, revision, service_of};
 use crate::pins;
@@ -26,6 +27,7 @@ use crate::selection::Services;
 pub struct Up<'a> {
     pub namespace: &'a Namespace,
     pub plan: &'a Plan,
+    pub settings: &'a Settings,
     pub sites: &'a [Site],
     /// Also those that are not in the plan, and stay as they are.
     pub all_services: &'a [String],
@@ -35,6 +37,8 @@ pub struct Up<'a> {
     pub timeout: Duration,
     /// Prints a line of progress.
     pub report: fn(&str),
+    /// [`Up::checked`] fills it in.
+    pub inheritance: Inheritance,
 }
 
 /// Exceptions to the rule that changed services are replaced and all are started.
@@ -73,6 +77,40 @@ impl Manner {
 }
 
 impl Up<'_> {
+    /// Changes nothing. Fails unless all that users have added to the project's objects survives.
+    pub async fn checked(mut self) -> Result<Self> {
+        let namespace = self.namespace;
+        let kept = if self.manner.keeps_existing { namespace.workloads().await? } else { Vec::new() };
+        let mut live = namespace.objects().await?;
+        live.retain(|object| !object.is_one_off());
+        let is_live = |id: &str| live.iter().any(|object| object.id() == id);
+
+        let (untouched, planned): (Vec<&Object>, Vec<&Object>) =
+            self.plan.objects().partition(|object| owner_among(&kept, *object).is_some());
+        for object in untouched {
+            let is_new_site = sites::site_of(object).is_some() && !is_live(&object.id());
+            ensure!(!is_new_site, "nothing was changed: --no-recreate cannot add the site {}", object.name());
+        }
+
+        let obsolete = self.obsolete(live.clone(), &kept);
+        self.inheritance = Inheritance::check(&namespace.api, &planned, &live, &obsolete).await?;
+
+        for object in planned.iter().filter(|object| object.kind == "Ingress" && !is_live(&object.id())) {
+            let id = object.id();
+            if let Some(inherited) = self.inheritance.describe(object) {
+                terminal::note!(
+                    "note: {id} gets what was added to the other sites of its service: {inherited}"
+                );
+            } else if self.settings.earlier_sites.iter().any(|site| site.host == object.name()) {
+                terminal::note!(
+                    "warning: {id} returns without annotations, because down of 0.5.0 deleted it. If it had a \
+                     password or another protection, add that again"
+                );
+            }
+        }
+        Ok(self)
+    }
+
     pub async fn run(&self) -> Result<()> {
         let namespace = self.namespace;
         let api = &namespace.api;
@@ -94,8 +132,9 @@ impl Up<'_> {
             addresses::prepare(api, &record, service).await?;
         }
         for object in network {
-            changes::apply(api, object).await?;
+            self.inheritance.apply(api, object).await?;
         }
+        sites::forget_earlier(namespace, self.settings).await?;
         // A route that has gained a protection which the Ingress lacks must close, even if a service fails to start.
         self.prune(namespace.own::<Ingress>().await?, &kept).await?;
 
@@ -217,11 +256,20 @@ impl Up<'_> {
     }
 
     /// The objects that are to be removed.
-    fn obsolete<T: Meta>(&self, mut objects: Vec<T>, kept: &[Workload]) -> Vec<T> {
+    fn obsolete<T: Meta>(&self, objects: Vec<T>, kept: &[Workload]) -> Vec<T> {
+        // An Ingress that stayed would publish its site again, so it goes even if its service is left as it is.
+        let is_former_site = |object: &T| {
+            sites::site_of(object)
+                .is_some_and(|former| self.sites.iter().all(|site| site.host != former.host))
+                && self.plan.network.iter().all(|planned| planned.id() != object.id())
+        };
+        let (mut obsolete, mut objects): (Vec<T>, Vec<T>) = objects.into_iter().partition(is_former_site);
+
         objects.retain(|object| {
             !owner_among(kept, object).is_some_and(|owner| self.is_planned(service_of(owner)))
         });
-        self.unplanned(objects)
+        obsolete.extend(self.unplanned(objects));
+        obsolete
     }
 
     async fn prune(&self, objects: Vec<impl Meta>, kept: &[Workload]) -> Result<()> {
@@ -293,7 +341,7 @@ impl Up<'_> {
             // It has the same image, perhaps by another name, which cannot be changed.
             pins::set_image(&mut manifest.body["spec"]["template"], image_in(&job.template.spec));
         }
-        let applied = changes::apply(api, &manifest).await?.workload()?;
+        let applied = self.inheritance.apply(api, &manifest).await?.workload()?;
         if is_stopped(&manifest.workload()?) {
             return Ok(Change::LeftStopped);
         }

@@ -81,7 +81,8 @@ impl Conversion {
         let settings = &mut facts.settings;
         settings.project = project.name.clone();
         if !self.hosts.is_empty() {
-            settings.sites.clear();
+            facts.sites.clear();
+            settings.earlier_sites.clear();
             settings.traefik_labels = self.hosts.iter().any(|text| text == "traefik");
         }
         for text in self.hosts.iter().filter(|text| !matches!(text.as_str(), "none" | "traefik")) {
@@ -91,7 +92,7 @@ impl Conversion {
                 "--host {text}: there is no service {}",
                 site.service
             );
-            settings.sites.push(site);
+            facts.sites.push(site);
         }
         Ok(())
     }

@@ -58,7 +58,7 @@ pub struct Kill {
 
 #[derive(Debug, clap::Args)]
 pub struct Down {
-    /// Also delete the volumes, except external ones
+    /// Also delete the volumes, except external ones, and forget the sites, the settings and what you have added
     #[arg(long, short)]
     volumes: bool,
     /// Also remove the services that the file does not name

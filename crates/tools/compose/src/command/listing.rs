@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::networking::v1::Ingress;
 use serde::Serialize;
 use terminal::{Output, print_line};
 
@@ -79,7 +80,7 @@ impl Containers {
 
 #[derive(Debug, clap::Args)]
 pub struct Projects {
-    /// Also list the projects that are stopped, or are down and still have volumes
+    /// Also list the projects that are stopped, or are down and still have volumes or sites
     #[arg(long, short)]
     all: bool,
     /// Print only the names
@@ -111,7 +112,11 @@ impl Projects {
             }
 
             let is_listed = match self.all {
-                true => !counts.is_empty() || has_own_volume(&namespace.own().await?),
+                true => {
+                    !counts.is_empty()
+                        || has_own_volume(&namespace.own().await?)
+                        || !namespace.own::<Ingress>().await?.is_empty()
+                }
                 false => counts.keys().any(|state| *state != Phase::Exited),
             };
             if is_listed {

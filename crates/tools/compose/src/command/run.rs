@@ -120,7 +120,7 @@ impl Run {
 
         // Standard output belongs to the container.
         let report: fn(&str) = if self.quiet { |_| {} } else { |line| terminal::note!("{line}") };
-        let up = prepared.up(Manner::default(), timeout, report);
+        let up = prepared.up(Manner::default(), timeout, report).await?;
         one_off.run(&prepared.namespace, up.run()).await
     }
 

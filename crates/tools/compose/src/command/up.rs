@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use application::Workload;
-use terminal::{Consent, Steps, print_line};
+use terminal::{Consent, Steps, command, print_line};
 
 use super::Patience;
 use super::conversion::{Conversion, inspect_images, plan, refuse, with_unknown_images};
 use crate::cluster::anonymous::Renewal;
+use crate::cluster::inheritance::Inheritance;
 use crate::cluster::kept_images::{self, CurrentImages};
 use crate::cluster::project::Namespace;
 use crate::cluster::survey::survey;
@@ -115,7 +116,7 @@ impl UpFlags {
         };
         let prepared = request.prepare(machine).await?;
 
-        let up = prepared.up(manner, self.patience.wait_timeout, |line| print_line!("{line}"));
+        let up = prepared.up(manner, self.patience.wait_timeout, |line| print_line!("{line}")).await?;
         if self.consent.dry_run {
             let steps = [prepared.pending.clone(), up.preview().await?].concat();
             return self.consent.approve(&machine.cluster_name(), &Steps::new("Go ahead?", steps)).map(drop);
@@ -198,22 +199,26 @@ impl<R> Prepared<R> {
         if self.earlier_images.is_empty() {
             return error;
         }
-        let command = undo::advice::isopod(&format!("undo {}", self.namespace.name));
+        let command = undo::advice::isopod(command!("undo", self.namespace.name));
         anyhow!("{error:#}\nTo take back the project's last change, run: {command}")
     }
 
-    pub fn up(&self, manner: Manner, timeout: Duration, report: fn(&str)) -> Up<'_> {
-        Up {
+    /// Changes nothing yet. Fails if the plan would drop what a user has added to an object.
+    pub async fn up(&self, manner: Manner, timeout: Duration, report: fn(&str)) -> Result<Up<'_>> {
+        let up = Up {
             namespace: &self.namespace,
             plan: &self.plan,
-            sites: &self.facts.settings.sites,
+            settings: &self.facts.settings,
+            sites: &self.facts.sites,
             all_services: &self.all_services,
             copies: &self.copies,
             renewal: &self.renewal,
             manner,
             timeout,
             report,
-        }
+            inheritance: Inheritance::default(),
+        };
+        up.checked().await
     }
 }
 
@@ -238,8 +243,10 @@ impl Request<'_> {
         }
         if self.one_off.is_some() {
             all_services.extend(workloads.iter().map(|workload| service_of(workload).to_owned()));
+            all_services.extend(facts.sites.iter().map(|site| site.service.clone()));
         }
-        facts.settings.sites.retain(|site| all_services.contains(&site.service));
+        facts.sites.retain(|site| all_services.contains(&site.service));
+        facts.settings.earlier_sites.retain(|site| all_services.contains(&site.service));
         self.record_files(&mut facts.settings, is_local)?;
 
         // What does not depend on the images is refused before minutes are spent on them.

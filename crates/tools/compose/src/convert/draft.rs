@@ -135,7 +135,7 @@ impl<'a> Draft<'a> {
     }
 
     pub fn sites(&self) -> Vec<&'a Site> {
-        self.facts.settings.sites.iter().filter(|site| site.service == self.name).collect()
+        self.facts.sites.iter().filter(|site| site.service == self.name).collect()
     }
 
     pub fn uses_host_network(&self) -> bool {

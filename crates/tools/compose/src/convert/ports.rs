@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::draft::{Draft, helper_container, push};
 use crate::file::PortMapping;
-use crate::names::object_name;
+use crate::names::{SITE, object_name};
 use crate::object::Object;
 
 /// A network's option: the address of the ports that are published without one.
@@ -65,7 +65,8 @@ pub fn add(draft: &mut Draft<'_>) -> OpenPorts {
             );
             continue;
         };
-        let ingress = ingress(draft, &site.host, (&site.host, "/", "Prefix"), port, true);
+        let mut ingress = ingress(draft, &site.host, (&site.host, "/", "Prefix"), port, true);
+        ingress.set_annotation(SITE, site.to_string());
         draft.plan.network.push(ingress);
         open.sites.insert((port, "TCP".into()));
     }
@@ -111,7 +112,7 @@ pub fn ingress(draft: &Draft<'_>, name: &str, rule: (&str, &str, &str), port: i6
 fn publish(draft: &mut Draft<'_>) -> BTreeSet<Port> {
     let mut networks = draft.service.networks.keys().filter_map(|key| draft.project.networks.get(key));
     let default_address = networks.find_map(|network| Some(&network.driver_opts.get(HOST_BINDING)?.0));
-    let has_ingress = !draft.facts.settings.sites.is_empty() || draft.facts.settings.traefik_labels;
+    let has_ingress = !draft.facts.sites.is_empty() || draft.facts.settings.traefik_labels;
 
     let mut public = BTreeSet::new();
     let mut unnumbered = BTreeSet::new();

@@ -351,7 +351,8 @@ fn stored_settings_give_the_same_claims_user_and_site() {
     let stored = r#"{"project":"shop","node":"one","sites":[{"service":"db","port":null,"host":"a.lan"}],
         "images":{"app":{"id":"sha256:1","program":"x","volumes":["/data/","/logs"],"ports":["81/tcp"],
         "healthcheck":{"test":["CMD","check"],"interval":"2000000000ns"},"users":{"sql":70},"groups":{}}}}"#;
-    let facts = Facts { settings: serde_json::from_str::<Settings>(stored).unwrap(), ..Facts::default() };
+    let settings: Settings = serde_json::from_str(stored).unwrap();
+    let facts = Facts { sites: settings.earlier_sites.clone(), settings, ..Facts::default() };
     let services = json!({"db": {"user": "sql", "volumes": [volume("db_data", "/data")]}, "dump": {"volumes_from": ["db"]}});
     let plan = plan_with(services, &facts);
 
@@ -360,6 +361,7 @@ fn stored_settings_give_the_same_claims_user_and_site() {
     assert_eq!(pod(&plan)["containers"][0]["securityContext"]["runAsUser"], 70);
     assert_eq!(pod(&plan)["containers"][0]["readinessProbe"]["periodSeconds"], 2);
     assert!(find(&plan, "ingress/a.lan").body.to_string().contains(r#""number":81"#));
+    assert_eq!(find(&plan, "ingress/a.lan").annotation("compose.isopod.io/site"), "db=a.lan");
 }
 
 #[test]

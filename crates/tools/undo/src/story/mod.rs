@@ -3,6 +3,7 @@
 //! A change is what one command wrote. The writes of an undo are no change, so a repeated or interrupted undo finds the
 //! same state to return to, and does only what is left.
 
+pub mod additions;
 pub mod project;
 #[cfg(test)]
 mod tests;
@@ -14,6 +15,7 @@ use history::{Action, Entry};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
+use self::additions::Additions;
 use crate::images::{UPDATE_BACKUP, UPDATE_RECORDS, with_replaced_images};
 use crate::object::{CLAIM, Id, JOB, NAMESPACE, SERVICE, has_manager, is_terminating, kind, remove, uid};
 use crate::plan::Revert;
@@ -45,6 +47,10 @@ pub struct Steps {
     pub reverts: Vec<Revert>,
     /// What was added since, and stays.
     pub added: Vec<Id>,
+    /// What users have added to a project's objects since, and stays.
+    pub kept: Vec<Additions>,
+    /// What users have added to a project's objects, and these steps would drop.
+    pub lost: Vec<Additions>,
     /// All objects of that state.
     pub outcome: Vec<Value>,
 }
@@ -157,15 +163,21 @@ impl Story {
         writes
     }
 
-    /// Whether `later` creates again what `earlier` has only deleted, as `up` does after `down`.
+    /// Whether the command is a `down`, which only stops the services that have a user's additions.
+    fn is_down(&self, command: &[usize]) -> bool {
+        command.first().is_some_and(|first| project::begins_down(&self.entries[*first]))
+    }
+
+    /// Whether `later` brings back what `earlier` has only taken away, as `up` does after `down`.
     fn reinstalls(&self, earlier: &[usize], later: &[usize]) -> bool {
+        let is_up_after_down = self.is_down(earlier) && !self.is_down(later);
         let (earlier, later) = (self.inner_writes(earlier), self.inner_writes(later));
         let deleted: BTreeSet<Id> = earlier.iter().copied().map(timeline::id).collect();
+        let mut returns = later.iter().filter(|write| deleted.contains(&timeline::id(write)));
 
-        earlier.iter().all(|write| write.action.is_deletion())
-            && later
-                .iter()
-                .any(|write| write.action == Action::Created && deleted.contains(&timeline::id(write)))
+        is_up_after_down && returns.clone().any(|write| project::is_by_compose(write))
+            || earlier.iter().all(|write| write.action.is_deletion())
+                && returns.any(|write| write.action == Action::Created)
     }
 
     fn has_effect(&self, command: &[usize]) -> bool {
@@ -174,7 +186,9 @@ impl Story {
         self.inner_writes(command).into_iter().map(timeline::id).any(|id| {
             let before = self.state(&id, first, self.entries[first].time);
             match (before, self.state(&id, last + 1, Timestamp::MAX)) {
-                (Some(before), Some(after)) => differ(before, after),
+                (Some(before), Some(after)) => {
+                    differ(before, after) || self.is_down(command) && project::must_start(before, after)
+                }
                 (before, after) => before.is_some() != after.is_some(),
             }
         })
@@ -238,6 +252,10 @@ impl Story {
             }
         }
 
+        if self.is_project {
+            additions::note_removed(&mut steps);
+        }
+
         // Alone, other settings are the trace of an `up` that changed nothing.
         let is_idle = steps.removals.is_empty() && steps.creations.is_empty() && steps.reverts.is_empty();
         steps.reverts.extend(settings.filter(|revert| !is_idle || has_manager(&revert.live, REVERT_MANAGER)));
@@ -245,7 +263,11 @@ impl Story {
     }
 
     fn add_return(&self, stored: &Value, live: Option<&Value>, steps: &mut Steps) {
-        let stored = &live.map_or_else(|| stored.clone(), |live| with_replaced_images(stored, live));
+        let mut stored = live.map_or_else(|| stored.clone(), |live| with_replaced_images(stored, live));
+        if let Some(live) = live.filter(|live| self.is_project && kind(live) != CLAIM) {
+            stored = additions::keep(&stored, live, steps);
+        }
+        let stored = &stored;
         let earlier = project::returning_state(stored, live, self);
 
         match live {

@@ -2,8 +2,8 @@
 
 use api::value::Read;
 use application::compose::{
-    FIELD_MANAGER, LAST_COMMAND, LOCAL_PREFIX, ONE_OFF, REVISION, REVISION_IMAGE, SETTINGS, STOPPED,
-    Settings, TAGGED_IMAGE,
+    ADDITIONS_MANAGER, FIELD_MANAGER, LAST_COMMAND, LOCAL_PREFIX, ONE_OFF, REVISION, REVISION_IMAGE,
+    SETTINGS, SITE, STOPPED, Settings, TAGGED_IMAGE,
 };
 use application::{Deployer, DeployerKind};
 use history::{Action, Entry};
@@ -27,7 +27,7 @@ pub fn is_member(object: &Value) -> bool {
 }
 
 pub fn is_by_compose(entry: &Entry) -> bool {
-    [FIELD_MANAGER, COMPOSE_CLIENT].contains(&entry.client.as_str())
+    [FIELD_MANAGER, ADDITIONS_MANAGER, COMPOSE_CLIENT].contains(&entry.client.as_str())
 }
 
 /// Whether this is the first write of an `up` or a `down`.
@@ -36,6 +36,11 @@ pub(super) fn begins_command(entry: &Entry) -> bool {
         && (entry.client == FIELD_MANAGER
             || entry.changes.iter().any(|change| change.path.contains(LAST_COMMAND)))
         && is_by_compose(entry)
+}
+
+/// Whether this is the first write of a `down`.
+pub(super) fn begins_down(entry: &Entry) -> bool {
+    begins_command(entry) && entry.client == COMPOSE_CLIENT
 }
 
 /// Whether a write belongs to the last `up` or `down`. Those wait for pods between any two writes, so time says nothing.
@@ -60,7 +65,7 @@ fn started(workload: &Value) -> Value {
 /// An object without the fields that distinguish a stopped service from a running one, and one `up` from the next.
 pub(super) fn without_run_state(object: &Value) -> Value {
     let mut object = started(object);
-    remove(&mut object, "/metadata/annotations", &[REVISION_IMAGE, TAGGED_IMAGE]);
+    remove(&mut object, "/metadata/annotations", &[REVISION_IMAGE, SITE, TAGGED_IMAGE]);
     if kind(&object) == JOB && is_member(&object) {
         remove(&mut object, "/spec", &["suspend"]);
     }
@@ -88,7 +93,7 @@ pub(super) fn returning_state(stored: &Value, live: Option<&Value>, story: &Stor
 }
 
 /// Of a namespace, only the settings are the project's. Its labels may be an administrator's.
-pub(super) fn revert_of_settings(stored: &Value, live: &Value) -> Option<Revert> {
+pub fn revert_of_settings(stored: &Value, live: &Value) -> Option<Revert> {
     annotation(stored, SETTINGS)?;
     let mut earlier = live.clone();
     copy(stored, &mut earlier, "/metadata/annotations", &[SETTINGS]);

@@ -250,6 +250,62 @@ fn a_down_returns_whole_however_slow_it_was_and_even_after_another() {
     }
 }
 
+/// The object with an annotation that a user has added.
+fn protected(mut object: Value) -> Value {
+    let fields = json!({"f:metadata": {"f:annotations": {"f:auth": {}}}});
+    object["metadata"]["annotations"]["auth"] = "basic".into();
+    object["metadata"]["managedFields"] = json!([{"manager": "kubectl-annotate", "fieldsV1": fields}]);
+    object
+}
+
+#[test]
+fn the_undo_of_a_project_keeps_what_a_user_has_added_since() {
+    let mut stage = Stage::new(true);
+    stage.up(&[web("app@1")]);
+    let position = stage.story.entries.len();
+    stage.up(&[web("app@2")]);
+    stage.write("kubectl-annotate", &protected(web("app@2")));
+    assert!(stage.plan().is_empty() && stage.steps().kept.len() == 1);
+
+    let steps = stage.story.steps(position, stage.story.entries[position].time);
+    let earlier = &steps.reverts[0].earlier;
+    assert_eq!(earlier["spec"], web("app@1")["spec"]);
+    assert_eq!(application::additions::of(earlier).len(), 1);
+}
+
+#[test]
+fn a_site_is_removed_only_if_its_predecessor_has_its_additions() {
+    let site = |host: &str| object(&format!("networking.k8s.io/v1 Ingress {host}"), json!({}));
+
+    for (predecessor, lost) in
+        [(site("a"), "\n  ingress/b: metadata.annotations.auth"), (protected(site("a")), "")]
+    {
+        let mut stage = Stage::new(true);
+        stage.up(&[web("app@1"), predecessor]);
+        stage.up(&[web("app@1"), protected(site("b"))]);
+
+        assert_eq!(additions::describe(&stage.steps().lost), lost);
+    }
+}
+
+#[test]
+fn a_down_that_only_stops_a_service_is_undone_like_any_other() {
+    let mut stopped = protected(web("app@1"));
+    stopped["spec"]["replicas"] = 0.into();
+    stopped["metadata"]["annotations"][STOPPED] = "1".into();
+
+    let mut stage = Stage::new(true);
+    stage.up(&[protected(web("app@1")), variables("a")]);
+    stage.begin("isopod");
+    stage.write("isopod", &stopped);
+    assert_eq!(stage.plan(), ["revert statefulset/web"]);
+
+    stage.delete("isopod", &variables("a"));
+    stage.up(&[protected(web("app@2")), variables("a")]);
+    assert_eq!(stage.plan(), ["revert statefulset/web"]);
+    assert_eq!(stage.steps().reverts[0].desired()["spec"], web("app@1")["spec"]);
+}
+
 #[test]
 fn a_late_patch_belongs_to_its_up_unless_it_refreshes_a_file() {
     let mut stopped = web("app@1");

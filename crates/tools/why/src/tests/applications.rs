@@ -73,6 +73,21 @@ async fn a_project_shows_its_hosts_but_no_password(cluster: &Cluster) {
     answer_with(admin, "blog", "http://192.0.2.1:8087/", "isopod compose -p blog_ start web").await;
 }
 
+async fn the_site_of_a_project_that_is_down_is_no_problem(cluster: &Cluster) {
+    let labels = "{metadata: {labels: {compose.isopod.io/project: NS, compose.isopod.io/service: web}}}";
+    cluster.add_namespace("diary").await;
+    cluster.run("diary", &format!("put Ingress/web {labels}")).await;
+
+    for question in ["ingress/web", "http://diary.test/app"] {
+        let answer = answer_with(&cluster.admin, "diary", question, "which is down").await;
+        assert_eq!(answer.verdict, Verdict::Stopped, "{answer}");
+    }
+    is_clean(cluster, Some("diary")).await.unwrap();
+
+    cluster.run("diary", "put Deployment/web {}").await;
+    overview_lists(cluster, "diary", "missing-service").await.unwrap();
+}
+
 async fn a_controllers_error_is_shown(cluster: &Cluster) {
     let admin = &cluster.admin;
     cluster.add_namespace("argocd").await;
@@ -131,5 +146,6 @@ async fn applications_are_known_by_their_names_and_deployers() {
     an_application_is_examined_whole(&cluster).await;
     a_project_shows_its_hosts_but_no_password(&cluster).await;
     a_controllers_error_is_shown(&cluster).await;
+    the_site_of_a_project_that_is_down_is_no_problem(&cluster).await;
     an_unfinished_update_is_shown(&cluster).await;
 }

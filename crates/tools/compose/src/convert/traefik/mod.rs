@@ -112,7 +112,7 @@ fn routes(
     matched: Vec<(Match, &Options)>,
     exposed: Option<i64>,
 ) -> Result<Vec<Route>> {
-    ensure!(draft.facts.settings.sites.iter().all(|site| site.host != host), "another --host has that name");
+    ensure!(draft.facts.sites.iter().all(|site| site.host != host), "another --host has that name");
     ensure!(
         draft.network_selector().is_some(),
         "its network is another project's. Put the labels on its owner"
