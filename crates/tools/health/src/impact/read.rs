@@ -152,7 +152,7 @@ impl Answers {
 
     fn decode<T: DeserializeOwned>(&mut self, subject: &'static str, kind: &str) -> Vec<T> {
         let objects = self.objects.get(kind).into_iter().flatten();
-        let decoded: Result<Vec<T>, serde_json::Error> = objects.map(T::deserialize).collect();
+        let decoded: Result<Vec<T>, serde_json::Error> = objects.map(apimachinery::object::typed).collect();
         decoded.unwrap_or_else(|error| {
             self.fail(subject, format!("an object of the kind {kind} cannot be read: {error}"));
             Vec::new()
