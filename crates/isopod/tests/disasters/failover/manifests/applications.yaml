@@ -45,6 +45,15 @@ kind: PodDisruptionBudget
 metadata: {name: web}
 spec: {minAvailable: 1, selector: {matchLabels: {app: web}}}
 ---
+# It comes before the load balancers, whose random node ports could take its port.
+apiVersion: v1
+kind: Service
+metadata: {name: postgres}
+spec:
+  type: NodePort
+  selector: {app: postgres}
+  ports: [{port: 27017, nodePort: 30432}]
+---
 apiVersion: v1
 kind: Service
 metadata: {name: web-ipv6}
@@ -114,11 +123,3 @@ spec:
         - name: postgres
           image: registry.test/postgres:1
           volumeMounts: [{name: data, mountPath: /data/db}]
----
-apiVersion: v1
-kind: Service
-metadata: {name: postgres}
-spec:
-  type: NodePort
-  selector: {app: postgres}
-  ports: [{port: 27017, nodePort: 30432}]
