@@ -174,7 +174,6 @@ pub fn start_for_cluster(
     components: &mut Supervisor,
     settings: &Config,
     server: &ServerPorts,
-    server_names: ingress::acme::ServerNames,
     clients: &impl Fn(&str) -> Client,
     admin: Client,
 ) {
@@ -193,10 +192,7 @@ pub fn start_for_cluster(
     let (report_sites, serves_sites) = tokio::sync::watch::channel(settings.has(Part::Ingress));
     if settings.has(Part::Ingress) {
         let issuer = admin.clone();
-        let config = ingress::private_ca::Config {
-            cluster_domain: settings.cluster.cluster_domain.clone(),
-            server_names,
-        };
+        let config = ingress::private_ca::Config { cluster_domain: settings.cluster.cluster_domain.clone() };
         components.keep_running("private-ca", move |shutdown| {
             ingress::private_ca::run(config.clone(), issuer.clone(), shutdown)
         });

@@ -122,11 +122,9 @@ async fn send(request: Request<Bytes>, client: Arc<LazyClient>) -> Result<Respon
 }
 
 /// This server's names and those of the others, stopped ones too.
-pub fn server_names(own: BTreeSet<String>, claims: Claims) -> acme::ServerNames {
-    Arc::new(move || -> acme::Naming { Box::pin(with_others(own.clone(), claims.clone())) })
-}
-
-async fn with_others(mut names: BTreeSet<String>, claims: Claims) -> Result<BTreeSet<String>> {
+pub async fn server_names(mut names: BTreeSet<String>, claims: Claims) -> Result<BTreeSet<String>> {
+    // All servers publish the result, so each must count itself as the others count it.
+    names.insert(claims.name.clone());
     for (server, claimed) in claims.of_others(Subject::Names).await? {
         names.extend(claimed.into_iter().flatten().chain([server]));
     }
@@ -151,17 +149,15 @@ async fn directories_of_others(claims: Claims) -> Result<acme::wildcards::Direct
 pub fn start(
     components: &mut Supervisor,
     config: acme::Config,
-    names: acme::ServerNames,
     claims: Claims,
     server: &membership::Config,
     elections: &Elections,
     admin: Client,
 ) {
     // Only a leader lists its task, so the failures of a former leader end with its lease.
-    let context =
-        (config.clone(), names.clone(), elections.of(WILDCARD_LEASE), server.tasks.clone(), admin.clone());
+    let context = (config.clone(), elections.of(WILDCARD_LEASE), server.tasks.clone(), admin.clone());
     components.keep_running("acme-dns", move |shutdown| {
-        let (config, names, election, tasks, admin) = context.clone();
+        let (config, election, tasks, admin) = context.clone();
         let others = other_directories(claims.clone());
         async move {
             if shutdown.run_until_cancelled(acme::wildcards::until_needed(&admin)).await.is_none() {
@@ -172,7 +168,7 @@ pub fn start(
             let lead = move |leading| {
                 let task = tasks.register("acme-dns");
                 let report = move |failures| task.report(failures);
-                acme::wildcards::run(config, names, others, client, report, leading)
+                acme::wildcards::run(config, others, client, report, leading)
             };
             run_as_leader(&admin, WILDCARD_LEASE, election, shutdown, lead).await
         }
@@ -181,14 +177,14 @@ pub fn start(
     if config.email.is_none() {
         return;
     }
-    let context = (config, names, elections.of(LEASE), server.tasks.clone(), admin);
+    let context = (config, elections.of(LEASE), server.tasks.clone(), admin);
     components.keep_running("acme", move |shutdown| {
-        let (config, names, election, tasks, admin) = context.clone();
+        let (config, election, tasks, admin) = context.clone();
         async move {
             let client = admin.clone();
             let lead = move |leading| {
                 let task = tasks.register("acme");
-                acme::run(config, names, client, move |failures| task.report(failures), leading)
+                acme::run(config, client, move |failures| task.report(failures), leading)
             };
             run_as_leader(&admin, LEASE, election, shutdown, lead).await
         }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::identities::{Elections, administrator, service_account_clients};
 use super::local::Local;
 use super::maintenance::{Reloader, with_signers};
-use super::{Config, acme, approver, cluster_info, helm_chart};
+use super::{Config, approver, cluster_info, helm_chart};
 
 /// Cluster-wide tasks that run on one server at a time, other than controllers and scheduler.
 #[derive(Clone)]
@@ -80,7 +80,6 @@ impl ForCluster {
             components,
             &self.config.node,
             &ports,
-            acme::server_names(self.config.api.server_names(), self.claims.clone()),
             &service_account_clients(&self.local),
             admin.clone(),
         );

@@ -262,7 +262,7 @@ impl Server<'_> {
             reloader.signers(),
             local,
         )?;
-        self.claim_names(&mut components);
+        self.claim_names(&mut components, &admin);
 
         let cluster = ForCluster {
             claims: self.claims(),
@@ -346,7 +346,9 @@ impl Server<'_> {
 
     /// Records the names in this server's certificate, so that no node or Ingress gets a certificate for them,
     /// and its ACME directory, so that the servers do not order from different ones.
-    fn claim_names(&self, components: &mut Supervisor) {
+    fn claim_names(&self, components: &mut Supervisor, admin: &Client) {
+        let admin = admin.clone();
+        let has_ingress = self.config.acme.is_some();
         let claims = self.claims();
         let names = self.config.api.server_names();
         let directory: BTreeSet<String> =
@@ -356,12 +358,19 @@ impl Server<'_> {
             let claims = claims.clone();
             let names = names.clone();
             let directory = directory.clone();
+            let admin = admin.clone();
             async move {
                 shutdown.run_until_cancelled(claims.set(claims::Subject::Names, &names)).await.transpose()?;
                 shutdown
                     .run_until_cancelled(claims.set(claims::Subject::AcmeDirectory, &directory))
                     .await
                     .transpose()?;
+
+                // After the claim, without which the other servers would take the names out again.
+                if has_ingress {
+                    let read_names = || acme::server_names(names.clone(), claims.clone());
+                    shutdown.run_until_cancelled(ingress::publish_server_names(admin, read_names)).await;
+                }
                 shutdown.cancelled().await;
                 Ok(())
             }
@@ -387,11 +396,9 @@ impl Server<'_> {
     fn start_acme(&self, components: &mut Supervisor, admin: &Client) {
         let Some(config) = self.config.acme.clone() else { return };
 
-        let names = acme::server_names(self.config.api.server_names(), self.claims());
         acme::start(
             components,
             config,
-            names,
             self.claims(),
             &self.config.membership,
             &self.elections(),

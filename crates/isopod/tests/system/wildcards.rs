@@ -245,14 +245,20 @@ fn every_kind_of_site_is_trusted(lab: &Lab<'_>) {
         assert!(page.contains("Welcome"), "{host}: {page}");
     }
 
-    // A deeper host, whose challenge is delegated to another zone.
+    // A deeper host waits for the administrator. Its challenge is delegated to another zone.
     add_gateway(lab, "*.lab.example.test");
+    lab.await_event("lab", "can add lab.example.test");
+    lab.kubectl(
+        "annotate --overwrite ingressclass isopod ingress.isopod.local/wildcard-domains=example.test,lab.example.test",
+    );
     lab.await_site("photos.lab.example.test");
     until("the clean-up in that zone", || lab.public_values("lab.proof.test").is_empty().then_some(()));
 }
 
 fn a_servers_name_is_trusted_only_once_it_is_assigned(lab: &Lab<'_>) {
     let reason = "it is a name of the API server";
+    // The servers put their names back.
+    lab.kubectl("delete configmap -n kube-system isopod-server-names");
     lab.kubectl("create ingress -n blog api --rule='api.example.test/*=web:80,tls=missing'");
     lab.await_event("api", reason);
     lab.m.run("b", "! curl -fsS -m 10 --cacert ../d/root.crt --resolve api.example.test:443:$A https://api.example.test/");

@@ -27,7 +27,8 @@
 //!
 //! `status` and the issuers of certificates, `acme` and `private_ca`, run in the server. So does `host_recorder`,
 //! the one writer of `claims/record`, from which proxies, Gateway statuses, issuers and `explain` learn who owns a
-//! host. It also reports to service-lb whether sites need ports 80 and 443.
+//! host. It also reports to service-lb whether sites need ports 80 and 443. `name_publisher` tells proxies and
+//! issuers the `server_names`.
 
 #![forbid(unsafe_code)]
 
@@ -48,6 +49,7 @@ pub use privileged::acme;
 pub use privileged::announcement::{announce, withdraw};
 pub use privileged::gate::new_gate;
 pub use privileged::host_recorder::record_hosts;
+pub use privileged::name_publisher::publish_server_names;
 pub use privileged::private_ca;
 pub use privileged::stale_reports::clear_stale_reports;
 pub use privileged::status::{run as run_status, run_with as run_status_with};

@@ -8,6 +8,9 @@ use crate::confined::controller::serve_and;
 use crate::privileged::announcement::announce;
 
 /// Serves Ingresses on this node and announces it, until `shutdown`, unless another process has one of the ports.
+///
+/// No namespace gets a shared certificate until the cluster has [published](crate::publish_server_names) its
+/// servers' names, as every Isopod server does.
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
     let announcement = {
         let config = config.clone();

@@ -100,7 +100,8 @@ impl Api {
 }
 
 fn ingress(name: &str, spec: Value) -> Ingress {
-    apimachinery::object::typed(&json!({"metadata": {"namespace": "ns", "name": name}, "spec": spec})).unwrap()
+    apimachinery::object::typed(&json!({"metadata": {"namespace": "ns", "name": name}, "spec": spec}))
+        .unwrap()
 }
 
 fn path(path: &str, service: &str) -> Value {

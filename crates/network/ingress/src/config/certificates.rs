@@ -161,18 +161,33 @@ impl Certificates {
         Certificates { claims, settings, ..Certificates::default() }
     }
 
-    /// Whether a host is denied the cluster's certificate for it, since `acme-hosts` assigns it to another namespace
-    /// than its owner. `name` is in lower case.
+    /// Whether a host is denied a shared certificate, since `acme-hosts` assigns it to another namespace than its
+    /// owner. `name` is in lower case.
     pub fn is_withheld(&self, name: &str) -> bool {
+        let cluster = &self.settings.cluster_certificates;
         let assignee = self.settings.acme_hosts.get(name);
         assignee.is_some_and(|assignee| self.claims.owner(name) != Some(assignee.as_str()))
-            && self.settings.cluster_certificates.find(name).is_some()
+            && (cluster.find(name).is_some() || cluster.is_server_name(name))
+    }
+
+    /// Why a server's name is left without a certificate although there is one for it. `name` is in lower case.
+    pub fn refusal(&self, name: &str) -> Option<String> {
+        let cluster = &self.settings.cluster_certificates;
+        if !cluster.is_reserved_for_server(name) || self.find(name).is_some() {
+            return None;
+        }
+
+        cluster.refusal(name).or_else(|| {
+            let (_, offer) = self.offers_for(name).find(|(_, offer)| self.lends_server_name(name, offer))?;
+            let why = cluster.why_reserved(name);
+            Some(format!("{name} does not get the wildcard of namespace {}: {why}", offer.namespace))
+        })
     }
 
     /// The default certificate, for a handshake with this name or without one.
     pub fn default_for(&self, name: Option<&str>) -> Option<&Arc<CertifiedKey>> {
         let cluster = &self.settings.cluster_certificates;
-        let name = name.map(str::to_ascii_lowercase);
+        let name = name.map(|name| name.trim_end_matches('.').to_ascii_lowercase());
         let is_withheld =
             name.is_some_and(|name| self.is_withheld(&name) || cluster.is_reserved_for_server(&name));
         cluster.default_certificate().filter(|_| !is_withheld)?.key.as_ref()
@@ -245,14 +260,47 @@ impl Certificates {
         offer.namespace == owner || self.trusted.get(owner).is_some_and(|all| all.contains(&offer.namespace))
     }
 
+    /// Whether a namespace's wildcard could give another namespace a trusted site at a server's name, without the
+    /// administrator's consent. `name` is in lower case.
+    fn lends_server_name(&self, name: &str, offer: &Offer) -> bool {
+        let cluster = &self.settings.cluster_certificates;
+        let is_guarded =
+            cluster.is_server_name(name) && (cluster.is_reserved_for_server(name) || self.is_withheld(name));
+        if !is_guarded || offer.names.iter().any(|own| own == name) || !has_name(&offer.names, name) {
+            return false;
+        }
+
+        // Without a claim, any namespace's rule for all hosts gets the requests.
+        let mut serving = self.claims.claimants(name);
+        if self.settings.exclusive_hosts {
+            serving.truncate(1);
+        }
+        // The hosts of routes are claimed in the name of their Gateway's namespace.
+        let has_foreign_routes = self.trusted.iter().any(|(namespace, providers)| {
+            *namespace != offer.namespace && providers.contains(&offer.namespace)
+        });
+        serving.is_empty()
+            || serving.iter().any(|namespace| *namespace != offer.namespace)
+            || has_foreign_routes
+    }
+
+    /// The offers for a host and for its wildcard, each with the name that it is offered for.
+    fn offers_for(&self, name: &str) -> impl Iterator<Item = (&String, &Offer)> {
+        let wildcard = name.split_once('.').map(|(_, parent)| format!("*.{parent}"));
+        let lists = [Some(name), wildcard.as_deref()].map(|host| self.offers.get_key_value(host?));
+        lists.into_iter().flatten().flat_map(|(host, offers)| offers.iter().map(move |offer| (host, offer)))
+    }
+
     /// The offer of the host's owner. If that has none and hosts are shared, a wildcard, then that of the next
     /// namespace to claim the host, or else of any. `name` is in lower case.
     fn best_offer(&self, name: &str) -> Option<&Offer> {
-        let wildcard = name.split_once('.').map(|(_, parent)| format!("*.{parent}"));
         let claimants = self.claims.claimants(name);
         let exclusive_owner = claimants.first().copied().filter(|_| self.settings.exclusive_hosts);
 
-        let is_usable = |offer: &Offer| exclusive_owner.is_none_or(|owner| self.is_trusted(owner, offer));
+        let is_usable = |offer: &Offer| {
+            exclusive_owner.is_none_or(|owner| self.is_trusted(owner, offer))
+                && !self.lends_server_name(name, offer)
+        };
         let precedence = |host: &str, offer: &Offer| {
             let place = claimants.iter().position(|namespace| *namespace == offer.namespace);
             // A wildcard for everybody goes before a stranger's certificate for this very host.
@@ -260,12 +308,8 @@ impl Certificates {
             (place != Some(0), place != Some(0) && is_strangers, place.unwrap_or(usize::MAX))
         };
 
-        let lists = std::iter::once(name)
-            .chain(wildcard.as_deref())
-            .filter_map(|host| self.offers.get_key_value(host));
-        let offers = lists.flat_map(|(host, offers)| offers.iter().map(move |offer| (host, offer)));
-        let best =
-            offers.filter(|(_, offer)| is_usable(offer)).min_by_key(|(host, offer)| precedence(host, offer));
+        let usable = self.offers_for(name).filter(|(_, offer)| is_usable(offer));
+        let best = usable.min_by_key(|(host, offer)| precedence(host, offer));
         best.map(|(_, offer)| offer)
     }
 }

@@ -2,6 +2,7 @@
 //! certificate. Only an administrator can provide them, and their keys reach no other namespace. Pure.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use erased::Sort;
@@ -12,19 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::NAMESPACE;
 use crate::config::certificates::{Certificate, CertificateError, has_name};
-use crate::config::server_names;
+use crate::config::server_names::{self, NotPublished};
 use crate::config::settings::Settings;
 
 /// With the value `true`, it makes a TLS Secret of `kube-system` a cluster certificate.
 pub const LABEL: &str = "ingress.isopod.local/cluster-certificate";
-/// On the Secret of a wildcard from ACME: the servers' own names in its domain, with commas between. The proxies of
-/// other nodes cannot know them otherwise, and so they arrive no later than the certificate.
-pub const SERVER_NAMES: &str = "ingress.isopod.local/server-names";
-
-/// The value of a Secret's [`SERVER_NAMES`], which is empty if it has none.
-pub fn stored_server_names(secret: &Secret) -> &str {
-    secret.metadata.annotations.as_ref().and_then(|all| all.get(SERVER_NAMES)).map_or("", String::as_str)
-}
 
 /// Whether a Secret is a cluster certificate, given its value of [`LABEL`].
 pub fn is_labelled(namespace: &str, label: Option<&str>) -> bool {
@@ -50,14 +43,17 @@ pub struct ClusterCertificate {
     pub key: Option<Arc<CertifiedKey>>,
 }
 
-/// All usable cluster certificates.
+/// All usable cluster certificates, and the servers' names, which do not get them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClusterCertificates {
     all: Vec<ClusterCertificate>,
     /// Why the default certificate that the administrator has named is not served.
     pub default_problem: Option<String>,
-    /// The [`SERVER_NAMES`] of all wildcards.
+    /// True until the servers have published their names. Every host then counts as one of them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    awaits_server_names: bool,
+    /// Without their addresses, which no TLS handshake names.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     server_names: BTreeSet<String>,
     /// The hosts among those that `acme-hosts` assigns to a namespace.
@@ -69,10 +65,10 @@ impl ClusterCertificates {
     /// Picks them from `secrets`, which are of the type `kubernetes.io/tls`.
     pub fn read<'a>(
         settings: &Settings,
+        servers: Result<BTreeSet<String>, NotPublished>,
         secrets: impl IntoIterator<Item = &'a Secret>,
     ) -> ClusterCertificates {
         let mut all = vec![];
-        let mut servers = BTreeSet::new();
         let mut default_error = Some(CertificateError::NoSecret);
         for secret in secrets {
             let namespace = secret.metadata.namespace.as_deref().unwrap_or_default();
@@ -82,10 +78,6 @@ impl ClusterCertificates {
             let is_default = settings.default_certificate.as_ref() == Some(&key);
             if !is_default && !is_labelled {
                 continue;
-            }
-
-            if is_labelled {
-                servers.extend(stored_server_names(secret).split_terminator(',').map(str::to_owned));
             }
 
             let error = match Certificate::of_secret(secret) {
@@ -115,9 +107,25 @@ impl ClusterCertificates {
             settings.default_certificate.as_ref().zip(default_error).map(|(secret, error)| {
                 format!("The IngressClass's default-certificate, Secret {secret}, is not served: {error}")
             });
+
+        let Ok(mut servers) = servers else {
+            return ClusterCertificates {
+                all,
+                default_problem,
+                awaits_server_names: true,
+                ..Self::default()
+            };
+        };
+        servers.retain(|name| name.parse::<IpAddr>().is_err());
         let assigned = settings.acme_hosts.keys().filter(|host| server_names::contains(&servers, host));
         let assigned_server_names = assigned.cloned().collect();
-        ClusterCertificates { all, default_problem, server_names: servers, assigned_server_names }
+        ClusterCertificates {
+            all,
+            default_problem,
+            awaits_server_names: false,
+            server_names: servers,
+            assigned_server_names,
+        }
     }
 
     /// The one with the name of a host or wildcard that expires last. A server's name gets none.
@@ -126,20 +134,33 @@ impl ClusterCertificates {
         latest.filter(|_| !self.is_reserved_for_server(host))
     }
 
-    /// Whether a host gets none of them because it is a server's name, which `acme-hosts` does not assign.
-    pub fn is_reserved_for_server(&self, host: &str) -> bool {
-        server_names::contains(&self.server_names, host) && !self.assigned_server_names.contains(host)
+    /// Whether a host is a server's name, or may be one.
+    pub fn is_server_name(&self, host: &str) -> bool {
+        self.awaits_server_names || server_names::contains(&self.server_names, host)
     }
 
-    /// The message for a host that [is reserved for a server](Self::is_reserved_for_server).
+    /// Whether a host gets none of them because it is a server's name, which `acme-hosts` does not assign.
+    pub fn is_reserved_for_server(&self, host: &str) -> bool {
+        self.is_server_name(host) && !self.assigned_server_names.contains(host)
+    }
+
+    /// The message for a host that one of them names, but that [is reserved](Self::is_reserved_for_server).
     pub fn refusal(&self, host: &str) -> Option<String> {
-        self.is_reserved_for_server(host).then(|| {
-            format!(
-                "{host} does not get the cluster's certificate: it is a name of the API server. To allow it, an \
-                 administrator adds {}=NAMESPACE to the IngressClass's acme-hosts",
-                host.replace('*', "NAME")
-            )
-        })
+        let is_named = self.all.iter().any(|one| has_name(&one.names, host));
+        (is_named && self.is_reserved_for_server(host))
+            .then(|| format!("{host} does not get the cluster's certificate: {}", self.why_reserved(host)))
+    }
+
+    /// The end of a message about a host that is reserved for a server.
+    pub fn why_reserved(&self, host: &str) -> String {
+        if self.awaits_server_names {
+            return NotPublished.to_string();
+        }
+        format!(
+            "it is a name of the API server. To allow it, an administrator adds {}=NAMESPACE to the IngressClass's \
+             acme-hosts",
+            host.replace('*', "NAME")
+        )
     }
 
     /// Whether one has the name of a host or wildcard, and has not expired.

@@ -6,6 +6,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Request, Uri};
 use percent_encoding::utf8_percent_encode;
 
+use crate::config::allowance::Exhausted;
 use crate::config::backend::Backend;
 use crate::config::headers::{FORWARDED_PROTO, remove_all_spellings};
 use crate::config::template::{COMPONENT, Template, Variables};
@@ -83,22 +84,21 @@ impl ExternalAuth {
         if let Some((_, host)) = &self.service {
             headers.insert(header::HOST, host.clone());
         }
-        for (name, value) in
-            said.chain(self.headers.iter().map(|(name, value)| (name.clone(), value.render(of))))
-        {
+        let own = self.headers.iter().map(|(name, value)| Ok((name.clone(), value.render(of)?)));
+        for (name, value) in said.chain(own.collect::<Result<Vec<_>, Exhausted>>().ok()?) {
             remove_all_spellings(&mut headers, std::slice::from_ref(&name));
             headers.insert(name, value.try_into().ok()?);
         }
         let mut request = Request::new(());
         *request.method_mut() = self.method.clone();
-        *request.uri_mut() = Uri::builder().path_and_query(self.target.render(of)).build().ok()?;
+        *request.uri_mut() = Uri::builder().path_and_query(self.target.render(of).ok()?).build().ok()?;
         *request.headers_mut() = headers;
         Some(request)
     }
 
     pub fn signin_location(&self, of: &Variables<'_>) -> Option<String> {
         let (url, parameter) = self.signin.as_ref()?;
-        let url = url.render(of);
+        let url = url.render(of).ok()?;
         let Some(parameter) = parameter else { return Some(url) };
         let (joint, back) =
             (if url.contains('?') { '&' } else { '?' }, utf8_percent_encode(of.target(), COMPONENT));

@@ -5,6 +5,7 @@
 
 pub mod access;
 pub mod affinity;
+pub mod allowance;
 pub mod annotations;
 pub mod backend;
 pub mod backend_tls;
@@ -41,3 +42,4 @@ pub mod snippet;
 pub mod steering;
 pub mod table;
 pub mod template;
+pub mod wildcard_domains;

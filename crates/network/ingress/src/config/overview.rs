@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::cluster_certificates::ClusterCertificates;
 use crate::config::private_names::PrivateNames;
+use crate::config::wildcard_domains;
 
 const CA_ENTRY: &str = "ca.crt";
 const REST_ENTRY: &str = "overview.json";
@@ -59,8 +60,11 @@ impl HttpsOverview {
         if let Some(refusal) = self.cluster_certificates.refusal(host) {
             return Some(refusal);
         }
-        if names.is_in_wildcard_domain(host) || self.covers(host, now) {
+        if self.covers(host, now) {
             return None;
+        }
+        if names.is_in_wildcard_domain(host) {
+            return wildcard_domains::advice(&names.wildcard_domains, host);
         }
 
         if !names.is_reserved(host) {

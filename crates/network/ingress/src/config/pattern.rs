@@ -138,6 +138,11 @@ impl Pattern {
         &self.written
     }
 
+    /// What a search of a text costs of a request's allowance. In the worst case, each byte visits the whole automaton.
+    pub fn cost(&self, text: &[u8]) -> usize {
+        text.len().saturating_mul(self.source.bytes / OVERHEAD_BYTES)
+    }
+
     pub fn matches(&self, text: impl AsRef<[u8]>) -> bool {
         self.regex.is_match(text.as_ref())
     }

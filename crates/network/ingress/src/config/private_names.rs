@@ -48,7 +48,7 @@ pub struct PrivateNames {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_reserved_left_to_acme: bool,
     /// The domains for which the servers order wildcards, even without an address for ACME.
-    wildcard_domains: BTreeSet<String>,
+    pub(crate) wildcard_domains: BTreeSet<String>,
     /// A private ACME server may have issued for reserved names, whose clients trust only that one.
     #[serde(skip)]
     acme_hosts: BTreeSet<String>,

@@ -3,8 +3,31 @@
 
 use std::collections::BTreeSet;
 
+use k8s_openapi::api::core::v1::ConfigMap;
+
 use crate::config::claims::is_within;
 use crate::config::private_names::is_in_domain;
+
+/// The ConfigMap in `kube-system` in which the servers publish their names, for all proxies and issuers.
+pub const CONFIG_MAP: &str = "isopod-server-names";
+/// Its entry, which has a name on each line.
+pub const KEY: &str = "names";
+
+/// Without the names, every host may be a server's.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("the servers have not published their names in the ConfigMap kube-system/{CONFIG_MAP} yet")]
+pub struct NotPublished;
+
+/// Reads the names from their ConfigMap.
+pub fn read(published: Option<&ConfigMap>) -> Result<BTreeSet<String>, NotPublished> {
+    let text = published.and_then(|map| map.data.as_ref()?.get(KEY)).ok_or(NotPublished)?;
+    Ok(text.lines().map(str::to_owned).collect())
+}
+
+/// The value of the entry [`KEY`].
+pub fn text(servers: &BTreeSet<String>) -> String {
+    servers.iter().flat_map(|name| [name.as_str(), "\n"]).collect()
+}
 
 /// In lower case, and without a final dot.
 fn normalized(servers: &BTreeSet<String>) -> impl Iterator<Item = String> {
@@ -28,7 +51,22 @@ pub fn in_domain(servers: &BTreeSet<String>, domain: &str) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn the_published_names_keep_their_form_and_are_unknown_without_their_entry() {
+        let config_map = |data| apimachinery::object::typed::<ConfigMap>(&json!({"data": data})).unwrap();
+        let stored = "192.0.2.1\napi.example.com\n";
+
+        let servers = read(Some(&config_map(json!({"names": stored})))).unwrap();
+        assert!(contains(&servers, "api.example.com"));
+        assert_eq!(text(&servers), stored);
+
+        assert!(read(None).is_err());
+        assert!(read(Some(&config_map(json!({})))).is_err());
+    }
 
     #[test]
     fn a_domain_has_the_names_within_it_and_the_wildcards_that_match_it() {

@@ -9,6 +9,7 @@ use k8s_openapi::api::networking::v1::IngressClass;
 
 use crate::NAMESPACE;
 use crate::config::cluster_certificates::ClusterCertificates;
+use crate::config::wildcard_domains::covering_domain;
 
 const PREFIX: &str = "ingress.isopod.local/";
 
@@ -110,6 +111,11 @@ impl Settings {
         let closest = domains
             .find(|one| self.wildcard_domains.contains(*one) || self.private_domains.contains(*one))?;
         self.wildcard_domains.get(closest).map(String::as_str)
+    }
+
+    /// Whether the wildcard of a listed domain is going to serve a host.
+    pub fn orders_wildcard_for(&self, host: &str) -> bool {
+        self.wildcard_domain_of(host) == Some(covering_domain(&self.wildcard_domains, host))
     }
 
     /// Whether an address is that of a node.

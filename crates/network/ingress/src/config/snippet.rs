@@ -8,6 +8,7 @@ mod condition;
 pub(super) mod directives;
 mod response_headers;
 mod run;
+mod size;
 pub(super) mod syntax;
 
 use std::collections::HashMap;
@@ -69,7 +70,7 @@ impl Snippets {
     /// Adds a `server-snippet`. Returns the names of its directives that have no effect.
     pub fn add_server(&mut self, text: &str) -> Result<Vec<String>, Unsupported> {
         let mut block = Block::default();
-        for directive in &syntax::parse(text).ok_or(Unsupported::Syntax)? {
+        for directive in &parse(text)? {
             let words = directive.words();
             match words[..] {
                 // Each location of ingress-nginx sets headers itself, and so inherits none.
@@ -91,7 +92,7 @@ impl Snippets {
     /// Adds a `configuration-snippet`. Returns the names of its directives that have no effect.
     pub fn add_configuration(&mut self, text: &str) -> Result<Vec<String>, Unsupported> {
         let mut block = Block::default();
-        for directive in &syntax::parse(text).ok_or(Unsupported::Syntax)? {
+        for directive in &parse(text)? {
             match directive.words()[..] {
                 ["satisfy", kind @ ("any" | "all")] => self.equivalents.satisfy_any = Some(kind == "any"),
                 _ => self.add(directive, &mut block)?,
@@ -113,7 +114,7 @@ impl Snippets {
     fn add(&mut self, directive: &Directive, block: &mut Block) -> Result<(), Unsupported> {
         let words = directive.words();
         if directive.block.is_none() && self.add_setting(&words).is_some() {
-            return self.notes.count_headers(&words);
+            return Ok(());
         }
         block.add(directive, &mut self.notes)
     }
@@ -170,10 +171,20 @@ impl Snippets {
     }
 }
 
+/// Refuses a snippet that is too large before any of its expressions is compiled.
+fn parse(text: &str) -> Result<Vec<Directive>, Unsupported> {
+    let directives = syntax::parse(text).ok_or(Unsupported::Syntax)?;
+    let items = size::items(&directives);
+    if items > size::ITEMS_MAX {
+        return Err(Unsupported::TooLarge(items));
+    }
+    Ok(directives)
+}
+
 /// The regular expressions that reading the snippet would compile.
 pub fn expressions(text: &str) -> Vec<String> {
     let mut expressions = vec![];
-    let mut pending = syntax::parse(text).unwrap_or_default();
+    let mut pending = parse(text).unwrap_or_default();
     while let Some(directive) = pending.pop() {
         expressions.extend(directives::expression(&directive.words()));
         pending.extend(directive.block.into_iter().flatten());

@@ -62,7 +62,10 @@ pub fn steer<'a>(
     let mut steering = Steering { routes, server, rule, run };
     let action = steering.follow();
 
-    let Steering { rule, run: Run { uri, headers, .. }, .. } = steering;
+    let Steering { rule, run: Run { uri, mut headers, .. }, .. } = steering;
+    if request.allowance.is_exhausted() {
+        headers = ResponseHeaders::default();
+    }
     (rule, Some(Box::new(Course { arrival, uri, action, headers })))
 }
 
@@ -114,12 +117,15 @@ impl Steering<'_, '_> {
     }
 
     fn reply_of_server(&mut self, reply: Reply) -> Action {
+        self.rule = None;
         if let Some(server) = self.server {
-            let outer = server.snippet.headers.render(&self.run.variables(), None);
+            let outer = match server.snippet.headers.render(&self.run.variables(), None) {
+                Ok(outer) => outer,
+                Err(why) => return Action::Reply(why.into()),
+            };
             let inner = std::mem::replace(&mut self.run.headers, outer);
             self.run.headers.nest(inner);
         }
-        self.rule = None;
         Action::Reply(reply)
     }
 

@@ -184,6 +184,9 @@ pub fn make(
     let closed = refused.into_iter().filter(|ingress| !annotations::outline(ingress).is_canary);
     let served: Vec<&Ingress> = of_whole_hosts.iter().map(|(ingress, ..)| *ingress).chain(closed).collect();
     maker.secure_hosts(&served);
+    for ingress in &served {
+        maker.report_server_names(ingress);
+    }
     maker.table.routes.finish(settings.exclusive_hosts);
     for (ingress, passthrough, from_to_www) in of_whole_hosts {
         for host in hosts(ingress).collect::<BTreeSet<_>>() {
@@ -701,8 +704,7 @@ impl<O: Objects> Maker<'_, O> {
             let mut uncovered =
                 meant.iter().filter(|host| settings.cluster_certificates.find(host).is_none());
             let needs_no_secret = may_share && uncovered.clone().next().is_none();
-            let awaits_wildcard =
-                may_share && uncovered.all(|host| settings.wildcard_domain_of(host).is_some());
+            let awaits_wildcard = may_share && uncovered.all(|host| settings.orders_wildcard_for(host));
 
             let Some(secret) = tls.secret_name.as_deref().filter(|s| !s.is_empty()) else {
                 self.report_default_certificate(ingress);
@@ -732,15 +734,12 @@ impl<O: Objects> Maker<'_, O> {
                 }
             }
         }
-        self.report_server_names(ingress);
     }
 
     /// Warns about the hosts that are left without a certificate because they are names of a server.
     fn report_server_names(&mut self, ingress: &Ingress) {
         for host in hosts(ingress) {
-            if let Some(refusal) = self.settings.cluster_certificates.refusal(host)
-                && self.table.certificates.find(host).is_none()
-            {
+            if let Some(refusal) = self.table.certificates.refusal(host) {
                 self.warn(ingress, "CertificateRefused", refusal);
             }
         }

@@ -5,6 +5,7 @@ use http::{HeaderMap, HeaderName, Method, Uri, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use regex_automata::util::captures::Captures;
 
+use crate::config::allowance::{Allowance, Exhausted};
 use crate::config::entry::Entry;
 use crate::config::headers::{Host, cookie};
 use crate::config::paths::{self, ESCAPED};
@@ -67,6 +68,7 @@ pub struct Variables<'a> {
     pub headers: &'a HeaderMap,
     /// `None`: `uri` counts as what the client has sent.
     pub arrival: Option<&'a Arrival>,
+    pub allowance: &'a Allowance,
 }
 
 impl Variables<'_> {
@@ -217,71 +219,82 @@ impl Template {
         matches!(&self.0[..], [Piece::Text(own)] if own == text)
     }
 
-    pub fn render(&self, of: &Variables<'_>) -> String {
+    pub fn render(&self, of: &Variables<'_>) -> Result<String, Exhausted> {
         self.render_with(of, None)
     }
 
     /// As the target of a rewrite, which keeps the request's query unless it ends in `?` or has it already.
-    pub fn render_target(&self, of: &Variables<'_>, groups: Option<&Groups>) -> String {
-        let mut target = self.render_with(of, groups);
+    pub fn render_target(&self, of: &Variables<'_>, groups: Option<&Groups>) -> Result<String, Exhausted> {
+        let mut target = self.render_with(of, groups)?;
         if target.ends_with('?') {
             target.pop();
         } else if let Some(query) = of.uri.query().filter(|_| !self.0.contains(&Piece::Target)) {
+            of.allowance.spend(query.len())?;
             target.push(if target.contains('?') { '&' } else { '?' });
             target.push_str(query);
         }
-        target
+        Ok(target)
     }
 
-    pub fn render_with(&self, of: &Variables<'_>, groups: Option<&Groups>) -> String {
+    /// Spends the length of the result, and of the text that is searched for it, from the request's allowance.
+    pub fn render_with(&self, of: &Variables<'_>, groups: Option<&Groups>) -> Result<String, Exhausted> {
         let mut out = String::new();
-        let query = of.uri.query().unwrap_or_default();
         for (index, piece) in self.0.iter().enumerate() {
-            let text = match piece {
-                Piece::Text(text) => text,
-                Piece::Scheme => of.entry.scheme(),
-                Piece::Host => of.host_name(),
-                Piece::HostAsWritten => of.host_as_written(),
-                Piece::Target => of.original_target(),
-                Piece::Path => of.uri.path(),
-                Piece::Query => query,
-                Piece::QuestionMark if query.is_empty() => "",
-                Piece::QuestionMark => "?",
-                Piece::Method => of.method.as_str(),
-                Piece::Client => of.entry.client.to_str().unwrap_or_default(),
-                Piece::Port => of.entry.client_port.to_str().unwrap_or_default(),
-                Piece::Cookie(name) => cookie(of.headers, name).unwrap_or_default(),
-                Piece::Parameter(name) => {
-                    let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-                    pairs.find(|(own, _)| own.eq_ignore_ascii_case(name)).map_or("", |(_, value)| value)
-                }
-                Piece::Header(name) => {
-                    of.write_header(name, &mut out);
-                    continue;
-                }
-                Piece::AnyRequestId if of.headers.contains_key(REQUEST_ID) => {
-                    of.write_header(&REQUEST_ID, &mut out);
-                    continue;
-                }
-                Piece::RequestId | Piece::AnyRequestId => {
-                    &format!("{:032x}", of.arrival.map_or_else(rand::random, |arrival| arrival.id))
-                }
-                Piece::EscapedTarget => {
-                    out.extend(percent_encode(of.original_target().as_bytes(), COMPONENT));
-                    continue;
-                }
-                Piece::Group(number) => {
-                    if let Some(groups) = groups {
-                        let next = self.0.get(index + 1);
-                        let may_be_in_host =
-                            matches!(next, Some(Piece::Text(text)) if text.starts_with(['.', '-']));
-                        groups.write(*number, may_be_in_host, &mut out);
-                    }
-                    continue;
-                }
+            let before = out.len();
+            let searched = match piece {
+                Piece::Cookie(_) => of.headers.get_all(header::COOKIE).iter().map(|line| line.len()).sum(),
+                Piece::Parameter(_) => of.uri.query().map_or(0, str::len),
+                // How a group is escaped depends on the text before it.
+                Piece::Group(_) => before,
+                _ => 0,
             };
-            out.push_str(text);
+
+            self.write_piece(index, of, groups, &mut out);
+            of.allowance.spend(searched + out.len() - before)?;
         }
-        out
+        Ok(out)
+    }
+
+    fn write_piece(&self, index: usize, of: &Variables<'_>, groups: Option<&Groups>, out: &mut String) {
+        let query = of.uri.query().unwrap_or_default();
+        let text = match &self.0[index] {
+            Piece::Text(text) => text,
+            Piece::Scheme => of.entry.scheme(),
+            Piece::Host => of.host_name(),
+            Piece::HostAsWritten => of.host_as_written(),
+            Piece::Target => of.original_target(),
+            Piece::Path => of.uri.path(),
+            Piece::Query => query,
+            Piece::QuestionMark if query.is_empty() => "",
+            Piece::QuestionMark => "?",
+            Piece::Method => of.method.as_str(),
+            Piece::Client => of.entry.client.to_str().unwrap_or_default(),
+            Piece::Port => of.entry.client_port.to_str().unwrap_or_default(),
+            Piece::Cookie(name) => cookie(of.headers, name).unwrap_or_default(),
+            Piece::Parameter(name) => {
+                let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+                pairs.find(|(own, _)| own.eq_ignore_ascii_case(name)).map_or("", |(_, value)| value)
+            }
+            Piece::Header(name) => return of.write_header(name, out),
+            Piece::AnyRequestId if of.headers.contains_key(REQUEST_ID) => {
+                return of.write_header(&REQUEST_ID, out);
+            }
+            Piece::RequestId | Piece::AnyRequestId => {
+                &format!("{:032x}", of.arrival.map_or_else(rand::random, |arrival| arrival.id))
+            }
+            Piece::EscapedTarget => {
+                return out.extend(percent_encode(of.original_target().as_bytes(), COMPONENT));
+            }
+            Piece::Group(number) => {
+                if let Some(groups) = groups {
+                    let next = self.0.get(index + 1);
+                    let may_be_in_host =
+                        matches!(next, Some(Piece::Text(text)) if text.starts_with(['.', '-']));
+                    groups.write(*number, may_be_in_host, out);
+                }
+                return;
+            }
+        };
+        out.push_str(text);
     }
 }

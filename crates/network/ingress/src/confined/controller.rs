@@ -33,6 +33,7 @@ use crate::watch::cluster_certificates;
 use crate::watch::gateways::Watched;
 use crate::watch::record::WatchedRecord;
 use crate::watch::referenced::Referenced;
+use crate::watch::server_names::WatchedServerNames;
 
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 /// Debounce delay: changes come in bursts, as endpoints do during a rollout.
@@ -54,6 +55,7 @@ struct Informers {
     cluster: Arc<Projection<Vec<IpNet>>>,
     gateways: Arc<Watched>,
     record: WatchedRecord,
+    server_names: WatchedServerNames,
     /// A message for each service that has one of the ports.
     rivals: Arc<Projection<String>>,
     ports: [u16; 2],
@@ -218,6 +220,7 @@ fn watch(
         secrets: client.informer_selected(Selection::all().with_fields("type=kubernetes.io/tls")),
         gateways: Arc::new(Watched::new(client, changed)),
         record: WatchedRecord::new(client, changed),
+        server_names: WatchedServerNames::new(client, changed),
         named_secrets: Referenced::new(client, changed, "secrets", "proxy"),
         config_maps: Referenced::new(client, changed, "configmaps", "proxy"),
         nodes,
@@ -297,6 +300,7 @@ impl Informers {
             self.nginx_config_maps[1].synced(),
             self.nodes.synced(),
             self.record.synced(),
+            self.server_names.synced(),
             self.gateways.synced()
         );
     }
@@ -312,7 +316,8 @@ impl Informers {
         let mut ingresses: Vec<Ingress> =
             all.iter().filter(|ingress| is_ours(ingress, &classes)).cloned().collect();
         let mut settings = Settings { cluster: self.cluster.values().concat(), ..table::settings(&classes) };
-        settings.cluster_certificates = cluster_certificates::read(&self.secrets, &settings);
+        settings.cluster_certificates =
+            cluster_certificates::read(&self.secrets, &self.server_names, &settings);
         let [http_port, https_port] = self.ports;
         let ingress_claims = table::claims(&ingresses);
         let input = self.gateways.read().unwrap_or_default();

@@ -18,6 +18,7 @@ use tokio::sync::Notify;
 
 use self::answers::{Problem, answer, misdirected, no_content, not_found, redirect, reply};
 use self::forward::{Sending, note_outcome, outgoing};
+use crate::config::allowance::Allowance;
 use crate::config::cors::is_preflight;
 use crate::config::entry::Entry;
 use crate::config::gateway::rules::{RequestView, RuleTable};
@@ -64,6 +65,7 @@ struct Seen<'a> {
     entry: &'a Entry,
     host: Option<&'a Host>,
     arrival: Option<&'a Arrival>,
+    allowance: &'a Allowance,
 }
 
 impl<'a> Seen<'a> {
@@ -75,7 +77,7 @@ impl<'a> Seen<'a> {
     where
         'a: 'b,
     {
-        let Seen { entry, host, arrival } = *self;
+        let Seen { entry, host, arrival, allowance } = *self;
         Variables {
             entry,
             host,
@@ -83,6 +85,7 @@ impl<'a> Seen<'a> {
             uri: request.uri(),
             headers: request.headers(),
             arrival,
+            allowance,
         }
     }
 }
@@ -135,7 +138,8 @@ impl Proxy {
             Ok(host) => host,
             Err((status, text)) => return answer(status, text),
         };
-        let seen = Seen { entry, host: host.as_ref(), arrival: None };
+        let allowance = Allowance::default();
+        let seen = Seen { entry, host: host.as_ref(), arrival: None, allowance: &allowance };
         let (name, written) = (seen.host_name(), request.uri().path());
         let path = &*paths::normalized(written);
         if paths::escapes(path) {

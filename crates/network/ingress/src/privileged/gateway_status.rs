@@ -24,12 +24,14 @@ use crate::watch::cluster_certificates;
 use crate::watch::gateways::Watched;
 use crate::watch::record::WatchedRecord;
 use crate::watch::referenced::Referenced;
+use crate::watch::server_names::WatchedServerNames;
 use crate::{CLASS, CONTROLLER, HTTP_PORT, HTTPS_PORT};
 
 /// The inputs for computing statuses.
 pub struct Gateways {
     pub watched: Watched,
     record: WatchedRecord,
+    server_names: WatchedServerNames,
     services: Informer<Service>,
     secrets: Informer<Secret>,
     config_maps: Referenced,
@@ -78,6 +80,7 @@ impl Gateways {
         Gateways {
             watched,
             record,
+            server_names: WatchedServerNames::new(client, changed),
             services,
             secrets,
             config_maps,
@@ -103,10 +106,12 @@ impl Gateways {
             self.services.synced(),
             self.secrets.synced(),
             self.endpoints.synced(),
-            self.record.synced()
+            self.record.synced(),
+            self.server_names.synced()
         );
         self.config_maps.follow(input.config_maps().collect()).await;
-        settings.cluster_certificates = cluster_certificates::read(&self.secrets, &settings);
+        settings.cluster_certificates =
+            cluster_certificates::read(&self.secrets, &self.server_names, &settings);
         let addresses = proxies.keys().map(ToString::to_string).collect();
         let own_addresses = self.own_addresses;
         let input = Input {

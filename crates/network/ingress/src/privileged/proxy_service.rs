@@ -58,7 +58,8 @@ mod tests {
     #[test]
     fn the_proxy_of_a_lost_node_gets_no_traffic() {
         let endpoint = json!({"addresses": ["192.0.2.1"], "nodeName": "a", "conditions": {"ready": true, "serving": true}});
-        let slice = apimachinery::object::typed(&json!({"addressType": "IPv4", "endpoints": [endpoint]})).unwrap();
+        let slice =
+            apimachinery::object::typed(&json!({"addressType": "IPv4", "endpoints": [endpoint]})).unwrap();
 
         assert_eq!(readiness_patch(&slice, |_| true), None);
         assert_eq!(readiness_patch(&slice, |_| false).unwrap()["endpoints"][0]["conditions"]["ready"], false);

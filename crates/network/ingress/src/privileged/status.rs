@@ -128,7 +128,8 @@ mod tests {
             .unwrap()
         };
         let proxy = |node: &str, ip: &str| -> EndpointSlice {
-            apimachinery::object::typed(&json!({"addressType": "IPv4", "endpoints": [{"addresses": [ip], "nodeName": node}]}),
+            apimachinery::object::typed(
+                &json!({"addressType": "IPv4", "endpoints": [{"addresses": [ip], "nodeName": node}]}),
             )
             .unwrap()
         };

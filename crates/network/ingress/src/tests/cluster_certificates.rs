@@ -6,6 +6,7 @@ use crate::config::certificates::{Choice, ISSUED, hash};
 use crate::config::cluster_certificates::{ClusterCertificates, LABEL};
 use crate::config::gateway::attach::{Input, attach};
 use crate::config::private_names::PrivateNames;
+use crate::config::server_names::NotPublished;
 use crate::explain::Explanation;
 
 /// A TLS Secret `namespace/name`, whose certificate has that key as its subject.
@@ -22,21 +23,19 @@ fn labelled(mut secret: Secret) -> Secret {
     secret
 }
 
-fn with_server_names(mut secret: Secret, names: &str) -> Secret {
-    secret.metadata.annotations =
-        Some([("ingress.isopod.local/server-names".to_owned(), names.to_owned())].into());
-    secret
+/// Reads the cluster's certificates, with these published names of servers.
+fn publish(api: &mut Api, servers: &str) {
+    let servers = servers.split_terminator(',').map(str::to_owned).collect();
+    api.settings.cluster_certificates =
+        ClusterCertificates::read(&api.settings, Ok(servers), api.secrets.values());
 }
 
-/// As [`cluster`], with the wildcard as the default certificate too, and with these names of servers in its domain.
+/// As [`cluster`], with the wildcard as the default certificate too, and with these names of servers.
 fn cluster_with_servers(servers: &str, acme_hosts: &[(&str, &str)]) -> Api {
     let mut api = cluster("kube-system/wildcard");
-    let wildcard = api.secrets.remove("kube-system/wildcard").unwrap();
-    api.secrets.insert("kube-system/wildcard".to_owned(), with_server_names(wildcard, servers));
-
     api.settings.acme_hosts =
         acme_hosts.iter().map(|(host, namespace)| (host.to_string(), namespace.to_string())).collect();
-    api.settings.cluster_certificates = ClusterCertificates::read(&api.settings, api.secrets.values());
+    publish(&mut api, servers);
     api
 }
 
@@ -55,6 +54,7 @@ fn cluster(default: &str) -> Api {
         tls_secret("admin/default", &["*.d.test"]),
         tls_secret("ns/own", &["a.w.test", "a.d.test"]),
         tls_secret("other/own", &["a.w.test"]),
+        tls_secret("other/wildcard", &["*.o.test"]),
         automatic,
         broken,
     ] {
@@ -94,7 +94,8 @@ fn a_host_without_a_fit_certificate_of_its_own_gets_the_clusters() {
         ("a.d.test", "automatic", "ns/automatic", ""),
         ("a.d.test", "missing", "admin/default", ""),
         ("private.w.test", "automatic", "ns/automatic", ""),
-        ("a.b.w.test", "missing", "", "CertificatePending"),
+        ("w.test", "missing", "", "CertificatePending"),
+        ("a.b.w.test", "missing", "", "InvalidTLS"),
         ("a.private.w.test", "missing", "", "InvalidTLS"),
         ("a.x.test", "missing", "", "InvalidTLS"),
     ] {
@@ -152,6 +153,73 @@ fn a_servers_name_gets_the_wildcard_only_if_it_is_assigned() {
 }
 
 #[test]
+fn a_servers_name_does_not_get_the_default_certificate() {
+    let mut api = cluster("admin/default");
+    publish(&mut api, "API.d.test.,node.lan");
+
+    let table = make(&[site("api.d.test", "")], &api, false);
+    assert_eq!([served(&table, "api.d.test"), reasons(&table)], ["", "CertificateRefused"]);
+    assert!(table.certificates.default_for(Some("api.d.test")).is_none());
+    assert!(table.certificates.default_for(Some("api.d.test.")).is_none());
+    assert_eq!(served(&table, "app.d.test"), "admin/default");
+
+    // Nothing is refused where no certificate has the name.
+    assert_eq!(reasons(&make(&[site("node.lan", "")], &api, false)), "");
+}
+
+#[test]
+fn no_host_gets_the_clusters_certificate_until_the_servers_names_are_published() {
+    let mut api = cluster("admin/default");
+    api.settings.cluster_certificates =
+        ClusterCertificates::read(&api.settings, Err(NotPublished), api.secrets.values());
+
+    for host in ["b.w.test", "b.d.test"] {
+        let table = make(&[site(host, "")], &api, false);
+        assert!(served(&table, host).is_empty() && table.certificates.default_for(Some(host)).is_none());
+        assert!(table.warnings.iter().any(|warning| warning.message.contains("isopod-server-names")));
+    }
+    assert_eq!(served(&make(&[site("a.w.test", "own")], &api, false), "a.w.test"), "ns/own");
+}
+
+#[test]
+fn a_namespaces_wildcard_serves_a_servers_name_for_others_only_if_it_is_assigned() {
+    let host = "api.o.test";
+    let of_other = |mut ingress: Ingress| {
+        ingress.metadata.namespace = Some("other".to_owned());
+        ingress
+    };
+    let lender = of_other(ingress("tls", json!({"tls": [{"secretName": "wildcard"}]})));
+    let own_site = of_other(site(host, "wildcard"));
+    let tenant = site(host, "");
+    let mut api = cluster("admin/default");
+
+    for (case, ingresses, assignee, is_served) in [
+        ("its own site", vec![own_site.clone()], None, true),
+        ("a tenant's site", vec![lender.clone(), tenant.clone()], None, false),
+        ("a shared host", vec![own_site.clone(), tenant.clone()], None, false),
+        ("a rule for all hosts", vec![lender.clone()], None, false),
+        ("assigned to the tenant", vec![lender.clone(), tenant.clone()], Some("ns"), true),
+        ("assigned to a third", vec![lender, tenant.clone()], Some("third"), false),
+    ] {
+        api.settings.acme_hosts =
+            assignee.iter().map(|namespace| (host.to_owned(), namespace.to_string())).collect();
+        publish(&mut api, host);
+
+        let table = make(&ingresses, &api, false);
+        assert_eq!(served(&table, host) == "other/wildcard", is_served, "{case}");
+        let is_refused = !is_served && ingresses.contains(&tenant);
+        assert_eq!(reasons(&table).contains("CertificateRefused"), is_refused, "{case}");
+    }
+
+    // A tenant attaches a route to a Gateway of the wildcard's namespace.
+    api.settings.acme_hosts.clear();
+    publish(&mut api, host);
+    let mut table = make(&[own_site], &api, true);
+    table.certificates.trust("ns", "other");
+    assert_eq!(served(&table, host), "");
+}
+
+#[test]
 fn a_rule_for_the_whole_domain_does_not_get_the_wildcard_at_a_servers_name() {
     let table = make(&[site("*.w.test", "missing")], &cluster_with_servers("a.w.test", &[]), false);
     assert_eq!(["a.w.test", "b.w.test"].map(|host| served(&table, host)), ["", "kube-system/wildcard"]);
@@ -159,7 +227,7 @@ fn a_rule_for_the_whole_domain_does_not_get_the_wildcard_at_a_servers_name() {
 
 #[test]
 fn a_user_who_reads_only_the_overview_learns_why_a_servers_name_has_no_certificate() {
-    let settings = cluster_with_servers("a.w.test,b.w.test", &[("b.w.test", "ns")]).settings;
+    let settings = cluster_with_servers("192.0.2.1,a.w.test,b.w.test", &[("b.w.test", "ns")]).settings;
     let private_names = PrivateNames::new(&settings, None, None);
     let overview = HttpsOverview {
         private_names,
@@ -195,10 +263,10 @@ fn a_private_domain_within_a_wildcard_domain_gets_certificates_of_its_own() {
 async fn a_wildcards_connection_is_not_reused_for_a_host_that_needs_its_own() {
     let (running, mut api) = with_backend().await;
     let ca = Holder::new("ca", &[], None);
-    let wildcard = labelled(Holder::new("w", &["*.w.test"], Some(&ca)).secret());
-    let mut wildcard = with_server_names(wildcard, "server.w.test");
+    let mut wildcard = labelled(Holder::new("w", &["*.w.test"], Some(&ca)).secret());
     wildcard.metadata.namespace = Some("kube-system".to_owned());
-    api.settings.cluster_certificates = ClusterCertificates::read(&api.settings, [&wildcard]);
+    api.secrets.insert("kube-system/wildcard".to_owned(), wildcard);
+    publish(&mut api, "server.w.test");
     api.settings.acme_hosts = [("assigned.w.test".to_owned(), "other".to_owned())].into();
 
     let mut passed = site("passed.w.test", "");

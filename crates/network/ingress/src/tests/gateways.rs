@@ -18,7 +18,8 @@ struct Cluster {
 }
 
 fn object<T: serde::de::DeserializeOwned>(name: &str, spec: Value) -> T {
-    apimachinery::object::typed(&json!({"metadata": {"namespace": "ns", "name": name, "generation": 2}, "spec": spec}),
+    apimachinery::object::typed(
+        &json!({"metadata": {"namespace": "ns", "name": name, "generation": 2}, "spec": spec}),
     )
     .unwrap()
 }
@@ -160,10 +161,10 @@ async fn a_backend_tls_policy_is_followed_or_its_service_gets_no_requests() {
     let server = Holder::new("s", &["*.inner.test", "spiffe://test/web"], Some(&ca));
     cluster.api.serve("tls", Value::Null, &[tls_backend(&server, None).await]);
     for (name, pem) in [("ca", ca.chain.as_str()), ("other", &other.chain), ("junk", "junk")] {
-        cluster
-            .api
-            .config_maps
-            .insert(format!("ns/{name}"), apimachinery::object::typed(&json!({"data": {"ca.crt": pem}})).unwrap());
+        cluster.api.config_maps.insert(
+            format!("ns/{name}"),
+            apimachinery::object::typed(&json!({"data": {"ca.crt": pem}})).unwrap(),
+        );
     }
     cluster.route(Kind::Http, "r", "l", &[], to("tls"));
     let spec = |section: Option<&str>, (kind, map): (&str, &str), host: &str, names: Value| {

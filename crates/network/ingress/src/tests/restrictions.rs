@@ -313,7 +313,8 @@ async fn with_authority() -> (Running, Api, Holder, impl Fn(Ingress) -> Ingress)
     api.secrets.insert("ns/tls".into(), Holder::new("s", &["a.test", "b.test"], Some(&ca)).secret());
     api.secrets.insert("ns/ca".into(), secret(&[("ca.crt", &ca.chain)]));
     let secure = |mut ingress: Ingress| {
-        ingress.spec.as_mut().unwrap().tls = apimachinery::object::typed(&json!([{"secretName": "tls"}])).unwrap();
+        ingress.spec.as_mut().unwrap().tls =
+            apimachinery::object::typed(&json!([{"secretName": "tls"}])).unwrap();
         ingress
     };
     (running, api, ca, secure)

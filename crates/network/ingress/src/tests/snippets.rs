@@ -90,7 +90,8 @@ async fn a_snippet_that_cannot_be_followed_in_full_closes_its_ingress_and_says_w
         (with("b", "proxy_cookie_flags a secure;"), "`proxy_cookie_flags"),
         (with("b", "location /a { expires 1d; }"), "nginx answers 404"),
         (with("b", "try_files $uri =404;"), "`try_files"),
-        (with("b", &"add_header A $request_uri;".repeat(1000)), "too many headers"),
+        (with("b", &"add_header A $request_uri;".repeat(251)), "502 directives and variables"),
+        (with("b", &format!("return 200 '{}';", "$http_x".repeat(500))), "may have 500"),
         (with("b", "location /a { internal; }"), "`internal`"),
         (with("b", "location ~ ^/(?!a) { deny all; }"), "not RE2"),
         (with("b", "add_header Content-Length 1;"), "`add_header"),
@@ -108,6 +109,47 @@ async fn a_snippet_that_cannot_be_followed_in_full_closes_its_ingress_and_says_w
         assert_eq!(status(&running.get("a.test", "/b", "").await), "503", "{want}");
         assert_eq!(status(&running.get("a.test", "/a", "").await), "200", "{want}");
     }
+}
+
+#[tokio::test]
+async fn a_request_that_variables_or_expressions_would_multiply_is_refused() {
+    let (running, api) = with_backend().await;
+    let long = "a".repeat(30_000);
+    let repeated = "$http_x".repeat(100);
+    let locations: String = (0..100).map(|number| format!("location ~ b{number} {{ deny all; }}")).collect();
+
+    for (annotation, value, usual) in [
+        ("configuration-snippet", format!("return 200 '{repeated}';"), "200"),
+        ("server-snippet", format!("return 200 '{repeated}';"), "200"),
+        ("configuration-snippet", "add_header A $http_x;".repeat(100), "200"),
+        ("server-snippet", format!("add_header A '{repeated}'; return 204;"), "204"),
+        ("configuration-snippet", format!("proxy_set_header A '{repeated}';"), "200"),
+        ("server-snippet", "rewrite ^(.*)$ $1;".repeat(100), "200"),
+        ("server-snippet", "rewrite b /c;".repeat(100), "200"),
+        ("server-snippet", "if ($http_x = b) { return 403; }".repeat(100), "200"),
+        ("server-snippet", "if ($uri ~ b) { return 403; }".repeat(100), "200"),
+        ("server-snippet", locations, "200"),
+        ("permanent-redirect", format!("https://b.test/{repeated}"), "301"),
+        ("upstream-hash-by", repeated.clone(), "200"),
+        ("auth-url", format!("http://one.ns.svc/{repeated}"), "200"),
+    ] {
+        let case = format!("{annotation}: {value:.40}");
+        assert_eq!(running.annotate(&api, &[(annotation, &value)]), "", "{case}");
+        assert_eq!(status(&running.get("a.test", "/a", "X: a\r\n").await), usual, "{case}");
+
+        let response = running.get("a.test", &format!("/{long}"), &format!("X: {long}\r\n")).await;
+        assert_eq!(status(&response), "400", "{case}");
+        assert!(response.len() < 1000 && body(&response).contains("too long"), "{case}");
+    }
+}
+
+#[tokio::test]
+async fn a_usual_snippet_serves_the_longest_path_that_nginx_accepts() {
+    let (running, api) = with_backend().await;
+    assert_eq!(running.annotate(&api, &[("server-snippet", SNIPPET)]), "");
+
+    let path = format!("/files/{}", "a%20b;c/".repeat(1000));
+    assert_eq!(status(&running.get("a.test", &path, "").await), "200");
 }
 
 #[tokio::test]

@@ -5,3 +5,4 @@ pub mod cluster_certificates;
 pub mod gateways;
 pub mod record;
 pub mod referenced;
+pub mod server_names;

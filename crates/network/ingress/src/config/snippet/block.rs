@@ -15,14 +15,10 @@ use crate::config::pattern::Pattern;
 use crate::config::settings::{ranges, within};
 use crate::config::template::Template;
 
-/// For the headers of an Ingress's snippets and the variables in them together, each of which a request can make long.
-const HEADERS_MAX: usize = 1024;
-
 /// What is gathered from all blocks of an Ingress's snippets.
 #[derive(Default)]
 pub(super) struct Notes {
     ineffective: BTreeSet<String>,
-    headers: usize,
 }
 
 impl Notes {
@@ -32,11 +28,6 @@ impl Notes {
 
     pub fn take_ineffective(&mut self) -> Vec<String> {
         std::mem::take(&mut self.ineffective).into_iter().collect()
-    }
-
-    pub fn count_headers(&mut self, words: &[&str]) -> Result<(), Unsupported> {
-        self.headers += words.iter().map(|word| 1 + word.matches('$').count()).sum::<usize>();
-        if self.headers > HEADERS_MAX { Err(Unsupported::TooManyHeaders) } else { Ok(()) }
     }
 }
 
@@ -243,10 +234,7 @@ impl Block {
             }
             _ if directives::is_default(&words) => {}
             ([name, ..], _) if directives::is_dispensable(&words) => notes.ineffective(name),
-            _ => {
-                self.headers.add(&words).ok_or_else(unsupported)?;
-                notes.count_headers(&words)?;
-            }
+            _ => self.headers.add(&words).ok_or_else(unsupported)?,
         }
         Ok(())
     }
@@ -254,6 +242,16 @@ impl Block {
     /// Whether it may answer with an error.
     pub(super) fn refuses(&self) -> bool {
         self.steps.iter().any(|step| matches!(step, Step::Return(status, _) if status.as_u16() >= 400))
+    }
+
+    /// What [`Block::locate`] costs of a request's allowance, at most.
+    pub(super) fn cost_of_locating(&self, path: &str) -> usize {
+        let costs = self.locations.iter().map(|location| match &location.place {
+            Place::Pattern(pattern) => pattern.cost(path.as_bytes()),
+            Place::Exact(_) | Place::Start { .. } => 0,
+        });
+        let inner = self.locations.iter().map(|location| location.block.cost_of_locating(path));
+        costs.chain(inner).fold(0, usize::saturating_add)
     }
 
     /// The location that nginx would choose for a path, after those that contain it.

@@ -2,6 +2,7 @@
 
 use percent_encoding::utf8_percent_encode;
 
+use crate::config::allowance::Exhausted;
 use crate::config::paths::{self, ESCAPED};
 use crate::config::pattern::Pattern;
 use crate::config::template::{Groups, Template, Variables};
@@ -69,45 +70,65 @@ impl Condition {
     }
 
     /// Whether nginx would find the condition true.
-    pub fn holds(&self, request: &Variables<'_>) -> bool {
+    pub fn holds(&self, request: &Variables<'_>) -> Result<bool, Exhausted> {
         match &self.subject {
             Subject::Path => self.holds_for(&paths::decoded(request.uri.path()), request),
             Subject::Target(text) | Subject::Other(text) => {
-                self.holds_for(text.render(request).as_bytes(), request)
+                self.holds_for(text.render(request)?.as_bytes(), request)
             }
         }
     }
 
     /// Whether it is true of the path as some backend would read it.
-    pub fn holds_in_any_reading(&self, request: &Variables<'_>) -> bool {
+    pub fn holds_in_any_reading(&self, request: &Variables<'_>) -> Result<bool, Exhausted> {
+        if self.holds(request)? {
+            return Ok(true);
+        }
+
         let texts = match &self.subject {
             Subject::Other(_) => vec![],
             Subject::Path => paths::readings(request.uri.path()),
             Subject::Target(text) => {
-                let target = text.render(request);
+                let target = text.render(request)?;
                 let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
                 let spelt = |path: &String| format!("{}{query}", utf8_percent_encode(path, ESCAPED));
                 paths::readings(path).iter().map(spelt).collect()
             }
         };
-        self.holds(request) || texts.iter().any(|text| self.holds_for(text.as_bytes(), request))
+        for text in texts {
+            if self.holds_for(text.as_bytes(), request)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
-    fn holds_for(&self, text: &[u8], request: &Variables<'_>) -> bool {
+    fn holds_for(&self, text: &[u8], request: &Variables<'_>) -> Result<bool, Exhausted> {
+        request.allowance.spend(match &self.test {
+            Test::Matches(pattern) => pattern.cost(text),
+            Test::IsSet | Test::Equals(_) => text.len(),
+        })?;
+
         let passes = match &self.test {
             Test::IsSet => !matches!(text, b"" | b"0"),
-            Test::Equals(other) => text == other.render(request).as_bytes(),
+            Test::Equals(other) => text == other.render(request)?.as_bytes(),
             Test::Matches(pattern) => pattern.matches(text),
         };
-        passes != self.is_negated
+        Ok(passes != self.is_negated)
     }
 
-    /// Replaces `groups` if the condition has an expression, even if that does not match.
-    pub fn capture(&self, request: &Variables<'_>, groups: &mut Option<Groups>) {
-        let Test::Matches(pattern) = &self.test else { return };
+    /// Replaces `groups` if the condition has an expression, even if that does not match. The search for
+    /// [`Condition::holds`] has paid for this one.
+    pub fn capture(&self, request: &Variables<'_>, groups: &mut Option<Groups>) -> Result<(), Exhausted> {
+        let Test::Matches(pattern) = &self.test else { return Ok(()) };
         *groups = match &self.subject {
-            Subject::Path => Groups::of(pattern, request.uri.path()),
-            Subject::Target(text) | Subject::Other(text) => Groups::in_text(pattern, text.render(request)),
+            Subject::Path => {
+                // The written path may be much longer than the decoded one.
+                request.allowance.spend(request.uri.path().len())?;
+                Groups::of(pattern, request.uri.path())
+            }
+            Subject::Target(text) | Subject::Other(text) => Groups::in_text(pattern, text.render(request)?),
         };
+        Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! What is known of the directives that the proxy does not follow: which are harmless, and what replaces the others.
 
 use super::condition;
+use super::size::ITEMS_MAX;
 use super::syntax::Directive;
 use crate::config::pattern::Pattern;
 use crate::config::template::Template;
@@ -112,8 +113,8 @@ pub enum Unsupported {
     WithoutBackend(String),
     #[error("has `deny` for a range after `allow`: put the denied ranges first")]
     Order,
-    #[error("sets too many headers")]
-    TooManyHeaders,
+    #[error("has {0} directives and variables, and may have {ITEMS_MAX} at most")]
+    TooLarge(usize),
 }
 
 impl Unsupported {

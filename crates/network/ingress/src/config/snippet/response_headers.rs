@@ -4,6 +4,7 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderName, HeaderValue, Response};
 
 use super::syntax;
+use crate::config::allowance::Exhausted;
 use crate::config::headers::is_framing;
 use crate::config::template::{Groups, Template, Variables};
 
@@ -76,11 +77,18 @@ impl ResponseHeaders<Template> {
     }
 
     /// The headers for one request.
-    pub fn render(&self, request: &Variables<'_>, groups: Option<&Groups>) -> ResponseHeaders<HeaderValue> {
-        let given = self.given.iter().filter_map(|(name, value, source)| {
-            Some((name.clone(), value.render_with(request, groups).try_into().ok()?, *source))
-        });
-        ResponseHeaders { removed: self.removed.clone(), given: given.collect() }
+    pub fn render(
+        &self,
+        request: &Variables<'_>,
+        groups: Option<&Groups>,
+    ) -> Result<ResponseHeaders<HeaderValue>, Exhausted> {
+        let mut given = vec![];
+        for (name, template, source) in &self.given {
+            if let Ok(value) = HeaderValue::try_from(template.render_with(request, groups)?) {
+                given.push((name.clone(), value, *source));
+            }
+        }
+        Ok(ResponseHeaders { removed: self.removed.clone(), given })
     }
 }
 

@@ -4,6 +4,7 @@ use http::{HeaderValue, StatusCode, Uri};
 
 use super::block::{Block, Flag, Location, Place, Step};
 use super::response_headers::ResponseHeaders;
+use crate::config::allowance::Exhausted;
 use crate::config::paths;
 use crate::config::template::{Groups, Template, Variables};
 
@@ -20,6 +21,12 @@ impl Reply {
     }
 }
 
+impl From<Exhausted> for Reply {
+    fn from(why: Exhausted) -> Reply {
+        Reply::Text(Exhausted::STATUS, format!("{why}\n"))
+    }
+}
+
 /// Why the rest of a block is skipped.
 pub enum Stop {
     Reply(Reply),
@@ -27,6 +34,12 @@ pub enum Stop {
     Last,
     /// The rewritten path is final.
     Break,
+}
+
+impl From<Exhausted> for Stop {
+    fn from(why: Exhausted) -> Stop {
+        Stop::Reply(why.into())
+    }
 }
 
 fn refusal(status: StatusCode, text: &str) -> Stop {
@@ -59,16 +72,17 @@ impl<'a> Run<'a> {
 
     /// Follows the block's `rewrite`, `return` and `if` in their order.
     pub fn steps(&mut self, block: &Block) -> Result<(), Stop> {
-        let headers = block.headers.render(&self.variables(), self.groups.as_ref());
+        let headers = block.headers.render(&self.variables(), self.groups.as_ref())?;
         self.headers.nest(headers);
 
         for step in &block.steps {
             let request = Variables { uri: &self.uri, ..self.request };
             match step {
                 Step::Return(status, text) => {
-                    return Err(self.reply(*status, text.render_with(&request, self.groups.as_ref())));
+                    return Err(self.reply(*status, text.render_with(&request, self.groups.as_ref())?));
                 }
                 Step::Rewrite(pattern, target, flag) => {
+                    request.allowance.spend(pattern.cost(request.uri.path().as_bytes()))?;
                     self.groups = Groups::of(pattern, request.uri.path());
                     if self.groups.is_some() {
                         self.rewrite(target, *flag)?;
@@ -77,11 +91,11 @@ impl<'a> Run<'a> {
                 Step::If(condition, inner) => {
                     // No spelling may get a path past a refusal.
                     let holds = if inner.refuses() {
-                        condition.holds_in_any_reading(&request)
+                        condition.holds_in_any_reading(&request)?
                     } else {
-                        condition.holds(&request)
+                        condition.holds(&request)?
                     };
-                    condition.capture(&request, &mut self.groups);
+                    condition.capture(&request, &mut self.groups)?;
                     if holds {
                         self.steps(inner)?;
                     }
@@ -96,15 +110,15 @@ impl<'a> Run<'a> {
         let request = self.variables();
         block.steps.iter().try_for_each(|step| match step {
             Step::Return(status, text) if status.as_u16() >= 400 => {
-                Err(self.reply(*status, text.render_with(&request, None)))
+                Err(self.reply(*status, text.render_with(&request, None)?))
             }
-            Step::If(condition, inner) if condition.holds_in_any_reading(&request) => self.refusals(inner),
+            Step::If(condition, inner) if condition.holds_in_any_reading(&request)? => self.refusals(inner),
             _ => Ok(()),
         })
     }
 
     fn rewrite(&mut self, target: &Template, flag: Flag) -> Result<(), Stop> {
-        let target = target.render_target(&self.variables(), self.groups.as_ref());
+        let target = target.render_target(&self.variables(), self.groups.as_ref())?;
         if let Flag::Redirect(status) = flag {
             return Err(self.reply(status, target));
         }
@@ -135,15 +149,21 @@ impl<'a> Run<'a> {
     /// Follows the block's location for the path, in each way that a backend may read the path.
     pub fn location(&mut self, block: &Block) -> Result<(), Stop> {
         for path in paths::readings(self.uri.path()) {
-            if let Some(location) = block.locate(&path).pop() {
+            if let Some(location) = self.locate(block, &path)?.pop() {
                 self.enter(location)?;
             }
         }
         Ok(())
     }
 
+    fn locate<'b>(&self, block: &'b Block, path: &str) -> Result<Vec<&'b Location>, Exhausted> {
+        self.request.allowance.spend(block.cost_of_locating(path))?;
+        Ok(block.locate(path))
+    }
+
     fn enter(&mut self, location: &Location) -> Result<(), Stop> {
         if let Place::Pattern(pattern) = &location.place {
+            self.request.allowance.spend(pattern.cost(self.uri.path().as_bytes()))?;
             self.groups = Groups::of(pattern, self.uri.path());
         }
 
@@ -162,10 +182,14 @@ impl<'a> Run<'a> {
     /// A location opens nothing that a block around it denies: with nginx, its requests would not reach the backend.
     pub fn check_client(&self, block: &Block) -> Result<(), Stop> {
         let client = self.request.entry.address;
-        let readings = paths::readings(self.uri.path());
-        let mut locations = readings.iter().flat_map(|path| block.locate(path));
+        let mut locations = vec![];
+        for path in paths::readings(self.uri.path()) {
+            locations.extend(self.locate(block, &path)?);
+        }
 
-        if block.clients.admit(client) && locations.all(|location| location.block.clients.admit(client)) {
+        if block.clients.admit(client)
+            && locations.iter().all(|location| location.block.clients.admit(client))
+        {
             return Ok(());
         }
         Err(refusal(StatusCode::FORBIDDEN, "the Ingress's snippet denies this request"))

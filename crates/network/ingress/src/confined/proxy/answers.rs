@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Response, StatusCode};
 
+use crate::config::allowance::Exhausted;
 use crate::config::failures::{Cause, PROXY_STATUS};
 use crate::config::snippet::Reply;
 use crate::confined::download::Body;
@@ -40,6 +41,10 @@ pub fn reply(reply: Reply) -> Response<Body> {
         Reply::Text(StatusCode::NO_CONTENT, _) => no_content(HeaderMap::new()),
         Reply::Text(status, text) => answer(status, "").map(|_| Body::of(text)),
     }
+}
+
+pub fn exhausted() -> Response<Body> {
+    reply(Exhausted.into())
 }
 
 pub fn no_content(headers: HeaderMap) -> Response<Body> {

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use http::header::{self, HeaderMap, HeaderValue};
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Uri};
 use http_body::Body as _;
 use http_body_util::Either;
 use hyper::body::Incoming;
 
-use super::answers::{Problem, answer, no_content, redirect, reply};
+use super::answers::{Problem, answer, exhausted, no_content, redirect, reply};
 use super::forward::{Sending, Tunnel, note_outcome, outgoing};
 use super::{Proxy, Seen};
 use crate::config::affinity::Affinity;
+use crate::config::allowance::Exhausted;
 use crate::config::backend::{Backend, Choice, key_of};
 use crate::config::failures::Cause;
 use crate::config::headers::{is_always_sent, remove_all_spellings};
@@ -43,8 +44,11 @@ impl Proxy {
 
         let groups =
             (!options.response_headers.is_empty()).then(|| rule.groups(request.uri().path())).flatten();
-        let mut response_headers =
-            options.response_headers.render(&seen.variables(&request), groups.as_ref());
+        let Ok(mut response_headers) =
+            options.response_headers.render(&seen.variables(&request), groups.as_ref())
+        else {
+            return exhausted();
+        };
         response_headers.nest(headers);
 
         let mut is_reply = false;
@@ -120,11 +124,13 @@ impl Proxy {
     ) -> Response<Body> {
         let of = seen.variables(&request);
         if let Some((status, to)) = options.redirect.as_ref().filter(|_| final_target.is_none()) {
-            return redirect(*status, &to.render_with(&of, rule.groups(of.uri.path()).as_ref()));
+            let url = to.render_with(&of, rule.groups(of.uri.path()).as_ref());
+            return url.map_or_else(|Exhausted| exhausted(), |url| redirect(*status, &url));
         }
-        let target = match final_target {
-            Some(target) => Some(target.to_string()),
-            None => options.rewrite.as_ref().and_then(|target| rewritten(target, &rule.path, &of)),
+        let Ok(Rendered { target, hash_key, location, headers }) =
+            Rendered::new(rule, options, final_target, &of)
+        else {
+            return exhausted();
         };
         if let Some(url) =
             target.as_ref().filter(|to| to.starts_with("http://") || to.starts_with("https://"))
@@ -135,16 +141,9 @@ impl Proxy {
             return answer(StatusCode::SERVICE_UNAVAILABLE, "the rule's backend does not exist");
         };
         let session = affinity.and_then(|affinity| affinity.session(request.headers(), backend));
-        let hashed = || options.hash_by.as_ref().map(|key| Choice::Key(key_of(&key.render(&of))));
+        let hashed = || hash_key.as_ref().map(|key| Choice::Key(key_of(key)));
         let choice =
             session.or_else(|| affinity.map(Affinity::new_session)).or_else(hashed).unwrap_or_default();
-        let location = options.location.as_ref().map(|(from, to)| (from.render(&of), to.render(&of)));
-        let groups = (!options.headers.is_empty()).then(|| rule.groups(of.uri.path())).flatten();
-        let headers: Vec<_> = options
-            .headers
-            .iter()
-            .map(|(name, value)| (name, value.render_with(&of, groups.as_ref())))
-            .collect();
         for (name, value) in headers {
             if value.is_empty() && is_always_sent(name) {
                 continue;
@@ -214,6 +213,43 @@ impl Proxy {
     }
 }
 
+/// A rule's options that have variables, for one request.
+struct Rendered<'a> {
+    /// The new path and query, or a URL.
+    target: Option<String>,
+    hash_key: Option<String>,
+    /// The start of the backend's `Location`, and what replaces it.
+    location: Option<(String, String)>,
+    headers: Vec<(&'a HeaderName, String)>,
+}
+
+impl<'a> Rendered<'a> {
+    fn new(
+        rule: &Rule,
+        options: &'a Options,
+        final_target: Option<Uri>,
+        of: &Variables<'_>,
+    ) -> Result<Rendered<'a>, Exhausted> {
+        let target = match (final_target, &options.rewrite) {
+            (Some(target), _) => Some(target.to_string()),
+            (None, Some(target)) => rewritten(target, &rule.path, of)?,
+            (None, None) => None,
+        };
+        let hash_key = options.hash_by.as_ref().map(|key| key.render(of)).transpose()?;
+        let location = match &options.location {
+            Some((from, to)) => Some((from.render(of)?, to.render(of)?)),
+            None => None,
+        };
+
+        let groups = (!options.headers.is_empty()).then(|| rule.groups(of.uri.path())).flatten();
+        let mut headers = vec![];
+        for (name, value) in &options.headers {
+            headers.push((name, value.render_with(of, groups.as_ref())?));
+        }
+        Ok(Rendered { target, hash_key, location, headers })
+    }
+}
+
 fn too_large(rule: &Rule) -> Response<Body> {
     rule.meter.failures.failed(Cause::TooLarge, "proxy-body-size", None);
     Problem::TooLarge.response()
@@ -240,7 +276,7 @@ fn choose<'a>(
 }
 
 /// The new path and query, or a URL. `None` if the path is its own target.
-fn rewritten(target: &Template, path: &Path, of: &Variables<'_>) -> Option<String> {
-    let pattern = path.pattern().filter(|pattern| !target.is_text(pattern.written()))?;
-    Some(target.render_target(of, Groups::of(pattern, of.uri.path()).as_ref()))
+fn rewritten(target: &Template, path: &Path, of: &Variables<'_>) -> Result<Option<String>, Exhausted> {
+    let pattern = path.pattern().filter(|pattern| !target.is_text(pattern.written()));
+    pattern.map(|pattern| target.render_target(of, Groups::of(pattern, of.uri.path()).as_ref())).transpose()
 }

@@ -8,7 +8,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Either, Full};
 use tokio::time::timeout;
 
-use super::answers::{Problem, answer, misdirected, redirect, reply};
+use super::answers::{Problem, answer, exhausted, misdirected, redirect, reply};
 use super::forward::Sending;
 use super::{Proxy, Seen};
 use crate::config::access::{Access, Refusal};
@@ -112,6 +112,9 @@ impl Proxy {
         }
         if let Some(auth) = access.external() {
             auth.remove_replaced(request.headers_mut());
+        }
+        if seen.allowance.is_exhausted() {
+            return Err(exhausted().into());
         }
         let Some(((auth, challenge), asked)) = pending.zip(asked) else { return Ok(Cookies::default()) };
         let (status, said) = asked.unwrap_or_else(|problem| {

@@ -18,7 +18,7 @@ use crate::config::certificates::Certificate;
 use crate::privileged::issuing::wanted::{self, DIRECTORY, Wanted};
 use crate::privileged::issuing::{self, GATHER};
 
-/// For retries, and for what no watch reports, such as the servers' names.
+/// For retries, and for what no watch reports, such as the other servers' ACME directories.
 pub const LOOK_EVERY_SECONDS: i64 = 60;
 const STORE_ATTEMPTS: u32 = 10;
 

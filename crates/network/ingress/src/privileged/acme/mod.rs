@@ -17,7 +17,6 @@ pub mod wildcards;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,6 +40,7 @@ use crate::privileged::issuing::{self, GATHER, Reporter};
 use crate::watch::cluster_certificates;
 use crate::watch::gateways::Watched;
 use crate::watch::record::WatchedRecord;
+use crate::watch::server_names::WatchedServerNames;
 use crate::{NAMESPACE, PROXY_LABEL};
 pub use dns_challenge::Config as DnsConfig;
 use http01::Http01;
@@ -54,13 +54,9 @@ pub(super) const HOLDERS: &str = "isopod-acme-hosts";
 /// A cluster certificate that expires sooner does not stand in for a host's own.
 const COVERED_FOR_SECONDS: i64 = 24 * 3600;
 
-pub type Naming = Pin<Box<dyn Future<Output = Result<BTreeSet<String>>> + Send>>;
-/// Gets the names in the certificates of all API servers.
-pub type ServerNames = Arc<dyn Fn() -> Naming + Send + Sync>;
-
 struct Issuer {
     issuance: Issuance,
-    server_names: ServerNames,
+    server_names: WatchedServerNames,
     client: Client,
     events: Reporter,
     ingresses: Informer<Ingress>,
@@ -74,17 +70,11 @@ struct Issuer {
 }
 
 /// Runs until `shutdown`, once for a cluster. After each look at the Ingresses, `report` gets all current failures.
-pub async fn run(
-    config: Config,
-    server_names: ServerNames,
-    client: Client,
-    report: impl Fn(Vec<String>),
-    shutdown: CancellationToken,
-) {
+pub async fn run(config: Config, client: Client, report: impl Fn(Vec<String>), shutdown: CancellationToken) {
     let changed = Arc::new(Notify::new());
     let mut issuer = Issuer {
         issuance: Issuance::new(config, client.clone(), LEDGER),
-        server_names,
+        server_names: WatchedServerNames::new(&client, &changed),
         events: Reporter::new(client.recorder("acme", "")),
         ingresses: client.informer(),
         classes: client.informer(),
@@ -150,6 +140,7 @@ impl Issuer {
     async fn step(&mut self) -> Result<i64> {
         self.gateways.synced().await;
         self.record.synced().await;
+        self.server_names.synced().await;
         self.events.forget_old();
         let (classes, mut ours) = (self.classes.list_typed(None), self.ingresses.list_typed(None));
         let owners = self
@@ -210,7 +201,7 @@ impl Issuer {
     /// Removes the hosts that a cluster certificate serves, or is going to. A host stays if its Secret already has it
     /// from this CA, since a pod may use that Secret too.
     fn leave_out_covered(&self, ingresses: &mut [Ingress], settings: &Settings) {
-        let cluster = cluster_certificates::read(&self.secrets, settings);
+        let cluster = cluster_certificates::read(&self.secrets, &self.server_names, settings);
         let is_covered = |host: &str| {
             settings.wildcard_domain_of(host).is_some() || cluster.covers(host, now() + COVERED_FOR_SECONDS)
         };
@@ -232,7 +223,7 @@ impl Issuer {
 
     async fn owners(&self, ingresses: &[Ingress], classes: &[IngressClass]) -> Result<Owners> {
         let named = owners::named(ingresses, &self.gateways.read().unwrap_or_default());
-        let servers = (self.server_names)().await.context("read the servers' names")?;
+        let servers = self.server_names.read()?;
         let holders = self.holders().await?;
         let recorded = Record::read(self.record.config_map().as_ref())?.claims();
         let settings = table::settings(classes);

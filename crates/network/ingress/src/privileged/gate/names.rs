@@ -11,6 +11,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::config::claims::record;
+use crate::config::server_names;
 use crate::config::table::{self, is_ours};
 use crate::privileged::{acme, private_ca};
 use crate::watch::challenges;
@@ -243,7 +244,10 @@ impl Named {
                 self.config_maps.contains(key)
                     || matches!(
                         key.split_once('/'),
-                        Some((NAMESPACE, challenges::CONFIG_MAP | record::CONFIG_MAP))
+                        Some((
+                            NAMESPACE,
+                            challenges::CONFIG_MAP | record::CONFIG_MAP | server_names::CONFIG_MAP
+                        ))
                     )
             }
         }

@@ -195,7 +195,7 @@ fn only_an_administrator_can_show_the_proxy_a_certificate_for_all_namespaces() {
 }
 
 #[test]
-fn the_settings_of_ingress_nginx_are_shown_but_not_its_secrets() {
+fn the_servers_names_and_the_settings_of_ingress_nginx_are_shown_but_not_its_secrets() {
     let labelled = json!({"metadata": {"labels": {global::LABEL: "ingress-nginx"}}});
     let class = json!({"metadata": {"annotations": {"ingress.isopod.local/nginx-config-map": "a/copy"}},
         "spec": {"controller": CONTROLLER}});
@@ -203,6 +203,7 @@ fn the_settings_of_ingress_nginx_are_shown_but_not_its_secrets() {
         ("configmaps", "a/copy", json!({}), true),
         ("configmaps", "a/labelled", labelled.clone(), true),
         ("configmaps", "ingress-nginx/ingress-nginx-controller", json!({}), true),
+        ("configmaps", "kube-system/isopod-server-names", json!({}), true),
         ("configmaps", "ingress-nginx/other", json!({}), false),
         ("secrets", "a/copy", labelled, false),
     ] {

@@ -139,7 +139,8 @@ mod tests {
 
     fn ingress(hosts: &[&str], secret: &str, annotations: Value) -> Ingress {
         let spec = json!({"tls": [{"hosts": hosts, "secretName": secret}]});
-        apimachinery::object::typed(&json!({"metadata": {"namespace": "ns", "annotations": annotations}, "spec": spec}),
+        apimachinery::object::typed(
+            &json!({"metadata": {"namespace": "ns", "annotations": annotations}, "spec": spec}),
         )
         .unwrap()
     }

@@ -15,7 +15,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use client::{Client, EventRecorder, EventType, Informer, Selection, reference};
 use erased::Sort;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -37,22 +37,22 @@ use crate::config::private_names::CA_SECRET;
 pub use crate::config::private_names::{PrivateNames, RESERVED_DOMAINS};
 use crate::config::settings::Settings;
 use crate::config::table;
-use crate::privileged::acme::{HOLDERS, ServerNames};
+use crate::privileged::acme::HOLDERS;
 use crate::privileged::issuing::wanted::{self, Wanted};
 use crate::privileged::issuing::{self, GATHER, Reporter};
 use crate::watch::cluster_certificates;
 use crate::watch::record::WatchedRecord;
+use crate::watch::server_names::WatchedServerNames;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const CERTIFICATES_PER_NAMESPACE: usize = 500;
 
-/// The cluster's own names, for which the CA does not issue.
+/// What the CA has to know about the cluster.
 #[derive(Clone)]
 pub struct Config {
-    /// The domain of Services and pods.
+    /// The domain of Services and pods, for which the CA does not issue.
     pub cluster_domain: String,
-    pub server_names: ServerNames,
 }
 
 /// Runs until `shutdown`, once for a cluster. It also publishes the [`HttpsOverview`]. It makes a CA only if the
@@ -77,6 +77,7 @@ async fn keep_issuing(config: Config, client: Client) {
         acme_hosts: client.informer_selected(one(NAMESPACE, HOLDERS)),
         published: client.informer_selected(one(HttpsOverview::NAMESPACE, HttpsOverview::CONFIG_MAP)),
         record: WatchedRecord::new(&client, &changed),
+        server_names: WatchedServerNames::new(&client, &changed),
         client,
     };
     for informer in [
@@ -92,6 +93,7 @@ async fn keep_issuing(config: Config, client: Client) {
         informer.synced().await;
     }
     issuer.record.synced().await;
+    issuer.server_names.synced().await;
 
     let mut timer = wall_clock::Timer::new();
     loop {
@@ -131,6 +133,7 @@ struct Issuer {
     acme_hosts: Informer<ConfigMap>,
     published: Informer<ConfigMap>,
     record: WatchedRecord,
+    server_names: WatchedServerNames,
 }
 
 impl Issuer {
@@ -144,7 +147,7 @@ impl Issuer {
         let mut overview = HttpsOverview {
             private_ca: None,
             private_names: PrivateNames::new(&settings, stored.as_ref(), acme_hosts),
-            cluster_certificates: cluster_certificates::read(&self.secrets, &settings),
+            cluster_certificates: cluster_certificates::read(&self.secrets, &self.server_names, &settings),
         };
 
         self.events.forget_old();
@@ -207,7 +210,7 @@ impl Issuer {
 
         let now = Timestamp::now().as_second();
         let recorded = Record::read(self.record.config_map().as_ref())?.claims();
-        let servers = (self.config.server_names)().await.context("read the servers' names")?;
+        let servers = self.server_names.read()?;
         let cluster = ClusterNames { domain: self.config.cluster_domain.clone(), servers };
         let mut all = plan::certificates(ingresses, &recorded, settings, &overview.private_names, &cluster);
 

@@ -18,8 +18,7 @@ use client::{Client, EventType, Informer, Selection, reference};
 use dns_challenge::Solver;
 use k8s_openapi::api::core::v1::{ConfigMap, ObjectReference, Secret};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
-use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
-use serde_json::json;
+use kube::api::{DeleteParams, Preconditions};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -29,22 +28,28 @@ pub use self::plan::Directory;
 use self::plan::{Plan, SECRET_PREFIX, Wildcard};
 use crate::NAMESPACE;
 use crate::config::certificates::Certificate;
-use crate::config::cluster_certificates::{self, SERVER_NAMES};
+use crate::config::cluster_certificates::LABEL;
 use crate::config::settings::Settings;
 use crate::config::{server_names, table};
-use crate::privileged::acme::ServerNames;
 use crate::privileged::acme::issuance::{Issuance, LOOK_EVERY_SECONDS, now, time};
 use crate::privileged::acme::order::Config;
 use crate::privileged::issuing::wanted::{DIRECTORY, RETRY};
 use crate::privileged::issuing::{GATHER, Reporter};
+use crate::watch::cluster_certificates;
 use crate::watch::gateways::Watched;
+use crate::watch::server_names::WatchedServerNames;
 
 /// The Secret in `kube-system` with the DNS provider's credentials.
 pub const CREDENTIALS: &str = "isopod-acme-dns";
 const DOMAINS_ANNOTATION: &str = "ingress.isopod.local/wildcard-domains";
 const LEDGER: &str = "isopod-acme-dns-orders";
-/// On the Secret of a subdomain's wildcard: the namespace whose limit it counts against.
-const REQUESTER_LABEL: &str = "ingress.isopod.local/requested-by";
+/// All wildcards share the ledger's allowance for one namespace, under this name.
+const PAYER: &str = "domains";
+/// Marks the Secret of a wildcard that 0.5.0 has issued for a deeper host.
+const INHERITED_LABEL: &str = "ingress.isopod.local/requested-by";
+/// The annotation of a wildcard's Secret from which the proxies of 0.5.0 learn the servers' names in its domain. It is
+/// written with each certificate, and later releases do not read it.
+const SERVER_NAMES_FOR_0_5_0: &str = "ingress.isopod.local/server-names";
 /// For what has failed at the DNS provider.
 const RETRIES: Backoff = Backoff::exact(Duration::from_secs(15), Duration::from_secs(15 * 60));
 /// A token that has been revoked shows this soon, and not only at the next renewal.
@@ -85,7 +90,6 @@ fn has_invalid_domains(settings: &Settings) -> bool {
 /// Runs until `shutdown`, once for a cluster. After each look at the domains, `report` gets all current failures.
 pub async fn run(
     config: Config,
-    server_names: ServerNames,
     other_directories: ReadDirectories,
     client: Client,
     report: impl Fn(Vec<String>) + Send + Sync + 'static,
@@ -95,7 +99,7 @@ pub async fn run(
     let mut issuer = Issuer {
         dns: config.dns.clone(),
         directory: config.directory.clone(),
-        server_names,
+        server_names: WatchedServerNames::new(&client, &changed),
         other_directories,
         issuance: Issuance::new(config, client.clone(), LEDGER),
         journal: Journal(client.clone()),
@@ -137,7 +141,7 @@ pub async fn run(
 struct Issuer {
     dns: dns_challenge::Config,
     directory: String,
-    server_names: ServerNames,
+    server_names: WatchedServerNames,
     other_directories: ReadDirectories,
     issuance: Issuance,
     journal: Journal,
@@ -186,8 +190,8 @@ struct Due<'a> {
     event_targets: Vec<ObjectReference>,
 }
 
-fn label<'a>(secret: &'a Secret, key: &str) -> Option<&'a String> {
-    secret.metadata.labels.as_ref()?.get(key)
+fn is_inherited(secret: &Secret) -> bool {
+    secret.metadata.labels.as_ref().is_some_and(|all| all.contains_key(INHERITED_LABEL))
 }
 
 fn is_automatic(secret: &Secret) -> bool {
@@ -202,6 +206,7 @@ impl Issuer {
     /// Places one order at most, since the sites may change meanwhile. Returns the time for the next step.
     async fn step(&mut self) -> i64 {
         self.gateways.synced().await;
+        self.server_names.synced().await;
         self.events.forget_old();
         let mut classes = self.classes.list_typed(None);
         classes.retain(table::is_our_class);
@@ -227,12 +232,7 @@ impl Issuer {
             problems.push(message);
         }
 
-        let servers =
-            (self.server_names)().await.map_err(|error| format!("read the servers' names: {error:#}"));
-        if let Ok(servers) = &servers {
-            problems.extend(self.store_server_names(servers).await);
-        }
-
+        let servers = self.server_names.read();
         let directories = (self.other_directories)().await;
 
         let mut next = i64::MAX;
@@ -258,7 +258,7 @@ impl Issuer {
                 next = next.min(due);
                 self.state.failed_orders.remove(&wildcard.domain);
             }
-            if !is_due && wildcard.requester.is_some() {
+            if !is_due && !wildcard.is_listed() {
                 continue;
             }
 
@@ -279,7 +279,8 @@ impl Issuer {
                 Ok(solver) => self.try_credentials(solver, &wildcard.listed_domain, &class_references).await,
                 Err(error) => Some(format!("{error:#}")),
             };
-            let obstacle = obstacle.or_else(|| servers.as_ref().err().cloned()).or(disagreement);
+            let obstacle =
+                obstacle.or_else(|| servers.as_ref().err().map(ToString::to_string)).or(disagreement);
             if let Some(why) = obstacle.as_ref().or(self.state.failed_orders.get(&wildcard.domain)) {
                 let message = format!("No new certificate for *.{}: {why}", wildcard.domain);
                 self.events.record_once_on(&event_targets, EventType::Warning, "CertificateFailed", &message);
@@ -318,38 +319,13 @@ impl Issuer {
         let sites = plan::sites(&ingresses, &self.gateways.read().unwrap_or_default(), is_provided);
 
         let secrets = self.secrets.list_typed(Some(NAMESPACE));
-        let requested =
-            |secret| Some((domain_of(secret)?.to_owned(), label(secret, REQUESTER_LABEL)?.clone()));
-        let held: BTreeMap<String, String> = secrets.iter().filter_map(requested).collect();
-        plan::plan(&table::settings(classes), &sites, &held)
-    }
+        let inherited: Vec<&str> =
+            secrets.iter().filter(|secret| is_inherited(secret)).filter_map(domain_of).collect();
 
-    /// Keeps the [`SERVER_NAMES`] of all wildcards up to date as servers come and go. Returns the failures.
-    async fn store_server_names(&self, servers: &BTreeSet<String>) -> Vec<String> {
-        let secrets = self.client.namespaced::<Secret>(NAMESPACE);
-        let mut failures = vec![];
-
-        for secret in self.secrets.list_typed(Some(NAMESPACE)) {
-            let Some(domain) = domain_of(&secret).filter(|_| is_automatic(&secret)) else { continue };
-            let names = server_names::in_domain(servers, domain).join(",");
-            if names == cluster_certificates::stored_server_names(&secret) {
-                continue;
-            }
-
-            let name = format!("{SECRET_PREFIX}{domain}");
-            let patch = Patch::Merge(json!({"metadata": {"annotations": {SERVER_NAMES: names}}}));
-            match secrets.patch(&name, &PatchParams::default(), &patch).await {
-                Ok(_) => tracing::info!(
-                    domain,
-                    names,
-                    "updated the servers' names that get no wildcard certificate"
-                ),
-                Err(error) => failures.push(format!(
-                    "Cannot store the servers' names in the Secret {NAMESPACE}/{name}: {error}"
-                )),
-            }
-        }
-        failures
+        let mut settings = table::settings(classes);
+        settings.cluster_certificates =
+            cluster_certificates::read(&self.secrets, &self.server_names, &settings);
+        plan::plan(&settings, &sites, &inherited)
     }
 
     /// A certificate that is no longer needed stays until it expires, so that a slip in the setting closes no site.
@@ -456,11 +432,9 @@ impl Issuer {
         let Due { wildcard, event_targets } = due;
         let wanted = wildcard.wanted();
         let hosts = wanted.hosts.join(", ");
-        // All namespaces share one allowance, so together they cannot use up the CA's limit for the domain.
-        let payer = if wildcard.requester.is_some() { "subdomains" } else { "domains" };
 
         let ledger = self.issuance.ledger().await?;
-        let allowed = ledger.next(payer, &wanted.hosts, Some(&self.state.version));
+        let allowed = ledger.next(PAYER, &wanted.hosts, Some(&self.state.version));
         if allowed > now() {
             let message = format!("The next order for {hosts} is at {}", time(allowed));
             self.events.record_once_on(event_targets, EventType::Normal, "CertificateDelayed", &message);
@@ -473,6 +447,10 @@ impl Issuer {
 
         // The informer lags, and has no Secrets of other types.
         let earlier = self.client.namespaced::<Secret>(NAMESPACE).get_opt(&wildcard.secret).await?;
+        if earlier.is_none() && !wildcard.is_listed() {
+            // The administrator has just deleted it, which ends its renewals.
+            return Ok(Some(i64::MAX));
+        }
         let due = self.issuance.due(&wanted, earlier.as_ref()).await;
         let due =
             due.with_context(|| format!("the Secret {NAMESPACE}/{} is somebody else's", wildcard.secret))?;
@@ -482,14 +460,10 @@ impl Issuer {
 
         let mut proof = Dns01::new(solver, &self.journal, solver.locate(&wildcard.domain).await?);
         let mut begun =
-            self.issuance.begin(&wanted, earlier, ledger, payer, Some(&self.state.version)).await?;
-        begun.labels.insert(cluster_certificates::LABEL.to_owned(), "true".to_owned());
-        begun
-            .labels
-            .extend(wildcard.requester.clone().map(|namespace| (REQUESTER_LABEL.to_owned(), namespace)));
-        begun
-            .annotations
-            .insert(SERVER_NAMES.to_owned(), server_names::in_domain(servers, &wildcard.domain).join(","));
+            self.issuance.begin(&wanted, earlier, ledger, PAYER, Some(&self.state.version)).await?;
+        begun.labels.insert(LABEL.to_owned(), "true".to_owned());
+        let servers_in_domain = server_names::in_domain(servers, &wildcard.domain).join(",");
+        begun.annotations.insert(SERVER_NAMES_FOR_0_5_0.to_owned(), servers_in_domain);
 
         let message = format!("Ordering a certificate for {hosts}");
         self.events.record_on(event_targets, EventType::Normal, "CertificateOrdered", &message);

@@ -1,13 +1,12 @@
 //! Which wildcard certificates the cluster needs. Pure.
 //!
-//! Each of the administrator's domains has one, whatever the sites are. A wildcard covers a single label, so a deeper
-//! host needs another one for its subdomain. Any namespace can name such hosts, so those are limited. They must also ask
-//! for TLS: by RFC 4592, the challenge's record hides the subdomain from a wildcard address record above it.
+//! Each of the administrator's domains has one, whatever the sites are. A site never causes an order: by RFC 4592, the
+//! challenge for a deeper host would hide its parent, which may be another namespace's site, from a wildcard address
+//! record above it.
 
 use std::collections::BTreeMap;
 
 use client::reference;
-use erased::Sort;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::networking::v1::Ingress;
 
@@ -15,13 +14,12 @@ use crate::config::certificates::has_name;
 use crate::config::gateway::api::{GROUP, Gateway, Kind, Listener, Meta};
 use crate::config::gateway::attach::Input;
 use crate::config::settings::Settings;
+use crate::config::wildcard_domains::{self, covering_domain};
 use crate::privileged::issuing::wanted::Wanted;
 use crate::{CONTROLLER, NAMESPACE};
 
 /// The name of a wildcard's Secret is this and its domain.
 pub const SECRET_PREFIX: &str = "isopod-wildcard-";
-const SUBDOMAINS_PER_NAMESPACE: usize = 5;
-const SUBDOMAINS_MAX: usize = 50;
 
 /// An Ingress, a Gateway or a route, with those of its hosts for which its user provides no certificate.
 #[derive(Debug)]
@@ -39,35 +37,37 @@ pub struct Wildcard {
     /// The administrator's domain that it is, or is below.
     pub listed_domain: String,
     pub secret: String,
-    /// For a subdomain, the namespace whose limit it counts against. `None` for a domain of the administrator.
-    pub requester: Option<String>,
     /// The objects whose hosts it serves.
     pub sites: Vec<ObjectReference>,
 }
 
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// The most important first: the administrator's, and then the subdomains that have a certificate.
+    /// The most important first: those of the listed domains.
     pub wildcards: Vec<Wildcard>,
     /// The sites that get none, with the reason.
     pub refusals: Vec<(ObjectReference, String)>,
 }
 
 impl Wildcard {
-    fn new(domain: &str, listed_domain: &str, requester: Option<&str>) -> Wildcard {
+    fn new(domain: &str, listed_domain: &str) -> Wildcard {
         Wildcard {
             domain: domain.to_owned(),
             listed_domain: listed_domain.to_owned(),
             secret: format!("{SECRET_PREFIX}{domain}"),
-            requester: requester.map(str::to_owned),
             sites: vec![],
         }
+    }
+
+    /// False for the wildcard of a subdomain that 0.5.0 has issued.
+    pub fn is_listed(&self) -> bool {
+        self.domain == self.listed_domain
     }
 
     /// A subdomain's own name is left to the wildcard above it.
     pub fn wanted(&self) -> Wanted<'_> {
         let mut hosts = vec![format!("*.{}", self.domain)];
-        hosts.extend(self.requester.is_none().then(|| self.domain.clone()));
+        hosts.extend(self.is_listed().then(|| self.domain.clone()));
         Wanted { namespace: NAMESPACE, secret: &self.secret, hosts, ..Wanted::default() }
     }
 }
@@ -143,55 +143,42 @@ fn gateway_reference(kind: &str, metadata: &Meta) -> ObjectReference {
     }
 }
 
-/// The domain of the wildcard that serves a host of a listed domain.
-fn covering_domain<'a>(host: &'a str, listed_domain: &str) -> &'a str {
-    host.split_once('.').filter(|_| host != listed_domain).map_or(host, |(_, parent)| parent)
-}
-
-/// `held` has the requester of each subdomain with a certificate. These count even if no site needs them any more, so
-/// that a namespace gains nothing by renaming its hosts.
-pub fn plan(settings: &Settings, sites: &[Site], held: &BTreeMap<String, String>) -> Plan {
+/// `inherited` are the subdomains whose wildcards 0.5.0 has issued for deeper hosts. They are renewed for as long as
+/// they are below a listed domain.
+pub fn plan(settings: &Settings, sites: &[Site], inherited: &[&str]) -> Plan {
     let listed = &settings.wildcard_domains;
-    let mut all = BTreeMap::from_iter(
-        listed.iter().map(|domain| (domain.as_str(), Wildcard::new(domain, domain, None))),
-    );
-    let subdomains = held.iter().filter(|(domain, _)| !listed.contains(*domain));
-    let mut requesters = Vec::from_iter(subdomains.map(|(_, requester)| requester.as_str()));
+    let mut all = BTreeMap::new();
+    for domain in listed.iter().map(String::as_str).chain(inherited.iter().copied()) {
+        if let Some(listed_domain) = settings.wildcard_domain_of(domain) {
+            all.insert(domain, Wildcard::new(domain, listed_domain));
+        }
+    }
 
     let mut refusals = vec![];
     for site in sites {
-        let namespace = site.reference.namespace.as_deref().unwrap_or_default();
-        for host in &site.hosts {
-            let Some(listed_domain) = settings.wildcard_domain_of(host) else { continue };
-            let domain = covering_domain(host, listed_domain);
-            if domain != listed_domain && site.plain_hosts.contains(host) {
-                continue;
-            }
-
-            if !all.contains_key(domain) && !held.contains_key(domain) {
-                if let Some(limit) = reached_limit(&requesters, namespace) {
-                    let message = format!(
-                        "No certificate is ordered for {host}: {limit}. An administrator can add {domain} to the \
-                         IngressClass's wildcard-domains"
-                    );
-                    refusals.push((site.reference.clone(), message));
-                    continue;
+        for host in site.hosts.iter().filter(|host| settings.wildcard_domain_of(host).is_some()) {
+            match all.get_mut(covering_domain(listed, host)) {
+                Some(wildcard) if wildcard.sites.last() == Some(&site.reference) => {}
+                Some(wildcard) => wildcard.sites.push(site.reference.clone()),
+                None if site.plain_hosts.contains(host) || has_administrators_certificate(settings, host) => {
                 }
-                requesters.push(namespace);
-            }
-
-            let requester = held.get(domain).map_or(namespace, String::as_str);
-            let wildcard =
-                all.entry(domain).or_insert_with(|| Wildcard::new(domain, listed_domain, Some(requester)));
-            if wildcard.sites.last() != Some(&site.reference) {
-                wildcard.sites.push(site.reference.clone());
+                None => {
+                    let advice = wildcard_domains::advice(listed, host);
+                    refusals.extend(advice.map(|message| (site.reference.clone(), message)));
+                }
             }
         }
     }
 
-    let mut wildcards = Vec::from_iter(all.into_values());
-    wildcards.sort_by_key(|wildcard| (wildcard.requester.is_some(), !held.contains_key(&wildcard.domain)));
+    let mut wildcards: Vec<Wildcard> = all.into_values().collect();
+    wildcards.sort_by_key(|wildcard| !wildcard.is_listed());
     Plan { wildcards, refusals }
+}
+
+/// Whether a cluster certificate serves a host that the administrator provides, and that needs no order.
+fn has_administrators_certificate(settings: &Settings, host: &str) -> bool {
+    let ordered = format!("{NAMESPACE}/{SECRET_PREFIX}");
+    settings.cluster_certificates.find(host).is_some_and(|one| !one.secret.starts_with(&ordered))
 }
 
 /// The ACME directory that another server orders from.
@@ -217,14 +204,6 @@ pub fn disagreement(
     ))
 }
 
-fn reached_limit(requesters: &[&str], namespace: &str) -> Option<String> {
-    if requesters.iter().filter(|requester| **requester == namespace).count() >= SUBDOMAINS_PER_NAMESPACE {
-        return Some(format!("a namespace gets wildcards for {SUBDOMAINS_PER_NAMESPACE} subdomains at most"));
-    }
-    (requesters.len() >= SUBDOMAINS_MAX)
-        .then(|| format!("the cluster has wildcards for {SUBDOMAINS_MAX} subdomains"))
-}
-
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::networking::v1::IngressClass;
@@ -234,16 +213,18 @@ mod tests {
     use super::*;
 
     fn object<T: DeserializeOwned>(namespace: &str, name: &str, spec: Value) -> T {
-        apimachinery::object::typed(&json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec}))
-            .unwrap()
+        apimachinery::object::typed(
+            &json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec}),
+        )
+        .unwrap()
     }
 
     fn ingress(namespace: &str, host: &str, tls: Value) -> Ingress {
         object(namespace, "web", json!({"rules": [{"host": host}], "tls": tls}))
     }
 
-    fn planned(ingresses: &[Ingress], gateways: &Input, held: &[(String, &str)]) -> Plan {
-        let annotations = json!({"ingress.isopod.local/wildcard-domains": "*.Example.com.",
+    fn planned(ingresses: &[Ingress], gateways: &Input, inherited: &[&str]) -> Plan {
+        let annotations = json!({"ingress.isopod.local/wildcard-domains": "*.Example.com., lab.example.com",
             "ingress.isopod.local/private-domains": "example.com, lan.example.com"});
         let class: IngressClass =
             apimachinery::object::typed(&json!({"metadata": {"annotations": annotations}})).unwrap();
@@ -251,30 +232,44 @@ mod tests {
     }
 
     /// Each certificate's names, with the number of its sites.
-    fn show(plan: &Plan) -> String {
+    fn show(plan: &Plan) -> Vec<String> {
         let show =
             |wildcard: &Wildcard| format!("{} {}", wildcard.wanted().hosts.join(","), wildcard.sites.len());
-        Vec::from_iter(plan.wildcards.iter().map(show)).join("; ")
+        plan.wildcards.iter().map(show).collect()
+    }
+
+    /// The domains that the refusals advise to add.
+    fn advised(plan: &Plan) -> Vec<&str> {
+        let words = plan.refusals.iter().map(|(_, message)| message.split_once("can add ").unwrap().1);
+        words.map(|rest| rest.split_once(' ').unwrap().0).collect()
     }
 
     #[test]
-    fn only_a_deeper_host_that_asks_for_tls_and_has_no_certificate_adds_a_wildcard() {
-        let (unused, used) = ("*.example.com,example.com 0", "*.example.com,example.com 1");
-        let deeper = "*.example.com,example.com 0; *.b.example.com 1";
-        for (host, tls, want) in [
-            ("example.com", json!([]), used),
-            ("a.example.com", json!([{"secretName": "missing"}]), used),
-            ("*.example.com", json!([]), used),
-            ("a.b.example.com", json!([]), unused),
-            ("a.b.example.com", json!([{"hosts": ["a.b.example.com"]}]), deeper),
-            ("*.b.example.com", json!([{"secretName": "missing"}]), deeper),
-            ("a.b.example.com", json!([{"secretName": "own", "hosts": ["other.example.com"]}]), unused),
-            ("a.b.example.com", json!([{"secretName": "own", "hosts": ["*.b.example.com"]}]), unused),
-            ("a.b.example.com", json!([{"secretName": "own"}]), unused),
-            ("a.lan.example.com", json!([{}]), unused),
-            ("a.b.notexample.com", json!([{}]), unused),
+    fn no_site_causes_an_order_and_a_deeper_host_that_asks_for_tls_learns_the_domain_to_add() {
+        let deeper = Some("b.example.com");
+        for (host, tls, sites, advice) in [
+            ("example.com", json!([]), [1, 0], None),
+            ("a.example.com", json!([{"secretName": "missing"}]), [1, 0], None),
+            ("*.example.com", json!([]), [1, 0], None),
+            ("lab.example.com", json!([{}]), [0, 1], None),
+            ("a.lab.example.com", json!([{}]), [0, 1], None),
+            ("a.b.example.com", json!([]), [0, 0], None),
+            ("a.b.example.com", json!([{"hosts": ["a.b.example.com"]}]), [0, 0], deeper),
+            ("*.b.example.com", json!([{"secretName": "missing"}]), [0, 0], deeper),
+            ("a.b.example.com", json!([{"secretName": "own", "hosts": ["other.example.com"]}]), [0, 0], None),
+            ("a.b.example.com", json!([{"secretName": "own", "hosts": ["*.b.example.com"]}]), [0, 0], None),
+            ("a.b.example.com", json!([{"secretName": "own"}]), [0, 0], None),
+            ("a.lan.example.com", json!([{}]), [0, 0], None),
+            ("a.b.notexample.com", json!([{}]), [0, 0], None),
         ] {
-            assert_eq!(show(&planned(&[ingress("ns", host, tls)], &Input::default(), &[])), want, "{host}");
+            let plan = planned(&[ingress("ns", host, tls)], &Input::default(), &[]);
+
+            let want = [
+                format!("*.example.com,example.com {}", sites[0]),
+                format!("*.lab.example.com,lab.example.com {}", sites[1]),
+            ];
+            assert_eq!(show(&plan), want, "{host}");
+            assert_eq!(advised(&plan), advice.as_slice(), "{host}");
         }
     }
 
@@ -321,32 +316,22 @@ mod tests {
             routes: ["missing", "own", "foreign"].map(route).into(),
             ..Input::default()
         };
-        assert_eq!(
-            show(&planned(&[], &gateways, &[])),
-            "*.example.com,example.com 0; *.missing.example.com 1; *.route.missing.example.com 1"
-        );
+        let plan = planned(&[], &gateways, &[]);
+        assert_eq!(advised(&plan), ["missing.example.com", "route.missing.example.com"]);
     }
 
     #[test]
-    fn neither_many_hosts_nor_new_names_nor_many_namespaces_order_without_bound() {
-        let deep = |namespace: &str, number: usize| {
-            ingress(namespace, &format!("a.{number}.example.com"), json!([{}]))
-        };
-        let counts = |ingresses: &[Ingress], held: &[(String, &str)]| {
-            let plan = planned(ingresses, &Input::default(), held);
-            (plan.wildcards.len() - 1, plan.refusals.len())
-        };
+    fn the_wildcards_that_0_5_0_has_issued_are_renewed_while_they_are_below_a_listed_domain() {
+        let inherited = ["b.example.com", "unused.example.com", "lab.example.com", "b.example.org"];
+        let plan = planned(&[ingress("ns", "a.b.example.com", json!([{}]))], &Input::default(), &inherited);
 
-        let mut greedy = Vec::from_iter((0..20).map(|number| deep("greedy", number)));
-        assert_eq!(counts(&greedy, &[]), (5, 15));
-        greedy.push(deep("modest", 99));
-        assert_eq!(counts(&greedy, &[]), (6, 15));
-
-        let held = Vec::from_iter((19..24).map(|number| (format!("{number}.example.com"), "greedy")));
-        let plan = planned(&greedy, &Input::default(), &held);
-        assert_eq!(show(&plan), "*.example.com,example.com 0; *.19.example.com 1; *.99.example.com 1");
-
-        let crowd = Vec::from_iter((0..60).map(|number| deep(&number.to_string(), number)));
-        assert_eq!(counts(&crowd, &[]), (50, 10));
+        let want = [
+            "*.example.com,example.com 0",
+            "*.lab.example.com,lab.example.com 0",
+            "*.b.example.com 1",
+            "*.unused.example.com 0",
+        ];
+        assert_eq!(show(&plan), want);
+        assert!(plan.refusals.is_empty());
     }
 }

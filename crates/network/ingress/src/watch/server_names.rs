@@ -1,0 +1,32 @@
+//! Follows the published names of the servers.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use client::{Client, Informer, Selection};
+use k8s_openapi::api::core::v1::ConfigMap;
+use tokio::sync::Notify;
+
+use crate::NAMESPACE;
+use crate::config::server_names::{self, CONFIG_MAP, NotPublished};
+
+pub struct WatchedServerNames(Informer<ConfigMap>);
+
+impl WatchedServerNames {
+    /// `changed` is notified of every change.
+    pub fn new(client: &Client, changed: &Arc<Notify>) -> WatchedServerNames {
+        let maps: Informer<ConfigMap> =
+            client.informer_selected(Selection::namespace(NAMESPACE).with_name(CONFIG_MAP));
+        let wake = changed.clone();
+        maps.subscribe(move |_| wake.notify_one());
+        WatchedServerNames(maps)
+    }
+
+    pub async fn synced(&self) {
+        self.0.synced().await;
+    }
+
+    pub fn read(&self) -> Result<BTreeSet<String>, NotPublished> {
+        server_names::read(self.0.get_typed(NAMESPACE, CONFIG_MAP).as_ref())
+    }
+}
