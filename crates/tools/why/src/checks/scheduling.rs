@@ -201,7 +201,7 @@ fn misses(pod: &Pod, node: &Node, rejection: &Rejection) -> Vec<Miss> {
     let one = |reason: &str| match Plugin::find(rejection.plugin) {
         Some(Plugin::NodeUnschedulable) => Some(Miss {
             distance: 0.0,
-            ..miss("node-cordoned", "is cordoned".into(), &command!("kubectl uncordon", name))
+            ..miss("node-cordoned", "is cordoned".into(), command!("kubectl uncordon", name).as_ref())
         }),
         Some(Plugin::TaintToleration) => {
             let mut taints = node.taints.clone();
