@@ -139,7 +139,7 @@ mod tests {
             ["", "a b", "$(echo x)", "`echo x`", "a;echo x", "*", "~", "{a,b}", "'\"\\", "a'b\n\x1b#"];
         let line = command!(r"printf '%s\0'", ..CommandLine::arguments(values));
 
-        let output = Command::new("bash").args(["-c", &line.to_string()]).output().unwrap();
+        let output = Command::new("bash").args(["-c", line.as_ref()]).output().unwrap();
         let printed = String::from_utf8(output.stdout).unwrap();
         assert_eq!(printed.split_terminator('\0').collect::<Vec<_>>(), values);
     }
