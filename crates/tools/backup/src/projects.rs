@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use application::compose::SETTINGS;
 pub use application::compose::Settings as Project;
+use application::compose::{LAST_COMMAND, SETTINGS};
 use client::{Resource, unless_absent};
 use compose_pod::PROJECT_LABEL;
 use k8s_openapi::api::core::v1::{NodeAffinity, NodeSelector, NodeSelectorTerm};
@@ -35,6 +35,23 @@ pub fn declare_project_file(data_dir: &Path, namespace: &str, file: &str) -> Res
     let records = data_dir.join(host_paths::RECORDS);
     host_paths::declare(Path::new(file), namespace, &records)
         .with_context(|| format!("write to {}", records.display()))
+}
+
+/// The settings of the `stored` namespace, if `compose down --volumes` has taken them from the `live` one. Without them,
+/// backups would not save the bind mounts of the restored services.
+pub fn forgotten_settings<'a>(stored: &'a Namespace, live: &Namespace) -> Option<&'a str> {
+    let is_down = live.annotation(LAST_COMMAND).is_some_and(|command| command.starts_with("down "));
+    let is_forgotten =
+        is_down && Project::of(&live.metadata).is_none_or(|project| project.directory.is_none());
+    stored
+        .annotation(SETTINGS)
+        .filter(|settings| is_forgotten && live.annotation(SETTINGS) != Some(*settings))
+}
+
+pub fn store_settings(api: &Connection, namespace: &str, settings: &str) -> Result<()> {
+    let scope = api.get_object::<Namespace>(None, namespace).wait()?;
+    api.patch_object(&scope, &json!({"metadata": {"annotations": {SETTINGS: settings}}})).wait()?;
+    Ok(())
 }
 
 /// The services of all projects that run only once.
@@ -144,9 +161,7 @@ pub fn repin(api: &Connection, namespace: &str, node: &str) -> Result<()> {
     {
         settings.entry("filesNode").or_insert(former.into());
     }
-    api.patch_object(&scope, &json!({"metadata": {"annotations": {SETTINGS: json!(settings).to_string()}}}))
-        .wait()?;
-    Ok(())
+    store_settings(api, namespace, &json!(settings).to_string())
 }
 
 #[cfg(test)]
@@ -172,6 +187,25 @@ mod tests {
             let projects =
                 following(&Workload::among(&[service]).unwrap(), &volumes[..moving], &volumes, "target");
             assert_eq!(projects.ok().map(|projects| projects.len()), follows);
+        }
+    }
+
+    #[test]
+    fn a_restore_brings_back_only_the_settings_that_down_has_forgotten() {
+        let namespace = |command: &str, settings: &str| {
+            let annotations = json!({LAST_COMMAND: command, SETTINGS: settings});
+            Namespace::new(json!({"metadata": {"name": "shop", "annotations": annotations}})).unwrap()
+        };
+        let stored = namespace("up 1", r#"{"directory":"/srv"}"#);
+
+        for (command, settings, returns) in [
+            ("down 2", "", true),
+            ("down 2", r#"{"node":"one"}"#, true),
+            ("down 2", r#"{"directory":"/home"}"#, false),
+            ("", "", false),
+        ] {
+            let live = namespace(command, settings);
+            assert_eq!(forgotten_settings(&stored, &live).is_some(), returns, "{command} {settings}");
         }
     }
 }

@@ -181,6 +181,9 @@ pub fn mend_volumes(restore: &Restore<'_>, plan: &Plan, stored_pods: &[Pod]) -> 
 /// The steps that need the workloads to exist.
 pub fn finish(restore: &Restore<'_>, plan: &Plan, mut postponed: Vec<Target<'_>>) -> Result<()> {
     let api = restore.api;
+    if let Some((namespace, settings)) = &plan.project_settings {
+        projects::store_settings(api, namespace, settings)?;
+    }
     plan.moved_projects.iter().try_for_each(|(namespace, node)| projects::repin(api, namespace, node))?;
 
     let is_admitted = |Target { root, .. }: &Target<'_>| {

@@ -93,7 +93,7 @@ pub(super) fn returning_state(stored: &Value, live: Option<&Value>, story: &Stor
 }
 
 /// Of a namespace, only the settings are the project's. Its labels may be an administrator's.
-pub fn revert_of_settings(stored: &Value, live: &Value) -> Option<Revert> {
+pub(super) fn revert_of_settings(stored: &Value, live: &Value) -> Option<Revert> {
     annotation(stored, SETTINGS)?;
     let mut earlier = live.clone();
     copy(stored, &mut earlier, "/metadata/annotations", &[SETTINGS]);

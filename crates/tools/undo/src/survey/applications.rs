@@ -204,26 +204,10 @@ impl Survey<'_> {
         let is_foreign = |object: &Value| !includes(application, object) && !is_made_by(application, object);
         let deleted = self.deleted_in_namespace_since(namespace, self.moment, is_foreign).await?;
         self.check_reach(target)?;
-        if is_project(application) {
-            self.revert_settings(namespace).await?;
-        }
 
         self.facts.title =
             format!("Bring back {name} in the namespace {namespace}, as it was at {}:", local(self.moment));
         Ok(deleted)
-    }
-
-    /// Brings back the settings of a project, which `down --volumes` has taken from its namespace.
-    async fn revert_settings(&mut self, scope: &str) -> Result<(), Error> {
-        let entries = self.records.read_permitted(query(Category::Changes, "Namespace", "", scope)).await?;
-        let later = entries.into_iter().filter(|entry| entry.time > self.moment);
-        let Some(stored) = later.min_by_key(|entry| entry.time).and_then(|entry| entry.before) else {
-            return Ok(());
-        };
-
-        let live = self.get(&core("Namespace", "", scope)).await?;
-        self.facts.reverts.extend(live.and_then(|live| project::revert_of_settings(&stored, &live)));
-        Ok(())
     }
 
     /// Also returns the writes of the namespace's other objects of the same kinds.

@@ -64,6 +64,11 @@ impl Plan {
                 .map(|volume| format!("bind the volume {} to its claim again", volume.name())),
         );
         steps.extend(self.created.iter().map(|id| format!("create {id}")));
+        steps.extend(
+            self.project_settings
+                .iter()
+                .map(|(project, _)| format!("restore the settings of the Compose project {project}")),
+        );
         steps.extend(self.values.steps().iter().map(|(verb, what)| format!("{verb} {what}")));
         steps.extend(
             self.moved_projects

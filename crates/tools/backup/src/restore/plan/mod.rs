@@ -231,6 +231,8 @@ pub struct Plan {
     pub values: undo::values::Values,
     /// The claims among `objects` that must be bound afterwards.
     pub claims: Vec<Claim>,
+    /// The namespace of a Compose project that has lost its settings, and the saved ones.
+    pub project_settings: Option<(String, String)>,
     /// The namespaces of Compose projects whose node is lost, each with its new node.
     pub moved_projects: Vec<(String, String)>,
     pub notes: Vec<String>,

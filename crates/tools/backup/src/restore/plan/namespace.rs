@@ -81,6 +81,11 @@ impl Planner<'_> {
              --no-isolation"
         );
 
+        let live = facts.live.namespaces.iter().find(|live| live.name() == into && !self.options.is_copy());
+        let scopes = stored.namespaces.first().zip(live);
+        let settings = scopes.and_then(|(stored, live)| crate::projects::forgotten_settings(stored, live));
+        self.plan.project_settings = settings.map(|settings| (into.clone(), settings.to_owned()));
+
         self.plan.notes.extend(stored.notes.iter().cloned());
         for mut object in stored.objects.iter().cloned() {
             if let Some(mut claim) = Claim::of(&object)? {
