@@ -401,7 +401,7 @@ mod tests {
         let metadata =
             json!({"name": name, "labels": {SERVICE_LABEL: name, "team": "a"}, "managedFields": managers});
         crate::testing::typed(
-            json!({"apiVersion": "v1", "kind": kind, "metadata": metadata, "spec": {"replicas": 1}}),
+            json!({"apiVersion": "apps/v1", "kind": kind, "metadata": metadata, "spec": {"replicas": 1}}),
         )
     }
 

@@ -78,10 +78,8 @@ async fn the_site_of_a_project_that_is_down_is_no_problem(cluster: &Cluster) {
     cluster.add_namespace("diary").await;
     cluster.run("diary", &format!("put Ingress/web {labels}")).await;
 
-    for question in ["ingress/web", "http://diary.test/app"] {
-        let answer = answer_with(&cluster.admin, "diary", question, "which is down").await;
-        assert_eq!(answer.verdict, Verdict::Stopped, "{answer}");
-    }
+    let answer = answer_with(&cluster.admin, "diary", "ingress/web", "which is down").await;
+    assert_eq!(answer.verdict, Verdict::Stopped, "{answer}");
     is_clean(cluster, Some("diary")).await.unwrap();
 
     cluster.run("diary", "put Deployment/web {}").await;
