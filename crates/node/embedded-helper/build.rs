@@ -30,7 +30,8 @@ fn main() -> Result<()> {
     println!("cargo:rerun-if-env-changed=EMBEDDED_POD_HELPER");
     if let Some(program) = env::var_os("EMBEDDED_POD_HELPER").map(PathBuf::from) {
         println!("cargo:rerun-if-changed={}", program.display());
-        fs::copy(&program, embedded).map_err(|error| format!("failed to copy {}: {error}", program.display()))?;
+        fs::copy(&program, embedded)
+            .map_err(|error| format!("failed to copy {}: {error}", program.display()))?;
         return Ok(());
     }
 

@@ -3,8 +3,8 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use erased::Sort;
 use anyhow::{Context, Result};
+use erased::Sort;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 

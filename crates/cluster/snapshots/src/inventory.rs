@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use erased::Sort;
 use anyhow::Result;
 use data_dir::{ScheduledSnapshot, SnapshotRecords};
+use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;
 use storage::{KeyRange, RangeRequest, Store};

@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use erased::Sort;
 use anyhow::{Context, Result, ensure};
 use data_dir::{Marker, SnapshotRecords};
+use erased::Sort;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;

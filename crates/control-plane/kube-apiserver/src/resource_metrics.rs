@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use erased::Sort;
 use apimachinery::object::Encoded;
 use apimachinery::selector::{FieldSelector, LabelSelector};
 use apimachinery::status::Status;
 use apimachinery::version::Minor;
+use erased::Sort;
 use futures::StreamExt;
 use http::{Request, Response, StatusCode};
 use jiff::{SignedDuration, Timestamp};

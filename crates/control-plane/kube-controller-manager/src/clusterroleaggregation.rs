@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use erased::Sort;
 use client::{Informer, run_workers};
+use erased::Sort;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use kube::api::{Patch, PatchParams};
 use serde_json::json;

@@ -284,7 +284,8 @@ mod tests {
     }
 
     fn service(spec: serde_json::Value) -> Service {
-        apimachinery::object::typed(&json!({"metadata": {"name": "s", "namespace": "n", "labels": {"a": "b"}}, "spec": spec}),
+        apimachinery::object::typed(
+            &json!({"metadata": {"name": "s", "namespace": "n", "labels": {"a": "b"}}, "spec": spec}),
         )
         .unwrap()
     }

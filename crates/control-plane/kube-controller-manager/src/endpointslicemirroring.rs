@@ -245,7 +245,8 @@ mod tests {
     fn mirrors_each_subset() {
         let endpoints = |ips: &[&str]| -> Endpoints {
             let addresses: Vec<_> = ips.iter().map(|ip| json!({"ip": ip})).collect();
-            apimachinery::object::typed(&json!({"metadata": {"name": "e", "namespace": "n", "uid": "u"}, "subsets": [
+            apimachinery::object::typed(
+                &json!({"metadata": {"name": "e", "namespace": "n", "uid": "u"}, "subsets": [
                 {"addresses": addresses, "ports": [{"port": 80, "name": "w"}]}]}),
             )
             .unwrap()

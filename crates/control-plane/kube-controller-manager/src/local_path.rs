@@ -419,7 +419,8 @@ mod tests {
     use crate::support::fake_api::FakeApi;
 
     fn class() -> StorageClass {
-        apimachinery::object::typed(&json!({"metadata": {"name": "local-path", "annotations": {"defaultVolumeType": "local"}},
+        apimachinery::object::typed(
+            &json!({"metadata": {"name": "local-path", "annotations": {"defaultVolumeType": "local"}},
             "provisioner": PROVISIONER, "reclaimPolicy": "Delete"}),
         )
         .unwrap()

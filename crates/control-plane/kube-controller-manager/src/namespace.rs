@@ -450,9 +450,10 @@ mod tests {
     #[tokio::test]
     async fn a_namespace_that_was_just_deleted_is_emptied_again_before_it_is_finalized() {
         let api = crate::support::fake_api::FakeApi::with(Vec::new()).await;
-        let mut namespace: Namespace = apimachinery::object::typed(&serde_json::json!({"metadata": {"name": "n"},
+        let mut namespace: Namespace =
+            apimachinery::object::typed(&serde_json::json!({"metadata": {"name": "n"},
             "spec": {"finalizers": [FINALIZER]}, "status": {"phase": "Terminating"}}))
-        .unwrap();
+            .unwrap();
         update_conditions(&mut namespace, &Remains::default(), Timestamp::UNIX_EPOCH);
         let answers = async {
             let read = api.next("GET /api/v1/namespaces/n").await;

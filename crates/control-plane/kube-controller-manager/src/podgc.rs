@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use erased::Sort;
 use apimachinery::object::Encoded;
 use client::{Delta, Informer, WorkQueue, run_workers};
+use erased::Sort;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{DeleteParams, Preconditions};
 use metrics::Family;

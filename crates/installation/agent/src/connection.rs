@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use erased::Sort;
 use anyhow::{Context as _, Result};
 use client::{Client, Informers, RemoteSource};
+use erased::Sort;
 use tokio::sync::watch;
 
 use super::certificates::{Certificates, Identity};

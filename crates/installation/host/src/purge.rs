@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use erased::Sort;
 use anyhow::{Context, Result, bail};
 use data_dir::{ENTRIES, MARKER, SET_ASIDE, USER_DIRECTORIES};
+use erased::Sort;
 
 /// Fails if the directory exists and Isopod did not create it.
 pub fn check_own(data_dir: &Path) -> Result<()> {

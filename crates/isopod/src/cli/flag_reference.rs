@@ -1,7 +1,7 @@
 //! Generates docs/reference/flags.md from the definition of the command line.
 
-use erased::Sort;
 use clap::{Arg, Command};
+use erased::Sort;
 
 const HEAD: &str = "# Commands and flags
 

@@ -1,5 +1,6 @@
 //! The server's own tasks beside add-ons, against a real API server.
 
+use apimachinery::object::typed;
 use fixtures::Wait;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -7,7 +8,6 @@ use k8s_openapi::api::networking::v1::IngressClass;
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Patch, PatchParams, PostParams};
 use node::addons::{self, apply_ingress_class, is_marked};
-use apimachinery::object::typed;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 

@@ -5,12 +5,12 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use erased::Sort;
 use anyhow::{Context, Result, bail};
 use api::value::Read as _;
 use backoff::Backoff;
 use client::{Api, Client};
 use cluster_settings::formats::manifest::{self, Manifest};
+use erased::Sort;
 use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, Preconditions, PropagationPolicy};
 use kube::core::GroupVersionKind;
 use kube::discovery::{ApiResource, Scope, pinned_kind};
@@ -868,7 +868,8 @@ mod tests {
     async fn a_line_that_k3s_applied_can_be_removed() {
         let servers = TwoServers::start().await;
         let map =
-            apimachinery::object::typed(&json!({"metadata": {"name": "a"}, "data": {"a": "A", "b": "B"}})).unwrap();
+            apimachinery::object::typed(&json!({"metadata": {"name": "a"}, "data": {"a": "A", "b": "B"}}))
+                .unwrap();
         let as_k3s = kube::api::PostParams { field_manager: Some("deploy@one".into()), dry_run: false };
         servers.admin.namespaced::<ConfigMap>("default").create(&as_k3s, &map).await.unwrap();
 

@@ -45,7 +45,8 @@ async fn admin_access_needs_a_label_on_the_namespace() {
     let claim: ResourceClaim =
         apimachinery::object::typed(&json!({"metadata": {"name": "a"}, "spec": spec(true)})).unwrap();
     let template: ResourceClaimTemplate =
-        apimachinery::object::typed(&json!({"metadata": {"name": "a"}, "spec": {"spec": spec(true)}})).unwrap();
+        apimachinery::object::typed(&json!({"metadata": {"name": "a"}, "spec": {"spec": spec(true)}}))
+            .unwrap();
     let dry_run = PostParams { dry_run: true, ..PostParams::default() };
     let errors = async || {
         let text = |error: Option<kube::Error>| error.map(|e| e.to_string()).unwrap_or_default();

@@ -140,7 +140,10 @@ impl ControlPlane {
             + serde::Serialize
             + serde::de::DeserializeOwned,
     {
-        self.api().create(&PostParams::default(), &apimachinery::object::typed(&object).unwrap()).await.unwrap()
+        self.api()
+            .create(&PostParams::default(), &apimachinery::object::typed(&object).unwrap())
+            .await
+            .unwrap()
     }
 
     pub async fn create_group(&self, policy: Value) {

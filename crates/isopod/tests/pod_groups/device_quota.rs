@@ -1,10 +1,10 @@
 //! Quotas on extended resources that a device class provides.
 
 use api::features::Features;
+use apimachinery::object::typed;
 use k8s_openapi::api::core::v1::ResourceQuota;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use kube::api::{Api, DeleteParams, PostParams};
-use apimachinery::object::typed;
 use serde_json::json;
 
 use crate::control_plane::ControlPlane;

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use erased::Sort;
 use anyhow::Context;
 use cni::BRIDGE;
+use erased::Sort;
 use ipnet::IpNet;
 use netlink::route::{Entries, Link, Mac, Neighbour, Netlink, Route, Vxlan};
 

@@ -605,8 +605,10 @@ fn an_annotation_limits_the_ports_that_pods_reach_on_their_own_node() {
     for name in ["first", "second"] {
         let object = json!({"metadata": {"namespace": "x", "name": name, "annotations": {"isopod.io/own-node-ports": "6443"}},
             "spec": {"podSelector": {}, "policyTypes": ["Egress"]}});
-        n.cluster
-            .set_policy(&format!("x/{name}"), Some(Policy::of(&apimachinery::object::typed(&object).unwrap())));
+        n.cluster.set_policy(
+            &format!("x/{name}"),
+            Some(Policy::of(&apimachinery::object::typed(&object).unwrap())),
+        );
     }
     n.cluster.set_pod("x/b", None);
     n.apply();

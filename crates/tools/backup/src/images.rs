@@ -164,7 +164,8 @@ mod tests {
     #[test]
     fn an_image_that_shares_only_its_name_with_the_servers_is_saved() {
         let with_ids = |ids: Value| -> Images {
-            apimachinery::object::typed(&json!({"imported": ["same", "rebuilt", "unknown"], "others": [], "ids": ids}),
+            apimachinery::object::typed(
+                &json!({"imported": ["same", "rebuilt", "unknown"], "others": [], "ids": ids}),
             )
             .unwrap()
         };

@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use erased::Sort;
 use anyhow::{Context, Result, bail, ensure};
 use application::compose::FAILED_IMAGES;
 use application::{Application, ObjectRef, Workload};
 use client::{JsonApi, Resource};
+use erased::Sort;
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use erased::Sort;
 use anyhow::Result;
 use application::compose::{FAILED_IMAGES, FAILED_IMAGES_PREFIX};
 use application::{Application, ContainerImage, Listing, ObjectRef, Objects, Workload};
 use client::JsonApi;
+use erased::Sort;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodSpec};
 use serde::Serialize;
 use undo::typed::annotation;

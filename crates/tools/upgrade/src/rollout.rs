@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use erased::Sort;
 use anyhow::{Context, Result, anyhow, ensure};
+use erased::Sort;
 use terminal::{note, print_line};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;

@@ -3,9 +3,9 @@
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeSet, HashMap};
 
-use erased::Sort;
 use application::Listing;
 use client::Resource;
+use erased::Sort;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use erased::Sort;
 use client::path::{query_value, segment};
 use client::{ApiError, JsonApi, Resource};
+use erased::Sort;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::AttachParams;

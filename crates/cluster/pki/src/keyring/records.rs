@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use erased::Sort;
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use erased::Sort;
 use futures::StreamExt as _;
 use ring::hmac;
 use serde::de::DeserializeOwned;

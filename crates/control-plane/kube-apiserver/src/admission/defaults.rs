@@ -1,10 +1,10 @@
 //! Small defaulting plugins: taints of new nodes, tolerations, default classes, protection finalizers, the overhead and
 //! placement of a runtime class, topology labels.
 
-use erased::Sort;
 use api::value::Read;
 use apimachinery::object::Encoded;
 use apimachinery::status::Status;
+use erased::Sort;
 use serde_json::{Value, json};
 
 use super::pod_resources::amounts;

@@ -6,12 +6,12 @@ pub mod type_checking;
 
 use std::sync::Arc;
 
-use erased::Sort;
 use apimachinery::limits::Extent;
 use apimachinery::patch::json::{JsonPatch, PatchError};
 use apimachinery::status::{Cause, FieldError, Status};
 use apimachinery::{managed_fields, patch, schema};
 use arc_swap::ArcSwap;
+use erased::Sort;
 use serde_json::{Value, json};
 
 use self::compiled::{Evaluation, Expressions, Known, Mutation, Validation};

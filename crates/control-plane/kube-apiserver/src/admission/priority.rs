@@ -2,9 +2,9 @@
 
 use std::sync::LazyLock;
 
-use erased::Sort;
 use api::value::Read;
 use apimachinery::status::Status;
+use erased::Sort;
 use memchr::memmem::Finder;
 use serde_json::{Value, json};
 

@@ -8,12 +8,12 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use erased::Sort;
 use apimachinery::clock::Clock;
 use apimachinery::status::Status;
 use apimachinery::user::{SYSTEM_MASTERS, UserInfo};
 use apimachinery::version::Minor;
 use arc_swap::ArcSwap;
+use erased::Sort;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;

@@ -16,9 +16,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use erased::Sort;
 use apimachinery::status::Status;
 use async_trait::async_trait;
+use erased::Sort;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use serde_json::Value;

@@ -4,9 +4,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use erased::Sort;
 use apimachinery::resources::{api_version, version_rank};
 use apimachinery::status::Status;
+use erased::Sort;
 use http::{HeaderValue, Response, StatusCode, header};
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use erased::Sort;
 use anyhow::Context as _;
 use apimachinery::status::Status;
+use erased::Sort;
 use futures::FutureExt as _;
 use http::{Method, Request, Uri};
 use hyper::body::Incoming;

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use erased::Sort;
 use api::features::Features;
 use api::scale::Scale;
 use api::strategy::{Errors, Rules};
 use apimachinery::resources::{self, ResourceInfo, api_version};
 use apimachinery::schema::Schema;
 use apimachinery::status::Status;
+use erased::Sort;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 

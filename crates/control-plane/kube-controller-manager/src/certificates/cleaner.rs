@@ -94,7 +94,8 @@ mod tests {
                 1800,
             ),
         ] {
-            let csr = apimachinery::object::typed(&json!({"metadata": {"name": "a", "creationTimestamp": "2026-01-01T12:00:00Z"},
+            let csr = apimachinery::object::typed(
+                &json!({"metadata": {"name": "a", "creationTimestamp": "2026-01-01T12:00:00Z"},
                 "spec": {"request": "", "signerName": "x/y"}, "status": status}),
             )
             .unwrap();

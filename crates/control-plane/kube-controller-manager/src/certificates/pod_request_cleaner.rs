@@ -69,7 +69,8 @@ mod tests {
         let api = FakeApi::with(vec![]).await;
         let aged = |minutes: i64| -> ObjectMeta {
             let created = api.ctx.clock.now() - SignedDuration::from_mins(minutes);
-            apimachinery::object::typed(&json!({"namespace": "n", "name": "r", "uid": "1", "creationTimestamp": created}),
+            apimachinery::object::typed(
+                &json!({"namespace": "n", "name": "r", "uid": "1", "creationTimestamp": created}),
             )
             .unwrap()
         };

@@ -3,9 +3,9 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use erased::Sort;
 use apimachinery::cron::Schedule;
 use client::{EventRecorder, Informer, reference, run_workers};
+use erased::Sort;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, Job, JobStatus};
@@ -557,7 +557,8 @@ mod tests {
     #[test]
     fn an_edit_of_the_schedule_waits_for_its_next_time() {
         let cron = |schedule: &str| -> CronJob {
-            apimachinery::object::typed(&json!({"metadata": {}, "status": {"lastScheduleTime": "2026-01-01T03:00:00Z"},
+            apimachinery::object::typed(
+                &json!({"metadata": {}, "status": {"lastScheduleTime": "2026-01-01T03:00:00Z"},
                 "spec": {"schedule": schedule, "timeZone": "UTC", "jobTemplate": {}}}),
             )
             .unwrap()

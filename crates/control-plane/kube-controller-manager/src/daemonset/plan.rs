@@ -310,7 +310,8 @@ mod tests {
     use crate::support::revisions::POD_REVISION;
 
     fn set(strategy: serde_json::Value) -> DaemonSet {
-        apimachinery::object::typed(&json!({"metadata": {"name": "d"}, "spec": {"selector": {}, "updateStrategy": strategy,
+        apimachinery::object::typed(
+            &json!({"metadata": {"name": "d"}, "spec": {"selector": {}, "updateStrategy": strategy,
             "template": {"spec": {"containers": [], "nodeSelector": {"run": "yes"}}}}}),
         )
         .unwrap()
@@ -318,7 +319,8 @@ mod tests {
 
     fn node(name: &str, run: &str, taint: Option<&str>) -> Node {
         let taints = taint.map(|effect| vec![json!({"key": "x", "effect": effect})]);
-        apimachinery::object::typed(&json!({"metadata": {"name": name, "labels": {"run": run}}, "spec": {"taints": taints}}),
+        apimachinery::object::typed(
+            &json!({"metadata": {"name": name, "labels": {"run": run}}, "spec": {"taints": taints}}),
         )
         .unwrap()
     }
@@ -431,7 +433,8 @@ mod tests {
     fn a_daemon_stays_on_an_unreachable_node_although_its_template_has_a_time_limit() {
         let limited = json!({"key": TOLERATED[1].0, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300});
         let template = json!({"spec": {"containers": [], "tolerations": [limited]}});
-        let set = apimachinery::object::typed(&json!({"spec": {"selector": {}, "template": template}})).unwrap();
+        let set =
+            apimachinery::object::typed(&json!({"spec": {"selector": {}, "template": template}})).unwrap();
         let tolerations = pod_spec(&set).tolerations.unwrap();
         assert_eq!(tolerations.len(), TOLERATED.len());
         assert!(tolerations.iter().all(|toleration| toleration.toleration_seconds.is_none()));
@@ -441,6 +444,9 @@ mod tests {
     fn a_pod_that_waits_for_the_scheduler_belongs_to_the_node_it_is_pinned_to() {
         let mut spec = PodSpec::default();
         pin(&mut spec, "a");
-        assert_eq!(apimachinery::object::typed::<Pod>(&json!({"spec": spec})).unwrap().target_node(), Some("a"));
+        assert_eq!(
+            apimachinery::object::typed::<Pod>(&json!({"spec": spec})).unwrap().target_node(),
+            Some("a")
+        );
     }
 }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use erased::Sort;
 use apimachinery::object::Encoded;
 use client::{Api, Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
+use erased::Sort;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector as MetaSelector, ObjectMeta};

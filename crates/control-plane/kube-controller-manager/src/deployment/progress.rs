@@ -225,7 +225,8 @@ mod tests {
     }
 
     fn set(replicas: i32, available: i32) -> ReplicaSet {
-        apimachinery::object::typed(&json!({"metadata": {"name": "d-1"}, "spec": {"replicas": replicas, "selector": {}},
+        apimachinery::object::typed(
+            &json!({"metadata": {"name": "d-1"}, "spec": {"replicas": replicas, "selector": {}},
             "status": {"replicas": replicas, "readyReplicas": available, "availableReplicas": available}}),
         )
         .unwrap()

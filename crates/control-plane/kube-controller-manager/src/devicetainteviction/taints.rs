@@ -92,7 +92,8 @@ mod tests {
     fn slice(generation: i64, taints: serde_json::Value) -> ResourceSlice {
         let pool = json!({"name": "p", "generation": generation, "resourceSliceCount": 1});
         let devices = json!([{"name": "x", "taints": taints}]);
-        apimachinery::object::typed(&json!({"metadata": {}, "spec": {"driver": "d", "pool": pool, "devices": devices}}),
+        apimachinery::object::typed(
+            &json!({"metadata": {}, "spec": {"driver": "d", "pool": pool, "devices": devices}}),
         )
         .unwrap()
     }
@@ -127,8 +128,10 @@ mod tests {
             let taint = json!({"key": uid, "effect": effect, "timeAdded": time});
             let spec = json!({"deviceSelector": {"device": device}, "taint": taint});
             Arc::new(
-                apimachinery::object::typed::<DeviceTaintRule>(&json!({"metadata": {"uid": uid}, "spec": spec}))
-                    .unwrap(),
+                apimachinery::object::typed::<DeviceTaintRule>(
+                    &json!({"metadata": {"uid": uid}, "spec": spec}),
+                )
+                .unwrap(),
             )
         };
         let rules = [

@@ -353,8 +353,9 @@ mod tests {
             "currentHealthy": 0, "desiredHealthy": 0, "disruptionsAllowed": 0, "expectedPods": 0,
             "disruptedPods": {"a": "2026-01-01T00:02:00Z", "late": "2026-01-01T00:01:00Z", "gone": "2026-01-01T00:02:00Z"}}))
         .unwrap();
-        let pod =
-            |n: &str| -> Arc<PodView> { apimachinery::object::typed(&json!({"metadata": {"name": n}})).unwrap() };
+        let pod = |n: &str| -> Arc<PodView> {
+            apimachinery::object::typed(&json!({"metadata": {"name": n}})).unwrap()
+        };
         let (kept, next) = disrupted(&status, &[pod("a"), pod("late")], now);
         assert_eq!(kept.keys().collect::<Vec<_>>(), ["a"]);
         assert_eq!(next, Some(Duration::from_secs(60)));

@@ -84,8 +84,9 @@ mod tests {
         ] {
             let condition = json!({"type": TARGET, "status": "True", "reason": reason,
                 "lastTransitionTime": format!("2026-01-01T00:{since}Z")});
-            let pod = apimachinery::object::typed(&json!({"status": {"phase": phase, "conditions": [condition]}}))
-                .unwrap();
+            let pod =
+                apimachinery::object::typed(&json!({"status": {"phase": phase, "conditions": [condition]}}))
+                    .unwrap();
             let left = left(&pod, "2026-01-01T00:03:00Z".parse().unwrap());
             assert_eq!(left.map(|left| left.as_secs()), want, "{phase} {reason} {since}");
         }

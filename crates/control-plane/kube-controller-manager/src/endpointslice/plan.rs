@@ -379,8 +379,10 @@ mod tests {
         for (k, v) in extra.as_object().unwrap() {
             spec[k] = v.clone();
         }
-        apimachinery::object::typed(&json!({"metadata": {"name": "s", "namespace": "n", "uid": "s"}, "spec": spec}))
-            .unwrap()
+        apimachinery::object::typed(
+            &json!({"metadata": {"name": "s", "namespace": "n", "uid": "s"}, "spec": spec}),
+        )
+        .unwrap()
     }
 
     fn no_zone(_: &str) -> Option<String> {

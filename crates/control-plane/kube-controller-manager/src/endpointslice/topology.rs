@@ -137,7 +137,9 @@ mod tests {
             for (name, zone) in nodes.chars().enumerate() {
                 let node = json!({"metadata": {"labels": {ZONE: zone.to_string().trim()}},
                     "status": {"allocatable": {"cpu": "2"}, "conditions": [{"type": "Ready", "status": "True"}]}});
-                assert!(capacities.set(&name.to_string(), Some(&apimachinery::object::typed(&node).unwrap())));
+                assert!(
+                    capacities.set(&name.to_string(), Some(&apimachinery::object::typed(&node).unwrap()))
+                );
             }
             let endpoint = |zone: char| json!({"addresses": [], "zone": zone, "conditions": {"ready": true}});
             let mut endpoints: Vec<Endpoint> =

@@ -137,7 +137,8 @@ mod tests {
     fn finished_pods_are_counted_by_what_the_status_gains() {
         let families = Families::default();
         let metrics = Metrics::new(&families);
-        let job: Job = apimachinery::object::typed(&json!({"metadata": {}, "spec": {"template": {}, "completionMode": "Indexed"},
+        let job: Job = apimachinery::object::typed(
+            &json!({"metadata": {}, "spec": {"template": {}, "completionMode": "Indexed"},
             "status": {"succeeded": 3, "failed": 1}}),
         )
         .unwrap();

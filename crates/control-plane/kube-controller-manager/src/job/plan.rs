@@ -373,7 +373,8 @@ mod tests {
         for (k, v) in spec.as_object().unwrap() {
             full[k] = v.clone();
         }
-        apimachinery::object::typed(&json!({"metadata": {"name": "j", "namespace": "n"}, "spec": full, "status": status}),
+        apimachinery::object::typed(
+            &json!({"metadata": {"name": "j", "namespace": "n"}, "spec": full, "status": status}),
         )
         .unwrap()
     }
@@ -383,8 +384,10 @@ mod tests {
         if let Some(i) = index {
             annotations[INDEX] = json!(i.to_string());
         }
-        apimachinery::object::typed(&json!({"metadata": {"name": name, "uid": name, "finalizers": [FINALIZER],
-            "annotations": annotations}, "status": {"phase": phase}}))
+        apimachinery::object::typed(
+            &json!({"metadata": {"name": name, "uid": name, "finalizers": [FINALIZER],
+            "annotations": annotations}, "status": {"phase": phase}}),
+        )
         .unwrap()
     }
 

@@ -127,7 +127,8 @@ fn the_failure_of_an_index_that_was_scaled_away_does_not_fail_the_job() {
         let (mut job, mut pod) = (job(), pod("Failed"));
         (job["spec"]["completionMode"], job["spec"]["backoffLimit"]) = (json!("Indexed"), json!(0));
         pod["metadata"]["annotations"] = json!({INDEX: index});
-        let (job, pod) = (apimachinery::object::typed(&job).unwrap(), apimachinery::object::typed(&pod).unwrap());
+        let (job, pod) =
+            (apimachinery::object::typed(&job).unwrap(), apimachinery::object::typed(&pod).unwrap());
         let plan = super::plan::plan(
             &job,
             &[pod],

@@ -263,7 +263,10 @@ mod tests {
         let node = json!({"metadata": {"labels": {"node.kubernetes.io/exclude-disruption": ""}},
             "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
         let mut zones = zones(&[("a", 0, 2)]);
-        zones.set("server", Some(("a".to_owned(), Standing::of(&apimachinery::object::typed(&node).unwrap()))));
+        zones.set(
+            "server",
+            Some(("a".to_owned(), Standing::of(&apimachinery::object::typed(&node).unwrap()))),
+        );
         assert_eq!(zones.take_turn("a-0", Instant::now()), Turn::Halted);
     }
 

@@ -535,7 +535,8 @@ mod tests {
             let source =
                 serde_json::json!({"name": "cpu", "metric": {"name": "m"}, "target": {"type": "Value"}});
             let metric = serde_json::json!({"type": kind, kind.to_lowercase(): source});
-            apimachinery::object::typed(&serde_json::json!({"minReplicas": min, "maxReplicas": 3, "metrics": [metric],
+            apimachinery::object::typed(
+                &serde_json::json!({"minReplicas": min, "maxReplicas": 3, "metrics": [metric],
                 "scaleTargetRef": {"kind": "Deployment", "name": "d"}}),
             )
             .unwrap()

@@ -534,7 +534,8 @@ mod tests {
                 claim.metadata.deletion_timestamp =
                     apimachinery::object::typed(&json!("2026-01-01T00:00:00Z")).unwrap();
             }
-            let kept = kept.iter().map(|name| apimachinery::object::typed(&consumer(name)).unwrap()).collect();
+            let kept =
+                kept.iter().map(|name| apimachinery::object::typed(&consumer(name)).unwrap()).collect();
             let less = released(&claim, kept);
             let seen = less.map(|c| (claims::is_allocated(&c), claims::reserved_for(&c).len()));
             assert_eq!(seen, want, "{finalizer} {deleted}");

@@ -418,8 +418,10 @@ mod tests {
         for (k, v) in extra.as_object().unwrap() {
             spec[k] = v.clone();
         }
-        apimachinery::object::typed(&json!({"metadata": {"name": "w", "namespace": "n", "uid": "u"}, "spec": spec}))
-            .unwrap()
+        apimachinery::object::typed(
+            &json!({"metadata": {"name": "w", "namespace": "n", "uid": "u"}, "spec": spec}),
+        )
+        .unwrap()
     }
 
     /// `ordinal:revision:state`, state being r(eady), p(ending), d(eleting) or f(ailed).

@@ -75,8 +75,10 @@ mod tests {
                 Some("pod") => ("v1", "Pod", "db-1"),
                 _ => ("example.com/v1", "Backup", "b"),
             };
-            apimachinery::object::typed(&json!({"apiVersion": api_version, "kind": kind, "name": name, "uid": uid,
-                "controller": *uid != "user"}))
+            apimachinery::object::typed(
+                &json!({"apiVersion": api_version, "kind": kind, "name": name, "uid": uid,
+                "controller": *uid != "user"}),
+            )
             .unwrap()
         };
         for (deleted, scaled, replicas, present, want) in [
@@ -96,7 +98,8 @@ mod tests {
             let set = json!({"metadata": {"name": "db", "uid": "set"}, "spec": {"replicas": replicas, "selector": {},
                 "template": {}, "persistentVolumeClaimRetentionPolicy": {"whenDeleted": deleted, "whenScaled": scaled}}});
             let set = apimachinery::object::typed(&set).unwrap();
-            let pod = apimachinery::object::typed(&json!({"metadata": {"name": "db-1", "uid": "pod"}})).unwrap();
+            let pod =
+                apimachinery::object::typed(&json!({"metadata": {"name": "db-1", "uid": "pod"}})).unwrap();
             let owners: Vec<OwnerReference> = present.iter().map(reference).collect();
             let got = retention(&set, &pod, &owners);
             let uids: Vec<&str> = got.owners.iter().map(|owner| owner.uid.as_str()).collect();

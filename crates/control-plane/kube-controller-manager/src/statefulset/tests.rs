@@ -116,7 +116,8 @@ fn a_revision_decides_neither_namespace_nor_name_nor_owner_of_a_pod() {
     let metadata = json!({"namespace": "kube-system", "name": "other", "uid": "other"});
     let data = json!({"metadata": metadata, "spec": {"template": {"metadata": metadata}}});
     let forged =
-        apimachinery::object::typed(&json!({"metadata": {"name": "r"}, "revision": 1, "data": data})).unwrap();
+        apimachinery::object::typed(&json!({"metadata": {"name": "r"}, "revision": 1, "data": data}))
+            .unwrap();
     let forged = Revision { name: "r", template: crate::support::revisions::template(&forged).unwrap() };
     let set = apimachinery::object::typed(&set).unwrap();
     let planned = format!("{:?}", plan(&set, &forged, &forged, &[], None, jiff::Timestamp::UNIX_EPOCH).steps);

@@ -35,7 +35,8 @@ fn a_volume_without_claim_is_released_unless_nobody_can_delete_it() {
         let annotations =
             if provisioned { json!({"pv.kubernetes.io/provisioned-by": "p"}) } else { json!({}) };
         let deleted = deleting.then_some("2026-01-01T00:00:00Z");
-        let volume = apimachinery::object::typed(&json!({"metadata": {"annotations": annotations, "deletionTimestamp": deleted},
+        let volume = apimachinery::object::typed(
+            &json!({"metadata": {"annotations": annotations, "deletionTimestamp": deleted},
             "spec": {"persistentVolumeReclaimPolicy": policy, "claimRef": {"uid": "u"}}, "status": {"phase": phase}}),
         );
         let volume: PersistentVolume = volume.unwrap();
@@ -65,8 +66,10 @@ fn the_newest_default_class_counts() {
 #[test]
 fn the_smallest_matching_volume_is_chosen() {
     let volume = |name: &str, size: &str, class: &str, claim: Value| -> PersistentVolume {
-        apimachinery::object::typed(&json!({"metadata": {"name": name}, "spec": {"capacity": {"storage": size},
-            "accessModes": ["ReadWriteOnce"], "storageClassName": class, "claimRef": claim}}))
+        apimachinery::object::typed(
+            &json!({"metadata": {"name": name}, "spec": {"capacity": {"storage": size},
+            "accessModes": ["ReadWriteOnce"], "storageClassName": class, "claimRef": claim}}),
+        )
         .unwrap()
     };
     let claim = |size: &str, class: &str| -> PersistentVolumeClaim {

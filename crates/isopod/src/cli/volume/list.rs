@@ -1,9 +1,9 @@
 //! `isopod volume list`.
 
-use erased::Sort;
 use anyhow::{Context, Result};
 use apimachinery::quantity::Quantity;
 use client::JsonApi;
+use erased::Sort;
 use serde::Serialize;
 use serde_json::Value;
 use terminal::{Output, note, size, table};

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use erased::Sort;
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::duration::human;
 use backup::Connection;
 use backup::restore::bring_back::{self, Return};
 use client::path::segment;
 use client::{ApiError, JsonApi};
+use erased::Sort;
 use http::Method;
 use jiff::Timestamp;
 use serde::Serialize;

@@ -84,7 +84,11 @@ mod tests {
             ("example.org", "*", "*", false),
         ] {
             let rule = json!({"apiGroups": [group], "resources": [resource], "verbs": [verb]});
-            assert_eq!(runs_pods(&[apimachinery::object::typed(&rule).unwrap()]), expected, "{resource} {verb}");
+            assert_eq!(
+                runs_pods(&[apimachinery::object::typed(&rule).unwrap()]),
+                expected,
+                "{resource} {verb}"
+            );
         }
     }
 }

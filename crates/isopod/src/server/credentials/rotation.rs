@@ -219,7 +219,8 @@ mod tests {
     #[test]
     fn nodes_depend_on_an_earlier_ca_until_they_report_the_present_one() {
         let node = |name: &str, annotations| {
-            apimachinery::object::typed(&json!({"metadata": {"name": name, "annotations": annotations}})).unwrap()
+            apimachinery::object::typed(&json!({"metadata": {"name": name, "annotations": annotations}}))
+                .unwrap()
         };
         let nodes: [Node; 4] = [
             node("server", json!({})),

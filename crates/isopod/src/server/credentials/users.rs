@@ -215,7 +215,9 @@ async fn bind(admin: &kube::Client, user: &User, kind: &str) -> Result<()> {
                 .await?;
         }
         None => {
-            Api::<ClusterRoleBinding>::all(client).create(&params, &apimachinery::object::typed(&binding)?).await?;
+            Api::<ClusterRoleBinding>::all(client)
+                .create(&params, &apimachinery::object::typed(&binding)?)
+                .await?;
         }
     }
     Ok(())

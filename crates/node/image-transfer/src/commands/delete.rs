@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use erased::Sort;
 use anyhow::{Context, Result, ensure};
+use erased::Sort;
 use serde::Serialize;
 use terminal::{Consent, Plan, print_line};
 

@@ -48,9 +48,8 @@ impl Records {
         }
 
         let path = self.path.clone();
-        let writing = erased::spawn_blocking(move || {
-            atomic_file::write(&path, serde_json::to_vec(&state)?, 0o600)
-        });
+        let writing =
+            erased::spawn_blocking(move || atomic_file::write(&path, serde_json::to_vec(&state)?, 0o600));
         if let Err(error) = writing.await.unwrap_or_else(|error| Err(error.into())) {
             tracing::warn!(path = %self.path.display(), %error, "failed to write the record of loaded images");
         }

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use erased::Sort;
 use anyhow::{Context as _, Result, anyhow};
 use apimachinery::patch::merge_patch;
+use erased::Sort;
 
 use super::file;
 use crate::model::thresholds::Texts;

@@ -45,11 +45,7 @@ mod tests {
             let pod = json!({"metadata": {"labels": {"app": "web"}, "deletionTimestamp": deletion},
                 "status": {"conditions": [{"type": "Ready", "status": ready}]}});
             let services = || vec![typed(&json!({"spec": {"selector": selector}})).unwrap()];
-            assert_eq!(
-                is_needed(&typed(&pod).unwrap(), services),
-                want,
-                "{deletion:?} {ready} {selector}"
-            );
+            assert_eq!(is_needed(&typed(&pod).unwrap(), services), want, "{deletion:?} {ready} {selector}");
         }
     }
 }

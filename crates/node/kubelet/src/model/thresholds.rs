@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use erased::Sort;
 use apimachinery::quantity::Quantity;
+use erased::Sort;
 
 use super::pressure::{Condition, Pressure};
 

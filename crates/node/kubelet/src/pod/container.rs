@@ -269,8 +269,10 @@ mod tests {
     use super::*;
 
     fn pod(context: Value) -> Pod {
-        apimachinery::object::typed(&json!({"spec": {"containers": [{"name": "c", "securityContext": context}]}}))
-            .unwrap()
+        apimachinery::object::typed(
+            &json!({"spec": {"containers": [{"name": "c", "securityContext": context}]}}),
+        )
+        .unwrap()
     }
 
     fn parts(pod: &Pod, restarts: u32) -> Parts<'_> {

@@ -224,7 +224,7 @@ fn quick_restarts_double_their_delay_and_a_run_of_ten_seconds_resets_them() {
         (&json!({}), 10, 40_000, None),
     ] {
         let mut pod = pod("Always", json!([]), json!([{"name": "a"}]));
-        pod.metadata = apimachinery::object::typed(&metadata).unwrap();
+        pod.metadata = apimachinery::object::typed(metadata).unwrap();
         let mut last = instance("a", Exited, 0);
         Arc::get_mut(&mut last).unwrap().started_at = (NOW - 1 - seconds_run) * 1_000_000_000;
         let known =

@@ -125,7 +125,8 @@ mod tests {
     #[test]
     fn the_memory_request_of_a_container_with_swap_changes_only_with_a_restart() {
         let container = |memory: &str, policy: &str| -> Container {
-            apimachinery::object::typed(&serde_json::json!({"name": memory, "resources": {"requests": {"memory": memory}},
+            apimachinery::object::typed(
+                &serde_json::json!({"name": memory, "resources": {"requests": {"memory": memory}},
                 "resizePolicy": [{"resourceName": "memory", "restartPolicy": policy}]}),
             )
             .unwrap()

@@ -362,7 +362,10 @@ mod tests {
                 "status": {"observedGeneration": 1, "resources": totals}});
             let allocated = as_reported(&apimachinery::object::typed(&desired).unwrap());
             let found = spec::spec(&allocated).resources.as_ref().unwrap();
-            assert!(!resize::differs(found, &apimachinery::object::typed(&want).unwrap()), "{totals}: {found:?}");
+            assert!(
+                !resize::differs(found, &apimachinery::object::typed(&want).unwrap()),
+                "{totals}: {found:?}"
+            );
         }
     }
 }

@@ -99,7 +99,8 @@ impl World {
     }
 
     fn delete(&mut self, grace: i64) {
-        self.pod.metadata.deletion_timestamp = apimachinery::object::typed(&json!("2024-01-01T00:00:00Z")).unwrap();
+        self.pod.metadata.deletion_timestamp =
+            apimachinery::object::typed(&json!("2024-01-01T00:00:00Z")).unwrap();
         self.pod.metadata.deletion_grace_period_seconds = Some(grace);
     }
 }

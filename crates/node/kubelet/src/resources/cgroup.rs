@@ -836,8 +836,8 @@ mod tests {
                 let size = serde_json::json!({"cpu": cpu, "memory": "1Gi"});
                 serde_json::json!({"name": cpu, "resources": {"requests": size, "limits": size}})
             });
-            let pod =
-                apimachinery::object::typed(&serde_json::json!({"spec": {"containers": containers}})).unwrap();
+            let pod = apimachinery::object::typed(&serde_json::json!({"spec": {"containers": containers}}))
+                .unwrap();
             groups.static_cpus = static_cpus;
             assert_eq!(groups.has_cpu_quota(&pod), want, "{static_cpus} {cpu}");
         }

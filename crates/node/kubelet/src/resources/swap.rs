@@ -53,9 +53,10 @@ mod tests {
             (LimitedSwap, "", json!({}), 0),
         ] {
             let priority = if class.is_empty() { 0 } else { 2_000_001_000 };
-            let pod: Pod = apimachinery::object::typed(&json!({"metadata": {}, "spec": {"priority": priority,
+            let pod: Pod =
+                apimachinery::object::typed(&json!({"metadata": {}, "spec": {"priority": priority,
                 "priorityClassName": class, "containers": [{"name": "a", "resources": resources}]}}))
-            .unwrap();
+                .unwrap();
             let container = &spec::spec(&pod).containers[0];
             assert_eq!(limit(behavior, &pod, container, 8 << 30, 4 << 30), want, "{behavior:?} {resources}");
         }

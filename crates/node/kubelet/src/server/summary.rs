@@ -53,9 +53,7 @@ pub async fn get(deps: &Arc<Dependencies>, only_cpu_and_memory: bool) -> Outcome
     let summary = Summary { deps: deps.clone(), now: Timestamp::now().to_string(), only_cpu_and_memory };
     // Logs are counted file by file.
     let build = move || json!({"node": summary.node(), "pods": pods.iter().map(|pod| summary.pod(pod)).collect::<Vec<_>>()});
-    erased::spawn_blocking(build)
-        .await
-        .map_err(|e| text(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
+    erased::spawn_blocking(build).await.map_err(|e| text(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
 }
 
 impl Summary {

@@ -225,7 +225,8 @@ mod tests {
         for (uid, controller, want) in [("pod", true, true), ("pod", false, false), ("other", true, false)] {
             let owner =
                 json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid, "controller": controller});
-            let claim = apimachinery::object::typed(&json!({"metadata": {"ownerReferences": [owner]}})).unwrap();
+            let claim =
+                apimachinery::object::typed(&json!({"metadata": {"ownerReferences": [owner]}})).unwrap();
             assert_eq!(is_controlled_by(&claim, "pod"), want);
         }
     }

@@ -267,8 +267,10 @@ async fn a_persistent_host_path_without_a_type_may_be_a_file() {
     let pod = handle.decode().unwrap();
     for (path, kind, mounts) in [(&file, "", true), (&file, "Directory", false), (&missing, "", true)] {
         let volume = json!({"spec": {"hostPath": {"path": path, "type": kind}}});
-        let bound =
-            super::BoundClaim { claim: Default::default(), volume: apimachinery::object::typed(&volume).unwrap() };
+        let bound = super::BoundClaim {
+            claim: Default::default(),
+            volume: apimachinery::object::typed(&volume).unwrap(),
+        };
         let mut setup = super::Setup {
             deps: &node.deps,
             handle: &handle,

@@ -97,11 +97,8 @@ impl Usages {
         path: PathBuf,
         measure: impl FnOnce(&Path) -> Option<Usage> + Send + 'static,
     ) -> Option<Usage> {
-        self.measure(
-            path.clone(),
-            async move { erased::spawn_blocking(move || measure(&path)).await.ok()? },
-        )
-        .await
+        self.measure(path.clone(), async move { erased::spawn_blocking(move || measure(&path)).await.ok()? })
+            .await
     }
 
     /// A measurement that outlasts its request is cached for a later one.

@@ -63,7 +63,7 @@ impl Plan<'_> {
 /// A kubelet asks neither for room nor for tolerations when it finds a pod that was running.
 fn pod_problem(pod: &Value, classes: &[Value], kubelet: &kubelet::Config) -> Result<Option<String>> {
     let typed =
-        apimachinery::object::typed(&pod).with_context(|| format!("read the pod {}", full_name(pod)))?;
+        apimachinery::object::typed(pod).with_context(|| format!("read the pod {}", full_name(pod)))?;
     if let Some(why) = kubelet::sysctl_refusal(&typed, &kubelet.allowed_unsafe_sysctls) {
         return Ok(Some(format!(
             "{why}. List the unsafe sysctls of all pods in --set kubelet-arg=allowed-unsafe-sysctls=NAME,NAME"

@@ -1,7 +1,7 @@
 //! Saves the nodes' imported images.
 
-use erased::Sort;
 use anyhow::{Result, ensure};
+use erased::Sort;
 use undo::typed::Node;
 use volume_copy::client::{self, Download};
 

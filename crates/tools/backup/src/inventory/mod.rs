@@ -15,9 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::LazyLock;
 
-use erased::Sort;
 use anyhow::Result;
 use client::pod_admission::{PodRefusal, try_workload};
+use erased::Sort;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 use undo::typed::{Claim, Namespace, Node, PersistentVolume, Pod};

@@ -1,7 +1,7 @@
 //! Imports the images that restored workloads need.
 
-use erased::Sort;
 use anyhow::Result;
+use erased::Sort;
 use undo::typed::{Node, Pod};
 
 use super::source::Restore;

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use erased::Sort;
 use anyhow::{Context, Result, ensure};
+use erased::Sort;
 use undo::local_volumes::{ListedDirectory, LocalVolumes};
 use undo::typed::Pod;
 

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::fmt::{self, Display};
 
-use erased::Sort;
 use backup::NodeVolume;
+use erased::Sort;
 use jiff::Timestamp;
 use why::words::{count, list, span};
 

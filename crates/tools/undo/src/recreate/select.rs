@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 
-use erased::Sort;
 use api::value::Read;
+use erased::Sort;
 use serde_json::Value;
 
 use crate::object::{

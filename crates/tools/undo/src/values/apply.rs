@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use erased::Sort;
 use api::value::Read;
 use client::{ApiError, JsonApi};
+use erased::Sort;
 use serde_json::{Value, json};
 
 use super::{

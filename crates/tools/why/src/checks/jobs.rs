@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 
-use erased::Sort;
 use apimachinery::cron::Schedule;
+use erased::Sort;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::Value;

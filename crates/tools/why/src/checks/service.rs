@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use erased::Sort;
 use apimachinery::selector::LabelSelector;
+use erased::Sort;
 use serde_json::Value;
 
 use super::listening::{self, Listening};

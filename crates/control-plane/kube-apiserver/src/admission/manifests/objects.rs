@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use erased::Sort;
 use anyhow::{Context as _, Result, bail, ensure};
 use api::admissionregistration_v1::{GROUP, STATIC_SUFFIX};
 use api::value::{Read as _, Write as _};
 use apimachinery::codec::Strictness;
+use erased::Sort;
 use serde_json::Value;
 
 use crate::admission::configuration;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use erased::Sort;
 use apimachinery::field_path::Path;
+use erased::Sort;
 use expression::{Decl, Type};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;

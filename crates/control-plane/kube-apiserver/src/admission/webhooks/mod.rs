@@ -8,13 +8,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use erased::Sort;
 use apimachinery::managed_fields;
 use apimachinery::patch::json::JsonPatch;
 use apimachinery::status::Status;
 use arc_swap::ArcSwap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use erased::Sort;
 use futures::future::join_all;
 use serde::Serialize;
 use serde_json::Value;

@@ -104,7 +104,8 @@ mod tests {
             (values, "8", Some("5"), "0", None),
         ] {
             let capacity: BTreeMap<String, DeviceCapacity> =
-                apimachinery::object::typed(&json!({"c": {"value": value, "requestPolicy": policy}})).unwrap();
+                apimachinery::object::typed(&json!({"c": {"value": value, "requestPolicy": policy}}))
+                    .unwrap();
             let requests = requested.map(|a| BTreeMap::from([("c".to_owned(), Text(a.to_owned()))]));
             let held = Amounts::from([("c".to_owned(), Quantity::parse(held).unwrap())]);
             let seen = fits(requests.as_ref(), Some(&capacity), &[&held]).map(|a| a["c"]);

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use erased::Sort;
 use apimachinery::quantity::Quantity;
+use erased::Sort;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::{Asks, Resources};
 

@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 
-use erased::Sort;
 use apimachinery::quantity::{Format, Quantity};
+use erased::Sort;
 
 use crate::model::thresholds::{Observations, Threshold};
 

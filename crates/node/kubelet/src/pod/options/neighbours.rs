@@ -5,8 +5,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use erased::Sort;
 use anyhow::{Context, Result, ensure};
+use erased::Sort;
 use k8s_openapi::api::core::v1::Pod;
 use nix::sched::{CloneFlags, setns};
 use pod_options::{GROUP_LABEL, Options};

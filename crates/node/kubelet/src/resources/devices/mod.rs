@@ -463,7 +463,11 @@ mod tests {
                 "spec": {"containers": [{"name": "c", "resources": {"limits": {"example.com/gpu": "1"}}}]},
                 "status": {"extendedResourceClaimStatus": {"resourceClaimName": "claim", "requestMappings": [
                     {"containerName": claimed_for, "resourceName": "example.com/gpu", "requestName": "r"}]}}});
-            assert_eq!(devices.are_wanted(&apimachinery::object::typed(&pod).unwrap()), want, "{claimed_for}");
+            assert_eq!(
+                devices.are_wanted(&apimachinery::object::typed(&pod).unwrap()),
+                want,
+                "{claimed_for}"
+            );
         }
     }
 }

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use erased::Sort;
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::config_file;
 use base64::Engine;
+use erased::Sort;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use serde::Deserialize;

@@ -258,7 +258,8 @@ mod tests {
     }
 
     fn claim(progress: &str, requested: &str) -> PersistentVolumeClaim {
-        apimachinery::object::typed(&json!({"spec": {"resources": {"requests": {"storage": requested}}}, "status": {
+        apimachinery::object::typed(
+            &json!({"spec": {"resources": {"requests": {"storage": requested}}}, "status": {
             "allocatedResources": {"storage": "3Gi"}, "allocatedResourceStatuses": {"storage": progress}}}),
         )
         .unwrap()

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use erased::Sort;
 use application::{Address, AddressKind, Deployer, DeployerKind};
+use erased::Sort;
 use network_policy::verdict::{Direction, Verdict};
 use serde_json::Value;
 
