@@ -39,9 +39,12 @@ pub fn contains(servers: &BTreeSet<String>, host: &str) -> bool {
     normalized(servers).any(|name| name == host || is_within(host, &name))
 }
 
-/// As [`contains`], and also whether `host` is a wildcard that matches one of the names.
-pub fn overlaps(servers: &BTreeSet<String>, host: &str) -> bool {
-    contains(servers, host) || normalized(servers).any(|name| is_within(&name, host))
+/// The names at which a certificate for `host`, which may be a wildcard, could pass for a server.
+pub fn covered_by(servers: &BTreeSet<String>, host: &str) -> Vec<String> {
+    if contains(servers, host) {
+        return vec![host.to_owned()];
+    }
+    normalized(servers).filter(|name| is_within(name, host)).collect()
 }
 
 /// The names that a certificate for a domain and its wildcard may be valid for.

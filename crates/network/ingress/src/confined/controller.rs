@@ -64,13 +64,23 @@ struct Informers {
 /// Serves Ingresses on this node until `shutdown`, unless another process has one of the ports. It needs no more of the
 /// API than its [`gate`](crate::new_gate) lets through.
 pub async fn serve(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
-    serve_and(config, client, async {}, shutdown).await
+    serve_and(config, client, Servers::Isopod, async {}, shutdown).await
+}
+
+/// Whose servers the cluster has.
+#[derive(PartialEq)]
+pub enum Servers {
+    /// They publish their names, and no shared certificate is served before they have.
+    Isopod,
+    /// Their names are reserved if they publish them.
+    Any,
 }
 
 /// As [`serve`], and runs `once_serving` when the ports are open.
 pub async fn serve_and(
     config: Config,
     client: Client,
+    servers: Servers,
     once_serving: impl Future<Output = ()> + Send + 'static,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
@@ -112,6 +122,7 @@ pub async fn serve_and(
     // The Services whose endpoints are in the table; endpoint changes of other Services are ignored.
     let used: Arc<Mutex<HashSet<String>>> = Arc::default();
     let mut informers = watch(&config, &client, &changed, &used);
+    informers.server_names.are_expected = servers == Servers::Isopod;
     tokio::select! {
         () = shutdown.cancelled() => return Ok(()),
         () = informers.synced() => {}

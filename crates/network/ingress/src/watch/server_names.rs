@@ -10,7 +10,11 @@ use tokio::sync::Notify;
 use crate::NAMESPACE;
 use crate::config::server_names::{self, CONFIG_MAP, NotPublished};
 
-pub struct WatchedServerNames(Informer<ConfigMap>);
+pub struct WatchedServerNames {
+    maps: Informer<ConfigMap>,
+    /// False in a cluster that may have no Isopod server to publish any names.
+    pub are_expected: bool,
+}
 
 impl WatchedServerNames {
     /// `changed` is notified of every change.
@@ -19,14 +23,17 @@ impl WatchedServerNames {
             client.informer_selected(Selection::namespace(NAMESPACE).with_name(CONFIG_MAP));
         let wake = changed.clone();
         maps.subscribe(move |_| wake.notify_one());
-        WatchedServerNames(maps)
+        WatchedServerNames { maps, are_expected: true }
     }
 
     pub async fn synced(&self) {
-        self.0.synced().await;
+        self.maps.synced().await;
     }
 
     pub fn read(&self) -> Result<BTreeSet<String>, NotPublished> {
-        server_names::read(self.0.get_typed(NAMESPACE, CONFIG_MAP).as_ref())
+        match self.maps.get_typed(NAMESPACE, CONFIG_MAP) {
+            None if !self.are_expected => Ok(BTreeSet::new()),
+            published => server_names::read(published.as_ref()),
+        }
     }
 }

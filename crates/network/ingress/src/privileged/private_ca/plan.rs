@@ -27,21 +27,24 @@ pub struct ClusterNames {
 
 impl ClusterNames {
     /// Why a host or wildcard gets no certificate. `listed` are the domains that the administrator has listed.
-    fn refusal(&self, host: &str, listed: &BTreeSet<String>) -> Option<String> {
-        let mut listed = listed.iter().filter(|domain| is_in_domain(host, domain));
+    fn refusal(&self, host: &str, listed: &BTreeSet<String>, settings: &Settings) -> Option<String> {
         if let Some(zone) =
             ["svc", "cluster.local", &self.domain].into_iter().find(|zone| is_in_domain(host, zone))
         {
             // A list with `local` is not meant to include `cluster.local`.
-            let is_meant = listed.any(|domain| is_in_domain(domain, zone));
+            let is_meant =
+                listed.iter().any(|domain| is_in_domain(host, domain) && is_in_domain(domain, zone));
             return (!is_meant).then(|| format!("names in {zone} are those of Services and pods"));
         }
 
-        let is_of_server = server_names::overlaps(&self.servers, host);
-        (is_of_server && listed.next().is_none()).then(|| {
-            let domain = host.trim_start_matches("*.");
-            format!("it is a name of a server. To allow it, an administrator runs: isopod private-ca --widen {domain}")
-        })
+        // Listing a domain says nothing of the servers in it, so the administrator has to name each.
+        let is_allowed = |name: &String| listed.contains(name) || settings.acme_hosts.contains_key(name);
+        let server =
+            server_names::covered_by(&self.servers, host).into_iter().find(|name| !is_allowed(name))?;
+        Some(format!(
+            "{server} is a name of a server. To allow it, an administrator adds {server}=NAMESPACE to the \
+             IngressClass's acme-hosts"
+        ))
     }
 }
 
@@ -54,7 +57,9 @@ pub fn certificates<'a>(
     cluster: &ClusterNames,
 ) -> Vec<Wanted<'a>> {
     let mut all = wanted::by(ingresses, |host, namespace| {
-        cluster.refusal(host, &names.listed).or_else(|| refusal(host, namespace, recorded, settings))
+        cluster
+            .refusal(host, &names.listed, settings)
+            .or_else(|| refusal(host, namespace, recorded, settings))
     });
     all.retain(|wanted| wanted.listed.iter().any(|host| names.contains(host)));
 

@@ -269,10 +269,12 @@ fn the_advice_for_a_host_without_a_certificate_has_the_one_command() {
 
 #[test]
 fn a_site_cannot_pass_for_a_service_or_a_server() {
-    let servers =
-        ["API.home.arpa.", "nas.listed.lan", "one.servers.lan", "*.wild.lan"].map(String::from).into();
+    let servers = "API.home.arpa. nas.listed.lan one.servers.lan *.wild.lan named.lan my.own.lan foreign.lan"
+        .split(' ');
+    let servers = servers.map(String::from).collect();
     let cluster = ClusterNames { domain: "k8s.internal".to_owned(), servers };
-    let annotations = "reserved-domains=true; private-domains=listed.lan,local,svc.meant.cluster.local";
+    let annotations = "reserved-domains=true; private-domains=listed.lan,named.lan,local,svc.meant.cluster.local; \
+        acme-hosts=my.own.lan=ns,foreign.lan=other";
     for (host, is_issued) in [
         ("kubernetes.default.svc.cluster.local", false),
         ("*.shop.svc.cluster.local", false),
@@ -280,7 +282,13 @@ fn a_site_cannot_pass_for_a_service_or_a_server() {
         ("api.home.arpa", false),
         ("*.servers.lan", false),
         ("a.wild.lan", false),
-        ("nas.listed.lan", true),
+        ("nas.listed.lan", false),
+        ("*.listed.lan", false),
+        ("shop.listed.lan", true),
+        ("named.lan", true),
+        ("my.own.lan", true),
+        ("*.own.lan", true),
+        ("foreign.lan", false),
         ("a.svc.meant.cluster.local", true),
         ("printer.local", true),
     ] {
