@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::ResourceExt;
 use kube::api::ListParams;
 use serde_json::Value;
+use terminal::command;
 
 use crate::chart::{Chart, DELETABLE_CLAIMS};
 use crate::release::Release;
@@ -69,11 +70,15 @@ pub async fn check(
     ensure!(
         names.iter().all(|name| chart.deletable_claims().contains(&name.as_str())),
         "the release is unchanged, because the upgrade would delete these PersistentVolumeClaims: {}. Correct the spec, \
-         or allow the deletion: kubectl -n {} annotate --overwrite helmchart {} {DELETABLE_CLAIMS}={}",
+         or allow the deletion: {}",
         names.join(", "),
-        chart.namespace(),
-        chart.name(),
-        names.join(",")
+        command!(
+            "kubectl -n",
+            chart.namespace(),
+            "annotate --overwrite helmchart",
+            chart.name(),
+            format!("{DELETABLE_CLAIMS}={}", names.join(","))
+        )
     );
     Ok(())
 }

@@ -11,6 +11,7 @@ use kube::ResourceExt;
 use kube::api::{DynamicObject, Patch, PatchParams};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use terminal::command;
 
 use crate::chart::Chart;
 use crate::definitions::{CHARTS, CONFIGS, Kind};
@@ -81,11 +82,16 @@ impl Inputs {
 fn check_reviewed(kind: Kind, object: &DynamicObject) -> Result<()> {
     ensure!(
         !object.annotations().contains_key(UNREVIEWED),
-        "the {} was written before it was reserved for administrators. Review it, then run: kubectl -n {} annotate {} {} {UNREVIEWED}-",
+        "the {} was written before it was reserved for administrators. Review it, then run: {}",
         kind.name,
-        object.namespace().unwrap_or_default(),
-        kind.definition_name(),
-        object.name_any(),
+        command!(
+            "kubectl -n",
+            object.namespace().unwrap_or_default(),
+            "annotate",
+            kind.definition_name(),
+            object.name_any(),
+            format!("{UNREVIEWED}-")
+        )
     );
     Ok(())
 }
@@ -167,7 +173,8 @@ async fn read_values_secret(
     if !secret.labels().contains_key(VALUES_LABEL) {
         ensure!(
             namespace == SYSTEM_NAMESPACE,
-            "the Secret {name} is not reserved for administrators. Review it, then run: kubectl -n {namespace} label secret {name} {VALUES_LABEL}=true"
+            "the Secret {name} is not reserved for administrators. Review it, then run: {}",
+            command!("kubectl -n", namespace, "label secret", name, format!("{VALUES_LABEL}=true"))
         );
         let metadata =
             json!({"resourceVersion": secret.resource_version(), "labels": {VALUES_LABEL: "true"}});

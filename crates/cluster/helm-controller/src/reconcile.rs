@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use kube::api::ListParams;
 use parking_lot::Mutex;
 use serde_json::Value;
+use terminal::command;
 
 use crate::chart::{Chart, State, UNMANAGED};
 use crate::config::Config;
@@ -392,8 +393,8 @@ impl Reconciler {
         let trusts_record = namespace == guard::SYSTEM_NAMESPACE;
         if !trusts_record {
             let remedy = format!(
-                "Review it with helm get all, then run: helm -n {namespace} uninstall {}",
-                chart.name()
+                "Review it with helm get all, then run: {}",
+                command!("helm -n", namespace, "uninstall", chart.name())
             );
             ensure!(
                 release.digest() == state.record,
@@ -440,9 +441,8 @@ fn check_has_values(chart: &Chart, inputs: &Inputs, recorded: &Value) -> Result<
     ensure!(
         has_values || recorded.entries("config").next().is_none(),
         "the release is unchanged, because it has values and the spec has none. Set valuesContent to \"{{}}\" to drop them, \
-         or to the output of: helm -n {} get values {} -o yaml",
-        chart.target_namespace(),
-        chart.name()
+         or to the output of: {}",
+        command!("helm -n", chart.target_namespace(), "get values", chart.name(), "-o yaml")
     );
     Ok(())
 }

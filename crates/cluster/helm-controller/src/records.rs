@@ -6,6 +6,7 @@ use client::Client;
 use kube::ResourceExt;
 use kube::api::{DeleteParams, ListParams};
 use serde_json::{Value, json};
+use terminal::command;
 
 use crate::chart::Chart;
 use crate::definitions::{CONFIG_MAPS, SECRETS};
@@ -89,8 +90,8 @@ fn revision_of(record: &str, release: &str) -> Option<u64> {
 fn check_objects(status: &Value, namespace: &str, release: &str) -> Result<()> {
     let refusal = |what: &str| {
         format!(
-            "Helm's record names {what}. Review it with: helm -n {namespace} get all {release} --revision {}",
-            status["version"]
+            "Helm's record names {what}. Review it with: {}",
+            command!("helm -n", namespace, "get all", release, "--revision", status["version"])
         )
     };
     ensure!(status["name"] == release && status["namespace"] == namespace, refusal("another release"));

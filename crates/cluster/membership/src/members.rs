@@ -13,6 +13,7 @@ use http::Method;
 use pki::keyring::{self, Keyring};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use terminal::command;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -227,7 +228,8 @@ fn all_others_answer(members: &[Record], answering: &[u64], joining: &Joining) -
         .map(label)
     {
         Some(silent) => Err(Status::service_unavailable(format!(
-            "server {silent} does not answer. Start it, or run on another server: isopod server remove {silent}"
+            "server {silent} does not answer. Start it, or run on another server: {}",
+            command!("isopod server remove", silent)
         ))),
         None => Ok(()),
     }

@@ -15,6 +15,7 @@ use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use pki::certificate::{blocks, common_name, is_plausible, is_signed_by, key_id, validity};
 use pki::files::{self, Locked};
 use pki::{Pair, Subject};
+use terminal::command;
 use tokio::time::Instant;
 
 use super::published;
@@ -309,8 +310,9 @@ pub async fn request_certificate(
         if Instant::now() > deadline {
             bail!(
                 "the CSR {name} was neither approved nor denied within {} s; a server must be running, or an administrator must \
-                 approve it (kubectl certificate approve {name})",
-                within.as_secs()
+                 approve it ({})",
+                within.as_secs(),
+                command!("kubectl certificate approve", name)
             );
         }
         tokio::time::sleep(delays.next_delay()).await;

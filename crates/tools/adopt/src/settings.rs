@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use component::feature_gates::{Component, FeatureGates, GateError};
+use terminal::command;
 
 /// Values by the flag's name, without dashes.
 pub type Flags = BTreeMap<String, Vec<String>>;
@@ -168,7 +169,7 @@ impl Settings {
         if self.ignores(name) {
             self.notes.push(why.to_string());
         } else {
-            self.refusals.push(format!("{why}. To go on regardless, pass --ignore {name}"));
+            self.refusals.push(format!("{why}. To go on regardless, pass {}", command!("--ignore", name)));
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Finds an application by its name.
 
 use serde::Serialize;
+use terminal::command;
 
 use crate::model::Application;
 use crate::object_ref::ObjectRef;
@@ -97,7 +98,7 @@ fn describe_choice(text: &str, candidates: &[&Application]) -> String {
             Some(workload) if neighbours > 1 => workload.object.to_string(),
             _ => text.to_owned(),
         };
-        message.push_str(&format!("\n  -n {} {name}", candidate.namespace));
+        message.push_str(&format!("\n  {}", command!("-n", candidate.namespace, name)));
     }
     message
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
-use terminal::{Consent, Progress, Steps};
+use terminal::{Consent, Progress, Steps, command};
 use undo::advice;
 use undo::typed::{Node, PersistentVolume, Pod};
 use volume_copy::client::{self, Archive, Download, Upload, exists};
@@ -131,9 +131,9 @@ pub fn move_volumes(config: &Config, api: &Connection, options: &MoveOptions) ->
     });
     scheduled.with_context(|| {
         format!(
-            "the pods have not followed; see {}, or move back with --to {}",
+            "the pods have not followed; see {}, or move back with {}",
             advice::isopod("why"),
-            volumes[0].node()
+            command!("--to", volumes[0].node())
         )
     })
 }

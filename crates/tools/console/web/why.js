@@ -95,6 +95,11 @@ export function showProblems(root, { cluster, select }) {
   });
 }
 
+/** A command to paste into a shell, with quotes where an argument needs them. @param {string[]} words */
+function commandLine(...words) {
+  return words.map((word) => (/^[\w./:=,@+-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(" ");
+}
+
 /** @param {HTMLElement} root @param {View} view @param {AbortSignal} signal */
 export function showWhy(root, { cluster, selected, select }, signal) {
   const name = nameOf(selected);
@@ -107,7 +112,8 @@ export function showWhy(root, { cluster, selected, select }, signal) {
       const isElsewhere = one.verdict === "broken" && keyOf(one.object) !== selected;
       return step(one, ...(isElsewhere ? [h("div", { class: "chips" }, link(one.object, select))] : []));
     };
-    const command = `isopod why ${name.kind.toLowerCase()}/${name.name}${name.namespace && ` -n ${name.namespace}`}`;
+    const scope = name.namespace ? ["-n", name.namespace] : [];
+    const command = commandLine("isopod", "why", `${name.kind.toLowerCase()}/${name.name}`, ...scope);
     refill(root, steps, () => [
       h("ol", { class: "steps chain" }, ...steps.map(item)),
       steps.some(({ verdict }) => verdict === "skipped") &&

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use storage::{LeaseId, Store};
+use terminal::command;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -56,7 +57,9 @@ pub enum Error {
     )]
     Stranger(String),
     #[error(
-        "this change needs all servers, and {0} is not running. Start it, or remove it: isopod server remove {0}"
+        "this change needs all servers, and {} is not running. Start it, or remove it: {}",
+        .0,
+        command!("isopod server remove", .0)
     )]
     Stopped(String),
     #[error(

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use membership::{ENCRYPTION_FLAG, Settings, agreement, life};
+use terminal::command;
 
 use crate::archive::{ENCRYPTION, NODE_NAME_FLAG, TLS_SAN_FLAG};
 use crate::config::Config;
@@ -78,8 +79,9 @@ impl Names {
         }
         Some(format!(
             "the snapshot is from the server {saved}, and this one is {}. Local volumes are tied to their node's name: if \
-             this machine replaces {saved}, start it with --node-name {saved}",
-            config.node_name
+             this machine replaces {saved}, start it with {}",
+            config.node_name,
+            command!("--node-name", saved)
         ))
     }
 

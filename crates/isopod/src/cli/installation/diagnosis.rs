@@ -96,7 +96,10 @@ impl Local {
             .with(others.iter().map(|name| format!("There is the cluster of --name {name}.")))
             .with(self.name.as_deref().and_then(|name| match name {
                 "default" | "isopod" => Some("For the cluster isopod, omit --name.".to_owned()),
-                _ => Some(format!("For the cluster {name}, pass --name {}.", name.strip_prefix("isopod-")?)),
+                _ => {
+                    let flag = command!("--name", name.strip_prefix("isopod-")?);
+                    Some(format!("For the cluster {name}, pass {flag}."))
+                }
             }))
     }
 

@@ -7,6 +7,7 @@ use clap::builder::NonEmptyStringValueParser;
 use client::JsonApi;
 use http::uri::Authority;
 use serde_json::Value;
+use terminal::command;
 
 use super::merge::{Entries, merged};
 use crate::cli::installation::{Installation, Local};
@@ -87,7 +88,10 @@ impl Export {
         let host = address.host;
         config.tls_server_name = Some(host.clone());
         JsonApi::new(client::connect(config)?).get(SYSTEM_NAMESPACE).await.with_context(|| {
-            format!("the server's certificate does not cover {host}. Restart it with --tls-san {host}, or pass another --address")
+            format!(
+                "the server's certificate does not cover {host}. Restart it with {}, or pass another --address",
+                command!("--tls-san", host)
+            )
         })?;
 
         let id = namespace["metadata"]["uid"].as_str().context("the namespace kube-system has no UID")?;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
+use terminal::command;
 
 use crate::config::cluster_certificates::ClusterCertificates;
 use crate::config::private_names::PrivateNames;
@@ -73,7 +74,8 @@ impl HttpsOverview {
                 format!(
                     "If you own the domain of {host}, list it in the IngressClass's wildcard-domains, which needs no \
                      open port: see docs/guides/https.md. If the Internet reaches the site, --acme-email works too. \
-                     To use the private CA instead, an administrator runs: isopod private-ca --widen {domain}"
+                     To use the private CA instead, an administrator runs: {}",
+                    command!("isopod private-ca --widen", domain)
                 )
             });
         }

@@ -7,6 +7,7 @@ use api::value::Read as _;
 use client::JsonApi;
 use kubelet::full_image_name;
 use serde_json::Value;
+use terminal::command;
 
 const PODS: &str = "/api/v1/pods";
 /// Collections, and the field with a pod's spec. ReplicaSets and revisions count because rollbacks need their images.
@@ -83,10 +84,11 @@ fn workload(object: &Value) -> String {
     };
 
     let hash = object["metadata"]["labels"]["pod-template-hash"].as_str().filter(|_| kind == "ReplicaSet");
-    match hash.and_then(|hash| name.strip_suffix(hash)?.strip_suffix('-')) {
-        Some(deployment) => format!("deployment/{deployment} -n {namespace}"),
-        None => format!("{}/{name} -n {namespace}", kind.to_lowercase()),
-    }
+    let workload = match hash.and_then(|hash| name.strip_suffix(hash)?.strip_suffix('-')) {
+        Some(deployment) => format!("deployment/{deployment}"),
+        None => format!("{}/{name}", kind.to_lowercase()),
+    };
+    command!(workload, "-n", namespace).to_string()
 }
 
 #[cfg(test)]

@@ -13,6 +13,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use terminal::command;
+
 use super::{Replaced, Site, Stage};
 use crate::host_paths::record_of;
 use crate::listing::check_path;
@@ -89,9 +91,9 @@ impl Records {
     pub(crate) fn check_settled(&self, site: &Site) -> io::Result<()> {
         let Some(returning) = self.under_way(site)? else { return Ok(()) };
         Err(io::Error::other(format!(
-            "files are returning to {}. If that was interrupted, run: isopod trash restore {}{}",
+            "files are returning to {}. If that was interrupted, run: {}{}",
             site.path.display(),
-            returning.short_name(),
+            command!("isopod trash restore", returning.short_name()),
             self.way_back(site)
         )))
     }
@@ -101,8 +103,8 @@ impl Records {
         let displaced = self.unfinished(site).unwrap_or_default().pop();
         displaced.map_or(String::new(), |displaced| {
             format!(
-                ". To go back to the files from before, run: isopod trash restore {}",
-                displaced.short_name()
+                ". To go back to the files from before, run: {}",
+                command!("isopod trash restore", displaced.short_name())
             )
         })
     }

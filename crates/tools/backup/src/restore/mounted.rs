@@ -150,9 +150,9 @@ fn is_in_order(api: &Connection, claim: &MountedClaim, status: &Status) -> Resul
 
 fn keep(api: &Connection, claim: &MountedClaim) -> Result<()> {
     say!(
-        "{} keeps the files that its volume has. For the backup's, use --claim {}",
+        "{} keeps the files that its volume has. For the backup's, use {}",
         claim.label(),
-        claim.name
+        command!("--claim", claim.name)
     );
     mounts::set_restoring(api, claim.key(), false)
 }
@@ -229,8 +229,8 @@ fn examine<'a>(
     let mount = holder.await_mount(deadline).map_err(|error| {
         let saved = &claim.saved.place;
         let is_replaceable = saved.is_provisioned() && live.volume_name() == saved.name();
-        let other =
-            is_replaceable.then(|| format!(". If the volume is lost for good, add --new-volume {saved}"));
+        let other = is_replaceable
+            .then(|| format!(". If the volume is lost for good, add {}", command!("--new-volume", saved)));
         anyhow::anyhow!("{error:#}. Repeat the restore once its storage works{}", other.unwrap_or_default())
     })?;
 
@@ -243,8 +243,8 @@ fn examine<'a>(
         ensure!(
             !changes.has_other_content,
             "its share has other files than the backup, and may be a new one at the old address. Check them. For the \
-             backup's, use --claim {}{}",
-            claim.name,
+             backup's, use {}{}",
+            command!("--claim", claim.name),
             claim.release_advice()
         );
     }
@@ -257,9 +257,9 @@ fn examine<'a>(
         let volumes = api.list_all::<PersistentVolume>().wait()?;
         if let Some(other) = volumes.iter().find(|other| sharing::shares_files(&mount.volume, other)) {
             anyhow::bail!(
-                "it shares its files with {}. To replace them for both, stop that claim's pods, and use --claim {}",
+                "it shares its files with {}. To replace them for both, stop that claim's pods, and use {}",
                 Volume::stored(other),
-                claim.name
+                command!("--claim", claim.name)
             );
         }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
+use terminal::command;
 
 use super::draft::{Draft, helper_container, push};
 use crate::file::PortMapping;
@@ -59,10 +60,8 @@ pub fn add(draft: &mut Draft<'_>) -> OpenPorts {
         OpenPorts { declared: declared.iter().flatten().cloned().collect(), ..OpenPorts::default() };
     for site in draft.sites() {
         let Some(port) = site.port.map(|port| port.get().into()).or_else(|| http_port(&declared)) else {
-            draft.refuse(
-                "--host",
-                format!("it has several ports. Choose one: --host {}:PORT={}", site.service, site.host),
-            );
+            let flag = command!("--host", format!("{}:PORT={}", site.service, site.host));
+            draft.refuse("--host", format!("it has several ports. Choose one: {flag}"));
             continue;
         };
         let mut ingress = ingress(draft, &site.host, (&site.host, "/", "Prefix"), port, true);

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use terminal::command;
+
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(
@@ -10,7 +12,10 @@ pub enum Error {
         .0.display()
     )]
     Missing(PathBuf),
-    #[error("the volume's directory is in the trash. Bring it back with: isopod trash restore {0}")]
+    #[error(
+        "the volume's directory is in the trash. Bring it back with: {}",
+        command!("isopod trash restore", .0)
+    )]
     InTrash(String),
     #[error(
         "the volume exists twice: it was made in {}, and a copy is in {}. Rename the directory that is out of date",

@@ -20,7 +20,10 @@ impl Plan {
     pub fn steps(&self) -> Vec<String> {
         let mut steps = Vec::new();
         steps.extend(self.removed_nodes.iter().map(|node| {
-            format!("remove node {node}, which does not answer. If it still has its files, pass --keep-node {node} instead")
+            let keep = command!("--keep-node", node);
+            format!(
+                "remove node {node}, which does not answer. If it still has its files, pass {keep} instead"
+            )
         }));
         steps.extend(
             self.holds.iter().map(|(host, _)| format!("start no pod on {host} until its files are there")),

@@ -184,9 +184,9 @@ impl Planner<'_> {
                 facts.volume(bound).and_then(Volume::of).filter(|volume| volume.to_string() == label);
             let volume = volume.with_context(|| {
                 format!(
-                    "the claim {label} exists with another kind of volume. To replace its files, add --claim {}. Or \
+                    "the claim {label} exists with another kind of volume. To replace its files, add {}. Or \
                      restore into a new namespace with --into",
-                    live.name()
+                    command!("--claim", live.name())
                 )
             })?;
             let verdict = judge(Occupant::Volume {
@@ -213,8 +213,8 @@ impl Planner<'_> {
 
         if !is_lost {
             self.plan.notes.push(format!(
-                "the claim {label} exists, and keeps the files that it has. For the backup's, add --claim {}",
-                live.name()
+                "the claim {label} exists, and keeps the files that it has. For the backup's, add {}",
+                command!("--claim", live.name())
             ));
         }
         Ok(())
