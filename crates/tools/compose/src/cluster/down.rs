@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 use terminal::{Consent, print_line};
 
 use super::project::Namespace;
-use super::{addresses, anonymous, changes, kept_images, power, state};
+use super::{addresses, anonymous, changes, kept_images, power, sites, state};
 use crate::file::{Project, Service};
 use crate::model::Settings;
 use crate::names::{
@@ -213,6 +213,18 @@ impl Removal {
         scope.forgets() && scope.only.is_empty() && is_own_file && !keeps_service
     }
 
+    /// Keeps the Ingresses with additions that are not the record of their site, as those of Traefik's labels. Until the
+    /// project ends, its settings would publish such a site again without the additions.
+    fn spare_remembered_sites(&mut self) {
+        let is_spared = |object: &mut Object| {
+            let object = &*object;
+            object.kind == "Ingress"
+                && sites::site_of(object).is_none()
+                && !additions::of(&json!(object)).is_empty()
+        };
+        self.kept_sites.extend(self.accessories.extract_if(.., is_spared));
+    }
+
     fn removed(&self) -> impl Iterator<Item = String> {
         let others = self.accessories.iter().map(Meta::id).chain(self.claims.iter().map(Meta::id));
         self.workloads.iter().map(Meta::id).chain(others)
@@ -287,8 +299,12 @@ pub async fn run(namespace: &Namespace, scope: &Scope, cluster: &str, consent: C
         removal.kept_claims.extend(removal.claims.extract_if(.., |claim| lent.contains_key(claim.name())));
         removal.spare_additions(scope, &namespace.objects().await?);
 
-        removal.forgets_project = removal.ends_project(scope, &namespace.record().await?.unwrap_or_default())
-            && (removal.removed().next().is_some() || !left_to_forget(namespace).await?.is_empty());
+        if removal.ends_project(scope, &namespace.record().await?.unwrap_or_default()) {
+            let removes_objects = removal.removed().next().is_some();
+            removal.forgets_project = removes_objects || !left_to_forget(namespace).await?.is_empty();
+        } else {
+            removal.spare_remembered_sites();
+        }
         anyhow::Ok(removal)
     };
 
@@ -318,7 +334,11 @@ pub async fn run(namespace: &Namespace, scope: &Scope, cluster: &str, consent: C
             print_line!("keeping {id} and its stopped service, because of what was added to it: {added}");
         }
         for site in &plan.kept_sites {
-            print_line!("keeping {}, so that the site returns as it is. --volumes removes it", site.id());
+            let extent = if scope.forgets() { " with the whole project" } else { "" };
+            print_line!(
+                "keeping {}, so that the site returns as it is. --volumes removes it{extent}",
+                site.id()
+            );
         }
         for claim in plan.kept_claims.iter().map(Meta::name) {
             let reason = lent.get(claim).map(|project| format!(", which the project {project} uses"));
@@ -369,7 +389,7 @@ async fn remove(namespace: &Namespace, plan: &Removal, grace_seconds: Option<u32
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::names::SERVICE_LABEL;
+    use crate::names::{SERVICE_LABEL, SITE};
     use crate::testing::{claim, project, workload};
 
     fn removed(scope: &Scope, workloads: &[Workload], claims: &[&str]) -> String {
@@ -429,6 +449,27 @@ mod tests {
         let scope = Scope { with_volumes: true, ..Scope::default() };
         assert_eq!(plan(&scope).removed().count(), 5);
         assert!(plan(&scope).ends_project(&scope, &Object::default()));
+    }
+
+    #[test]
+    fn a_site_that_the_settings_would_publish_again_keeps_its_additions() {
+        let scope = Scope { only: Services::from(["web".into()]), with_volumes: true, ..Scope::default() };
+        let mut recorded = member("Ingress", "web", true);
+        recorded.metadata.name = Some("a.lan".into());
+        recorded.set_annotation(SITE, "web=a.lan");
+
+        for (case, site, is_kept) in [
+            ("in the settings", member("Ingress", "web", true), true),
+            ("nothing was added", member("Ingress", "web", false), false),
+            ("its own record", recorded, false),
+        ] {
+            let mut removal = Removal::new("shop", &scope, Vec::new(), Vec::new(), vec![site]);
+            assert!(!removal.ends_project(&scope, &Object::default()), "{case}");
+
+            removal.spare_remembered_sites();
+            assert_eq!(removal.kept_sites.len(), usize::from(is_kept), "{case}");
+            assert_eq!(removal.accessories.is_empty(), is_kept, "{case}");
+        }
     }
 
     #[test]

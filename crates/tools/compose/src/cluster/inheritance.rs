@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use application::additions::{self, Addition};
 use application::compose::ADDITIONS_MANAGER;
 use client::JsonApi;
@@ -47,16 +47,24 @@ impl Inheritance {
         obsolete: &[Object],
     ) -> Result<Inheritance> {
         let (inheritance, losses) = Inheritance::decide(planned, live, obsolete);
-        let lines: Vec<String> = losses
-            .iter()
-            .map(|(object, lost)| format!("{}: {}", object.id(), additions::names(lost)))
-            .collect();
+        if let Some((first, _)) = losses.first() {
+            let lines: Vec<String> =
+                losses.iter().map(|(object, lost)| describe_loss(object, lost)).collect();
+            bail!(
+                "nothing was changed, because up would drop what was added to these objects:\n  {}\n\
+                 To do without it, delete the object and run up again: {}",
+                lines.join("\n  "),
+                undo::advice::kubectl(command!("delete -n", first.namespace(), first.id()))
+            );
+        }
+
+        let gaps: Vec<String> =
+            planned.iter().filter_map(|object| gap_after_move(object, live, obsolete)).collect();
         ensure!(
-            lines.is_empty(),
-            "nothing was changed, because up would drop what was added to these objects:\n  {}\n\
-             To do without it, delete the object and run up again: {}",
-            lines.join("\n  "),
-            undo::advice::kubectl(command!("delete -n", losses[0].0.namespace(), losses[0].0.id()))
+            gaps.is_empty(),
+            "nothing was changed, because these sites would move to another service without what was added to its \
+             sites:\n  {}\nAdd that to them, and run up again",
+            gaps.join("\n  ")
         );
 
         for object in planned {
@@ -128,14 +136,47 @@ impl Inheritance {
         if find_live::<Object>(api, object).await?.is_some() {
             return changes::apply(api, object).await;
         }
-
-        // `up` must not own the additions, or its next apply would remove them. So their manager creates the whole
-        // object, and gives up the other fields once `up` shares them.
-        changes::apply_as(api, &client::view(&with_additions(object, inherited))?, ADDITIONS_MANAGER).await?;
-        changes::apply(api, object).await?;
-        let alone = client::view(&with_additions(&object.reference(), inherited))?;
-        changes::apply_as(api, &alone, ADDITIONS_MANAGER).await
+        create(api, object, inherited).await
     }
+}
+
+/// Creates `object` with additions that no later apply of `up` removes.
+pub async fn create(api: &JsonApi, object: &Object, additions: &[Addition]) -> Result<Object> {
+    if additions.is_empty() {
+        return changes::apply(api, object).await;
+    }
+
+    // An apply removes the fields that only its manager owns. So the additions' manager creates the whole object, and
+    // gives up the other fields once `up` shares them.
+    changes::apply_as(api, &client::view(&with_additions(object, additions))?, ADDITIONS_MANAGER).await?;
+    changes::apply(api, object).await?;
+    changes::apply_as(api, &only_additions(object, additions)?, ADDITIONS_MANAGER).await
+}
+
+fn only_additions(object: &Object, additions: &[Addition]) -> Result<Object> {
+    Ok(client::view(&with_additions(&object.reference(), additions))?)
+}
+
+/// A line of the refusal. That advises deleting the object, which drops its other additions too.
+fn describe_loss(object: &Object, lost: &[Addition]) -> String {
+    let mut others = additions::of(&json!(object));
+    others.retain(|addition| !lost.contains(addition));
+
+    let line = format!("{}: {}", object.id(), additions::names(lost));
+    if others.is_empty() {
+        return line;
+    }
+    format!("{line} (deleting it also drops {})", additions::names(&others))
+}
+
+/// Names what a live Ingress that moves to another service lacks of the additions that a new one would inherit there.
+fn gap_after_move(object: &Object, live: &[Object], obsolete: &[Object]) -> Option<String> {
+    let present = live.iter().find(|other| other.id() == object.id() && other.member() != object.member())?;
+    let own = additions::of(&json!(present));
+
+    let mut lacking = from_other_sites(object, live, obsolete, &mut Vec::new());
+    lacking.retain(|addition| !own.contains(addition));
+    (!lacking.is_empty()).then(|| format!("{}: {}", object.id(), additions::names(&lacking)))
 }
 
 /// What a new Ingress inherits: from the sites of its service that go, or else from those that stay.
@@ -215,6 +256,51 @@ mod tests {
                 [live, planned].map(|text| text.split_whitespace().map(object).collect::<Vec<_>>());
             assert_eq!(decide(&live, &planned), (heirs.into(), losers.into()), "{case}");
         }
+    }
+
+    #[test]
+    fn a_site_moves_to_another_service_only_with_the_additions_of_that_service() {
+        let of_admin = |text: &str| {
+            let mut site = object(text);
+            site.set_label(SERVICE_LABEL, "admin");
+            site
+        };
+
+        let gap = Some("ingress/b: metadata.annotations.auth");
+        for (case, sibling, present, expected) in [
+            ("an open site", "Ingress/a=x", object("Ingress/b"), gap),
+            ("another password", "Ingress/a=x", object("Ingress/b=y"), gap),
+            ("the same password", "Ingress/a=x", object("Ingress/b=x"), None),
+            ("an open service", "Ingress/a", object("Ingress/b"), None),
+            ("no move", "Ingress/a=x", of_admin("Ingress/b"), None),
+        ] {
+            let live = [of_admin(sibling), present];
+            assert_eq!(gap_after_move(&of_admin("Ingress/b"), &live, &[]).as_deref(), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_names_all_that_deleting_the_object_drops() {
+        let mut site = Object { body: json!({"spec": {"rules": [{"host": "b"}]}}), ..object("Ingress/a=x") };
+        write_by_hand(&mut site, json!({"f:spec": {"f:rules": {}}}));
+        let lost = additions::of(&json!(site));
+        assert_eq!(describe_loss(&site, &lost), "ingress/a: spec.rules");
+
+        let fields = json!({"f:metadata": {"f:annotations": {"f:auth": {}}}, "f:spec": {"f:rules": {}}});
+        write_by_hand(&mut site, fields);
+        assert_eq!(
+            describe_loss(&site, &lost),
+            "ingress/a: spec.rules (deleting it also drops metadata.annotations.auth)"
+        );
+    }
+
+    #[test]
+    fn the_manager_of_additions_keeps_only_what_was_added_to_a_copied_job() {
+        let job = Object { body: json!({"spec": {"backoffLimit": 0}}), ..object("Job/web=x") };
+        let kept = only_additions(&job, &additions::of(&json!(job))).unwrap();
+
+        assert_eq!((kept.annotation("auth"), kept.member()), ("x", ""));
+        assert!(kept.body["spec"].is_null());
     }
 
     #[test]

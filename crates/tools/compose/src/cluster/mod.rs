@@ -22,7 +22,7 @@ pub mod project;
 pub mod ps;
 pub mod rollout;
 pub mod sharing;
-mod sites;
+pub mod sites;
 mod stand_in;
 pub mod state;
 pub mod streams;

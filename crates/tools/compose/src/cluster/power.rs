@@ -5,13 +5,14 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use application::Workload;
+use application::{Workload, additions};
 use client::JsonApi;
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
 use super::changes::{self, POLL_INTERVAL, explain, find_live};
+use super::inheritance;
 use super::project::Namespace;
 use super::rollout::Change;
 use super::state::{self, State, has_ended, has_finished, is_stopped};
@@ -201,7 +202,8 @@ async fn run_again(api: &JsonApi, workload: &Workload) -> Result<()> {
 
     changes::dry_run(api, workload.namespace(), &fresh).await?;
     changes::delete(api, std::slice::from_ref(workload)).await?;
-    changes::apply(api, &fresh).await.map(drop)
+    let added = additions::of(&json!(fresh));
+    inheritance::create(api, &fresh, &added).await.map(drop)
 }
 
 #[cfg(test)]

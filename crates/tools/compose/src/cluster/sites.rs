@@ -8,7 +8,7 @@ use serde_json::{Map, json};
 use super::project::Namespace;
 use crate::model::{Facts, Settings, Site};
 use crate::names::{SETTINGS, SITE};
-use crate::object::Meta;
+use crate::object::{Meta, Object};
 
 /// `None` for the Ingress of a Traefik label, for one that 0.5.0 has written, and for a user's copy.
 pub fn site_of(object: &impl Meta) -> Option<Site> {
@@ -25,6 +25,25 @@ fn unrecorded(settings: &Settings, ingresses: &[Ingress]) -> Vec<Site> {
 pub fn add_facts(ingresses: &[Ingress], facts: &mut Facts) {
     facts.settings.earlier_sites = unrecorded(&facts.settings, ingresses);
     facts.sites = ingresses.iter().filter_map(site_of).chain(facts.settings.earlier_sites.clone()).collect();
+}
+
+/// Puts `sites` in place of the project's. A host of 0.5.0 that stays also stays in the settings, because this command
+/// may leave its Ingress as it is.
+pub fn replace(facts: &mut Facts, sites: Vec<Site>) {
+    let is_earlier =
+        |site: &&Site| facts.settings.earlier_sites.iter().any(|earlier| earlier.host == site.host);
+    let earlier_sites = sites.iter().filter(is_earlier).cloned().collect();
+    facts.settings.earlier_sites = earlier_sites;
+    facts.sites = sites;
+}
+
+/// Whether the `planned` object has a site that is not served, or is forgotten, unless the object is applied.
+pub fn needs_applying(planned: &Object, live: &[Object], settings: &Settings) -> bool {
+    let Some(site) = site_of(planned) else { return false };
+    let Some(present) = live.iter().find(|other| other.id() == planned.id()) else { return true };
+
+    let is_in_settings = settings.earlier_sites.iter().any(|earlier| earlier.host == site.host);
+    !is_in_settings && present.annotation(SITE) != planned.annotation(SITE)
 }
 
 /// Takes the sites of 0.5.0 out of the stored `settings` once their Ingresses record them.
@@ -57,5 +76,38 @@ mod tests {
         let texts = |sites: &[Site]| sites.iter().map(Site::to_string).collect::<Vec<_>>();
         assert_eq!(texts(&facts.sites), ["my_app:81=a.lan", "web=b.lan"]);
         assert_eq!(texts(&facts.settings.earlier_sites), ["web=b.lan"]);
+    }
+
+    #[test]
+    fn an_earlier_host_that_is_named_again_stays_in_the_settings() {
+        let stored =
+            json!({"sites": [{"service": "web", "host": "a.lan"}, {"service": "web", "host": "b.lan"}]});
+        let mut facts = Facts { settings: typed(stored), ..Facts::default() };
+        replace(&mut facts, vec!["app:81=a.lan".parse().unwrap(), "web=c.lan".parse().unwrap()]);
+
+        let texts = |sites: &[Site]| sites.iter().map(Site::to_string).collect::<Vec<_>>();
+        assert_eq!(texts(&facts.sites), ["app:81=a.lan", "web=c.lan"]);
+        assert_eq!(texts(&facts.settings.earlier_sites), ["app:81=a.lan"]);
+    }
+
+    #[test]
+    fn an_ingress_may_stay_as_it_is_only_if_its_site_is_recorded() {
+        let ingress = |site: &str| {
+            let mut object = Object::new("networking.k8s.io/v1", "Ingress", "shop", "a.lan", json!({}));
+            object.set_annotation(SITE, site);
+            object
+        };
+        let earlier: Settings = typed(json!({"sites": [{"service": "web", "host": "a.lan"}]}));
+        let none = Settings::default();
+
+        for (case, live, settings, expected) in [
+            ("unchanged", vec![ingress("web=a.lan")], &none, false),
+            ("in the settings", vec![ingress("")], &earlier, false),
+            ("recorded nowhere", vec![ingress("")], &none, true),
+            ("another port", vec![ingress("web:81=a.lan")], &none, true),
+            ("new", Vec::new(), &none, true),
+        ] {
+            assert_eq!(needs_applying(&ingress("web=a.lan"), &live, settings), expected, "{case}");
+        }
     }
 }

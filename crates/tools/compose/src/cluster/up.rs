@@ -88,8 +88,11 @@ impl Up<'_> {
         let (untouched, planned): (Vec<&Object>, Vec<&Object>) =
             self.plan.objects().partition(|object| owner_among(&kept, *object).is_some());
         for object in untouched {
-            let is_new_site = sites::site_of(object).is_some() && !is_live(&object.id());
-            ensure!(!is_new_site, "nothing was changed: --no-recreate cannot add the site {}", object.name());
+            ensure!(
+                !sites::needs_applying(object, &live, self.settings),
+                "nothing was changed: --no-recreate cannot add the site {}, or change it",
+                object.name()
+            );
         }
 
         let obsolete = self.obsolete(live.clone(), &kept);

@@ -4,6 +4,7 @@ use anyhow::{Result, anyhow, ensure};
 use serde_json::json;
 
 use crate::cluster::project::Namespace;
+use crate::cluster::sites;
 use crate::cluster::survey::survey;
 use crate::convert::convert;
 use crate::file::Project;
@@ -78,13 +79,12 @@ pub fn plan(project: &Project, chosen: &Services, facts: &Facts) -> Result<Plan>
 
 impl Conversion {
     pub fn add_facts(&self, project: &Project, facts: &mut Facts) -> Result<()> {
-        let settings = &mut facts.settings;
-        settings.project = project.name.clone();
-        if !self.hosts.is_empty() {
-            facts.sites.clear();
-            settings.earlier_sites.clear();
-            settings.traefik_labels = self.hosts.iter().any(|text| text == "traefik");
+        facts.settings.project = project.name.clone();
+        if self.hosts.is_empty() {
+            return Ok(());
         }
+
+        let mut named = Vec::new();
         for text in self.hosts.iter().filter(|text| !matches!(text.as_str(), "none" | "traefik")) {
             let site: Site = text.parse().map_err(|error| anyhow!("--host {text}: {error}"))?;
             ensure!(
@@ -92,8 +92,11 @@ impl Conversion {
                 "--host {text}: there is no service {}",
                 site.service
             );
-            facts.sites.push(site);
+            named.push(site);
         }
+
+        facts.settings.traefik_labels = self.hosts.iter().any(|text| text == "traefik");
+        sites::replace(facts, named);
         Ok(())
     }
 
