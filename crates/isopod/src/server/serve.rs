@@ -348,7 +348,7 @@ impl Server<'_> {
     /// and its ACME directory, so that the servers do not order from different ones.
     fn claim_names(&self, components: &mut Supervisor, admin: &Client) {
         let admin = admin.clone();
-        let has_ingress = self.config.acme.is_some();
+        let has_ingress = self.config.node.has(crate::settings::Part::Ingress);
         let claims = self.claims();
         let names = self.config.api.server_names();
         let directory: BTreeSet<String> =

@@ -180,7 +180,7 @@ impl Certificates {
         cluster.refusal(name).or_else(|| {
             let (_, offer) = self.offers_for(name).find(|(_, offer)| self.lends_server_name(name, offer))?;
             let why = cluster.why_reserved(name);
-            Some(format!("{name} does not get the wildcard of namespace {}: {why}", offer.namespace))
+            Some(format!("{name} does not get the certificate of namespace {}: {why}", offer.namespace))
         })
     }
 
@@ -260,13 +260,13 @@ impl Certificates {
         offer.namespace == owner || self.trusted.get(owner).is_some_and(|all| all.contains(&offer.namespace))
     }
 
-    /// Whether a namespace's wildcard could give another namespace a trusted site at a server's name, without the
+    /// Whether a namespace's certificate could give another namespace a trusted site at a server's name, without the
     /// administrator's consent. `name` is in lower case.
     fn lends_server_name(&self, name: &str, offer: &Offer) -> bool {
         let cluster = &self.settings.cluster_certificates;
         let is_guarded =
             cluster.is_server_name(name) && (cluster.is_reserved_for_server(name) || self.is_withheld(name));
-        if !is_guarded || offer.names.iter().any(|own| own == name) || !has_name(&offer.names, name) {
+        if !is_guarded || !has_name(&offer.names, name) {
             return false;
         }
 

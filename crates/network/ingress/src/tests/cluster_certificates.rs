@@ -220,6 +220,16 @@ fn a_namespaces_wildcard_serves_a_servers_name_for_others_only_if_it_is_assigned
 }
 
 #[test]
+fn a_certificate_with_a_servers_exact_name_serves_only_its_own_namespace() {
+    let api = cluster_with_servers("a.d.test", &[]);
+    let mut table = make(&[site("a.d.test", "own")], &api, true);
+    assert_eq!(served(&table, "a.d.test"), "ns/own");
+
+    table.certificates.trust("tenant", "ns");
+    assert_eq!(served(&table, "a.d.test"), "");
+}
+
+#[test]
 fn a_rule_for_the_whole_domain_does_not_get_the_wildcard_at_a_servers_name() {
     let table = make(&[site("*.w.test", "missing")], &cluster_with_servers("a.w.test", &[]), false);
     assert_eq!(["a.w.test", "b.w.test"].map(|host| served(&table, host)), ["", "kube-system/wildcard"]);
@@ -351,6 +361,30 @@ fn a_listener_for_a_covered_host_needs_no_secret() {
         let statuses = attach(&input, &api).statuses;
         let is_refused = statuses.iter().any(|one| one.status.to_string().contains("InvalidCertificateRef"));
         assert_eq!(is_refused, !is_resolved, "{hostname} {references}");
+    }
+}
+
+#[test]
+fn a_refused_route_takes_no_certificate_from_a_site_at_a_servers_name() {
+    let api = cluster_with_servers("a.d.test", &[]);
+    for (allowed, expected) in [("Same", "ns/own"), ("All", "")] {
+        let listener = json!({"name": "l", "protocol": "HTTP", "port": 80, "allowedRoutes": {"namespaces": {"from": allowed}}});
+        let class = json!({"metadata": {"name": "own"}, "spec": {"controllerName": CONTROLLER}});
+        let gateway = json!({"metadata": {"namespace": "ns", "name": "g"},
+            "spec": {"gatewayClassName": "own", "listeners": [listener]}});
+        let route = json!({"metadata": {"namespace": "tenant", "name": "r"},
+            "spec": {"parentRefs": [{"namespace": "ns", "name": "g"}]}});
+        let input = Input {
+            classes: vec![apimachinery::object::typed(&class).unwrap()],
+            gateways: vec![apimachinery::object::typed(&gateway).unwrap()],
+            routes: vec![apimachinery::object::typed(&route).unwrap()],
+            settings: api.settings.clone(),
+            ..Input::default()
+        };
+
+        let mut table = make(&[site("a.d.test", "own")], &api, true);
+        table.certificates.extend(attach(&input, &api).certificates);
+        assert_eq!(served(&table, "a.d.test"), expected, "{allowed}");
     }
 }
 

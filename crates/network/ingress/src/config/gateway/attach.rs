@@ -239,8 +239,9 @@ pub fn attach(input: &Input, objects: &impl Objects) -> Attached {
     let (backends, named, users) = Default::default();
     let mut made = Made { input, objects, claims: &claims, policies, udp, backends, named, users };
     for route in routes {
-        for gateway in &gateways {
-            if route.spec.parent_refs.iter().any(|parent| parent.is(gateway, route)) {
+        for &Place { gateway, listener, .. } in &places {
+            let is_parent = route.spec.parent_refs.iter().any(|parent| parent.is(gateway, route));
+            if is_parent && allows(input, gateway, listener, &route.metadata.namespace) {
                 out.certificates.trust(&route.metadata.namespace, &gateway.metadata.namespace);
             }
         }
