@@ -117,6 +117,20 @@ pub fn build_image() {
     testkit::example_images::build_sqlite(&crate::sandbox::images()).expect("build the image of SQLite");
 }
 
+/// The core of [`databases_outlive_all_their_machines`], which is too long to run for every change.
+pub fn restore_files_in_place_and_databases_as_a_copy(cluster: &Cluster) {
+    assert!(prerequisites::program("restic"));
+    let m = Nodes { cluster, machines: Machines::new(cluster, "backups") };
+    start_databases(&m);
+
+    let committed = m.committed();
+    m.run("a", "isopod backup create");
+
+    bring_back_earlier_files(&m);
+    m.follow("Files are lost or damaged");
+    m.assert_served("a", "shop-copy", &committed);
+}
+
 pub fn databases_outlive_all_their_machines(cluster: &Cluster) {
     assert!(prerequisites::program("restic"));
     let m = Nodes { cluster, machines: Machines::new(cluster, "backups") };

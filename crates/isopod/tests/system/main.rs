@@ -1,7 +1,8 @@
 //! Whole-system tests: the real binary, real containers, stock kubectl, in a network namespace of their own. They need root,
 //! containerd, runc, nft, ip and kubectl; see the crate `prerequisites`. `.config/nextest.toml` sorts them into tiers.
 //!
-//! Each scenario has a sandbox and a cluster of its own. Add a new one to the first table that gives it enough.
+//! Each scenario has a sandbox and a cluster of its own. Add a new one to the first table that gives it enough, and
+//! begin its name as an area in `scripts/test/areas.toml` does.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -135,6 +136,10 @@ const WITHOUT_SERVER: &[Scenario] = &[
     ),
     ("snapshots_outlive_their_server_in_s3", snapshots::outlive_their_server_in_s3),
     ("backups_let_databases_outlive_all_their_machines", backups::databases_outlive_all_their_machines),
+    (
+        "backups_restore_files_in_place_and_databases_as_a_copy",
+        backups::restore_files_in_place_and_databases_as_a_copy,
+    ),
     ("a_laptop_manages_the_cluster_without_root", remote::a_laptop_manages_the_cluster_without_root),
     ("images_reach_every_node_from_a_laptop", images::reach_every_node_from_a_laptop),
     ("the_api_vip_follows_a_ready_server", addresses::the_api_vip_follows_a_ready_server),
