@@ -26,7 +26,8 @@ KUBECONFIG := $(or $(ISOPOD_WRITE_KUBECONFIG),/etc/isopod/kubeconfig.yaml)
 export KUBECONFIG
 # Which tests `make test` runs: see scripts/test/tier.
 TIER := basic
-# Both steps of a quick build name all three packages, so that they share their libraries.
+# Both steps of a quick build name all three packages, so that they share their libraries. The second step
+# may write the pod helper again, so it embeds a copy.
 QUICK := cargo build --profile quick --locked --no-default-features -p isopod -p testkit -p pod-helper
 
 .PHONY: up test test-containers test-all check check-changed disasters deny demo bench down purge deps node-deps build quick example lint package image release rust built
@@ -48,7 +49,8 @@ build: rust
 
 quick: rust
 	$(QUICK) --bin pod-helper
-	EMBEDDED_POD_HELPER="$(TARGET)/quick/pod-helper" $(QUICK)
+	install -C "$(TARGET)/quick/pod-helper" "$(TARGET)/quick/pod-helper.embedded"
+	EMBEDDED_POD_HELPER="$(TARGET)/quick/pod-helper.embedded" $(QUICK)
 	mkdir -p "$(TARGET)/release"
 	ln -f "$(TARGET)/quick/isopod" "$(TARGET)/quick/example-images" "$(TARGET)/release"
 	@echo "This program was built quickly, for a trial. make build and make package optimize it."
