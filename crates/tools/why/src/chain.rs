@@ -9,6 +9,8 @@ use crate::words::line;
 
 /// How long a component may take for something before its silence is a fault.
 pub const PATIENCE: SignedDuration = SignedDuration::from_secs(10);
+/// Begins the lines of evidence that come from a log.
+pub const QUOTED: &str = "| ";
 const SLOW_MAX: SignedDuration = SignedDuration::from_mins(10);
 
 pub fn step(verdict: Verdict, object: Object, text: impl AsRef<str>) -> Step {
@@ -63,6 +65,10 @@ impl Step {
         Step { fix: Some(line(text.as_ref())), ..self }
     }
 
+    pub(crate) fn quotes_log(&self) -> bool {
+        self.evidence.iter().any(|line| line.starts_with(QUOTED))
+    }
+
     /// Only waiting, unless it has been so for longer than [`PATIENCE`].
     pub(crate) fn after(self, duration: SignedDuration) -> Step {
         match duration < PATIENCE {
@@ -80,13 +86,12 @@ impl Step {
     fn covers(&self, other: &Step) -> bool {
         let has_same_text = self.text == other.text;
         let has_same_cause = self.cause.is_some() && self.cause == other.cause;
-        let explains_log = self.verdict == Verdict::Broken && other.cause == Some("log-errors");
+
         // A finding that was silenced stays so.
         let is_silenced = self.verdict == Verdict::Skipped && has_same_text;
 
         self.object == other.object
-            && (is_silenced
-                || self.verdict >= other.verdict && (has_same_text || has_same_cause || explains_log))
+            && (is_silenced || self.verdict >= other.verdict && (has_same_text || has_same_cause))
     }
 
     /// Ends the chain.
@@ -256,7 +261,6 @@ mod tests {
             (&suspicion, &failure, vec![&failure]),
             (&failure, &suspicion, vec![&failure]),
             (&stopped("crash", object("web"), "It fails."), &failure, vec![&failure]),
-            (&doubt("log-errors", object("web"), "It complains."), &failure, vec![&failure]),
             (&silenced, &failure, vec![&silenced]),
             (&neighbour, &failure, vec![&neighbour, &failure]),
         ] {

@@ -11,9 +11,9 @@
 //! The checks call the components' own decisions, such as the scheduler's filters. Only the `browser` goes past the
 //! API server: it requests URLs, without credentials.
 //!
-//! `checks/causes` holds the rules about a container's `inputs` and its node's `reports`. Each says how far its
-//! evidence goes, and a log line alone makes a cause only possible. `changes` names a change only between the last
-//! healthy pod and the first failure. `tests/cases.txt` is the table of broken clusters and their healthy twins.
+//! `checks/causes` holds the rules about a container's `inputs` and its node's `reports`. They name only confirmed
+//! causes, and a log never makes a problem. `changes` names the latest changes since the last healthy pod.
+//! `tests/cases.txt` is the table of broken clusters and their healthy twins.
 
 #![forbid(unsafe_code)]
 

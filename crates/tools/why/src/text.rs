@@ -1,9 +1,13 @@
 //! Answers as `isopod why` prints them.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 
+use erased::Sort;
+
 use crate::answer::{Answer, DeployedBy, Object, Overview, Problem, Step, Verdict};
+use crate::chain::QUOTED;
 use crate::words::{count, line, list};
 
 const EVIDENCE_MAX: usize = 12;
@@ -19,15 +23,19 @@ impl Display for Step {
             Verdict::Broken => "FAIL",
         };
         writeln!(f, "{mark:<6}{}", self.text)?;
-        for text in self.evidence.iter().take(EVIDENCE_MAX) {
+        if let Some(changed) = &self.changed {
+            writeln!(f, "      {changed}")?;
+        }
+
+        let (log, details): (Vec<_>, Vec<_>) =
+            self.evidence.iter().partition(|text| text.starts_with(QUOTED));
+        for text in log.iter().chain(&details).take(EVIDENCE_MAX) {
             writeln!(f, "      {text}")?;
         }
         if let more @ 1.. = self.evidence.len().saturating_sub(EVIDENCE_MAX) {
             writeln!(f, "      and {} with -o json", count(more, "more line"))?;
         }
-        if let Some(changed) = &self.changed {
-            writeln!(f, "      {changed}")?;
-        }
+
         if let Some(fix) = &self.fix {
             writeln!(f, "      Fix: {fix}")?;
         }
@@ -40,7 +48,10 @@ impl Display for Step {
 
 impl Display for Answer {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        self.steps.iter().try_for_each(|step| step.fmt(f))
+        // The findings come first, the worst at the top. The checks that led to them keep their order.
+        let mut steps: Vec<&Step> = self.steps.iter().collect();
+        steps.order_by_key(|step| Reverse(step.verdict.max(Verdict::Skipped)));
+        steps.into_iter().try_for_each(|step| step.fmt(f))
     }
 }
 

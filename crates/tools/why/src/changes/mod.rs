@@ -1,7 +1,7 @@
 //! Who made the change that a failure follows, from the history.
 
+mod healthy;
 mod rollback;
-mod window;
 
 use erased::Sort;
 use history::{Action, Category, Entry, FieldChange};
@@ -9,7 +9,6 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use terminal::command;
 
-use self::window::Window;
 use crate::answer::{DeployedBy, Object, Step, Verdict};
 use crate::checks::{pod, service, unfinished_update};
 use crate::facts::{Facts, Flow, Optional, Stop};
@@ -25,7 +24,7 @@ const CHANGES_MAX: usize = 2;
 const FIELDS_MAX: usize = 2;
 
 /// Causes that anything the pod reads can bring about.
-const OF_ANY_INPUT: [&str; 17] = [
+const OF_ANY_INPUT: [&str; 16] = [
     "crash",
     "exits",
     "readiness-probe",
@@ -42,21 +41,12 @@ const OF_ANY_INPUT: [&str; 17] = [
     "wrong-sub-path",
     "connects-to-localhost",
     "unreachable",
-    "log-errors",
 ];
 
 /// Causes that a wrong address in the settings of another workload can bring about.
 const OF_ADDRESSES: [&str; 3] = ["missing-service", "wrong-service-port", "dns-name"];
-const OF_PASSWORDS: [&str; 3] = ["wrong-password", "missing-password", "stored-password"];
 /// How far back a change is suspected if nothing tells when the failure began.
 const RECENT: SignedDuration = SignedDuration::from_mins(30);
-
-/// Whether a pod can be ready despite this cause, so that its readiness does not clear the changes before it.
-fn spares_readiness(cause: &str) -> bool {
-    matches!(cause, "application-error" | "not-listening" | "listens-on-localhost")
-        || matches!(cause, "connects-to-localhost" | "unreachable" | "log-errors")
-        || OF_PASSWORDS.contains(&cause)
-}
 
 /// Parts of the paths of the fields that can bring a cause about. Other changes of the object are beside the point.
 fn fields(cause: &str) -> &'static [&'static str] {
@@ -84,15 +74,13 @@ fn fields(cause: &str) -> &'static [&'static str] {
         "node-affinity" | "pod-affinity" | "pod-anti-affinity" => &[".affinity"],
         "taint" => &["tolerations"],
         "dns-policy" => &["dnsPolicy", "hostNetwork"],
-        "missing-secret-key"
-        | "missing-configmap-key"
-        | "stale-config"
-        | "trailing-newline"
-        | "line-endings" => &["data"],
-        "runs-as-root" | "read-only-root" | "capability" | "file-owner" => &["securityContext", "].image"],
+        "missing-secret-key" | "missing-configmap-key" | "stale-config" | "line-endings" => &["data"],
+        "runs-as-root" | "read-only-root" | "capability" | "file-owner" => {
+            &["securityContext", "].image", ".volume"]
+        }
         "read-only-volume" | "file-mode" | "wrong-mount-path" | "mount-is-directory" => &[".volume"],
-        "start-failed" | "wrong-architecture" | "no-shell" | "command-arguments" => &["ontainers["],
-        _ if OF_PASSWORDS.contains(&cause) => &["].env"],
+        "start-failed" | "wrong-architecture" | "no-shell" => &["ontainers["],
+
         _ if OF_ANY_INPUT.contains(&cause) => &["ontainers", "spec.template.spec."],
         "quota" | "disruption-budget" | "ingress-policy" | "egress-policy" | "pod-security" | "listener" => {
             &["spec."]
@@ -241,9 +229,7 @@ fn suspects(facts: &Facts, step: &Step, object: &Object, cause: &str) -> Flow<Ve
     match object.kind.as_str() {
         "Pod" | "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicaSet" | "Job" if !is_switch => {
             let pods = pods_of(facts, object)?;
-            if let Some(pod) =
-                failing_pod(&pods).filter(|_| OF_ANY_INPUT.contains(&cause) || OF_PASSWORDS.contains(&cause))
-            {
+            if let Some(pod) = failing_pod(&pods).filter(|_| OF_ANY_INPUT.contains(&cause)) {
                 // Another name for the same image changes nothing.
                 suspects.retain_mut(|entry| {
                     entry.changes.retain(|change| rollback::has_changed_image(change, pod) != Some(false));
@@ -252,28 +238,22 @@ fn suspects(facts: &Facts, step: &Step, object: &Object, cause: &str) -> Flow<Ve
                 suspects.extend(changes_of_inputs(facts, pod)?);
             }
 
-            let mut window =
-                Window::of(&facts.history(object, &[Category::Events, Category::Restarts])?, &pods);
+            let healthy =
+                healthy::last_start(&facts.history(object, &[Category::Events, Category::Restarts])?, &pods);
             // What was changed before there was a workload has not broken it.
             let created = facts
                 .history(object, &[Category::Changes])?
                 .into_iter()
                 .find(|entry| entry.action == Action::Created)
                 .map(|entry| entry.time);
-            window.healthy = window.healthy.or(created);
+            let mut since = healthy.or(created);
 
-            if spares_readiness(cause) && !suspects.iter().any(|entry| window.contains(entry.time)) {
-                window = Window { healthy: created.max(Some(facts.now - RECENT)), failed: None };
+            // Pods that fail while they are ready do not clear the changes before them.
+            let fails_while_ready = cause != "crash" && failing_pod(&pods).is_some_and(pod::is_ready);
+            if fails_while_ready && suspects.iter().all(|entry| Some(entry.time) <= since) {
+                since = created.max(Some(facts.now - RECENT));
             }
-            // A field that was changed again since the failure no longer has the value that the window shows.
-            let in_window = suspects.iter().filter(|entry| window.contains(entry.time));
-            let paths =
-                Vec::from_iter(in_window.flat_map(|entry| &entry.changes).map(|change| change.path.clone()));
-            suspects.retain(|entry| {
-                let is_later = Some(entry.time) > window.healthy;
-                window.contains(entry.time)
-                    || is_later && entry.changes.iter().any(|change| paths.contains(&change.path))
-            });
+            suspects.retain(|entry| Some(entry.time) > since);
         }
         "Service" if !cause.starts_with("missing-") => {
             // If the pods are newer than the change, it may as well be they that changed.
@@ -535,10 +515,47 @@ mod tests {
     }
 
     #[test]
+    fn an_edit_after_the_first_failure_is_named_before_an_earlier_update() {
+        let mut facts = Facts::new(crate::Options::default());
+        let ago = |minutes| facts.now - SignedDuration::from_mins(minutes);
+        let entry = |revision, minutes, field: &str| {
+            let change = FieldChange {
+                path: format!("spec.containers[a].{field}"),
+                before: None,
+                after: Some("new".into()),
+            };
+            Entry {
+                revision,
+                time: ago(minutes),
+                action: Action::Changed,
+                changes: vec![change],
+                ..Entry::default()
+            }
+        };
+        let entries = vec![entry(2, 1, "env[URL].value"), entry(1, 20, "image")];
+        let page = json!(history::Page { entries, ..Default::default() });
+        let pod = json!({"kind": "Pod", "metadata": {"namespace": "blog", "name": "web", "creationTimestamp": ago(19)}});
+        let step = Step::broken("crash", pod.id(), "");
+
+        while matches!(blame(&facts, &step), Err(Stop::Wanted)) {
+            for request in facts.take_wanted() {
+                let reply = match &request {
+                    Request::List(..) => Reply::List(vec![pod.clone()]),
+                    _ => Reply::Object(page.clone()),
+                };
+                facts.learn(request, reply);
+            }
+        }
+
+        let changed = blame(&facts, &step).unwrap().unwrap();
+        assert!(changed.split(". ").next().unwrap().contains("env[URL]"), "{changed}");
+    }
+
+    #[test]
     fn a_ready_pod_that_answers_with_errors_does_not_clear_a_recent_change() {
         for (cause, minutes, is_named) in [
             ("application-error", 1, true),
-            ("stored-password", 1, true),
+            ("missing-variable", 1, true),
             ("application-error", 600, false),
             ("crash", 1, false),
             ("connects-to-localhost", 1, true),

@@ -18,7 +18,7 @@ pub fn check(chain: &mut Chain<'_>, claim: &Value) -> Flow {
     let id = claim.id();
     if !waits_for_pod(chain.facts, claim)? {
         chain.ok(id.clone(), format!("{id} is bound to volume {}", claim.text("spec.volumeName")));
-        return passed_over(chain, claim).optional().map(drop);
+        return Ok(());
     }
     let pods = chain.facts.list(POD, claim.namespace())?.iter();
     let mut users =
@@ -66,55 +66,6 @@ fn uses(workload: &Value, claim: &Value) -> bool {
         |template: &Value| claim.name().starts_with(&format!("{}-{}-", template.name(), workload.name()));
     templates.into_iter().any(|template| pod::claims(template).any(|name| name == claim.name()))
         || workload.list("spec.volumeClaimTemplates").iter().any(is_made_from)
-}
-
-/// Doubts a claim that got a new, empty volume, while one that seems to be made for it stays unused.
-fn passed_over(chain: &Chain<'_>, claim: &Value) -> Flow {
-    /// A volume and a claim that are created this close in time may belong together.
-    const TOGETHER_MINUTES: i64 = 10;
-    if chain.is_brief {
-        return Ok(());
-    }
-
-    let volumes = chain.facts.list(VOLUME, "")?;
-    let is_provisioned = |volume: &Value| !volume.annotation("pv.kubernetes.io/provisioned-by").is_empty();
-    if !volumes.iter().any(|own| own.name() == claim.text("spec.volumeName") && is_provisioned(own)) {
-        return Ok(());
-    }
-
-    let age = |object: &Value| chain.facts.since(object, "metadata.creationTimestamp");
-    let is_meant = |volume: &&Value| {
-        volume.text("status.phase") == "Available"
-            && !volume.has("spec.claimRef")
-            && !is_provisioned(volume)
-            && (age(volume) - age(claim)).as_mins().abs() < TOGETHER_MINUTES
-            && differs_only_in_class(claim, volume)
-    };
-    let Some(meant) = volumes.iter().find(is_meant) else { return Ok(()) };
-
-    let text = format!(
-        "{} got a new volume of class {}, while {} stays unused: their storageClassNames differ.",
-        claim.id(),
-        claim.text("spec.storageClassName"),
-        meant.id()
-    );
-    let fix = format!(
-        "If that one was meant, use a new claim with storageClassName: {:?} and volumeName: {}.",
-        meant.text("spec.storageClassName"),
-        meant.name()
-    );
-    doubt("unused-volume", claim.id(), text)
-        .with(["A claim that names no class gets the default one."])
-        .fix(fix)
-        .end()
-}
-
-fn differs_only_in_class(claim: &Value, volume: &Value) -> bool {
-    let class = volume.text("spec.storageClassName");
-    let mut changed: PersistentVolumeClaim = typed(claim).unwrap_or_default();
-    changed.spec.get_or_insert_default().storage_class_name = Some(class.to_owned());
-    class != claim.text("spec.storageClassName")
-        && typed::<PersistentVolume>(volume).is_ok_and(|volume| volume_mismatch(&changed, &volume).is_none())
 }
 
 /// Returns unless the claim keeps the pod from running.

@@ -142,15 +142,7 @@ impl Container<'_> {
             "ContainerCreating" | "PodInitializing" | "" => {
                 // A container also has this state for a moment between two runs.
                 self.killed_by_probe(chain, |_| last.time("startedAt"))?;
-                let again = if last.is_null() { "" } else { " again" };
-                let event =
-                    facts.event(self.pod, &["Pulling", "Pulled"])?.filter(|e| e["reason"] == "Pulling");
-                let age = facts.since(self.pod, "status.startTime");
-                let step =
-                    waiting(source, format!("{title} has not been created{again} yet, after {}.", span(age)))
-                        .with(event.map(|event| event.text("message")))
-                        .lasting(age);
-                progress::explain(chain, self.pod, step)?
+                self.not_created(chain, source)?
             }
             reason => {
                 pod::missing_reference(facts, self.pod, message)?;
@@ -158,6 +150,24 @@ impl Container<'_> {
             }
         };
         step.end()
+    }
+
+    fn not_created(&self, chain: &Chain<'_>, source: Object) -> Flow<Step> {
+        let facts = chain.facts;
+        let pull =
+            facts.event(self.pod, &["Pulling", "Pulled"])?.filter(|event| event["reason"] == "Pulling");
+        // After a restart or a restore, the pod is older than this wait.
+        let beginnings = [
+            self.pod.time("status.startTime"),
+            self.status.time("lastState.terminated.finishedAt"),
+            self.pod.condition("Ready", "False").and_then(|ready| ready.time("lastTransitionTime")),
+            pull.and_then(event_time),
+        ];
+        let waited = facts.now.duration_since(beginnings.into_iter().flatten().max().unwrap_or(facts.now));
+
+        let what = if pull.is_some() { "for an image" } else { "to be created" };
+        let step = waiting(source, format!("{} has waited {} {what}.", self.title(), span(waited)));
+        progress::explain(chain, self.pod, step.with(pull.map(|event| event.text("message"))).lasting(waited))
     }
 
     fn not_started(&self, chain: &Chain<'_>, source: Object, message: &str) -> Flow<Step> {
@@ -337,7 +347,8 @@ impl Container<'_> {
                 span(run_time(end).unwrap_or_default())
             );
             return stopped("exits", source, text)
-                .with(["The pause grows to 5 minutes while its runs are shorter than 10. A loop in its command avoids that; work that is done once belongs in a Job."])
+                .with(["The pause grows to 5 minutes while its runs are shorter than 10."])
+                .fix("A loop in its command avoids the pause. Work that ends belongs in a Job.")
                 .end();
         }
 
@@ -365,12 +376,7 @@ impl Container<'_> {
         let title = self.title();
         if self.is_init {
             let text = format!("{title} has been running for {}, and the others wait for it.", span(running));
-            let step = match pod::seems_endless(self.spec) {
-                true => doubt("never-ends", source, text).fix(
-                    "Its command seems to run for ever. If it is a sidecar, give it restartPolicy: Always.",
-                ),
-                false => waiting(source, text).lasting(running),
-            };
+            let step = waiting(source, text).lasting(running);
             return causes::of_failure(chain, self.pod, self.spec, step, "")?.after(running).end();
         }
         if self.spec.has("lifecycle.postStart")
@@ -388,6 +394,7 @@ impl Container<'_> {
         let is_starting = self.spec.has("startupProbe") && !self.status.flag("started");
         let (probe, field) =
             if is_starting { ("Startup", "startupProbe") } else { ("Readiness", "readinessProbe") };
+        probes::has_port(self.spec, field, &source)?;
         let delay = SignedDuration::from_secs(self.spec[field].int("initialDelaySeconds"));
         let text = match self.spec.has(field) {
             true => format!("{title} has not passed its {} probe yet.", probe.to_lowercase()),
@@ -415,15 +422,8 @@ impl Container<'_> {
                     text.trim_end_matches('.'),
                     Some(failure),
                 )?;
-                match step.cause {
-                    // A startup probe is meant to fail for a while.
-                    Some("startup-probe") => Step { verdict: Verdict::Waiting, cause: None, ..step }.end(),
-                    // The cause is only a possible one.
-                    _ if step.text.starts_with(text.trim_end_matches('.')) => {
-                        Step { verdict: Verdict::Unknown, ..step }.after(running).end()
-                    }
-                    _ => step.after(running).end(),
-                }
+                // A startup probe is meant to fail for a while.
+                Step { verdict: Verdict::Waiting, cause: None, ..step }.lasting(running).end()
             }
             Some(None) if is_starting || running < delay + STABLE => {
                 let step = waiting(source, text).with(

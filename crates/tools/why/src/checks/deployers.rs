@@ -6,7 +6,7 @@ use compose_pod::SERVICE_LABEL;
 use serde_json::Value;
 use terminal::command;
 
-use super::applications;
+use super::{applications, compose_advice};
 use crate::answer::{DeployedBy, Object, Step};
 use crate::chain::{Chain, broken, stopped};
 use crate::facts::{Facts, Flow, Optional, Stop};
@@ -109,7 +109,11 @@ pub fn add_failure(chain: &mut Chain<'_>, subject: &Value, flow: Flow) -> Flow {
 /// Says in the finding that ends a chain who deploys the object to repair. If that does not exist, the subject counts.
 pub fn advise(chain: &Chain<'_>, subject: &Value, flow: Flow) -> Flow {
     let mut step = match flow {
-        Err(Stop::End(step)) if step.cause.is_some() && step.object.namespace.is_some() => step,
+        Err(Stop::End(step))
+            if (step.cause.is_some() || step.fix.is_some()) && step.object.namespace.is_some() =>
+        {
+            step
+        }
         other => return other,
     };
     let object = match super::find(chain.facts, &step.object) {
@@ -120,6 +124,10 @@ pub fn advise(chain: &Chain<'_>, subject: &Value, flow: Flow) -> Flow {
     let Some(deployer) = deployer_of(chain.facts, object)? else { return step.end() };
 
     let is_compose = deployer.kind == DeployerKind::Compose;
+    if is_compose {
+        step.fix = step.fix.as_deref().and_then(compose_advice::translate);
+    }
+
     let how = deployer.advice();
     let advice = if is_compose && step.cause == Some("scaled-to-zero") {
         step.fix = Some(start_command(chain.facts, object)?);

@@ -4,8 +4,7 @@ use serde_json::Value;
 
 use super::service::Endpoint;
 use super::{causes, pod};
-use crate::answer::Verdict;
-use crate::chain::{Chain, doubt};
+use crate::chain::{Chain, broken};
 use crate::facts::{Flow, Reply, Request, pod_name};
 use crate::json::{Json, Read};
 
@@ -40,18 +39,9 @@ pub fn check(chain: &mut Chain<'_>, service: &Value, port: &Value, endpoint: &En
         return Ok(());
     }
 
-    let step = causes::of_answer(
-        chain,
-        pod,
-        doubt("application-error", pod::source(facts, pod)?, format!("{text}.")),
-        Some(status),
-    )?;
-    if status >= 500 || step.verdict == Verdict::Broken {
-        return step.end();
-    }
-    if step.evidence.iter().any(|line| line.starts_with(causes::POSSIBLE_CAUSE)) {
-        chain.steps.push(step);
-        return Ok(());
+    let step = broken("application-error", pod::source(facts, pod)?, format!("{text}."));
+    if status >= 500 {
+        return causes::of_answer(chain, pod, step, Some(status))?.end();
     }
     // Many applications have no page there.
     chain.skip(step.object, format!("{text}; other paths were not tried"));

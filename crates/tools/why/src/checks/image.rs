@@ -72,8 +72,10 @@ pub fn not_pulled(facts: &Facts, pod: &Value, source: Object, image: &str, messa
             }
         }
         let fix = match pod.list("spec.imagePullSecrets").is_empty() {
-            true => "Check the name. If the image is private, add imagePullSecrets: the pod has none.",
-            false => "Check the name, and the login in the pod's imagePullSecrets.",
+            true => {
+                "Check the name. If the image is private, log in with imagePullSecrets: the pod has no login."
+            }
+            false => "Check the name and the login. The login comes from imagePullSecrets.",
         };
         let text = format!("Registry {registry} denies access to {image}: it is private, or does not exist.");
         ("image-denied", text, fix.into())

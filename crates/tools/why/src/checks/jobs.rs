@@ -44,7 +44,7 @@ pub fn job(chain: &mut Chain<'_>, job: &Value) -> Flow {
         let step = broken("job-failed", id.clone(), format!("{id} has failed, and its pods are gone."))
             .with([failure.text("message")]);
         let step = step.with(past::last_lines(chain, job)?);
-        if past::has_quotation(&step) {
+        if step.quotes_log() {
             return step.end();
         }
 
@@ -69,16 +69,7 @@ pub fn job(chain: &mut Chain<'_>, job: &Value) -> Flow {
     if let failures @ 1.. = job.int("status.failed") {
         chain.note(format!("{} failed before.", count(failures, "pod")));
     }
-    match job.list("spec.template.spec.containers").iter().find(|container| pod::seems_endless(container)) {
-        Some(container) if !job.has("spec.activeDeadlineSeconds") => {
-            let text = format!(
-                "The command of container {} seems to run for ever, and a Job completes only when it exits.",
-                container.text("name")
-            );
-            doubt("never-ends", id, text).end()
-        }
-        _ => Ok(()),
-    }
+    Ok(())
 }
 
 /// The Jobs of a CronJob, the newest first.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use jiff::SignedDuration;
 use pod_report::{Query, Sockets};
 use serde_json::Value;
 
@@ -83,10 +84,14 @@ pub fn observe(facts: &Facts, pod: &Value, protocol: &str, port: u16) -> Flow<Li
     })
 }
 
-/// Whether the pod is seen to listen on any TCP port.
-pub fn has_open_port(facts: &Facts, pod: &Value) -> Flow<bool> {
-    Ok(sockets(facts, pod)?
-        .is_some_and(|sockets| sockets.tcp.iter().any(|socket| !socket.ip().is_loopback())))
+/// Whether a container has started so recently that it need not have opened its ports yet.
+pub fn is_starting(facts: &Facts, pod: &Value) -> bool {
+    const START_MAX: SignedDuration = SignedDuration::from_mins(1);
+    let mut starts = pod
+        .list("status.containerStatuses")
+        .iter()
+        .filter_map(|status| status.time("state.running.startedAt"));
+    starts.any(|start| facts.now.duration_since(start) < START_MAX)
 }
 
 pub fn sockets(facts: &Facts, pod: &Value) -> Flow<Option<Sockets>> {

@@ -7,6 +7,7 @@ mod autoscaler;
 mod causes;
 mod certificates;
 mod claim;
+pub mod compose_advice;
 pub mod connection;
 mod container;
 mod deletion;

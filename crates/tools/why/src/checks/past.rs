@@ -5,15 +5,14 @@ use jiff::Timestamp;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
-use crate::answer::{Step, Verdict};
-use crate::chain::{Chain, step};
-use crate::facts::{Facts, Flow, Optional, Stop};
+use crate::answer::Verdict;
+use crate::chain::{Chain, QUOTED, step};
+use crate::facts::{Facts, Flow, Optional};
 use crate::inputs::{self, Inputs};
 use crate::json::{Json, Read};
 use crate::words::span;
 
 const QUOTED_MAX: usize = 6;
-const QUOTED: &str = "| ";
 
 /// The last lines of a Job or CronJob whose pods are gone.
 pub fn last_lines(chain: &Chain<'_>, workload: &Value) -> Flow<Vec<String>> {
@@ -26,34 +25,23 @@ pub fn last_lines(chain: &Chain<'_>, workload: &Value) -> Flow<Vec<String>> {
     Ok(if lines.is_empty() { gaps(&kept) } else { lines })
 }
 
-/// Adds a step about the subject's past, and passes on how its chain has ended.
+/// Adds a step about the past of a subject that works, and passes on how its chain has ended.
 pub fn add(chain: &mut Chain<'_>, subject: &Value, flow: Flow) -> Flow {
-    let is_quoted = match &flow {
-        _ if chain.is_brief => return flow,
-        Ok(()) => false,
-        Err(Stop::End(last)) => has_quotation(last),
-        Err(_) => return flow,
-    };
+    if chain.is_brief || flow.is_err() {
+        return flow;
+    }
 
     let facts = chain.facts;
     let kept = kept(facts, subject)?;
     let created = subject.time("metadata.creationTimestamp").unwrap_or_default();
     let mut lines = kept.usage_summary(|quarter| time_of_peak(quarter, created, facts.now));
-    if !is_quoted {
-        lines.extend(quote(facts, subject, &kept.failures)?);
-    }
+    lines.extend(quote(facts, subject, &kept.failures)?);
 
     if !lines.is_empty() {
         let text = format!("For reference, the past week of {}:", subject.id());
-        // An old crash must not open a healthy answer, nor come between a fault and the steps that lead to it.
-        let position = if flow.is_ok() { chain.steps.len() } else { 0 };
-        chain.steps.insert(position, step(Verdict::Ok, subject.id(), text).with(lines).with(gaps(&kept)));
+        chain.steps.push(step(Verdict::Ok, subject.id(), text).with(lines).with(gaps(&kept)));
     }
     flow
-}
-
-pub fn has_quotation(step: &Step) -> bool {
-    step.evidence.iter().any(|line| line.starts_with(QUOTED))
 }
 
 fn kept(facts: &Facts, workload: &Value) -> Flow<Evidence> {

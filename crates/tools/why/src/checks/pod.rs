@@ -10,7 +10,7 @@ use crate::facts::{Facts, Flow, Optional};
 use crate::inputs;
 use crate::json::{Json, Read};
 use crate::kinds::{CLAIM, CONFIG_MAP, Kind, POD, REPLICA_SET, SECRET};
-use crate::words::{between, in_namespace, list, says, span};
+use crate::words::{between, in_namespace, list, span};
 
 pub fn has_ended(pod: &Value) -> bool {
     matches!(pod.text("status.phase"), "Succeeded" | "Failed")
@@ -36,15 +36,6 @@ pub fn source(facts: &Facts, pod: &Value) -> Flow<Object> {
 pub fn status_of<'a>(pod: &'a Value, container: &Value) -> &'a Value {
     let mut all = pod.list("status.initContainerStatuses").iter().chain(pod.list("status.containerStatuses"));
     all.find(|status| status["name"] == container["name"]).unwrap_or(&Value::Null)
-}
-
-/// Whether a container looks like a server, or like a loop without an exit.
-pub fn seems_endless(container: &Value) -> bool {
-    let command = inputs::command(container).join(" ");
-    says(
-        &command,
-        &["while true", "while :", "while sleep", "tail -f", "sleep inf", "httpd -f", "daemon off"],
-    ) && !says(&command, &["break", "exit", "kill", "timeout ", " & ", " &\n"])
 }
 
 /// Whether it is somebody's terminal, as from `kubectl run -it`. Its exit code and its log are those of typed commands.
@@ -164,11 +155,10 @@ fn outlived(facts: &Facts, pod: &Value, source: &Object) -> Flow {
         span(since),
         names(&running)
     );
-    let step = match running.iter().all(|container| seems_endless(container) || container.has("ports")) {
-        true => broken("never-ends", source.clone(), text),
-        false => doubt("never-ends", source.clone(), text),
-    };
-    step.fix("If that is a sidecar, move it to initContainers with restartPolicy: Always.").after(since).end()
+    doubt("never-ends", source.clone(), text)
+        .fix("If that is a sidecar, move it to initContainers with restartPolicy: Always.")
+        .after(since)
+        .end()
 }
 
 fn failed(chain: &mut Chain<'_>, pod: &Value) -> Flow {
@@ -264,15 +254,7 @@ fn sandbox(chain: &mut Chain<'_>, pod: &Value) -> Flow {
             )
             .fix("Raise resources.limits.memory.")
         }
-        _ => broken("sandbox-failed", source, format!("The pod cannot be set up on node {node}.")).with(
-            inputs::containers(pod)
-                .filter_map(|container| api::value::quantity(container.at("resources.limits.memory")))
-                .max()
-                .filter(|limit| limit.value() < 8 << 20)
-                .map(|limit| {
-                    format!("Possible cause: its memory limit of {limit} leaves the runtime too little.")
-                }),
-        ),
+        _ => broken("sandbox-failed", source, format!("The pod cannot be set up on node {node}.")),
     };
     step.with([message]).end()
 }

@@ -15,6 +15,21 @@ pub fn allowance(probe: &Value) -> i64 {
     probe.int("initialDelaySeconds") + (probe.int("failureThreshold") - 1).max(0) * probe.int("periodSeconds")
 }
 
+/// Ends the chain if the probe in `field` names a port that the container does not declare.
+pub fn has_port(container: &Value, field: &str, source: &Object) -> Flow {
+    let declared: Vec<&str> =
+        container.list("ports").iter().filter_map(|port| port["name"].as_str()).collect();
+    let named = ["httpGet", "tcpSocket"].iter().find_map(|action| container[field][action]["port"].as_str());
+    let Some(port) = named.filter(|port| !declared.contains(port)) else { return Ok(()) };
+
+    let text = format!(
+        "The {field} of container {} names the port {port}, which it does not declare. Its port names: {}.",
+        container.text("name"),
+        list(declared)
+    );
+    broken("probe-port-name", source.clone(), text).fix("Correct the name, or give the port's number.").end()
+}
+
 /// `kind` is `Liveness`, `Startup` or `Readiness`, and `event` the kubelet's report of the failure.
 pub fn failure(
     chain: &Chain<'_>,
@@ -77,24 +92,22 @@ Listening::Yes if probe.has("grpc") => step.fix("The port is open: check that it
                 }
             }
         },
+        None if has(&["refused", "connect"]) => {
+            let sockets = listening::sockets(chain.facts, pod)?;
+            step.with(sockets.map(|sockets| format!("Its listening TCP sockets: {}.", list(sockets.tcp))))
+        }
         _ if has(&["statuscode: 404"]) => step.fix("Correct the probe's path, or make the program serve it."),
         _ if has(&["statuscode: 401", "statuscode: 403"]) => step.fix("The program denies the kubelet access. Probe a path that needs no login, or send httpHeaders."),
         _ if has(&["statuscode: 400"]) => step.fix("The probe's Host header is the pod's address: allow that, or set one in httpHeaders. Check its scheme, too."),
         _ if has(&["statuscode: 5"]) => step.fix("The program itself reports a fault: see its log, and what that path depends on."),
         _ if action["scheme"] == "HTTPS" && !has(&["statuscode"]) => step.fix("The probe has scheme: HTTPS. If the port speaks plain HTTP, remove that."),
-        _ if has(&["executable file not found"]) => step.fix("The image lacks the probe's program. Use httpGet or tcpSocket, or a program that it has."),
+        _ if has(&["executable file not found"]) => step.fix("The image lacks the probe's program. Use a program that it has. Or use httpGet or tcpSocket."),
         _ if has(&["timeout", "timed out", "deadline"]) => step.fix(format!("If it is only slow, raise timeoutSeconds, which is {}.", probe.int("timeoutSeconds"))),
         _ if probe.has("httpGet") && !detail.is_empty() && !has(&["statuscode"]) => step.fix("If the port does not speak plain HTTP, use tcpSocket or scheme: HTTPS."),
-        _ if kind != "Readiness" => step.fix(format!("Check the probe. {too_early}")),
+        _ if kind == "Liveness" => step.fix(format!("Check the probe. {too_early}")),
         _ => step,
     };
 
-    // Only a command's output, and a status, come from the container.
-    causes::of_failure(
-        chain,
-        pod,
-        container,
-        step,
-        if action.is_null() || has(&["statuscode: 404"]) { detail } else { "" },
-    )
+    // Only a command's output comes from the container.
+    causes::of_failure(chain, pod, container, step, if action.is_null() { detail } else { "" })
 }

@@ -11,7 +11,7 @@ use crate::facts::{Flow, Optional};
 use crate::inputs;
 use crate::json::{Json, Read};
 use crate::kinds::{AUTOSCALER, BUDGET, POD, SERVICE, WORKLOADS};
-use crate::words::{count, is_similar};
+use crate::words::count;
 
 /// The pods of this many controllers are looked into.
 const INSPECTED_MAX: usize = 5;
@@ -55,7 +55,7 @@ pub fn check(chain: &mut Chain<'_>, object: &Value) -> Flow {
         && !chain.is_brief
         && (object.kind() == "Pod" || is_workload(object.kind()))
     {
-        services(chain, object, pod).optional()?;
+        services(chain, pod).optional()?;
         scaling(chain, object, pod).optional()?;
     }
     inspect(chain, pods)
@@ -63,7 +63,7 @@ pub fn check(chain: &mut Chain<'_>, object: &Value) -> Flow {
 
 /// Looks into the oldest pod of each controller, which is the one most likely to have old settings.
 fn inspect(chain: &mut Chain<'_>, mut pods: Vec<&Value>) -> Flow {
-    pods.retain(|pod| pod::is_ready(pod) || !chain.is_brief && pod.text("status.phase") == "Succeeded");
+    pods.retain(|pod| pod::is_ready(pod));
     pods.order_by_key(|pod| pod.time("metadata.creationTimestamp"));
     let mut seen = HashSet::new();
     // The pods of a StatefulSet have roles of their own.
@@ -74,18 +74,11 @@ fn inspect(chain: &mut Chain<'_>, mut pods: Vec<&Value>) -> Flow {
     pods.into_iter().take(INSPECTED_MAX).try_for_each(|pod| causes::of_running(chain, pod))
 }
 
-/// The Services that select the pod, or that select nothing and seem to be meant for it.
-fn services(chain: &mut Chain<'_>, object: &Value, pod: &Value) -> Flow {
+/// The Services that select the pod.
+fn services(chain: &mut Chain<'_>, pod: &Value) -> Flow {
     let facts = chain.facts;
     for other in facts.list(SERVICE, pod.namespace())? {
-        let is_namesake =
-            ["", "-svc", "-service"].iter().any(|end| other.name().strip_suffix(end) == Some(object.name()));
-        let is_near = other
-            .entries("spec.selector")
-            .any(|(key, value)| is_similar(value.as_str().unwrap_or_default(), pod.label(key)));
-        let is_meant = (is_namesake || is_near)
-            && !facts.list(POD, pod.namespace())?.iter().any(|any| service::selects(other, any));
-        if is_meant || service::selects(other, pod) {
+        if service::selects(other, pod) {
             let mut branch = chain.branch();
             let flow = service::check(&mut branch, other);
             chain.steps.extend(branch.steps);

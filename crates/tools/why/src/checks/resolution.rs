@@ -14,8 +14,8 @@ use crate::reports;
 use crate::words::list;
 
 /// Only a wildcard gives this name an address.
-pub const ABSENT_NAME: &str = "isopod-why.invalid";
-const SKIP_THE_SEARCH: &str = "Remove that search domain from the node's resolv.conf, or set the option ndots to 1 in the pod's dnsConfig.";
+const ABSENT_NAME: &str = "isopod-why.invalid";
+const SKIP_THE_SEARCH: &str = "Remove that search domain from the node's resolv.conf. Or set the option ndots to 1 in the pod's dnsConfig.";
 
 /// `None` for an address, and for what the node could not try.
 pub fn observe(facts: &Facts, pod: &Value, container: &str, host: &str) -> Flow<Option<Resolution>> {
@@ -100,7 +100,6 @@ pub fn flaw(facts: &Facts, pod: &Value, container: &str, host: &str) -> Flow<Opt
         _ => return Ok(None),
     };
 
-    let host = if host == ABSENT_NAME { "any outside name" } else { host };
     let text = format!(
         "In the pod, {host} leads to {}{instead}: the search domain {domain} is tried first, and has an address for it, as a wildcard record does.",
         list(addresses)
@@ -109,7 +108,7 @@ pub fn flaw(facts: &Facts, pod: &Value, container: &str, host: &str) -> Flow<Opt
 }
 
 /// Whether a name that does not exist gets these addresses too.
-pub fn is_wildcard(facts: &Facts, pod: &Value, container: &str, addresses: &[IpAddr]) -> Flow<bool> {
+fn is_wildcard(facts: &Facts, pod: &Value, container: &str, addresses: &[IpAddr]) -> Flow<bool> {
     let absent = observe(facts, pod, container, ABSENT_NAME)?;
     Ok(absent.as_ref().and_then(found).is_some_and(|(_, any)| any == addresses))
 }

@@ -48,7 +48,9 @@ fn pod_names(chain: &mut Chain<'_>, set: &Value, pod: &Value) -> Flow {
     let services = chain.facts.list(SERVICE, set.namespace())?;
     let is_headless = |service: &Value| service["spec"]["clusterIP"] == "None";
     match services.iter().find(|service| service.name() == name) {
-        Some(own) if !service::selects(own, pod) => return service::check(chain, own),
+        Some(own) if !service::selects(own, pod) => {
+            chain.note(format!("{}, its serviceName, does not select its pods.", own.id()))
+        }
         Some(own) if !is_headless(own) => {
             chain.note(format!("{}, its serviceName, is not headless (clusterIP: None).", own.id()))
         }

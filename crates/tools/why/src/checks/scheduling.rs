@@ -260,7 +260,7 @@ fn misses(pod: &Pod, node: &Node, rejection: &Rejection) -> Vec<Miss> {
             Some(miss(
                 "host-port",
                 text,
-                "A node has room for one pod with this hostPort. Use a Service instead.",
+                "A node has room for one pod with this port: publish another one. Or use a Service instead.",
             ))
         }
         Some(Plugin::NodeResourcesFit) => Some(match reason.strip_prefix("Insufficient ") {

@@ -39,6 +39,14 @@ pub fn selects(service: &Value, pod: &Value) -> bool {
 pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
     let ports: Vec<&Value> = service.list("spec.ports").iter().collect();
     let endpoints = match reach(chain, service, &ports) {
+        // A Service for standbys is rightly empty. An Ingress, route or webhook that leads to one reports it itself.
+        Err(Stop::End(step))
+            if chain.is_brief
+                && !is_exposed(service)
+                && matches!(step.cause, Some("wrong-selector" | "no-endpoints" | "not-running")) =>
+        {
+            return Ok(());
+        }
         Err(Stop::End(step)) if step.cause == Some("wrong-target-port") && names_pods(chain, service)? => {
             if chain.is_brief {
                 return Ok(());
@@ -99,6 +107,11 @@ pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
         }
     };
     step.after(chain.facts.since(service, "metadata.creationTimestamp")).end()
+}
+
+/// Whether an address outside the cluster leads to the Service.
+fn is_exposed(service: &Value) -> bool {
+    matches!(service.text("spec.type"), "LoadBalancer" | "NodePort") || service.has("spec.externalIPs")
 }
 
 /// Whether kube-proxy forwards undeclared ports, too. Nothing needs to listen on this one.
@@ -509,6 +522,10 @@ fn listen(chain: &mut Chain<'_>, service: &Value, port: &Value, endpoints: &[End
             endpoint.port,
             if protocol == "TCP" { String::new() } else { format!("/{protocol}") }
         );
+        let declares = |protocol: &str| {
+            listening::declared(pod, protocol).iter().any(|own| own["containerPort"] == endpoint.port)
+        };
+
         match listening::observe(facts, pod, protocol, endpoint.port)? {
             Listening::Yes => {
                 chain.ok(id.clone(), format!("{they} listen on {target}"));
@@ -532,28 +549,34 @@ fn listen(chain: &mut Chain<'_>, service: &Value, port: &Value, endpoints: &[End
                 .end();
             }
             Listening::No(others) => {
+                let are_all_listed = others
+                    .iter()
+                    .all(|open| service.list("spec.ports").iter().any(|own| own["targetPort"] == *open));
+                if listening::is_starting(facts, pod) && (are_all_listed || declares(protocol)) {
+                    return waiting(
+                        source,
+                        format!("{they} have just started, and do not listen on {target} yet."),
+                    )
+                    .with([format!("Their open ports: {}.", list(others))])
+                    .end();
+                }
+
                 closed_port(chain, service, protocol, (endpoint.port, pod), &samples)?;
                 let text = format!("{they} do not listen on the Service's targetPort {target}.");
                 let (text, fix) = match others.first() {
                     None => {
-                        let step = broken("not-listening", source, format!("{text} No other open {protocol} port was found.")).fix("See why the program has not opened it, or correct the targetPort. A command replaces the image's own.");
-                        return causes::of_answer(chain, pod, step, None)?
-                            .after(facts.since(pod, "status.startTime"))
+                        let text =
+                            format!("{they} do not listen on {target}, or on any other {protocol} port.");
+                        return causes::of_answer(chain, pod, broken("not-listening", source, text), None)?
                             .end();
                     }
-                    Some(_)
-                        if others.iter().all(|open| {
-                            service.list("spec.ports").iter().any(|own| own["targetPort"] == *open)
-                        }) =>
-                    {
-                        (
-                            format!("{text} They listen on {}.", list(&others)),
-                            format!(
-                                "{ONLY_PORT} {} of {id} is affected. Remove it, correct its targetPort, or have the program open that.",
-                                port.int("port")
-                            ),
-                        )
-                    }
+                    Some(_) if are_all_listed => (
+                        format!("{text} They listen on {}.", list(&others)),
+                        format!(
+                            "{ONLY_PORT} {} of {id} is affected. Remove it, correct its targetPort, or have the program open that.",
+                            port.int("port")
+                        ),
+                    ),
                     Some(only) if others.len() == 1 => (
                         format!("{text} They listen on {only}."),
                         format!("Set the targetPort of {id} to {only}."),
@@ -565,10 +588,9 @@ fn listen(chain: &mut Chain<'_>, service: &Value, port: &Value, endpoints: &[End
                 };
                 return broken("wrong-target-port", id, text).fix(fix).end();
             }
+            // Declarations alone show no problem.
+            Listening::Unobserved(_) if chain.is_brief => {}
             Listening::Unobserved(why) => {
-                let declares = |protocol: &str| {
-                    listening::declared(pod, protocol).iter().any(|own| own["containerPort"] == endpoint.port)
-                };
                 if declares(other_protocol(protocol))
                     && !declares(protocol)
                     && !has_both_protocols(service, port)
@@ -584,21 +606,17 @@ fn listen(chain: &mut Chain<'_>, service: &Value, port: &Value, endpoints: &[End
                 let declared = listening::declared(pod, protocol);
                 let text = format!("Not known whether the pods listen on {target}: {why}");
                 // Declaring a port neither opens nor closes it, so this is a doubt and no finding.
-                chain.steps.push(
-                    match declared.is_empty()
-                        || declared.iter().any(|own| own["containerPort"] == endpoint.port)
-                    {
-                        true => step(Verdict::Skipped, id.clone(), text),
-                        false => unknown(
-                            id.clone(),
-                            format!(
-                                "{id} has the targetPort {target}, but its pods declare {}.",
-                                declared_text(pod, protocol)
-                            ),
-                        )
-                        .with([format!("{text}.")]),
-                    },
-                );
+                chain.steps.push(match declared.is_empty() || declares(protocol) {
+                    true => step(Verdict::Skipped, id.clone(), text),
+                    false => unknown(
+                        id.clone(),
+                        format!(
+                            "{id} has the targetPort {target}, but its pods declare {}.",
+                            declared_text(pod, protocol)
+                        ),
+                    )
+                    .with([format!("{text}.")]),
+                });
             }
         }
     }

@@ -207,7 +207,7 @@ impl Cluster {
     /// Runs commands, one a line, each `VERB KIND/NAME ARGUMENT`. `NS` stands for the namespace.
     ///
     /// `put` merges YAML into the object, which begins as a sound one; `pod`, `container` and `status` merge it into that
-    /// part. `tls HOST YEAR` puts a certificate there, and `wait PATH=VALUE` waits for a field.
+    /// part. `tls HOST YEAR` puts a certificate there, and `wait PATH[=VALUE]` waits for a field.
     pub async fn run(&self, namespace: &str, script: &str) {
         for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let line = line.replace("NS", namespace);
@@ -252,8 +252,11 @@ impl Cluster {
             "delete" => return send(Method::DELETE, &path, &Value::Null).await.map(drop),
             "gone" => return found.map_or(Ok(()), |_| Err("it exists".into())),
             "wait" => {
-                let (field, value) = argument.split_once('=').unwrap();
-                return if found?.plain(field) == value { Ok(()) } else { Err("not yet".into()) };
+                let is_there = match argument.split_once('=') {
+                    Some((field, value)) => found?.plain(field) == value,
+                    None => !found?.plain(argument).is_empty(),
+                };
+                return if is_there { Ok(()) } else { Err("not yet".into()) };
             }
             other => panic!("no command {other}"),
         };

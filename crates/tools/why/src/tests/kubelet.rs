@@ -92,6 +92,7 @@ async fn report(client: &kube::Client, pod: &Value, number: usize) -> kube::Resu
             waiting("CreateContainerConfigError", "container has runAsNonRoot and image will run as root")
         }
         "crash:1" => crash(end(1, "Error", "")),
+        "exit-127:1" => crash(end(127, "Error", "")),
         "hungry:1" => crash(end(137, "OOMKilled", "")),
         "cut-off:1" => crash(end(255, "Unknown", "")),
         "worker:1" => {

@@ -8,6 +8,7 @@ mod kubelet;
 use cluster::{Cluster, ask, overview, until};
 use serde_json::json;
 
+use crate::checks::compose_advice;
 use crate::{Answer, Error, Verdict};
 
 const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/cases.txt");
@@ -39,6 +40,7 @@ async fn try_case(cluster: &Cluster, namespace: &str, script: &str) -> Result<()
     let (cause, words) = expected.split_once(": ").unwrap();
     let (verdict, cause) = match cause.split_once(' ') {
         Some(("doubt", cause)) => (Verdict::Unknown, cause),
+        Some(("waiting", cause)) => (Verdict::Waiting, cause),
         Some(("stopped", cause)) => (Verdict::Stopped, cause),
         _ => (Verdict::Broken, cause),
     };
@@ -50,12 +52,14 @@ async fn try_case(cluster: &Cluster, namespace: &str, script: &str) -> Result<()
         let mut causes = answer.steps.iter().filter_map(|step| step.cause);
         answer.verdict == verdict
             && !answer.to_string().contains("hunter2")
-            && causes.next() == Some(cause)
+            && causes.next().unwrap_or("none") == cause
             && answer.to_string().contains(words)
     };
     let mut outcome = answer_becomes(&cluster.admin, namespace, question, names_it).await;
     if let Ok(answer) = &outcome {
         println!("$ isopod why {question}\n{answer}");
+        assert_opens_with_its_finding(answer);
+        assert_fixes_suit_compose(answer);
         if !line.starts_with('?') {
             outcome = overview_lists(cluster, namespace, cause).await.and(outcome);
         }
@@ -64,6 +68,26 @@ async fn try_case(cluster: &Cluster, namespace: &str, script: &str) -> Result<()
     outcome?;
     answer_becomes(&cluster.admin, namespace, afterwards.trim(), is_sound).await?;
     is_clean(cluster, Some(namespace)).await
+}
+
+fn assert_opens_with_its_finding(answer: &Answer) {
+    let finding = answer.steps.iter().find(|step| step.verdict == answer.verdict).unwrap();
+    assert!(answer.to_string().starts_with(&finding.to_string()), "{answer}");
+}
+
+/// Had the case come from a Compose file, no fix would name a field of Kubernetes.
+fn assert_fixes_suit_compose(answer: &Answer) {
+    let fixes = answer.steps.iter().filter_map(|step| compose_advice::translate(step.fix.as_deref()?));
+    for fix in fixes.filter(|fix| !fix.starts_with("kubectl ")) {
+        println!("For Compose: {fix}");
+        for word in fix.split(|c: char| !c.is_alphabetic()) {
+            let is_camel_case = word.starts_with(char::is_lowercase) && word.contains(char::is_uppercase);
+            assert!(
+                !is_camel_case && !["spec", "resources", "selector", "affinity", "env"].contains(&word),
+                "{fix}"
+            );
+        }
+    }
 }
 
 /// A cause can vanish for a moment: late progress restarts a Deployment's deadline.
@@ -110,7 +134,7 @@ async fn flaws_in_commands_variables_and_files_are_named_and_their_healthy_twins
 }
 
 #[tokio::test]
-async fn ready_pods_that_do_not_work_get_their_cause_and_their_healthy_twins_raise_no_alarm() {
+async fn faults_between_objects_get_their_cause_and_their_healthy_twins_raise_no_alarm() {
     try_group(Cluster::start().await, "running").await;
 }
 
@@ -308,6 +332,14 @@ async fn a_stateful_set_needs_no_service_name() {
 
     let answer = answer_becomes(&cluster.admin, "shop", "statefulset/db", is_sound).await.unwrap();
     assert!(!answer.to_string().contains("serviceName"), "{answer}");
+}
+
+#[test]
+fn a_finding_opens_with_the_cause_the_change_and_the_log() {
+    let mut step =
+        crate::Step::broken("crash", crate::Object::new("Pod", None, "a"), "cause").with(["detail", "| log"]);
+    step.changed = Some("change".into());
+    assert_eq!(step.to_string(), "FAIL  cause\n      change\n      | log\n      detail\n");
 }
 
 #[test]

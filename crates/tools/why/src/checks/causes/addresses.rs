@@ -1,62 +1,57 @@
-//! The hosts and ports that a container is told to connect to.
+//! The hosts and ports that a container says it cannot reach.
 
 use std::sync::LazyLock;
 
-use erased::Sort;
 use regex::Regex;
 
 use super::Subject;
-use super::environment::expansions;
-use super::output::{NO_CONNECTION, NO_NAME};
-use crate::kinds::SECRET;
 use crate::secrets::{is_plain_setting, is_sensitive};
-use crate::words::{pattern, says};
+use crate::words::pattern;
 
-const ADDRESSES_MAX: usize = 12;
-/// Of a longer text, no variables are replaced and no addresses are taken.
-const TEXT_MAX: usize = 64 << 10;
-/// In a stack trace, `FILE:LINE` looks like `HOST:PORT`.
-const SOURCE_FILES: [&str; 6] = [".js", ".ts", ".go", ".java", ".rb", ".php"];
+const HOST: &str = r"(?<host>[A-Za-z][A-Za-z0-9_.${}-]*|\d+\.\d+\.\d+\.\d+)";
 
 pub struct Address {
     pub host: String,
     pub port: Option<u16>,
-    /// `variable DB_HOST`, `its command`.
-    pub origin: String,
+    /// The variable that holds it, such as `variable DB_HOST`. `None` if only the log has it.
+    pub variable: Option<String>,
     /// Whether it is part of a Secret's value, and so must not be shown.
     pub is_secret: bool,
 }
 
-/// Replaces the variables in a text, except those from Secrets.
-pub fn substitute(subject: &Subject<'_>, text: &str) -> String {
-    let mut all = expansions(text);
-    all.order_by_key(|(written, _)| std::cmp::Reverse(written.len()));
-    all.into_iter().fold(text.to_owned(), |text, (written, name)| {
-        match subject
-            .inputs
-            .variable(name)
-            .filter(|variable| !variable.is_secret())
-            .and_then(|variable| variable.value.as_ref())
-        {
-            Some(value) if text.len() + value.len() * text.matches(written).count() < TEXT_MAX => {
-                text.replace(written, value)
-            }
-            _ => text,
-        }
-    })
+impl Address {
+    pub fn is_local(&self) -> bool {
+        matches!(self.host.as_str(), "localhost" | "127.0.0.1")
+    }
 }
 
-/// The hosts in URLs, in `HOST:PORT`, in the arguments of well-known clients and in resolvers' errors.
-pub fn parse(text: &str) -> Vec<(String, Option<u16>)> {
-    static FORMS: LazyLock<[Regex; 5]> = LazyLock::new(|| {
+/// `db:5432, from variable DB_HOST`.
+impl std::fmt::Display for Address {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.port {
+            _ if self.is_secret => f.write_str("a secret address")?,
+            Some(port) => write!(f, "{}:{port}", self.host)?,
+            None => f.write_str(&self.host)?,
+        }
+        self.variable.iter().try_for_each(|variable| write!(f, ", from {variable}"))
+    }
+}
+
+/// The host in the error of a well-known resolver.
+pub fn unresolved(line: &str) -> Option<String> {
+    const BEFORE: &str = r#"bad address '|server host '|getaddrinfo for |resolve host: |dial tcp: lookup |ENOTFOUND |EAI_AGAIN |UnknownHostException: |host name "|in upstream ""#;
+    static ERROR: LazyLock<Regex> = LazyLock::new(|| pattern(&format!("(?:{BEFORE}){HOST}")));
+    Some(ERROR.captures(line)?["host"].to_lowercase())
+}
+
+/// The hosts in URLs and in `HOST:PORT`.
+fn parse(text: &str) -> Vec<(String, Option<u16>)> {
+    static FORMS: LazyLock<[Regex; 2]> = LazyLock::new(|| {
         [
             r"(?<scheme>[a-z]+)://(?:\S*@)?HOST(?::(?<port>[\w$]+))?",
             r#"(?:^|[\s,='"(@])HOST:(?<port>\d{2,5})(?:$|[\s,/;:'")])"#,
-            r#"\b(?:nc|telnet)(?: +-[a-z]*w +\d+| +-[zvnw\d]+)* +"?HOST"? +"?(?<port>\d+)"#,
-            r#"\b(?:nslookup|getent hosts|wget|curl)(?: +-[a-zA-Z]*[OoTtmXYHUuwd] +\S+| +-\S+)* +"?HOST(?:$|[\s/;")])"#,
-            r#"(?:bad address '|server host '|getaddrinfo for |resolve host: |dial tcp: lookup |ENOTFOUND |UnknownHostException: |host name "|in upstream ")HOST(?::(?<port>\d+))?"#,
         ]
-        .map(|form| pattern(&form.replace("HOST", r"(?<host>_?[A-Za-z][A-Za-z0-9_.${}-]*|\d+\.\d+\.\d+\.\d+)")))
+        .map(|form| pattern(&form.replace("HOST", HOST)))
     });
 
     let matches = FORMS.iter().flat_map(|form| form.captures_iter(text));
@@ -69,9 +64,7 @@ pub fn parse(text: &str) -> Vec<(String, Option<u16>)> {
             (_, Some("https" | "wss")) => Some(443),
             _ => None,
         };
-        let host = group("host")?.to_lowercase();
-        let is_source_line = group("scheme").is_none() && SOURCE_FILES.iter().any(|end| host.ends_with(end));
-        (!is_source_line).then_some((host, port))
+        Some((group("host")?.to_lowercase(), port))
     });
     addresses.filter(|(host, _)| !host.contains(['$', '{', '}']) && host != "0.0.0.0").collect()
 }
@@ -83,55 +76,42 @@ fn has_plain_host(url: &str) -> bool {
     parse(url).iter().all(|(host, _)| after_login.starts_with(host) && is_plain_setting("HOST", host))
 }
 
-pub fn of(subject: &Subject<'_>) -> Vec<Address> {
-    let mut all: Vec<Address> = vec![];
-    let mut add = |text: &str, origin: String, is_secret: bool| {
-        for (host, port) in parse(if text.len() < TEXT_MAX { text } else { "" }) {
-            if !all.iter().any(|known| known.host == host && (known.port == port || port.is_none())) {
-                let is_secret = is_secret || origin == "its log" && subject.inputs.redact(&host) != host;
-                all.push(Address { host, port, origin: origin.clone(), is_secret });
-            }
-        }
-    };
-
+/// The addresses in the container's variables, and then those in a line of its log.
+pub fn candidates(subject: &Subject<'_>, line: &str) -> Vec<Address> {
+    let logged = parse(line);
+    let mut all = vec![];
     for variable in subject.inputs.effective() {
-        let value = substitute(subject, variable.text());
+        let value = variable.text();
         // In a Compose file, the login of a database's URL is secret, but its host is not.
-        let is_secret = variable.is_secret() && !(variable.is_from_compose && has_plain_host(&value));
+        let is_secret = variable.is_secret() && !(variable.is_from_compose && has_plain_host(value));
         let stem = ["HOST", "HOSTNAME", "_SERVER", "_ADDR", "_ADDRESS"]
             .iter()
             .find_map(|end| variable.name.strip_suffix(end));
-        match stem.filter(|stem| !stem.is_empty() && !value.contains([':', '/'])) {
+        let found = match stem.filter(|stem| !stem.is_empty() && !value.contains([':', '/'])) {
             Some(stem) => {
                 let port =
                     ["PORT", "_PORT"].iter().find_map(|end| subject.inputs.variable(&format!("{stem}{end}")));
                 let port = port.filter(|port| !port.is_secret()).map_or("", |port| port.text());
-                add(&format!("tcp://{value}:{port}"), variable.title(), is_secret);
+                parse(&format!("tcp://{value}:{port}"))
             }
-            None if value.contains("://")
-                || !is_sensitive(&variable.name) && !says(&variable.name, &["image"]) =>
-            {
-                add(&value, variable.title(), is_secret);
+            None if value.contains("://") || !is_sensitive(&variable.name) => parse(value),
+            None => continue,
+        };
+
+        for (host, port) in found {
+            let is_contradicted =
+                port.is_some() && logged.iter().any(|other| other.0 == host && other.1 != port);
+            if !is_contradicted {
+                all.push(Address { host, port, variable: Some(variable.title()), is_secret });
             }
-            None => {}
         }
     }
-    add(&substitute(subject, &subject.script), "its command".to_owned(), false);
 
-    // Files hold many addresses that are never used, so they count only once connections fail.
-    let failures = subject.output.saying(&[NO_NAME, NO_CONNECTION].concat());
-    for (path, file) in subject
-        .inputs
-        .files()
-        .into_iter()
-        .filter(|_| !failures.is_empty() || subject.symptom == "application-error")
-    {
-        add(&file.content, format!("{path} of {}", file.origin), file.origin.kind == SECRET.name);
+    for (host, port) in logged.into_iter().chain(unresolved(line).map(|host| (host, None))) {
+        let is_secret = subject.inputs.redact(&host) != host
+            || all.iter().any(|known| known.is_secret && known.host == host);
+        all.push(Address { host, port, variable: None, is_secret });
     }
-    failures.into_iter().for_each(|line| add(line, "its log".to_owned(), false));
-
-    all.order_by_key(|address| !subject.output.names(&address.host));
-    all.truncate(ADDRESSES_MAX);
     all
 }
 
@@ -144,14 +124,9 @@ mod tests {
         for (text, want) in [
             ("postgres://app:1234@db.shop:5432/app", Some(("db.shop", Some(5432)))),
             ("wget -qO- http://api/x", Some(("api", Some(80)))),
-            ("wget -q -O out -T 2 api", Some(("api", None))),
-            ("until nc -z -w 2 db 5432; do", Some(("db", Some(5432)))),
             ("wget: bad address 'my_db:80'", Some(("my_db", Some(80)))),
             ("http://web-$i.web/", None),
             ("httpd -p 0.0.0.0:80 at 12:30", None),
-            ("nc -l -p 80", None),
-            ("wget -Y off api", Some(("api", None))),
-            ("at connect (net.js:1159:16)", None),
         ] {
             let mut found = parse(text);
             found.dedup();

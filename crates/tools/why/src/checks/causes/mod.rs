@@ -1,69 +1,75 @@
-//! Why a container's program fails, or runs without doing its work.
+//! Why a container fails, and the faults that its node sees while it is ready.
 //!
-//! Each rule looks for one kind of flaw in the objects, or in the node's report.
-//! Many flaws are harmless to some programs, so a rule also says
-//! how far the evidence goes: see [`Support`]. What the container writes makes a cause possible, and no more.
+//! Each rule ends the chain with a cause that the objects, the node or the log itself confirm, or else finds nothing.
+//! A log only explains a failure that was observed: it changes no verdict, and without a failure it is not read.
 
 mod addresses;
 mod api_access;
 mod command;
 mod dependencies;
-mod detours;
 mod environment;
 mod files;
-mod logins;
 mod mounts;
-mod names;
 mod output;
 mod permissions;
 mod resources;
 mod updates;
 
-use erased::Sort;
 use pod_report::{File, Query, Report};
 use serde_json::Value;
 
 use self::output::Output;
 use super::{listening, pod, silence};
 use crate::answer::{Object, Step, Verdict};
-use crate::chain::{Chain, broken, doubt};
-use crate::facts::{Flow, Optional};
+use crate::chain::{Chain, broken};
+use crate::facts::{Flow, Optional, Stop};
 use crate::inputs::{self, Inputs};
 use crate::json::{Json, Read};
-use crate::kinds::SECRET;
 use crate::reports;
-use crate::words::{count, has_word, line, list};
+use crate::words::{count, list};
 
-/// Findings that an answer shows beside its cause.
-const OTHERS_MAX: usize = 3;
-/// Begins the line of evidence about a flaw that is hardly ever meant.
-pub const POSSIBLE_CAUSE: &str = "Possible cause";
+type Rule = fn(&Subject<'_>) -> Flow;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Support {
-    /// Often meant or harmless. It is mentioned, and changes no verdict.
-    Possible,
-    /// Hardly ever meant, but nothing shows that it does harm. A ready container becomes unknown.
-    Likely,
-    /// A fault whatever the program does, though perhaps not the one that makes it fail.
-    Certain,
-    /// The container's log complains of just what the flaw would bring about. It is never reported as a fact.
-    Logged,
-    /// The node or the objects show the fault, and that it bears on the container.
-    Observed,
-}
+/// What explains a failure. The first finding counts.
+const CAUSES: &[Rule] = &[
+    mounts::dead_storage,
+    resources::killed_processes,
+    mounts::logged_device,
+    resources::no_space,
+    resources::port_in_use,
+    command::not_a_program,
+    command::not_executable,
+    command::not_found,
+    api_access::no_token,
+    api_access::forbidden,
+    permissions::read_only,
+    permissions::denied,
+    files::wrong_type,
+    files::missing,
+    environment::service_link,
+    environment::unexpanded,
+    environment::unset,
+    resources::shared_lock,
+    dependencies::own_resolver,
+    dependencies::unreachable,
+];
 
-impl Support {
-    fn logged_if(self, is_logged: bool) -> Support {
-        match self {
-            _ if !is_logged => self,
-            Support::Certain | Support::Observed => Support::Observed,
-            _ => Support::Logged,
-        }
-    }
-}
-
-type Findings = Vec<(Support, Step)>;
+/// What is wrong whatever the program does, but need not be why it fails. These rules use no log.
+const FAULTS: &[Rule] = &[
+    mounts::dead_storage,
+    resources::killed_processes,
+    mounts::refused_device,
+    mounts::full,
+    mounts::not_kept,
+    files::wrong_sub_path,
+    environment::wrong_order,
+    updates::stale_config,
+    resources::closed_host_port,
+    mounts::slow,
+    mounts::replaced,
+    updates::stale_image,
+    resources::recent_crash,
+];
 
 /// One container, and all that is known about it.
 struct Subject<'a> {
@@ -77,29 +83,11 @@ struct Subject<'a> {
     output: Output,
     /// What its node sees of it.
     report: Report,
-    /// The cause that its status gives, such as `crash`; empty if it gives none.
+    /// How it fails, such as `crash`; empty if it does not.
     symptom: &'static str,
-    /// Its command lines, and the mounted scripts that they name.
-    script: String,
     /// The status with which it has answered a request, if that is the symptom.
     http_status: Option<u16>,
 }
-
-/// Of two findings with the same support, that of the earlier rule counts.
-const RULES: [fn(&Subject<'_>, &mut Findings) -> Flow; 12] = [
-    mounts::check,
-    names::check,
-    resources::check,
-    command::check,
-    updates::check,
-    api_access::check,
-    permissions::check,
-    files::check,
-    environment::check,
-    logins::check,
-    detours::check,
-    dependencies::check,
-];
 
 impl<'a> Subject<'a> {
     fn new(
@@ -110,17 +98,6 @@ impl<'a> Subject<'a> {
         output: Output,
     ) -> Flow<Subject<'a>> {
         let inputs = Inputs::of(chain.facts, pod, spec)?;
-        let mut script = inputs::command(spec).join(" ");
-        if let Some(field) = command::failing_action(symptom) {
-            script = format!("{script}\n{}", spec.at(field).texts("exec.command").join(" "));
-        }
-        for (path, file) in inputs.files() {
-            let is_script = file.content.starts_with("#!") || path.ends_with(".sh");
-            if is_script && file.origin.kind != SECRET.name && script.contains(&path) {
-                script = format!("{script}\n{}", file.content);
-            }
-        }
-
         let status = pod::status_of(pod, spec);
         let was_created = !status.has("state.waiting") || status.has("lastState.terminated");
         let report = match chain.reads_logs() && was_created && pod.text("status.phase") != "Succeeded" {
@@ -129,19 +106,7 @@ impl<'a> Subject<'a> {
         };
 
         let source = pod::source(chain.facts, pod)?;
-        Ok(Subject {
-            chain,
-            pod,
-            spec,
-            status,
-            report,
-            source,
-            inputs,
-            output,
-            symptom,
-            script,
-            http_status: None,
-        })
+        Ok(Subject { chain, pod, spec, status, report, source, inputs, output, symptom, http_status: None })
     }
 
     fn name(&self) -> &str {
@@ -162,123 +127,43 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// Whether a mount is an empty directory, if the node has seen it.
-    fn is_empty(&self, mount: &inputs::Mount<'_>) -> Option<bool> {
-        let seen = self.report.mounts.as_ref()?.iter().find(|seen| seen.path == mount.path())?;
-        Some(seen.file.as_ref()?.is_empty)
-    }
-
-    /// The support of a flaw that the log complains of, and that may have been seen too.
-    fn seen_if(&self, is_seen: bool) -> Support {
-        let is_beside_the_point = self.symptom == "application-error" && !self.output.repeats;
-        if is_seen && !is_beside_the_point { Support::Observed } else { Support::Logged }
-    }
-
-    /// The pod's other containers.
-    fn neighbours(&self) -> impl Iterator<Item = &Value> {
-        inputs::containers(self.pod).filter(|other| other["name"] != self.spec["name"])
-    }
-
     /// A flaw in the pod's own spec.
     fn flaw(&self, cause: &'static str, text: impl AsRef<str>) -> Step {
         broken(cause, self.source.clone(), text)
     }
 
-    /// What the rules find, the best supported first.
-    fn findings(&self) -> Flow<Findings> {
-        let mut all = vec![];
-        for rule in RULES {
-            rule(self, &mut all).optional()?;
-        }
-        // A single error of a program that answers may be about something else than the request.
-        if self.symptom == "application-error" && !self.output.repeats {
-            for (support, _) in all.iter_mut().filter(|(support, _)| *support == Support::Logged) {
-                *support = Support::Possible;
+    /// The first finding of these rules that is not silenced.
+    fn first_finding(&self, rules: &[Rule]) -> Flow<Option<Step>> {
+        for rule in rules {
+            match rule(self).optional() {
+                Ok(_) => {}
+                Err(Stop::End(step)) if silence::by(self.chain.facts, self.pod, &step)?.is_some() => {}
+                Err(Stop::End(step)) => return Ok(Some(*step)),
+                Err(stop) => return Err(stop),
             }
         }
-        // A container that never started has no log: its complaints are the runtime's own findings.
-        if matches!(self.symptom, "command-not-found" | "start-failed") {
-            for (support, _) in all.iter_mut().filter(|(support, _)| *support == Support::Logged) {
-                *support = Support::Observed;
-            }
-        }
-        all.order_by_key(|(support, _)| std::cmp::Reverse(*support));
-
-        let mut kept: Findings = vec![];
-        for (support, step) in all {
-            if kept.len() <= OTHERS_MAX
-                && kept.iter().all(|(_, other)| other.text != step.text)
-                && silence::by(self.chain.facts, self.pod, &step)?.is_none()
-            {
-                kept.push((support, step));
-            }
-        }
-        Ok(kept)
+        Ok(None)
     }
 
-    /// Whether a ready container has complained once, and then started to serve all the same.
-    fn has_gone_on(&self) -> Flow<bool> {
-        if self.output.complaints.is_empty() || self.output.repeats {
-            return Ok(false);
-        }
-        if self.spec.has("readinessProbe") || self.script.contains("|| true") {
-            return Ok(true);
-        }
-
-        listening::has_open_port(self.chain.facts, self.pod)
-    }
-
-    /// Whether an error repeats that is the program's own. A server logs those of its clients, too.
-    fn keeps_failing(&self) -> Flow<bool> {
-        let output = &self.output;
-        let sockets = if output.repeats { listening::sockets(self.chain.facts, self.pod)? } else { None };
-        let Some(sockets) = sockets else { return Ok(output.keeps_failing) };
-
-        let is_error =
-            |line: &String| ["error", "fatal"].iter().any(|word| has_word(&line.to_lowercase(), word));
-        let serves_nobody = sockets.tcp.is_empty() && sockets.udp.is_empty();
-        Ok(output.keeps_failing && !logins::are_only_turned_away(output, &sockets)
-            || serves_nobody && output.complaints.iter().any(is_error))
-    }
-
-    fn last_complaint(&self) -> Option<String> {
-        let line = self.output.complaints.first()?;
-        Some(format!("Container {} has logged: {}", self.name(), self.inputs.redact(line)))
-    }
-
-    fn quotation(&self) -> Vec<String> {
-        self.output.quotation().iter().map(|line| self.inputs.redact(line)).collect()
-    }
-
-    /// Puts an observed cause in the symptom's place, or else adds the possible ones to it.
+    /// Adds the log's last lines to the symptom, and puts a confirmed cause in its place. The verdict stays.
     fn explain(&self, mut symptom: Step) -> Flow<Step> {
         symptom.evidence = symptom.evidence.iter().map(|line| self.inputs.redact(line)).collect();
-        let gaps = reports::gaps(self.pod, &self.report);
-        let mut findings = self.findings()?.into_iter().peekable();
+        let log = self.output.quotation().into_iter().map(|line| self.inputs.redact(&line));
 
-        let Some((support, cause)) = findings.next_if(|(support, _)| *support >= Support::Logged) else {
-            let has_strong = findings.peek().is_some_and(|(support, _)| *support > Support::Possible);
-            let label = if has_strong { POSSIBLE_CAUSE } else { "Worth checking" };
-            let best = findings.filter(|(support, _)| *support > Support::Possible || !has_strong);
-            let guesses = best
-                .take(OTHERS_MAX)
-                .map(|(_, step)| format!("{label}: {} {}", step.text, step.fix.unwrap_or_default()));
-            return Ok(symptom.with(guesses).with(self.quotation()).with(gaps));
+        let Some(mut cause) = self.first_finding(CAUSES)? else {
+            let fault = self.first_finding(FAULTS)?.map(|fault| fault.text);
+            let seen = [fault, resources::throttling(self), environment::trailing_newline(self)];
+            let notes = seen.into_iter().flatten().map(|text| format!("Note: {text}"));
+            return Ok(symptom.with(log).with(notes).with(reports::gaps(self.pod, &self.report)));
         };
 
-        let others =
-            findings.filter(|(support, other)| *support >= Support::Likely && other.cause != cause.cause);
-        let others: Vec<String> = others.map(|(_, other)| format!("Also possible: {}", other.text)).collect();
-        let step = match support {
-            Support::Observed => cause.with([symptom.text]).with(symptom.evidence),
-            _ => {
-                let verdict = symptom.verdict.max(Verdict::Unknown);
-                let (object, fix, dependent) = (cause.object, cause.fix, cause.dependent);
-                let step = Step { verdict, cause: cause.cause, object, fix, dependent, ..symptom };
-                step.with([format!("{POSSIBLE_CAUSE}, by its log: {}", cause.text)]).with(cause.evidence)
-            }
-        };
-        Ok(step.with(self.quotation()).with(others).with(gaps))
+        cause.verdict = symptom.verdict;
+        cause.cause = cause.cause.filter(|_| symptom.verdict > Verdict::Waiting);
+        // A cause in another container comes with that container's log.
+        if !cause.quotes_log() {
+            cause = cause.with(log);
+        }
+        Ok(cause.with([symptom.text]).with(symptom.evidence))
     }
 }
 
@@ -290,7 +175,7 @@ pub fn of_failure(chain: &Chain<'_>, pod: &Value, spec: &Value, symptom: Step, m
     Subject::new(chain, pod, spec, cause, output)?.explain(symptom)
 }
 
-/// Explains the wrong answer, or the silence, of a ready pod.
+/// Explains the wrong answer, or the silence, of a ready pod: adds its log's last lines, and any confirmed cause.
 pub fn of_answer(chain: &Chain<'_>, pod: &Value, mut symptom: Step, http_status: Option<u16>) -> Flow<Step> {
     let cause = symptom.cause;
     for spec in pod.list("spec.containers") {
@@ -303,59 +188,21 @@ pub fn of_answer(chain: &Chain<'_>, pod: &Value, mut symptom: Step, http_status:
     Ok(symptom)
 }
 
-/// Looks for signs that a pod does not do its work, though Kubernetes has nothing against it.
+/// Looks for faults that the node or the objects show, though Kubernetes has nothing against the pod.
 pub fn of_running(chain: &mut Chain<'_>, pod: &Value) -> Flow {
-    if !chain.reads_logs() {
-        return Ok(());
-    }
-
-    let mut notes = vec![];
-    let mut suspicion = None;
     let mut seen = vec![];
-    for spec in inputs::containers(pod) {
-        let mut subject = Subject::new(chain, pod, spec, "", Output::read(chain, pod, spec, false)?)?;
-        // An init container may have waited or complained, and then succeeded.
-        let is_over = !subject.status.has("state.running") && !pod::has_ended(pod);
-        if !is_over && subject.has_gone_on()? {
-            notes.extend(subject.findings()?.into_iter().map(|(_, step)| step.text));
-            notes.extend(subject.last_complaint());
-            subject.output.complaints.clear();
-        }
-
-        for (support, step) in subject.findings()? {
-            match support {
-                Support::Observed if !is_over => return step.with(subject.quotation()).end(),
-                Support::Logged if suspicion.is_none() && !is_over => {
-                    let text = line(&format!("Possible fault, by its log: {}", step.text));
-                    suspicion =
-                        Some(Step { verdict: Verdict::Unknown, text, ..step }.with(subject.quotation()));
-                }
-                Support::Certain => return step.end(),
-                Support::Likely if suspicion.is_none() && !is_over => {
-                    suspicion = Some(Step { verdict: Verdict::Unknown, ..step }.with(subject.quotation()));
-                }
-                _ => notes.push(step.text),
-            }
-        }
-
-        if !is_over && suspicion.is_none() && subject.keeps_failing()? {
-            let text = format!("Container {} is running, but keeps logging an error.", subject.name());
-            suspicion = Some(doubt("log-errors", subject.source.clone(), text).with(subject.quotation()));
-        } else if !is_over && suspicion.is_none() {
-            notes.extend(subject.last_complaint());
-        }
-        if !is_over {
-            seen.push(subject.report);
-        }
+    for spec in inputs::containers(pod).filter(|spec| pod::status_of(pod, spec).has("state.running")) {
+        let subject = Subject::new(chain, pod, spec, "", Output::default())?;
+        subject.first_finding(FAULTS)?.map_or(Ok(()), Step::end)?;
+        seen.push(subject.report);
     }
 
-    notes.into_iter().take(OTHERS_MAX + 1).for_each(|note| chain.note(note));
     if let Some(gaps) = seen.iter().find_map(|report| reports::gaps(pod, report)) {
         chain.skip(pod.id(), gaps);
-    } else if suspicion.is_none() && !chain.is_brief && !pod::has_ended(pod) {
+    } else if !chain.is_brief {
         summarize(chain, pod, &seen)?;
     }
-    suspicion.map_or(Ok(()), Step::end)
+    Ok(())
 }
 
 /// Says what the lack of findings rests on, and what it leaves open.

@@ -1,42 +1,33 @@
-//! What a container has written, and which of it is a complaint that still holds.
+//! What a container has written, and which of its errors belong to its failure.
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-use crate::chain::{Chain, PATIENCE};
+use crate::chain::{Chain, PATIENCE, QUOTED};
 use crate::checks::pod;
 use crate::facts::{Flow, Reply, Request, pod_name};
 use crate::json::Read;
 use crate::words::{has_word, says};
 
 /// Lines at the end of a log that an answer quotes.
-const QUOTED_MAX: usize = 4;
-const COMPLAINTS_MAX: usize = 3;
-/// How long an error of a running program counts if it is not repeated.
-const RECENT: SignedDuration = SignedDuration::from_mins(30);
+const QUOTED_MAX: usize = 5;
+/// A program often logs an error, and then what follows from it. It has survived any earlier ones.
+const COMPLAINTS_MAX: usize = 2;
+/// How long an error counts if the program runs on and logs other lines.
+const RECENT: SignedDuration = SignedDuration::from_mins(1);
 
-pub const MISSING: &[&str] = &[
-    "no such file",
-    "not found",
-    "enoent",
-    "can't open",
-    "cannot open",
-    "cannot find",
-    "can't find",
-    "not exist",
-    "nonexistent",
-    "missing",
-    "can't cd",
-];
+pub const MISSING: &[&str] =
+    &["no such file", "not found", "enoent", "cannot find", "not exist", "nonexistent"];
 pub const DENIED: &[&str] =
     &["permission denied", "eacces", "not permitted", "not writable", "not writeable"];
-pub const TOO_OPEN: &[&str] =
-    &["too open", "bad permissions", "world access", "world readable", "world-readable", "by owner only"];
 pub const NO_NAME: &[&str] = &[
     "bad address",
     "no such host",
     "not known",
-    "resolve",
+    "not resolve",
+    "not be resolved",
+    "to resolve",
+    "eai_again",
     "name resolution",
     "enotfound",
     "nxdomain",
@@ -50,7 +41,8 @@ pub const NO_NAME: &[&str] = &[
 pub const NO_CONNECTION: &[&str] = &[
     "refused",
     "timed out",
-    "timeout",
+    "i/o timeout",
+    "etimedout",
     "unreachable",
     "no route",
     "can't connect",
@@ -60,38 +52,8 @@ pub const NO_CONNECTION: &[&str] = &[
     "not reach",
     "can't reach",
 ];
-pub const NO_LOGIN: &[&str] = &[
-    "authenticat",
-    "unauthorized",
-    "access denied",
-    "password",
-    "wrongpass",
-    "credential",
-    "login",
-    "invalid token",
-    "invalid header",
-];
-const SYSTEM_ERRORS: &[&str] = &[
-    "read-only file",
-    "is a directory",
-    "not a directory",
-    "no space left",
-    "in use",
-    "forbidden",
-    "unauthorized",
-    "no such file",
-    "authentication failed",
-    "server returned error",
-    "segmentation fault",
-    "too many open files",
-    "cannot allocate memory",
-    "input/output error",
-    "x509:",
-    "certificate verify failed",
-];
 const TROUBLE: &[&str] = &[
     "error",
-    "fatal",
     "fail",
     "panic",
     "exception",
@@ -102,19 +64,18 @@ const TROUBLE: &[&str] = &[
     "could not",
     "denied",
     "not set",
-    "unset",
     "required",
-    "must be",
-    "illegal",
-    "unknown",
-    "unrecognized",
-    "bad ",
-    "wrong",
-    "waiting for",
-    "retry",
-    "is empty",
+    "must ",
+    "read-only file",
+    "a directory",
+    "no space left",
+    "in use",
+    "forbidden",
 ];
+/// With these words, a program says that this error is the one that stops it.
+const FATAL: &[&str] = &["fatal", "[emerg]"];
 const HARMLESS: &[&str] = &[
+    "warn",
     "info:",
     "[info",
     "level=info",
@@ -130,56 +91,22 @@ const HARMLESS: &[&str] = &[
     "favicon",
 ];
 
-/// Words with which a program reports that an attempt has worked.
-const SUCCESS: &[&str] = &[
-    "connected",
-    "reconnected",
-    "established",
-    "succeeded",
-    "successful",
-    "successfully",
-    "recovered",
-    "listening",
-    "is up",
-    "is ready",
-];
-
 #[derive(Default)]
 pub struct Output {
     lines: Vec<String>,
     is_forbidden: bool,
-    /// The newest first.
+    /// The errors that belong to the failure, the newest first.
     pub complaints: Vec<String>,
-    /// Whether an error of the operating system or the network repeats, up to now.
-    pub keeps_failing: bool,
-    /// Whether any complaint repeats, up to now.
-    pub repeats: bool,
-}
-
-fn is_system_error(line: &str) -> bool {
-    [DENIED, TOO_OPEN, NO_NAME, NO_CONNECTION, SYSTEM_ERRORS].into_iter().any(|words| says(line, words))
-        && (says(line, TROUBLE) || !says(line, &["timeout", "resolve", "in use", "to connect"]))
 }
 
 fn is_complaint(line: &str) -> bool {
-    (is_system_error(line) || says(line, MISSING) || says(line, TROUBLE)) && !says(line, HARMLESS)
+    [FATAL, TROUBLE, MISSING, DENIED, NO_NAME, NO_CONNECTION].iter().any(|words| says(line, words))
+        && !says(line, HARMLESS)
 }
 
 /// Whether two lines differ only in times and counters.
 fn is_repetition(a: &str, b: &str) -> bool {
     a.chars().filter(|c| !c.is_ascii_digit()).eq(b.chars().filter(|c| !c.is_ascii_digit()))
-}
-
-/// Whether a success follows the entry at `index`. One that came before it too is only a part of the failing loop.
-fn has_recovered(entries: &[(Timestamp, &str)], index: usize) -> bool {
-    let (before, after) = entries.split_at(index + 1);
-    after.iter().any(|(_, text)| {
-        let lower = text.to_lowercase();
-        SUCCESS.iter().any(|word| has_word(&lower, word))
-            && !has_word(&lower, "not")
-            && !is_complaint(text)
-            && !before.iter().any(|(_, other)| is_repetition(other, text))
-    })
 }
 
 /// The absolute paths in a text.
@@ -226,34 +153,16 @@ impl Output {
         };
         let end = entries.last().map_or(now, |(time, _)| *time);
 
-        // Whether nothing but complaints follows.
-        let mut is_at_end = true;
-        for (index, (time, text)) in entries.iter().enumerate().rev() {
-            let is_last_word = has_exited && index + 1 == entries.len();
-            if !is_complaint(text) && !is_last_word {
-                is_at_end = false;
-                continue;
-            }
-
-            let age = now.duration_since(*time);
-            let earlier = entries[..index].iter().rfind(|(_, other)| is_repetition(other, text));
-            let goes_on = earlier
-                .is_some_and(|(before, _)| age <= time.duration_since(*before) * 2 + PATIENCE)
-                && !has_recovered(&entries, index);
-            let holds = match has_exited {
-                true => is_last_word || end.duration_since(*time) < PATIENCE && !says(text, &["warn"]),
-                false => goes_on || is_at_end && age < RECENT && !says(text, &["warn"]),
+        for (index, (time, text)) in entries.iter().rev().enumerate() {
+            let is_current = match has_exited {
+                true => end.duration_since(*time) < PATIENCE,
+                false => index == 0 || index < QUOTED_MAX && now.duration_since(*time) < RECENT,
             };
-            let is_new = !output.complaints.iter().any(|known| is_repetition(known, text));
-            // The error that names a file often comes before several that only follow from it.
-            let is_only_path = has_exited
-                && is_system_error(text)
-                && !paths(text).is_empty()
-                && output.complaints.iter().all(|known| paths(known).is_empty());
-            if holds && is_new && (output.complaints.len() < COMPLAINTS_MAX || is_only_path) {
+            if is_current && is_complaint(text) {
                 output.complaints.push((*text).to_owned());
-                output.repeats |= goes_on;
-                output.keeps_failing |= goes_on && is_system_error(text) && !says(text, &["warn"]);
+                if output.complaints.len() == COMPLAINTS_MAX || says(text, FATAL) {
+                    break;
+                }
             }
         }
         output
@@ -279,29 +188,6 @@ impl Output {
         self.complaints.iter().any(|line| has_word(line, word))
     }
 
-    /// Whether any line has this text.
-    pub fn shows(&self, text: &str) -> bool {
-        self.lines.iter().chain(&self.complaints).any(|line| line.contains(text))
-    }
-
-    /// The error that nginx has logged for the latest request of the front page. Errors for other paths prove nothing,
-    /// as scanners ask for anything.
-    pub fn front_page_error(&self) -> Option<&str> {
-        const REQUEST: &str = "\"GET / HTTP/";
-
-        for line in self.lines.iter().rev() {
-            let Some((_, rest)) = line.split_once(REQUEST) else { continue };
-            if line.contains("[error]") {
-                return Some(line);
-            }
-            let status = rest.split_whitespace().nth(1).unwrap_or_default();
-            if status.starts_with(['2', '3']) {
-                break;
-            }
-        }
-        None
-    }
-
     /// The complaints and the end of the log, without repetitions, each line marked as a quotation.
     pub fn quotation(&self) -> Vec<String> {
         if self.is_forbidden {
@@ -316,7 +202,7 @@ impl Output {
                 quoted.push(line);
             }
         }
-        quoted.into_iter().rev().map(|line| format!("| {line}")).collect()
+        quoted.into_iter().rev().map(|line| format!("{QUOTED}{line}")).collect()
     }
 }
 
@@ -325,34 +211,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_running_program_complains_only_of_what_is_not_over() {
+    fn errors_that_a_program_has_survived_explain_nothing() {
         let refused = "connection refused";
         let at = |second: i64| Timestamp::from_second(second).unwrap();
-        for (entries, complains, keeps_failing) in [
-            (vec![(90, refused), (95, refused), (95, "sleeping")], true, true),
-            (vec![(1, refused), (3, refused), (5, "connected")], false, false),
-            (vec![(90, refused), (95, refused), (99, "Connected")], false, false),
-            (vec![(90, refused), (95, refused), (99, "disconnected")], true, true),
-            (
-                vec![(90, refused), (91, "cache connected"), (95, refused), (96, "cache connected")],
-                true,
-                true,
-            ),
-            (vec![(1, "starting"), (1, refused)], true, false),
-            (vec![(90, "timeout=30"), (95, "timeout=30")], false, false),
-            (vec![(95, "/etc/extra: no such file, using defaults")], false, false),
+        for (has_exited, second, next_line, counts) in [
+            (true, 99, "panic: giving up", true),
+            (true, 99, "FATAL: the licence has expired", false),
+            (true, 1, "bye", false),
+            (false, 99, "GET / 500", true),
+            (false, 1, "GET / 500", false),
         ] {
-            let log = entries
-                .iter()
-                .map(|(second, text)| format!("{} {text}", at(*second)))
-                .collect::<Vec<_>>()
-                .join("\n");
-            let output = Output::parse(&log, false, at(100));
-            assert_eq!(
-                (!output.complaints.is_empty(), output.keeps_failing),
-                (complains, keeps_failing),
-                "{log}"
-            );
+            let log = format!("{} {refused}\n{} {next_line}", at(second), at(99));
+            assert_eq!(Output::parse(&log, has_exited, at(100)).says(NO_CONNECTION), counts, "{log}");
         }
     }
 }

@@ -7,16 +7,42 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use terminal::command;
 
-use super::Support::{Certain, Likely, Possible};
-use super::{Findings, Subject};
-use crate::chain::broken;
+use super::Subject;
+use crate::chain::{broken, doubt};
 use crate::facts::{Flow, Optional};
 use crate::inputs::{self, Reference, data_key};
 use crate::json::{Json, Read};
 use crate::kinds::SECRET;
 use crate::words::{in_namespace, list};
 
-pub fn check(subject: &Subject<'_>, found: &mut Findings) -> Flow {
+fn restart(subject: &Subject<'_>) -> String {
+    match subject.source.kind.as_str() {
+        kind @ ("Deployment" | "StatefulSet" | "DaemonSet") => {
+            let workload = format!("{}/{}", kind.to_lowercase(), subject.source.name);
+            command!("kubectl rollout restart", workload, ..in_namespace(subject.pod.namespace())).to_string()
+        }
+        _ => "Replace the pod.".to_owned(),
+    }
+}
+
+pub fn stale_image(subject: &Subject<'_>) -> Flow {
+    // A tag that many workloads share moves whenever one of them pulls it, so the overview leaves this out.
+    if subject.chain.is_brief
+        || subject.source.kind == "Job"
+        || !subject.report.image.as_ref().is_some_and(|image| image.is_outdated)
+    {
+        return Ok(());
+    }
+
+    let text = format!(
+        "Container {} still runs an older {}: the node has got another image of that name since.",
+        subject.name(),
+        subject.spec.text("image")
+    );
+    doubt("stale-image", subject.source.clone(), text).fix(restart(subject)).end()
+}
+
+pub fn stale_config(subject: &Subject<'_>) -> Flow {
     let Some(started) = subject.status.time("state.running.startedAt") else { return Ok(()) };
     if !subject.chain.reads_logs() || subject.source.kind == "Job" {
         return Ok(());
@@ -24,23 +50,6 @@ pub fn check(subject: &Subject<'_>, found: &mut Findings) -> Flow {
     // The status has whole seconds.
     let started = started + SignedDuration::from_secs(1);
     let name = subject.name();
-    let restart = match subject.source.kind.as_str() {
-        kind @ ("Deployment" | "StatefulSet" | "DaemonSet") => {
-            let workload = format!("{}/{}", kind.to_lowercase(), subject.source.name);
-            command!("kubectl rollout restart", workload, ..in_namespace(subject.pod.namespace())).to_string()
-        }
-        _ => "Replace the pod.".to_owned(),
-    };
-
-    if subject.report.image.as_ref().is_some_and(|image| image.is_outdated) {
-        let image = subject.spec.text("image");
-        let text = format!(
-            "Container {name} still runs an older {image}: the node has got another image of that name since."
-        );
-        // A tag that many workloads share moves whenever one of them pulls it.
-        let support = if subject.chain.is_brief { Possible } else { Likely };
-        found.push((support, subject.flaw("stale-image", text).fix(&restart)));
-    }
 
     for used in inputs::references(subject.pod, subject.spec) {
         let id = subject.pod.beside(used.kind.name, used.name);
@@ -50,29 +59,33 @@ pub fn check(subject: &Subject<'_>, found: &mut Findings) -> Flow {
             continue;
         };
         let Some(object) = object else {
+            if used.is_optional {
+                continue;
+            }
             let cause = if used.kind == SECRET { "missing-secret" } else { "missing-configmap" };
             let text =
                 format!("{id} no longer exists. Container {name} still runs, but a new pod cannot start.");
-            found.extend(
-                (!used.is_optional).then(|| (Certain, broken(cause, id, text).fix("Create it again."))),
-            );
+            return broken(cause, id, text).fix("Create it again.").end();
+        };
+        if !used.is_read_once {
             continue;
-        };
+        }
 
-        let (support, what) = match changed_keys(subject, &used, object, started)? {
-            Some(keys) if keys.is_empty() => continue,
-            Some(keys) => (Certain, format!("Key {} of {id} changed", list(keys))),
-            None if is_written_after(object, started) => (Likely, format!("{id} was written")),
-            None => continue,
-        };
-        let (support, effect) = match used.is_read_once {
-            true => (support, "Variables and subPath mounts keep their old values until a restart"),
-            false => {
-                (Possible, "The mounted files follow, but the program may read them only when it starts")
+        let effect = format!(
+            "after container {name} of {} started. Variables and subPath mounts keep their old values until a restart.",
+            subject.source
+        );
+        let step = match changed_keys(subject, &used, object, started)? {
+            Some(keys) if !keys.is_empty() => {
+                broken("stale-config", id.clone(), format!("Key {} of {id} changed {effect}", list(keys)))
             }
+            // The values may be the same, so the overview leaves this out.
+            None if !subject.chain.is_brief && is_written_after(object, started) => {
+                doubt("stale-config", id.clone(), format!("{id} was written {effect}"))
+            }
+            _ => continue,
         };
-        let text = format!("{what} after container {name} of {} started. {effect}.", subject.source);
-        found.push((support, broken("stale-config", id, text).fix(&restart)));
+        return step.fix(restart(subject)).end();
     }
     Ok(())
 }

@@ -7,14 +7,10 @@ use terminal::command;
 
 use super::address::Url;
 use super::objects::Target;
-use crate::answer::Object;
 use crate::browser::{Page, Visit};
-use crate::chain::{Chain, broken, doubt, unknown};
-use crate::checks::connection;
-use crate::facts::{Flow, Optional};
-use crate::json::Json;
-use crate::kinds::SERVICE;
-use crate::words::{count, pattern};
+use crate::chain::{Chain, broken, unknown};
+use crate::facts::Flow;
+use crate::words::count;
 
 const ASSETS_MAX: usize = 8;
 
@@ -91,7 +87,7 @@ pub fn check(chain: &mut Chain<'_>, url: &Url, target: &Target<'_>, visit: &Visi
         .map(|asset| (asset, facts.visit(&Visit { url: asset.uri.to_string(), ..visit.clone() })))
         .collect();
     let number = outcomes.len();
-    let mut scripts = inline_scripts(&page.body);
+
     for (asset, outcome) in outcomes {
         let path = asset.uri.path();
         let fault = match outcome? {
@@ -99,10 +95,7 @@ pub fn check(chain: &mut Chain<'_>, url: &Url, target: &Target<'_>, visit: &Visi
             Ok(got) if got.status.is_success() && got.is_html() && got.body.trim_start().starts_with('<') => {
                 "an HTML page".to_owned()
             }
-            Ok(got) => {
-                scripts.push(got.body.as_str());
-                continue;
-            }
+            Ok(_) => continue,
             Err(_) => return unknown(id, format!("The page needs {path}, which gave no response.")).end(),
         };
         return broken(
@@ -116,46 +109,6 @@ pub fn check(chain: &mut Chain<'_>, url: &Url, target: &Target<'_>, visit: &Visi
 
     if number > 0 {
         chain.ok(id.clone(), format!("Its scripts and style sheets load ({} tried)", count(number, "file")));
-    }
-    internal_calls(chain, url, &id, &scripts).optional().map(drop)
-}
-
-/// Without blocks of JSON, which often hold the server's own settings.
-fn inline_scripts(html: &str) -> Vec<&str> {
-    let tags = TAG.captures_iter(html);
-    let scripts =
-        tags.filter(|tag| tag.get(2).is_some_and(|attributes| !attributes.as_str().contains("json")));
-    scripts.filter_map(|tag| Some(tag.get(0)?.as_str())).collect()
-}
-
-/// The hosts that a script sends requests to, or sets as an address. Examples in its texts do not count.
-fn called_hosts(script: &str) -> Vec<&str> {
-    static CALL: LazyLock<Regex> = LazyLock::new(|| {
-        pattern(
-            r#"(?i)(?:(?:fetch|axios|get|post|socket)\(|(?:url|uri|api|base|endpoint)["']?\s*[:=])\s*["'`](?:http|ws)s?://([a-z0-9.-]+)"#,
-        )
-    });
-    CALL.captures_iter(script).filter_map(|call| Some(call.get(1)?.as_str())).collect()
-}
-
-/// Doubts a page whose scripts call a Service by its name.
-fn internal_calls(chain: &Chain<'_>, url: &Url, id: &Object, scripts: &[&str]) -> Flow {
-    let Some(namespace) = id.namespace.as_deref() else { return Ok(()) };
-
-    for host in scripts.iter().copied().flat_map(called_hosts).filter(|host| *host != url.host) {
-        let (names, _) = connection::meanings(host, namespace);
-        let called = chain.facts.list_widely(SERVICE, namespace)?.iter().find(|service| {
-            names.iter().any(|name| name.namespace == service.namespace() && name.service == service.name())
-        });
-        if let Some(service) = called {
-            let text = format!(
-                "A script of the page calls {host}, the name of {}. Scripts run in the visitor's browser, which cannot resolve it.",
-                service.id()
-            );
-            return doubt("internal-address", id.clone(), text)
-                .fix("Route a path such as /api to that Service, and have the page call that path.")
-                .end();
-        }
     }
     Ok(())
 }
@@ -185,15 +138,6 @@ fn advice(url: &Url, target: &Target<'_>, path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn hosts_that_scripts_call_are_told_from_those_that_a_page_mentions() {
-        let html = r#"<script>fetch('http://api/todos'); env = {"API_URL": "http://api.shop:80"}</script>
-            <script>input({placeholder: "http://example"})</script> <p>fetch("http://text")</p>
-            <script type="application/json">{"url": "http://server-side"}</script>"#;
-        let hosts: Vec<&str> = inline_scripts(html).into_iter().flat_map(called_hosts).collect();
-        assert_eq!(hosts, ["api", "api.shop"]);
-    }
 
     #[test]
     fn scripts_and_style_sheets_are_found_as_a_browser_finds_them() {
