@@ -1,9 +1,9 @@
 //! `isopod undo`.
 
 use anyhow::{Context, Result};
+use application::check::Check;
 use backup::Connection;
 use backup::restore::bring_back::{self, Return};
-use serde_json::Value;
 use undo::Refill;
 
 use crate::cli::installation::Installation;
@@ -17,17 +17,17 @@ pub struct Flags {
 pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
     let kube = installation.client().await?;
     let config = installation.kube_config().await?;
-    let refill = async move |refills: Vec<Refill>| {
-        erased::spawn_blocking(move || refill_claims(&Connection::new(config)?, &refills)).await?
+    let refill = |refills: &[Refill], check: &Check| {
+        tokio::task::block_in_place(|| refill_claims(&Connection::new(config)?, check, refills))
     };
     flags.arguments.run(kube, &installation.name_for_plan(), refill).await
 }
 
-fn refill_claims(api: &Connection, refills: &[Refill]) -> Result<Vec<Value>> {
+fn refill_claims(api: &Connection, check: &Check, refills: &[Refill]) -> Result<()> {
     let mut returns = Vec::new();
     for Refill { claim, node, directory } in refills {
         let planned = Return::to_claim(api, node, directory, &claim.namespace, &claim.name)?;
         returns.push(planned.with_context(|| format!("{claim} has changed meanwhile. Repeat the command"))?);
     }
-    bring_back::run(api, &returns)
+    bring_back::run(api, check, &returns).map(drop)
 }

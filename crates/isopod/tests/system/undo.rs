@@ -52,7 +52,7 @@ pub fn brings_back_a_namespace_with_its_files(cluster: &Cluster) {
     cluster.kubectl_fails("get namespace undo-shop");
 
     let printed = as_admin("namespace/undo-shop --yes --wait-timeout 2m").unwrap();
-    assert!(printed.ends_with("Ready: 1 workload\nDone.\n"), "{printed}");
+    assert!(printed.ends_with(": Running\nDone.\n"), "{printed}");
     assert_eq!(in_database("cat /data/file || true").trim(), "orders");
     assert_eq!(shop.field("secret/key", "{.data.tiger}"), "dGlnZXI=");
     assert_eq!(

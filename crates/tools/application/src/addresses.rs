@@ -15,6 +15,8 @@ const NOT_HTTP: [i32; 31] = [
     3389, 5432, 5672, 5900, 6379, 8883, 9092, 11211, 25565, 27017,
 ];
 const HTTPS: [i32; 3] = [443, 8443, 9443];
+/// Most Services inside a cluster are no web sites, so only these ports and the name `http` count as one.
+const INNER_HTTP: [i32; 4] = [80, 3000, 8000, 8080];
 
 /// What makes an address lead to the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -28,6 +30,8 @@ pub enum AddressKind {
     /// A port that a pod has on its node, as Compose's `ports` publish it.
     HostPort,
     NodePort,
+    /// A Service's name, which only pods can use.
+    Service,
 }
 
 /// One address of an application.
@@ -104,7 +108,16 @@ struct Target<'a> {
     protocol: Option<&'a str>,
 }
 
-impl Target<'_> {
+impl<'a> Target<'a> {
+    fn behind(port: &'a ServicePort, workload: Option<&'a Workload>) -> Target<'a> {
+        Target {
+            workload,
+            port: target_port(port, workload),
+            name: port.name.as_deref(),
+            protocol: port.protocol.as_deref(),
+        }
+    }
+
     fn scheme(&self) -> Option<&'static str> {
         let port = self.port.unwrap_or_default();
         if self.protocol.is_some_and(|protocol| protocol != "TCP") || NOT_HTTP.contains(&port) {
@@ -169,12 +182,7 @@ pub(crate) fn of_service(service: &Service, workload: Option<&Workload>) -> Vec<
 
     let mut addresses = Vec::new();
     for port in spec.ports.iter().flatten() {
-        let target = Target {
-            workload,
-            port: target_port(port, workload),
-            name: port.name.as_deref(),
-            protocol: port.protocol.as_deref(),
-        };
+        let target = Target::behind(port, workload);
         for host in &hosts {
             addresses.push(Address::published(
                 AddressKind::LoadBalancer,
@@ -194,6 +202,25 @@ pub(crate) fn of_service(service: &Service, workload: Option<&Workload>) -> Vec<
         }
     }
     addresses
+}
+
+/// The ports of a Service that selects the pods of `workload`, as other pods reach them.
+pub(crate) fn inside(service: &Service, workload: &Workload) -> Vec<Address> {
+    let source = ObjectRef::of("Service", &service.metadata);
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+
+    let addresses = ports.map(|port| {
+        let is_web = port.name.as_deref() == Some("http") || INNER_HTTP.contains(&port.port);
+        let host = is_web.then_some(source.name.as_str());
+        Address::published(
+            AddressKind::Service,
+            &source,
+            host,
+            port.port,
+            &Target::behind(port, Some(workload)),
+        )
+    });
+    addresses.collect()
 }
 
 /// The container's port to which a port of a Service leads.

@@ -1,8 +1,10 @@
 //! Groups objects into applications. Pure, and every lookup goes through an index.
 
+mod dead_ends;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
@@ -33,7 +35,9 @@ pub fn derive(objects: &Objects) -> Listing {
     grouping.add_projects(objects);
     grouping.add_failed_deployers(objects);
     let served = grouping.add_services(&objects.services, &workloads);
-    grouping.add_routes(objects, &served);
+    let paths = routes::paths(objects);
+    grouping.add_routes(objects, &paths, &served);
+    let dead_ends = dead_ends::find(objects, &paths, &served);
 
     for (key, workload) in workloads {
         grouping.entry(&key).workloads.push(workload);
@@ -45,6 +49,9 @@ pub fn derive(objects: &Objects) -> Listing {
         .retain(|application| objects.namespace.as_ref().is_none_or(|only| *only == application.namespace));
     for application in &mut applications {
         complete(application, &claims);
+        let own =
+            application.parts.iter().filter_map(|part| Some((part.clone(), dead_ends.get(part)?.clone())));
+        application.dead_ends = own.collect();
     }
     Listing { applications, unread: objects.unread.clone(), namespace: objects.namespace.clone() }
 }
@@ -168,16 +175,23 @@ impl Grouping<'_> {
                 let application = self.entry(key);
                 application.parts.insert(object.clone());
                 application.addresses.extend(addresses::of_service(service, *workload));
+                application
+                    .inner_addresses
+                    .extend(workload.iter().flat_map(|own| addresses::inside(service, own)));
             }
             served.insert(object, Served { service, owners });
         }
         served
     }
 
-    fn add_routes(&mut self, objects: &Objects, served: &HashMap<ObjectRef, Served<'_>>) {
-        let paths = routes::paths(objects);
+    fn add_routes(
+        &mut self,
+        objects: &Objects,
+        paths: &[RoutedPath],
+        served: &HashMap<ObjectRef, Served<'_>>,
+    ) {
         let mut by_application: BTreeMap<&Key, Vec<(&RoutedPath, Option<Endpoint<'_>>)>> = BTreeMap::new();
-        for path in &paths {
+        for path in paths {
             // A route in another namespace may name a Service without being allowed to reach it.
             for backend in
                 path.backends.iter().filter(|backend| backend.service.namespace == path.source.namespace)
@@ -213,12 +227,17 @@ struct Served<'a> {
     owners: BTreeMap<Key, Option<&'a Workload>>,
 }
 
-fn endpoint_of<'a>(backend: &Backend, service: &Service, workload: &'a Workload) -> Endpoint<'a> {
+/// The port of the Service that a route names.
+fn port_of<'a>(backend: &Backend, service: &'a Service) -> Option<&'a ServicePort> {
     let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    let port = ports.find(|port| match &backend.port {
+    ports.find(|port| match &backend.port {
         IntOrString::Int(number) => port.port == *number,
         IntOrString::String(name) => port.name.as_ref() == Some(name),
-    });
+    })
+}
+
+fn endpoint_of<'a>(backend: &Backend, service: &Service, workload: &'a Workload) -> Endpoint<'a> {
+    let port = port_of(backend, service);
     Endpoint {
         workload: &workload.object,
         port: port.and_then(|port| addresses::target_port(port, Some(workload))),

@@ -1,22 +1,25 @@
 //! What people call an application: its workloads, its addresses, its data, and who deploys it.
 //!
 //! [`Objects::read`] gets the objects with the caller's rights, and the pure function [`derive()`] turns them into
-//! [`Application`]s. [`list`] and [`find`] do both. Nothing is stored, and neither Secrets nor ConfigMaps are read.
+//! [`Application`]s. [`list`] and [`find`] do both. Nothing is stored, and no Secret is read.
 //! What could not be read is named in [`Listing::unread`]: it is unknown, never absent.
 //!
 //! An application is what one [`Deployer`] has put into one namespace. Without a deployer, it is one workload with
 //! what belongs to it. It never spans namespaces, because the marks of a deployer are labels and annotations: with
 //! them, the user of one namespace could otherwise add workloads to the application of another.
+//!
+//! [`verdict`] says whether an application answers, and every command that stops or replaces pods ends through [`check`].
 
 #![forbid(unsafe_code)]
 
 pub mod additions;
 mod addresses;
+pub mod advice;
+pub mod check;
 pub mod compose;
 mod data;
 mod deployer;
 mod derive;
-pub mod front_pages;
 mod gateway_api;
 mod listing;
 mod model;
@@ -27,6 +30,7 @@ mod references;
 mod routes;
 #[cfg(test)]
 mod tests;
+pub mod verdict;
 mod workload;
 
 use client::JsonApi;

@@ -1,6 +1,6 @@
 //! The application itself.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Serialize;
@@ -27,6 +27,12 @@ pub struct Application {
     pub parts: BTreeSet<ObjectRef>,
     /// Where it is reached from outside the cluster, those of Ingresses first.
     pub addresses: Vec<Address>,
+    /// The ports of its Services, as other pods reach them.
+    #[serde(skip)]
+    pub inner_addresses: Vec<Address>,
+    /// Its Ingresses, routes and published Services that lead to no pod, each with a sentence that says why.
+    #[serde(skip)]
+    pub dead_ends: BTreeMap<ObjectRef, String>,
     pub data: Vec<Data>,
     /// What the namespace of a Compose project stores, if the caller may read it.
     #[serde(skip)]
@@ -37,6 +43,11 @@ pub struct Application {
 }
 
 impl Application {
+    /// Names the application as a whole, which is no object of the API.
+    pub fn object(&self) -> ObjectRef {
+        ObjectRef::new("Application", &self.namespace, &self.name)
+    }
+
     /// That of its worst workload. Stopped workloads count only if none runs.
     pub fn readiness(&self) -> Readiness {
         let worst = self.workloads.iter().map(|workload| workload.readiness).min();

@@ -17,6 +17,9 @@ pub struct Unread {
     pub resource: String,
     /// The server's answer.
     pub reason: String,
+    /// Whether the user lacks the permission, so that another attempt would not help.
+    #[serde(skip)]
+    pub is_forbidden: bool,
 }
 
 /// The input of [`crate::derive()`]. A caller that has objects already may fill in any of the lists.
@@ -78,7 +81,7 @@ impl Objects {
         if let Err(error) = added {
             let name = value["metadata"]["name"].as_str().unwrap_or_default();
             let resource = format!("{}/{name}", kind.to_lowercase());
-            self.unread.push(Unread { resource, reason: error.to_string() });
+            self.unread.push(Unread { resource, reason: error.to_string(), is_forbidden: false });
         }
     }
 }

@@ -61,9 +61,11 @@ impl Objects {
     fn record(&mut self, resource: &str, answer: Result<Vec<Value>, ApiError>) {
         match answer {
             Ok(found) => found.into_iter().for_each(|object| self.add(&object)),
-            Err(error) => {
-                self.unread.push(Unread { resource: resource.to_lowercase(), reason: error.to_string() })
-            }
+            Err(error) => self.unread.push(Unread {
+                resource: resource.to_lowercase(),
+                reason: error.to_string(),
+                is_forbidden: error.code() == Some(403),
+            }),
         }
     }
 

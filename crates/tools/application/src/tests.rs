@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::*;
 
 /// `id` is `APIVERSION KIND NAMESPACE/NAME`.
-fn object(id: &str, mut fields: Value) -> Value {
+pub(crate) fn object(id: &str, mut fields: Value) -> Value {
     let words: Vec<&str> = id.split(' ').collect();
     let (namespace, name) = words[2].split_once('/').unwrap();
     fields["apiVersion"] = words[0].into();
@@ -17,7 +17,7 @@ fn object(id: &str, mut fields: Value) -> Value {
 }
 
 /// A ready workload whose pods have the label `app=NAME`. `id` is `KIND NAMESPACE/NAME`.
-fn workload(id: &str, metadata: Value, pod: Value) -> Value {
+pub(crate) fn workload(id: &str, metadata: Value, pod: Value) -> Value {
     let labels = json!({"app": id.rsplit('/').next()});
     let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
     let status = json!({"replicas": 1, "readyReplicas": 1, "updatedReplicas": 1});
@@ -28,14 +28,14 @@ fn deployment(name: &str, metadata: Value) -> Value {
     workload(&format!("Deployment {name}"), metadata, json!({}))
 }
 
-fn pod(name: &str, owner_kind: &str, owner: &str) -> Value {
+pub(crate) fn pod(name: &str, owner_kind: &str, owner: &str) -> Value {
     let owner =
         json!({"apiVersion": "apps/v1", "kind": owner_kind, "name": owner, "uid": "1", "controller": true});
     let fields = json!({"metadata": {"ownerReferences": [owner]}, "status": {"hostIP": "192.0.2.2"}});
     object(&format!("v1 Pod {name}"), fields)
 }
 
-fn helm(release: &str, namespace: &str) -> Value {
+pub(crate) fn helm(release: &str, namespace: &str) -> Value {
     json!({"annotations": {"meta.helm.sh/release-name": release, "meta.helm.sh/release-namespace": namespace}})
 }
 

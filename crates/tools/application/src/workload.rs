@@ -1,6 +1,6 @@
 //! The workloads of all kinds in one form, with their pods. Pure.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
@@ -60,7 +60,13 @@ pub struct Workload {
     pub ready_pods: i32,
     /// The names of its present pods.
     pub pods: BTreeSet<String>,
-    /// The addresses of the nodes on which those run.
+    /// How often the containers of each pod have restarted, by the pod's UID.
+    #[serde(skip)]
+    pub restarts: BTreeMap<String, i32>,
+    /// The most restarts of a pod that is not ready.
+    #[serde(skip)]
+    pub unready_restarts: i32,
+    /// The addresses of the nodes on which its pods run.
     #[serde(skip)]
     pub node_addresses: BTreeSet<String>,
     /// The names of a StatefulSet's claim templates.
@@ -90,6 +96,8 @@ impl Workload {
             desired_pods: 0,
             ready_pods: 0,
             pods: BTreeSet::new(),
+            restarts: BTreeMap::new(),
+            unready_restarts: 0,
             node_addresses: BTreeSet::new(),
             claim_templates: Vec::new(),
         }
@@ -247,10 +255,20 @@ fn of_job(object: &Job) -> Workload {
     }
 }
 
+pub(crate) fn is_ready(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
+fn restarts_of(pod: &Pod) -> i32 {
+    let lists =
+        pod.status.iter().flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
+    lists.flatten().flatten().map(|status| status.restart_count).sum()
+}
+
 fn of_pod(pod: &Pod) -> Workload {
     let status = pod.status.clone().unwrap_or_default();
-    let mut conditions = status.conditions.iter().flatten();
-    let is_ready = conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True");
+    let is_ready = is_ready(pod);
     let readiness = match status.phase.as_deref() {
         Some("Succeeded") => Readiness::Completed,
         Some("Failed") => Readiness::Failed,
@@ -316,6 +334,10 @@ pub(crate) fn workloads(objects: &Objects) -> Vec<Workload> {
         let Some(position) = positions.get(&owner_of(pod, &cron_jobs)) else { continue };
         let workload = &mut workloads[*position];
         workload.pods.insert(name_of(&pod.metadata).to_owned());
+        workload.restarts.insert(pod.metadata.uid.clone().unwrap_or_default(), restarts_of(pod));
+        if !is_ready(pod) {
+            workload.unready_restarts = workload.unready_restarts.max(restarts_of(pod));
+        }
 
         let status = pod
             .status

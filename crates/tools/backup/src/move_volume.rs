@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
+use application::check::{Check, Promise};
 use serde_json::Value;
-use terminal::{Consent, Progress, Steps, command};
+use terminal::{CommandLine, Consent, Progress, Steps, command};
 use undo::advice;
 use undo::typed::{Node, PersistentVolume, Pod};
 use volume_copy::client::{self, Archive, Download, Upload, exists};
@@ -23,11 +24,9 @@ use crate::projects::{self, is_service};
 use crate::rebind::{self, Journal, find_claim, users};
 use crate::roots::name_on_node;
 use crate::volumes::{Volume, short_hash};
-use crate::wait::{Wait, wait_until};
+use crate::wait::Wait;
 use crate::workloads::Workload;
 use crate::{images, records};
-
-const SCHEDULING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct MoveOptions {
@@ -42,6 +41,16 @@ pub struct MoveOptions {
     pub to: String,
     #[command(flatten)]
     pub consent: Consent,
+}
+
+impl MoveOptions {
+    /// The namespace and name of a claim that is written as `NAME`, `pvc/NAME` or `NAMESPACE/NAME`.
+    fn key_of<'a>(&'a self, written: &'a str) -> (&'a str, &'a str) {
+        match written.split_once('/') {
+            Some(("pvc" | "persistentvolumeclaim", name)) => (&self.namespace, name),
+            parts => parts.unwrap_or((&self.namespace, written)),
+        }
+    }
 }
 
 /// Shows the plan and asks. Returns whether [`move_volumes`] should follow.
@@ -87,14 +96,20 @@ fn prepare(api: &Connection, options: &MoveOptions) -> Result<(Vec<Volume>, Node
         bail!("the restore of {volume} is unfinished. Repeat it first");
     }
     if !volumes.is_empty() {
-        check(api, &volumes, &all, &target)?;
+        refuse_obstacles(api, &volumes, &all, &target)?;
     }
     Ok((volumes, target))
 }
 
+/// Fails if an application that answered before the move does not answer after it.
 pub fn move_volumes(config: &Config, api: &Connection, options: &MoveOptions) -> Result<()> {
+    Check::around_blocking(api, Promise::NoWorse, None, |check| carry_out(config, api, check, options))
+}
+
+fn carry_out(config: &Config, api: &Connection, check: &Check, options: &MoveOptions) -> Result<()> {
     let _transfers = TransferLock::take(api, config)?;
     let lock = Lock::take(api, config)?;
+    options.claims.iter().try_for_each(|claim| check.cover(options.key_of(claim).0).wait())?;
     rebind::complete(api, &lock)?;
 
     let (volumes, target) = prepare(api, options)?;
@@ -108,7 +123,7 @@ pub fn move_volumes(config: &Config, api: &Connection, options: &MoveOptions) ->
     }
 
     let suffix = format!("-{}", &short_hash(&[&jiff::Timestamp::now().to_string()])[..6]);
-    let step = Move { api, lock: &lock, volumes: &volumes, target: &target, suffix };
+    let step = Move { api, lock: &lock, check, volumes: &volumes, target: &target, suffix };
     let nodes: BTreeSet<&str> = volumes.iter().map(Volume::node).collect();
     let begun: Result<Vec<_>> = nodes.into_iter().filter_map(|node| step.begin(node).transpose()).collect();
     let begun = begun.context("the move failed before any pod was stopped")?;
@@ -126,25 +141,15 @@ pub fn move_volumes(config: &Config, api: &Connection, options: &MoveOptions) ->
     for volume in &volumes {
         say!("moved {volume} from {} to {}", volume.node(), options.to);
     }
-    let scheduled = wait_until("they are scheduled", SCHEDULING_TIMEOUT, || {
-        Ok(users(api, &volumes)?.iter().all(|pod| pod.is_on(&options.to)))
-    });
-    scheduled.with_context(|| {
-        format!(
-            "the pods have not followed; see {}, or move back with {}",
-            advice::isopod("why"),
-            command!("--to", volumes[0].node())
-        )
-    })
+    let back = command!("volume move", ..CommandLine::arguments(&volumes), "--to", volumes[0].node());
+    check.offer_way_back(format!("To move the volumes back, run: {}", advice::isopod(back)));
+    Ok(())
 }
 
 fn chosen(api: &Connection, all: &[Volume], options: &MoveOptions) -> Result<Vec<Volume>> {
     let mut chosen = Vec::new();
     for written in &options.claims {
-        let (namespace, name) = match written.split_once('/') {
-            Some(("pvc" | "persistentvolumeclaim", name)) => (&*options.namespace, name),
-            parts => parts.unwrap_or((&options.namespace, written)),
-        };
+        let (namespace, name) = options.key_of(written);
         let claim = find_claim(api, (namespace, name))?
             .with_context(|| format!("there is no claim {namespace}/{name}"))?;
         ensure!(
@@ -173,7 +178,7 @@ fn chosen(api: &Connection, all: &[Volume], options: &MoveOptions) -> Result<Vec
 }
 
 /// Refuses, before any pod is stopped, what cannot work.
-fn check(api: &Connection, volumes: &[Volume], all: &[Volume], target: &Node) -> Result<()> {
+fn refuse_obstacles(api: &Connection, volumes: &[Volume], all: &[Volume], target: &Node) -> Result<()> {
     ensure!(!target.is_cordoned(), "node {} is cordoned, so no pod would start there", target.name());
     let projects = moving_projects(api, volumes, target.name())?;
     for mut pod in users(api, volumes)? {
@@ -233,6 +238,7 @@ fn copy_images(api: &Connection, volume: &Volume, target: &str) -> Result<()> {
 struct Move<'a> {
     api: &'a Connection,
     lock: &'a Lock,
+    check: &'a Check,
     volumes: &'a [Volume],
     target: &'a Node,
     /// Tells this attempt's directories from those of earlier ones, which are out of date.
@@ -332,7 +338,7 @@ impl Move<'_> {
         journal.jobs.retain(|job| projects.contains(job.namespace()));
         journal.save(self.api, self.lock)?;
 
-        rebind::stop_pods(self.api, self.lock, &mut journal)?;
+        rebind::stop_pods(self.api, self.lock, self.check, &mut journal)?;
 
         let mut moved = Vec::new();
         for transfer in begun {

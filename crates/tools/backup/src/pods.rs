@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use application::check::Check;
 use client::JsonApi;
 use serde_json::json;
 use undo::typed::Pod;
@@ -16,8 +17,14 @@ pub fn delete_pod(api: &JsonApi, pod: &Pod, grace_seconds: Option<u32>) -> Resul
     deleted.with_context(|| format!("delete the pod {}/{}", pod.namespace(), pod.name()))
 }
 
-/// Deletes the pods, and returns once their containers have ended.
-pub fn stop_all(api: &JsonApi, pods: &[Pod]) -> Result<()> {
+/// Deletes the pods, and returns once their containers have ended. Their applications must answer again afterwards.
+pub fn stop_all(api: &JsonApi, check: &Check, pods: &[Pod]) -> Result<()> {
+    pods.iter().try_for_each(|pod| check.cover(pod.namespace()).wait())?;
+    stop_for_journal(api, pods)
+}
+
+/// As [`stop_all`], for a step of a saved journal, which the server may complete after its command has ended.
+pub fn stop_for_journal(api: &JsonApi, pods: &[Pod]) -> Result<()> {
     for pod in pods {
         say!(
             "stopping the pod {}/{}. If this command is interrupted, repeat it",

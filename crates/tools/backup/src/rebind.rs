@@ -8,6 +8,7 @@ mod claims;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use application::check::Check;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 pub use claims::NewClaim;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -117,7 +118,7 @@ pub fn users(api: &Connection, volumes: &[Volume]) -> Result<Vec<Pod>> {
 /// Stops the pods on the volumes of a saved journal, until [`complete`].
 ///
 /// Their controllers' new pods wait for the claims, so no workload has to be scaled down.
-pub fn stop_pods(api: &Connection, lock: &Lock, journal: &mut Journal) -> Result<()> {
+pub fn stop_pods(api: &Connection, lock: &Lock, check: &Check, journal: &mut Journal) -> Result<()> {
     for volume in &journal.volumes {
         withdraw(api, volume)?;
         let (namespace, claim) = volume.claim();
@@ -131,7 +132,7 @@ pub fn stop_pods(api: &Connection, lock: &Lock, journal: &mut Journal) -> Result
     journal.pods = pods.iter().filter(|pod| pod.controller().is_none()).cloned().collect();
     journal.save(api, lock)?;
 
-    stop_all(api, &pods)
+    stop_all(api, check, &pods)
 }
 
 /// Makes the cluster match the saved journal, if there is one, and deletes that.

@@ -132,6 +132,9 @@ pub(crate) struct Rewrite {
     pub paths: Vec<PathBuf>,
     /// The paths for which pods wait on its node.
     pub held: BTreeSet<String>,
+    /// What follows `isopod backup restore` in the command that continues it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub arguments: Vec<String>,
 }
 
 /// What the latest backup holds of one volume.

@@ -36,7 +36,7 @@ pub async fn answer(
         match question {
             "cluster" => about(cluster, name).await,
             "applications" => Ok(reply::value(&applications::list(cluster, namespace).await?)),
-            "frontPages" => Ok(reply::value(&applications::front_pages(cluster, namespace).await?)),
+            "verdicts" => Ok(reply::value(&applications::verdicts(cluster, namespace).await?)),
             "map" => Ok(reply::stream(map::watch(cluster, namespace).await?)),
             "problems" => {
                 Ok(reply::value(&json!(health::check(cluster, namespace, WHY).await.map_err(of_why)?)))

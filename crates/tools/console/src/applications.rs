@@ -3,7 +3,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use application::{Application, Data, ObjectRef, Objects, Storage, front_pages};
+use application::verdict::{Depth, Observation, Scope, State, Verdict};
+use application::{Application, Data, ObjectRef, Storage};
 use backup::status::VolumeBackup;
 use client::{ApiError, JsonApi};
 use history::{Category, Entry, Page, Query};
@@ -41,16 +42,31 @@ pub async fn list(cluster: &kube::Client, namespace: Option<&str>) -> Result<Val
     }))
 }
 
-/// For each workload's port behind a link: the status code, or null without an answer in HTTP.
-pub async fn front_pages(cluster: &kube::Client, namespace: Option<&str>) -> Result<Value, ApiError> {
-    let objects = Objects::read(&JsonApi::new(cluster.clone()), namespace).await?;
-    let listing = application::derive(&objects);
-    let pages = front_pages::request(cluster, &objects, &listing, "isopod-console").await;
+/// The verdict on each application. It requests their pages, so the browser asks less often than for the list.
+pub async fn verdicts(cluster: &kube::Client, namespace: Option<&str>) -> Result<Value, ApiError> {
+    let observation =
+        Observation::make(&JsonApi::new(cluster.clone()), &Scope::new(namespace, Depth::Pages)).await?;
+    Ok(observation.verdicts().map(|(application, verdict)| verdict_row(application, verdict)).collect())
+}
 
-    let rows = pages.iter().map(|page| {
-        json!({"workload": key_to(&page.workload), "pod": page.pod, "url": page.url, "status": page.status})
+fn verdict_row(application: &Application, verdict: &Verdict) -> Value {
+    let style = match verdict.state {
+        State::Answers(_) | State::Running => "ok",
+        State::Stopped | State::Completed => "idle",
+        State::NotReady | State::Unfinished | State::Unchecked => "waiting",
+        State::DeployerFailed | State::Failed | State::FailsWith(_) | State::NoAnswer => "broken",
+    };
+    let faults = verdict.faults.iter().map(|fault| {
+        json!({"object": key_to(&fault.object), "text": fault.text, "pod": fault.port.as_ref().map(|port| &port.pod)})
     });
-    Ok(rows.collect())
+
+    json!({
+        "application": key_to(&application.object()),
+        "readiness": application.readiness(),
+        "word": verdict.state.to_string(),
+        "state": style,
+        "faults": Value::from_iter(faults),
+    })
 }
 
 /// The changes by people and their tools, newest first. `None` if the server does not return them.
@@ -94,7 +110,6 @@ fn row(
         "pods": Value::from_iter(pods.map(|pod| key("Pod", namespace, pod))),
         "parts": Value::from_iter(application.parts.iter().map(key_to)),
         "addresses": Value::from_iter(addresses),
-        "hasFrontPage": front_pages::links(application).next().is_some(),
         "data": Value::from_iter(data),
         "change": change,
     })

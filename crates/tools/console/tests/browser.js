@@ -259,7 +259,7 @@ async function aLimitedUserLearnsNothingOfAnotherNamespace() {
   assert.doesNotMatch(await page.content(), /vault|kube-system/);
   const answers = await page.evaluate(async () => {
     const { ask, lines } = await import("./api.js");
-    const questions = "cluster applications frontPages problems usage history sites disks volumes".split(" ");
+    const questions = "cluster applications verdicts problems usage history sites disks volumes".split(" ");
     const answers = [];
     for (const namespace of ["", "console-vault"]) {
       for (const question of questions) {

@@ -16,13 +16,6 @@ const ADDRESSES_MAX = 3;
 const HEADS = ["Application", "Health", "Links", "Usage", "Last change", "Last backup"];
 /** The order of the rows. Those that need no attention are not told apart. */
 const URGENT = ["broken", "waiting", "warning"];
-/** @type {Record<string, Health | undefined>} */
-const BY_READINESS = {
-  failed: { state: "broken", word: "Failed" },
-  notReady: { state: "waiting", word: "Not ready" },
-  stopped: { state: "idle", word: "Stopped" },
-  completed: { state: "idle", word: "Completed" },
-};
 
 /** The worst problem that concerns each object. The worst come first in the overview. @param {Cluster} cluster */
 function problemsByKey({ overview }) {
@@ -34,34 +27,27 @@ function problemsByKey({ overview }) {
 }
 
 /**
- * It is green only after every check has been made.
+ * The word is the server's verdict. The problems add a cause, and keep it from being green.
  * @param {Application} application @param {Cluster} cluster @param {ReturnType<typeof problemsByKey>} problems
  * @returns {Health}
  */
-function healthOf({ workloads, pods, parts, deployer, readiness, hasFrontPage }, cluster, problems) {
-  const keys = [...workloads, ...pods, ...parts];
-  /** @param {string} verdict @param {string} state @param {string} word */
-  const problem = (verdict, state, word) => {
-    const key = keys.find((key) => problems.get(key)?.verdict === verdict);
-    return key ? { state, word, key, detail: problems.get(key)?.text } : undefined;
-  };
-  const failedDeployer = deployer?.error
-    ? { state: "broken", word: `${deployer.title} has failed`, detail: deployer.error }
+function healthOf({ name, namespace, workloads, pods, parts, deployer, readiness }, cluster, problems) {
+  const own = keyOf({ kind: "Application", namespace, name });
+  // Verdicts arrive less often than the list. One with another readiness is out of date.
+  const verdict = cluster.verdicts?.find((one) => one.application === own && one.readiness === readiness);
+  const { word, state, faults } = verdict ?? { word: "Checking…", state: "idle", faults: [] };
+
+  const keys = [...workloads, ...pods, ...parts].filter((key) => problems.has(key));
+  const broken = keys.find((key) => problems.get(key)?.verdict === "broken");
+  const key = broken ?? keys[0];
+  const crash = pods.some((pod) => crashedWithin(cluster.items.get(pod), 1))
+    ? "A container crashed in the last hour."
     : undefined;
-  const trouble =
-    problem("broken", "broken", "Broken") ??
-    failedDeployer ??
-    BY_READINESS[readiness] ??
-    problem("unknown", "warning", "In doubt");
-  if (trouble) return trouble;
+  const detail = problems.get(key)?.text ?? deployer?.error ?? faults[0]?.text ?? crash;
 
-  const crashed = pods.find((key) => crashedWithin(cluster.items.get(key), 1));
-  if (crashed) return { state: "warning", word: "Restarted", detail: "A container crashed in the last hour." };
-
-  const pages = cluster.frontPages?.filter(({ workload }) => workloads.includes(workload)) ?? [];
-  if (!cluster.overview || (hasFrontPage && pages.length === 0)) return { state: "idle", word: "Checking…" };
-  if (pages.some(({ status }) => status)) return { state: "ok", word: "Answers" };
-  return { state: "ok", word: "Running", detail: hasFrontPage ? "Its front page could not be checked." : undefined };
+  if (broken) return { state: "broken", word, detail, key };
+  if (state !== "ok") return { state, word, detail, key };
+  return { state: detail ? "warning" : cluster.overview ? "ok" : "idle", word, detail, key };
 }
 
 /** @param {Application} application @param {View} view */

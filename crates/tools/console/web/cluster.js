@@ -40,7 +40,6 @@ import { ask, explain, lines, repeat } from "./api.js";
  * @property {string[]} pods
  * @property {string[]} parts The keys of its Services, routes, claims, ConfigMaps and Secrets.
  * @property {{text: string, url: string | null}[]} addresses
- * @property {boolean} hasFrontPage Whether one is requested.
  * @property {Data[]} data
  * @property {{time: string, author: string, object: string} | null} change The last one.
  */
@@ -53,7 +52,8 @@ import { ask, explain, lines, repeat } from "./api.js";
  * @property {Backup | null} backup Null if it is not known.
  */
 /** @typedef {{time: string | null, remark: string | null}} Backup */
-/** @typedef {{workload: string, pod: string, url: string, status: number | null}} FrontPage */
+/** @typedef {{object: string, text: string, pod: string | null}} Fault `pod` is the ready one that does not answer. */
+/** @typedef {{application: string, readiness: string, word: string, state: string, faults: Fault[]}} Judgement */
 /** @typedef {{holds: string, capacity: number, available: number}} Disk */
 /** @typedef {Record<string, string>} Labels */
 /** @typedef {{kind: string, namespace?: string, name: string}} Name */
@@ -66,6 +66,7 @@ import { ask, explain, lines, repeat } from "./api.js";
  * @property {string[]} [evidence]
  * @property {string} [changed]
  * @property {string} [fix]
+ * @property {string} [wayBack] The command that takes back the last change.
  * @property {{name: string, advice?: string}} [deployer] Where to make the change.
  */
 /** @typedef {{problems: (Step & {affected: Name[]})[], unread: string[], unobserved?: string[]}} Overview */
@@ -73,7 +74,7 @@ import { ask, explain, lines, repeat } from "./api.js";
 const RECONNECT_AFTER = 2000;
 const CHECK_EVERY = 4000;
 const APPLICATIONS_EVERY = 5000;
-const FRONT_PAGES_EVERY = 15_000;
+const VERDICTS_EVERY = 15_000;
 const SITES_EVERY = 15_000;
 const VOLUMES_EVERY = 15_000;
 const DISKS_EVERY = 60_000;
@@ -94,12 +95,12 @@ export const isA = (key, kind) => key.startsWith(`${kind}/`);
 /** @param {Item | undefined} item @param {number} hours */
 export const crashedWithin = (item, hours) => Date.now() - Date.parse(item?.crash?.time ?? "") < hours * HOUR;
 
-/** @param {FrontPage} page @returns {Overview["problems"][number]} */
-function problemOf({ workload, pod, url, status }) {
-  const object = nameOf(workload);
-  const affected = [object, { ...object, kind: "Pod", name: pod }];
-  const text = `${object.kind} ${object.name} is ready, but answers a request for ${url} with ${status}.`;
-  return { verdict: "broken", text, object, affected, fix: "Look for the cause in its log." };
+/** @param {Fault} fault @returns {Overview["problems"][number]} */
+function problemOf({ object: key, text, pod }) {
+  const object = nameOf(key);
+  const affected = [object, { ...object, kind: "Pod", name: pod ?? "" }];
+  const fix = "Look for the cause in its log.";
+  return { verdict: "broken", text: `The pods are ready, but ${text}.`, object, affected, fix };
 }
 
 export class Cluster {
@@ -111,9 +112,9 @@ export class Cluster {
   forbidden = [];
   /** As `why` gives it. @type {Overview | undefined} */
   diagnosis;
-  /** @type {FrontPage[] | undefined} */
-  frontPages;
-  /** The front pages that answer with a server error. @type {Overview["problems"]} */
+  /** @type {Judgement[] | undefined} */
+  verdicts;
+  /** The front pages that fail although their pods are ready. @type {Overview["problems"]} */
   failedPages = [];
   /** The diagnosis with the failed pages. @type {Overview | undefined} */
   overview;
@@ -128,7 +129,7 @@ export class Cluster {
   /** @type {Volume[] | undefined} */
   volumes;
   /** Why what is shown may be outdated. */
-  trouble = { map: "", problems: "", applications: "", frontPages: "", sites: "", disks: "", volumes: "" };
+  trouble = { map: "", problems: "", applications: "", verdicts: "", sites: "", disks: "", volumes: "" };
 
   /** @param {string} namespace Empty for all. @param {() => void} changed */
   constructor(namespace, changed) {
@@ -169,14 +170,14 @@ export class Cluster {
     };
     repeat(RECONNECT_AFTER, signal, watch, (error) => report("map", explain(error)));
     repeat(CHECK_EVERY, signal, check, (error) => report("problems", explain(error)));
-    this.poll("frontPages", FRONT_PAGES_EVERY, signal);
+    this.poll("verdicts", VERDICTS_EVERY, signal);
     this.poll("sites", SITES_EVERY, signal);
     this.poll("disks", DISKS_EVERY, signal);
   }
 
   /** Decides what is broken. */
   judge() {
-    const { diagnosis, frontPages = [] } = this;
+    const { diagnosis, verdicts = [] } = this;
     if (!diagnosis) return;
     /** @param {Overview["problems"]} problems */
     const brokenBy = (problems) => {
@@ -185,7 +186,7 @@ export class Cluster {
     };
 
     const known = brokenBy(diagnosis.problems);
-    const failed = frontPages.filter(({ workload, status }) => (status ?? 0) >= 500 && !known.has(workload));
+    const failed = verdicts.flatMap(({ faults }) => faults).filter(({ object, pod }) => pod && !known.has(object));
     this.failedPages = failed.map(problemOf).sort((a, b) => a.text.localeCompare(b.text));
     this.overview = { ...diagnosis, problems: [...this.failedPages, ...diagnosis.problems] };
     this.broken = brokenBy(this.overview.problems);
@@ -202,14 +203,14 @@ export class Cluster {
   }
 
   /**
-   * @param {"applications" | "frontPages" | "sites" | "disks" | "volumes"} part
+   * @param {"applications" | "verdicts" | "sites" | "disks" | "volumes"} part
    * @param {number} milliseconds @param {AbortSignal} signal
    */
   poll(part, milliseconds, signal) {
     /** @param {string} trouble */
     const finish = (trouble) => {
       this.trouble[part] = trouble;
-      if (part === "frontPages") this.judge();
+      if (part === "verdicts") this.judge();
       this.changed();
     };
     const work = async () => {
@@ -218,7 +219,7 @@ export class Cluster {
     };
     repeat(milliseconds, signal, work, (error) => {
       if (part === "volumes" || part === "applications") this[part] = undefined;
-      else if (part === "frontPages") this[part] = [];
+      else if (part === "verdicts") this[part] = [];
       else this[part] = {};
       finish(explain(error));
     });

@@ -27,10 +27,9 @@ export function link(name, select) {
 }
 
 /** @param {Step} step @param {Node[]} more */
-function step({ verdict, text, evidence = [], changed, fix, deployer }, ...more) {
+function step({ verdict, text, evidence = [], changed, fix, deployer, wayBack }, ...more) {
   const log = evidence.filter((line) => line.startsWith(QUOTED)).map((line) => line.slice(QUOTED.length));
-  const causes = evidence.filter((line) => line.startsWith("Possible cause"));
-  const details = evidence.filter((line) => !line.startsWith(QUOTED) && !causes.includes(line));
+  const details = evidence.filter((line) => !line.startsWith(QUOTED));
   return h(
     "li",
     { class: verdict },
@@ -39,11 +38,11 @@ function step({ verdict, text, evidence = [], changed, fix, deployer }, ...more)
       "div",
       {},
       h("p", {}, text),
-      ...causes.map((cause) => h("p", { class: "cause" }, cause)),
       details.length > 0 && h("p", { class: "details" }, details.join("\n")),
       changed && h("p", { class: "changed" }, changed),
       fix && h("p", { class: "fix" }, fix),
       deployer?.advice && h("p", { class: "details" }, `It comes from ${deployer.name}. ${deployer.advice}`),
+      wayBack && h("p", { class: "details" }, `If its last change broke it: ${wayBack}`),
       log.length > 0 && h("pre", {}, log.join("\n")),
       ...more,
     ),

@@ -67,8 +67,11 @@ fn judge(status: &Status, findings: &mut Findings) {
         });
     }
 
+    let is_restore_listed =
+        findings.problems.iter().any(|known| known.step.cause == Some(why::UNFINISHED_RESTORE));
     for (subject, problem) in problems {
         let fix = match subject {
+            Subject::Restore if is_restore_listed => continue,
             Subject::Saving => {
                 format!("{REPEAT} To turn backups off, start the servers with --backup-repository none.")
             }

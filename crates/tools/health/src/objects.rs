@@ -86,6 +86,7 @@ mod tests {
                 evidence: vec!["hidden".into()],
                 changed: hidden.clone(),
                 fix: hidden,
+                way_back: None,
                 deployer: None,
                 dependent: None,
             };

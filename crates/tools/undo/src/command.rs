@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use application::check::{Check, Checked, Promise};
 use client::JsonApi;
-use erased::Sort;
 use jiff::Timestamp;
 use serde_json::Value;
 use terminal::{Consent, WithoutTerminal, command, note, print_line, printable};
@@ -17,12 +17,10 @@ use crate::records::Records;
 use crate::recreate::{Report, outcome};
 use crate::survey::survey;
 use crate::target::Target;
+use crate::timeline::local;
 
 /// How long to wait for a deletion that is under way. By default, pods have 30 seconds to stop.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(90);
-const OBJECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// A database has to stop, and may then take long to start.
-const APPLICATION_TIMEOUT: Duration = Duration::from_secs(300);
 /// For how long a controller that deploys a reverted object is watched. Argo CD heals within five seconds.
 const DEPLOYER_WATCH: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,7 +45,7 @@ pub struct Arguments {
     /// Go on although something cannot come back; claims whose files are gone get new, empty volumes
     #[arg(long)]
     partial: bool,
-    /// How long to wait for the workloads to become ready [default: 30s, or 5m for an application]
+    /// How long to wait for the applications to answer; 0 skips that check [default: 5m]
     #[arg(long, value_name = "DURATION", value_parser = terminal::duration::parse)]
     wait_timeout: Option<Duration>,
     #[command(flatten)]
@@ -117,20 +115,12 @@ impl Arguments {
         Ok(Target { to: self.to.or(target.to), values_from: self.values_from.clone(), ..target })
     }
 
-    fn wait_timeout(&self, plan: &Plan) -> Duration {
-        self.wait_timeout.unwrap_or(if plan.application.is_some() {
-            APPLICATION_TIMEOUT
-        } else {
-            OBJECT_TIMEOUT
-        })
-    }
-
-    /// `refill` moves files into the claims that were created again, and returns the workloads that it has restarted.
+    /// `refill` moves files into the claims that were created again.
     pub async fn run(
         &self,
         kube: kube::Client,
         cluster_name: &str,
-        refill: impl AsyncFnOnce(Vec<Refill>) -> anyhow::Result<Vec<Value>>,
+        refill: impl FnOnce(&[Refill], &Check) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let target = self.target(&kube).await?;
         let api = JsonApi::new(kube.clone());
@@ -149,62 +139,30 @@ impl Arguments {
             is_empty: plan.is_empty(),
             accepts_losses: self.partial,
         };
-        if !self.consent.approve(cluster_name, &proposal)? {
-            // An earlier run may have been interrupted, or have given up, while it waited for the workloads.
-            if let Some(objects) = plan.application.as_ref().filter(|_| !self.consent.dry_run)
-                && !self.await_workloads(&api, &plan, objects).await?
-            {
-                return Err(not_ready(&plan).into());
-            }
+        let is_approved = self.consent.approve(cluster_name, &proposal)?;
+        if self.consent.dry_run {
             return Ok(());
         }
 
-        plan.values.write(&api).await?;
-        plan.values.ways_back().iter().for_each(|line| print(line));
+        // One object may be only the first of several that have to return.
+        let is_whole = (target.application.is_some() || target.is_namespace()) && plan.losses.is_empty();
+        let promise = if is_whole { Promise::Answers } else { Promise::NoWorse };
 
-        let mut restarted =
-            if plan.refills.is_empty() { Vec::new() } else { refill(plan.refills.clone()).await? };
-        let patience = self.wait_timeout(&plan);
-        let (report, refreshed) = execute(&api, &mut plan, patience).await?;
-        print_report(&report)?;
-        restarted.extend(refreshed);
-        Ok(self.check(&api, plan, restarted).await?)
+        // Even an empty plan is checked: an earlier run may have been interrupted while it waited.
+        let work = async |check: &Check| {
+            prepare(check, &target, &plan).await?;
+            if is_approved { carry_out(&api, check, &mut plan, refill).await } else { Ok(()) }
+        };
+        let Checked { all_answer, .. } = Check::around(&api, promise, self.wait_timeout, work).await?;
+
+        if is_approved {
+            self.conclude(&api, &plan, all_answer).await?;
+        }
+        Ok(())
     }
 
-    /// Prints how the workloads among `objects` are, and returns whether all are ready.
-    async fn await_workloads(&self, api: &JsonApi, plan: &Plan, objects: &[Value]) -> Result<bool, Error> {
-        let limit = self.wait_timeout(plan);
-        if plan.application.is_some() {
-            note!("Waiting for the workloads, for at most {} seconds", limit.as_secs());
-        }
-
-        let readiness = outcome::await_readiness(api, objects, limit).await;
-        let readiness = readiness.map_err(cannot("check the workloads".into()))?;
-        readiness.lines().iter().for_each(|line| print(line));
-        Ok(readiness.unready.is_empty())
-    }
-
-    /// Says "Done" only if all claims have their files.
-    async fn check(&self, api: &JsonApi, plan: Plan, restarted: Vec<Value>) -> Result<(), Error> {
-        let unbound =
-            outcome::await_binding(api, &plan.claims).await.map_err(cannot("check the claims".into()))?;
-        for id in &unbound {
-            print(&format!("The files of {id} are not back: it is not bound to its volume"));
-        }
-        if !unbound.is_empty() {
-            return Err(Error::Incomplete);
-        }
-
-        let mut objects = restarted;
-        objects.extend(plan.objects.iter().chain(plan.reverts.iter().map(|revert| &revert.live)).cloned());
-        objects.extend(plan.application.iter().flatten().cloned());
-        objects.order_by_key(Id::of);
-        objects.dedup_by_key(|object| Id::of(object));
-        if plan.deployer.is_some() {
-            watch_reverts(api, &plan).await?;
-        }
-        let is_ready = self.await_workloads(api, &plan, &objects).await?;
-
+    /// Says "Done" only if nothing was overwritten, and the applications answer.
+    async fn conclude(&self, api: &JsonApi, plan: &Plan, all_answer: bool) -> Result<(), Error> {
         // A controller that deploys from Git may have pruned a claim during the wait.
         for claim in &plan.claims {
             let id = Id::of(claim.json());
@@ -221,10 +179,7 @@ impl Arguments {
         }
 
         plan.values.check(api).await?;
-        check_reverts(api, &plan).await?;
-        if plan.application.is_some() && !is_ready {
-            return Err(not_ready(&plan));
-        }
+        check_reverts(api, plan).await?;
 
         if let Some(deployer) = plan.deployer.as_ref().filter(|_| !plan.reverts.is_empty()) {
             print(&format!(
@@ -233,7 +188,7 @@ impl Arguments {
             ));
             return Ok(());
         }
-        print(verdict(plan.application.as_deref(), self.to.is_some(), plan.losses.is_empty(), is_ready)?);
+        print(verdict(plan.application.as_deref(), self.to.is_some(), plan.losses.is_empty(), all_answer)?);
         Ok(())
     }
 }
@@ -243,25 +198,80 @@ fn verdict(
     application: Option<&[Value]>,
     is_time_chosen: bool,
     is_complete: bool,
-    is_ready: bool,
+    all_answer: bool,
 ) -> Result<&'static str, Error> {
     let runs_nothing = application.is_some_and(|objects| !objects.iter().any(outcome::is_workload));
     if runs_nothing && !is_time_chosen {
         return Err(Error::NoWorkload);
     }
 
-    Ok(match (is_complete, is_ready) {
+    Ok(match (is_complete, all_answer) {
         (false, _) => "Partly undone. What could not come back is listed above.",
         _ if runs_nothing => "The objects are back, but nothing runs: the application had no workload then.",
-        (true, false) => "Done, but not all workloads are ready.",
+        (true, false) => "The objects are back, but not everything answers.",
         (true, true) => "Done.",
     })
 }
 
-fn not_ready(plan: &Plan) -> Error {
-    Error::NotReady(
-        plan.restore.clone().unwrap_or_else(|| format!("see {}", crate::advice::isopod("backup list"))),
-    )
+/// Tells the check what the undo concerns, and what to advise if that does not answer afterwards.
+async fn prepare(check: &Check, target: &Target, plan: &Plan) -> anyhow::Result<()> {
+    let objects = plan.objects.iter().chain(plan.reverts.iter().map(|revert| &revert.live));
+    for namespace in objects.map(crate::object::namespace).chain([target.scope()]) {
+        check.cover(namespace).await?;
+    }
+    if let Some(application) = &target.application {
+        check.require(&application.namespace, &application.name);
+    }
+
+    if let Some(command) = &plan.restore {
+        check.advise(format!(
+            "The update may have migrated the data. To restore it as it was before, which moves what was written since \
+             to the trash, run: {command}"
+        ));
+    }
+    for (id, command) in &plan.values.differing {
+        check.advise(format!("{id} has changed since. If the data needs its earlier values, run: {command}"));
+    }
+
+    if !plan.reverts.is_empty() || !plan.removals.is_empty() {
+        let subject = match &target.application {
+            Some(application) => application.name.clone(),
+            None => format!("{}/{}", target.kind, target.name),
+        };
+        let command = command!("undo -n", target.scope(), subject, "--to", local(Timestamp::now()));
+        check.offer_way_back(format!(
+            "The files were not changed, and may not suit the earlier version. To take this undo back, run: {}",
+            crate::advice::isopod(command)
+        ));
+    }
+    Ok(())
+}
+
+async fn carry_out(
+    api: &JsonApi,
+    check: &Check,
+    plan: &mut Plan,
+    refill: impl FnOnce(&[Refill], &Check) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    plan.values.write(api).await?;
+    plan.values.ways_back().iter().for_each(|line| print(line));
+
+    if !plan.refills.is_empty() {
+        refill(&plan.refills, check)?;
+    }
+    print_report(&execute(api, plan, check).await?)?;
+
+    let unbound =
+        outcome::await_binding(api, &plan.claims).await.map_err(cannot("check the claims".into()))?;
+    for id in &unbound {
+        print(&format!("The files of {id} are not back: it is not bound to its volume"));
+    }
+    anyhow::ensure!(unbound.is_empty(), Error::Incomplete);
+
+    if plan.deployer.is_some() {
+        watch_reverts(api, plan).await?;
+    }
+    Ok(())
 }
 
 /// Fails if somebody has overwritten a reverted object.

@@ -37,11 +37,6 @@ pub enum Error {
     Api(#[from] ApiError),
     #[error("the undo is incomplete. Remove the cause and run the same command again")]
     Incomplete,
-    /// Has the command that restores their data, or that lists the backups.
-    #[error(
-        "the objects are back, but not all workloads are ready. If the change has migrated their data, that has to return too: {0}"
-    )]
-    NotReady(String),
     #[error(
         "the objects are back, but nothing runs, because the history no longer has the application's workloads. Deploy it again"
     )]

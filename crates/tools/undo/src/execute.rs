@@ -1,8 +1,7 @@
 //! Carries out a plan. The user may have taken long to confirm it, so each step checks what it relies on.
 
-use std::time::Duration;
-
 use api::value::Read;
+use application::check::Check;
 use client::JsonApi;
 use serde_json::Value;
 
@@ -18,12 +17,8 @@ use crate::typed::PersistentVolume;
 use crate::values::has_values;
 use crate::{rollout, writes};
 
-/// Also returns the workloads that it has restarted. Each of their pods gets `patience` to become ready.
-pub async fn execute(
-    api: &JsonApi,
-    plan: &mut Plan,
-    patience: Duration,
-) -> Result<(Report, Vec<Value>), Error> {
+/// The `check` must cover the namespaces of the plan.
+pub async fn execute(api: &JsonApi, plan: &mut Plan, check: &Check) -> Result<Report, Error> {
     for (claim, directory) in &plan.directories {
         recover(api, directory, &mut plan.objects)
             .await
@@ -54,7 +49,7 @@ pub async fn execute(
     let mut report = recreate::create(api, &plan.objects).await;
     if !report.failed.is_empty() {
         report.held_back.extend(others.iter().map(|planned| Id::of(&planned.live)));
-        return Ok((report, Vec::new()));
+        return Ok(report);
     }
 
     for planned in others {
@@ -68,12 +63,12 @@ pub async fn execute(
             .map_err(Failure::from)
             .map_err(failed(planned))?;
     }
-    let restarted = plan.values.restart(api, patience).await?;
+    plan.values.restart(api, check).await?;
     rollout::remove(api, &leftovers).await.map_err(cannot("remove what the change has added".into()))?;
     for (planned, live) in reverted {
         release_fields(api, &planned.earlier, live).await.map_err(failed(planned))?;
     }
-    Ok((report, restarted))
+    Ok(report)
 }
 
 /// Takes a directory out of the trash, and points its volume among `objects` to it: the data directory may have moved.

@@ -9,7 +9,6 @@
 
 #![forbid(unsafe_code)]
 
-pub mod advice;
 mod command;
 mod error;
 mod execute;
@@ -29,6 +28,7 @@ pub mod typed;
 pub mod values;
 mod writes;
 
+pub use application::advice;
 pub use command::Arguments;
 pub use error::{Error, Failure};
 pub use plan::releases::omit_installed_releases;

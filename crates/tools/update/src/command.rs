@@ -194,7 +194,7 @@ impl Arguments {
             Some(journal) => journal,
             None => update.prepare(user, &survey, &members.all, plan).await?,
         };
-        update.finish(journal).await
+        update.finish(&mut { journal }).await
     }
 
     async fn plan(

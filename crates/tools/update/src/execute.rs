@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use application::Application;
+use application::check::{Check, Promise};
 use backup::restore::Handover;
 use backup::status::Status;
 use client::JsonApi;
@@ -53,7 +54,7 @@ impl Update<'_> {
         let preparing = async {
             print_line!("pulling the new images");
             self.pull(user, survey, members[0], &journal).await?;
-            journal.baseline = watch::baseline(self.api, survey, members).await?;
+            journal.baseline = watch::baseline(self.api, members).await?;
             journal.keep_jobs(jobs::read(self.api, &journal).await?);
 
             // Last, because a restore loses what is written between the backup and the update.
@@ -95,24 +96,32 @@ impl Update<'_> {
     }
 
     /// Does what is left of the journal. Succeeds only if the application answers on the new images.
-    pub async fn finish(&self, mut journal: Journal) -> Result<()> {
-        let ended = self.advance(&mut journal).await.map_err(|error| {
+    pub async fn finish(&self, journal: &mut Journal) -> Result<()> {
+        let work = async |check: &Check| self.complete(check, journal).await;
+        Check::around(self.api, Promise::Answers, Some(self.patience.wait_timeout), work).await.map(drop)
+    }
+
+    async fn complete(&self, check: &Check, journal: &mut Journal) -> Result<()> {
+        let ended = self.advance(check, journal).await.map_err(|error| {
             let command = advice::isopod(command!("update -n", journal.namespace, journal.application));
             anyhow!("{error:#}. The update is unfinished. To continue it, run: {command}")
         })?;
 
         journal.delete(self.api).await?;
-        self.release_images(&journal).await;
+        self.release_images(journal).await;
         match ended {
             Ended::Updated => Ok(()),
             Ended::Failed(message) => bail!(message),
         }
     }
 
-    async fn advance(&self, journal: &mut Journal) -> Result<Ended> {
+    async fn advance(&self, check: &Check, journal: &mut Journal) -> Result<Ended> {
+        check.cover(&journal.namespace).await?;
+        check.require(&journal.namespace, &journal.application);
+
         if journal.phase == Phase::Updating {
             match self.try_new_images(journal).await? {
-                Outcome::Answers => return self.conclude(journal).await,
+                Outcome::Holds(_) => return self.conclude(check, journal).await,
                 Outcome::Superseded(workload) => return Ok(superseded(journal, &workload)),
                 Outcome::Fails(problems) => {
                     report("The application does not answer on the new images:", &problems)
@@ -138,7 +147,7 @@ impl Update<'_> {
             self.set_old_images(journal, Ending::NewPods).await?;
         } else {
             print_line!("bringing back the old images and the data");
-            self.restore(journal)?;
+            self.restore(check, journal)?;
         }
         self.check_old_images(journal).await
     }
@@ -161,7 +170,7 @@ impl Update<'_> {
 
             let patience = Patience { watch: Duration::ZERO, ..self.patience };
             match watch::watch(self.api, &stage, Version::New, patience).await? {
-                Outcome::Answers => {}
+                Outcome::Holds(_) => {}
                 outcome => return Ok(outcome),
             }
         }
@@ -169,12 +178,11 @@ impl Update<'_> {
         self.lock.check()?;
         workloads::set_images(self.api, &survey, journal, Version::New).await?;
 
-        let watched = journal.baseline.addresses.iter().map(|address| format!(", {address}"));
-        print_line!("watching its pods and Services{}", String::from_iter(watched));
+        print_line!("watching its pods, Services and addresses");
         watch::watch(self.api, journal, Version::New, self.patience).await
     }
 
-    async fn conclude(&self, journal: &Journal) -> Result<Ended> {
+    async fn conclude(&self, check: &Check, journal: &Journal) -> Result<Ended> {
         let survey = Survey::read(self.api, Some(&journal.namespace)).await?.complete()?;
         if let Err(error) = pull::provide(self.api, &survey, journal, Wanted::Tags).await {
             note!("warning: a manifest with the bare tag would bring back the old image: {error:#}");
@@ -183,15 +191,8 @@ impl Update<'_> {
         let changed =
             survey.workloads().filter(|workload| journal.changes.iter().any(|change| change.is_of(workload)));
         let is_running = changed.into_iter().any(|workload| workload.desired_pods > 0);
-        let errors = if is_running { watch::lasting_errors(&survey, journal).await } else { Vec::new() };
-        let verdict = if !is_running {
-            "has the new images, but no pod has tried them"
-        } else if errors.is_empty() && !journal.baseline.addresses.is_empty() {
-            "answers on the new images"
-        } else {
-            "its pods are ready on the new images"
-        };
-        print_line!("{} is updated, and {verdict}:", journal.application);
+        let caveat = if is_running { "" } else { ", but no pod has tried the new images" };
+        print_line!("{} is updated{caveat}:", journal.application);
         for change in journal.changes.iter().filter(|change| !change.is_internal()) {
             print_line!("  {}, container {}: {}", change.workload(), change.container, change.new);
             print_line!("    before: {}", change.old);
@@ -203,12 +204,10 @@ impl Update<'_> {
         if let Some(command) = restore_command(journal) {
             print_line!("The data from before the update returns with: {command}");
         }
-        Ok(match errors.is_empty() {
-            true => Ended::Updated,
-            false => {
-                Ended::Failed(format!("the new images stay, but have not helped: {}", errors.join(", ")))
-            }
-        })
+
+        let undo = advice::isopod(command!("undo -n", journal.namespace, journal.application));
+        check.offer_way_back(format!("To bring back the old images, run: {undo}"));
+        Ok(Ended::Updated)
     }
 
     fn asks_for_data(&self, journal: &Journal) -> Result<bool> {
@@ -225,7 +224,7 @@ impl Update<'_> {
     }
 
     /// Exchanges the images while the restore holds the pods back.
-    fn restore(&self, journal: &mut Journal) -> Result<()> {
+    fn restore(&self, check: &Check, journal: &mut Journal) -> Result<()> {
         let config = self.config.backups.as_ref().context("only root on a server can restore the data")?;
         let name = journal.backup.as_deref().context("the journal names no backup")?;
         let restoring = Journal { phase: Phase::Restoring, ..journal.clone() };
@@ -237,7 +236,7 @@ impl Update<'_> {
         };
 
         let handover =
-            Handover { while_stopped: &while_stopped, has_begun: journal.phase == Phase::Restoring };
+            Handover { check, while_stopped: &while_stopped, has_begun: journal.phase == Phase::Restoring };
         let cluster = &self.config.cluster;
         block_in_place(|| {
             backup::restore::roll_back(config, &self.connection()?, cluster, name, &journal.data, &handover)
@@ -260,14 +259,19 @@ impl Update<'_> {
 
         let name = &journal.application;
         Ok(match watch::watch(self.api, journal, Version::Old, self.patience).await? {
-            Outcome::Answers => {
+            Outcome::Holds(faults) if !faults.is_empty() => Ended::Failed(format!(
+                "the update was taken back. As before it, {}. {name} has the old images{data}",
+                faults.join(", and ")
+            )),
+            Outcome::Holds(_) => {
                 Ended::Failed(format!("the update was taken back. {name} answers on the old images{data}"))
             }
             Outcome::Superseded(workload) => superseded(journal, &workload),
             Outcome::Fails(problems) => {
                 report("The application does not answer on the old images either:", &problems);
+                let why = advice::isopod(command!("why -n", journal.namespace, name));
                 Ended::Failed(format!(
-                    "the update was taken back, but {name} DOES NOT ANSWER on the old images{data}"
+                    "the update was taken back, but {name} DOES NOT ANSWER on the old images{data}\nTo find the cause, run: {why}"
                 ))
             }
         })

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
 use application::Application;
+use application::verdict::{Port, Unfinished, WorkingPorts};
 use backup::ApplicationData;
 use client::JsonApi;
 use jiff::Timestamp;
@@ -49,9 +50,20 @@ pub struct Change {
 pub struct Baseline {
     /// Such as `deployment/web`.
     pub workloads: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "WorkingPorts::is_empty")]
+    pub ports: WorkingPorts,
+    /// Version 0.5.0 recorded the Services and addresses that worked, instead of the ports behind them.
     pub services: BTreeSet<String>,
-    /// URLs, and published ports without their nodes.
     pub addresses: BTreeSet<String>,
+}
+
+impl Baseline {
+    /// Whether the port worked. A journal of 0.5.0 shows only whether any address, or any Service, did.
+    pub fn includes(&self, port: &Port) -> bool {
+        let recorded = if port.is_published { &self.addresses } else { &self.services };
+        self.ports.open.contains(&port.key())
+            || !recorded.is_empty() && self.workloads.contains(&port.workload.to_string())
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -166,15 +178,11 @@ impl Journal {
         api: &JsonApi,
         applications: &'a [Application],
     ) -> Result<Vec<&'a Application>> {
-        let stored = match api.list_in::<ConfigMap>("kube-system").await {
-            Err(error) if error.code() == Some(403) => Vec::new(),
-            stored => stored.context("look for interrupted updates")?,
-        };
-
-        let names = BTreeSet::from_iter(stored.into_iter().filter_map(|record| record.metadata.name));
+        let mut begun = Unfinished::read(api).await.context("look for interrupted updates")?;
+        begun.retain(|work| matches!(work, Unfinished::Update { .. }));
         Ok(applications
             .iter()
-            .filter(|application| names.contains(&Journal::new(application).name()))
+            .filter(|application| begun.iter().any(|work| work.concerns(application)))
             .collect())
     }
 
@@ -228,6 +236,16 @@ mod tests {
         assert_eq!(journal.name(), "isopod-update-d83c7874a137c8bb");
         assert_eq!(json!(journal), serde_json::from_str::<serde_json::Value>(stored).unwrap());
         assert!(Journal::parse(&stored.replace(r#""format":1"#, r#""format":3"#)).is_err());
+    }
+
+    #[test]
+    fn the_verdict_recognizes_a_journal_and_its_ports_are_read_again() {
+        let blog = Application { namespace: "home".into(), name: "blog".into(), ..Application::default() };
+        let mut stored = json!(Journal::new(&blog));
+        stored["baseline"]["ports"] = json!({"open": ["deployment/web:80"], "pages": ["deployment/web:80"]});
+
+        assert_eq!(json!(Journal::parse(&stored.to_string()).unwrap()), stored);
+        assert!(serde_json::from_value::<Unfinished>(stored).unwrap().concerns(&blog));
     }
 
     #[test]

@@ -115,6 +115,9 @@ pub struct Step {
     /// What to do.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
+    /// The command that takes back the last change of its application.
+    #[serde(rename = "wayBack", skip_serializing_if = "Option::is_none")]
+    pub way_back: Option<String>,
     /// Who deploys the object to repair.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deployer: Option<Box<DeployedBy>>,
@@ -134,8 +137,6 @@ pub struct DeployedBy {
     /// Where to make a change so that it lasts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advice: Option<String>,
-    #[serde(skip)]
-    pub(crate) is_compose: bool,
 }
 
 /// The chain from what was asked about to its first broken link. `Display` gives the text of `isopod why`.

@@ -23,6 +23,7 @@ pub fn step(verdict: Verdict, object: Object, text: impl AsRef<str>) -> Step {
         evidence: vec![],
         changed: None,
         fix: None,
+        way_back: None,
         deployer: None,
         dependent: None,
     }
@@ -119,13 +120,11 @@ pub struct Chain<'a> {
     pub is_behind_webhook: bool,
     /// How many containers' dependencies it has followed. They may form a circle.
     pub depth: u8,
-    /// The status of the last response to a request for a URL.
-    pub http_status: Option<u16>,
 }
 
 impl<'a> Chain<'a> {
     pub fn new(facts: &'a Facts) -> Chain<'a> {
-        Chain { facts, steps: vec![], is_brief: false, is_behind_webhook: false, depth: 0, http_status: None }
+        Chain { facts, steps: vec![], is_brief: false, is_behind_webhook: false, depth: 0 }
     }
 
     pub fn ok(&mut self, object: Object, text: impl AsRef<str>) {

@@ -3,7 +3,8 @@
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeSet, HashMap};
 
-use application::Listing;
+use application::verdict::{Depth, Observation, Scope, Unfinished, Verdict};
+use application::{Application, Listing};
 use client::Resource;
 use erased::Sort;
 use jiff::{SignedDuration, Timestamp};
@@ -41,6 +42,10 @@ pub enum Request {
     Kubelet(String),
     /// The applications of a namespace, or of all.
     Applications(Option<String>),
+    /// Whether applications answer.
+    Verdicts(Scope),
+    /// The updates and restores that have not ended.
+    Unfinished,
 }
 
 #[derive(Debug)]
@@ -54,6 +59,8 @@ pub enum Reply {
     Lookup(Lookup),
     Visit(Box<Outcome>),
     Applications(Listing),
+    Verdicts(Box<Observation>),
+    Unfinished(Vec<Unfinished>),
     /// The object, or the program, does not exist.
     Missing,
     /// The port refused the connection.
@@ -197,6 +204,39 @@ impl Facts {
         match self.ask(Request::Applications(scope))? {
             Reply::Applications(listing) => Ok(listing),
             other => Err(unread(what(DEPLOYMENT, namespace), other)),
+        }
+    }
+
+    /// Whether verdicts include the applications' pages. A server that checks by itself requests none.
+    pub fn requests_pages(&self) -> bool {
+        self.options.probe && !self.is_for_others
+    }
+
+    /// The verdicts on the applications of a namespace, or of all if it is empty. `name` selects one application.
+    pub fn verdicts(&self, namespace: &str, name: Option<&str>) -> Flow<&Observation> {
+        let scope = Scope {
+            namespace: Some(namespace.to_owned()).filter(|namespace| !namespace.is_empty()),
+            application: name.map(str::to_owned),
+            depth: if self.requests_pages() { Depth::Pages } else { Depth::Objects },
+            absent_nodes: self.absent.keys().cloned().collect(),
+        };
+        match self.ask(Request::Verdicts(scope))? {
+            Reply::Verdicts(observation) => Ok(observation),
+            other => Err(unread(what(DEPLOYMENT, namespace), other)),
+        }
+    }
+
+    /// `None` if the application has just been deleted.
+    pub fn verdict(&self, application: &Application) -> Flow<Option<&Verdict>> {
+        let kind = |one: &Application| one.deployer.as_ref().map(|deployer| deployer.kind.clone());
+        let mut namesakes = self.verdicts(&application.namespace, Some(&application.name))?.verdicts();
+        Ok(namesakes.find(|(found, _)| kind(found) == kind(application)).map(|(_, verdict)| verdict))
+    }
+
+    pub fn unfinished(&self) -> Flow<&[Unfinished]> {
+        match self.ask(Request::Unfinished)? {
+            Reply::Unfinished(work) => Ok(work),
+            other => Err(unread(what(CONFIG_MAP, "kube-system"), other)),
         }
     }
 

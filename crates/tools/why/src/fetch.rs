@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use application::verdict::{Observation, Unfinished, pod_report};
 use client::path::{query_value, segment};
 use client::{ApiError, JsonApi, Resource};
 use erased::Sort;
@@ -17,7 +18,6 @@ use crate::answer::Error;
 use crate::browser;
 use crate::facts::{Facts, PodName, Reply, Request, order};
 use crate::json::{Json, Read};
-use crate::words::says;
 
 const AT_ONCE: usize = 16;
 const READ_WITHIN: Duration = Duration::from_secs(60);
@@ -54,7 +54,14 @@ pub async fn until_known<T>(
 
 async fn send(client: kube::Client, request: Request) -> Result<(Request, Reply), Error> {
     let api = JsonApi::new(client.clone());
-    let is_read = matches!(request, Request::Get(_) | Request::List(..) | Request::Applications(_));
+    let is_read = matches!(
+        request,
+        Request::Get(_)
+            | Request::List(..)
+            | Request::Applications(_)
+            | Request::Verdicts(_)
+            | Request::Unfinished
+    );
     let sending = async {
         match &request {
             Request::Get(path) => api.get(path).await.map(Reply::Object),
@@ -64,8 +71,16 @@ async fn send(client: kube::Client, request: Request) -> Result<(Request, Reply)
             Request::Applications(namespace) => {
                 Box::pin(application::list(&api, namespace.as_deref())).await.map(Reply::Applications)
             }
+            Request::Verdicts(scope) => {
+                Ok(Reply::Verdicts(Box::pin(Observation::make(&api, scope)).await?.into()))
+            }
+            Request::Unfinished => Unfinished::read(&api).await.map(Reply::Unfinished),
             Request::Log(pod, container, previous) => log(&api, pod, container, *previous).await,
-            Request::Report(pod, container, query) => report(&api, pod, container, query).await,
+            Request::Report(pod, container, query) => {
+                Ok(pod_report(&api, (&pod.0, &pod.1), container, query)
+                    .await?
+                    .map_or(Reply::Missing, Reply::Report))
+            }
             Request::Exec(pod, container, command) => exec(&client, pod, container, command).await,
             Request::Forward(pod, port, text) => forward(&client, pod, *port, text).await,
             Request::Kubelet(node) => kubelet(&api, node).await,
@@ -128,28 +143,6 @@ async fn log(api: &JsonApi, pod: &PodName, container: &str, previous: bool) -> R
     let query = format!("container={}&previous={previous}&tailLines={LOG_LINES}", query_value(container));
     let path = format!("{}/log?{query}&timestamps=true&limitBytes=262144", pod_path(pod)?);
     Ok(Reply::Output(true, api.text(&path).await?))
-}
-
-async fn report(
-    api: &JsonApi,
-    pod: &PodName,
-    container: &str,
-    query: &pod_report::Query,
-) -> Result<Reply, ApiError> {
-    // An older API server sends the log instead. With the limit, no container can pass that off as a report.
-    let path = format!(
-        "{}/log?container={}&limitBytes=1&{}={}",
-        pod_path(pod)?,
-        query_value(container),
-        pod_report::PARAMETER,
-        query_value(&query.to_string())
-    );
-    match api.text(&path).await {
-        Err(ApiError::Refused { code: 404, message }) if says(&message, &["page not found"]) => {
-            Ok(Reply::Missing)
-        }
-        text => Ok(serde_json::from_str(&text?).map_or(Reply::Missing, Reply::Report)),
-    }
 }
 
 async fn read(stream: Option<impl AsyncRead + Unpin>) -> String {

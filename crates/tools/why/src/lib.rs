@@ -41,6 +41,7 @@ pub use answer::{
     Step, Verdict,
 };
 pub use checks::silence::is_ignored;
+pub use checks::verdicts::UNFINISHED_RESTORE;
 pub use overview::OTHER_NAMESPACES;
 
 use crate::chain::{Chain, needed};

@@ -98,8 +98,12 @@ pub fn resolve<'a>(facts: &'a Facts, name: &str, namespace: &str, elsewhere: boo
 fn adds_to_its_workload(facts: &Facts, application: &Application) -> Flow<bool> {
     let has_deployer = application.deployer.as_ref().is_some_and(|deployer| deployer.name.is_some());
     Ok(has_deployer
-        || !application.urls().is_empty()
-        || checks::unfinished_update::find(facts, application)?.is_some())
+        || application
+            .addresses
+            .iter()
+            .chain(&application.inner_addresses)
+            .any(|address| address.url.is_some())
+        || facts.unfinished()?.iter().any(|work| work.concerns(application)))
 }
 
 /// `application/NAME`, which is first of all kubectl's spelling of Argo CD's resource.

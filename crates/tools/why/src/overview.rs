@@ -3,12 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use application::ObjectRef;
+use application::verdict::Reply;
 use erased::Sort;
 use serde_json::Value;
 
 use crate::answer::{Object, Overview, Problem, Step, Verdict};
 use crate::chain::{Chain, unknown};
-use crate::checks::{self, deployers, lost_volume, pod};
+use crate::checks::{self, deployers, lost_volume, pod, verdicts};
 use crate::facts::{Facts, Flow, Optional, Stop, Unread};
 use crate::json::{Json, Read};
 use crate::kinds::*;
@@ -154,7 +156,59 @@ impl Survey {
             }
             self.done.insert(id);
         }
-        is_complete.then(|| self.finish())
+        if !is_complete {
+            return None;
+        }
+
+        match self.add_verdicts(facts, namespace) {
+            Err(Stop::Wanted) => return None,
+            Err(Stop::Unread(unread)) => drop(self.unread.insert(unread.what)),
+            _ => {}
+        }
+        Some(self.finish())
+    }
+
+    /// Adds the applications that do not answer although each of their objects seems sound.
+    fn add_verdicts(&mut self, facts: &Facts, namespace: &str) -> Flow {
+        if !facts.requests_pages() && facts.unfinished()?.is_empty() {
+            return Ok(());
+        }
+
+        let chain = Chain { is_brief: true, ..Chain::new(facts) };
+        let observation = facts.verdicts(namespace, None)?;
+        let mut findings = Vec::new();
+        for (application, judgement) in observation.verdicts() {
+            let is_own = |Object { kind, namespace, name }: &Object| {
+                namespace.as_ref() == Some(&application.namespace)
+                    && application.contains(&ObjectRef::new(kind, &application.namespace, name))
+            };
+            self.problems.retain(|_, Problem { step, .. }| {
+                !verdicts::is_superseded(step, judgement) || !is_own(&step.object)
+            });
+
+            if let Some(fault) = judgement.faults.first() {
+                let own = self.problems.values().filter(|problem| problem.affected.iter().any(is_own));
+                let known = own.map(|problem| problem.step.verdict).max().unwrap_or(Verdict::Ok);
+                findings.push(
+                    verdicts::findings(&chain, application, judgement, known).map(|steps| (fault, steps)),
+                );
+            }
+        }
+
+        // Nothing is added while facts are missing, because this runs again then.
+        for (fault, steps) in findings.into_iter().collect::<Flow<Vec<_>>>()? {
+            for step in steps.into_iter().filter(|step| step.verdict > Verdict::Stopped) {
+                self.add(facts, step, (&fault.object).into());
+            }
+        }
+
+        let unknown =
+            observation.ports().filter(|port| facts.requests_pages() && port.reply == Reply::Unknown);
+        let pages: Vec<&str> = unknown.filter_map(|port| port.url.as_deref()).collect();
+        if !pages.is_empty() {
+            self.unobserved.insert(format!("These pages could not be requested: {}.", list(pages)));
+        }
+        Ok(())
     }
 
     fn finish(&mut self) -> Overview {

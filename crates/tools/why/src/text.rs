@@ -42,6 +42,9 @@ impl Display for Step {
         if let Some(DeployedBy { name, advice: Some(advice), .. }) = self.deployer.as_deref() {
             writeln!(f, "      It comes from {name}. {advice}")?;
         }
+        if let Some(command) = &self.way_back {
+            writeln!(f, "      If its last change broke it: {command}")?;
+        }
         Ok(())
     }
 }

@@ -39,6 +39,7 @@ impl Outage {
             changed: None,
             dependent: None,
             fix: Some(self.fix),
+            way_back: None,
             deployer: None,
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::duration::human;
+use application::check::{Check, Promise};
 use backup::Connection;
 use backup::restore::bring_back::{self, Return};
 use client::path::segment;
@@ -16,7 +17,6 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::Value;
 use terminal::{Consent, Output, Plan, Steps, WithoutTerminal, count, note, print_line};
-use undo::recreate::outcome::await_readiness;
 
 use super::nodes::{self, DeletedDirectory, LIST_TIMEOUT};
 use crate::cli::installation::Installation;
@@ -24,7 +24,6 @@ use crate::cli::installation::Installation;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Erasing millions of files takes long.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
-const READINESS_TIMEOUT: Duration = Duration::from_secs(30);
 const EMPTY: &str = "the trash is empty";
 
 #[derive(Debug, clap::Args)]
@@ -65,6 +64,9 @@ struct RestoreOptions {
     /// Bring back a part of a volume although the rest has changed since, which can corrupt a database
     #[arg(long, conflicts_with = "directory_only")]
     allow_mixed: bool,
+    /// How long to wait for the applications to answer; 0 skips that check [default: 5m]
+    #[arg(long, value_name = "DURATION", value_parser = terminal::duration::parse, conflicts_with = "directory_only")]
+    wait_timeout: Option<Duration>,
     #[command(flatten)]
     consent: Consent,
 }
@@ -441,7 +443,7 @@ async fn restore(
     volumes: Vec<DeletedVolume>,
     options: RestoreOptions,
 ) -> Result<()> {
-    let consent = options.consent;
+    let RestoreOptions { consent, wait_timeout, .. } = options;
     let blocking = Arc::new(Connection::new(installation.kube_config().await?)?);
     let planner = blocking.clone();
     let Restoration { returns, directories, steps } =
@@ -468,18 +470,21 @@ async fn restore(
         print_line!("restored {path} on node {}", volume.node);
     }
 
-    if !returns.is_empty() {
-        let workloads = erased::spawn_blocking(move || bring_back::run(&blocking, &returns)).await??;
-        for line in await_readiness(api, &workloads, READINESS_TIMEOUT).await?.lines() {
-            print_line!("{line}");
-        }
-
-        let namespaces = workloads.iter().map(undo::object::namespace).collect();
-        for line in undo::values::Live::read(api, namespaces).await?.other_values(&workloads) {
-            print_line!("warning: {line}");
-        }
+    if returns.is_empty() {
+        return Ok(());
     }
-    Ok(())
+
+    let work = async |check: &Check| {
+        let stopped = tokio::task::block_in_place(|| bring_back::run(&blocking, check, &returns))?;
+
+        let namespaces = stopped.iter().map(undo::object::namespace).collect();
+        for line in undo::values::Live::read(api, namespaces).await?.other_values(&stopped) {
+            print_line!("warning: {line}");
+            check.advise(line);
+        }
+        Ok(())
+    };
+    Check::around(api, Promise::Answers, wait_timeout, work).await.map(drop)
 }
 
 fn table(volumes: &[DeletedVolume]) -> String {

@@ -11,7 +11,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-use self::rows::{Effect, NOT_RUN, Needs, Row};
+use self::rows::{Effect, NOT_RUN, Needs, Pods, Row};
 pub use self::setting::Kind;
 use self::setting::{Printed, Setting, User};
 use crate::cluster::Cluster;
@@ -106,7 +106,12 @@ fn check(setting: &Setting<'_>, user: User, row: &Row) -> Result<()> {
         Effect::Reads | Effect::Changes => {}
     }
 
+    let pod_before = matches!(row.effect, Effect::Changes | Effect::Plans).then(|| setting.project_pod());
     let printed = run(for_real)?;
+    if let Some(before) = pod_before {
+        check_pods(row, &before, &setting.project_pod(), &printed)?;
+    }
+
     ensure!(printed.stdout.contains(row.prints), "{:?} is not in {printed:?}", row.prints);
     ensure!(
         row.effect != Effect::Plans
@@ -117,6 +122,23 @@ fn check(setting: &Setting<'_>, user: User, row: &Row) -> Result<()> {
         let waiting = format!("for attempt in $(seq 60); do {line} && exit; sleep 1; done; false");
         setting.shell(user, &waiting).with_context(|| format!("wait for {line}"))?;
     }
+    Ok(())
+}
+
+/// Fails for a command that stops or replaces a pod without saying so in its row, or without the verdict.
+fn check_pods(row: &Row, before: &str, after: &str, printed: &Printed) -> Result<()> {
+    let seen = match after {
+        _ if after == before => Pods::Stay,
+        "" => Pods::Stop,
+        _ => Pods::AreChecked,
+    };
+    ensure!(seen == row.pods, "its row has Pods::{:?}, but needs Pods::{seen:?}", row.pods);
+
+    let has_verdict = printed.stdout.lines().any(|line| line == "shop: Running");
+    ensure!(
+        seen != Pods::AreChecked || has_verdict,
+        "it has not ended through application::check: {printed:?}"
+    );
     Ok(())
 }
 

@@ -39,7 +39,18 @@ pub enum Effect {
     Plans,
 }
 
+/// What a command does to the pods of the project `shop`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pods {
+    Stay,
+    /// It starts or replaces them, and so must end with the verdict on the project.
+    AreChecked,
+    /// The user has asked for their end.
+    Stop,
+}
+
 pub struct Row {
+    pub pods: Pods,
     pub needs: Needs,
     pub effect: Effect,
     pub command: &'static str,
@@ -64,10 +75,25 @@ fn row(
     prints: &'static str,
 ) -> Row {
     let from_afar = "only on a machine of the cluster";
-    Row { needs, effect, command, arguments, prints, before: None, then: None, fails: None, from_afar }
+    Row {
+        pods: Pods::Stay,
+        needs,
+        effect,
+        command,
+        arguments,
+        prints,
+        before: None,
+        then: None,
+        fails: None,
+        from_afar,
+    }
 }
 
 impl Row {
+    fn pods(self, pods: Pods) -> Row {
+        Row { pods, ..self }
+    }
+
     fn before(self, line: &'static str) -> Row {
         Row { before: Some(line), ..self }
     }
@@ -141,7 +167,7 @@ fn inspection(kind: Kind) -> Vec<Row> {
 }
 
 fn applications(kind: Kind) -> Vec<Row> {
-    let moving = row(Api, Plans, "volume move", "-n shop a b --to node-2", "node-2");
+    let moving = row(Api, Plans, "volume move", "-n shop a b --to node-2", "node-2").pods(Pods::AreChecked);
     vec![
         row(Api, Plans, "images import", "../busybox.tar", "busybox:1"),
         row(Api, Plans, "images load", "isopod.local/examples/busybox:1 --tag spare:1", "spare:1"),
@@ -149,7 +175,8 @@ fn applications(kind: Kind) -> Vec<Row> {
         row(Api, Plans, "images delete", "spare:1", "spare:1")
             .then("! isopod images list $SELECTOR | grep spare"),
         row(Api, Reads, "compose convert", "", "StatefulSet"),
-        row(Api, Plans, "compose up", "--node node-1 --wait-timeout 2m", "web: created"),
+        row(Api, Plans, "compose up", "--node node-1 --wait-timeout 2m", "web: created")
+            .pods(Pods::AreChecked),
         row(Api, Lists, "compose ps", "", "running"),
         row(Api, Reads, "compose logs", "", "hello"),
         row(Api, Reads, "compose exec", "web cat /a/file", "hello"),
@@ -164,8 +191,8 @@ fn applications(kind: Kind) -> Vec<Row> {
         row(RootOnServer, Changes, "compose kill", "-s CONT", "web: sent SIGCONT"),
         row(Api, Changes, "compose run", "--rm --entrypoint= web cat /a/file", "hello"),
         row(Api, Plans, "compose rm", "", "keeping the volume a"),
-        row(Api, Changes, "compose stop", "", "web: stopped"),
-        row(Api, Changes, "compose restart", "", "web: started"),
+        row(Api, Changes, "compose stop", "", "web: stopped").pods(Pods::Stop),
+        row(Api, Changes, "compose restart", "", "web: started").pods(Pods::AreChecked),
         row(Api, Changes, "compose start", "", "web: unchanged"),
         row(Api, Reads, "policy explain", "-n shop web-0", "on node node-1"),
         row(Api, Lists, "applications", "", "shop"),
@@ -194,6 +221,9 @@ fn copies() -> Vec<Row> {
         row(RootOnServer, Reads, "backup verify", "", "is intact"),
         row(RootOnServer, Plans, "backup restore", "latest -n shop --claim a --to-dir restored", "restored")
             .then("grep -r hello restored"),
+        row(RootOnServer, Plans, "backup restore", "latest shop --overwrite", "restored")
+            .before("isopod compose exec $SELECTOR web touch /a/later")
+            .pods(Pods::AreChecked),
         row(
             RootOnServer,
             Plans,
@@ -210,8 +240,12 @@ fn deletions() -> Vec<Row> {
         row(Api, Plans, "undo", "configmap/menu", "menu")
             .before("$KUBECTL create configmap menu; $KUBECTL delete configmap menu")
             .then("$KUBECTL get configmap menu"),
+        row(Api, Plans, "undo", "shop", "Done.")
+            .before("isopod compose down $SELECTOR --yes")
+            .pods(Pods::AreChecked),
         row(Api, Lists, "history", "configmap/menu", "menu"),
         row(Api, Plans, "compose down", "--volumes", "removing the volume a")
+            .pods(Pods::Stop)
             .then("! $KUBECTL get pv | grep shop"),
         row(Api, Lists, "trash list", "", "shop"),
         row(Api, Lists, "volume trash list", "", "shop"),

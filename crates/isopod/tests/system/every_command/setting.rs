@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 use crate::machine::{Machine, output};
@@ -175,6 +175,13 @@ impl Setting<'_> {
             [ended.stdout, ended.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         ensure!(ended.status.success(), "{}\n{stdout}{stderr}", ended.status);
         Ok(Printed { stdout, stderr })
+    }
+
+    /// The UID of the pod of the project's service. Empty if there is none, or if the cluster cannot be asked.
+    pub fn project_pod(&self) -> String {
+        let line = "$KUBECTL --request-timeout 20s get --raw /api/v1/namespaces/shop/pods/web-0";
+        let pod = self.shell(User::Root, line).ok().and_then(|printed| printed.stdout.parse::<Value>().ok());
+        pod.map(|pod| pod["metadata"]["uid"].to_string()).unwrap_or_default()
     }
 
     pub fn state(&self) -> String {

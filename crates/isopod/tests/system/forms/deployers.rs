@@ -25,7 +25,15 @@ impl Form for Compose {
 
     fn deploy(&self, owner: &Owner<'_>, settings: Settings<'_>) {
         owner.write("compose.yaml", &settings.fill_in(include_str!("compose.yaml")));
-        owner.isopod("compose up").unwrap();
+        if settings.theme == super::BAD.theme {
+            let failure = owner.isopod("compose up --wait-timeout 30s").unwrap_err();
+            assert!(
+                failure.contains("blog: Fails with 500") && failure.contains("isopod undo blog"),
+                "{failure}"
+            );
+        } else {
+            assert!(owner.isopod("compose up").unwrap().contains("blog: Answers"));
+        }
     }
 
     fn delete(&self, owner: &Owner<'_>) {

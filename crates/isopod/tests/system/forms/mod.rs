@@ -195,6 +195,7 @@ fn a_bad_change_is_explained_and_taken_back(owner: &Owner<'_>, form: &impl Form)
 
     let answer = owner.isopod("why blog").unwrap_err();
     assert!(answer.contains("500") && answer.contains("no theme"), "{answer}");
+    assert!(owner.isopod("status --check").unwrap_err().contains("fails with 500"));
     assert!(owner.isopod("history blog").unwrap().contains("THEME"));
 
     form.undo(owner);

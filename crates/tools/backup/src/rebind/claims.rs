@@ -11,7 +11,7 @@ use volume_copy::mounted::{HOLDER, RESTORING};
 use super::{find_claim, patch_claim, patch_volume};
 use crate::connection::Connection;
 use crate::output::say;
-use crate::pods::stop_all;
+use crate::pods::stop_for_journal;
 use crate::volumes::claims_of;
 use crate::wait::Wait;
 
@@ -45,7 +45,7 @@ pub fn replace(api: &Connection, claims: &[NewClaim], bare_pods: &[Pod]) -> Resu
         let returns = pod.controller().is_some() || bare_pods.iter().any(|bare| bare.uid() == pod.uid());
         returns || pod.label(HOLDER).is_some()
     });
-    stop_all(api, &pods)?;
+    stop_for_journal(api, &pods)?;
 
     for new in claims {
         let deadline = Instant::now() + CREATION_PATIENCE;

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
+use application::check::Check;
 use application::{Application, FindError, Listing, Storage};
 use erased::Sort;
 use serde_json::Value;
@@ -250,7 +251,13 @@ fn restore(
 
     select(&source, &mut options)?;
     let act = |restore: &Restore<'_>| rollback::run(restore, cluster, handover);
-    in_running_cluster(config, api, source, &options, act)
+    match handover {
+        Some(handover) => in_running_cluster(config, api, handover.check, source, &options, act),
+        None => Check::around_blocking(api, options.promise(), options.wait_timeout, |check| {
+            check.require(&data.namespace, &data.application);
+            in_running_cluster(config, api, check, source, &options, act)
+        }),
+    }
 }
 
 /// The backup decides what belongs to the application. A rollback cannot fill a claim that no longer exists.

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
+use application::check::Check;
 use serde_json::Value;
 use terminal::command;
 use undo::advice;
@@ -93,7 +94,7 @@ impl Return {
             refuses_mix: false,
             held: Vec::new(),
         };
-        Ok(Return { files: check(api, &root, &request)?, root, request })
+        Ok(Return { files: check_fit(api, &root, &request)?, root, request })
     }
 
     /// Fails, now and once the pods have stopped, if the place would get a mix of two states.
@@ -104,7 +105,7 @@ impl Return {
         }
 
         let _holders = mount_all(api, self.root.mounted())?;
-        check(api, &self.root, &self.request).map(drop)
+        check_fit(api, &self.root, &self.request).map(drop)
     }
 
     /// Whether an interrupted command has left pods waiting for the place.
@@ -113,7 +114,7 @@ impl Return {
     }
 }
 
-fn check(api: &Connection, root: &Root, request: &BringBack) -> Result<Replaced> {
+fn check_fit(api: &Connection, root: &Root, request: &BringBack) -> Result<Replaced> {
     if let Root::Volume(volume) = root
         && root.mounted().is_none()
     {
@@ -182,30 +183,34 @@ pub fn steps(api: &Connection, returns: &[Return]) -> Result<Vec<String>> {
     Ok(steps)
 }
 
-/// Stops the pods, and has the nodes move the files. Returns the workloads of those pods.
-pub fn run(api: &Connection, returns: &[Return]) -> Result<Vec<Value>> {
+/// Stops the pods, and has the nodes move the files. Returns the pods that it has stopped.
+pub fn run(api: &Connection, check: &Check, returns: &[Return]) -> Result<Vec<Value>> {
     let _lock = crate::lock::take_as_client(api)?;
     let pods = users(api, returns)?;
     mounts::check_nodes(api, returns.iter().map(|planned| &planned.root))?;
     let _holders = mount_all(api, returns.iter().filter_map(|planned| planned.root.mounted()))?;
     // Another command may have had the lock since the plan.
     for Return { root, request, .. } in returns {
-        check(api, root, request)?;
+        check_fit(api, root, request)?;
     }
 
     let mut displaced = Vec::new();
-    let outcome = move_files(api, returns, &pods, &mut displaced);
-    super::source::advise(&displaced);
+    let outcome = move_files(api, check, returns, &pods, &mut displaced);
+    super::source::advise(check, &displaced);
     outcome.context(
         "not all files are back, and pods may wait for them. Remove the cause and repeat the command",
     )?;
 
-    let mut workloads = super::execute::live_workloads(api, |_| true)?;
-    workloads.retain(|workload| pods.iter().any(|pod| super::execute::has_pod(workload, pod)));
-    Ok(workloads)
+    Ok(pods.into_iter().map(Value::from).collect())
 }
 
-fn move_files(api: &Connection, returns: &[Return], pods: &[Pod], displaced: &mut Vec<String>) -> Result<()> {
+fn move_files(
+    api: &Connection,
+    check: &Check,
+    returns: &[Return],
+    pods: &[Pod],
+    displaced: &mut Vec<String>,
+) -> Result<()> {
     let rewrites = Status::load(api)?.rewrites;
     let held_for = |root: &Root| -> BTreeSet<String> {
         let abandoned =
@@ -231,7 +236,7 @@ fn move_files(api: &Connection, returns: &[Return], pods: &[Pod], displaced: &mu
             pod.name()
         );
     }
-    stop_all(api, &running)?;
+    stop_all(api, check, &running)?;
     rebind::apply(api, journal)?;
 
     for (position, Return { root, request, files }) in returns.iter().enumerate() {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use application::check::Check;
 use data_dir::RESTORED_IMAGES;
 use terminal::{CommandLine, command, size};
 use terminal::{Consent, Steps, WithoutTerminal};
@@ -302,8 +303,16 @@ pub fn start_and_finish(
         config.restore_marker().display()
     );
     Lock::remove_restored(api)?;
-    let lock = &Lock::take(api, config)?;
-    let restore = &Restore { config, api, lock, source, options };
+
+    Check::around_blocking(api, options.promise(), options.wait_timeout, |check| {
+        let lock = &Lock::take(api, config)?;
+        source.conclude(check, restore_files(&Restore { config, api, lock, check, source, options }, machine))
+    })
+}
+
+fn restore_files(restore: &Restore<'_>, machine: &dyn Machine) -> Result<()> {
+    let Restore { api, lock, source, .. } = *restore;
+    restore.recall(source.workloads().context(UNFINISHED)?.iter().map(|workload| &workload.object));
 
     let finish = || {
         rebind::complete(api, lock)?;
@@ -314,13 +323,12 @@ pub fn start_and_finish(
     let plan = finish().context(UNFINISHED)?;
 
     source.index.not_covered.iter().for_each(|line| say!("not in the backup: {line}"));
-    let is_whole =
-        execute::check(restore, &plan, &execute::live_workloads(api, |_| true)?).with_context(|| {
-            format!(
-                "the cluster runs. For the rest, run {} without --force",
-                advice::isopod(command!("backup restore", source.backup.name))
-            )
-        })?;
+    let is_whole = execute::check_files(restore, &plan).with_context(|| {
+        format!(
+            "the cluster runs. For the rest, run {} without --force",
+            advice::isopod(command!("backup restore", source.backup.name))
+        )
+    })?;
     say!(
         "restored the cluster from backup {}{}",
         source.backup.name,

@@ -6,19 +6,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use serde_json::{Value, json};
+use serde_json::json;
 use terminal::{Consent, WithoutTerminal};
-use undo::object::Id;
 use undo::recreate::outcome;
 use undo::typed::{PersistentVolume, Pod};
 
 use super::in_place::{self, Target};
-use super::options::Options;
 use super::plan::{Plan, Transfer};
 use super::project_folders::MissingFolders;
 use super::source::{Restore, VolumeCopy};
 use super::{lost_volumes, occupied, survey};
-use crate::connection::Connection;
 use crate::files::Selection;
 use crate::output::say;
 use crate::projects;
@@ -26,7 +23,6 @@ use crate::rebind::{self, Journal, patch_volume};
 use crate::roots::{HostPath, Root};
 use crate::volumes::Volume;
 use crate::wait::{Wait, wait_until};
-use crate::workloads::Workload;
 
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -117,8 +113,8 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
         if found.is_admitted && !must_wait { targets.push(target) } else { postponed.push(target) }
     }
 
-    plan.values.write(api).wait()?;
-    source.ways_back.borrow_mut().extend(plan.values.ways_back().into_iter().chain(plan.next_step.clone()));
+    restore.write_values(&plan.values)?;
+    source.ways_back.borrow_mut().extend(plan.next_step.clone());
 
     for (saved, host) in &plan.adopted {
         occupied::record(api, source.copy_at(saved)?, host)?;
@@ -206,8 +202,8 @@ pub fn finish(restore: &Restore<'_>, plan: &Plan, mut postponed: Vec<Target<'_>>
     in_place::write(restore, &postponed, &Selection::default(), in_place::Stop::RunningPods)
 }
 
-/// Reports on the workloads, and fails unless all files are back. With `--partial`, returns whether they are.
-pub fn check(restore: &Restore<'_>, plan: &Plan, workloads: &[Value]) -> Result<bool> {
+/// Fails unless all files are back. With `--partial`, returns whether they are.
+pub fn check_files(restore: &Restore<'_>, plan: &Plan) -> Result<bool> {
     let Restore { api, source, options, .. } = *restore;
     let mut gaps = plan.gaps();
     gaps.extend(source.unwritten_mounts.take());
@@ -247,7 +243,6 @@ pub fn check(restore: &Restore<'_>, plan: &Plan, workloads: &[Value]) -> Result<
     ensure!(gaps.is_empty() || options.partial, "some volumes were not restored:\n  {}", gaps.join("\n  "));
     gaps.iter().for_each(|gap| say!("warning: not restored: {gap}"));
 
-    let mut workloads = workloads.to_vec();
     for pod in &plan.stale_pods {
         if api
             .refresh(pod)
@@ -259,46 +254,12 @@ pub fn check(restore: &Restore<'_>, plan: &Plan, workloads: &[Value]) -> Result<
                 pod.namespace(),
                 pod.name()
             );
-            workloads.retain(|workload| !has_pod(workload, pod));
         }
     }
-    report_readiness(api, options, &workloads)?;
     plan.values.check(api).wait()?;
     Ok(gaps.is_empty() && source.failed_hooks.borrow().is_empty())
 }
 
 fn running_containers(pod: &Pod) -> BTreeSet<&Option<String>> {
     pod.running_containers().map(|status| &status.container_id).collect()
-}
-
-/// Whether the workload, which may be of any kind, is that pod, or selects or owns it.
-pub fn has_pod(workload: &Value, pod: &Pod) -> bool {
-    let id = Id::of(workload);
-    let matches = match workload["spec"]["selector"]["matchLabels"].as_object() {
-        Some(labels) => labels.iter().all(|(key, value)| pod.label(key) == value.as_str()),
-        None => id.name == pod.name(),
-    };
-    // A Job that was created again has another selector than the stored one.
-    let is_owner = pod.controller().is_some_and(|owner| owner.name == id.name);
-    (matches || is_owner) && id.namespace == pod.namespace()
-}
-
-/// The workloads and the pods without a controller that run in the `wanted` namespaces.
-pub fn live_workloads(api: &Connection, wanted: impl Fn(&str) -> bool) -> Result<Vec<Value>> {
-    let mut pods = api.list_all::<Pod>().wait()?;
-    pods.retain(|pod| {
-        pod.controller().is_none() && pod.phase() != "Failed" && !crate::mounts::is_holder(pod)
-    });
-
-    let mut workloads = Vec::from_iter(pods.into_iter().map(Value::from));
-    workloads.extend(Workload::read_lasting(api)?.into_iter().map(|workload| workload.object));
-    workloads.extend(projects::running_jobs(api)?.into_iter().map(Value::from));
-    workloads.retain(|workload| wanted(undo::object::namespace(workload)));
-    Ok(workloads)
-}
-
-pub fn report_readiness(api: &Connection, options: &Options, workloads: &[Value]) -> Result<()> {
-    let readiness = outcome::await_readiness(api, workloads, options.wait_timeout).wait()?;
-    readiness.lines().iter().for_each(|line| say!("{line}"));
-    Ok(())
 }

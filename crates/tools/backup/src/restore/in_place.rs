@@ -259,7 +259,7 @@ pub fn write_after(
     targets.iter().try_for_each(|target| target.check_links(restore))?;
     mounts::check_nodes(api, targets.iter().map(|target| &target.root))?;
     let work = || {
-        hold_all(api, targets, selection, stop)?;
+        hold_all(restore, targets, selection, stop)?;
         stop_pods(restore, targets, stop)?;
         while_stopped()?;
         mounted(targets).try_for_each(|volume| mounts::await_handover(api, volume))?;
@@ -321,7 +321,8 @@ pub fn paths_to_hold(root: &Root, pods: &[Pod]) -> Vec<String> {
     above.map(|mount| mount.path).chain([root.path().to_owned()]).collect()
 }
 
-fn hold_all(api: &Connection, targets: &[Target<'_>], selection: &Selection, stop: Stop) -> Result<()> {
+fn hold_all(restore: &Restore<'_>, targets: &[Target<'_>], selection: &Selection, stop: Stop) -> Result<()> {
+    let api = restore.api;
     let pods = users(api, targets)?;
     refuse_static_pods(&pods)?;
 
@@ -336,6 +337,7 @@ fn hold_all(api: &Connection, targets: &[Target<'_>], selection: &Selection, sto
         let rewrite = status.rewrites.entry(root.key()).or_default();
         rewrite.was_empty = was_empty;
         rewrite.label = root.to_string();
+        rewrite.arguments = restore.options.arguments(&restore.source.backup.name);
         rewrite.paths = selection.paths.clone();
         rewrite.held.extend(paths_to_hold(root, &pods));
     }
@@ -356,7 +358,7 @@ fn stop_pods(restore: &Restore<'_>, targets: &[Target<'_>], stop: Stop) -> Resul
     pods.retain(|pod| stop == Stop::AllPods || displaces || pod.is_running());
 
     journal_for(api, &pods)?.save(api, restore.lock)?;
-    stop_all(api, &pods)?;
+    stop_all(api, restore.check, &pods)?;
     rebind::complete(api, restore.lock)
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use erased::Sort;
 use undo::local_volumes::{ListedDirectory, LocalVolumes};
-use undo::typed::Pod;
+use undo::typed::{Namespace, Pod};
 
 use super::plan::{self, Origin, Transfer};
 use super::source::Restore;
@@ -28,6 +28,20 @@ pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
         return Ok(());
     }
 
+    let is_affected = |scope: &str| {
+        plan.lost_volumes.iter().any(|lost| lost.volume.claim().0 == scope)
+            || plan.mounted.iter().any(|claim| claim.is_held && claim.namespace == scope)
+            || plan.moved_projects.iter().any(|(project, _)| project == scope)
+            || contents
+                .paths_in(scope)
+                .any(|saved| plan.paths.iter().any(|(written, _)| written.place == saved.place))
+    };
+    for namespace in
+        api.list_all::<Namespace>().wait()?.iter().filter(|namespace| is_affected(namespace.name()))
+    {
+        restore.check.cover(namespace.name()).wait()?;
+    }
+
     let pods = source.pods()?;
     let mut before = hooks::Before::read(api)?;
     let postponed = execute::begin(restore, &plan)?;
@@ -37,18 +51,7 @@ pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     mounted::restore(restore, cluster, &plan.mounted, &pods, &mut restored, &mut before)?;
     hooks::run_post(restore, &hooks::due(&pods, &restored, |_| false), &restored, &before);
 
-    let is_affected = |scope: &str| {
-        plan.lost_volumes.iter().any(|lost| lost.volume.claim().0 == scope)
-            || plan.mounted.iter().any(|claim| claim.is_held && claim.namespace == scope)
-            || plan.moved_projects.iter().any(|(project, _)| project == scope)
-            || contents
-                .paths_in(scope)
-                .any(|saved| plan.paths.iter().any(|(written, _)| written.place == saved.place))
-    };
-    if execute::check(restore, &plan, &execute::live_workloads(api, is_affected)?)?
-        && plan.steps().is_empty()
-        && !source.has_written_mounts.get()
-    {
+    if execute::check_files(restore, &plan)? && plan.steps().is_empty() && !source.has_written_mounts.get() {
         say!(
             "no volume is lost, and nothing was changed. To bring back objects or earlier files, see --namespace and --claim"
         );

@@ -25,6 +25,7 @@ mod rollback;
 mod source;
 mod survey;
 
+use ::application::check::Check;
 use anyhow::{Result, ensure};
 pub use cluster::Machine;
 pub use options::Options;
@@ -92,7 +93,7 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
         if unfinished.is_none() {
             cluster::restore_server(config, machine, &source, options, occupied.all)?;
         }
-        return source.conclude(cluster::start_and_finish(config, machine, &source, options));
+        return cluster::start_and_finish(config, machine, &source, options);
     }
 
     ensure!(
@@ -122,10 +123,12 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
     );
 
     let source = Source::open(&restic, &catalog, backup, options)?;
-    in_running_cluster(config, &api, source, options, |restore| match &options.namespace {
-        _ if options.selects_files() => rollback::run(restore, &machine.name(), None),
-        Some(name) => namespace::restore(restore, &machine.name(), name),
-        None => lost_volumes::restore_all(restore, &machine.name()),
+    Check::around_blocking(&api, options.promise(), options.wait_timeout, |check| {
+        in_running_cluster(config, &api, check, source, options, |restore| match &options.namespace {
+            _ if options.selects_files() => rollback::run(restore, &machine.name(), None),
+            Some(name) => namespace::restore(restore, &machine.name(), name),
+            None => lost_volumes::restore_all(restore, &machine.name()),
+        })
     })
 }
 
@@ -133,12 +136,16 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
 fn in_running_cluster(
     config: &Config,
     api: &Connection,
+    check: &Check,
     mut source: Source<'_>,
     options: &Options,
     act: impl FnOnce(&source::Restore<'_>) -> Result<()>,
 ) -> Result<()> {
     let lock = Lock::reserve(api, config)?;
     if !options.consent.dry_run {
+        if let Some(namespace) = options.into.as_ref().or(options.namespace.as_ref()) {
+            check.cover(namespace).wait()?;
+        }
         rebind::complete(api, &lock)?;
     }
     if options.is_copy() {
@@ -149,7 +156,7 @@ fn in_running_cluster(
         api.list_all::<PersistentVolume>().wait()?.iter().filter_map(Volume::of).collect(),
     )?;
 
-    let outcome = act(&source::Restore { config, api, lock: &lock, source: &source, options });
+    let outcome = act(&source::Restore { config, api, lock: &lock, check, source: &source, options });
 
     if lock.is_taken()
         && !options.consent.dry_run
@@ -157,5 +164,5 @@ fn in_running_cluster(
     {
         terminal::note!("warning: failed to postpone a backup that may be due: {error:#}");
     }
-    source.conclude(outcome)
+    source.conclude(check, outcome)
 }

@@ -108,7 +108,7 @@ pub fn restore(
         }
     }
 
-    let deadline = Instant::now() + MOUNT_TIMEOUT.max(options.wait_timeout);
+    let deadline = Instant::now() + MOUNT_TIMEOUT.max(options.wait_timeout.unwrap_or_default());
     let mut pending = Vec::new();
     for (claim, holder) in holders {
         match examine(restore, claim, holder, deadline, &status) {

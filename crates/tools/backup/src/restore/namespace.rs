@@ -32,6 +32,9 @@ pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
     let mut contents = survey::contents(source);
     contents.narrow(from, &objects, options)?;
 
+    if !options.consent.dry_run {
+        restore.recall(&objects);
+    }
     let mut stored = Stored::new(objects, from, &contents, options)?;
     if options.is_isolated() {
         isolation::limit_own_node(&mut stored.objects, api_port(restore.api)?);
@@ -62,7 +65,7 @@ pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
     }
 
     let (created, replaced) = carry_out(restore, cluster, &plan, &refills, &stored.pods)?;
-    let is_whole = execute::check(restore, &plan, &plan.objects)?;
+    let is_whole = execute::check_files(restore, &plan)?;
     let has_storage = plan.restores_storage() || source.has_written_mounts.get();
     if created == 0 && replaced == 0 && !has_storage {
         let earlier = source.catalog.before_claims_were_recreated(source.backup, from);
@@ -107,8 +110,8 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<(
     }
 
     execute::begin(restore, plan)?;
-    let restarted = plan.values.restart(restore.api, restore.options.wait_timeout).wait()?;
-    execute::check(restore, plan, &restarted)?;
+    plan.values.restart(restore.api, restore.check).wait()?;
+    execute::check_files(restore, plan)?;
     say!("restored the values of {}", restore.options.values_of.join(", "));
     Ok(())
 }
@@ -227,7 +230,7 @@ fn carry_out(
     mounted::restore(restore, cluster, &plan.mounted, pods, &mut restored, &mut before)?;
     let replaced_later = restore_values_of_mounts(restore, cluster, plan, pods, &before.recreated)?;
     hooks::run_post(restore, &hooks::due(pods, &restored, returns), &restored, &before);
-    plan.values.restart(api, restore.options.wait_timeout).wait()?;
+    plan.values.restart(api, restore.check).wait()?;
     Ok((created, plan.values.replaced() + replaced_later))
 }
 
@@ -251,7 +254,7 @@ fn restore_values_of_mounts(
     }
 
     execute::begin(restore, &addition)?;
-    addition.values.restart(api, restore.options.wait_timeout).wait()?;
+    addition.values.restart(api, restore.check).wait()?;
     addition.values.check(api).wait()?;
     Ok(addition.values.replaced())
 }

@@ -3,6 +3,10 @@
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
+use application::advice;
+use application::check::Promise;
+use terminal::{CommandLine, command};
+
 use crate::inventory::system::{controls_accounts, is_chosen_by, is_system};
 use crate::roots::HostPath;
 
@@ -74,9 +78,9 @@ pub struct Options {
     /// Move the state of a stopped cluster on this machine aside; its volumes stay
     #[arg(long, conflicts_with = "namespace")]
     pub force: bool,
-    /// How long to wait for the workloads to become ready
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = terminal::duration::parse)]
-    pub wait_timeout: Duration,
+    /// How long to wait for the applications to answer; 0 skips that check [default: 5m]
+    #[arg(long, value_name = "DURATION", value_parser = terminal::duration::parse)]
+    pub wait_timeout: Option<Duration>,
     #[command(flatten)]
     pub consent: terminal::Consent,
 }
@@ -111,6 +115,55 @@ impl Options {
         let data_dir = std::path::absolute(&config.data_dir)?;
         let data_dirs = vec![volume_copy::host_paths::resolve(&data_dir)?, data_dir];
         Ok(Options { data_dirs, ..self })
+    }
+
+    /// An application may be unable to answer if the user has cut it off, or does without some files or nodes.
+    pub(super) fn promise(&self) -> Promise {
+        let is_incomplete = self.is_isolated() || self.partial || !self.keep_node.is_empty();
+        if is_incomplete { Promise::NoWorse } else { Promise::Answers }
+    }
+
+    /// The command that gives objects such as `secret/db` their saved values.
+    pub(super) fn restore_of_values(&self, backup: &str, objects: &[String]) -> String {
+        let Options { namespace, into, no_isolation, .. } = self.clone();
+        let of_values =
+            Options { namespace, into, no_isolation, values_of: objects.to_vec(), ..Options::default() };
+        advice::isopod(command!("backup restore", ..CommandLine::arguments(of_values.arguments(backup))))
+    }
+
+    /// The arguments that repeat this restore from the same backup, which `latest` may no longer be by then.
+    pub(super) fn arguments(&self, backup: &str) -> Vec<String> {
+        let texts =
+            |paths: &[PathBuf]| paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>();
+        let mut words = vec![backup.to_owned()];
+        words.extend(self.application.clone());
+
+        // An application's places are chosen again, and only then do its Secrets return with them.
+        let [claims, mounts] = [&self.claim, &self.bind_mount]
+            .map(|places| if self.own_secrets.is_empty() { &places[..] } else { &[] });
+        for (flag, values) in [
+            ("-n", self.namespace.as_slice()),
+            ("--into", self.into.as_slice()),
+            ("--claim", claims),
+            ("--bind-mount", mounts),
+            ("--path", &texts(&self.path)),
+            ("--values-of", &self.values_of),
+            ("--to", self.to.as_slice()),
+            ("--keep-node", &self.keep_node),
+            ("--keep-path", &texts(&self.keep_path)),
+            ("--new-volume", &self.new_volume),
+        ] {
+            words.extend(values.iter().flat_map(|value| [flag.to_owned(), value.clone()]));
+        }
+
+        words.extend(self.host_paths.iter().map(|path| format!("--host-paths={}", path.display())));
+        let switches = [
+            ("--no-isolation", self.no_isolation),
+            ("--overwrite", self.overwrite),
+            ("--partial", self.partial),
+        ];
+        words.extend(switches.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_string()));
+        words
     }
 
     /// Whether it rolls claims or bind mounts back, and revives no object.
@@ -179,9 +232,24 @@ impl Options {
 
 #[cfg(test)]
 mod tests {
-    use clap::Args as _;
+    use clap::{Args as _, FromArgMatches as _};
 
     use super::*;
+
+    #[test]
+    fn an_interrupted_restore_is_repeated_with_its_flags_and_the_name_of_its_backup() {
+        for flags in [
+            "blog -n home --bind-mount /srv/blog --path a.jpg --overwrite",
+            "-n shop --into copy --no-isolation",
+            "--to two --keep-node one --keep-path /srv --new-volume shop/db --host-paths=/mnt --partial",
+        ] {
+            let words = ["restore", "latest", "--yes"].into_iter().chain(flags.split(' '));
+            let matches = Options::augment_args(clap::Command::new("restore")).get_matches_from(words);
+            let options = Options::from_arg_matches(&matches).unwrap();
+
+            assert_eq!(options.arguments("7").join(" "), format!("7 {flags}"));
+        }
+    }
 
     #[test]
     fn a_copy_can_get_newer_files_for_its_claims_but_never_writes_to_host_paths() {

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Component, Path};
 
 use anyhow::{Context, Result, bail, ensure};
+use application::check::Check;
 use serde::Serialize;
 use serde_json::Value;
 use terminal::{WithoutTerminal, command, shell_word};
@@ -15,7 +16,7 @@ use undo::values::{Live, Returning, Values, has_values};
 use super::in_place::{self, Stop, Target};
 use super::options::Options;
 use super::source::{Restore, Source};
-use super::{execute, own_storage, survey};
+use super::{own_storage, survey};
 use crate::connection::Connection;
 use crate::files::{Changes, Destination, Files, Selection};
 use crate::inventory::{Inventory, Objects};
@@ -224,6 +225,8 @@ pub fn extract(source: &Source<'_>, cluster: &str, directory: &Path, options: &O
 
 /// Lets a caller exchange an application's programs together with its files.
 pub struct Handover<'a> {
+    /// The caller's command ends through it, once the programs have been exchanged too.
+    pub check: &'a Check,
     /// Runs when the pods that use the files have ended. No others start until the files are restored.
     pub while_stopped: &'a dyn Fn() -> Result<()>,
     /// Whether that has run in an earlier attempt. If that one has also released the files, they stay as they are.
@@ -279,6 +282,7 @@ pub fn run(restore: &Restore<'_>, cluster: &str, handover: Option<&Handover<'_>>
     plan.warnings.extend(values.warnings.iter().cloned());
     plan.stopped_pods = pods.iter().map(|pod| format!("{}/{}", pod.namespace(), pod.name())).collect();
     if !options.consent.approve(cluster, &plan)? {
+        restore.advise_on_values(&values);
         return Ok(());
     }
 
@@ -287,8 +291,7 @@ pub fn run(restore: &Restore<'_>, cluster: &str, handover: Option<&Handover<'_>>
         return targets.iter().try_for_each(|target| target.write(restore, &selection));
     }
     targets.iter().try_for_each(|target| target.verify(&selection, options))?;
-    values.write(api).wait()?;
-    restore.source.ways_back.borrow_mut().extend(values.ways_back());
+    restore.write_values(&values)?;
 
     let while_stopped = || handover.map_or(Ok(()), |handover| (handover.while_stopped)());
     in_place::write_after(restore, &targets, &selection, Stop::AllPods, &while_stopped)?;
@@ -297,11 +300,8 @@ pub fn run(restore: &Restore<'_>, cluster: &str, handover: Option<&Handover<'_>>
         return Ok(());
     }
 
-    values.restart(api, options.wait_timeout).wait()?;
-    values.check(api).wait()?;
-
-    let workloads = execute::live_workloads(api, |scope| pods.iter().any(|pod| pod.namespace() == scope))?;
-    execute::report_readiness(api, options, &workloads)
+    values.restart(api, restore.check).wait()?;
+    Ok(values.check(api).wait()?)
 }
 
 /// Decides about the Secrets and ConfigMaps that may not match the earlier files.
@@ -321,7 +321,8 @@ fn changed_values(restore: &Restore<'_>, targets: &[Target<'_>]) -> Result<Value
             .collect(),
         host_paths: targets.iter().map(|target| target.root.path().to_owned()).collect(),
     };
-    let remedy = |object: &Value| super::plan::values::remedy(&source.backup.name, options, object);
+    let remedy =
+        |object: &Value| options.restore_of_values(&source.backup.name, &[Id::of(object).to_string()]);
     Ok(compare_values(&saved, &live, &files, &options.own_secrets, remedy))
 }
 

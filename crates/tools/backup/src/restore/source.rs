@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use application::check::Check;
 use serde_json::Value;
 use terminal::{CommandLine, command, size};
 use undo::object;
 use undo::typed::{Node, Pod};
+use undo::values::Values;
 use volume_copy::client::Upload;
 
 use super::options::Options;
@@ -23,16 +25,18 @@ use crate::output::say;
 use crate::restic::Restic;
 use crate::roots::{HostPath, name_on_node};
 use crate::volumes::Volume;
+use crate::wait::Wait;
 use crate::workloads::{Workload, pod_template};
 
 /// On a PersistentVolume: the backup and the volume that it was made from.
 pub const RESTORED_FROM: &str = "isopod.io/restored-from";
 
 /// Prints the command that brings back the replaced files of these names.
-pub(super) fn advise(names: &[String]) {
+pub(super) fn advise(check: &Check, names: &[String]) {
     if !names.is_empty() {
         let command = undo::advice::isopod(command!("trash restore", ..CommandLine::arguments(names)));
         say!("the replaced files are in the trash. To bring them back, run: {command}");
+        check.offer_way_back(format!("To bring back the files that were replaced, run: {command}"));
     }
 }
 
@@ -196,8 +200,8 @@ impl<'a> Source<'a> {
     }
 
     /// Ends the restore, whatever its outcome, with what is left for the user to do.
-    pub fn conclude(&self, outcome: Result<()>) -> Result<()> {
-        advise(&self.replaced.borrow());
+    pub fn conclude(&self, check: &Check, outcome: Result<()>) -> Result<()> {
+        advise(check, &self.replaced.borrow());
         self.ways_back.borrow().iter().for_each(|line| say!("{line}"));
 
         let hooks = self.failed_hooks.borrow();
@@ -349,11 +353,42 @@ pub struct Restore<'a> {
     pub config: &'a Config,
     pub api: &'a Connection,
     pub lock: &'a Lock,
+    pub check: &'a Check,
     pub source: &'a Source<'a>,
     pub options: &'a Options,
 }
 
 impl Restore<'_> {
+    /// Lets the check know how the workloads among these saved objects were doing at the time of the backup.
+    pub fn recall<'v>(&self, saved: impl IntoIterator<Item = &'v Value>) {
+        for mut workload in saved.into_iter().filter_map(|object| application::Workload::decode(object).ok())
+        {
+            if let Some(copy) = &self.options.into {
+                workload.object.namespace.clone_from(copy);
+            }
+            self.check.recall(&workload.object, workload.readiness < application::Readiness::Ready);
+        }
+    }
+
+    /// Replaces the values of Secrets and ConfigMaps, and prepares the advice on the ones that differ and stay.
+    pub fn write_values(&self, values: &Values) -> Result<()> {
+        values.write(self.api).wait()?;
+        self.source.ways_back.borrow_mut().extend(values.ways_back());
+        self.advise_on_values(values);
+        Ok(())
+    }
+
+    /// A database's files work only with the password that they were saved with.
+    pub fn advise_on_values(&self, values: &Values) {
+        let differing: Vec<_> = values.differing.iter().map(|(id, _)| id.to_string()).collect();
+        if !differing.is_empty() {
+            self.check.advise(format!(
+                "The files may need the passwords or settings that were saved with them. To restore those too, run: {}",
+                self.options.restore_of_values(&self.source.backup.name, &differing)
+            ));
+        }
+    }
+
     /// For the plan: a backup that runs now may be meant to save the very files that the restore replaces.
     pub fn backup_warning(&self) -> Option<String> {
         let loss = if self.options.overwrite { ". What --overwrite erases is then in no backup" } else { "" };

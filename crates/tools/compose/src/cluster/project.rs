@@ -1,7 +1,10 @@
 //! A project's namespace: which objects are the project's, and its settings.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use application::Workload;
+use application::check::{Check, Promise};
 use client::{JsonApi, Resource, Selection};
 use erased::Sort;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
@@ -61,6 +64,20 @@ pub async fn list_workloads(api: &JsonApi, selection: &Selection) -> Result<Vec<
 }
 
 impl Namespace {
+    /// Does `work` that stops or replaces the project's pods, and then checks the project.
+    pub async fn change<T>(
+        &self,
+        promise: Promise,
+        timeout: Option<Duration>,
+        work: impl AsyncFnOnce(&Check) -> Result<T>,
+    ) -> Result<T> {
+        let covered = async |check: &Check| {
+            check.cover(&self.name).await?;
+            work(check).await
+        };
+        Ok(Check::around(&self.api, promise, timeout, covered).await?.value)
+    }
+
     pub async fn connect(machine: &impl Machine, project: &str) -> Result<Namespace> {
         let api = JsonApi::new(machine.connect().await?);
         Ok(Namespace { api, name: object_name(project), project: project.to_owned() })

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use application::Workload;
+use application::check::Check;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::changes::{POLL_INTERVAL, explain};
@@ -21,7 +22,8 @@ const REPORTING_TIME: Duration = Duration::from_secs(10);
 pub struct Rollout<'a> {
     pub namespace: &'a Namespace,
     pub members: Vec<Member<'a>>,
-    pub timeout: Duration,
+    /// A rollout only orders the services. This decides whether the project answers in the end.
+    pub check: &'a Check,
     /// Prints a line of progress.
     pub report: fn(&str),
 }
@@ -109,7 +111,7 @@ impl Rollout<'_> {
                         .and_then(|name| started.get(name))
                         .is_some_and(|other| other.state == State::Ready)
                 });
-            if is_settled && !may_advance || begun.elapsed() > self.timeout {
+            if is_settled && !may_advance || begun.elapsed() > self.check.timeout() {
                 return self.conclude(&started).await;
             }
             if started.len() == count {

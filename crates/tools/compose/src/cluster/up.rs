@@ -1,10 +1,10 @@
 //! Applies a plan, and removes what the file no longer has.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use application::Workload;
+use application::check::Check;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::api::networking::v1::Ingress;
 use serde_json::json;
@@ -34,7 +34,6 @@ pub struct Up<'a> {
     pub copies: &'a volumes::Copies,
     pub renewal: &'a Renewal,
     pub manner: Manner,
-    pub timeout: Duration,
     /// Prints a line of progress.
     pub report: fn(&str),
     /// [`Up::checked`] fills it in.
@@ -114,7 +113,7 @@ impl Up<'_> {
         Ok(self)
     }
 
-    pub async fn run(&self) -> Result<()> {
+    pub async fn run(&self, check: &Check) -> Result<()> {
         let namespace = self.namespace;
         let api = &namespace.api;
         let mut record = self.plan.namespace.clone();
@@ -125,7 +124,7 @@ impl Up<'_> {
         // A renamed service must have left its volumes and ports before its successor starts.
         self.prune(namespace.workloads().await?, &kept).await?;
         self.renewal.run(namespace).await?;
-        volumes::create(namespace, self.plan, self.copies, self.timeout).await?;
+        volumes::create(namespace, self.plan, self.copies, check.timeout()).await?;
 
         for site in self.planned_sites() {
             https::prepare(namespace, site).await?;
@@ -158,9 +157,7 @@ impl Up<'_> {
                 None => self.apply(unit, restarts || self.manner.forced.contains(&unit.service)).await,
             }
         };
-        Rollout { namespace, members: members.collect(), timeout: self.timeout, report: self.report }
-            .run(act)
-            .await?;
+        Rollout { namespace, members: members.collect(), check, report: self.report }.run(act).await?;
         kept_images::forget(namespace, &record, self.plan).await?;
         self.prune(namespace.accessories().await?, &kept).await
     }

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use application::Workload;
+use application::check::{Check, Promise};
 use nix::sys::signal::Signal;
 use terminal::{Consent, print_line};
 
@@ -115,7 +116,7 @@ impl Deployed {
         self.workloads.iter().filter(|workload| chosen.contains(service_of(workload))).cloned().collect()
     }
 
-    /// Calls `act` for each workload once its dependencies are met, and waits until all are ready.
+    /// Calls `act` for each workload once its dependencies are met, and waits until the project answers.
     async fn roll_out(
         &self,
         names: &[String],
@@ -136,13 +137,12 @@ impl Deployed {
             let dependencies = self.project.services[service].depends_on.clone();
             Member { service, workload, dependencies, health_timeout: timeout }
         });
-        let rollout = Rollout {
-            namespace: &self.namespace,
-            members: members.collect(),
-            timeout,
-            report: |line| print_line!("{line}"),
+        let work = async |check: &Check| {
+            let report: fn(&str) = |line| print_line!("{line}");
+            let rollout = Rollout { namespace: &self.namespace, members: members.collect(), check, report };
+            rollout.run(async |index, _| act(&workloads[index]).await).await
         };
-        rollout.run(async |index, _| act(&workloads[index]).await).await
+        self.namespace.change(Promise::Answers, Some(timeout), work).await
     }
 }
 
@@ -174,11 +174,14 @@ impl Stop {
         let deployed = Deployed::find(machine, source, &self.services).await?;
         let chosen = selection::named(&deployed.project, &self.services)?;
 
-        for wave in power::in_stopping_order(deployed.workloads_of(&chosen)) {
-            power::stop(&deployed.namespace, &wave, self.timeout).await?;
-            wave.iter().for_each(|workload| print_line!("{}: stopped", service_of(workload)));
-        }
-        Ok(())
+        let work = async |_: &Check| {
+            for wave in power::in_stopping_order(deployed.workloads_of(&chosen)) {
+                power::stop(&deployed.namespace, &wave, self.timeout).await?;
+                wave.iter().for_each(|workload| print_line!("{}: stopped", service_of(workload)));
+            }
+            Ok(())
+        };
+        deployed.namespace.change(Promise::Warns, None, work).await
     }
 }
 
@@ -249,6 +252,16 @@ async fn project_of(namespace: &Namespace, scope: &down::Scope) -> Result<Projec
     }
 }
 
+async fn remove(
+    machine: &impl Machine,
+    namespace: &Namespace,
+    scope: &down::Scope,
+    consent: Consent,
+) -> Result<()> {
+    let work = async |_: &Check| down::run(namespace, scope, &machine.cluster_name(), consent).await;
+    namespace.change(Promise::Warns, None, work).await
+}
+
 impl Down {
     pub async fn run(&self, machine: &impl Machine, source: &Source) -> Result<()> {
         let (namespace, mut scope) = whole_scope(machine, source).await?;
@@ -265,7 +278,7 @@ impl Down {
             let project = project_of(&namespace, &scope).await?;
             scope.only = selection::named(&project, &self.stop.services)?;
         }
-        down::run(&namespace, &scope, &machine.cluster_name(), self.consent).await
+        remove(machine, &namespace, &scope, self.consent).await
     }
 }
 
@@ -278,7 +291,7 @@ impl Remove {
         scope.spares_named_volumes = true;
 
         let consent = Consent { yes: self.consent.yes || self.force, ..self.consent };
-        down::run(&namespace, &scope, &machine.cluster_name(), consent).await
+        remove(machine, &namespace, &scope, consent).await
     }
 }
 

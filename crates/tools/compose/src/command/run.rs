@@ -1,6 +1,7 @@
 //! `run`: adds a changed copy of a service to the project, and brings that up with its dependencies.
 
 use anyhow::{Result, ensure};
+use application::check::Promise;
 use serde_json::json;
 use terminal::Consent;
 
@@ -120,8 +121,12 @@ impl Run {
 
         // Standard output belongs to the container.
         let report: fn(&str) = if self.quiet { |_| {} } else { |line| terminal::note!("{line}") };
-        let up = prepared.up(Manner::default(), timeout, report).await?;
-        one_off.run(&prepared.namespace, up.run()).await
+        let up = prepared.up(Manner::default(), report).await?;
+
+        // The container may be the very migration that a failing service needs, so it runs in any case.
+        let starting =
+            prepared.namespace.change(Promise::Warns, Some(timeout), async |check| up.run(check).await);
+        one_off.run(&prepared.namespace, starting).await
     }
 
     fn apply_flags(&self, project: &Project, service: &mut Service) -> Result<()> {

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use application::Workload;
+use application::check::{Check, Promise};
 use terminal::{Consent, Steps, command, print_line};
 
 use super::Patience;
@@ -116,13 +116,19 @@ impl UpFlags {
         };
         let prepared = request.prepare(machine).await?;
 
-        let up = prepared.up(manner, self.patience.wait_timeout, |line| print_line!("{line}")).await?;
+        let up = prepared.up(manner, |line| print_line!("{line}")).await?;
         if self.consent.dry_run {
             let steps = [prepared.pending.clone(), up.preview().await?].concat();
             return self.consent.approve(&machine.cluster_name(), &Steps::new("Go ahead?", steps)).map(drop);
         }
 
-        up.run().await.map_err(|error| prepared.with_way_back(error))?;
+        let work = async |check: &Check| {
+            prepared.way_back().into_iter().for_each(|sentence| check.offer_way_back(sentence));
+            up.run(check).await.map_err(|error| prepared.with_way_back(error))
+        };
+        let promise = if self.no_start { Promise::Warns } else { Promise::Answers };
+        prepared.namespace.change(promise, Some(self.patience.wait_timeout), work).await?;
+
         if let Some((runtime, node)) = prepared.runtime.as_ref().zip(prepared.facts.settings.node.as_deref())
             && let Err(error) =
                 collection::run(runtime, &prepared.namespace, node, &prepared.earlier_images).await
@@ -195,16 +201,21 @@ pub struct Prepared<R> {
 
 impl<R> Prepared<R> {
     /// Adds the command that takes a failed `up` back, unless the project is new.
-    fn with_way_back(&self, error: anyhow::Error) -> anyhow::Error {
-        if self.earlier_images.is_empty() {
-            return error;
-        }
+    fn way_back(&self) -> Option<String> {
         let command = undo::advice::isopod(command!("undo", self.namespace.name));
-        anyhow!("{error:#}\nTo take back the project's last change, run: {command}")
+        (!self.earlier_images.is_empty())
+            .then(|| format!("To take back the project's last change, run: {command}"))
+    }
+
+    fn with_way_back(&self, error: anyhow::Error) -> anyhow::Error {
+        match self.way_back() {
+            Some(sentence) => anyhow!("{error:#}\n{sentence}"),
+            None => error,
+        }
     }
 
     /// Changes nothing yet. Fails if the plan would drop what a user has added to an object.
-    pub async fn up(&self, manner: Manner, timeout: Duration, report: fn(&str)) -> Result<Up<'_>> {
+    pub async fn up(&self, manner: Manner, report: fn(&str)) -> Result<Up<'_>> {
         let up = Up {
             namespace: &self.namespace,
             plan: &self.plan,
@@ -214,7 +225,6 @@ impl<R> Prepared<R> {
             copies: &self.copies,
             renewal: &self.renewal,
             manner,
-            timeout,
             report,
             inheritance: Inheritance::default(),
         };

@@ -91,7 +91,7 @@ pub struct Plan {
     pub reverts: Vec<Revert>,
     /// Workloads go before any object returns, and the others last. Claims are never among them.
     pub removals: Vec<Value>,
-    /// For the undo of an application: all its objects. It fails unless their workloads become ready.
+    /// For the undo of an application: all its objects.
     pub application: Option<Vec<Value>>,
     /// A controller that will overwrite the undo.
     pub deployer: Option<Deployer>,

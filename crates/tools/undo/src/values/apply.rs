@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use api::value::Read;
+use application::check::{Check, STEADY_FOR, Sample, Watch};
+use application::{Workload, verdict};
 use client::{ApiError, JsonApi};
 use erased::Sort;
 use serde_json::{Value, json};
@@ -15,7 +17,7 @@ use super::{
 use crate::error::{Error, Failure, cannot};
 use crate::object::{Id, controller, copy, core, kind, name, namespace, remove};
 use crate::recreate::managers::hand_back;
-use crate::recreate::outcome::await_readiness;
+use crate::recreate::outcome::keeps_pods;
 use crate::timeline::REVERT_MANAGER;
 use crate::typed::Pod;
 use crate::writes;
@@ -66,9 +68,9 @@ impl Values {
         Ok(())
     }
 
-    /// Deletes the stale pods, one of each workload at a time, and gives each successor `patience` to become ready.
-    /// Returns their workloads.
-    pub async fn restart(&self, api: &JsonApi, patience: Duration) -> Result<Vec<Value>, Error> {
+    /// Deletes the stale pods, one of each workload at a time, and waits for each successor to become ready.
+    /// The `check` must have covered their namespaces before the values changed.
+    pub async fn restart(&self, api: &JsonApi, check: &Check) -> Result<(), Error> {
         let mut pods = self.stale_pods.clone();
 
         // More pods may have started while the user was reading the plan.
@@ -90,12 +92,13 @@ impl Values {
             groups.entry(Id::of(&workload)).or_insert((workload, Vec::new())).1.push(pod);
         }
 
-        let restarts = groups.values().map(|(workload, pods)| restart_in_turn(api, workload, pods, patience));
+        let restarts =
+            groups.values().map(|(workload, pods)| restart_in_turn(api, workload, pods, check.timeout()));
         let outcomes = futures::future::join_all(restarts).await;
         for (id, outcome) in groups.keys().zip(outcomes) {
             outcome.map_err(cannot(format!("restart all pods of {id}")))?;
         }
-        Ok(groups.into_values().map(|(workload, _)| workload).collect())
+        Ok(())
     }
 
     /// Fails if somebody has overwritten the values that have returned.
@@ -178,15 +181,28 @@ async fn restart_in_turn(
 ) -> Result<(), Failure> {
     for pod in pods {
         let Some(live) = api.refresh(pod).await? else { continue };
-        if live.is_ready() {
-            let readiness = await_readiness(api, std::slice::from_ref(workload), patience).await?;
-            if !readiness.unready.is_empty() {
-                return Err(Failure::NotReady);
-            }
+        if live.is_ready() && keeps_pods(workload) {
+            await_readiness(api, workload, patience).await?;
         }
         stop(api, pod).await?;
     }
     Ok(())
+}
+
+/// Its page does not count: that may fail until the last pod of the application has the new values.
+async fn await_readiness(api: &JsonApi, workload: &Value, patience: Duration) -> Result<(), Failure> {
+    let mut watch = Watch::new(patience, STEADY_FOR);
+    loop {
+        let live = Workload::decode(&api.live(workload).await?.ok_or(Failure::Changed)?)?;
+        let mut sample = Sample::default();
+        sample.faults.extend(verdict::workload_fault(&live));
+
+        match watch.decide(sample) {
+            Some(faults) if faults.is_empty() => return Ok(()),
+            Some(_) => return Err(Failure::NotReady),
+            None => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
 }
 
 /// Returns once the pod is gone.

@@ -113,6 +113,8 @@ pub struct Values {
     /// The objects that this command or an interrupted one replaces, each with the name of its copy.
     copies: Vec<(Id, String)>,
     stale_pods: Vec<Pod>,
+    /// The objects that keep other values than the saved ones, each with the command that replaces them.
+    pub differing: Vec<(Id, String)>,
     pub warnings: Vec<String>,
 }
 
@@ -237,6 +239,7 @@ impl Values {
                     "{id} differs from the saved one, and keeps its values because {reason}. For the saved values, run: {}",
                     remedy(present)
                 ));
+                self.differing.push((id, remedy(present)));
             } else {
                 self.replace(object, present, live);
             }

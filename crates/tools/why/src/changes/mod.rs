@@ -3,19 +3,20 @@
 mod healthy;
 mod rollback;
 
+use application::{Application, DeployerKind, ObjectRef};
 use erased::Sort;
 use history::{Action, Category, Entry, FieldChange};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use terminal::command;
 
-use crate::answer::{DeployedBy, Object, Step, Verdict};
-use crate::checks::{pod, service, unfinished_update};
+use crate::answer::{Object, Step, Verdict};
+use crate::checks::{pod, service, verdicts};
 use crate::facts::{Facts, Flow, Optional, Stop};
 use crate::fetch;
 use crate::inputs::{self, data_key};
 use crate::json::{Json, Read};
-use crate::kinds::{CONFIG_MAP, DEPLOYMENT, POD, SECRET, SERVICE, STATEFUL_SET};
+use crate::kinds::{CONFIG_MAP, POD, SECRET, SERVICE};
 use crate::secrets::is_sensitive;
 use crate::words::{has_word, line, span};
 
@@ -92,7 +93,8 @@ fn fields(cause: &str) -> &'static [&'static str] {
 
 /// Gives the findings their line. Without a history, or the right to read it, they have none.
 pub async fn add(client: &kube::Client, facts: &mut Facts, mut steps: Vec<&mut Step>) {
-    let is_being_updated = steps.iter().any(|step| step.cause == Some(unfinished_update::CAUSE));
+    let unfinished = steps.iter().filter(|step| verdicts::is_unfinished(step));
+    let busy_namespaces: Vec<_> = unfinished.map(|step| step.object.namespace.clone()).collect();
     steps.retain(|step| step.cause.is_some() && step.verdict >= Verdict::Stopped);
     steps.truncate(STEPS_MAX);
     let blame_all = |facts: &Facts| {
@@ -108,10 +110,8 @@ pub async fn add(client: &kube::Client, facts: &mut Facts, mut steps: Vec<&mut S
     // The answer holds without these lines.
     let _ = fetch::until_known(client, facts, blame_all).await;
 
-    // The update has its own way back, which includes the data.
-    if is_being_updated {
-        return;
-    }
+    // An update or a restore has to end first, and has its own way back.
+    steps.retain(|step| !busy_namespaces.contains(&step.object.namespace));
     for step in steps {
         let _ = fetch::until_known(client, facts, |facts| match advise(facts, step) {
             Err(Stop::Wanted) => None,
@@ -164,25 +164,39 @@ fn failing_pod<'a>(pods: &[&'a Value]) -> Option<&'a Value> {
     pods.iter().copied().max_by_key(rank)
 }
 
-/// Helm and Git have their own ways back, but Compose has only `isopod undo`.
+/// Adds the command that takes back the application's last change. A controller would overwrite that, so it gets none.
 fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
-    let namespace = step.object.namespace.as_deref().unwrap_or_default();
-    if let Some(DeployedBy { application: Some(project), advice: Some(advice), is_compose: true, .. }) =
-        step.deployer.as_deref_mut()
-        && (step.changed.is_some() || has_recent_update(facts, namespace)?)
-    {
-        let command = undo::advice::isopod(command!("undo", project));
-        advice.push_str(&format!(" If its last change broke it: {command}"));
+    let Object { kind, namespace: Some(namespace), name } = &step.object else { return Ok(()) };
+    if step.verdict < Verdict::Unknown || facts.is_for_others {
+        return Ok(());
+    }
+
+    let owners = facts.applications(namespace)?.containing(&ObjectRef::new(kind, namespace, name));
+    let Some(application) = owners.first() else { return Ok(()) };
+    let command = match &application.deployer {
+        None => undo::advice::isopod(command!("undo -n", namespace, application.name)),
+        Some(own) if own.kind == DeployerKind::Compose => {
+            undo::advice::isopod(command!("undo", application.name))
+        }
+        Some(own) if own.kind == DeployerKind::Helm => {
+            command!("helm rollback -n", own.namespace.as_ref().unwrap_or(namespace), application.name)
+                .to_string()
+        }
+        Some(_) => return Ok(()),
+    };
+
+    let may_follow_others = OF_ANY_INPUT.contains(&step.cause.unwrap_or_default());
+    if step.changed.is_some() || may_follow_others && has_recent_update(facts, application)? {
+        step.way_back = Some(line(&command));
     }
     Ok(())
 }
 
-/// An update of one service can break another, which has no change of its own.
-fn has_recent_update(facts: &Facts, namespace: &str) -> Flow<bool> {
-    let workloads = facts.list(DEPLOYMENT, namespace)?.iter().chain(facts.list(STATEFUL_SET, namespace)?);
+/// An update of one workload can break another, which has no change of its own.
+fn has_recent_update(facts: &Facts, application: &Application) -> Flow<bool> {
+    let workloads = application.workloads.iter().map(|workload| Object::from(&workload.object));
     // Collected first, so that all are asked for at once.
-    let histories =
-        Vec::from_iter(workloads.map(|workload| facts.history(&workload.id(), &[Category::Changes])));
+    let histories = Vec::from_iter(workloads.map(|workload| facts.history(&workload, &[Category::Changes])));
     let is_update = |entry: &Entry| {
         entry.action == Action::Changed
             && facts.now.duration_since(entry.time) < RECENT

@@ -4,19 +4,18 @@ use application::Application;
 use serde_json::Value;
 use terminal::command;
 
-use super::{deployers, silence, unfinished_update, url};
+use super::{deployers, silence, verdicts};
 use crate::answer::{Object, Step, Verdict};
 use crate::chain::{Chain, stopped, unknown};
-use crate::facts::{Facts, Flow, Optional, Stop};
+use crate::facts::{Flow, Optional, Stop};
 use crate::words::{capitalized, list};
 
 /// Claims, Services and routes have checks of their own. ConfigMaps and Secrets are checked by the pods that use them.
 const CHECKED_PARTS: [&str; 4] = ["PersistentVolumeClaim", "Service", "Ingress", "HTTPRoute"];
-const URLS_MAX: usize = 4;
 
 /// Adds a step for each cause. The steps that hold are left out, because there would be a dozen for each workload.
 pub fn check(chain: &mut Chain<'_>, application: &Application) -> Flow {
-    let id = Object::new("Application", Some(&application.namespace), &application.name);
+    let id = Object::from(&application.object());
     let title = match &application.deployer {
         Some(deployer) if deployer.name.is_some() => capitalized(&deployer.to_string()),
         _ => format!("The application {}", application.name),
@@ -28,19 +27,31 @@ pub fn check(chain: &mut Chain<'_>, application: &Application) -> Flow {
         silence::apply(&mut found, &Value::Null, Ok(()))?;
     }
     members(&mut found, application, &id)?;
-    if found.steps.iter().all(|step| step.verdict < Verdict::Broken) {
-        addresses(&mut found, application)?;
+    let Some(judgement) = chain.facts.verdict(application)? else {
+        return unknown(id, format!("{title} has just been deleted.")).end();
+    };
+
+    found.steps.retain(|step| !verdicts::is_superseded(step, judgement));
+    chain.steps.retain(|step| !verdicts::is_superseded(step, judgement));
+    let known = found.steps.iter().map(|step| step.verdict).max().unwrap_or(Verdict::Ok);
+    let findings = verdicts::findings(&found, application, judgement, known)?;
+    found.steps.splice(..0, findings);
+    for port in judgement.ports.iter().filter(|port| judgement.fault_of(port).is_none()) {
+        verdicts::mention(&mut found, port);
     }
-    found.steps.extend(unfinished_update::find(found.facts, application)?);
 
     let namespace = &application.namespace;
     if application.workloads.is_empty() {
         found.steps.push(stopped("not-deployed", id, format!("{title} has no workloads in {namespace}.")));
     } else {
         let workloads = list(application.workloads.iter().map(|workload| &workload.object));
-        let is_sound = found.steps.iter().all(|step| step.verdict <= Verdict::Skipped);
+        let is_sound =
+            judgement.faults.is_empty() && found.steps.iter().all(|step| step.verdict <= Verdict::Skipped);
         let verdict = if is_sound { "; nothing of it is broken" } else { "" };
-        chain.ok(id, format!("{title} has {workloads} in {namespace}{verdict}"));
+        chain.ok(
+            id,
+            format!("{title} has {workloads} in {namespace}{verdict}. Its status: {}", judgement.state),
+        );
     }
     chain.merge(found.steps);
     Ok(())
@@ -67,7 +78,7 @@ fn members(found: &mut Chain<'_>, application: &Application, id: &Object) -> Flo
     // All are checked in each round, so that what they need is asked for at once.
     let mut is_complete = true;
     for (member, is_brief) in workloads.chain(parts.map(|part| (part, true))) {
-        let member = Object::new(&member.kind, Some(&member.namespace), &member.name);
+        let member = Object::from(member);
         let mut branch = Chain { is_brief, ..found.branch() };
         match super::find(facts, &member).and_then(|object| super::subject(&mut branch, object)) {
             Err(Stop::Wanted) => is_complete = false,
@@ -89,52 +100,6 @@ fn members(found: &mut Chain<'_>, application: &Application, id: &Object) -> Flo
         found
             .steps
             .push(unknown(id.clone(), format!("Not checked, as you cannot read them: {}.", list(unread))));
-    }
-    if is_complete { Ok(()) } else { Err(Stop::Wanted) }
-}
-
-/// Null if it is not known.
-fn workload_behind<'a>(facts: &'a Facts, application: &Application, url: &str) -> Flow<&'a Value> {
-    let mut addresses = application.addresses.iter().filter(|address| address.url.as_deref() == Some(url));
-    let Some(workload) = addresses.find_map(|address| address.workload.as_ref()) else {
-        return Ok(&Value::Null);
-    };
-
-    match super::find(facts, &Object::new(&workload.kind, Some(&workload.namespace), &workload.name)) {
-        Err(Stop::Wanted) => Err(Stop::Wanted),
-        found => Ok(found.unwrap_or(&Value::Null)),
-    }
-}
-
-/// Only a server's error is a finding. That a port speaks HTTP is a guess, and many programs have no page at `/`.
-fn addresses(found: &mut Chain<'_>, application: &Application) -> Flow {
-    if !found.facts.options.probe {
-        return Ok(());
-    }
-
-    let mut is_complete = true;
-    for address in application.urls().into_iter().take(URLS_MAX) {
-        let id = Object::new("URL", None, address);
-        let mut branch = found.branch();
-        let flow = url::check(&mut branch, address, &application.namespace);
-        let workload = workload_behind(found.facts, application, address)?;
-
-        match (deployers::advise(&branch, workload, flow), branch.http_status) {
-            (Err(Stop::Wanted), _) => is_complete = false,
-            (Ok(()), Some(status)) => found.ok(id, format!("{address} answers with {status}")),
-            (Err(Stop::End(step)), Some(500..)) => {
-                found.merge([step.with([format!("The request was for {address}")])]);
-            }
-            (_, status) => {
-                // A user who may not read the nodes sends no request to a published port.
-                let answer =
-                    status.map_or("was not seen to answer".into(), |status| format!("answers with {status}"));
-                found.skip(
-                    id,
-                    format!("{address} {answer}. For details: {}", command!("isopod why", address)),
-                );
-            }
-        }
     }
     if is_complete { Ok(()) } else { Err(Stop::Wanted) }
 }

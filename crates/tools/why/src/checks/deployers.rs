@@ -140,7 +140,7 @@ pub fn advise(chain: &Chain<'_>, subject: &Value, flow: Flow) -> Flow {
     };
 
     let name = line(&deployer.to_string());
-    step.deployer = Some(Box::new(DeployedBy { application: deployer.name, name, advice, is_compose }));
+    step.deployer = Some(Box::new(DeployedBy { application: deployer.name, name, advice }));
     step.end()
 }
 

@@ -12,7 +12,6 @@ pub mod connection;
 mod container;
 mod deletion;
 pub mod deployers;
-mod front_page;
 mod gateway;
 mod image;
 mod ingresses;
@@ -34,8 +33,8 @@ mod scheduling;
 pub mod service;
 pub mod silence;
 mod traffic;
-pub mod unfinished_update;
 pub mod url;
+pub mod verdicts;
 mod workload;
 
 use application::Deployer;

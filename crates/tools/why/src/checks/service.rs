@@ -7,7 +7,7 @@ use erased::Sort;
 use serde_json::Value;
 
 use super::listening::{self, Listening};
-use super::{causes, connection, deletion, front_page, pod, policy, workload};
+use super::{causes, connection, deletion, pod, policy, verdicts, workload};
 use crate::answer::{Object, Step, Verdict};
 use crate::chain::{Chain, broken, doubt, needed, noting, step, stopped, unknown, waiting};
 use crate::facts::{Flow, Optional, Stop};
@@ -71,7 +71,7 @@ pub fn check(chain: &mut Chain<'_>, service: &Value) -> Flow {
     if let (Some(endpoint), Some(port)) = (endpoints.first(), ports.last())
         && !stands_for_all_ports(port)
     {
-        front_page::check(chain, service, port, endpoint)?;
+        verdicts::check_page(chain, endpoint.pod, endpoint.port)?;
     }
     for field in ["externalTrafficPolicy", "internalTrafficPolicy"]
         .into_iter()

@@ -1,5 +1,6 @@
 //! Findings that an annotation silences.
 
+use application::verdict::{IGNORE, ignores};
 use serde_json::Value;
 
 use crate::answer::{Object, Step, Verdict};
@@ -8,14 +9,12 @@ use crate::chain::{Chain, step};
 use crate::facts::{Facts, Flow, Stop};
 use crate::json::{Json, Read};
 
-/// Its value is `all`, or causes separated by commas.
-const ANNOTATION: &str = "isopod.io/why-ignore";
 /// A pod, its Job and that Job's CronJob.
 const GENERATIONS_MAX: usize = 3;
 
 /// Whether the object's annotation silences findings with this cause.
 pub fn is_ignored(object: &Value, cause: &str) -> bool {
-    object.annotation(ANNOTATION).split(',').any(|named| ["all", cause].contains(&named.trim()))
+    ignores(object.annotation(IGNORE), cause)
 }
 
 /// The object that silences a finding: the subject, the object to repair, an owner of either, or the subject's namespace.
@@ -50,7 +49,7 @@ pub fn apply(chain: &mut Chain<'_>, subject: &Value, mut flow: Flow) -> Flow {
     };
     for finding in chain.steps.iter_mut().chain(last).filter(|finding| finding.verdict > Verdict::Stopped) {
         if let Some(object) = by(chain.facts, subject, finding)? {
-            let note = format!("Silenced by the annotation {ANNOTATION} of {object}.");
+            let note = format!("Silenced by the annotation {IGNORE} of {object}.");
             *finding = step(Verdict::Skipped, finding.object.clone(), &finding.text).with([note]);
         }
     }

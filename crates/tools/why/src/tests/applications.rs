@@ -35,6 +35,7 @@ async fn an_application_is_examined_whole(cluster: &Cluster) {
             "{text}"
         );
     }
+    answer_with(admin, "default", "wiki", "helm rollback -n team wiki").await;
     assert!(matches!(ask(admin, "team", "application/none").await, Err(Error::Question(_))));
 
     // A workload of the release's name keeps its own answer, and the rest of the release follows.
@@ -130,6 +131,8 @@ async fn an_unfinished_update_is_shown(cluster: &Cluster) {
     cluster.run("kube-system", &format!("put ConfigMap/isopod-update-1 {journal}")).await;
 
     answer_with(admin, "photos", "album", "isopod update -n photos album").await;
+    let all = overview(admin, Some("photos")).await;
+    assert!(all.problems.iter().any(|problem| problem.step.cause == Some("unfinished-update")), "{all}");
     answer_becomes(admin, "photos", "other", is_sound).await.unwrap();
 
     cluster.run("kube-system", "delete ConfigMap/isopod-update-1").await;

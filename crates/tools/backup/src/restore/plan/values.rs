@@ -12,23 +12,6 @@ use super::Plan;
 use super::occupant::Verdict;
 use crate::restore::options::Options;
 
-/// The command that gives an object its saved values.
-pub fn remedy(backup: &str, options: &Options, object: &Value) -> String {
-    let scope = options.namespace.as_deref().unwrap_or_default();
-    let into = CommandLine::flags("--into", &options.into);
-    let isolation = CommandLine::from(if options.no_isolation { "--no-isolation" } else { "" });
-    advice::isopod(command!(
-        "backup restore",
-        backup,
-        "-n",
-        scope,
-        ..into,
-        ..isolation,
-        "--values-of",
-        Id::of(object)
-    ))
-}
-
 fn claim_id((scope, name): (&str, &str)) -> Id {
     Id::new(("", "PersistentVolumeClaim"), scope, name)
 }
@@ -58,7 +41,9 @@ impl Plan {
     pub fn add_values(&mut self, pods: &[Pod], live: &Live, backup: &str, options: &Options) {
         let saved = Vec::from_iter(self.objects.iter().chain(pods.iter().map(Pod::json)).cloned());
         let files = self.returning();
-        self.values.compare(&saved, live, &files, |object| remedy(backup, options, object));
+        self.values.compare(&saved, live, &files, |object| {
+            options.restore_of_values(backup, &[Id::of(object).to_string()])
+        });
 
         for object in self.objects.iter().filter(|object| self.created.contains(&Id::of(object))) {
             self.values.refresh(object, None, live);

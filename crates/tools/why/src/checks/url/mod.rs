@@ -43,7 +43,6 @@ fn follow(chain: &mut Chain<'_>, mut url: Url, namespace: &str) -> Flow {
         let Some(arrival) = arrival::send(chain, &url, &target, journey.cookie(&url))? else {
             return without_request(chain, &url, &target, namespace);
         };
-        chain.http_status = arrival.outcome.as_ref().ok().map(|page| page.status.as_u16());
         let tried = list(&arrival.visit.addresses);
         match arrival.outcome {
             Ok(_) => chain.ok(url.id(), format!("A request from this machine to {tried} is answered")),

@@ -1,4 +1,4 @@
-//! The command lines that undos, backups and restores advise. Each acts on the cluster that the user has selected.
+//! The command lines that the tools advise. Each acts on the cluster that the user has selected.
 
 use std::sync::OnceLock;
 
@@ -11,7 +11,8 @@ pub fn select_cluster(flags: CommandLine) {
     SELECTOR.get_or_init(|| flags);
 }
 
-pub(crate) fn selector() -> CommandLine {
+/// The flags that [`select_cluster`] has set.
+pub fn selector() -> CommandLine {
     SELECTOR.get().cloned().unwrap_or_default()
 }
 

@@ -1,0 +1,93 @@
+//! How commands end, from a site before and after them.
+
+use serde_json::Value;
+
+use super::*;
+use crate::verdict::tests::Site;
+use crate::verdict::{Reply, WorkingPorts};
+
+fn answering(status: u16) -> Site {
+    Site::replying(Reply::Status(status))
+}
+
+fn restarted(status: u16) -> Site {
+    answering(status).with(|site| site.pod["metadata"]["uid"] = "second".into())
+}
+
+fn absent() -> Site {
+    answering(200).with(|site| site.deployment = Value::Null)
+}
+
+fn baseline(site: &Site) -> Baseline {
+    Baseline::new(&site.observe(&WorkingPorts::default()))
+}
+
+fn compare(promise: Promise, before: &Baseline, after: &Site, is_named: bool) -> Report {
+    let named = BTreeSet::from_iter(is_named.then(|| ObjectRef::new("Application", "home", "blog")));
+    let mut report = Report::default();
+    report.add(promise, before, &after.observe(&before.ports), &named);
+    report
+}
+
+fn end(promise: Promise, before: &Baseline, after: &Site, is_named: bool) -> Result<bool> {
+    compare(promise, before, after, is_named).print(promise, vec!["REMEDY".into()], vec!["WAY BACK".into()])
+}
+
+#[test]
+fn a_command_fails_for_what_it_has_broken_or_has_promised_to_repair() {
+    for (case, before, after, keeps_answers, keeps_no_worse) in [
+        ("restarted", answering(200), restarted(200), true, true),
+        ("repaired", answering(500), restarted(200), true, true),
+        ("broken", answering(200), restarted(500), false, false),
+        ("broken through its database", answering(200), answering(500), false, false),
+        ("cut off", answering(200), answering(200).with(|site| site.service = Value::Null), false, false),
+        ("not repaired", answering(500), restarted(500), false, true),
+        ("brought back broken", absent(), answering(500), false, true),
+        ("a neighbour that failed before", answering(500), answering(500), true, true),
+    ] {
+        let outcomes = [Promise::Answers, Promise::NoWorse, Promise::Warns]
+            .map(|promise| end(promise, &baseline(&before), &after, false).is_ok());
+        assert_eq!(outcomes, [keeps_answers, keeps_no_worse, true], "{case}");
+    }
+}
+
+#[test]
+fn a_failure_names_the_fault_and_the_next_steps_in_order() {
+    let error = end(Promise::Answers, &baseline(&answering(200)), &restarted(500), true).unwrap_err();
+
+    assert_eq!(
+        error.to_string(),
+        "the command has run, but blog does not answer\n\
+         blog: Fails with 500 (http://blog.test/ of deployment/web fails with 500)\n\
+         REMEDY\nWAY BACK\nTo find the cause, run: isopod why -n home blog"
+    );
+}
+
+#[test]
+fn a_repeated_command_fails_again_and_offers_no_way_back_to_the_same_fault() {
+    let error =
+        end(Promise::Answers, &baseline(&answering(500)), &answering(500), true).unwrap_err().to_string();
+
+    assert!(error.contains("failed before this command too") && !error.contains("WAY BACK"), "{error}");
+}
+
+#[test]
+fn a_failure_in_the_backup_excuses_only_a_workload_that_was_gone() {
+    for (before, expected) in [(absent(), Some(false)), (answering(200), None)] {
+        let mut before = baseline(&before);
+        before.recall_failure(&ObjectRef::new("Deployment", "home", "web"));
+
+        assert_eq!(end(Promise::Answers, &before, &restarted(500), false).ok(), expected);
+    }
+}
+
+#[test]
+fn a_new_published_port_is_awaited_unless_it_was_closed_before() {
+    let closed = Site::replying(Reply::Closed).unrouted();
+    let replaced = closed.clone().with(|site| site.pod["metadata"]["uid"] = "second".into());
+
+    for (before, is_awaited) in [(absent(), true), (closed, false)] {
+        let report = compare(Promise::Answers, &baseline(&before), &replaced, true);
+        assert_eq!((report.has_closed_page, report.sample.faults.len()), (is_awaited, 0));
+    }
+}

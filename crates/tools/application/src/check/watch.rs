@@ -1,0 +1,150 @@
+//! Decides from a series of observations when to stop waiting for applications.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use crate::object_ref::ObjectRef;
+use crate::verdict::{Fault, State};
+use crate::workload::Workload;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Programs often crash while their database starts. After so long and so many restarts, that is no longer the reason.
+const CRASH_PATIENCE: Duration = Duration::from_secs(60);
+const CRASHES_MIN: i32 = 3;
+
+/// For each workload, the restarts of each of its pods.
+type Restarts = BTreeMap<ObjectRef, BTreeMap<String, i32>>;
+
+/// What one observation shows of the things that a command waits for.
+#[derive(Debug, Default)]
+pub struct Sample {
+    /// The faults that fail the command if they last.
+    pub faults: Vec<Fault>,
+    restarts: Restarts,
+    crashing: BTreeSet<ObjectRef>,
+}
+
+impl Sample {
+    /// Demands that the workload's containers do not restart. If the command has changed it, a crash loop ends the wait.
+    pub fn follow(&mut self, workload: &Workload, is_changed: bool) {
+        self.restarts.insert(workload.object.clone(), workload.restarts.clone());
+        if is_changed && workload.unready_restarts >= CRASHES_MIN {
+            self.crashing.insert(workload.object.clone());
+        }
+    }
+
+    /// Whether nothing is merely slow to start. A page that fails may only follow from the crashes.
+    fn is_crashing(&self) -> bool {
+        let mut others =
+            self.faults.iter().filter(|fault| !matches!(fault.state, State::FailsWith(_))).peekable();
+        others.peek().is_some() && others.all(|fault| self.crashing.contains(&fault.object))
+    }
+}
+
+/// One wait for applications.
+pub struct Watch {
+    began: Instant,
+    timeout: Duration,
+    steady_for: Duration,
+    good_since: Option<Duration>,
+    restarts: Restarts,
+}
+
+impl Watch {
+    /// They get `timeout` to answer, and must then go on answering for `steady_for`.
+    pub fn new(timeout: Duration, steady_for: Duration) -> Watch {
+        Watch { began: Instant::now(), timeout, steady_for, good_since: None, restarts: Restarts::new() }
+    }
+
+    pub(super) fn elapsed(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    /// Waits until the next observation is due. A long wait looks less often.
+    pub async fn pause(&self) {
+        tokio::time::sleep((self.elapsed() / 10).clamp(POLL_INTERVAL, POLL_INTERVAL * 5)).await;
+    }
+
+    /// For an observation that has failed, which says nothing about the applications. Fails only once the time is over.
+    pub fn retry(&self, error: anyhow::Error) -> anyhow::Result<()> {
+        tracing::debug!(error = format!("{error:#}"), "failed to observe the applications");
+        if self.elapsed() < self.timeout + self.steady_for { Ok(()) } else { Err(error) }
+    }
+
+    /// `None` while the wait goes on. Then the faults that have lasted, or none if the applications answer.
+    pub fn decide(&mut self, sample: Sample) -> Option<Vec<Fault>> {
+        tracing::debug!(faults = ?sample.faults, "observed the applications");
+        self.decide_at(self.elapsed(), sample)
+    }
+
+    fn decide_at(&mut self, now: Duration, sample: Sample) -> Option<Vec<Fault>> {
+        let earlier = std::mem::replace(&mut self.restarts, sample.restarts.clone());
+        let is_late = now >= self.timeout;
+
+        if !sample.faults.is_empty() {
+            self.good_since = None;
+            let has_failed = sample.faults.iter().any(|fault| fault.state == State::Failed);
+            let is_hopeless = has_failed || sample.is_crashing() && now >= CRASH_PATIENCE;
+            return (is_late || is_hopeless).then_some(sample.faults);
+        }
+
+        // A container can crash and run again between two observations.
+        let restarted = sample.restarts.iter().find(|(workload, pods)| {
+            pods.iter()
+                .any(|(pod, count)| earlier.get(*workload).and_then(|pods| pods.get(pod)) != Some(count))
+        });
+        if let Some((workload, _)) = restarted
+            && self.good_since.take().is_some()
+            && is_late
+        {
+            return Some(vec![Fault::new(State::NotReady, workload, format!("{workload} keeps restarting"))]);
+        }
+
+        let since = *self.good_since.get_or_insert(now);
+        (now - since >= self.steady_for).then(Vec::new)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each character is an observation, ten seconds after the last: good, bad, crashing, failed, or good after a restart.
+    /// Returns the position of the last one that was needed, and whether the application answers.
+    fn decide(observations: &str) -> Option<(usize, bool)> {
+        let mut watch = Watch::new(Duration::from_secs(100), Duration::from_secs(30));
+        let web = ObjectRef::new("Deployment", "shop", "web");
+        let mut restarts = 0;
+
+        observations.chars().enumerate().find_map(|(index, letter)| {
+            restarts += i32::from(letter == 'r');
+            let state = if letter == 'f' { State::Failed } else { State::NotReady };
+            let sample = Sample {
+                faults: Vec::from_iter(
+                    "bcf".contains(letter).then(|| Fault::new(state, &web, String::new())),
+                ),
+                crashing: BTreeSet::from_iter((letter == 'c').then(|| web.clone())),
+                restarts: [(web.clone(), [("pod".to_owned(), restarts)].into())].into(),
+            };
+            let faults = watch.decide_at(Duration::from_secs(10 * index as u64), sample)?;
+            Some((index, faults.is_empty()))
+        })
+    }
+
+    #[test]
+    fn an_application_must_answer_without_a_break_but_may_take_its_time_to_begin() {
+        for (observations, expected) in [
+            ("gggggg", (3, true)),
+            ("ggbgggg", (6, true)),
+            ("ggrgggg", (5, true)),
+            ("ccccrggg", (7, true)),
+            ("bbbbbbbbbgggg", (12, true)),
+            ("bbbbbbbbbbbb", (10, false)),
+            ("cccccccccccc", (6, false)),
+            ("bfff", (1, false)),
+            ("grgrgrgrgrgrgr", (11, false)),
+        ] {
+            assert_eq!(decide(observations), Some(expected), "{observations}");
+        }
+    }
+}

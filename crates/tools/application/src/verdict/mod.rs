@@ -1,0 +1,193 @@
+//! Whether an application answers. Everything that shows health, or ends a command, gets it from [`judge`].
+//!
+//! An [`Observation`] gathers the evidence: the objects, the replies of the application's `ports` to a few `requests`,
+//! and the `unfinished` work of Isopod's commands. The judgement itself is pure. It says what fails, and leaves the
+//! cause to the crate `why`.
+
+mod observation;
+mod ports;
+mod requests;
+#[cfg(test)]
+pub(crate) mod tests;
+mod unfinished;
+
+use std::fmt;
+
+pub use self::observation::{Depth, Observation, Scope};
+pub use self::ports::{Port, Reply, WorkingPorts};
+pub use self::requests::pod_report;
+pub use self::unfinished::Unfinished;
+use crate::model::Application;
+use crate::object_ref::ObjectRef;
+use crate::workload::{Readiness, Workload};
+
+/// The annotation that silences findings. Its value is `all`, or causes separated by commas.
+pub const IGNORE: &str = "isopod.io/why-ignore";
+/// The cause of a page that fails. A workload that ignores it gets no requests.
+pub const PAGE_CAUSE: &str = "application-error";
+
+/// Whether this value of the annotation [`IGNORE`] silences a cause.
+pub fn ignores(annotation: &str, cause: &str) -> bool {
+    annotation.split(',').any(|named| ["all", cause].contains(&named.trim()))
+}
+
+/// The few words in which health is shown, from the worst to the least notable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum State {
+    /// An update or a restore still runs, or was interrupted.
+    Unfinished,
+    DeployerFailed,
+    /// A Job or pod has ended with an error.
+    Failed,
+    NotReady,
+    /// The pods are ready, and a page has this server error.
+    FailsWith(u16),
+    NoAnswer,
+    /// A port that worked before a command cannot be examined after it.
+    Unchecked,
+    /// Has the highest status code of its pages.
+    Answers(u16),
+    /// The pods are ready, and no page was seen.
+    Running,
+    Stopped,
+    Completed,
+}
+
+impl fmt::Display for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            State::Unfinished => "Unfinished",
+            State::DeployerFailed => "Deployer failed",
+            State::Failed => "Failed",
+            State::NotReady => "Not ready",
+            State::FailsWith(status) => return write!(f, "Fails with {status}"),
+            State::NoAnswer => "No answer",
+            State::Unchecked => "Not checked",
+            State::Answers(status @ 400..) => return write!(f, "Answers {status}"),
+            State::Answers(_) => "Answers",
+            State::Running => "Running",
+            State::Stopped => "Stopped",
+            State::Completed => "Completed",
+        })
+    }
+}
+
+/// One observed reason why an application does not count as answering.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Fault {
+    pub state: State,
+    /// A workload, a route, or else the application itself.
+    pub object: ObjectRef,
+    /// A sentence without its full stop, such as `deployment/web has 0 of 1 pods ready`.
+    pub text: String,
+    /// The port whose reply shows the fault.
+    pub port: Option<Port>,
+}
+
+impl Fault {
+    pub fn new(state: State, object: &ObjectRef, text: String) -> Fault {
+        Fault { state, object: object.clone(), text, port: None }
+    }
+}
+
+/// How one application is doing.
+#[derive(Clone, Debug)]
+pub struct Verdict {
+    /// The state of the worst fault, if there is one.
+    pub state: State,
+    /// The worst first.
+    pub faults: Vec<Fault>,
+    pub ports: Vec<Port>,
+    pub unfinished: Option<Unfinished>,
+}
+
+impl Verdict {
+    /// The fault that the reply of one of its ports shows.
+    pub fn fault_of(&self, port: &Port) -> Option<&Fault> {
+        self.faults.iter().find(|fault| fault.port.as_ref() == Some(port))
+    }
+}
+
+/// Judges an application. `before` is empty, unless the caller has seen its ports work before a change.
+pub fn judge(
+    application: &Application,
+    ports: Vec<Port>,
+    unfinished: &[Unfinished],
+    before: &WorkingPorts,
+) -> Verdict {
+    let whole = application.object();
+    let unfinished = unfinished.iter().find(|work| work.concerns(application)).cloned();
+    let mut faults = Vec::new();
+
+    if let Some(work) = &unfinished {
+        faults.push(Fault::new(State::Unfinished, &whole, work.to_string()));
+    }
+    if let Some(deployer) = application.deployer.as_ref().filter(|deployer| deployer.error().is_some()) {
+        faults.push(Fault::new(State::DeployerFailed, &whole, format!("{deployer} reports an error")));
+    }
+
+    faults.extend(application.workloads.iter().filter_map(workload_fault));
+    faults.extend(ports.iter().filter_map(|port| port_fault(port, &ports, before)));
+    if application.readiness() <= Readiness::Ready {
+        let dead_ends = application.dead_ends.iter();
+        faults.extend(dead_ends.map(|(route, text)| Fault::new(State::NoAnswer, route, text.clone())));
+    }
+    faults.sort_by_key(|fault| fault.state);
+
+    let state = match (faults.first(), application.readiness()) {
+        (Some(worst), _) => worst.state,
+        (None, Readiness::Ready) => {
+            ports.iter().filter_map(Port::status).max().map_or(State::Running, State::Answers)
+        }
+        (None, Readiness::Stopped) => State::Stopped,
+        (None, Readiness::Completed) => State::Completed,
+        // A Compose project whose first workloads are still to come.
+        (None, _) => State::NotReady,
+    };
+    Verdict { state, faults, ports, unfinished }
+}
+
+/// The part of the verdict that a workload's own status decides.
+pub fn workload_fault(workload: &Workload) -> Option<Fault> {
+    let Workload { object, ready_pods, desired_pods, .. } = workload;
+    let (state, text) = match workload.readiness {
+        _ if workload.metadata.deletion_timestamp.is_some() => return None,
+        Readiness::Failed => (State::Failed, "has failed".to_owned()),
+        Readiness::NotReady if *desired_pods == 0 => (State::NotReady, "has no ready pod".to_owned()),
+        Readiness::NotReady if ready_pods < desired_pods => {
+            (State::NotReady, format!("has {ready_pods} of {desired_pods} pods ready"))
+        }
+        Readiness::NotReady => (State::NotReady, "has not replaced its pods".to_owned()),
+        _ => return None,
+    };
+    Some(Fault::new(state, object, format!("{object} {text}")))
+}
+
+/// Files often publish ports that nothing uses, and only a route proves that a port speaks HTTP. So any other port may
+/// be closed or silent, unless it has worked before.
+fn port_fault(port: &Port, all: &[Port], before: &WorkingPorts) -> Option<Fault> {
+    let Port { workload, number, .. } = port;
+    let url = port.url.as_deref().unwrap_or_default();
+    let had_page = before.pages.contains(&port.key()) && port.url.is_some();
+    let was_open = before.open.contains(&port.key());
+    let has_moved =
+        !port.is_published && all.iter().any(|other| other.workload == *workload && other.is_open());
+
+    let (state, text) = match port.reply {
+        Reply::Status(status) if port.reply.is_server_error() => {
+            (State::FailsWith(status), format!("{url} of {workload} fails with {status}"))
+        }
+        Reply::Closed if port.is_routed || was_open && !has_moved => {
+            (State::NoAnswer, format!("{workload} does not listen on port {number} of its pod's address"))
+        }
+        Reply::Silent if port.is_routed || had_page => {
+            (State::NoAnswer, format!("{url} of {workload} gives no answer in time"))
+        }
+        Reply::Open if had_page => (State::NoAnswer, format!("{url} of {workload} gives no answer in HTTP")),
+        Reply::Unknown if was_open => {
+            (State::Unchecked, format!("port {number} of {workload} could not be checked"))
+        }
+        _ => return None,
+    };
+    Some(Fault { port: Some(port.clone()), ..Fault::new(state, workload, text) })
+}

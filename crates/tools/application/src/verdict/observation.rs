@@ -1,0 +1,121 @@
+//! Gathers the evidence for the verdicts, with the caller's rights.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use client::{ApiError, JsonApi};
+use futures::{StreamExt as _, stream};
+
+use super::ports::{Index, Port, WorkingPorts};
+use super::{Unfinished, Verdict, judge, requests};
+use crate::listing::Listing;
+use crate::model::Application;
+use crate::objects::Objects;
+
+const PARALLEL_REQUESTS: usize = 16;
+/// The ports that have not been examined by then stay unknown.
+const ALL_REQUESTS_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// How far an observation looks. Each depth includes the earlier ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Depth {
+    /// No application notices it.
+    Objects,
+    #[default]
+    Pages,
+    /// Also the ports of other protocols, which matter only in a comparison with an earlier observation.
+    Ports,
+}
+
+/// What to observe. The default is the pages of all applications.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Scope {
+    pub namespace: Option<String>,
+    /// The name of one application.
+    pub application: Option<String>,
+    pub depth: Depth,
+    /// The nodes that are known not to answer. Their pods get no requests.
+    pub absent_nodes: BTreeSet<String>,
+}
+
+impl Scope {
+    /// All applications of one namespace, or of the cluster.
+    pub fn new(namespace: Option<&str>, depth: Depth) -> Scope {
+        Scope { namespace: namespace.map(str::to_owned), depth, ..Scope::default() }
+    }
+
+    fn includes(&self, port: &Port) -> bool {
+        let needed = if port.url.is_some() { Depth::Pages } else { Depth::Ports };
+        self.depth >= needed && !self.absent_nodes.contains(&port.node)
+    }
+}
+
+/// Applications with their verdicts, at one moment.
+#[derive(Debug, Default)]
+pub struct Observation {
+    pub objects: Objects,
+    pub listing: Listing,
+    /// In the order of the listing's applications.
+    verdicts: Vec<Verdict>,
+}
+
+impl Observation {
+    /// Fails if not even the Deployments can be read.
+    pub async fn make(api: &JsonApi, scope: &Scope) -> Result<Observation, ApiError> {
+        Observation::make_again(api, scope, &WorkingPorts::default()).await
+    }
+
+    /// As [`Observation::make`], after a change: the ports that worked `before` must still work.
+    pub async fn make_again(
+        api: &JsonApi,
+        scope: &Scope,
+        before: &WorkingPorts,
+    ) -> Result<Observation, ApiError> {
+        let objects = Box::pin(Objects::read(api, scope.namespace.as_deref())).await?;
+        let unfinished = Unfinished::read(api).await?;
+        let (listing, mut ports) = find_ports(&objects, scope);
+
+        let mut examinations = Vec::new();
+        for port in ports.iter_mut().flatten() {
+            if scope.includes(port) {
+                examinations.push(requests::examine(api, port));
+            }
+        }
+        let replies = stream::iter(examinations).buffer_unordered(PARALLEL_REQUESTS);
+        replies.take_until(tokio::time::sleep(ALL_REQUESTS_TIMEOUT)).count().await;
+
+        Ok(Observation::judge(objects, listing, ports, &unfinished, before))
+    }
+
+    pub(super) fn judge(
+        objects: Objects,
+        listing: Listing,
+        ports: Vec<Vec<Port>>,
+        unfinished: &[Unfinished],
+        before: &WorkingPorts,
+    ) -> Observation {
+        let applications = listing.applications.iter().zip(ports);
+        let verdicts =
+            applications.map(|(application, ports)| judge(application, ports, unfinished, before)).collect();
+        Observation { objects, listing, verdicts }
+    }
+
+    pub fn verdicts(&self) -> impl Iterator<Item = (&Application, &Verdict)> {
+        self.listing.applications.iter().zip(&self.verdicts)
+    }
+
+    /// The ports of all its applications.
+    pub fn ports(&self) -> impl Iterator<Item = &Port> {
+        self.verdicts.iter().flat_map(|verdict| &verdict.ports)
+    }
+}
+
+/// The applications in the scope, and the ports of each.
+pub(super) fn find_ports(objects: &Objects, scope: &Scope) -> (Listing, Vec<Vec<Port>>) {
+    let mut listing = crate::derive(objects);
+    listing.applications.retain(|found| scope.application.as_ref().is_none_or(|name| *name == found.name));
+
+    let index = Index::new(objects);
+    let ports = listing.applications.iter().map(|application| index.ports_of(application)).collect();
+    (listing, ports)
+}

@@ -1,0 +1,203 @@
+//! Verdicts on a small site, with given replies.
+
+use serde_json::{Value, json};
+
+use super::Reply::*;
+use super::observation::find_ports;
+use super::*;
+use crate::Objects;
+use crate::tests::{helm, object, pod, workload};
+
+/// The objects of the Helm release `blog` in the namespace `home`. One that is null does not exist.
+#[derive(Clone)]
+pub(crate) struct Site {
+    pub deployment: Value,
+    pub pod: Value,
+    pub service: Value,
+    pub ingress: Value,
+    pub reply: Reply,
+    pub unfinished: Vec<Unfinished>,
+}
+
+impl Site {
+    pub fn replying(reply: Reply) -> Site {
+        let marks = helm("blog", "home");
+        let spec = json!({"containers": [{"name": "web", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}],
+            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "posts"}}]});
+
+        let mut pod = pod("home/web-1-a", "ReplicaSet", "web-1");
+        pod["metadata"]["uid"] = "first".into();
+        pod["spec"] = spec.clone();
+        pod["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}]);
+
+        let ports = json!([{"port": 80, "nodePort": 30080}]);
+        let service = json!({"metadata": marks, "spec": {"type": "NodePort", "selector": {"app": "web"}, "ports": ports}});
+        let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+        let ingress =
+            json!({"metadata": marks, "spec": {"defaultBackend": backend, "rules": [{"host": "blog.test"}]}});
+        Site {
+            deployment: workload("Deployment home/web", marks, spec),
+            pod,
+            service: object("v1 Service home/web", service),
+            ingress: object("networking.k8s.io/v1 Ingress home/web", ingress),
+            reply,
+            unfinished: Vec::new(),
+        }
+    }
+
+    pub fn with(mut self, change: impl FnOnce(&mut Site)) -> Site {
+        change(&mut self);
+        self
+    }
+
+    pub fn unrouted(self) -> Site {
+        Site { ingress: Value::Null, ..self }
+    }
+
+    pub fn observe(&self, before: &WorkingPorts) -> Observation {
+        let objects = Objects::from_values([&self.deployment, &self.pod, &self.service, &self.ingress]);
+        let (listing, mut ports) = find_ports(&objects, &Scope::default());
+        ports.iter_mut().flatten().for_each(|port| port.reply = self.reply);
+        Observation::judge(objects, listing, ports, &self.unfinished, before)
+    }
+
+    fn state_after(&self, before: &WorkingPorts) -> String {
+        self.observe(before).verdicts().map(|(_, verdict)| verdict.state.to_string()).collect()
+    }
+
+    fn state(&self) -> String {
+        self.state_after(&WorkingPorts::default())
+    }
+}
+
+#[test]
+fn the_state_claims_no_more_than_was_seen() {
+    for (reply, routed, published) in [
+        (Unknown, "Running", "Running"),
+        (Open, "Running", "Running"),
+        (Closed, "No answer", "Running"),
+        (Silent, "No answer", "Running"),
+        (Status(302), "Answers", "Answers"),
+        (Status(404), "Answers 404", "Answers 404"),
+        (Status(501), "Answers 501", "Answers 501"),
+        (Status(500), "Fails with 500", "Fails with 500"),
+    ] {
+        let site = Site::replying(reply);
+        assert_eq!([site.state(), site.unrouted().state()], [routed, published], "{reply:?}");
+    }
+}
+
+#[test]
+fn a_port_must_work_as_well_as_it_did_before() {
+    for (before, after, expected) in [
+        (Status(200), Closed, "No answer"),
+        (Status(200), Open, "No answer"),
+        (Status(200), Silent, "No answer"),
+        (Status(200), Unknown, "Not checked"),
+        (Open, Closed, "No answer"),
+        (Silent, Silent, "Running"),
+        (Closed, Closed, "Running"),
+    ] {
+        let working = Site::replying(before).unrouted().observe(&WorkingPorts::default()).ports().collect();
+        assert_eq!(Site::replying(after).unrouted().state_after(&working), expected, "{before:?} {after:?}");
+    }
+}
+
+#[test]
+fn a_service_without_pods_is_a_fault_only_if_something_leads_to_it() {
+    let sound = Site::replying(Status(200));
+    let empty = sound.clone().with(|site| site.service["spec"]["selector"] = json!({"role": "standby"}));
+    let inner = empty.clone().with(|site| site.service["spec"]["ports"] = json!([{"port": 80}]));
+
+    for (case, site, expected) in [
+        ("published", empty.clone().unrouted(), "No answer"),
+        ("routed", inner.clone(), "No answer"),
+        ("neither", inner.unrouted(), "Running"),
+        (
+            "labelled by its pod",
+            empty.with(|site| site.pod["metadata"]["labels"]["role"] = "standby".into()),
+            "Running",
+        ),
+        ("deleted", sound.clone().with(|site| site.service = Value::Null), "No answer"),
+        (
+            "another port",
+            sound.clone().with(|site| site.service["spec"]["ports"][0]["port"] = 81.into()),
+            "No answer",
+        ),
+        ("stopped", sound.with(|site| site.deployment["spec"]["replicas"] = 0.into()), "Stopped"),
+    ] {
+        assert_eq!(site.state(), expected, "{case}");
+    }
+}
+
+#[test]
+fn each_port_of_a_ready_pod_is_examined_once_and_only_at_the_clusters_own_addresses() {
+    let site = Site::replying(Unknown);
+    let database = json!([{"port": 5432, "nodePort": 30080}]);
+    let foreign =
+        json!({"selector": {"app": "web"}, "ports": [{"port": 80}], "externalIPs": ["198.51.100.1"]});
+
+    for (site, expected) in [
+        (site.clone(), vec![(Some("http://blog.test/"), false)]),
+        (site.clone().unrouted(), vec![(Some("http://192.0.2.2:30080/"), true)]),
+        (
+            site.clone().unrouted().with(|site| site.service["spec"] = foreign),
+            vec![(Some("http://198.51.100.1/"), false)],
+        ),
+        (site.clone().with(|site| site.service["spec"]["ports"] = database), vec![(None, true)]),
+        (site.clone().with(|site| site.deployment["status"]["readyReplicas"] = 0.into()), vec![]),
+        (site.with(|site| site.deployment["metadata"]["annotations"][IGNORE] = PAGE_CAUSE.into()), vec![]),
+    ] {
+        let observation = site.observe(&WorkingPorts::default());
+        let ports = observation.ports().map(|port| (port.url.as_deref(), port.entrance.is_some()));
+        assert_eq!(ports.collect::<Vec<_>>(), expected);
+    }
+}
+
+#[test]
+fn unfinished_work_counts_for_its_own_application_and_names_its_command() {
+    for (record, state, advice) in [
+        (json!({"namespace": "home", "application": "blog"}), "Unfinished", ": isopod update -n home blog"),
+        (json!({"namespace": "shop", "application": "blog"}), "Answers", "-n shop blog"),
+        (
+            json!({"label": "home/posts", "arguments": ["7", "a;b"]}),
+            "Unfinished",
+            ": isopod backup restore 7 'a;b'",
+        ),
+        (json!({"label": "home/other"}), "Answers", "repeat that command"),
+    ] {
+        let work: Unfinished = serde_json::from_value(record).unwrap();
+        assert!(work.advice().ends_with(advice), "{}", work.advice());
+        assert_eq!(Site::replying(Status(200)).with(|site| site.unfinished.push(work)).state(), state);
+    }
+}
+
+#[test]
+fn a_workload_is_ready_once_its_strategy_has_replaced_its_pods() {
+    let deployment = |observed: i32, replicas: i32, ready: i32| {
+        let status = json!({"observedGeneration": observed, "replicas": replicas, "readyReplicas": ready, "updatedReplicas": 1});
+        object("apps/v1 Deployment home/web", json!({"metadata": {"generation": 2}, "status": status}))
+    };
+    let outdated_set = |strategy: Value| {
+        let fields =
+            json!({"spec": {"updateStrategy": strategy}, "status": {"replicas": 1, "readyReplicas": 1}});
+        object("apps/v1 StatefulSet home/db", fields)
+    };
+    let job = |status: Value| object("batch/v1 Job home/bot", json!({"status": status}));
+
+    for (stored, is_ready) in [
+        (deployment(2, 1, 1), true),
+        (deployment(1, 1, 1), false),
+        (deployment(2, 2, 1), false),
+        (deployment(2, 1, 0), false),
+        (outdated_set(json!({"type": "OnDelete"})), true),
+        (outdated_set(json!({"rollingUpdate": {"partition": 1}})), true),
+        (outdated_set(json!({})), false),
+        (job(json!({"active": 1, "ready": 1})), true),
+        (job(json!({"conditions": [{"type": "Complete", "status": "True"}]})), true),
+        (job(json!({"active": 1, "ready": 0})), false),
+        (job(json!({"failed": 1})), false),
+    ] {
+        assert_eq!(workload_fault(&Workload::decode(&stored).unwrap()).is_none(), is_ready, "{stored}");
+    }
+}

@@ -1,0 +1,115 @@
+//! Turns the verdict on an application into steps, for the faults that no check of a single object finds: a page that
+//! fails, and unfinished work.
+
+use application::verdict::{Fault, PAGE_CAUSE, Port, Reply, Unfinished, Verdict as Judgement};
+use application::{Application, ObjectRef};
+use serde_json::Value;
+
+use super::{causes, deployers, silence};
+use crate::answer::{Object, Step, Verdict};
+use crate::chain::{Chain, broken};
+use crate::facts::{Flow, Optional, Stop};
+use crate::json::Json;
+use crate::kinds::POD;
+use crate::words::capitalized;
+
+const UNFINISHED_UPDATE: &str = "unfinished-update";
+pub const UNFINISHED_RESTORE: &str = "unfinished-restore";
+
+impl From<&ObjectRef> for Object {
+    fn from(object: &ObjectRef) -> Object {
+        Object::new(&object.kind, Some(&object.namespace), &object.name)
+    }
+}
+
+pub fn is_unfinished(step: &Step) -> bool {
+    matches!(step.cause, Some(UNFINISHED_UPDATE | UNFINISHED_RESTORE))
+}
+
+/// Whether the step is a proxy's report of earlier errors, and the page has just been requested again.
+pub fn is_superseded(step: &Step, judgement: &Judgement) -> bool {
+    let is_of_proxy = matches!(step.object.kind.as_str(), "Ingress" | "HTTPRoute");
+    let has_page = judgement.ports.iter().any(|port| port.is_routed && port.status().is_some());
+    step.cause == Some(PAGE_CAUSE) && is_of_proxy && has_page
+}
+
+/// `known` is the worst that the checks of the application's objects have found, which may explain a page already.
+pub fn findings(
+    chain: &Chain<'_>,
+    application: &Application,
+    judgement: &Judgement,
+    known: Verdict,
+) -> Flow<Vec<Step>> {
+    let mut steps = Vec::new();
+    if let Some(work) = &judgement.unfinished {
+        let cause =
+            if matches!(work, Unfinished::Update { .. }) { UNFINISHED_UPDATE } else { UNFINISHED_RESTORE };
+        let step = broken(cause, (&application.object()).into(), capitalized(&format!("{work}.")));
+        let verdict = if judgement.faults.len() > 1 { Verdict::Broken } else { Verdict::Unknown };
+        steps.push(Step { verdict, ..step.fix(work.advice()) });
+    }
+
+    for fault in &judgement.faults {
+        let Some(port) = &fault.port else { continue };
+        // The check of a Service gives a program the time to open its port.
+        let explained_from = if port.reply == Reply::Closed { Verdict::Waiting } else { Verdict::Broken };
+        if known < explained_from {
+            steps.push(explain(chain, fault, port)?);
+        }
+    }
+    Ok(steps)
+}
+
+/// Adds the end of the pod's log, any cause that it confirms, and who deploys the workload.
+fn explain(chain: &Chain<'_>, fault: &Fault, port: &Port) -> Flow<Step> {
+    let symptom =
+        broken(PAGE_CAUSE, (&fault.object).into(), format!("The pods are ready, but {}.", fault.text));
+    let Some(pod) = chain.facts.get(POD, &port.workload.namespace, &port.pod).optional()?.flatten() else {
+        return Ok(symptom);
+    };
+
+    let step = causes::of_answer(chain, pod, symptom.clone(), port.status()).optional()?;
+    let flow = deployers::advise(chain, pod, step.unwrap_or_else(|| symptom.clone()).end());
+    match silence::apply(&mut chain.branch(), pod, flow) {
+        Err(Stop::End(step)) => Ok(*step),
+        other => other.optional().map(|_| symptom),
+    }
+}
+
+/// A step for a page without a fault.
+pub fn mention(chain: &mut Chain<'_>, port: &Port) {
+    let Some(url) = port.url.as_deref().filter(|_| chain.facts.options.probe) else { return };
+    let id = Object::new("URL", None, url);
+
+    match port.status() {
+        // Many applications have no page there.
+        Some(status @ (403 | 404)) => {
+            chain.skip(id, format!("{url} answers with {status}; other paths were not tried"))
+        }
+        Some(status) => chain.ok(id, format!("{url} answers with {status}")),
+        None => chain.skip(id, format!("{url} was not seen to answer")),
+    }
+}
+
+/// For a question about one Service: the page on this port of one of its pods.
+pub fn check_page(chain: &mut Chain<'_>, pod: Option<&Value>, number: u16) -> Flow {
+    let facts = chain.facts;
+    let Some(pod) = pod.filter(|_| facts.options.probe && !chain.is_brief) else { return Ok(()) };
+    let Some(listing) = facts.applications(pod.namespace()).optional()? else { return Ok(()) };
+    let owners = listing.containing(&ObjectRef::new(POD.name, pod.namespace(), pod.name()));
+    let Some(application) = owners.first() else { return Ok(()) };
+    let Some(judgement) = facts.verdict(application)? else { return Ok(()) };
+
+    let is_meant = |port: &&Port| {
+        let mut workloads = application.workloads.iter();
+        port.number == number
+            && workloads.any(|own| own.object == port.workload && own.pods.contains(pod.name()))
+    };
+    for port in judgement.ports.iter().filter(is_meant) {
+        match judgement.fault_of(port) {
+            Some(fault) => return explain(chain, fault, port)?.end(),
+            None => mention(chain, port),
+        }
+    }
+    Ok(())
+}
