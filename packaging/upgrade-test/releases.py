@@ -11,6 +11,19 @@ PROGRAM = "usr/bin/isopod"
 CRASHES = 'case "$1" in server | agent) kill -SEGV $$ ;; esac'
 HANGS = 'case "$1" in server | agent) exec sleep infinity ;; esac'
 STARTS_NO_PODS = "export ISOPOD_POD_INFRA_CONTAINER_IMAGE=isopod.local/missing:1"
+# The earlier release's rules stay in the kernel, so the site goes on working.
+WRITES_BAD_RULES = r"""
+case "$1" in server | agent)
+  mkdir -p /run/bad-rules
+  cat >/run/bad-rules/nft <<'END'
+#!/bin/sh
+[ "$1" = -f ] || exec /usr/sbin/nft "$@"
+sed '/kube-proxy/s/^/rejected /' | /usr/sbin/nft "$@"
+END
+  chmod +x /run/bad-rules/nft
+  PATH=/run/bad-rules:$PATH
+esac
+"""
 
 
 @dataclass

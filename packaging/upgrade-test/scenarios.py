@@ -8,8 +8,18 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from cluster import KUBECONFIG, SHARED, Cluster, Failure, Machine, eventually, expect, machines
-from releases import CRASHES, HANGS, STARTS_NO_PODS, Release
+from cluster import (
+    KUBECONFIG,
+    SHARED,
+    Cluster,
+    Failure,
+    Machine,
+    eventually,
+    expect,
+    kubectl,
+    machines,
+)
+from releases import CRASHES, HANGS, STARTS_NO_PODS, WRITES_BAD_RULES, Release
 
 # How long a machine may take to pass, and how long it waits for a command that has vanished.
 TIMEOUT = "90s"
@@ -153,6 +163,15 @@ def release_without_pods(stage: Stage) -> Release:
     return stage.present
 
 
+def release_with_bad_rules(stage: Stage) -> Release:
+    command = stage.upgrade(stage.new.with_wrapper(WRITES_BAD_RULES, SHARED))
+    command.expect_failure("has failed to set up the rules for Services")
+
+    nodes = kubectl("get", "nodes", "--output", "json")
+    expect("ServiceRulesFailed" not in nodes, "the trial has left its condition")
+    return stage.present
+
+
 def laptop_vanishes_in_trial(stage: Stage) -> Release:
     command = stage.upgrade()
     command.await_line("^watching")
@@ -231,6 +250,7 @@ SCENARIOS: dict[str, list[Scenario]] = {
         node_off,
         crashing_release,
         release_without_pods,
+        release_with_bad_rules,
         laptop_vanishes_in_trial,
         power_cut_in_trial,
         second_command,
@@ -244,6 +264,7 @@ SCENARIOS: dict[str, list[Scenario]] = {
         crashing_release,
         hanging_release,
         release_without_pods,
+        release_with_bad_rules,
         laptop_vanishes_in_trial,
         power_cut_in_check,
         power_cut_in_trial,

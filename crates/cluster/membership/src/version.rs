@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 pub const ANNOTATION: &str = "isopod.io/release";
 /// On the Node of each server.
 pub const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
+const REPORTS_ATTEMPTS: &str = "reportsAttempts";
 const ADVICE: &str = "Upgrade the servers first, one minor version at a time";
 
 /// The release that a machine runs.
@@ -20,7 +21,22 @@ pub struct Running {
     pub installed: Option<String>,
 }
 
+/// Whether the node with this Lease keeps the conditions about its components' failed attempts up to date. Isopod 0.5.0
+/// writes [`ANNOTATION`] without `reportsAttempts`, and leaves those conditions as a later release wrote them.
+pub fn reports_attempts(lease: &Lease) -> bool {
+    let text = lease.metadata.annotations.as_ref().and_then(|annotations| annotations.get(ANNOTATION));
+    let published = text.and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
+    Running::of_lease(lease).is_some() && published.is_some_and(|fields| fields[REPORTS_ATTEMPTS] == true)
+}
+
 impl Running {
+    /// The value of [`ANNOTATION`] for a node that runs this program.
+    pub fn annotation(&self) -> String {
+        let mut fields = serde_json::json!(self);
+        fields[REPORTS_ATTEMPTS] = true.into();
+        fields.to_string()
+    }
+
     /// What a node publishes in its Lease. Isopod 0.4.0 and earlier publish nothing: after a rollback to them, the
     /// annotation stays, but the Lease loses its `acquireTime`.
     pub fn of_lease(lease: &Lease) -> Option<Running> {

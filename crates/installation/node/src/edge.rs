@@ -9,11 +9,13 @@ use anyhow::{Context, Result, bail};
 use client::{Client, WatchSource};
 use component::Supervisor;
 use host::{heap, process, run_dir};
-use privsep::{Directory, Gate, Health, Keeper, Role};
+use liveness::{Attempts, NodeState};
+use privsep::{Directory, Gate, Keeper, Role};
 use serde::Serialize;
 
 use crate::config::{Config, Node};
 use crate::disabled::keep_removed;
+use crate::own_faults::Checks;
 
 /// How a confined process is given what it needs of the API.
 pub struct Access {
@@ -66,9 +68,9 @@ impl Edge {
         }
     }
 
-    /// Keeps the process running with `config` and at `ports`, and `health` up to date. The process
+    /// Keeps the process running with `config` and at `ports`, and `checks` up to date. The process
     /// goes on when `components` stop.
-    pub fn keep_running(
+    pub(crate) fn keep_running(
         self,
         components: &mut Supervisor,
         settings: &Config,
@@ -76,8 +78,13 @@ impl Edge {
         config: &impl Serialize,
         ports: &[u16],
         access: Access,
-        health: Health,
+        checks: &Checks,
     ) -> Result<Arc<Keeper>> {
+        let (health, attempts) = match self {
+            Edge::Ingress => (checks.ingress.clone(), checks.attempts(NodeState::Ingress)),
+            Edge::Dns => (checks.dns.clone(), checks.attempts(NodeState::Dns)),
+        };
+
         let directory = run_dir::confined(&settings.run_dir);
         let data_dir = settings.data_dir.to_string_lossy().into_owned();
         let path = directory.path().to_str().context("--run-dir is not UTF-8")?.to_owned();
@@ -94,11 +101,8 @@ impl Edge {
         let keeper = Arc::new(Keeper::new(directory, role));
         let kept = keeper.clone();
         components.keep_running(self.component(), move |shutdown| {
-            let keeper = kept.clone();
-            async move {
-                shutdown.run_until_cancelled(keeper.run()).await.transpose()?;
-                Ok(())
-            }
+            let running = attempts.clone().observe(Box::pin(run_process(kept.clone(), attempts.clone())));
+            async move { shutdown.run_until_cancelled(running).await.unwrap_or(Ok(())) }
         });
 
         let checked = keeper.clone();
@@ -168,6 +172,21 @@ impl Edge {
         });
         runtime.shutdown_background();
         outcome.context(self.process_name())
+    }
+}
+
+/// Runs until the process exits, which is its only way to fail: it builds its tables in memory, and then serves.
+///
+/// A port that another program has is a problem of the Ingresses, which the proxy reports on them. Many machines run
+/// another web server and no Ingress.
+async fn run_process(keeper: Arc<Keeper>, attempts: Attempts) -> Result<()> {
+    let mut serving = keeper.listening();
+    let mut running = std::pin::pin!(keeper.run());
+    loop {
+        tokio::select! {
+            Err(error) = &mut running => return Err(error.into()),
+            Ok(()) = serving.changed() => attempts.succeeded(),
+        }
     }
 }
 

@@ -36,12 +36,14 @@ use client::Client;
 use component::Supervisor;
 use host::progress;
 use kubelet::runtime::containerd::{PodHelper, Shim};
+use liveness::NodeState;
 use membership::version::Running;
 use pki::{Pki, Subject};
 use tokio::sync::watch;
 
 pub use crate::config::{ClusterConfig, Config, Node, Part};
 use crate::edge::{Access, Edge};
+use crate::own_faults::Checks;
 use crate::usual_paths::{CNI_CONF_DIR, UsualPaths};
 
 /// How the components reach the API, each under its own identity.
@@ -123,7 +125,7 @@ pub fn start(
     config.alone = node.alone.clone();
     let running =
         Running { version: settings.version.clone(), installed: host::on_trial::installed_release() };
-    config.lease_annotations.insert(membership::version::ANNOTATION.into(), serde_json::to_string(&running)?);
+    config.lease_annotations.insert(membership::version::ANNOTATION.into(), running.annotation());
     config.node_ips = node.addresses.clone();
     config.node_ips_are_detected = settings.node_ip.is_empty();
     config.external_ips = settings.components.node_external_ip.clone();
@@ -199,7 +201,17 @@ pub fn start(
     config.evidence = Some(evidence::Recorder::new(evidence));
     failover::start(components, settings, &node, &config, clients.kube_proxy.clone(), clients.failover);
     let ready = config.ready.subscribe();
-    let checks = own_faults::start(components, clients.kubelet.clone(), node.name.clone());
+
+    let checks = Checks::new(|state| match state {
+        NodeState::ServiceRules => settings.has(Part::KubeProxy),
+        NodeState::PodNetwork => settings.has(Part::Flannel),
+        NodeState::Policies => settings.has(Part::NetworkPolicy),
+        NodeState::Dns => settings.has(Part::ClusterDns),
+        NodeState::Ingress => settings.has(Part::Ingress) && clients.ingress.is_some(),
+    });
+    own_faults::start(components, checks.clone(), clients.kubelet.clone(), node.name.clone());
+
+    let kubelet_checks = checks.clone();
     let client = clients.kubelet;
     let withdrawal = settings.cluster.failover.is_fast().then(|| withdrawal::Withdrawal {
         node_name: node.name.clone(),
@@ -208,9 +220,11 @@ pub fn start(
         kube_proxy: clients.kube_proxy.clone(),
     });
     components.keep_running("kubelet", move |shutdown| {
-        let kubelet = Box::pin(kubelet::run(config.clone(), client.clone(), shutdown));
+        let kubelet = Box::pin(kubelet::run(config.clone(), client.clone(), shutdown.clone()));
+        let checks = kubelet_checks.clone();
         let withdrawal = withdrawal.clone();
         async move {
+            shutdown.run_until_cancelled(checks.published_if_on_trial()).await;
             kubelet.await?;
             if let Some(withdrawal) = withdrawal {
                 withdrawal.run_if_leaving().await;
@@ -222,16 +236,22 @@ pub fn start(
     let load_balancers = clients.kube_proxy.clone();
     if settings.has(Part::KubeProxy) {
         let client = clients.kube_proxy;
-        let config = settings.components.kube_proxy(&settings.cluster, &node.name)?;
+        let mut config = settings.components.kube_proxy(&settings.cluster, &node.name)?;
+        config.attempts = checks.attempts(NodeState::ServiceRules);
         let silent = node.liveness.subscribe();
         components.keep_running("kube-proxy", move |shutdown| {
-            kube_proxy::run_avoiding(config.clone(), silent.clone(), client.clone(), shutdown)
+            let proxy = kube_proxy::run_avoiding(config.clone(), silent.clone(), client.clone(), shutdown);
+            config.attempts.clone().observe(Box::pin(proxy))
         });
     } else {
         disabled::keep_removed(components, "kube-proxy", kube_proxy::cleanup);
     }
 
-    let config = flannel::Config { plugin_binary: pod_helper.ok(), ..settings.flannel_config()? };
+    let config = flannel::Config {
+        plugin_binary: pod_helper.ok(),
+        attempts: checks.attempts(NodeState::PodNetwork),
+        ..settings.flannel_config()?
+    };
     if settings.has(Part::Flannel) {
         // A user who can open the lock of the address leases can keep pods from starting.
         kubelet::files::make_private(&config.cni_state_dir).context("create the CNI directory")?;
@@ -247,12 +267,12 @@ pub fn start(
         let (client, runtime) = (clients.flannel, settings.container_runtime_endpoint.clone());
         components.keep_running("flannel", move |shutdown| {
             let (mut config, client, runtime) = (config.clone(), client.clone(), runtime.clone());
-            async move {
+            config.attempts.clone().observe(async move {
                 if let Some(endpoint) = runtime {
                     place_for_runtime(&mut config, &endpoint).await?;
                 }
-                flannel::run(config, client, shutdown).await
-            }
+                Box::pin(flannel::run(config, client, shutdown)).await
+            })
         });
     } else if flannel::is_set_up(&config) {
         disabled::keep_removed(components, "flannel", move || {
@@ -263,7 +283,7 @@ pub fn start(
 
     let network_clients =
         network::Clients { network_policy: clients.network_policy, load_balancers, ingress: clients.ingress };
-    network::start_on_node(components, settings, network_clients, &node, checks.ingress)?;
+    network::start_on_node(components, settings, network_clients, &node, &checks)?;
 
     if !settings.has(Part::ClusterDns) {
         Edge::Dns.keep_stopped(components, &settings.run_dir);
@@ -276,6 +296,6 @@ pub fn start(
         resolvers::share(components, &settings.run_dir, resolv_conf, settings.cluster_dns()?);
     config.allow_from = network::dns_clients(settings);
     let ports = [addons::DNS_PORT];
-    Edge::Dns.keep_running(components, settings, &node, &config, &ports, clients.cluster_dns, checks.dns)?;
+    Edge::Dns.keep_running(components, settings, &node, &config, &ports, clients.cluster_dns, &checks)?;
     Ok(ready)
 }

@@ -4,11 +4,13 @@ use anyhow::Result;
 use client::Client;
 use component::Supervisor;
 use ipnet::IpNet;
+use liveness::NodeState;
 
 use crate::Node;
 use crate::addons;
 use crate::disabled::keep_removed;
 use crate::edge::{Access, Edge};
+use crate::own_faults::Checks;
 use crate::{Config, Part};
 
 const KUBELET_PORT: i32 = 10250;
@@ -50,23 +52,28 @@ pub struct Clients {
 }
 
 /// Starts the components that run on every node.
-pub fn start_on_node(
+pub(crate) fn start_on_node(
     components: &mut Supervisor,
     settings: &Config,
     clients: Clients,
     node: &Node,
-    ingress_health: privsep::Health,
+    checks: &Checks,
 ) -> Result<()> {
     if settings.has(Part::NetworkPolicy) {
         let client = clients.network_policy;
-        let config =
-            network_policy::Config { node_name: node.name.clone(), cluster_dns: settings.cluster_dns()? };
+        let config = network_policy::Config {
+            node_name: node.name.clone(),
+            cluster_dns: settings.cluster_dns()?,
+            attempts: checks.attempts(NodeState::Policies),
+        };
         let network = settings.has(Part::Flannel).then(|| network_policy::PodNetwork {
             bridge: flannel::BRIDGE.to_owned(),
             ranges: settings.cluster.cluster_cidr.clone(),
         });
         components.keep_running("network-policy", move |shutdown| {
-            network_policy::run_with(config.clone(), network.clone(), client.clone(), shutdown)
+            let policies =
+                network_policy::run_with(config.clone(), network.clone(), client.clone(), shutdown);
+            config.attempts.clone().observe(Box::pin(policies))
         });
     } else {
         keep_removed(components, "network-policy", network_policy::cleanup);
@@ -81,7 +88,7 @@ pub fn start_on_node(
             mode: settings.cluster.load_balancer_mode.unwrap_or_default(),
             failover: settings.cluster.failover,
             silent: node.liveness.subscribe(),
-            is_proxy_unresponsive: ingress_health.is_unresponsive.subscribe(),
+            is_proxy_unresponsive: checks.ingress.is_unresponsive.subscribe(),
         };
         components.keep_running("load-balancers", move |shutdown| {
             let run_dir = run_dir.clone();
@@ -94,15 +101,8 @@ pub fn start_on_node(
     if let Some(access) = clients.ingress.filter(|_| settings.has(Part::Ingress)) {
         let config = ingress::Config::new(&node.name, node.addresses.clone());
         let (client, ports) = (access.client.clone(), [config.http_port, config.https_port]);
-        let keeper = Edge::Ingress.keep_running(
-            components,
-            settings,
-            node,
-            &config,
-            &ports,
-            access,
-            ingress_health,
-        )?;
+        let keeper =
+            Edge::Ingress.keep_running(components, settings, node, &config, &ports, access, checks)?;
         if settings.cluster.failover.is_fast() && !settings.cluster.load_balancer_pool.is_empty() {
             let (config, client, run_dir) = (config.clone(), client.clone(), settings.run_dir.clone());
             components.keep_running("ingress-withdrawal", move |shutdown| {

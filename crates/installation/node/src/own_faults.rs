@@ -1,4 +1,5 @@
-//! Publishes what the checks of this node's Ingress proxy and cluster DNS find, as conditions of its Node.
+//! Publishes this node's own faults as conditions of its Node: the components' failed attempts to apply their state,
+//! and what the checks of the Ingress proxy and cluster DNS find.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,19 +7,22 @@ use std::time::Duration;
 use anyhow::Result;
 use client::{Client, Informer, Selection, reference};
 use component::Supervisor;
+use futures::future::select_all;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
-use liveness::OwnFault;
+use liveness::{Attempt, Attempts, NodeState, OwnFault};
 use privsep::Health;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
 
 /// Until the first checks are done, a fault from before a restart of Isopod would seem to have ended.
 const FIRST_CHECKS_WITHIN: Duration = Duration::from_secs(5);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(2);
 const WRITE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// A component that is disabled stays healthy, which removes the conditions of an earlier run.
@@ -26,57 +30,153 @@ const WRITE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 pub struct Checks {
     pub ingress: Health,
     pub dns: Health,
+    /// Indexed by [`NodeState`].
+    attempts: [Attempts; 5],
+    is_on_trial: bool,
+    /// Whether the Node has had this run's conditions.
+    is_published: watch::Sender<bool>,
+}
+
+/// What a fault's condition is to say.
+#[derive(Debug, PartialEq)]
+enum Finding {
+    Absent,
+    Unresponsive,
+    Failed(String),
+    NotAttempted,
 }
 
 impl Checks {
-    fn flag(&self, fault: OwnFault) -> &watch::Sender<bool> {
-        match fault {
-            OwnFault::Ingress => &self.ingress.is_unresponsive,
-            OwnFault::Dns => &self.dns.is_unresponsive,
-            OwnFault::Resolvers => &self.dns.is_upstream_down,
+    pub fn new(is_enabled: impl Fn(NodeState) -> bool) -> Checks {
+        let checks = Checks { is_on_trial: host::on_trial::is_on_trial(), ..Checks::default() };
+        for fault in OwnFault::ALL {
+            if let OwnFault::NotApplied(state) = fault
+                && !is_enabled(state)
+            {
+                checks.attempts(state).succeeded();
+            }
         }
+        checks
+    }
+
+    pub fn attempts(&self, state: NodeState) -> Attempts {
+        self.attempts[state as usize].clone()
+    }
+
+    /// On trial, waits until the Node says which components have yet to make their first attempt. The kubelet starts
+    /// after that, and no trial passes without the kubelet, so `isopod upgrade` cannot take silence for success.
+    pub async fn published_if_on_trial(&self) {
+        if self.is_on_trial {
+            // It cannot fail, as `self` has the sender.
+            let _ = self.is_published.subscribe().wait_for(|is_published| *is_published).await;
+        }
+    }
+
+    /// `None` if nothing is known yet, so that the condition stays as it is.
+    fn finding(&self, fault: OwnFault, has_checked: bool) -> Option<Finding> {
+        let is_unresponsive = match fault {
+            OwnFault::Ingress => *self.ingress.is_unresponsive.borrow(),
+            OwnFault::Dns => *self.dns.is_unresponsive.borrow(),
+            OwnFault::Resolvers => *self.dns.is_upstream_down.borrow(),
+            OwnFault::NotApplied(state) => {
+                return match self.attempts(state).last() {
+                    Attempt::Pending => self.is_on_trial.then_some(Finding::NotAttempted),
+                    Attempt::Succeeded => Some(Finding::Absent),
+                    Attempt::Failed(error) => Some(Finding::Failed(error)),
+                };
+            }
+        };
+        has_checked.then_some(if is_unresponsive { Finding::Unresponsive } else { Finding::Absent })
     }
 }
 
-/// Publishes the returned checks with the kubelet's client.
-pub fn start(components: &mut Supervisor, kubelet: Client, node_name: String) -> Checks {
-    let checks = Checks::default();
-    let published = checks.clone();
-    components.keep_running("self-check", move |shutdown| {
-        let publishing = publish(published.clone(), kubelet.clone(), node_name.clone());
-        async move { shutdown.run_until_cancelled(publishing).await.unwrap_or(Ok(())) }
-    });
-    checks
+impl Finding {
+    fn status(&self) -> Option<&'static str> {
+        match self {
+            Finding::Absent => None,
+            Finding::Unresponsive | Finding::Failed(_) => Some("True"),
+            Finding::NotAttempted => Some("Unknown"),
+        }
+    }
+
+    fn patch(&self, fault: OwnFault, node_name: &str) -> Value {
+        let (reason, message) = match self {
+            Finding::Absent => return json!({"type": fault.condition(), "$patch": "delete"}),
+            Finding::Unresponsive => ("NoAnswer", fault.describe(node_name)),
+            Finding::Failed(error) => ("AttemptFailed", error.clone()),
+            Finding::NotAttempted => ("Starting", "The first attempt has not ended.".into()),
+        };
+
+        let now = Time(Timestamp::now());
+        json!({"type": fault.condition(), "status": self.status(), "reason": reason, "message": message,
+            "lastHeartbeatTime": now, "lastTransitionTime": now})
+    }
 }
 
-async fn publish(checks: Checks, client: Client, name: String) -> Result<()> {
-    sleep(FIRST_CHECKS_WITHIN).await;
+/// Publishes the checks with the kubelet's client.
+pub fn start(components: &mut Supervisor, checks: Checks, kubelet: Client, node_name: String) {
+    components.keep_running("self-check", move |shutdown| {
+        run(checks.clone(), kubelet.clone(), node_name.clone(), shutdown)
+    });
+}
 
+async fn run(checks: Checks, client: Client, name: String, shutdown: CancellationToken) -> Result<()> {
     let nodes: Informer<Node> = client.informer_selected(Selection::all().with_name(&name));
+    shutdown.run_until_cancelled(publish(&checks, &client, &nodes, &name)).await;
+
+    // The next release to run may be 0.5.0 or earlier, which would leave these conditions for ever.
+    let node = nodes.list_typed(None).pop().unwrap_or_default();
+    let withdrawn: Vec<_> = OwnFault::ALL
+        .into_iter()
+        .filter(|fault| matches!(fault, OwnFault::NotApplied(_)) && fault.find(&node).is_some())
+        .map(|fault| (fault, Finding::Absent))
+        .collect();
+    if withdrawn.is_empty() {
+        return Ok(());
+    }
+    timeout(WITHDRAWAL_TIMEOUT, write(&client, &name, &withdrawn)).await?
+}
+
+async fn publish(checks: &Checks, client: &Client, nodes: &Informer<Node>, name: &str) {
+    let first_checks = Instant::now() + FIRST_CHECKS_WITHIN;
     let node_changed = Arc::new(Notify::new());
     let wake = node_changed.clone();
     nodes.subscribe(move |_| wake.notify_one());
-    let events = client.recorder("self-check", &name);
-    let mut flags = OwnFault::ALL.map(|fault| checks.flag(fault).subscribe());
+    let events = client.recorder("self-check", name);
 
+    let mut attempts = checks.attempts.each_ref().map(Attempts::subscribe);
+    let mut flags =
+        [&checks.ingress.is_unresponsive, &checks.dns.is_unresponsive, &checks.dns.is_upstream_down]
+            .map(watch::Sender::subscribe);
+
+    nodes.synced().await;
     loop {
-        let node = nodes.list_typed(None).pop();
-        let changes = node.as_ref().map(|node| changes(node, &checks)).unwrap_or_default();
-        let Some(node) = node.filter(|_| !changes.is_empty()) else {
-            let flag_changed =
-                futures::future::select_all(flags.iter_mut().map(|flag| Box::pin(flag.changed())));
-            tokio::select! {
-                () = node_changed.notified() => {}
-                _ = flag_changed => {}
-            }
+        let Some(node) = nodes.list_typed(None).pop() else {
+            // Only the kubelet can register the Node, so it must not wait.
+            checks.is_published.send_replace(true);
+            node_changed.notified().await;
             continue;
         };
 
-        match write(&client, &name, &changes).await {
+        let has_checked = Instant::now() >= first_checks;
+        let changes = changes(&node, checks, has_checked);
+        if changes.is_empty() {
+            checks.is_published.send_replace(true);
+            tokio::select! {
+                () = node_changed.notified() => {}
+                () = sleep_until(first_checks), if !has_checked => {}
+                _ = select_all(flags.iter_mut().map(|flag| Box::pin(flag.changed()))) => {}
+                _ = select_all(attempts.iter_mut().map(|attempt| Box::pin(attempt.changed()))) => {}
+            }
+            continue;
+        }
+
+        match write(client, name, &changes).await {
             Ok(()) => {
+                checks.is_published.send_replace(true);
                 // The condition is soon gone if a restart helps.
-                for (fault, _) in changes.iter().filter(|(_, is_present)| *is_present) {
-                    events.warning(&reference(&node), fault.condition(), fault.describe(&name));
+                for (fault, _) in changes.iter().filter(|(_, finding)| finding.status() == Some("True")) {
+                    events.warning(&reference(&node), fault.condition(), fault.describe(name));
                 }
             }
             Err(error) => {
@@ -87,23 +187,17 @@ async fn publish(checks: Checks, client: Client, name: String) -> Result<()> {
     }
 }
 
-/// The faults about which `node` is wrong, and whether each is present.
-fn changes(node: &Node, checks: &Checks) -> Vec<(OwnFault, bool)> {
-    let found = OwnFault::ALL.into_iter().map(|fault| (fault, *checks.flag(fault).borrow()));
-    found.filter(|(fault, is_present)| fault.is_reported_by(node) != *is_present).collect()
+/// The faults about which `node` is wrong. Another error of a lasting fault is not worth a write.
+fn changes(node: &Node, checks: &Checks, has_checked: bool) -> Vec<(OwnFault, Finding)> {
+    OwnFault::ALL
+        .into_iter()
+        .filter_map(|fault| Some((fault, checks.finding(fault, has_checked)?)))
+        .filter(|(fault, finding)| fault.find(node).map(|found| found.status.as_str()) != finding.status())
+        .collect()
 }
 
-async fn write(client: &Client, name: &str, changes: &[(OwnFault, bool)]) -> Result<()> {
-    let now = Time(Timestamp::now());
-    let conditions: Vec<Value> = changes
-        .iter()
-        .map(|&(fault, is_present)| match is_present {
-            true => json!({"type": fault.condition(), "status": "True", "reason": "NoAnswer",
-                "message": fault.describe(name), "lastHeartbeatTime": now, "lastTransitionTime": now}),
-            false => json!({"type": fault.condition(), "$patch": "delete"}),
-        })
-        .collect();
-
+async fn write(client: &Client, name: &str, changes: &[(OwnFault, Finding)]) -> Result<()> {
+    let conditions: Vec<Value> = changes.iter().map(|(fault, finding)| finding.patch(*fault, name)).collect();
     let patch = Patch::Strategic(json!({"status": {"conditions": conditions}}));
     timeout(WRITE_TIMEOUT, client.all::<Node>().patch_status(name, &PatchParams::default(), &patch))
         .await??;
@@ -112,20 +206,65 @@ async fn write(client: &Client, name: &str, changes: &[(OwnFault, bool)]) -> Res
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
+
+    const RULES: OwnFault = OwnFault::NotApplied(NodeState::ServiceRules);
+
+    fn node_with(faults: &[&str]) -> Node {
+        let conditions: Vec<_> = faults.iter().map(|name| json!({"type": name, "status": "True"})).collect();
+        serde_json::from_value(json!({"status": {"conditions": conditions}})).unwrap()
+    }
 
     #[test]
     fn only_the_beginning_and_the_end_of_a_fault_are_written() {
         let checks = Checks::default();
-        assert!(changes(&Node::default(), &checks).is_empty());
+        assert!(changes(&Node::default(), &checks, true).is_empty());
 
-        let node = json!({"status": {"conditions": [
-            {"type": "IngressUnresponsive", "status": "True"}, {"type": "ClusterDNSUnresponsive", "status": "True"}]}});
+        let node = node_with(&["IngressUnresponsive", "ClusterDNSUnresponsive"]);
         checks.ingress.is_unresponsive.send_replace(true);
         checks.dns.is_upstream_down.send_replace(true);
+        assert!(changes(&node, &checks, false).is_empty());
         assert_eq!(
-            changes(&serde_json::from_value(node).unwrap(), &checks),
-            [(OwnFault::Dns, false), (OwnFault::Resolvers, true)]
+            changes(&node, &checks, true),
+            [(OwnFault::Dns, Finding::Absent), (OwnFault::Resolvers, Finding::Unresponsive)]
         );
+    }
+
+    #[test]
+    fn a_failed_attempt_is_written_at_once_and_stays_until_one_succeeds_or_the_component_is_disabled() {
+        let checks = Checks::new(|_| true);
+        let faulty = node_with(&["ServiceRulesFailed"]);
+        assert!(changes(&faulty, &checks, true).is_empty());
+
+        checks.attempts(NodeState::ServiceRules).failed("nft: syntax error\nadd chain shop/web");
+        let failure = Finding::Failed("nft: syntax error".into());
+        assert_eq!(changes(&Node::default(), &checks, false), [(RULES, failure)]);
+        assert!(changes(&faulty, &checks, false).is_empty());
+
+        checks.attempts(NodeState::ServiceRules).succeeded();
+        assert_eq!(changes(&faulty, &checks, false), [(RULES, Finding::Absent)]);
+        assert_eq!(changes(&faulty, &Checks::new(|_| false), false), [(RULES, Finding::Absent)]);
+    }
+
+    #[test]
+    fn only_on_trial_does_the_kubelet_wait_until_the_missing_attempts_are_published() {
+        let mut checks = Checks::new(|state| state == NodeState::ServiceRules);
+        assert!(checks.published_if_on_trial().now_or_never().is_some());
+
+        checks.is_on_trial = true;
+        assert_eq!(changes(&Node::default(), &checks, false), [(RULES, Finding::NotAttempted)]);
+        assert!(checks.published_if_on_trial().now_or_never().is_none());
+    }
+
+    #[tokio::test]
+    async fn a_component_that_ends_with_an_error_or_a_panic_has_failed() {
+        let attempts = Attempts::default();
+        attempts.clone().observe(async { anyhow::bail!("no nft") }).await.unwrap_err();
+        assert_eq!(attempts.last(), Attempt::Failed("no nft".into()));
+
+        tokio::spawn(attempts.clone().observe(async { panic!("a bug") })).await.unwrap_err();
+        assert_eq!(attempts.last(), Attempt::Failed("the component has crashed".into()));
     }
 }

@@ -102,6 +102,8 @@ pub struct Config {
     pub cni_state_dir: PathBuf,
     /// The program that the plugins run; by default the running executable.
     pub plugin_binary: Option<PathBuf>,
+    /// Gets the outcome of each attempt to set up the devices, routes and masquerading rules.
+    pub attempts: liveness::Attempts,
 }
 
 impl Config {
@@ -126,6 +128,7 @@ impl Config {
             subnet_env: "/run/flannel/subnet.env".into(),
             cni_state_dir: "/var/lib/cni".into(),
             plugin_binary: None,
+            attempts: liveness::Attempts::default(),
         }
     }
 

@@ -1,5 +1,6 @@
 //! The daemon: takes the node's pod CIDR as its lease, announces it, prepares the node, watches the other nodes.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -60,9 +61,12 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     let mut settings_check = tokio::time::interval(forwarding::CHECK_INTERVAL);
     settings_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut rules = Rules::new(config.cluster_cidrs.clone(), config.ip_masq);
-    let mut daemon = Daemon { api: client.all(), config, nodes, pod_network: None };
+    let mut daemon =
+        Daemon { api: client.all(), config, nodes, pod_network: None, failures: BTreeMap::new() };
     daemon.catch_up(&mut rules).await;
     loop {
+        daemon.report(&rules);
+
         let matters = |event: &Event| match &daemon.pod_network {
             Some(pod_network) => pod_network.is_affected_by(event),
             // A new address may let the network start.
@@ -73,8 +77,9 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
             key = queue.next() => key,
             () = rules.changed() => {
                 let answered_probes = rules.answers_probes();
+                let had_failed = rules.failure.is_some();
                 rules.restore().await;
-                if rules.answers_probes() != answered_probes {
+                if rules.answers_probes() != answered_probes || had_failed && rules.failure.is_none() {
                     queue.add(daemon.config.node_name.clone());
                 }
                 continue;
@@ -101,13 +106,17 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
         let Some(name) = key else { return Ok(()) };
         let span = tracing::debug_span!("sync_node", node = %name);
         match daemon.sync_node(&name, &mut rules).instrument(span).await {
-            Ok(()) => queue.forget(&name),
+            Ok(()) => {
+                daemon.failures.remove(&name);
+                queue.forget(&name);
+            }
             Err(error) => {
                 tracing::warn!(
                     node = name,
                     error = format!("{error:#}"),
                     "failed to sync the pod network for a node; will retry"
                 );
+                daemon.failures.insert(name.clone(), format!("{error:#}"));
                 queue.add_rate_limited(name.clone());
             }
         }
@@ -156,9 +165,19 @@ struct Daemon {
     api: Api<ApiNode>,
     nodes: Informer<ApiNode>,
     pod_network: Option<PodNetwork>,
+    /// The error of each node whose last sync has failed.
+    failures: BTreeMap<String, String>,
 }
 
 impl Daemon {
+    fn report(&self, rules: &Rules) {
+        if let Some(error) = rules.failure.as_ref().or(self.failures.values().next()) {
+            self.config.attempts.failed(error);
+        } else if self.pod_network.is_some() {
+            self.config.attempts.succeeded();
+        }
+    }
+
     fn node(&self, name: &str) -> Option<Node> {
         self.nodes.get("", name).and_then(|o| Node::decode(&o))
     }

@@ -29,6 +29,8 @@ pub struct Rules {
     published: Vec<Published>,
     /// Of the masquerading rules.
     driver: Driver,
+    /// Why the masquerading rules are not in place.
+    pub failure: Option<String>,
     probe_driver: Driver,
     answers_probes: bool,
     is_due: bool,
@@ -54,6 +56,7 @@ impl Rules {
             leases: vec![],
             published: published.collect(),
             driver: Driver::new(masquerade::TABLE, "of the pod network"),
+            failure: None,
             probe_driver: Driver::new(probe_answers::TABLE, "that answer probes"),
             answers_probes: false,
             is_due: false,
@@ -108,7 +111,10 @@ impl Rules {
         for lease in &self.leases {
             let family = masquerade::family(lease);
             if let Some(cluster) = self.cluster.iter().find(|cluster| masquerade::family(cluster) == family) {
-                self.driver.sync(family, "", || vec![masquerade::script(*cluster, *lease)]).await?;
+                let outcome =
+                    self.driver.sync(family, "", || vec![masquerade::script(*cluster, *lease)]).await;
+                self.failure = outcome.as_ref().err().map(ToString::to_string);
+                outcome?;
             }
         }
         Ok(())

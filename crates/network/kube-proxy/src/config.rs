@@ -36,6 +36,8 @@ pub struct Config {
     pub conntrack_max_per_core: u32,
     pub conntrack: Conntrack,
     pub feature_gates: FeatureGates,
+    /// Gets the outcome of each attempt to apply the rules.
+    pub attempts: liveness::Attempts,
 }
 
 /// How long the kernel keeps flows; zero leaves its own setting.
@@ -101,6 +103,7 @@ impl Config {
             conntrack_max_per_core: 32_768,
             conntrack: Conntrack::default(),
             feature_gates: FeatureGates::default(),
+            attempts: liveness::Attempts::default(),
         }
     }
 }

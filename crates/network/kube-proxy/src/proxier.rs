@@ -289,6 +289,7 @@ impl Proxier {
         }
         if fine {
             self.health.updated();
+            self.config.attempts.succeeded();
         }
         self.report().await;
         fine
@@ -383,6 +384,7 @@ impl Proxier {
                     %error,
                     "failed to apply the nftables rules for Services; will retry"
                 );
+                self.config.attempts.failed(error);
                 false
             }
         }

@@ -1,23 +1,72 @@
 //! The faults that a node finds in itself. Each is a condition of its Node, which exists only while the fault lasts.
 
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, NodeCondition};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OwnFault {
     Ingress,
     Dns,
     Resolvers,
+    /// The last [attempt](crate::Attempts) to apply this state has failed. While a release on trial has yet to make
+    /// its first attempt, the condition's status is `Unknown`.
+    NotApplied(NodeState),
+}
+
+/// What a node's components put into effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeState {
+    ServiceRules,
+    PodNetwork,
+    Policies,
+    Dns,
+    Ingress,
+}
+
+impl NodeState {
+    /// Its name within a sentence.
+    pub fn describe(self) -> &'static str {
+        match self {
+            NodeState::ServiceRules => "the rules for Services",
+            NodeState::PodNetwork => "the pod network",
+            NodeState::Policies => "the network policies",
+            NodeState::Dns => "cluster DNS",
+            NodeState::Ingress => "the Ingress proxy",
+        }
+    }
 }
 
 impl OwnFault {
-    pub const ALL: [OwnFault; 3] = [OwnFault::Ingress, OwnFault::Dns, OwnFault::Resolvers];
+    pub const ALL: [OwnFault; 8] = [
+        OwnFault::Ingress,
+        OwnFault::Dns,
+        OwnFault::Resolvers,
+        OwnFault::NotApplied(NodeState::ServiceRules),
+        OwnFault::NotApplied(NodeState::PodNetwork),
+        OwnFault::NotApplied(NodeState::Policies),
+        OwnFault::NotApplied(NodeState::Dns),
+        OwnFault::NotApplied(NodeState::Ingress),
+    ];
 
     /// The condition's type, which other releases read.
     pub fn condition(self) -> &'static str {
+        self.condition_and_cause().0
+    }
+
+    /// The cause in the list of problems.
+    pub fn cause(self) -> &'static str {
+        self.condition_and_cause().1
+    }
+
+    fn condition_and_cause(self) -> (&'static str, &'static str) {
         match self {
-            OwnFault::Ingress => "IngressUnresponsive",
-            OwnFault::Dns => "ClusterDNSUnresponsive",
-            OwnFault::Resolvers => "ResolversUnresponsive",
+            OwnFault::Ingress => ("IngressUnresponsive", "ingress-unresponsive"),
+            OwnFault::Dns => ("ClusterDNSUnresponsive", "dns-unresponsive"),
+            OwnFault::Resolvers => ("ResolversUnresponsive", "resolvers-unresponsive"),
+            OwnFault::NotApplied(NodeState::ServiceRules) => ("ServiceRulesFailed", "service-rules-failed"),
+            OwnFault::NotApplied(NodeState::PodNetwork) => ("PodNetworkFailed", "pod-network-failed"),
+            OwnFault::NotApplied(NodeState::Policies) => ("NetworkPoliciesFailed", "policies-failed"),
+            OwnFault::NotApplied(NodeState::Dns) => ("ClusterDNSFailed", "dns-failed"),
+            OwnFault::NotApplied(NodeState::Ingress) => ("IngressFailed", "ingress-failed"),
         }
     }
 
@@ -30,11 +79,16 @@ impl OwnFault {
                     "No resolver answers Node {node}, so its pods cannot look up names outside the cluster."
                 )
             }
+            OwnFault::NotApplied(state) => format!("Node {node} has failed to set up {}.", state.describe()),
         }
     }
 
+    /// This fault's condition on `node`, whatever its status.
+    pub fn find(self, node: &Node) -> Option<&NodeCondition> {
+        node.status.as_ref()?.conditions.as_ref()?.iter().find(|found| found.type_ == self.condition())
+    }
+
     pub fn is_reported_by(self, node: &Node) -> bool {
-        let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        conditions.any(|found| found.type_ == self.condition() && found.status == "True")
+        self.find(node).is_some_and(|found| found.status == "True")
     }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use client::{Client, Informer, Projection};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod as ApiPod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
+use liveness::Attempts;
 use nftables::{Applied, Driver, Table};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
@@ -27,12 +28,14 @@ pub struct Config {
     pub node_name: String,
     /// Service addresses of the cluster's DNS, which every pod may reach.
     pub cluster_dns: Vec<IpAddr>,
+    /// Gets the outcome of each attempt to apply the rules.
+    pub attempts: Attempts,
 }
 
 impl Config {
     /// Enforces the policies of a node's pods, with no exception for DNS.
     pub fn new(node_name: impl Into<String>) -> Config {
-        Config { node_name: node_name.into(), cluster_dns: Vec::new() }
+        Config { node_name: node_name.into(), cluster_dns: Vec::new(), attempts: Attempts::default() }
     }
 }
 
@@ -90,6 +93,7 @@ pub async fn run_with(
         tunnels,
         table: Table::new(TABLE, base),
         driver: Driver::new(TABLE_NAME, "for network policies"),
+        attempts: config.attempts,
         dirty,
         pods,
         namespaces,
@@ -112,6 +116,7 @@ struct Controller {
     ports: Option<PortFilter>,
     table: Table,
     driver: Driver,
+    attempts: Attempts,
     dirty: Arc<Dirty>,
     pods: Informer<ApiPod>,
     namespaces: Informer<Namespace>,
@@ -208,10 +213,13 @@ impl Controller {
                 tracing::debug!(?applied, took = ?begin.elapsed(), "applied the network policy rules")
             }
             Err(error) => {
-                tracing::error!(%error, "failed to apply the nftables rules for network policies; will retry")
+                tracing::error!(%error, "failed to apply the nftables rules for network policies; will retry");
+                self.attempts.failed(error);
+                return false;
             }
         }
-        outcome.is_ok()
+        self.attempts.succeeded();
+        true
     }
 }
 

@@ -9,7 +9,8 @@ fn explains(origin: &Step, effect: &Step) -> bool {
     match (origin.cause.unwrap_or_default(), effect.cause.unwrap_or_default()) {
         ("no-quorum", "server-down" | "store-unavailable") => true,
         ("node-down", "server-down")
-        | ("dns-unresponsive", "cluster-dns")
+        | ("dns-unresponsive", "cluster-dns" | "dns-failed")
+        | ("ingress-unresponsive", "ingress-failed")
         | ("server-down", "kubelet-unreachable") => origin.object.name == effect.object.name,
         _ => false,
     }

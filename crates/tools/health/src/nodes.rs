@@ -37,7 +37,7 @@ pub async fn check(api: &JsonApi, absent: &AbsentNodes) -> (Findings, Listings) 
         let name = node.text("metadata.name");
         if has_readiness(node, "True") && !absent.contains_key(name) {
             ready.insert(name, node);
-            crate::own_faults::add(node, &mut findings);
+            crate::own_faults::check(api, node, &mut findings).await;
         } else {
             findings.notices.undecided.extend([format!("disk/{name}/"), format!("node/{name}/")]);
         }

@@ -1,38 +1,56 @@
-//! What a node reports of its own Ingress proxy, cluster DNS and resolvers.
+//! What a node reports of its own components and resolvers.
 
 use api::value::Read as _;
+use client::JsonApi;
 use liveness::OwnFault;
 use serde_json::Value;
-use why::{Object, Step};
+use why::{Object, Step, Verdict};
 
 use crate::findings::Findings;
 
-const RESTART_ADVICE: &str = "Isopod restarts the process if it hangs. If the problem lasts, see isopod logs on that \
-    machine, and whether it is short of CPU or memory.";
-
 /// `node` has to be Ready, as a machine that is down cannot withdraw its report.
-pub fn add(node: &Value, findings: &mut Findings) {
+pub async fn check(api: &JsonApi, node: &Value, findings: &mut Findings) {
     let name = node.text("metadata.name");
     for fault in OwnFault::ALL {
-        let (cause, fix) = match fault {
-            OwnFault::Ingress => ("ingress-unresponsive", RESTART_ADVICE),
-            OwnFault::Dns => ("dns-unresponsive", RESTART_ADVICE),
-            OwnFault::Resolvers => (
-                "resolvers-unresponsive",
-                "isopod logs on that machine names the resolvers. Make them reachable, or replace them in its \
-                 /etc/resolv.conf or in the settings of cluster DNS. If it is meant to have none, annotate the Node \
-                 with isopod.io/why-ignore=resolvers-unresponsive.",
-            ),
-        };
-
-        let mut conditions = node.list("status.conditions").iter();
-        let is_reported =
-            conditions.any(|found| found["type"] == fault.condition() && found["status"] == "True");
-        if is_reported && !why::is_ignored(node, cause) {
-            let step = Step::broken(cause, Object::new("Node", None, name), fault.describe(name)).fix(fix);
-            findings.add(format!("node/{name}/{cause}/"), step);
+        let Some(step) = problem(node, fault) else { continue };
+        if !matches!(fault, OwnFault::NotApplied(_)) || !runs_earlier_release(api, name).await {
+            findings.add(format!("node/{name}/{}/", fault.cause()), step);
         }
     }
+}
+
+/// A machine that loses power on trial boots its earlier release, which may not know the conditions of the trial.
+async fn runs_earlier_release(api: &JsonApi, node: &str) -> bool {
+    let lease = api.get_object(Some("kube-node-lease"), node).await;
+    lease.is_ok_and(|lease| !membership::version::reports_attempts(&lease))
+}
+
+fn problem(node: &Value, fault: OwnFault) -> Option<Step> {
+    let condition = node.list("status.conditions").iter().find(|found| found["type"] == fault.condition())?;
+    if condition["status"] == "False" || why::is_ignored(node, fault.cause()) {
+        return None;
+    }
+
+    let name = node.text("metadata.name");
+    let step = Step::broken(fault.cause(), Object::new("Node", None, name), fault.describe(name));
+    Some(match fault {
+        OwnFault::Ingress | OwnFault::Dns => step.fix(
+            "Isopod restarts the process if it hangs. If the problem lasts, see isopod logs on that machine, and \
+             whether it is short of CPU or memory.",
+        ),
+        OwnFault::Resolvers => step.fix(
+            "isopod logs on that machine names the resolvers. Make them reachable, or replace them in its \
+             /etc/resolv.conf or in the settings of cluster DNS. If it is meant to have none, annotate the Node \
+             with isopod.io/why-ignore=resolvers-unresponsive.",
+        ),
+        OwnFault::NotApplied(state) if condition["status"] == "Unknown" => {
+            let text = format!("Node {name} has not set up {} yet.", state.describe());
+            Step { verdict: Verdict::Unknown, text, ..step }
+        }
+        OwnFault::NotApplied(_) => step
+            .with([condition.text("message").to_owned()])
+            .fix("Isopod keeps trying. isopod logs on that machine has the whole error."),
+    })
 }
 
 #[cfg(test)]
@@ -42,23 +60,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stored_condition_is_a_problem_with_a_notice_unless_it_is_ignored() {
-        for (condition, cause) in [
-            ("IngressUnresponsive", "ingress-unresponsive"),
-            ("ClusterDNSUnresponsive", "dns-unresponsive"),
-            ("ResolversUnresponsive", "resolvers-unresponsive"),
+    fn a_stored_condition_is_a_problem_unless_it_is_ignored() {
+        for (condition, status, expected) in [
+            ("IngressUnresponsive", "True", Some(("ingress-unresponsive", Verdict::Broken))),
+            ("IngressUnresponsive", "False", None),
+            ("ClusterDNSUnresponsive", "True", Some(("dns-unresponsive", Verdict::Broken))),
+            ("ResolversUnresponsive", "True", None),
+            ("ServiceRulesFailed", "True", Some(("service-rules-failed", Verdict::Broken))),
+            ("IngressFailed", "Unknown", Some(("ingress-failed", Verdict::Unknown))),
         ] {
-            for (status, ignored, is_problem) in
-                [("True", "other", true), ("False", "other", false), ("True", cause, false)]
-            {
-                let node = json!({"metadata": {"name": "a", "annotations": {"isopod.io/why-ignore": ignored}},
-                    "status": {"conditions": [{"type": condition, "status": status}]}});
-                let mut findings = Findings::default();
-                add(&node, &mut findings);
+            let node = json!({"metadata": {"annotations": {"isopod.io/why-ignore": "resolvers-unresponsive"}},
+                "status": {"conditions": [{"type": condition, "status": status}]}});
+            let step = OwnFault::ALL.into_iter().find_map(|fault| problem(&node, fault));
 
-                assert_eq!(findings.notices.problems.contains_key(&format!("node/a/{cause}/")), is_problem);
-                assert_eq!(crate::Report::from(findings).is_healthy(), !is_problem);
-            }
+            assert_eq!(step.map(|step| (step.cause.unwrap(), step.verdict)), expected, "{condition}");
         }
     }
 }

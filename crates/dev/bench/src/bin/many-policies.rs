@@ -59,7 +59,7 @@ fn main() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let stop = CancellationToken::new();
-            let config = network_policy::Config { node_name: "node".into(), cluster_dns: vec![] };
+            let config = network_policy::Config::new("node");
             let begin = Instant::now();
             let running = network_policy::run(config, api.client(&stop), stop.clone());
             let applied = async {
