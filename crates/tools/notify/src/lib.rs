@@ -1,10 +1,12 @@
 //! Posts the lasting problems that the crate `health` finds, and their end, to a URL.
 //!
 //! One server posts the cluster's `problems`, and every server its `start`, `outages` and `heartbeat`. A `ledger` decides
-//! what is news, an `outbox` when to try, and the `channel` delivers the `message` to the `webhook`.
+//! what is news, an `outbox` when to try, and the `channel` delivers the `message` to the `webhook`. Commands leave
+//! `announcements` for the server that posts the problems.
 
 #![forbid(unsafe_code)]
 
+mod announcements;
 mod channel;
 mod heartbeat;
 mod ledger;
@@ -19,6 +21,7 @@ mod webhook;
 
 use std::time::Duration;
 
+pub use announcements::announce;
 use client::{Client, LeaderElection};
 use futures::future::OptionFuture;
 use membership::tasks::{Task, Tasks};

@@ -24,7 +24,10 @@ pub struct Message {
 
 impl Message {
     pub fn new(sender: &str, subject: &str, text: &str) -> Message {
-        Message { title: format!("Isopod on {sender}: {subject}"), lines: vec![text.to_owned()] }
+        Message {
+            title: format!("Isopod on {sender}: {subject}"),
+            lines: text.lines().map(str::to_owned).collect(),
+        }
     }
 
     pub fn of(sender: &str, news: &[News]) -> Message {

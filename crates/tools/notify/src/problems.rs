@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
-use client::{Api, Client, LeaderElection, LeaderElector};
+use client::{Api, Client, JsonApi, LeaderElection, LeaderElector};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::announcements::Announcer;
 use crate::channel::Channel;
 use crate::ledger::Ledger;
 use crate::outbox::{Outbox, interval};
@@ -42,6 +43,8 @@ async fn lead(channel: &Channel, delay: Duration, client: &Client, shutdown: Can
     let Some(mut saved) = shutdown.run_until_cancelled(load(&api, interval(delay))).await else { return };
     let mut outbox = Outbox::new(channel, delay, saved.clone());
     let mut reporter = health::Reporter::new(delay);
+    let mut announcer = Announcer::new(channel, interval(delay));
+    let json_api = JsonApi::new(kube.clone()).with_timeout(SAVE_TIMEOUT);
 
     loop {
         let checking = async {
@@ -61,6 +64,10 @@ async fn lead(channel: &Channel, delay: Duration, client: &Client, shutdown: Can
                     tracing::warn!(%error, "failed to save the list of sent notifications in the ConfigMap kube-system/{CONFIG_MAP}; some may be sent again after a restart")
                 }
             }
+        }
+
+        if let Err(error) = announcer.update(&json_api).await {
+            tracing::warn!(%error, "failed to read or remove the notifications of updates; trying again later");
         }
     }
 }

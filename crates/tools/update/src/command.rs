@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use application::Application;
+use application::{Application, Readiness};
 use backup::status::Status;
 use backup::{Connection, Members};
 use clap::builder::Resettable;
@@ -12,13 +12,13 @@ use terminal::{Consent, Output, command};
 use tokio::task::block_in_place;
 
 use crate::execute::Update;
-use crate::journal::Journal;
+use crate::journal::{Journal, Phase};
 use crate::lock::Lock;
 use crate::plan::{Backups, Choice, Plan, is_deployed_by_other};
 use crate::registry::Answers;
 use crate::survey::Survey;
 use crate::watch::Patience;
-use crate::{Config, UserLogins, helm, listing, logins, registry};
+use crate::{Config, UserLogins, helm, listing, logins, notices, registry};
 
 // The arguments of `isopod update`. Clap would take a doc comment for the command's own.
 #[derive(Debug, clap::Args)]
@@ -98,24 +98,39 @@ impl Arguments {
             Vec::from_iter(applications.iter().filter(|application| !is_deployed_by_other(application)));
         let answers = context.ask(&survey, &own).await;
 
-        let mut failed = Vec::new();
+        let mut failures = Vec::new();
+        let mut unchecked = Vec::new();
         for application in own {
-            let is_due = !Plan::new(&survey, application, &answers, &self.choice).changes.is_empty()
-                || unfinished.iter().any(|other| std::ptr::eq(*other, application));
+            let name = format!("{}/{}", application.namespace, application.name);
+            if survey.images_of(application).iter().any(|image| image.is_unchecked(&answers)) {
+                unchecked.push(name.clone());
+            }
 
-            if is_due && let Err(error) = self.lock_and_update(context, application).await {
-                let name = format!("{}/{}", application.namespace, application.name);
+            if !unfinished.iter().any(|other| std::ptr::eq(*other, application)) {
+                if Plan::new(&survey, application, &answers, &self.choice).changes.is_empty() {
+                    continue;
+                }
+                if application.readiness() == Readiness::Stopped {
+                    terminal::print_line!(
+                        "{name} is skipped: it is stopped, so nothing would try its new images"
+                    );
+                    continue;
+                }
+            }
+            if let Err(error) = self.lock_and_update(context, application).await {
                 terminal::note!("error: {name}: {error:#}");
-                failed.push(name);
+                failures.push(format!("the update of {name} has failed"));
             }
         }
 
+        if !unchecked.is_empty() {
+            failures.push(format!("images of {} could not be checked", unchecked.join(", ")));
+            if !self.consent.dry_run {
+                notices::post(&context.api, "could not check for updates", &unchecked.join(", ")).await;
+            }
+        }
         self.list(context).await?;
-        ensure!(
-            failed.is_empty(),
-            "the update of {} has failed. The errors above say what runs now",
-            failed.join(", ")
-        );
+        ensure!(failures.is_empty(), "{}. The lines above say why", failures.join(", and "));
         Ok(())
     }
 
@@ -185,16 +200,36 @@ impl Arguments {
             Some(journal) => Plan::continuing(journal, outdated_backup.as_deref()),
             None => self.plan(context, &survey, &members).await?,
         };
-        let is_approved = self.consent.approve(&config.cluster, &plan)?;
+
+        let changes = plan.changes.clone();
+        let post = async |outcome| notices::post_outcome(api, application, outcome, &changes).await;
+        let approval = self.consent.approve(&config.cluster, &plan);
+        if approval.is_err() && self.all && self.consent.yes && lock.is_some() {
+            post("could not be updated").await;
+        }
+        let is_approved = approval?;
         let Some(lock) = lock.filter(|_| is_approved) else { return Ok(()) };
 
         let Arguments { consent, patience, keep_data, .. } = *self;
         let update = Update { config, api, lock, consent, patience, keeps_data: keep_data, outdated_backup };
-        let journal = match interrupted {
-            Some(journal) => journal,
-            None => update.prepare(user, &survey, &members.all, plan).await?,
+        let prepared = match interrupted {
+            Some(journal) => Ok(journal),
+            None => update.prepare(user, &survey, &members.all, plan).await,
         };
-        update.finish(&mut { journal }).await
+        if prepared.is_err() {
+            post("could not be updated").await;
+        }
+
+        let mut journal = prepared?;
+        let result = update.finish(&mut journal).await;
+        let outcome = match (&result, Journal::load(api, application).await) {
+            (Ok(_), _) => "is updated",
+            (_, Ok(None)) if journal.phase == Phase::Updating => "has failed its update",
+            (_, Ok(None)) => "has failed its update, which was taken back",
+            _ => "has failed its update, which is unfinished",
+        };
+        post(outcome).await;
+        result
     }
 
     async fn plan(

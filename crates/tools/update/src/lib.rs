@@ -19,6 +19,7 @@ mod journal;
 mod listing;
 mod lock;
 mod logins;
+mod notices;
 mod plan;
 mod pull;
 mod reference;

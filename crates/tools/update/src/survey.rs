@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use application::compose::{FAILED_IMAGES, FAILED_IMAGES_PREFIX};
-use application::{Application, ContainerImage, Listing, ObjectRef, Objects, Workload};
+use application::{Application, ContainerImage, Listing, ObjectRef, Objects, Readiness, Workload};
 use client::JsonApi;
 use erased::Sort;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodSpec};
@@ -217,6 +217,13 @@ impl ImageUse<'_> {
         }
     }
 
+    /// Whether an update may have been missed. That is not so if a label holds the image back, or if there is nothing
+    /// to compare because the workload is not meant to have a pod.
+    pub fn is_unchecked(&self, answers: &Answers) -> bool {
+        let is_idle = self.running.is_empty() && self.workload.readiness >= Readiness::Ready;
+        matches!(self.state(answers), State::Unknown { .. }) && self.hold().is_none() && !is_idle
+    }
+
     pub fn state(&self, answers: &Answers) -> State {
         let unknown = |reason: &str| State::Unknown { reason: reason.to_owned() };
         let answer = match &self.reference {
@@ -278,6 +285,21 @@ mod tests {
             let survey = survey(&deployment("web", image, image_id));
             let state = survey.images_of(&survey.listing.applications[0])[0].state(&answers(is_reachable));
             assert_eq!(serde_json::json!(state)["state"], expected, "{image} {image_id}");
+        }
+    }
+
+    #[test]
+    fn neither_an_imported_image_nor_an_unused_one_counts_as_unchecked() {
+        for (image_id, replicas, is_unchecked) in
+            [("app@sha256:old", 1, true), ("sha256:imported", 1, false), ("", 1, true), ("", 0, false)]
+        {
+            let mut objects = deployment("web", "app:1", image_id);
+            objects[0]["spec"]["replicas"] = replicas.into();
+            objects[0]["status"] = serde_json::json!({});
+
+            let survey = survey(&objects);
+            let image = survey.images_of(&survey.listing.applications[0]).remove(0);
+            assert_eq!(image.is_unchecked(&answers(false)), is_unchecked, "{image_id} {replicas}");
         }
     }
 }
