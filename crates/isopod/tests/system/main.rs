@@ -43,6 +43,7 @@ mod members;
 mod moving_in;
 mod network;
 mod nodes;
+mod own_faults;
 mod pods;
 mod pods_api;
 mod private_ca;
@@ -84,6 +85,11 @@ type Scenario = (&'static str, fn(&Cluster));
 const WITHOUT_SERVER: &[Scenario] = &[
     ("outside_programs_example_runs_with_real_mongodb", example::runs_with_real_mongodb),
     ("outside_programs_failed_updates_are_taken_back", updates::failed_ones_are_taken_back_with_their_data),
+    ("outside_programs_nightly_updates_post_their_outcomes", updates::nightly_ones_post_their_outcomes),
+    (
+        "failed_attempts_are_problems_until_they_succeed",
+        own_faults::failed_attempts_are_problems_until_they_succeed,
+    ),
     (
         "outside_programs_wildcards_are_issued_by_dns_and_trusted_by_chromium",
         wildcards::are_issued_by_dns_and_trusted_by_chromium,

@@ -1,11 +1,12 @@
 //! Updates that fail. A shell script stands for an application with a database.
 
+use fixtures::{Answer, Service};
 use serde_json::{Value, json};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, TIMEOUT};
 use crate::compose_lab;
 use crate::lab::{Lab, ask, until_true};
-use crate::machine::try_output;
+use crate::machine::{output, try_output};
 
 /// The page shows the version, the schema that this container found at its start, and the files of the data.
 const PAGE: &str =
@@ -40,6 +41,51 @@ pub fn failed_ones_are_taken_back_with_their_data(cluster: &Cluster) {
 
     let refusal = try_output(&mut lab.isopod("backup restore latest -n blog --yes")).unwrap_err();
     assert!(refusal.contains("no backup of a whole cluster"), "{refusal}");
+}
+
+pub fn nightly_ones_post_their_outcomes(cluster: &Cluster) {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let (sender, messages) = std::sync::mpsc::channel();
+    let handle = runtime.handle().clone();
+    let receiver = cluster.machine.run(move || {
+        let _entered = handle.enter();
+        Service::http(move |request| {
+            let _ = sender.send(request.json()["text"].to_string());
+            Answer::code(200)
+        })
+    });
+    let expect_notice = |parts: &[&str]| {
+        let mut texts = std::iter::repeat_with(|| messages.recv_timeout(TIMEOUT).expect("a notification"));
+        let text = texts.find(|text| !text.contains("Broken: ") && !text.contains("Resolved: ")).unwrap();
+        println!("{text}");
+        assert!(parts.iter().all(|part| text.contains(part)) && !text.contains("no such column"));
+    };
+
+    let lab = Lab::start(cluster);
+    output(&mut lab.isopod(&format!("up --restart --notify-url {} --notify-after 30s", receiver.url)));
+    let sleeps = "#!/bin/sh\ntrap exit TERM; sleep 1000 & wait\n";
+    lab.release("1", "1.0", sleeps);
+    cluster.kubectl("create deployment wiki --image registry.test/busybox:1 -- /start");
+    cluster.kubectl("rollout status deployment/wiki");
+
+    lab.release("1", "1.1", sleeps);
+    lab.update("--all").unwrap();
+    expect_notice(&["default/wiki is updated", "from 1.0 (", "to 1.1 ("]);
+
+    lab.release("1", "1.2", CRASHES);
+    lab.update("--all --wait-timeout 30s").unwrap_err();
+    expect_notice(&["was taken back", "from 1.1 (", "to 1.2 ("]);
+
+    cluster.kubectl("scale deployment wiki --replicas 0");
+    cluster.kubectl("wait --for delete pods -l app=wiki --timeout 90s");
+    lab.release("1", "1.3", sleeps);
+    assert!(lab.update("--all").unwrap().contains("default/wiki is skipped"));
+
+    // This ends the registry.
+    let mut update = lab.isopod("update --all --yes");
+    drop(lab);
+    assert!(try_output(&mut update).unwrap_err().contains("default/wiki could not be checked"));
+    expect_notice(&["could not check for updates", "default/wiki"]);
 }
 
 fn of_a_compose_project(lab: &Lab<'_>) {

@@ -43,11 +43,15 @@ impl Registry {
     }
 
     /// Pushes `name:tag`: the example's image of that name, and a layer with `files`, which are executable.
+    /// The content of a file `version` also becomes the image's version label.
     pub fn push(&self, name: &str, tag: &str, files: &[(&str, &str)]) {
         let (mut config, base) = read_image(&sandbox::images().join(format!("{name}.tar")));
         let layers = [base, archive(files)].map(|layer| self.push_blob(name, "layer.v1.tar", &layer));
         config["rootfs"]["diff_ids"] = layers.iter().map(|layer| layer["digest"].clone()).collect();
         config["history"] = json!([]);
+        if let Some((_, version)) = files.iter().find(|(path, _)| *path == "version") {
+            config["config"]["Labels"] = json!({"org.opencontainers.image.version": version.trim()});
+        }
         let config = self.push_blob(name, "config.v1+json", config.to_string().as_bytes());
 
         let kind = format!("{OCI}.manifest.v1+json");
