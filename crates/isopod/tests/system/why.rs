@@ -198,7 +198,7 @@ pub fn why_probes_pods_and_reads_the_kubelets_messages(cluster: &Cluster) {
     answers("settings", 0, "ConfigMap why/settings is used by 1 pod");
     n.kubectl(r#"patch configmap settings -p {"data":{"MODE":"new"}}"#);
     answers("local", 1, "only for localhost");
-    answers("settings", 1, "Key MODE of ConfigMap why/settings changed after container main");
+    answers("settings", 0, "Note: Key MODE of ConfigMap why/settings changed after container main");
     answers("pod absent", 2, "Pod why/absent does not exist");
     sites(&n, &answers);
 

@@ -75,7 +75,7 @@ fn fields(cause: &str) -> &'static [&'static str] {
         "node-affinity" | "pod-affinity" | "pod-anti-affinity" => &[".affinity"],
         "taint" => &["tolerations"],
         "dns-policy" => &["dnsPolicy", "hostNetwork"],
-        "missing-secret-key" | "missing-configmap-key" | "stale-config" | "line-endings" => &["data"],
+        "missing-secret-key" | "missing-configmap-key" | "line-endings" => &["data"],
         "runs-as-root" | "read-only-root" | "capability" | "file-owner" => {
             &["securityContext", "].image", ".volume"]
         }

@@ -37,7 +37,7 @@ const TERMS: &[(&str, &str)] = &[
 static KUBERNETES_ONLY: LazyLock<Regex> = LazyLock::new(|| {
     pattern(concat!(
         r"(?:^| )(?:[a-z.]+[A-Z]|(?:spec|resources|metadata)\.[a-z])",
-        r"|\b(?:[Aa]|[Tt]he|that) (?:Service|Deployment|StatefulSet|Job)\b",
+        r"|\b(?:[Aa]|[Tt]he) (?:Service|Deployment|StatefulSet|Job)\b",
         r"| (?:selector|affinity|strategy|init container|device plugin)\b|Tolerate",
     ))
 });

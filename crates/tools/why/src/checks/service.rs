@@ -321,9 +321,10 @@ fn selection<'a>(chain: &mut Chain<'a>, service: &Value) -> Flow<Vec<&'a Value>>
     let ready: Vec<&Value> =
         selected.iter().copied().filter(|pod| pod::is_ready(pod) || is_published(pod)).collect();
     if !ready.is_empty() {
-        let text = match selected.len() - ready.len() {
-            0 => format!("{id} selects {}", count(ready.len(), "ready pod")),
-            others => format!("{id} selects {}, and {others} not ready", count(ready.len(), "ready pod")),
+        let working = selected.iter().filter(|pod| pod::is_ready(pod)).count();
+        let text = match selected.len() - working {
+            0 => format!("{id} selects {}", count(working, "ready pod")),
+            others => format!("{id} selects {}, and {others} not ready", count(working, "ready pod")),
         };
         chain.ok(id, text);
         let sources = ready

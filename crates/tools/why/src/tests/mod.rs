@@ -40,6 +40,7 @@ async fn try_case(cluster: &Cluster, namespace: &str, script: &str) -> Result<()
     let (cause, words) = expected.split_once(": ").unwrap();
     let (verdict, cause) = match cause.split_once(' ') {
         Some(("doubt", cause)) => (Verdict::Unknown, cause),
+        Some(("ok", cause)) => (Verdict::Ok, cause),
         Some(("waiting", cause)) => (Verdict::Waiting, cause),
         Some(("stopped", cause)) => (Verdict::Stopped, cause),
         _ => (Verdict::Broken, cause),

@@ -103,7 +103,7 @@ fn obstacle(subject: &Subject<'_>, address: &Address, line: &str, services: &[Va
     match service_at(subject, host, services) {
         Some(own) if service::selects(own, subject.pod) => own_service(subject, own),
         None if !is_unresolved && host.parse::<std::net::IpAddr>().is_err() => Ok(None),
-        _ => follow(subject, host, address.port),
+        target => follow(subject, address, target),
     }
 }
 
@@ -122,14 +122,27 @@ fn attribute(subject: &Subject<'_>, address: &Address, mut step: Step) -> Step {
 }
 
 /// The broken link on the way to a host, as the objects show it.
-fn follow(subject: &Subject<'_>, host: &str, port: Option<u16>) -> Flow<Option<Step>> {
+fn follow(subject: &Subject<'_>, address: &Address, target: Option<&Value>) -> Flow<Option<Step>> {
     let mut branch = Chain { depth: subject.chain.depth + 1, ..subject.chain.branch() };
-    let port = port.map_or(Value::Null, Value::from);
-    match needed(connection::route(&mut branch, subject.pod, host, &port).map(drop)) {
+    let port = address.port.map_or(Value::Null, Value::from);
+    let route = connection::route(&mut branch, subject.pod, &address.host, &port);
+    let flow = route.and_then(|_| target.map_or(Ok(()), |target| has_running_pod(&mut branch, target)));
+
+    match needed(flow) {
         Err(Stop::Wanted) => Err(Stop::Wanted),
         Err(Stop::End(step)) if step.verdict == Verdict::Broken => Ok(Some(*step)),
         _ => Ok(None),
     }
+}
+
+/// A Service that publishes unready pods, as Compose's do, has endpoints even while none of them runs.
+fn has_running_pod(chain: &mut Chain<'_>, target: &Value) -> Flow {
+    let all = chain.facts.list(POD, target.namespace())?.iter();
+    let pods = all.filter(|pod| service::selects(target, pod) && !pod::has_ended(pod));
+    if pods.clone().any(|pod| listening::running_containers(pod).next().is_some()) {
+        return Ok(());
+    }
+    chain.worst(pods, pod::check)
 }
 
 fn own_service(subject: &Subject<'_>, own: &Value) -> Flow<Option<Step>> {

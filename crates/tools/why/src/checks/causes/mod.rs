@@ -63,11 +63,10 @@ const FAULTS: &[Rule] = &[
     mounts::not_kept,
     files::wrong_sub_path,
     environment::wrong_order,
-    updates::stale_config,
+    updates::deleted_input,
     resources::closed_host_port,
     mounts::slow,
     mounts::replaced,
-    updates::stale_image,
     resources::recent_crash,
 ];
 
@@ -153,7 +152,8 @@ impl<'a> Subject<'a> {
         let Some(mut cause) = self.first_finding(CAUSES)? else {
             let fault = self.first_finding(FAULTS)?.map(|fault| fault.text);
             let seen = [fault, resources::throttling(self), environment::trailing_newline(self)];
-            let notes = seen.into_iter().flatten().map(|text| format!("Note: {text}"));
+            let notes =
+                seen.into_iter().flatten().chain(updates::pending(self)?).map(|text| format!("Note: {text}"));
             return Ok(symptom.with(log).with(notes).with(reports::gaps(self.pod, &self.report)));
         };
 
@@ -191,12 +191,15 @@ pub fn of_answer(chain: &Chain<'_>, pod: &Value, mut symptom: Step, http_status:
 /// Looks for faults that the node or the objects show, though Kubernetes has nothing against the pod.
 pub fn of_running(chain: &mut Chain<'_>, pod: &Value) -> Flow {
     let mut seen = vec![];
+    let mut notes = vec![];
     for spec in inputs::containers(pod).filter(|spec| pod::status_of(pod, spec).has("state.running")) {
         let subject = Subject::new(chain, pod, spec, "", Output::default())?;
         subject.first_finding(FAULTS)?.map_or(Ok(()), Step::end)?;
+        notes.extend(updates::pending(&subject)?);
         seen.push(subject.report);
     }
 
+    notes.iter().for_each(|note| chain.note(note));
     if let Some(gaps) = seen.iter().find_map(|report| reports::gaps(pod, report)) {
         chain.skip(pod.id(), gaps);
     } else if !chain.is_brief {

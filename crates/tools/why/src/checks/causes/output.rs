@@ -56,6 +56,7 @@ const TROUBLE: &[&str] = &[
     "error",
     "fail",
     "panic",
+    "[emerg]",
     "exception",
     "invalid",
     "cannot",
@@ -72,8 +73,8 @@ const TROUBLE: &[&str] = &[
     "in use",
     "forbidden",
 ];
-/// With these words, a program says that this error is the one that stops it.
-const FATAL: &[&str] = &["fatal", "[emerg]"];
+/// With this word, a program says that this error is the one that stops it.
+const FATAL: &[&str] = &["fatal"];
 const HARMLESS: &[&str] = &[
     "warn",
     "info:",
@@ -217,6 +218,7 @@ mod tests {
         for (has_exited, second, next_line, counts) in [
             (true, 99, "panic: giving up", true),
             (true, 99, "FATAL: the licence has expired", false),
+            (true, 99, "[emerg] giving up", true),
             (true, 1, "bye", false),
             (false, 99, "GET / 500", true),
             (false, 1, "GET / 500", false),

@@ -8,7 +8,7 @@ use super::output::DENIED;
 use crate::answer::Step;
 use crate::facts::Flow;
 use crate::json::{Json, Read};
-use crate::words::says;
+use crate::words::{base_name, says};
 
 /// Operations, as errors name them, and the capability that each takes.
 const CAPABILITIES: [(&[&str], &str); 8] = [
@@ -70,7 +70,9 @@ pub fn denied(subject: &Subject<'_>) -> Flow {
         capability(subject, line).map_or(Ok(()), Step::end)?;
         if let Some(path) = path_in(subject, line) {
             wrong_mode(subject, line, path)?;
-            wrong_owner(subject, line, path)?;
+            wrong_owner(subject, line, path, subject.file(path)?)?;
+        } else if let Some(directory) = mount_in_relative_path(subject, line) {
+            wrong_owner(subject, line, &directory.path, Some(directory.clone()))?;
         }
     }
     Ok(())
@@ -147,9 +149,18 @@ fn wrong_mode(subject: &Subject<'_>, line: &str, path: &str) -> Flow {
     subject.flaw("file-mode", text).fix(format!("Set the volume's defaultMode to {mode}.")).end()
 }
 
-fn wrong_owner(subject: &Subject<'_>, line: &str, path: &str) -> Flow {
+/// The mounted directory with whose name a path in the line begins, such as `/app/data` for `data/db`.
+fn mount_in_relative_path<'s>(subject: &'s Subject<'_>, line: &str) -> Option<&'s File> {
+    let (first, _) =
+        line.split([' ', '\'', '"', '‘']).find_map(|word| word.trim_start_matches("./").split_once('/'))?;
+    let mut mounted = subject.report.mounts.iter().flatten().filter_map(|mount| mount.file.as_ref());
+    mounted.find(|file| base_name(&file.path) == first)
+}
+
+/// `seen` is what the node has at `path`.
+fn wrong_owner(subject: &Subject<'_>, line: &str, path: &str, seen: Option<File>) -> Flow {
     let Some(user) = user(subject).filter(|_| !line.contains("exec")) else { return Ok(()) };
-    let seen = subject.file(path)?;
+
     // Only the owner may change a mode. Otherwise, a file that admits the user shows that the obstacle is elsewhere.
     let is_admitted = seen.as_ref().zip(subject.report.user.as_ref()).is_some_and(|(file, user)| {
         rights(user, file) & 0o6 == 0o6 && (file.owner == user.uid || !says(line, &["not permitted"]))
