@@ -4,7 +4,7 @@
 # make test-all  the lints and every test, also with outside programs, on fresh machines and in virtual machines
 # make check    formatting, lints and the tests without containers
 # make check-changed  lints and tests of the crates that differ from main (or BASE=COMMIT), and their areas' tests with containers
-# make disasters  run the failover events, then random disasters and power cuts with new seeds for an hour (or MINUTES=N)
+# make disasters  run the failover events, then random disasters, power cuts and uses of the tools with new seeds for an hour (or MINUTES=N)
 # make deny     check the licences and sources of the dependencies
 # make package  build Debian packages and tarballs for amd64 and arm64 (ARCH=amd64: only that)
 # make image    build a container image that runs a cluster

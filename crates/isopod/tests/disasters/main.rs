@@ -19,6 +19,7 @@ mod sandbox;
 mod sequences;
 mod short_pods;
 mod steps;
+mod tools;
 mod waiting;
 mod workloads;
 mod writer;
@@ -46,6 +47,7 @@ fn main() -> ExitCode {
     ));
     tests.extend(seeded("random_disasters_lose_nothing", &steps::default_seeds(), sequences::run));
     tests.extend(seeded("applications_return_after_power_cuts", "1", power_cuts::run));
+    tests.extend(seeded("the_tools_leave_applications_answering", "2", tools::run));
     tests.extend(failover::tests());
 
     runner::main(tests)

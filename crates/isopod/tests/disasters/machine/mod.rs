@@ -214,8 +214,21 @@ impl Machine {
             let _ = std::fs::remove_file(&output);
         }
         let file = File::options().create(true).append(true).open(&output).expect("open a command's output");
-        let mut command = Command::new(&self.program);
-        command.args(line.split_whitespace()).current_dir(&self.home);
+        let mut command = self.command(&self.program);
+        command.args(line.split_whitespace());
+        command.stdin(Stdio::null()).stdout(file.try_clone().expect("share the output")).stderr(file);
+        if is_agent {
+            // The kernel shares the processors among sessions, and each server has one of its own too.
+            // SAFETY: setsid is a single system call and touches nothing of the parent's.
+            unsafe { command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(std::io::Error::from)) };
+        }
+        Running { child: self.spawn(command), output }
+    }
+
+    /// A command with the machine's environment, for [`Machine::spawn`].
+    pub fn command(&self, program: &Path) -> Command {
+        let mut command = Command::new(program);
+        command.current_dir(&self.home);
         command.env_clear().envs(std::env::var_os("ISOPOD_LOG").map(|level| ("ISOPOD_LOG", level)));
         command
             .env("HOME", &self.home)
@@ -226,13 +239,16 @@ impl Machine {
             Some(root) => command.env("ISOPOD_CGROUP_ROOT", root),
             None => command.env("ISOPOD_DISABLE_AGENT", "true"),
         };
-        command.stdin(Stdio::null()).stdout(file.try_clone().expect("share the output")).stderr(file);
-        if is_agent {
-            // The kernel shares the processors among sessions, and each server has one of its own too.
-            // SAFETY: setsid is a single system call and touches nothing of the parent's.
-            unsafe { command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(std::io::Error::from)) };
-        }
-        Running { child: self.boot().spawn(command), output }
+        command
+    }
+
+    pub fn spawn(&self, command: Command) -> Rc<RefCell<Child>> {
+        self.boot().spawn(command)
+    }
+
+    /// Like [`Machine::file`], but also finds what the machine has mounted since it booted.
+    pub fn mounted(&self, path: &str) -> PathBuf {
+        format!("/proc/{}/root{path}", self.boot().init()).into()
     }
 
     /// Those in its network namespace, which containers are not, except for its first process.

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 const CONNECTED_WITHIN: Duration = Duration::from_secs(1);
 const ANSWERED_WITHIN: Duration = Duration::from_secs(15);
 
-fn connect(address: &str) -> Result<TcpStream> {
+pub fn connect(address: &str) -> Result<TcpStream> {
     let stream = TcpStream::connect_timeout(&address.parse()?, CONNECTED_WITHIN)?;
     stream.set_read_timeout(Some(ANSWERED_WITHIN))?;
     Ok(stream)

@@ -1,0 +1,21 @@
+//! The cases in which Isopod does not keep a rule yet. `ISOPOD_STRICT=1` turns all exemptions off.
+
+#[derive(Clone, Copy, Debug)]
+pub enum Exemption {
+    /// Rule 1. With `--namespace`, `latest` means the newest backup of the cluster, even if the application has a newer
+    /// backup of its own.
+    LatestSkipsApplicationBackups,
+    /// Rule 4. A node whose disk is nearly full erases the files that a restore has replaced.
+    FullDiskErasesReplacedFiles,
+}
+
+impl Exemption {
+    /// Call this only when the case has occurred, because it reports each use.
+    pub fn is_granted(self) -> bool {
+        let is_granted = crate::setting("ISOPOD_STRICT", 0) == 0;
+        if is_granted {
+            println!("exempted: {self:?}");
+        }
+        is_granted
+    }
+}

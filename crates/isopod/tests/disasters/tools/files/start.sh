@@ -1,0 +1,21 @@
+#!/bin/sh
+# start site|database
+set -e
+trap 'exit 0' TERM
+
+if [ "$FLAW" = crashes ]; then
+  echo "release $RELEASE cannot start" >&2
+  exit 1
+fi
+
+# As in PostgreSQL, the variable sets the password only of a new database.
+if [ "$1" = database ] && [ ! -s /data/password ]; then
+  echo schema-1 >/data/schema
+  echo >>/data/rows
+  echo "$DB_PASSWORD" >/data/password
+fi
+
+read -r INSTANCE </proc/sys/kernel/random/uuid
+export INSTANCE
+httpd -f -p "$PORT" -h "/$1" &
+wait
