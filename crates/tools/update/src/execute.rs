@@ -117,7 +117,6 @@ impl Update<'_> {
 
     async fn advance(&self, check: &Check, journal: &mut Journal) -> Result<Ended> {
         check.cover(&journal.namespace).await?;
-        check.require(&journal.namespace, &journal.application);
 
         if journal.phase == Phase::Updating {
             match self.try_new_images(journal).await? {

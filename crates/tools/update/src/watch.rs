@@ -137,7 +137,7 @@ fn is_watched(workload: &Workload, journal: &Journal, version: Version) -> bool 
     let has_worked = journal.baseline.workloads.contains(&workload.object.to_string());
     let is_updated = version == Version::New && journal.changes.iter().any(|change| change.is_of(workload));
 
-    // A Job that has returned does not run again.
+    // On the way back, a migration does not run again.
     if workload.object.kind == "Job" {
         return has_worked && is_updated;
     }

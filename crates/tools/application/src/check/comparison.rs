@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::object_ref::ObjectRef;
-use crate::verdict::{Fault, Observation, Port, Reply, State, WorkingPorts};
+use crate::object_ref::{ObjectRef, annotation, label};
+use crate::verdict::{Fault, IGNORE, Observation, Port, Reply, State, WorkingPorts, ignores};
 use crate::workload::{Readiness, Workload};
 
 /// What a command promises.
@@ -80,22 +80,40 @@ impl Baseline {
         workload: Option<&Workload>,
         is_named: bool,
     ) -> bool {
-        let is_touched = workload.is_some_and(|workload| self.is_touched(workload));
-        let had_fault = self.had_fault(&fault.object);
-
-        match (promise, fault.state) {
-            (Promise::Warns, _) | (_, State::Unfinished | State::DeployerFailed) => false,
-            // A Job that has failed long ago returns as it was, without pods.
-            (_, State::Failed) if !is_touched || workload.is_some_and(|job| job.pods.is_empty()) => {
-                self.has_worked(&fault.object)
-            }
-            (Promise::NoWorse, _) if workload.is_some() => self.has_worked(&fault.object),
-            (Promise::NoWorse, _) => !had_fault && self.workloads.keys().any(|own| self.has_worked(own)),
-            (Promise::Answers, _) => {
-                let existed = self.workloads.contains_key(&fault.object);
-                !had_fault || is_named || is_touched && existed
-            }
+        if promise == Promise::Warns || matches!(fault.state, State::Unfinished | State::DeployerFailed) {
+            return false;
         }
+
+        // A route that returns with its whole application may have led nowhere all along.
+        let had_fault = self.had_fault(&fault.object);
+        let Some(workload) = workload else {
+            return !had_fault && self.workloads.keys().any(|own| self.has_worked(own));
+        };
+
+        let ignored = annotation(&workload.metadata, IGNORE).unwrap_or_default();
+        if fault.state == State::NotReady && ignores(ignored, "readiness-probe") {
+            return false;
+        }
+
+        let is_touched = self.is_touched(workload);
+        let is_beside_the_point = match &fault.port {
+            // Some programs that only other pods use have never had a front page.
+            Some(port) => had_fault && !port.is_published,
+            // A Job that has failed long ago stays so, or returns without pods.
+            None if fault.state == State::Failed && (!is_touched || workload.pods.is_empty()) => true,
+            None => !is_named && self.may_be_foreign(workload),
+        };
+        if promise == Promise::NoWorse || is_beside_the_point {
+            return self.has_worked(&fault.object);
+        }
+        !had_fault || is_named || is_touched && self.workloads.contains_key(&fault.object)
+    }
+
+    /// Whether it is a new Job or bare pod. Other programs create those at any time.
+    pub fn may_be_foreign(&self, workload: &Workload) -> bool {
+        matches!(workload.object.kind.as_str(), "Job" | "Pod")
+            && label(&workload.metadata, compose_pod::PROJECT_LABEL).is_none()
+            && !self.workloads.contains_key(&workload.object)
     }
 
     /// Whether a new workload has a page, but has yet to open any of its ports. It may never do so.

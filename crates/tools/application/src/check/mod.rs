@@ -18,6 +18,7 @@ use anyhow::{Context, Result, bail};
 use client::JsonApi;
 use terminal::note;
 use tokio::runtime::Handle;
+use tokio::time::timeout;
 
 use self::comparison::Baseline;
 pub use self::comparison::Promise;
@@ -34,6 +35,8 @@ const START_PATIENCE: Duration = Duration::from_secs(30);
 const RECOVERY_PATIENCE: Duration = Duration::from_secs(10);
 /// A container without a probe is ready for a moment even if it fails at once.
 pub const STEADY_FOR: Duration = Duration::from_secs(2);
+/// A command that only warns must not wait for a hung application, which the user may be trying to stop.
+const WARNING_TIMEOUT: Duration = Duration::from_secs(3);
 /// After so long, the user learns what the command waits for.
 const SLOW_AFTER: Duration = Duration::from_secs(10);
 
@@ -86,9 +89,9 @@ impl Check {
         Check { api: api.clone(), promise, timeout, baselines, named, remedies, ways_back }
     }
 
-    /// How long a workload may take to answer.
+    /// How long a workload may take to answer. Even without the check, a command starts pods in their order.
     pub fn timeout(&self) -> Duration {
-        self.timeout.unwrap_or(DEFAULT_TIMEOUT)
+        self.timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(DEFAULT_TIMEOUT)
     }
 
     /// Must precede the first change in a namespace. All its applications are checked, because a site and its database
@@ -98,13 +101,21 @@ impl Check {
             return Ok(());
         }
 
-        let baseline =
-            match Box::pin(Observation::make(&self.api, &Scope::new(Some(namespace), Depth::Ports))).await {
-                Err(error) if error.code() == Some(403) => None,
-                made => Some(Baseline::new(
-                    &made.with_context(|| format!("observe the applications in {namespace}"))?,
-                )),
-            };
+        let scope = Scope::new(Some(namespace), Depth::Ports);
+        let observing = Box::pin(Observation::make(&self.api, &scope));
+        let made = if self.promise == Promise::Warns {
+            let Ok(made @ Ok(_)) = timeout(WARNING_TIMEOUT, observing).await else { return Ok(()) };
+            made
+        } else {
+            observing.await
+        };
+
+        let baseline = match made {
+            Err(error) if error.code() == Some(403) => None,
+            made => Some(Baseline::new(
+                &made.with_context(|| format!("observe the applications in {namespace}"))?,
+            )),
+        };
         self.baselines.borrow_mut().insert(namespace.to_owned(), baseline);
         Ok(())
     }
@@ -147,6 +158,10 @@ impl Check {
         if baselines.is_empty() {
             return Ok(true);
         }
+        if self.promise == Promise::Warns {
+            let report = timeout(WARNING_TIMEOUT, self.observe(&baselines)).await;
+            return Ok(report.is_ok_and(|report| report.is_ok_and(Report::warn)));
+        }
         if let Some(reason) = self.reason_to_skip().await {
             note!("note: the applications were not checked, because {reason}");
             return Ok(true);
@@ -156,7 +171,7 @@ impl Check {
             .wait(&baselines)
             .await
             .context("the change is made, but its outcome could not be checked")?;
-        report.print(self.promise, self.remedies.take(), self.ways_back.take())
+        report.print(self.remedies.take(), self.ways_back.take())
     }
 
     async fn reason_to_skip(&self) -> Option<&'static str> {
@@ -175,7 +190,7 @@ impl Check {
         loop {
             match self.observe(baselines).await {
                 Err(error) => watch.retry(error)?,
-                Ok(report) if self.promise == Promise::Warns || !report.has_applications => {
+                Ok(report) if !report.has_applications => {
                     return Ok(report);
                 }
                 Ok(mut report) => {

@@ -10,7 +10,7 @@ use super::watch::Sample;
 use crate::advice;
 use crate::model::Application;
 use crate::object_ref::ObjectRef;
-use crate::verdict::{Observation, State, Verdict};
+use crate::verdict::{Observation, Reply, State, Verdict};
 
 /// One observation of the covered namespaces, compared with their baselines.
 #[derive(Default)]
@@ -54,7 +54,9 @@ impl Report {
             for workload in application.workloads.iter().filter(|workload| before.is_touched(workload)) {
                 is_touched = true;
                 self.has_closed_page |= before.is_starting(workload, &verdict.ports);
-                if verdict.faults.iter().all(|fault| fault.object != workload.object) {
+                if !before.may_be_foreign(workload)
+                    && verdict.faults.iter().all(|fault| fault.object != workload.object)
+                {
                     self.sample.follow(workload, false);
                 }
             }
@@ -85,15 +87,16 @@ impl Report {
         }
     }
 
+    /// Warns of each application that has stopped answering. Returns whether there is none.
+    pub fn warn(mut self) -> bool {
+        self.entries.retain(|entry| entry.worked_before);
+        self.entries.iter().for_each(|entry| note!("warning: {}", entry.describe()));
+        self.entries.is_empty()
+    }
+
     /// Prints a line for each application. Fails with the next steps if the sample has faults, and otherwise returns
     /// whether all touched applications answer.
-    pub fn print(mut self, promise: Promise, remedies: Vec<String>, ways_back: Vec<String>) -> Result<bool> {
-        if promise == Promise::Warns {
-            self.entries.retain(|entry| entry.worked_before);
-            self.entries.iter().for_each(|entry| note!("warning: {}", entry.describe()));
-            return Ok(self.entries.is_empty());
-        }
-
+    pub fn print(mut self, remedies: Vec<String>, ways_back: Vec<String>) -> Result<bool> {
         let mut failed = Vec::new();
         for entry in &mut self.entries {
             let lasting = self.sample.faults.iter().find(|fault| entry.application.contains(&fault.object));
@@ -122,11 +125,11 @@ impl Report {
             bail!("the command has run, but {} {verb} not answer\n{}", names.join(" and "), lines.join("\n"));
         }
 
-        self.entries.retain(|entry| !entry.verdict.faults.is_empty());
+        self.entries.retain(|entry| entry.is_touched && !entry.verdict.faults.is_empty());
         if !self.entries.is_empty() {
             remedies.iter().for_each(|remedy| note!("{remedy}"));
         }
-        Ok(self.entries.iter().all(|entry| !entry.is_touched))
+        Ok(self.entries.is_empty())
     }
 }
 
@@ -135,10 +138,15 @@ impl Entry {
     fn describe(&self) -> String {
         let title = format!("{}: {}", self.application.name, self.verdict.state);
         if self.verdict.faults.is_empty() {
-            return title;
+            let unknown = self.verdict.ports.iter().filter(|port| port.reply == Reply::Unknown);
+            return match unknown.filter_map(|port| port.url.as_ref()).next() {
+                Some(url) => format!("{title} ({url} could not be requested)"),
+                None => title,
+            };
         }
 
-        let faults: Vec<&str> = self.verdict.faults.iter().map(|fault| fault.text.as_str()).collect();
+        let mut faults: Vec<&str> = self.verdict.faults.iter().map(|fault| fault.text.as_str()).collect();
+        faults.dedup();
         let past = if self.failed_before { ". It failed before this command too" } else { "" };
         format!("{title} ({}){past}", faults.join("; "))
     }

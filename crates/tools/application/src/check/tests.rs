@@ -1,6 +1,6 @@
 //! How commands end, from a site before and after them.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::verdict::tests::Site;
@@ -30,7 +30,7 @@ fn compare(promise: Promise, before: &Baseline, after: &Site, is_named: bool) ->
 }
 
 fn end(promise: Promise, before: &Baseline, after: &Site, is_named: bool) -> Result<bool> {
-    compare(promise, before, after, is_named).print(promise, vec!["REMEDY".into()], vec!["WAY BACK".into()])
+    compare(promise, before, after, is_named).print(vec!["REMEDY".into()], vec!["WAY BACK".into()])
 }
 
 #[test]
@@ -89,5 +89,25 @@ fn a_new_published_port_is_awaited_unless_it_was_closed_before() {
     for (before, is_awaited) in [(absent(), true), (closed, false)] {
         let report = compare(Promise::Answers, &baseline(&before), &replaced, true);
         assert_eq!((report.has_closed_page, report.sample.faults.len()), (is_awaited, 0));
+    }
+}
+
+#[test]
+fn a_fault_that_is_not_the_commands_only_warns() {
+    let inner =
+        |site: Site| site.unrouted().with(|site| site.service["spec"]["ports"] = json!([{"port": 80}]));
+    let sealed = restarted(200).with(|site| {
+        site.deployment["status"]["readyReplicas"] = 0.into();
+        site.deployment["metadata"]["annotations"][crate::verdict::IGNORE] = "readiness-probe".into();
+    });
+    let foreign_pod = crate::tests::object("v1 Pod home/task", json!({"status": {"phase": "Failed"}}));
+
+    for (case, before, after) in [
+        ("an inner port without a page", inner(answering(500)), inner(restarted(500))),
+        ("a route that returns broken", absent(), answering(200).with(|site| site.service = Value::Null)),
+        ("a pod that is unready on purpose", answering(200), sealed),
+        ("another program's pod", answering(200), answering(200).with(|site| site.ingress = foreign_pod)),
+    ] {
+        assert_eq!(end(Promise::Answers, &baseline(&before), &after, true).ok(), Some(false), "{case}");
     }
 }

@@ -170,8 +170,10 @@ fn port_fault(port: &Port, all: &[Port], before: &WorkingPorts) -> Option<Fault>
     let url = port.url.as_deref().unwrap_or_default();
     let had_page = before.pages.contains(&port.key()) && port.url.is_some();
     let was_open = before.open.contains(&port.key());
-    let has_moved =
-        !port.is_published && all.iter().any(|other| other.workload == *workload && other.is_open());
+    // A program that has opened another port instead was probably told to, and its Service merely lists both.
+    let is_successor =
+        |other: &Port| other.workload == *workload && other.is_open() && !before.open.contains(&other.key());
+    let has_moved = !port.is_published && all.iter().any(is_successor);
 
     let (state, text) = match port.reply {
         Reply::Status(status) if port.reply.is_server_error() => {

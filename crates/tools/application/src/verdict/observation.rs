@@ -19,7 +19,7 @@ const ALL_REQUESTS_TIMEOUT: Duration = Duration::from_secs(40);
 /// How far an observation looks. Each depth includes the earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Depth {
-    /// No application notices it.
+    /// It sends no request to any application.
     Objects,
     #[default]
     Pages,
@@ -78,7 +78,8 @@ impl Observation {
         let mut examinations = Vec::new();
         for port in ports.iter_mut().flatten() {
             if scope.includes(port) {
-                examinations.push(requests::examine(api, port));
+                let had_page = before.pages.contains(&port.key());
+                examinations.push(requests::examine(api, port, had_page));
             }
         }
         let replies = stream::iter(examinations).buffer_unordered(PARALLEL_REQUESTS);

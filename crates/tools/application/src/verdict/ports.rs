@@ -55,9 +55,17 @@ pub struct Port {
 }
 
 impl Port {
-    /// Such as `deployment/web:80`. It stays the same when the pod is replaced or moves.
+    /// Such as `deployment/web:80`, followed by the URL of a route. It stays the same when the pod is replaced or moves.
     pub fn key(&self) -> String {
-        format!("{}:{}", self.workload, self.number)
+        match self.url.as_ref().filter(|_| self.is_routed) {
+            Some(url) => format!("{}:{} {url}", self.workload, self.number),
+            None => format!("{}:{}", self.workload, self.number),
+        }
+    }
+
+    /// Whether the pod itself expects TLS, so that only the address can be asked for the page.
+    pub(super) fn speaks_tls(&self) -> bool {
+        !self.is_routed && self.url.as_ref().is_some_and(|url| url.starts_with("https:"))
     }
 
     /// The status code of its front page.
@@ -99,7 +107,7 @@ impl<'a> FromIterator<&'a Port> for WorkingPorts {
 /// What finding the ports needs from the objects, by name.
 pub(super) struct Index<'a> {
     ready_pods: HashMap<ObjectRef, &'a Pod>,
-    /// For each Ingress and HTTPRoute. This machine may not resolve a site's name, or only to a cache in front of it.
+    /// For each Ingress, HTTPRoute and load balancer. This machine may not resolve a site's name, or only to a cache in front of it.
     proxies: HashMap<ObjectRef, IpAddr>,
     silenced_namespaces: HashSet<&'a str>,
 }
@@ -117,6 +125,13 @@ impl<'a> Index<'a> {
             let proxy =
                 entries.into_iter().flatten().find_map(|entry| entry.ip.as_ref()?.parse::<IpAddr>().ok());
             proxies.extend(proxy.map(|proxy| (ObjectRef::of("Ingress", &ingress.metadata), proxy)));
+        }
+        for service in &objects.services {
+            let entries =
+                service.status.as_ref().and_then(|own| own.load_balancer.as_ref()?.ingress.as_ref());
+            let balancer =
+                entries.into_iter().flatten().find_map(|entry| entry.ip.as_ref()?.parse::<IpAddr>().ok());
+            proxies.extend(balancer.map(|balancer| (ObjectRef::of("Service", &service.metadata), balancer)));
         }
         for gateway in &objects.gateways {
             let proxy = gateway.addresses().find_map(|text| text.parse::<IpAddr>().ok());
@@ -137,7 +152,7 @@ impl<'a> Index<'a> {
         }
     }
 
-    /// Each port once, with the first address that leads to it. None has a reply yet.
+    /// Each port once for each site that is routed there, or else with its first address. None has a reply yet.
     pub fn ports_of(&self, application: &Application) -> Vec<Port> {
         if self.silenced_namespaces.contains(application.namespace.as_str()) {
             return Vec::new();
@@ -152,9 +167,12 @@ impl<'a> Index<'a> {
             .collect();
 
         let mut ports = BTreeMap::new();
+        let mut seen = HashSet::new();
         for address in application.addresses.iter().chain(&application.inner_addresses) {
             let workload = address.workload.as_ref().and_then(|object| ready.get(object));
-            if let Some(port) = workload.and_then(|workload| self.port_behind(address, workload)) {
+            if let Some(port) = workload.and_then(|workload| self.port_behind(address, workload))
+                && (seen.insert((&address.workload, port.number)) || port.is_routed)
+            {
                 ports.entry(port.key()).or_insert(port);
             }
         }

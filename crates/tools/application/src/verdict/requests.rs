@@ -23,29 +23,35 @@ const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(5);
 const STATUS_LINE: &str = "HTTP/1.1 200";
 const USER_AGENT: &str = "isopod-check";
 
-/// Fills in the port's reply.
-pub(super) async fn examine(api: &JsonApi, port: &mut Port) {
+/// Fills in the port's reply. `had_page` says whether it is known to speak HTTP from an earlier observation.
+pub(super) async fn examine(api: &JsonApi, port: &mut Port, had_page: bool) {
+    let limit = if port.is_routed || had_page { REQUEST_TIMEOUT } else { OPTIONAL_TIMEOUT };
     let socket = find_socket(api, port).await;
 
     port.reply = match port.url.as_deref() {
         None => socket,
         Some(url) => {
             let of_pod = async {
-                if socket == Reply::Closed { socket } else { ask_pod(api, port, url, socket).await }
+                if socket == Reply::Closed { socket } else { ask_pod(api, port, url, socket, limit).await }
             };
             // Where not even the node reports on the pod, its address may belong to another machine by now.
-            let of_address = async { if socket == Reply::Unknown { None } else { visit(port, url).await } };
+            let of_address =
+                async { if socket == Reply::Unknown { None } else { visit(port, url, limit).await } };
             let (of_pod, of_address) = tokio::join!(of_pod, of_address);
-            combine(of_pod, of_address)
+            let has_prefix = url.parse::<http::Uri>().is_ok_and(|url| url.path() != "/");
+            combine(of_pod, of_address, has_prefix)
         }
     };
     tracing::debug!(pod = port.pod, port = port.number, url = port.url, reply = ?port.reply, "examined a port");
 }
 
-/// A visitor's page or error counts most. A redirect or a refusal may be the proxy's own, and hide a failing pod.
-fn combine(of_pod: Reply, of_address: Option<Reply>) -> Reply {
+/// An error counts on either way. Any other answer at the address may be a login's or a cache's, and hide a failing pod.
+/// But the proxy may remove the prefix of a path, so that the pod was asked for the wrong page.
+fn combine(of_pod: Reply, of_address: Option<Reply>, has_prefix: bool) -> Reply {
     match (of_pod, of_address) {
-        (_, Some(page @ Reply::Status(..300))) => page,
+        (Reply::Status(_), Some(page @ Reply::Status(..300))) if has_prefix || !of_pod.is_server_error() => {
+            page
+        }
         (Reply::Closed | Reply::Silent, _) => of_pod,
         (Reply::Status(_), Some(other)) if !other.is_server_error() => of_pod,
         _ => of_address.unwrap_or(of_pod),
@@ -85,8 +91,8 @@ async fn find_socket(api: &JsonApi, port: &Port) -> Reply {
 }
 
 /// Returns `socket` if the port gives no answer in plain HTTP.
-async fn ask_pod(api: &JsonApi, port: &Port, url: &str, socket: Reply) -> Reply {
-    if !port.is_routed && url.starts_with("https:") {
+async fn ask_pod(api: &JsonApi, port: &Port, url: &str, socket: Reply, limit: Duration) -> Reply {
+    if port.speaks_tls() {
         return socket;
     }
 
@@ -98,7 +104,6 @@ async fn ask_pod(api: &JsonApi, port: &Port, url: &str, socket: Reply) -> Reply 
     let mut tunnel = Tunnel(forwarder);
     let Some(stream) = tunnel.0.take_stream(port.number) else { return Reply::Unknown };
 
-    let limit = if port.is_routed { REQUEST_TIMEOUT } else { OPTIONAL_TIMEOUT };
     match timeout(limit, status_of(stream, url)).await {
         Ok(status) => status.map_or(socket, Reply::Status),
         Err(_) => Reply::Silent,
@@ -122,7 +127,7 @@ async fn status_of(mut stream: impl AsyncRead + AsyncWrite + Unpin, url: &str) -
 }
 
 /// The request has no credentials, so any certificate will do. `None` if this machine gets no answer.
-async fn visit(port: &Port, url: &str) -> Option<Reply> {
+async fn visit(port: &Port, url: &str, limit: Duration) -> Option<Reply> {
     let request = http::Request::get(url)
         .header(http::header::USER_AGENT, USER_AGENT)
         .extension(Addresses::Known(vec![port.entrance?]))
@@ -131,7 +136,8 @@ async fn visit(port: &Port, url: &str) -> Option<Reply> {
 
     let tls = Some(Arc::new(Trust::Anybody.tls_config().ok()?));
     let client = outbound::Client::new(outbound::Config { tls, reuse: Reuse::Never, ..Default::default() });
-    let response = timeout(OPTIONAL_TIMEOUT, client.send(request)).await.ok()?.ok()?;
+    let limit = if port.speaks_tls() { limit } else { OPTIONAL_TIMEOUT };
+    let response = timeout(limit, client.send(request)).await.ok()?.ok()?;
 
     // The proxy's own login says nothing about the application behind it.
     let reply = Reply::Status(response.status().as_u16());
@@ -158,11 +164,16 @@ mod tests {
             ("an error behind a login", Status(500), Some(Status(401)), Status(500)),
             ("a closed port behind a redirect", Closed, Some(Status(302)), Closed),
             ("a rule that serves nothing", Status(200), Some(Status(503)), Status(503)),
-            ("a path that the proxy rewrites", Status(500), Some(Status(200)), Status(200)),
+            ("an error behind a cache", Status(500), Some(Status(200)), Status(500)),
             ("a pod that speaks TLS", Open, Some(Status(302)), Status(302)),
             ("a laptop in another network", Status(200), None, Status(200)),
         ] {
-            assert_eq!(combine(of_pod, of_address), expected, "{case}");
+            assert_eq!(combine(of_pod, of_address, false), expected, "{case}");
         }
+        assert_eq!(
+            combine(Status(500), Some(Status(200)), true),
+            Status(200),
+            "a path that the proxy rewrites"
+        );
     }
 }

@@ -131,7 +131,7 @@ fn a_service_without_pods_is_a_fault_only_if_something_leads_to_it() {
 }
 
 #[test]
-fn each_port_of_a_ready_pod_is_examined_once_and_only_at_the_clusters_own_addresses() {
+fn each_site_of_a_ready_pod_is_examined_once_and_only_at_the_clusters_own_addresses() {
     let site = Site::replying(Unknown);
     let database = json!([{"port": 5432, "nodePort": 30080}]);
     let foreign =
@@ -139,6 +139,11 @@ fn each_port_of_a_ready_pod_is_examined_once_and_only_at_the_clusters_own_addres
 
     for (site, expected) in [
         (site.clone(), vec![(Some("http://blog.test/"), false)]),
+        (
+            site.clone()
+                .with(|site| site.ingress["spec"]["rules"] = json!([{"host": "a.test"}, {"host": "b.test"}])),
+            vec![(Some("http://a.test/"), false), (Some("http://b.test/"), false)],
+        ),
         (site.clone().unrouted(), vec![(Some("http://192.0.2.2:30080/"), true)]),
         (
             site.clone().unrouted().with(|site| site.service["spec"] = foreign),

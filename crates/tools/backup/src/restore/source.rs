@@ -383,7 +383,7 @@ impl Restore<'_> {
         let differing: Vec<_> = values.differing.iter().map(|(id, _)| id.to_string()).collect();
         if !differing.is_empty() {
             self.check.advise(format!(
-                "The files may need the passwords or settings that were saved with them. To restore those too, run: {}",
+                "The files may need the passwords or settings that were saved with them. To restore those too, run this, less any that must stay new: {}",
                 self.options.restore_of_values(&self.source.backup.name, &differing)
             ));
         }

@@ -138,6 +138,10 @@ impl Deployed {
             Member { service, workload, dependencies, health_timeout: timeout }
         });
         let work = async |check: &Check| {
+            if names.is_empty() {
+                check.require(&self.namespace.name, &self.namespace.name);
+            }
+
             let report: fn(&str) = |line| print_line!("{line}");
             let rollout = Rollout { namespace: &self.namespace, members: members.collect(), check, report };
             rollout.run(async |index, _| act(&workloads[index]).await).await

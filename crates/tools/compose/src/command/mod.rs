@@ -108,7 +108,7 @@ enum Command {
 
 #[derive(Debug, clap::Args)]
 struct Patience {
-    /// How long to wait for the services, such as 10m; a bare number means seconds
+    /// How long to wait for the services, such as 10m; a bare number means seconds, and 0 skips the check of their pages
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = seconds_or_duration)]
     wait_timeout: Duration,
 }

@@ -124,6 +124,9 @@ impl UpFlags {
 
         let work = async |check: &Check| {
             prepared.way_back().into_iter().for_each(|sentence| check.offer_way_back(sentence));
+            if self.services.is_empty() {
+                check.require(&prepared.namespace.name, &prepared.namespace.name);
+            }
             up.run(check).await.map_err(|error| prepared.with_way_back(error))
         };
         let promise = if self.no_start { Promise::Warns } else { Promise::Answers };
@@ -200,7 +203,7 @@ pub struct Prepared<R> {
 }
 
 impl<R> Prepared<R> {
-    /// Adds the command that takes a failed `up` back, unless the project is new.
+    /// The advice for a failure. The first `up` of a project has nothing to return to.
     fn way_back(&self) -> Option<String> {
         let command = undo::advice::isopod(command!("undo", self.namespace.name));
         (!self.earlier_images.is_empty())

@@ -178,7 +178,7 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
         Some(own) if own.kind == DeployerKind::Compose => {
             undo::advice::isopod(command!("undo", application.name))
         }
-        Some(own) if own.kind == DeployerKind::Helm => {
+        Some(own) if own.kind == DeployerKind::Helm && is_last_change_by_helm(facts, application)? => {
             command!("helm rollback -n", own.namespace.as_ref().unwrap_or(namespace), application.name)
                 .to_string()
         }
@@ -190,6 +190,16 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
         step.way_back = Some(line(&command));
     }
     Ok(())
+}
+
+/// After a change by hand, a rollback would return to the release before the one that worked.
+fn is_last_change_by_helm(facts: &Facts, application: &Application) -> Flow<bool> {
+    let objects = application.workloads.iter().map(|workload| &workload.object).chain(&application.parts);
+    let histories = Vec::from_iter(objects.map(|object| facts.history(&object.into(), &[Category::Changes])));
+    let entries = histories.into_iter().collect::<Flow<Vec<_>>>()?.into_iter().flatten();
+
+    let changes = entries.filter(|entry| entry.action != Action::Created && !entry.is_automatic());
+    Ok(changes.max_by_key(|entry| entry.time).is_some_and(|last| last.client.eq_ignore_ascii_case("helm")))
 }
 
 /// An update of one workload can break another, which has no change of its own.

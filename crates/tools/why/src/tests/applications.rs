@@ -31,11 +31,13 @@ async fn an_application_is_examined_whole(cluster: &Cluster) {
             answer_with(admin, "default", question, "Image registry.test/typo:1 does not exist").await;
         let text = answer.to_string();
         assert!(
-            answer.verdict == Verdict::Broken && text.contains("helm upgrade") && !text.contains("other"),
+            answer.verdict == Verdict::Broken
+                && text.contains("helm upgrade")
+                && !text.contains("other")
+                && !text.contains("helm rollback"),
             "{text}"
         );
     }
-    answer_with(admin, "default", "wiki", "helm rollback -n team wiki").await;
     assert!(matches!(ask(admin, "team", "application/none").await, Err(Error::Question(_))));
 
     // A workload of the release's name keeps its own answer, and the rest of the release follows.
