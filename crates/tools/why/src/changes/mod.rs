@@ -512,19 +512,21 @@ mod tests {
             let changes = vec![FieldChange { path: path.into(), before: None, after: None }];
             let entry = Entry { time, action: Action::Changed, changes, ..Entry::default() };
             let page = json!(history::Page { entries: vec![entry], ..Default::default() });
-            let workload = json!({"kind": "Deployment", "metadata": {"namespace": "blog", "name": "db"}});
+            let service = |name| {
+                let labels = json!({compose_pod::PROJECT_LABEL: "blog"});
+                let metadata = json!({"namespace": "blog", "name": name, "labels": labels});
+                serde_json::from_value(json!({"metadata": metadata, "spec": {}})).unwrap()
+            };
+            let objects = application::Objects {
+                deployments: vec![service("db"), service("web")],
+                ..Default::default()
+            };
 
-            let mut step = Step::broken("crash", workload.beside("Deployment", "web"), "");
-            step.deployer = Some(Box::new(DeployedBy {
-                name: String::new(),
-                application: Some("blog".into()),
-                advice: Some(String::new()),
-                is_compose: true,
-            }));
+            let mut step = Step::broken("crash", Object::new("Deployment", Some("blog"), "web"), "");
             while matches!(offer_undo(&facts, &mut step), Err(Stop::Wanted)) {
                 for request in facts.take_wanted() {
                     let reply = match &request {
-                        Request::List(..) => Reply::List(vec![workload.clone()]),
+                        Request::Applications(_) => Reply::Applications(application::derive(&objects)),
                         _ => Reply::Object(page.clone()),
                     };
                     facts.learn(request, reply);

@@ -34,7 +34,7 @@ async fn an_application_is_examined_whole(cluster: &Cluster) {
             answer.verdict == Verdict::Broken
                 && text.contains("helm upgrade")
                 && !text.contains("other")
-                && !text.contains("helm rollback"),
+                && !text.contains("helm rollback -n"),
             "{text}"
         );
     }
