@@ -19,6 +19,7 @@ use crate::connection::Connection;
 use crate::index::Index;
 use crate::inventory::{Entry, State};
 pub use crate::rebind::JOURNAL;
+use crate::roots::HostPath;
 pub use crate::summary::{describe, newer_files};
 use crate::{records, volumes};
 
@@ -115,6 +116,9 @@ pub struct Status {
     pub(crate) inherited: BTreeMap<String, usize>,
     /// The places that a restore has begun to write to, by their keys.
     pub(crate) rewrites: BTreeMap<String, Rewrite>,
+    /// The places that are getting files from the trash, by their keys.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) refills: BTreeMap<String, Refill>,
     /// The repository that has failed `isopod backup verify`. It has a key of its own in the ConfigMap, so that a backup
     /// which runs meanwhile does not overwrite it.
     #[serde(skip)]
@@ -135,6 +139,15 @@ pub(crate) struct Rewrite {
     /// What follows `isopod backup restore` in the command that continues it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub arguments: Vec<String>,
+}
+
+/// An unfinished restore from the trash. Its node has the progress; this lets `status` and `why` name it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Refill {
+    pub label: String,
+    pub location: HostPath,
+    /// What follows `isopod trash restore` in the command that continues it.
+    pub trash: Vec<String>,
 }
 
 /// What the latest backup holds of one volume.
@@ -207,6 +220,10 @@ impl Status {
         self.inventory = index.inventory.clone();
         self.inventory.retain(|entry| entry.host.is_some() || entry.state != State::Saved);
         self.without_files = index.without_files.clone();
+        // A place that pods still wait for is never saved.
+        self.refills.retain(|key, _| {
+            index.inventory.iter().any(|entry| entry.key == *key && entry.state != State::Saved)
+        });
         self.rewrites.retain(|key, _| index.inventory.iter().any(|entry| entry.key == *key));
         if index.read_back.as_ref().is_some_and(|read_back| read_back.damaged.is_empty()) {
             self.last_read_back = self.last_backup;
@@ -231,6 +248,7 @@ impl Status {
     pub(crate) fn turn_off(&mut self) {
         *self = Status {
             repositories: std::mem::take(&mut self.repositories),
+            refills: std::mem::take(&mut self.refills),
             rewrites: std::mem::take(&mut self.rewrites),
             ..Status::default()
         };
@@ -510,6 +528,20 @@ mod tests {
             "failure":null,"lastBackup":"2026-01-02T03:30:00Z","lastSuccess":"2026-01-02T03:30:00Z",
             "overdueAt":"2026-01-03T15:30:00Z","repositories":["/r"],"volumes":["pvc-1"],"inconsistent":[]}"#}}),
         )
+    }
+
+    #[test]
+    fn the_verdict_reads_the_command_that_continues_each_kind_of_restore() {
+        let location = HostPath { node: "a".into(), path: "/srv".into() };
+        let refill = Refill { label: "a:/srv".into(), location, trash: vec!["replaced-1".into()] };
+        let rewrite = Rewrite { arguments: vec!["7".into()], ..Rewrite::default() };
+
+        for (record, command) in
+            [(json!(refill), "trash restore replaced-1"), (json!(rewrite), "backup restore 7")]
+        {
+            let work: application::verdict::Unfinished = serde_json::from_value(record).unwrap();
+            assert!(work.advice().ends_with(command), "{}", work.advice());
+        }
     }
 
     #[test]

@@ -202,6 +202,12 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
                 volumes.extend(unused(&api, flags.node.as_deref(), &missing).await?);
             }
 
+            let is_all_gone =
+                options.volumes.iter().all(|name| !volumes.iter().any(|volume| volume.is_called(name)));
+            if is_all_gone && failures.is_empty() && conclude_interrupted(installation, &options).await? {
+                return Ok(());
+            }
+
             // A node that has not answered may have any of the names.
             let done = if failures.is_empty() { count_gone(&volumes, &options.volumes) } else { 0 };
             return restore(installation, &api, latest(&volumes, &options.volumes[done..])?, options).await;
@@ -435,6 +441,21 @@ impl Restoration {
         }
         Ok(plan)
     }
+}
+
+/// Whether an interrupted command had only its last step left, which this takes.
+async fn conclude_interrupted(installation: &Installation, options: &RestoreOptions) -> Result<bool> {
+    let Some(name) = options.volumes.last().filter(|_| !options.consent.dry_run) else { return Ok(false) };
+    let api = Connection::new(installation.kube_config().await?)?;
+
+    let work = async |check: &Check| {
+        let has_ended = tokio::task::block_in_place(|| bring_back::conclude_interrupted(&api, check, name))?;
+        if has_ended {
+            print_line!("{name} has left the trash, and no pod waits for it any longer");
+        }
+        Ok(has_ended)
+    };
+    Ok(Check::around(&api, Promise::Answers, options.wait_timeout, work).await?.value)
 }
 
 async fn restore(

@@ -32,6 +32,9 @@ pub enum Unfinished {
         /// What follows `isopod backup restore`. Versions up to 0.5.0 did not record it.
         #[serde(default)]
         arguments: Vec<String>,
+        /// What follows `isopod trash restore`, if the files come from there instead.
+        #[serde(default)]
+        trash: Vec<String>,
     },
 }
 
@@ -39,6 +42,7 @@ pub enum Unfinished {
 #[serde(default)]
 struct BackupStatus {
     rewrites: BTreeMap<String, Unfinished>,
+    refills: BTreeMap<String, Unfinished>,
 }
 
 impl Unfinished {
@@ -61,12 +65,8 @@ impl Unfinished {
 
             // The commands that own these records report one that is damaged.
             found.splice(..0, serde_json::from_str::<Unfinished>(text("journal")));
-            found.extend(
-                serde_json::from_str::<BackupStatus>(text("status"))
-                    .unwrap_or_default()
-                    .rewrites
-                    .into_values(),
-            );
+            let status: BackupStatus = serde_json::from_str(text("status")).unwrap_or_default();
+            found.extend(status.refills.into_values().chain(status.rewrites.into_values()));
         }
         Ok(found)
     }
@@ -89,6 +89,9 @@ impl Unfinished {
     pub fn advice(&self) -> String {
         let command = match self {
             Unfinished::Update { namespace, application } => command!("update -n", namespace, application),
+            Unfinished::Restore { trash, .. } if !trash.is_empty() => {
+                command!("trash restore", ..CommandLine::arguments(trash))
+            }
             Unfinished::Restore { arguments, .. } if arguments.is_empty() => {
                 return "If it was interrupted, repeat that command".to_owned();
             }

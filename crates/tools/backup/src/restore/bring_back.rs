@@ -25,7 +25,7 @@ use crate::pods::stop_all;
 use crate::rebind;
 use crate::rebind::find_claim;
 use crate::roots::{HostPath, Root};
-use crate::status::Status;
+use crate::status::{Refill, Status};
 use crate::volumes::Volume;
 use crate::wait::Wait;
 
@@ -185,13 +185,18 @@ pub fn steps(api: &Connection, returns: &[Return]) -> Result<Vec<String>> {
 
 /// Stops the pods, and has the nodes move the files. Returns the pods that it has stopped.
 pub fn run(api: &Connection, check: &Check, returns: &[Return]) -> Result<Vec<Value>> {
-    let _lock = crate::lock::take_as_client(api)?;
+    let lock = crate::lock::take_as_client(api)?;
     let pods = users(api, returns)?;
     mounts::check_nodes(api, returns.iter().map(|planned| &planned.root))?;
     let _holders = mount_all(api, returns.iter().filter_map(|planned| planned.root.mounted()))?;
     // Another command may have had the lock since the plan.
     for Return { root, request, .. } in returns {
         check_fit(api, root, request)?;
+    }
+
+    // A user who may not take the lock must not write the status either.
+    if lock.is_some() {
+        record(api, returns)?;
     }
 
     let mut displaced = Vec::new();
@@ -201,7 +206,55 @@ pub fn run(api: &Connection, check: &Check, returns: &[Return]) -> Result<Vec<Va
         "not all files are back, and pods may wait for them. Remove the cause and repeat the command",
     )?;
 
+    if let Some(last) = returns.last().filter(|_| lock.is_some()) {
+        forget(api, last.files.short_name())?;
+    }
     Ok(pods.into_iter().map(Value::from).collect())
+}
+
+/// Precedes the first hold. A held place looks sound until its pod is replaced, which may be days later.
+fn record(api: &Connection, returns: &[Return]) -> Result<()> {
+    let allows_mix = returns.iter().any(|planned| !planned.request.refuses_mix && !planned.files.is_exact);
+    let names = returns.iter().map(|planned| planned.files.short_name());
+    let trash: Vec<String> =
+        allows_mix.then_some("--allow-mixed").into_iter().chain(names).map(str::to_owned).collect();
+
+    let mut status = Status::load(api)?;
+    for Return { root, .. } in returns {
+        status.refills.insert(
+            root.key(),
+            Refill { label: root.to_string(), location: root.location(), trash: trash.clone() },
+        );
+    }
+    status.save(api)
+}
+
+/// Removes the records of the command that names this entry of the trash.
+fn forget(api: &Connection, name: &str) -> Result<()> {
+    let mut status = Status::load(api)?;
+    status.refills.retain(|_, refill| refill.trash.iter().all(|other| other != name));
+    status.save(api)
+}
+
+/// For a `name` that has left the trash: whether the nodes have finished its restore after the command was interrupted.
+/// If so, this ends that restore.
+pub fn conclude_interrupted(api: &Connection, check: &Check, name: &str) -> Result<bool> {
+    let mut refills = Status::load(api)?.refills;
+    refills.retain(|_, refill| refill.trash.iter().any(|other| other == name));
+    if refills.is_empty() {
+        return Ok(false);
+    }
+
+    let _lock = crate::lock::take_as_client(api)?;
+    for Refill { location, .. } in refills.into_values() {
+        if super::survey::find(api, &location)?.is_held {
+            return Ok(false);
+        }
+        for pod in in_place::users_of(api, &[&Root::Host(location)])? {
+            check.cover(pod.namespace()).wait()?;
+        }
+    }
+    forget(api, name).map(|()| true)
 }
 
 fn move_files(

@@ -373,6 +373,7 @@ pub fn journal_for(api: &Connection, pods: &[Pod]) -> Result<Journal> {
 fn release_all(api: &Connection, targets: &[Target<'_>]) -> Result<()> {
     let mut status = Status::load(api)?;
     for Target { root, .. } in targets {
+        status.refills.remove(&root.key());
         for path in status.rewrites.remove(&root.key()).unwrap_or_default().held {
             hold(api, root.node(), &path, Hold::Released)?;
         }
