@@ -14,6 +14,7 @@ impl Home {
     pub fn take(&mut self, step: Step) {
         self.deployer = step.deployer;
         self.fault = step.fault;
+        self.has_struck = false;
         let settings = self.app().page.settings.clone();
         let mut in_trash = Deployer::ALL.map(|deployer| self.rows_on_disks(deployer, is_in_trash));
         let replaced_earlier = &self.app().site.acknowledged() - &self.app().present_rows();
@@ -181,10 +182,9 @@ impl Home {
 
     /// Performs a request that is harmless unless it is `risky`, and whose success must show on the page.
     fn change_to(&mut self, settings: &Settings, request: Request, is_risky: bool) {
-        let has_fault = self.fault.is_some();
         let outcome = self.perform(request.risky_if(is_risky));
 
-        if !is_risky && !has_fault {
+        if !is_risky && !self.has_struck {
             assert_eq!(&self.app().page.settings, settings, "rule 1: the settings after `{}`", outcome.line);
         }
     }

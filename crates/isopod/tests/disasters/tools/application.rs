@@ -83,7 +83,7 @@ impl Application {
         let mut changed = Instant::now();
 
         SETTLING.block_until("an application to come to rest", || {
-            let pods = self.list(api, "api/v1", "pods")?;
+            let pods = self.pods(api)?;
             let is_crashing = pods.iter().any(keeps_crashing);
             let is_rolled_out = pods.len() == 2 && pods.iter().all(is_serving) && self.is_rolled_out(api)?;
             if pods != last_pods {
@@ -111,6 +111,13 @@ impl Application {
             status["observedGeneration"] == workload["metadata"]["generation"]
                 && ["replicas", "updatedReplicas", "readyReplicas"].iter().all(|count| status[count] == 1)
         }))
+    }
+
+    /// The site's and the database's pods, without those that only pull an image for an update.
+    pub fn pods(&self, api: &Api) -> Result<Vec<Value>, String> {
+        let mut pods = self.list(api, "api/v1", "pods")?;
+        pods.retain(|pod| matches!(pod["spec"]["containers"][0]["name"].as_str(), Some("web" | "db")));
+        Ok(pods)
     }
 
     pub fn list(&self, api: &Api, group: &str, resource: &str) -> Result<Vec<Value>, String> {

@@ -5,6 +5,8 @@ pub enum Exemption {
     /// Rule 1. With `--namespace`, `latest` means the newest backup of the cluster, even if the application has a newer
     /// backup of its own.
     LatestSkipsApplicationBackups,
+    /// Rule 3. A restore without ample room keeps only the files that differ, and its printed way back then refuses.
+    WayBackNeedsRoom,
     /// Rule 4. A node whose disk is nearly full erases the files that a restore has replaced.
     FullDiskErasesReplacedFiles,
 }

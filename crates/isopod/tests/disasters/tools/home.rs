@@ -32,6 +32,8 @@ pub struct Home {
     pub deployer: Deployer,
     /// The present step's fault, until it strikes.
     pub fault: Option<Fault>,
+    /// Whether that fault has struck. A signal misses kubectl, Helm and a command that ends too soon.
+    pub has_struck: bool,
     pub layout: Layout,
     pub repository: Repository,
     pub api: Api,
@@ -55,6 +57,7 @@ impl Home {
             applications: Deployer::ALL.map(|deployer| Application::new(deployer, &machines[0].address)),
             deployer: Deployer::Compose,
             fault: None,
+            has_struck: false,
             layout,
             repository: Repository::at(machines[0].home.join("repository")),
             api: Api::new(&machines[..1], Duration::from_secs(20)),
@@ -170,13 +173,9 @@ impl Home {
         outcome
     }
 
-    /// The versions of the site's and the database's pods. Pods that only pull an image do not count.
     fn pod_versions(&self) -> Vec<String> {
-        let pods = self.app().list(&self.api, "api/v1", "pods").unwrap_or_default();
-        let own = pods
-            .iter()
-            .filter(|pod| matches!(pod["spec"]["containers"][0]["name"].as_str(), Some("web" | "db")));
-        own.map(|pod| pod["metadata"]["resourceVersion"].to_string()).collect()
+        let pods = self.app().pods(&self.api).unwrap_or_default();
+        pods.iter().map(|pod| pod["metadata"]["resourceVersion"].to_string()).collect()
     }
 
     /// Saves the script, the logs, the pods and the events, and returns their directory.

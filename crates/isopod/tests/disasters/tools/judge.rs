@@ -29,7 +29,7 @@ impl Home {
 
         if !self.app().should_run {
             until_true("the end of the application's pods", || {
-                self.app().list(&self.api, "api/v1", "pods").is_ok_and(|pods| pods.is_empty())
+                self.app().pods(&self.api).is_ok_and(|pods| pods.is_empty())
             });
             self.check_status(false);
             return outcome;
@@ -49,6 +49,12 @@ impl Home {
 
         self.follow_advice(&outcome);
         self.app_mut().accept_page();
+
+        // Advice may complete a restore or take it back, but must not end with other rows.
+        let page = &self.app().page;
+        if !matches!(request.rows, AskedRows::Present) && !page.rows.is_superset(&rows_before) {
+            check_rows(&outcome, &request.rows, page, &rows_before, &acknowledged);
+        }
         outcome
     }
 
@@ -63,6 +69,7 @@ impl Home {
 
         if let Some(fault) = fault {
             let outcome = self.run_with_fault(&with_wait(&request.line, seconds.min(ADVICE_WAIT)), fault);
+            self.has_struck = outcome.was_interrupted || !matches!(fault, Fault::Signal(_));
             if outcome.has_succeeded || !request.is_repeated {
                 return outcome;
             }
@@ -70,7 +77,7 @@ impl Home {
 
         let outcome = self.shell.run(&with_wait(&request.line, seconds));
         let may_fail = request.prospect != Prospect::Succeeds;
-        assert!(outcome.has_succeeded || may_fail, "`{}` failed without a reason to", outcome.line);
+        assert!(outcome.has_succeeded || may_fail, "`{}` should have succeeded", outcome.line);
         outcome
     }
 
@@ -197,8 +204,9 @@ impl Home {
         for app in &self.applications {
             let name = app.name;
             app.site.asks_for_login();
-            let leak = app.site.visits.lock().leak.take();
-            assert_eq!(leak, None, "rule 5: {name} has answered a visitor without the login");
+            if let Some(page) = app.site.visits.lock().leak.take() {
+                panic!("rule 5: {name} has answered a visitor without the login: {page}");
+            }
 
             if name == self.app().name {
                 continue;

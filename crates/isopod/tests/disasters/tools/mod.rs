@@ -51,7 +51,9 @@ pub fn run(sandbox: &Sandbox, program: &Path, seed: u64) -> bool {
             let began = Instant::now();
             home.shell.comment(&format!("--- step {number}: {step}"));
             home.take(step);
-            println!("seed {seed}: step {number} passed in {:.1?}: {step}", began.elapsed());
+
+            let remark = if step.fault.is_some() && !home.has_struck { ", which missed" } else { "" };
+            println!("seed {seed}: step {number} passed in {:.1?}: {step}{remark}", began.elapsed());
         }
     }));
 

@@ -92,7 +92,7 @@ impl Home {
             Form::ToDirectory => self.extract(format!("{restore} {volume} --to-dir ~/found"), &rows),
             Form::Copy => self.copy(format!("{restore} -n {name}"), &rows),
             Form::Password => {
-                let secret = if self.deployer == Deployer::Compose { "web" } else { "db" };
+                let secret = if self.deployer == Deployer::Compose { "web.environment" } else { "db" };
                 let request = Request::new(format!("{restore} -n {name} --values-of secret/{secret}"));
                 // The backup lacks the Secret if the project was down.
                 self.perform(request.refusable().risky_if(is_risky));
@@ -158,7 +158,13 @@ impl Home {
 
         let (line, rows) = self.app_mut().way_back.take().expect("rule 3: the restore names no way back");
         let request = Request::new(advice::without_sudo(&line)).asking_for(AskedRows::AtLeast(rows));
-        self.perform(request.refusable());
+        let outcome = self.perform(request.refusable());
+
+        if !outcome.has_succeeded && !self.has_struck {
+            let is_exempt =
+                outcome.printed.contains("--allow-mixed") && Exemption::WayBackNeedsRoom.is_granted();
+            assert!(is_exempt, "rule 3: the way back from the restore has failed");
+        }
     }
 
     pub fn restore_and_up(&mut self) {
@@ -230,7 +236,7 @@ impl Home {
     }
 
     fn database_node(&self) -> String {
-        let pods = until("the pods", || self.app().list(&self.api, "api/v1", "pods"));
+        let pods = until("the pods", || self.app().pods(&self.api));
         let database = pods.iter().find(|pod| pod["spec"]["containers"][0]["name"] == "db");
         database.and_then(|pod| pod["spec"]["nodeName"].as_str()).expect("the database's node").to_owned()
     }
