@@ -206,7 +206,7 @@ impl Home {
     }
 
     /// An empty password stands for the one that the site has.
-    fn set_database_password(&self, password: &str) {
+    pub fn set_database_password(&self, password: &str) {
         self.shell.must(&format!(
             "curl -sS -u {LOGIN} -H 'Host: {}.home.arpa' '{}/?set-password,{password}' | grep ' ok$'",
             self.app().name,

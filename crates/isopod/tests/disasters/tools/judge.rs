@@ -3,13 +3,17 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use jiff::Timestamp;
+
 use super::advice;
 use super::application::Deployer;
 use super::copies::{is_in_trash, rows_below};
 use super::exemptions::Exemption;
 use super::home::Home;
 use super::plan::Fault;
-use super::request::{ADVICE_WAIT, AskedRows, LONG_WAIT, Prospect, Request, SHORT_WAIT, with_wait};
+use super::request::{
+    ADVICE_WAIT, AskedRows, LONG_WAIT, Prospect, Request, SHORT_WAIT, is_isopod, with_wait,
+};
 use super::shell::Outcome;
 use super::site::{Page, Rows, rows_in};
 use crate::waiting::{until_true, within};
@@ -25,6 +29,7 @@ impl Home {
     pub fn perform(&mut self, request: Request) -> Outcome {
         let acknowledged = self.app().site.acknowledged();
         let rows_before = self.app().present_rows();
+        let began = Timestamp::now();
         let outcome = self.attempt(&request);
 
         if !self.app().should_run {
@@ -47,6 +52,9 @@ impl Home {
             }
         }
 
+        if outcome.was_interrupted && request.prospect == Prospect::MayBreakSite {
+            self.repair_if_exempt(&outcome.line, began);
+        }
         self.follow_advice(&outcome);
         self.app_mut().accept_page();
 
@@ -119,6 +127,24 @@ impl Home {
             }
             std::thread::sleep(began.elapsed().clamp(Duration::from_secs(1), STATUS_LAG / 4));
         }
+    }
+
+    /// See [`Exemption::InterruptedCommandLeavesNoWayBack`]. Rule 2 holds nevertheless.
+    fn repair_if_exempt(&self, interrupted: &str, began: Timestamp) {
+        let Err(why) = self.app().site.read() else { return };
+        let is_undo = is_isopod(interrupted, &["undo"]) && why.contains("refused: ");
+        let is_restore = is_isopod(interrupted, &["backup restore"]) && why.contains("refused: password");
+        if !(is_undo || is_restore) || !Exemption::InterruptedCommandLeavesNoWayBack.is_granted() {
+            return;
+        }
+
+        self.check_status(true);
+        if is_undo {
+            self.shell.must(&format!("isopod undo {} --yes --to {began:.3}", self.app().name));
+        } else {
+            self.set_database_password("");
+        }
+        let _ = self.app().settle(&self.api);
     }
 
     /// Rule 3. Returns when the application answers and `status --check` passes.

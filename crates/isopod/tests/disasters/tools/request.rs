@@ -61,7 +61,7 @@ impl Request {
     }
 }
 
-fn is_isopod(line: &str, subcommands: &[&str]) -> bool {
+pub fn is_isopod(line: &str, subcommands: &[&str]) -> bool {
     let rest = without_sudo(line).strip_prefix("isopod ");
     rest.is_some_and(|rest| subcommands.iter().any(|subcommand| rest.starts_with(subcommand)))
 }
