@@ -58,8 +58,7 @@ impl Repository {
             self.listed = files;
         }
 
-        let indexes = self.snapshots.iter().rev().filter(|snapshot| snapshot["paths"][0] == "/index.json");
-        indexes
+        self.indexes()
             .filter_map(|index| {
                 let name = backup_name(index)?;
                 let mut parts = self.snapshots.iter().filter(|part| backup_name(part) == Some(name));
@@ -72,6 +71,17 @@ impl Repository {
                 })
             })
             .collect()
+    }
+
+    /// Whether the cluster has a backup that is newer than this one, as of the last [`Repository::backups`].
+    pub fn has_newer_of_cluster(&self, backup: &Backup) -> bool {
+        let mut newer = self.indexes().take_while(|index| backup_name(index) != Some(&backup.name));
+        newer.any(|index| tag(index, "backup=").is_some())
+    }
+
+    /// The snapshot that ends each finished backup. The newest comes first.
+    fn indexes(&self) -> impl Iterator<Item = &Value> {
+        self.snapshots.iter().rev().filter(|snapshot| snapshot["paths"][0] == "/index.json")
     }
 
     /// The text of all the database's files.

@@ -2,9 +2,9 @@
 
 #[derive(Clone, Copy, Debug)]
 pub enum Exemption {
-    /// Rule 1. With `--namespace`, `latest` means the newest backup of the cluster, even if the application has a newer
-    /// backup of its own.
-    LatestSkipsApplicationBackups,
+    /// Rule 1. `latest` chooses the newest backup of the cluster even if that lacks the data, and with `--claim` or
+    /// `--bind-mount` even if the application has a newer backup of its own. The owner names the backup instead.
+    LatestIsNotNewestWithData,
     /// Rule 3. A restore without ample room keeps only the files that differ, and its printed way back then refuses.
     WayBackNeedsRoom,
     /// Rule 3. An undo or a restore has made the database refuse the site, and is interrupted before it prints its way

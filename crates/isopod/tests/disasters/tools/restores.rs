@@ -34,13 +34,11 @@ impl Home {
         self.repository.backups(self.deployer.name())
     }
 
-    /// The backup that `latest` must choose together with [`Home::volume_flags`].
-    fn latest_of_volume(&mut self) -> Backup {
-        let mut backups = self.backups();
-        if !backups[0].is_of_cluster && Exemption::LatestSkipsApplicationBackups.is_granted() {
-            backups.retain(|backup| backup.is_of_cluster);
-        }
-        backups.remove(0)
+    /// What the owner calls the newest backup that has the database.
+    fn latest<'a>(&self, newest: &'a Backup, form: Form) -> &'a str {
+        let is_skipped = self.repository.has_newer_of_cluster(newest)
+            || !newest.is_of_cluster && form != Form::Application;
+        if is_skipped && Exemption::LatestIsNotNewestWithData.is_granted() { &newest.name } else { "latest" }
     }
 
     fn saved_rows(&mut self, backup: &Backup) -> Rows {
@@ -69,15 +67,11 @@ impl Home {
         let needs_objects = matches!(form, Form::Copy | Form::Password);
         backups.retain(|backup| backup.is_of_cluster || !needs_objects);
         let is_latest = age == 0 && !needs_objects;
-        let backup = if is_latest && form != Form::Application {
-            &self.latest_of_volume()
-        } else {
-            &backups[age.min(backups.len() - 1)]
-        };
+        let backup = &backups[age.min(backups.len() - 1)];
         let rows = self.saved_rows(backup);
         let is_risky = self.would_refuse(backup);
 
-        let which = if is_latest { "latest" } else { &backup.name };
+        let which = if is_latest { self.latest(backup, form) } else { &backup.name };
         let restore = format!("isopod backup restore {which} --yes");
         let volume = self.volume_flags();
         match form {
@@ -168,11 +162,12 @@ impl Home {
     }
 
     pub fn restore_and_up(&mut self) {
-        let backup = self.latest_of_volume();
+        let backup = self.backups().remove(0);
         let rows = self.saved_rows(&backup);
         // Nothing runs, so no command could tell the owner that the saved password or schema does not fit.
         let part = if self.would_refuse(&backup) { " --path rows" } else { "" };
-        let line = format!("isopod backup restore latest --yes {}{part}", self.volume_flags());
+        let latest = self.latest(&backup, Form::Volume);
+        let line = format!("isopod backup restore {latest} --yes {}{part}", self.volume_flags());
 
         self.perform(Request::new(line).repeated());
         self.start(self.deployment(&self.app().page.settings).asking_for(AskedRows::Exactly(rows)));
