@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use terminal::{Consent, WithoutTerminal};
+use terminal::{Consent, WithoutTerminal, command};
+use undo::advice;
 use undo::recreate::outcome;
 use undo::typed::{PersistentVolume, Pod};
 
@@ -249,10 +250,14 @@ pub fn check_files(restore: &Restore<'_>, plan: &Plan) -> Result<bool> {
             .wait()?
             .is_some_and(|live| !running_containers(&live).is_disjoint(&running_containers(pod)))
         {
+            let deletion = pod
+                .controller()
+                .map(|_| advice::kubectl(command!("-n", pod.namespace(), "delete pod", pod.name())));
             say!(
-                "Not ready: the pod {}/{} still runs on the lost directory. Save what it has open, and replace it",
+                "Not ready: the pod {}/{} still runs on the lost directory. Save what it has open, and replace it{}",
                 pod.namespace(),
-                pod.name()
+                pod.name(),
+                deletion.map(|command| format!(": {command}")).unwrap_or_default()
             );
         }
     }

@@ -1,18 +1,20 @@
 //! Turns the verdict on an application into steps, for the faults that no check of a single object finds: a page that
-//! fails, and unfinished work.
+//! fails, a start that does not end, and unfinished work.
 
 use application::verdict::{Fault, PAGE_CAUSE, Port, Reply, Unfinished, Verdict as Judgement};
-use application::{Application, ObjectRef};
+use application::{Application, ObjectRef, Workload};
+use jiff::SignedDuration;
 use serde_json::Value;
 
-use super::{causes, deployers, silence};
+use super::{causes, deployers, pod, silence};
 use crate::answer::{Object, Step, Verdict};
-use crate::chain::{Chain, broken};
-use crate::facts::{Flow, Optional, Stop};
+use crate::chain::{Chain, broken, doubt};
+use crate::facts::{Facts, Flow, Optional, Stop};
 use crate::json::Json;
 use crate::kinds::POD;
-use crate::words::capitalized;
+use crate::words::{capitalized, span};
 
+const START_PATIENCE: SignedDuration = SignedDuration::from_mins(1);
 const UNFINISHED_UPDATE: &str = "unfinished-update";
 pub const UNFINISHED_RESTORE: &str = "unfinished-restore";
 
@@ -49,6 +51,12 @@ pub fn findings(
         steps.push(Step { verdict, ..step.fix(work.advice()) });
     }
 
+    if known == Verdict::Waiting && chain.facts.requests_pages() {
+        for workload in &application.workloads {
+            steps.extend(lasting_outage(chain.facts, workload)?);
+        }
+    }
+
     for fault in &judgement.faults {
         let Some(port) = &fault.port else { continue };
         // The check of a Service gives a program the time to open its port.
@@ -58,6 +66,28 @@ pub fn findings(
         }
     }
     Ok(steps)
+}
+
+/// A start may be under way for many minutes without any error. Meanwhile the application does not answer.
+fn lasting_outage(facts: &Facts, workload: &Workload) -> Flow<Option<Step>> {
+    if workload.desired_pods == 0 || workload.ready_pods > 0 {
+        return Ok(None);
+    }
+
+    for name in &workload.pods {
+        let pod = facts.get(POD, &workload.object.namespace, name).optional()?.flatten();
+        let Some(pod) = pod.filter(|pod| !pod::has_ended(pod) && !pod.is_deleting()) else { continue };
+        let outage =
+            pod.condition("Ready", "False").map(|condition| facts.since(condition, "lastTransitionTime"));
+
+        if let Some(outage) = outage.filter(|outage| *outage >= START_PATIENCE) {
+            let id = Object::from(&workload.object);
+            let step =
+                doubt("not-ready", id.clone(), format!("{id} has had no ready pod for {}.", span(outage)));
+            return Ok(silence::by(facts, pod, &step)?.is_none().then_some(step));
+        }
+    }
+    Ok(None)
 }
 
 /// Adds the end of the pod's log, any cause that it confirms, and who deploys the workload.
@@ -112,4 +142,28 @@ pub fn check_page(chain: &mut Chain<'_>, pod: Option<&Value>, number: u16) -> Fl
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::facts;
+
+    #[test]
+    fn a_start_becomes_a_problem_after_a_minute_without_a_ready_pod() {
+        for (seconds, is_problem) in [(30, false), (90, true)] {
+            let mut facts = Facts::new(crate::Options { probe: true });
+            let since = facts.now - SignedDuration::from_secs(seconds);
+            let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": "shop", "name": "web"},
+                "status": {"conditions": [{"type": "Ready", "status": "False", "lastTransitionTime": since}]}});
+            let workload = Workload { pods: ["web".to_owned()].into(), ..Workload::decode(&pod).unwrap() };
+
+            let path = |rest: &str| facts::Request::Get(format!("/api/v1/namespaces/shop{rest}"));
+            facts.learn(path(""), facts::Reply::Missing);
+            facts.learn(path("/pods/web"), facts::Reply::Object(pod));
+            assert_eq!(lasting_outage(&facts, &workload).unwrap().is_some(), is_problem);
+        }
+    }
 }
