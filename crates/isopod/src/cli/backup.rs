@@ -296,7 +296,7 @@ impl Machine for ThisServer {
         ensure!(
             self.is_running(),
             "no server runs on this machine. Start it with {}",
-            undo::advice::isopod("up")
+            application::advice::isopod("up")
         );
         let kubeconfig = client::kubeconfig::read(&self.paths.kubeconfig)?;
         Connection::new(Handle::current().block_on(client::kubeconfig::config(kubeconfig))?)

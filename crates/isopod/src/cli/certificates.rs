@@ -176,7 +176,7 @@ async fn renew(cluster: &str, data_dir: &Path, consent: Consent) -> Result<()> {
     match answer {
         Some(_) => print_line!(
             "the server has reissued them. Copies of the old kubeconfig stay valid until: {}",
-            ::undo::advice::isopod("certificates revoke --admin")
+            ::application::advice::isopod("certificates revoke --admin")
         ),
         None => print_line!(
             "a running agent reissues them within a minute, a stopped server or agent at its next start"

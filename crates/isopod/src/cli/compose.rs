@@ -24,7 +24,7 @@ pub struct Flags {
 
 pub async fn run(installation: Result<Installation, Outage>, flags: Flags) -> ! {
     if let Ok(installation) = &installation {
-        undo::advice::select_cluster(installation.selecting_flags());
+        application::advice::select_cluster(installation.selecting_flags());
     }
 
     let code = Box::pin(flags.arguments.run(&Cluster(installation))).await.unwrap_or_else(|error| {

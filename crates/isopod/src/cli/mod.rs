@@ -407,7 +407,7 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
     let cluster = || {
         let installation = Installation::resolve(settings()?.clone(), need)?;
         if !is_worker {
-            ::undo::advice::select_cluster(installation.selecting_flags());
+            ::application::advice::select_cluster(installation.selecting_flags());
         }
         anyhow::Ok(installation)
     };

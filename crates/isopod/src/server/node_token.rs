@@ -55,7 +55,7 @@ pub async fn create(
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
     match secrets.create(&PostParams::default(), &object).await {
         Err(kube::Error::Api(status)) if status.code == 409 => {
-            let delete = ::undo::advice::isopod(command!("token delete", id));
+            let delete = ::application::advice::isopod(command!("token delete", id));
             bail!("a token with the id {id} exists already; delete it first: {delete}")
         }
         outcome => outcome.map(drop).context("create the token"),

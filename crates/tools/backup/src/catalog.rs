@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 
 use anyhow::{Context, Result, ensure};
+use application::advice;
 use jiff::Timestamp;
 use terminal::Progress;
-use undo::advice;
 
 use crate::index::{self, Content, Index, StoredTree};
 use crate::lineage::Lineage;

@@ -10,9 +10,9 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use ::application::advice;
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
-use undo::advice;
 use volume_copy::Images;
 
 pub use self::application::save_before_update;

@@ -1,9 +1,9 @@
 //! `isopod backup delete`.
 
 use anyhow::{Context, Result, ensure};
+use application::advice;
 use jiff::Timestamp;
 use terminal::{Consent, Steps, WithoutTerminal};
-use undo::advice;
 
 use crate::catalog::{Backup, Catalog};
 use crate::config::Config;

@@ -1,9 +1,9 @@
 //! `isopod backup list` and `verify`. They need no cluster, and write nothing to the repository.
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use application::advice;
 use serde_json::{Value, json};
 use terminal::size;
-use undo::advice;
 
 use crate::catalog::{Backup, Catalog, LATEST, SINGLE_FILES, State};
 use crate::config::Config;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
+use application::advice;
 use application::check::{Check, Promise};
 use serde_json::Value;
 use terminal::{CommandLine, Consent, Progress, Steps, command};
-use undo::advice;
 use undo::typed::{Node, PersistentVolume, Pod};
 use volume_copy::client::{self, Archive, Download, Upload, exists};
 use volume_copy::listing::Listing;

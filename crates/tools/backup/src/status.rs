@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use apimachinery::cron::Schedule;
+use application::advice;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use terminal::command;
-use undo::advice;
 use undo::typed::{Claim, PersistentVolume};
 
 use crate::catalog::Backup;

@@ -79,7 +79,7 @@ impl terminal::Plan for Proposal<'_> {
         let backups = match lacks_files {
             true => format!(
                 ". If a backup has the files, run: {}",
-                crate::advice::isopod(command!("backup restore latest -n", self.namespace))
+                application::advice::isopod(command!("backup restore latest -n", self.namespace))
             ),
             false => String::new(),
         };
@@ -241,7 +241,7 @@ async fn prepare(check: &Check, target: &Target, plan: &Plan) -> anyhow::Result<
         let command = command!("undo -n", target.scope(), subject, "--to", local(Timestamp::now()));
         check.offer_way_back(format!(
             "The files were not changed, and may not suit the earlier version. To take this undo back, run: {}",
-            crate::advice::isopod(command)
+            application::advice::isopod(command)
         ));
     }
     Ok(())

@@ -35,7 +35,7 @@ pub(crate) fn restore_after(reverts: &[Revert], application: &Application) -> Op
     let backup = reverts.iter().find_map(|Revert { earlier, live }| {
         annotation(live, UPDATE_BACKUP).filter(|own| annotation(earlier, UPDATE_BACKUP) != Some(own))
     })?;
-    Some(crate::advice::isopod(command!(
+    Some(application::advice::isopod(command!(
         "backup restore",
         backup,
         "-n",

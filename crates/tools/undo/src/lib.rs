@@ -28,7 +28,6 @@ pub mod typed;
 pub mod values;
 mod writes;
 
-pub use application::advice;
 pub use command::Arguments;
 pub use error::{Error, Failure};
 pub use plan::releases::omit_installed_releases;

@@ -1,5 +1,6 @@
 //! What the user's words mean: one object, or an application.
 
+use application::advice;
 use application::{Application, Deployer, DeployerKind, FindError, ObjectRef, Objects};
 use client::{ApiError, JsonApi};
 use erased::Sort;
@@ -11,10 +12,10 @@ use terminal::command;
 use crate::error::{Error, cannot};
 use crate::object::kind;
 use crate::records::Records;
+use crate::recreate;
 use crate::story::project;
 use crate::timeline::{self, COMMAND_DURATION};
 use crate::typed::Namespace;
-use crate::{advice, recreate};
 
 /// How long before its last workload the other objects of an application may have been deleted by the same command.
 const DELETION_MAX: SignedDuration = SignedDuration::from_mins(15);

@@ -166,7 +166,7 @@ impl Arguments {
         for Application { namespace, name, .. } in
             Journal::unfinished(&context.api, &survey.listing.applications).await?
         {
-            let command = undo::advice::isopod(command!("update -n", namespace, name));
+            let command = application::advice::isopod(command!("update -n", namespace, name));
             terminal::note!(
                 "warning: the update of {name} is unfinished. Unless it is still running, run: {command}"
             );

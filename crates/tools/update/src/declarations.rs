@@ -44,7 +44,7 @@ pub async fn check(api: &JsonApi, changes: &[Change]) -> Result<()> {
             bail!(
                 "the new {} {difference}, which only Compose can apply. Back up, and run: {}",
                 without_digest(&change.new),
-                undo::advice::isopod("compose up --pull always")
+                application::advice::isopod("compose up --pull always")
             );
         }
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use application::Application;
+use application::advice;
 use application::check::{Check, Promise};
 use backup::restore::Handover;
 use backup::status::Status;
@@ -11,7 +12,6 @@ use client::JsonApi;
 use terminal::{CommandLine, Consent, StandardStreams, Terminal, command, note, print_line};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
-use undo::advice;
 
 use crate::journal::{Change, Journal, Phase};
 use crate::lock::Lock;

@@ -85,7 +85,7 @@ pub fn text(items: &[Item<'_>], advice: &[String]) -> String {
     let is_due = |image: &Image<'_>| matches!(image.state, State::Newer { .. }) && !image.has_failed;
     if items.iter().any(|item| !item.is_deployed_by_other && item.images.iter().any(is_due)) {
         let which = if advice.is_empty() { "an application" } else { "any other application" };
-        lines.push(format!("To update {which}, run: {}", undo::advice::isopod("update NAME")));
+        lines.push(format!("To update {which}, run: {}", application::advice::isopod("update NAME")));
     }
     lines.join("\n")
 }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use application::advice;
 use application::{Application, DeployerKind, Readiness, Workload};
 use backup::{ApplicationData, Members};
 use serde::Serialize;
 use terminal::{WithoutTerminal, command};
-use undo::advice;
 
 use crate::journal::{Change, Journal, Phase};
 use crate::reference::{Reference, digest_in, pinned, short, without_digest};

@@ -36,7 +36,8 @@ fn node_access_warning(wanted: &Wanted, access: Result<Option<NodeAccess>>) -> O
         }
         Ok(NodeAccess::NoPodSecurity) => {
             let label = "pod-security.kubernetes.io/enforce=baseline";
-            let command = ::undo::advice::kubectl(command!("label --overwrite namespace", namespace, label));
+            let command =
+                ::application::advice::kubectl(command!("label --overwrite namespace", namespace, label));
             format!(
                 "the namespace {namespace} admits privileged pods. To refuse those, and also pods with host paths or \
                  host ports, run: {command}"
@@ -65,7 +66,11 @@ pub async fn revoke(installation: &Installation, name: &str, consent: Consent) -
     };
     let (_, users) = read(installation).await?;
     let steps = Vec::from_iter(users.iter().filter(|user| user.name == name).map(describe));
-    ensure!(!steps.is_empty(), "{name} has no kubeconfig; see {}", ::undo::advice::isopod("kubeconfig list"));
+    ensure!(
+        !steps.is_empty(),
+        "{name} has no kubeconfig; see {}",
+        ::application::advice::isopod("kubeconfig list")
+    );
 
     let act =
         async || control::send(installation.data_dir()?, &Request::RevokeUser { name: name.into() }).await;

@@ -4,12 +4,12 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
+use application::advice;
 use application::check::Check;
 use application::{Application, FindError, Listing, Storage};
 use erased::Sort;
 use serde_json::Value;
 use terminal::{CommandLine, command};
-use undo::advice;
 
 use super::options::{Options, claim_name};
 use super::rollback::{self, Handover};

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
+use application::advice;
 use application::check::Check;
 use serde_json::Value;
 use terminal::command;
-use undo::advice;
 use undo::typed::{PersistentVolume, Pod};
 use volume_copy::aside::{BringBack, Replaced, Stage};
 use volume_copy::awaited::Hold;

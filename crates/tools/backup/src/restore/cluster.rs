@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use application::advice;
 use application::check::Check;
 use data_dir::RESTORED_IMAGES;
 use terminal::{CommandLine, command, size};
 use terminal::{Consent, Steps, WithoutTerminal};
-use undo::advice;
 use undo::typed::{Node, Pod};
 use volume_copy::mounted::awaited_path;
 use volume_copy::{HostPathState, awaited};

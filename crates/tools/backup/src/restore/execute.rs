@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use application::advice;
 use serde_json::json;
 use terminal::{Consent, WithoutTerminal, command};
-use undo::advice;
 use undo::recreate::outcome;
 use undo::typed::{PersistentVolume, Pod};
 

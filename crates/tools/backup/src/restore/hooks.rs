@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use application::advice;
 use k8s_openapi::api::core::v1::{
     self, Capabilities, Container, PodSpec, ResourceRequirements, SecurityContext,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::json;
 use terminal::command;
-use undo::advice;
 use undo::typed::{Claim, Namespace, Pod};
 
 use super::source::Restore;

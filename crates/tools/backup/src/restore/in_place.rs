@@ -108,7 +108,7 @@ impl Target<'_> {
             .filter_map(|scope| Project::of(&scope.metadata))
         {
             if project.files.iter().any(|file| Path::new(file).starts_with(&host.path)) {
-                let command = undo::advice::isopod("compose up");
+                let command = application::advice::isopod("compose up");
                 say!(
                     "note: to apply the settings in {}, run in {}: {command}",
                     host.path,

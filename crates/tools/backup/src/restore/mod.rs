@@ -25,13 +25,13 @@ mod rollback;
 mod source;
 mod survey;
 
+use ::application::advice;
 use ::application::check::Check;
 use anyhow::{Result, ensure};
 pub use cluster::Machine;
 pub use options::Options;
 pub use rollback::Handover;
 pub(crate) use source::RESTORED_FROM;
-use undo::advice;
 use undo::typed::PersistentVolume;
 
 pub use self::application::roll_back;

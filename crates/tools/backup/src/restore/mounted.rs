@@ -4,10 +4,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use application::advice;
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use terminal::{Steps, WithoutTerminal, command};
-use undo::advice;
 use undo::typed::{Claim, PersistentVolume, Pod, Whole};
 use volume_copy::mounted::RESTORING;
 

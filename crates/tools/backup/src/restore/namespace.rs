@@ -148,7 +148,7 @@ fn nothing_returned(scope: &str, earlier: Option<&str>) -> String {
         ),
         None => format!(
             "If this backup was made after the loss, name an earlier one from: {}",
-            undo::advice::isopod("backup list")
+            application::advice::isopod("backup list")
         ),
     };
     format!(

@@ -4,11 +4,11 @@ use std::io;
 use std::path::{Component, Path};
 
 use anyhow::{Context, Result, bail, ensure};
+use application::advice;
 use application::check::Check;
 use serde::Serialize;
 use serde_json::Value;
 use terminal::{WithoutTerminal, command, shell_word};
-use undo::advice;
 use undo::object::{Id, kind};
 use undo::typed::{Claim, Namespace, Pod};
 use undo::values::{Live, Returning, Values, has_values};

@@ -34,7 +34,7 @@ pub const RESTORED_FROM: &str = "isopod.io/restored-from";
 /// Prints the command that brings back the replaced files of these names.
 pub(super) fn advise(check: &Check, names: &[String]) {
     if !names.is_empty() {
-        let command = undo::advice::isopod(command!("trash restore", ..CommandLine::arguments(names)));
+        let command = application::advice::isopod(command!("trash restore", ..CommandLine::arguments(names)));
         say!("the replaced files are in the trash. To bring them back, run: {command}");
         check.offer_way_back(format!("To bring back the files that were replaced, run: {command}"));
     }
@@ -107,7 +107,7 @@ impl<'a> Source<'a> {
                 options.namespace.as_deref() == Some(namespace),
                 "backup {} holds only the data of one application. To restore that, run: {}",
                 backup.name,
-                undo::advice::isopod(command)
+                application::advice::isopod(command)
             );
         }
 

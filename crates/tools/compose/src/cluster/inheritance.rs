@@ -54,7 +54,7 @@ impl Inheritance {
                 "nothing was changed, because up would drop what was added to these objects:\n  {}\n\
                  To do without it, delete the object and run up again: {}",
                 lines.join("\n  "),
-                undo::advice::kubectl(command!("delete -n", first.namespace(), first.id()))
+                application::advice::kubectl(command!("delete -n", first.namespace(), first.id()))
             );
         }
 

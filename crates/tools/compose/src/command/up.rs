@@ -205,7 +205,7 @@ pub struct Prepared<R> {
 impl<R> Prepared<R> {
     /// The advice for a failure. The first `up` of a project has nothing to return to.
     fn way_back(&self) -> Option<String> {
-        let command = undo::advice::isopod(command!("undo", self.namespace.name));
+        let command = application::advice::isopod(command!("undo", self.namespace.name));
         (!self.earlier_images.is_empty())
             .then(|| format!("To take back the project's last change, run: {command}"))
     }

@@ -232,11 +232,11 @@ impl Plan {
         self.values.compare(&saved, live, &files, |present| {
             let id = Id::of(present);
             let time = CommandLine::flags("--to", saved_at.get(&id).map(|time| local(*time)));
-            let undo = crate::advice::isopod(command!("undo -n", id.namespace, id, ..time));
+            let undo = application::advice::isopod(command!("undo -n", id.namespace, id, ..time));
             match present.flag("immutable") {
                 true => format!(
                     "{} && {undo}",
-                    crate::advice::kubectl(command!("-n", id.namespace, "delete", id))
+                    application::advice::kubectl(command!("-n", id.namespace, "delete", id))
                 ),
                 false => undo,
             }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use application::advice;
 use history::Entry;
 use serde_json::Value;
 use terminal::command;
 
 use super::Facts;
-use crate::advice;
 use crate::object::{HELM_NAMESPACE, Id, NAMESPACE, SECRET, annotation, kind, namespace, uid};
 use crate::recreate;
 use crate::values::differ;

@@ -1,6 +1,7 @@
 //! How a claim gets its files back. Pure.
 
 use api::value::Read;
+use application::advice;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use terminal::command;
@@ -10,7 +11,7 @@ use super::references::pod_specs;
 use crate::error::Error;
 use crate::object::{CLAIM, Id, STATEFUL_SET, created, has_manager, kind, name, namespace};
 use crate::typed::{Claim, PROVISIONER_FINALIZER, PersistentVolume};
-use crate::{advice, recreate, timeline};
+use crate::{recreate, timeline};
 
 /// The claims of only so many replicas of a StatefulSet are looked up one by one.
 const REPLICAS_MAX: u64 = 1000;

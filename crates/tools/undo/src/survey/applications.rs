@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::value::Read;
+use application::advice;
 use application::{Application, Deployer, DeployerKind, ObjectRef};
 use client::ApiError;
 use erased::Sort;
@@ -12,7 +13,6 @@ use serde_json::{Value, json};
 use terminal::command;
 
 use super::{Survey, Target, query};
-use crate::advice;
 use crate::error::{Error, cannot};
 use crate::object::{CLAIM, Id, NAMESPACE, controller, core, is_terminating, kind, name, namespace, uid};
 use crate::plan::{releases, still_terminating};

@@ -7,13 +7,13 @@ mod values;
 use std::collections::BTreeSet;
 
 use api::value::Read;
+use application::advice;
 use client::{ApiError, JsonApi};
 use history::{Action, Category, Entry, Query};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use terminal::command;
 
-use crate::advice;
 use crate::error::{Error, cannot};
 use crate::images::with_replaced_images;
 use crate::local_volumes::{ListedDirectory, LocalVolumes};

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use application::advice;
 use client::ApiError;
 use erased::Sort;
 use history::{Category, Entry, Query};
@@ -10,7 +11,6 @@ use serde_json::Value;
 use terminal::command;
 
 use super::{CLOCK_MARGIN, Survey, core, query};
-use crate::advice;
 use crate::error::Error;
 use crate::object::{
     HELM_CHART, Id, NAMESPACE, VOLUME, created, has_manager, is_custom, is_terminating, kind, namespace, uid,

@@ -11,12 +11,12 @@ mod tests;
 use std::collections::BTreeSet;
 
 use api::value::Read;
+use application::advice;
 use application::{Deployer, DeployerKind};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
 use terminal::command;
 
-use crate::advice;
 use crate::object::{CONFIG_MAP, Id, SECRET, annotation, controller, kind, name, namespace, uid};
 use crate::plan::references::{pod_specs, references};
 use crate::plan::volumes::needed_claims;

@@ -174,9 +174,9 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
     let owners = facts.applications(namespace)?.containing(&ObjectRef::new(kind, namespace, name));
     let Some(application) = owners.first() else { return Ok(()) };
     let command = match &application.deployer {
-        None => undo::advice::isopod(command!("undo -n", namespace, application.name)),
+        None => application::advice::isopod(command!("undo -n", namespace, application.name)),
         Some(own) if own.kind == DeployerKind::Compose => {
-            undo::advice::isopod(command!("undo", application.name))
+            application::advice::isopod(command!("undo", application.name))
         }
         Some(own) if own.kind == DeployerKind::Helm && is_last_change_by_helm(facts, application)? => {
             command!("helm rollback -n", own.namespace.as_ref().unwrap_or(namespace), application.name)

@@ -92,7 +92,7 @@ pub fn remark(step: &Step, update: &Entry, now: Timestamp) -> String {
     format!(
         "Its image was taken back, but not its files. If the update of {age} ago has migrated them, restore a \
          backup from before it, which discards what was written since: {}",
-        undo::advice::isopod(command)
+        application::advice::isopod(command)
     )
 }
 

@@ -64,7 +64,7 @@ pub fn check_presence(chain: &mut Chain<'_>, namespace: &str) -> Flow {
     if listing.applications.is_empty() && listing.unread.is_empty() {
         let id = Object::new("Namespace", None, namespace);
         let step = stopped("not-deployed", id, format!("No application runs in {namespace}."));
-        let history = undo::advice::isopod(command!("history -n", namespace));
+        let history = application::advice::isopod(command!("history -n", namespace));
         chain.steps.push(step.fix(format!("If one was deleted, this shows how to bring it back: {history}")));
     }
     Ok(())

@@ -183,7 +183,7 @@ pub fn is_service_up(facts: &Facts, ingress: &Value) -> Flow {
         id.clone(),
         format!("{id} leads to the Compose service {service}, which is down."),
     )
-    .fix(format!("In the project's directory, run: {}", undo::advice::isopod("compose up")))
+    .fix(format!("In the project's directory, run: {}", application::advice::isopod("compose up")))
     .end()
 }
 
@@ -196,5 +196,5 @@ fn start_command(facts: &Facts, workload: &Value) -> Flow<String> {
     let service = workload.at("spec.template.metadata.annotations")[SERVICE_LABEL].as_str();
     let service = service.unwrap_or(workload.name());
 
-    Ok(line(&undo::advice::isopod(command!("compose -p", project, "start", service))))
+    Ok(line(&application::advice::isopod(command!("compose -p", project, "start", service))))
 }

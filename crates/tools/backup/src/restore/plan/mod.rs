@@ -14,12 +14,12 @@ pub mod values;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
+use application::advice;
 use erased::Sort;
 use jiff::Timestamp;
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::Value;
 use terminal::command;
-use undo::advice;
 use undo::local_volumes::LocalVolumes;
 use undo::object::Id;
 use undo::typed::{Claim, Node, PersistentVolume, Pod, Whole};

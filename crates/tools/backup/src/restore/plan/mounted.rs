@@ -1,9 +1,9 @@
 //! The claims whose saved volume is a CSI or NFS file system: which volume each gets, and whether its files stay.
 
 use anyhow::{Result, bail, ensure};
+use application::advice;
 use k8s_openapi::api::storage::v1::StorageClass;
 use terminal::command;
-use undo::advice;
 use undo::typed::{Claim, PersistentVolume, Pod, Whole};
 use volume_copy::HostPathState;
 use volume_copy::mounted::RESTORING;

@@ -1,10 +1,10 @@
 //! What a namespace lacks, or a copy of it. Objects that exist stay as they are.
 
 use anyhow::{Context, Result, ensure};
+use application::advice;
 use k8s_openapi::api::rbac::v1::RoleBinding;
 use serde_json::Value;
 use terminal::command;
-use undo::advice;
 use undo::object::Id;
 use undo::typed::{Claim, Namespace, PersistentVolume, Pod, Whole};
 use volume_copy::aside::VOLUME_PREFIX;

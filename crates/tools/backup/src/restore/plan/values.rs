@@ -1,9 +1,9 @@
 //! The Secrets and ConfigMaps that go with a namespace's files. The rule itself is in [`undo::values`].
 
 use anyhow::{Context, Result};
+use application::advice;
 use serde_json::Value;
 use terminal::{CommandLine, command};
-use undo::advice;
 use undo::object::Id;
 use undo::typed::Pod;
 use undo::values::{Live, Returning, has_values};
