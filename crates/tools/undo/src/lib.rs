@@ -32,3 +32,4 @@ pub use command::Arguments;
 pub use error::{Error, Failure};
 pub use plan::releases::omit_installed_releases;
 pub use plan::volumes::Refill;
+pub use timeline::{COMMAND_DURATION, REVERT_MANAGER};

@@ -2,13 +2,13 @@
 
 mod healthy;
 mod rollback;
+mod way_back;
 
-use application::{Application, DeployerKind, ObjectRef};
+use application::{Application, ObjectRef};
 use erased::Sort;
 use history::{Action, Category, Entry, FieldChange};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
-use terminal::command;
 
 use crate::answer::{Object, Step, Verdict};
 use crate::checks::{pod, service, verdicts};
@@ -121,7 +121,7 @@ pub async fn add(client: &kube::Client, facts: &mut Facts, mut steps: Vec<&mut S
     }
 }
 
-/// Names the way back. After a rollback there is none, because another one would return to the image that failed.
+/// Names the way back. After a rollback, that is the backup of the update. Without one, only the newer image fits the data.
 fn advise(facts: &Facts, step: &mut Step) -> Flow {
     let Some(update) = reverted_update(facts, step).optional()?.flatten() else {
         return offer_undo(facts, step);
@@ -132,7 +132,7 @@ fn advise(facts: &Facts, step: &mut Step) -> Flow {
     if let Some(deployer) = step.deployer.as_deref_mut() {
         deployer.advice = None;
     }
-    Ok(())
+    if rollback::backup_of(&update).is_none() { offer_undo(facts, step) } else { Ok(()) }
 }
 
 /// The update whose reversal is the last change before the failure.
@@ -164,7 +164,7 @@ fn failing_pod<'a>(pods: &[&'a Value]) -> Option<&'a Value> {
     pods.iter().copied().max_by_key(rank)
 }
 
-/// Adds the command that takes back the application's last change. A controller would overwrite that, so it gets none.
+/// Adds the command that takes back the application's last change.
 fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
     let Object { kind, namespace: Some(namespace), name } = &step.object else { return Ok(()) };
     if step.verdict < Verdict::Unknown || facts.is_for_others {
@@ -173,33 +173,24 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
 
     let owners = facts.applications(namespace)?.containing(&ObjectRef::new(kind, namespace, name));
     let Some(application) = owners.first() else { return Ok(()) };
-    let command = match &application.deployer {
-        None => application::advice::isopod(command!("undo -n", namespace, application.name)),
-        Some(own) if own.kind == DeployerKind::Compose => {
-            application::advice::isopod(command!("undo", application.name))
-        }
-        Some(own) if own.kind == DeployerKind::Helm && is_last_change_by_helm(facts, application)? => {
-            command!("helm rollback -n", own.namespace.as_ref().unwrap_or(namespace), application.name)
-                .to_string()
-        }
-        Some(_) => return Ok(()),
-    };
 
     let may_follow_others = OF_ANY_INPUT.contains(&step.cause.unwrap_or_default());
     if step.changed.is_some() || may_follow_others && has_recent_update(facts, application)? {
-        step.way_back = Some(line(&command));
+        step.way_back =
+            way_back::command(application, &users_changes(facts, application)?).as_deref().map(line);
     }
     Ok(())
 }
 
-/// After a change by hand, a rollback would return to the release before the one that worked.
-fn is_last_change_by_helm(facts: &Facts, application: &Application) -> Flow<bool> {
+/// The changes that people and their tools have made to an application's objects, the newest first.
+fn users_changes(facts: &Facts, application: &Application) -> Flow<Vec<Entry>> {
     let objects = application.workloads.iter().map(|workload| &workload.object).chain(&application.parts);
     let histories = Vec::from_iter(objects.map(|object| facts.history(&object.into(), &[Category::Changes])));
-    let entries = histories.into_iter().collect::<Flow<Vec<_>>>()?.into_iter().flatten();
 
-    let changes = entries.filter(|entry| entry.action != Action::Created && !entry.is_automatic());
-    Ok(changes.max_by_key(|entry| entry.time).is_some_and(|last| last.client.eq_ignore_ascii_case("helm")))
+    let mut entries = histories.into_iter().collect::<Flow<Vec<_>>>()?.concat();
+    entries.retain(|entry| entry.action != Action::Created && !entry.is_automatic());
+    entries.order_by_key(|entry| std::cmp::Reverse(entry.time));
+    Ok(entries)
 }
 
 /// An update of one workload can break another, which has no change of its own.

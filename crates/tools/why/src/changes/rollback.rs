@@ -65,6 +65,11 @@ pub fn reverted_update<'a>(entries: &'a [Entry], suspect: &Entry, pod: &Value) -
     last.changes.iter().any(is_reverse).then_some(update)
 }
 
+/// The backup that `isopod update` has made before this change.
+pub fn backup_of(update: &Entry) -> Option<&str> {
+    annotation(update, UPDATE_BACKUP)
+}
+
 /// The value that a change has given to an annotation.
 fn annotation<'a>(entry: &'a Entry, key: &str) -> Option<&'a str> {
     entry.changes.iter().find(|change| change.path.contains(key))?.after.as_ref()?.as_str()
@@ -81,7 +86,7 @@ pub fn remark(step: &Step, update: &Entry, now: Timestamp) -> String {
         );
     }
 
-    let command = match annotation(update, UPDATE_BACKUP) {
+    let command = match backup_of(update) {
         Some(backup) => {
             let named = step.deployer.as_ref().and_then(|deployer| deployer.application.as_ref());
             let application = named.unwrap_or(&step.object.name);
