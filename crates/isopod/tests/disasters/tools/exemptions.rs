@@ -7,9 +7,9 @@ pub enum Exemption {
     LatestIsNotNewestWithData,
     /// Rule 3. A restore without ample room keeps only the files that differ, and its printed way back then refuses.
     WayBackNeedsRoom,
-    /// Rule 3. An undo or a restore has made the database refuse the site, and is interrupted before it prints its way
+    /// Rule 3. A restore has made the database refuse the site, and is interrupted before it prints its way
     /// back. Nothing has recorded that command, so the owner makes the repair.
-    InterruptedCommandLeavesNoWayBack,
+    InterruptedRestoreLeavesNoWayBack,
     /// Rule 4. A node whose disk is nearly full erases the files that a restore has replaced.
     FullDiskErasesReplacedFiles,
 }

@@ -3,8 +3,6 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use jiff::Timestamp;
-
 use super::advice;
 use super::application::Deployer;
 use super::copies::{is_in_trash, rows_below};
@@ -29,7 +27,6 @@ impl Home {
     pub fn perform(&mut self, request: Request) -> Outcome {
         let acknowledged = self.app().site.acknowledged();
         let rows_before = self.app().present_rows();
-        let began = Timestamp::now();
         let outcome = self.attempt(&request);
 
         if !self.app().should_run {
@@ -53,7 +50,7 @@ impl Home {
         }
 
         if outcome.was_interrupted && request.prospect == Prospect::MayBreakSite {
-            self.repair_if_exempt(&outcome.line, began);
+            self.repair_if_exempt(&outcome.line);
         }
         self.follow_advice(&outcome);
         self.app_mut().accept_page();
@@ -129,21 +126,16 @@ impl Home {
         }
     }
 
-    /// See [`Exemption::InterruptedCommandLeavesNoWayBack`]. Rule 2 holds nevertheless.
-    fn repair_if_exempt(&self, interrupted: &str, began: Timestamp) {
+    /// See [`Exemption::InterruptedRestoreLeavesNoWayBack`]. Rule 2 holds nevertheless.
+    fn repair_if_exempt(&self, interrupted: &str) {
         let Err(why) = self.app().site.read() else { return };
-        let is_undo = is_isopod(interrupted, &["undo"]) && why.contains("refused: ");
         let is_restore = is_isopod(interrupted, &["backup restore"]) && why.contains("refused: password");
-        if !(is_undo || is_restore) || !Exemption::InterruptedCommandLeavesNoWayBack.is_granted() {
+        if !is_restore || !Exemption::InterruptedRestoreLeavesNoWayBack.is_granted() {
             return;
         }
 
         self.check_status(true);
-        if is_undo {
-            self.shell.must(&format!("isopod undo {} --yes --to {began:.3}", self.app().name));
-        } else {
-            self.set_database_password("");
-        }
+        self.set_database_password("");
         let _ = self.app().settle(&self.api);
     }
 
