@@ -106,7 +106,9 @@ fn check(setting: &Setting<'_>, user: User, row: &Row) -> Result<()> {
         Effect::Reads | Effect::Changes => {}
     }
 
-    let pod_before = matches!(row.effect, Effect::Changes | Effect::Plans).then(|| setting.project_pod());
+    let is_compared =
+        matches!(row.effect, Effect::Changes | Effect::Plans) && row.pods != Pods::FollowTheCluster;
+    let pod_before = is_compared.then(|| setting.project_pod());
     let printed = run(for_real)?;
     if let Some(before) = pod_before {
         check_pods(row, &before, &setting.project_pod(), &printed)?;

@@ -47,6 +47,8 @@ pub enum Pods {
     AreChecked,
     /// The user has asked for their end.
     Stop,
+    /// It starts or stops the whole cluster, which cannot be asked both before and after it.
+    FollowTheCluster,
 }
 
 pub struct Row {
@@ -289,7 +291,7 @@ fn life_cycle(kind: Kind) -> Vec<Row> {
         } else {
             Row { needs: RootOnServer, ..adoption }.fails("nothing to revert")
         },
-        row(RootOnServer, Plans, "down", "--force", "the cluster is down"),
+        row(RootOnServer, Plans, "down", "--force", "the cluster is down").pods(Pods::FollowTheCluster),
         row(
             RootOnServer,
             Plans,
@@ -297,8 +299,11 @@ fn life_cycle(kind: Kind) -> Vec<Row> {
             "--force $(isopod snapshot list $SELECTOR | grep -om 1 'on-demand[^ ]*')",
             "restored",
         ),
-        row(RootOnServer, Changes, "up", "", "node-1 is Ready").without_kubeconfig_flag(),
+        row(RootOnServer, Changes, "up", "", "node-1 is Ready")
+            .pods(Pods::FollowTheCluster)
+            .without_kubeconfig_flag(),
         row(RootOnServer, Plans, "down", "--purge --force", "deleted the volume")
+            .pods(Pods::FollowTheCluster)
             .then("! find $DATA -name ca.key | grep ."),
     ]
 }
