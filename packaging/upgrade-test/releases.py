@@ -15,8 +15,8 @@ STARTS_NO_PODS = "export ISOPOD_POD_INFRA_CONTAINER_IMAGE=isopod.local/missing:1
 WRITES_BAD_RULES = r"""
 case "$1" in server | agent)
   mkdir -p /run/bad-rules
-  cat >/run/bad-rules/nft <<'END'
-#!/bin/sh
+  echo '#!/bin/sh' >/run/bad-rules/nft
+  cat >>/run/bad-rules/nft <<'END'
 [ "$1" = -f ] || exec /usr/sbin/nft "$@"
 sed '/kube-proxy/s/^/rejected /' | /usr/sbin/nft "$@"
 END
