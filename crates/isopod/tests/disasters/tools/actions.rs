@@ -241,7 +241,13 @@ impl Home {
 
     fn deploy_release(&mut self, release: Release) {
         let settings = self.publish(release);
+        let is_interrupted = matches!(self.fault, Some(Fault::Signal(_)));
         self.change_to(&settings, self.deployment(&settings), !release.works());
+
+        // The image may have been pulled. As with Docker, any later `up` would then install it.
+        if is_interrupted && self.deployer == Deployer::Compose && self.app().page.settings != settings {
+            self.change_to(&settings, self.deployment(&settings), !release.works());
+        }
     }
 
     fn update(&mut self, release: Release) {
