@@ -70,4 +70,9 @@ impl update::UserLogins for DockerLogins {
             _ => Ok(()),
         }
     }
+
+    async fn image_id(&self, node: &str, image: &str) -> Result<Option<String>> {
+        let Some(runtime) = self.0.runtime(node) else { return Ok(None) };
+        runtime.id(image).await
+    }
 }

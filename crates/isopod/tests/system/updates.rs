@@ -99,6 +99,13 @@ fn of_a_compose_project(lab: &Lab<'_>) {
     compose(&["up", "--pull", "always"]);
     until_true("the first page", || lab.page(8081) == "first 1 posts schema");
 
+    // An image that was pulled before an update does not replace the update's.
+    lab.release("latest", "pulled", SERVES);
+    compose(&["pull"]);
+    lab.release("latest", "updated", SERVES);
+    lab.update("blog").unwrap();
+    assert!(compose(&["up"]).contains("web: unchanged"));
+
     // What returns is the last good update, and not the file's image.
     lab.release("latest", "second", SERVES);
     lab.update("blog").unwrap();

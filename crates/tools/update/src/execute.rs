@@ -54,6 +54,7 @@ impl Update<'_> {
         let preparing = async {
             print_line!("pulling the new images");
             self.pull(user, survey, members[0], &journal).await?;
+            workloads::record_tags(self.api, user, &members[0].workloads, &journal.changes).await?;
             journal.baseline = watch::baseline(self.api, members).await?;
             journal.keep_jobs(jobs::read(self.api, &journal).await?);
 

@@ -52,4 +52,7 @@ pub trait UserLogins {
 
     /// Pulls with that login. Does nothing without one, or if the node is another machine.
     async fn pull(&self, node: &str, image: &str) -> anyhow::Result<()>;
+
+    /// The ID of the image that has this name on the node. `None` without one, or if the node is another machine.
+    async fn image_id(&self, node: &str, image: &str) -> anyhow::Result<Option<String>>;
 }

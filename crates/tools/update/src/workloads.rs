@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use application::Workload;
-use application::compose::FAILED_IMAGES;
+use application::compose::{FAILED_IMAGES, TAGGED_IMAGE};
 use client::JsonApi;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::PodSpec;
@@ -15,6 +15,7 @@ use undo::images::{REPLACED_IMAGES, UPDATE_BACKUP};
 use undo::object::Id;
 use undo::typed::annotation;
 
+use crate::UserLogins;
 use crate::journal::{Change, Journal, MANAGER};
 use crate::reference::without_digest;
 use crate::survey::{Survey, find_container, has_ended, pull_policy};
@@ -49,6 +50,28 @@ pub fn is_superseded(survey: &Survey, change: &Change) -> bool {
     let is_known =
         |image: &str| [&change.written, &change.old, &change.new].iter().any(|known| *known == image);
     !present_image(survey, change).is_some_and(is_known)
+}
+
+/// Records what a Compose service's tag means on its node now. An image that was pulled since the last `up` is older than
+/// the update's, but the next `up` would take it for a new one.
+pub async fn record_tags(
+    api: &JsonApi,
+    user: &impl UserLogins,
+    workloads: &[Workload],
+    changes: &[Change],
+) -> Result<()> {
+    for workload in workloads {
+        let Some(recorded) = annotation(&workload.metadata, TAGGED_IMAGE) else { continue };
+        let Some(change) = changes.iter().find(|change| change.is_of(workload)) else { continue };
+        let Some(node) = change.nodes.first() else { continue };
+
+        if let Some(id) = user.image_id(node, without_digest(&change.new)).await?.filter(|id| id != recorded)
+        {
+            let patch = json!({"metadata": {"annotations": {TAGGED_IMAGE: id}}});
+            api.merge_patch(&format!("{}?fieldManager={MANAGER}", workload.path()), &patch).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Leaves Jobs and the superseded containers alone. `survey` is that of the journal's namespace.
