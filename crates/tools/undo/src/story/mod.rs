@@ -90,6 +90,20 @@ fn continues(writes: &[&Entry], next: &Entry) -> bool {
     !is_repeated && next.time <= last.time + COMMAND_DURATION
 }
 
+/// How many of `writes` stay with their command, which `next` does not continue. If `next` only shows that by writing an
+/// object again, its own command may have begun earlier: at the longest pause since that object's first write.
+fn end_of_command(writes: &[&Entry], next: &Entry) -> usize {
+    let is_plain = |entry: &Entry| !project::is_by_compose(entry) && entry.client != UPDATE_CLIENT;
+    let is_one_series =
+        writes.iter().all(|write| is_plain(write) && write.user == next.user) && is_plain(next);
+    let repeated = writes.iter().rposition(|write| timeline::id(write) == timeline::id(next));
+    let Some(repeated) = repeated.filter(|_| is_one_series) else { return writes.len() };
+
+    let pause_before =
+        |end: &usize| writes.get(*end).unwrap_or(&next).time.duration_since(writes[end - 1].time);
+    (repeated + 1..=writes.len()).max_by_key(pause_before).unwrap_or(writes.len())
+}
+
 /// Whether a write gives the annotation a new value.
 fn sets(entry: &Entry, annotation: &str) -> bool {
     entry.changes.iter().any(|change| change.path.contains(annotation) && change.after.is_some())
@@ -146,7 +160,12 @@ impl Story {
         for (position, entry) in self.entries.iter().enumerate().filter(|(_, entry)| is_by_user(entry)) {
             match commands.last_mut() {
                 Some(command) if continues(&self.writes(command), entry) => command.push(position),
-                _ => commands.push(vec![position]),
+                Some(command) => {
+                    let mut next = command.split_off(end_of_command(&self.writes(command), entry));
+                    next.push(position);
+                    commands.push(next);
+                }
+                None => commands.push(vec![position]),
             }
         }
         commands

@@ -413,3 +413,19 @@ fn the_objects_of_one_apply_return_together_and_none_is_removed() {
     assert_eq!(stage.image_after_undo(), "2");
     assert_eq!(stage.story.entries[stage.story.last_change().unwrap()].time, at(5));
 }
+
+#[test]
+fn an_apply_that_closely_follows_another_keeps_its_first_writes() {
+    let mut stage = Stage::new(false);
+    stage.write("kubectl", &variables("1"));
+    stage.write("kubectl", &web("1"));
+    stage.second += 60;
+    stage.write("kubectl", &web("2"));
+
+    stage.second += 5;
+    stage.write("kubectl", &variables("3"));
+    stage.write("kubectl", &web("3"));
+
+    assert_eq!(stage.plan(), ["revert secret/web", "revert statefulset/web"]);
+    assert_eq!(stage.image_after_undo(), "2");
+}
