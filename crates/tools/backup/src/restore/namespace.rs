@@ -110,6 +110,7 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<(
     }
 
     execute::begin(restore, plan)?;
+    plan.values.offer_ways_back(restore.check);
     plan.values.restart(restore.api, restore.check).wait()?;
     execute::check_files(restore, plan)?;
     say!("restored the values of {}", restore.options.values_of.join(", "));

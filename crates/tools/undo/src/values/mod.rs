@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 
 use api::value::Read;
 use application::advice;
+use application::check::Check;
 use application::{Deployer, DeployerKind};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
@@ -340,6 +341,16 @@ impl Values {
     pub fn replaces_those_of_a_project(&self) -> bool {
         let deployers = self.replacements.iter().map(|replacement| Deployer::of_object(&replacement.live));
         deployers.flatten().any(|deployer| deployer.kind == DeployerKind::Compose)
+    }
+
+    /// For a command that changes nothing but values: their way back is that of the whole command.
+    pub fn offer_ways_back(&self, check: &Check) {
+        for (id, copy) in &self.copies {
+            check.offer_way_back(format!(
+                "To bring back the replaced values of {id}, run: {}",
+                way_back(id, copy)
+            ));
+        }
     }
 
     /// A sentence for each replacement, with the command that takes it back, and one if a project's files would do that.

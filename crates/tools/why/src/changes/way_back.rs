@@ -23,10 +23,14 @@ pub fn command(application: &Application, changes: &[Entry]) -> Option<String> {
     };
     match deployer.kind {
         DeployerKind::Compose => Some(advice::isopod(command!("undo", name, ..time))),
-        // After a change by hand, a rollback would return to the release before the one that worked.
         DeployerKind::Helm if last.client.eq_ignore_ascii_case("helm") => Some(
             command!("helm rollback -n", deployer.namespace.as_ref().unwrap_or(namespace), name).to_string(),
         ),
+        // After a change by hand or by a restore, a rollback would return to the release before the one that worked.
+        DeployerKind::Helm => {
+            let undo = history::undo_command(&last.group, &last.kind, &last.namespace, &last.name);
+            Some(undo.append(&time).append(&advice::selector()).to_string())
+        }
         _ => None,
     }
 }
@@ -44,7 +48,12 @@ mod tests {
             (None, REVERT_MANAGER, Some("isopod undo -n home blog --to 2027-01-01T11:59:59.999Z")),
             (Some(DeployerKind::Compose), "isopod-compose", Some("isopod undo blog")),
             (Some(DeployerKind::Helm), "helm", Some("helm rollback -n home blog")),
-            (Some(DeployerKind::Helm), "kubectl-edit", None),
+            (Some(DeployerKind::Helm), "kubectl-edit", Some("isopod undo -n home secret/db")),
+            (
+                Some(DeployerKind::Helm),
+                REVERT_MANAGER,
+                Some("isopod undo -n home secret/db --to 2027-01-01T11:59:59.999Z"),
+            ),
             (Some(DeployerKind::HelmChart), "helm", None),
         ] {
             let deployer = kind.map(|kind| Deployer { kind, name: None, namespace: None, status: None });
@@ -56,6 +65,9 @@ mod tests {
             };
             let change = Entry {
                 client: client.into(),
+                kind: "Secret".into(),
+                namespace: "home".into(),
+                name: "db".into(),
                 time: "2027-01-01T12:00:00Z".parse().unwrap(),
                 ..Entry::default()
             };
