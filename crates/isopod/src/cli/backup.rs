@@ -8,8 +8,9 @@ use admin_api::Request;
 use anyhow::{Context, Result, bail, ensure};
 use backup::restore::Machine;
 use backup::settings::Settings;
-use backup::{Connection, CreateOptions, ListOptions, MoveOptions};
+use backup::{CreateOptions, ListOptions, MoveOptions};
 use host::run_dir::{self, Record};
+use recovery::connection::Connection;
 use terminal::print_line;
 use tokio::runtime::Handle;
 

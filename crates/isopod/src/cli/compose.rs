@@ -62,7 +62,9 @@ impl compose::Machine for Cluster {
     fn declare_files(&self, node: &str, namespace: &str, files: &[String]) -> Result<()> {
         let installation = self.0.as_ref().map_err(Outage::clone)?;
         let machine = installation.machine_of(node).context("the node is on another machine")?;
-        files.iter().try_for_each(|file| backup::declare_project_file(&machine.data_dir, namespace, file))
+        files
+            .iter()
+            .try_for_each(|file| recovery::projects::declare_project_file(&machine.data_dir, namespace, file))
     }
 
     fn cluster_name(&self) -> String {

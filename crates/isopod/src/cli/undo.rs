@@ -2,8 +2,8 @@
 
 use anyhow::{Context, Result};
 use application::check::Check;
-use backup::Connection;
 use backup::restore::bring_back::{self, Return};
+use recovery::connection::Connection;
 use undo::Refill;
 
 use crate::cli::installation::Installation;

@@ -5,14 +5,14 @@ use std::path::Path;
 
 use anyhow::Result;
 use application::{Application, Data, Listing, Storage};
+use recovery::connection::Connection;
+use recovery::roots::Root;
+use recovery::volumes::normalized;
+use recovery::wait::Wait;
 use serde::{Deserialize, Serialize};
 
-use crate::connection::Connection;
 use crate::inventory::{Inventory, Objects, Place, State};
-use crate::roots::Root;
 use crate::status::Status;
-use crate::volumes::normalized;
-use crate::wait::Wait;
 
 /// The claims and host paths that a backup or a restore of an application concerns.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

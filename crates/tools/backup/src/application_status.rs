@@ -3,13 +3,13 @@
 
 use anyhow::Result;
 use k8s_openapi::api::core::v1::ConfigMap;
+use recovery::connection::Connection;
+use recovery::{records, volumes};
 use serde_json::{Map, Value, json};
 
 use crate::catalog::Backup;
-use crate::connection::Connection;
 use crate::index::Index;
 use crate::status::Status;
-use crate::{records, volumes};
 
 /// In the namespace `kube-system`. Its keys are hashes of the applications' namespaces and names.
 pub const CONFIG_MAP: &str = "isopod-application-backups";

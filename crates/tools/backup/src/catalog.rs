@@ -6,13 +6,13 @@ use std::io::{self, Read};
 use anyhow::{Context, Result, ensure};
 use application::advice;
 use jiff::Timestamp;
+use recovery::roots::Root;
+use recovery::volumes::short_hash;
 use terminal::Progress;
 
 use crate::index::{self, Content, Index, StoredTree};
 use crate::lineage::Lineage;
 use crate::restic::{Restic, Snapshot};
-use crate::roots::Root;
-use crate::volumes::short_hash;
 
 pub const LATEST: &str = "latest";
 /// How a backup's name begins.

@@ -13,13 +13,13 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{APIGroupList, APIResourceList};
+use recovery::connection::Connection;
+use recovery::object::{name, namespace};
+use recovery::wait::Wait;
 use serde_json::Value;
-use undo::object::{name, namespace};
 
-use crate::connection::Connection;
 use crate::index::Index;
 use crate::settings::{self, Settings};
-use crate::wait::Wait;
 
 pub const SNAPSHOT: &str = "snapshot.tar.gz";
 pub const SETTINGS: &str = "settings.json";
@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn the_first_format_is_read_and_its_objects_are_not_unpacked() {
         let objects = read_objects(RELEASED, |_| true).unwrap();
-        let found = objects.iter().map(|object| (undo::object::kind(object).1, name(object)));
+        let found = objects.iter().map(|object| (recovery::object::kind(object).1, name(object)));
         assert!(found.eq([("Namespace", "shop"), ("PersistentVolumeClaim", "db")]));
 
         let directory = tempfile::tempdir().unwrap();

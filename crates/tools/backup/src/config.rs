@@ -1,11 +1,11 @@
 //! A server's flags about backups.
 
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Result, anyhow};
 use apimachinery::cron::Schedule;
 use data_dir::BACKUP_STATE;
+use recovery::server::LocalServer;
 
 /// Turns off a flag that `isopod up` remembers.
 const NONE: &str = "none";
@@ -108,22 +108,12 @@ pub struct Config {
 }
 
 impl Config {
-    /// Creates [`BACKUP_STATE`] if it is missing.
-    pub(crate) fn state_dir(&self) -> Result<PathBuf> {
-        let directory = self.data_dir.join(BACKUP_STATE);
-        std::fs::create_dir_all(&self.data_dir)
-            .with_context(|| format!("create {}", self.data_dir.display()))?;
-        make_private_directory(&directory)?;
-        Ok(directory)
+    pub(crate) fn server(&self) -> LocalServer<'_> {
+        LocalServer { data_dir: &self.data_dir, node_name: &self.node_name }
     }
 
     /// The file that names the backup whose snapshot has been restored, until its volumes are too.
     pub(crate) fn restore_marker(&self) -> PathBuf {
         self.data_dir.join(BACKUP_STATE).join("restoring")
     }
-}
-
-pub(crate) fn make_private_directory(path: &Path) -> Result<()> {
-    let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.with_context(|| format!("create {}", path.display()))
 }

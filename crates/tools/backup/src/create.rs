@@ -13,21 +13,23 @@ use std::path::Path;
 use ::application::advice;
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
+use recovery::connection::Connection;
+use recovery::lock::{Loan, Lock, Overtaken, TransferLock};
+use recovery::rebind;
+use recovery::say;
 use volume_copy::Images;
 
 pub use self::application::save_before_update;
 use crate::application_data::ApplicationData;
 use crate::catalog::{BROKEN_UPLOADS, Backup, Catalog, MANUAL, UNCOVERED};
 use crate::config::Config;
-use crate::connection::Connection;
 use crate::index::{self, Index};
 use crate::lineage::Lineage;
-use crate::lock::{Loan, Lock, Overtaken, TransferLock};
-use crate::output::{count_places, say};
+use crate::output::count_places;
 use crate::restic::{Restic, WriteFailed, is_repository_full};
 use crate::settings::Settings;
 use crate::status::{EXPIRY_ADVICE, Faults, Status};
-use crate::{cluster_archive, files, rebind, retention};
+use crate::{cluster_archive, files, retention};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct CreateOptions {
@@ -65,9 +67,9 @@ pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &
     }
 
     let restic = &Restic::new(config)?;
-    let transfers = TransferLock::take(api, config)?;
+    let transfers = TransferLock::take(api, config.server())?;
     let schedule = config.flags.schedule()?;
-    let lock = Lock::take(api, config)?;
+    let lock = Lock::take(api, config.server())?;
     let status = Status::load(api)?;
     let now = Timestamp::now();
     if options.if_due
@@ -89,7 +91,7 @@ pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &
     let is_prepared = earlier.is_ok() && run.index.failures.is_empty();
     let loan = if is_prepared { lock.lend(api)? } else { Loan::Refused(Box::new(lock)) };
     let saved = earlier.and_then(|earlier| run.save(server, &loan, &earlier, &status, options));
-    let mut lock = match loan.end(api, config) {
+    let mut lock = match loan.end(api, config.server()) {
         Ok(lock) => lock,
         Err(error) => return saved.and(Err(error)),
     };
@@ -104,7 +106,7 @@ pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &
             Ok(Ok(Some(deleting))) => {
                 let loan = lock.lend(api)?;
                 let pruned = run.prune(deleting, &loan);
-                lock = loan.end(api, config)?;
+                lock = loan.end(api, config.server())?;
                 run.conclude(pruned)
             }
             Ok(expiry) => run.conclude(expiry.map(drop)),

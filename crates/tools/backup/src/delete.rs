@@ -3,14 +3,15 @@
 use anyhow::{Context, Result, ensure};
 use application::advice;
 use jiff::Timestamp;
+use recovery::connection::Connection;
+use recovery::lock::{Loan, Lock, Overtaken, TransferLock};
+use recovery::say;
 use terminal::{Consent, Steps, WithoutTerminal};
 
 use crate::catalog::{Backup, Catalog};
 use crate::config::Config;
-use crate::connection::Connection;
 use crate::lineage::Lineage;
-use crate::lock::{Loan, Lock, Overtaken, RepositoryUse, TransferLock};
-use crate::output::say;
+use crate::repository_use::RepositoryUse;
 use crate::restic::Restic;
 use crate::status::Status;
 use crate::{index, retention};
@@ -47,9 +48,9 @@ pub fn delete(
         return Ok(());
     }
 
-    let _transfers = api.map(|api| TransferLock::take(api, config)).transpose()?;
+    let _transfers = api.map(|api| TransferLock::take(api, config.server())).transpose()?;
     let deleting = RepositoryUse::delete(config)?;
-    let lock = api.map(|api| Lock::take(api, config)).transpose()?;
+    let lock = api.map(|api| Lock::take(api, config.server())).transpose()?;
     ensure!(
         !config.restore_marker().exists(),
         "a restore is unfinished, and may need these backups. Repeat it first"
@@ -68,7 +69,7 @@ pub fn delete(
     drop(deleting);
 
     let Some(api) = api.filter(|_| !is_freed) else { return Ok(()) };
-    let _lock = Lock::take(api, config)?;
+    let _lock = Lock::take(api, config.server())?;
     let mut status = Status::load(api)?;
     if status.is_usual(&restic.location()) {
         status.prune_deferred_since.get_or_insert(Timestamp::now());

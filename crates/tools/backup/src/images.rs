@@ -6,13 +6,12 @@
 use std::io::{self, Read, Write};
 
 use anyhow::{Context, Result};
+use recovery::connection::Connection;
+use recovery::say;
+use recovery::typed::{Node, Pod};
+use recovery::volumes::short_hash;
 use serde_json::{Value, json};
-use undo::typed::{Node, Pod};
 use volume_copy::{Images, client};
-
-use crate::connection::Connection;
-use crate::output::say;
-use crate::volumes::short_hash;
 
 const OCI_INDEX: &str = "index.json";
 const OCI_INDEX_BYTES_MAX: u64 = 4 << 20;
@@ -121,7 +120,7 @@ fn select(archive: impl Read, names: &[String], out: &mut dyn Write) -> io::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::typed;
+    use recovery::testing::typed;
 
     #[test]
     fn short_names_of_images_are_recognized() {

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use recovery::roots::HostPath;
+use recovery::volumes::Volume;
 use serde::{Deserialize, Serialize};
 use terminal::command;
 use volume_copy::exclusions::Exclusions;
 
 use crate::files::stored_listing;
 use crate::inventory::Entry;
-use crate::roots::HostPath;
-use crate::volumes::Volume;
 
 pub const FILE: &str = "index.json";
 pub const CLUSTER_FILE: &str = "cluster.tar";
@@ -189,9 +189,9 @@ impl Index {
         let content = path.or(volume)?;
 
         let saved = self.identities.get(key).or(content.identity.as_ref());
-        let is_same = saved
-            .zip(identity)
-            .is_some_and(|(saved, present)| crate::identity::base(saved) == crate::identity::base(present));
+        let is_same = saved.zip(identity).is_some_and(|(saved, present)| {
+            recovery::identity::base(saved) == recovery::identity::base(present)
+        });
         Some(!is_same && content.tree.as_ref().is_none_or(|tree| tree.files > 0))
     }
 

@@ -2,17 +2,17 @@
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use application::advice;
+use recovery::connection::Connection;
+use recovery::say;
 use serde_json::{Value, json};
 use terminal::size;
 
 use crate::catalog::{Backup, Catalog, LATEST, SINGLE_FILES, State};
 use crate::config::Config;
-use crate::connection::Connection;
 use crate::files::Files;
 use crate::index::{Content, Index};
 use crate::lineage::Lineage;
-use crate::lock::RepositoryUse;
-use crate::output::say;
+use crate::repository_use::RepositoryUse;
 use crate::restic::Restic;
 use crate::status::Status;
 

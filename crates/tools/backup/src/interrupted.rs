@@ -9,19 +9,19 @@ use anyhow::{Context, Result, ensure};
 use backoff::Backoff;
 use client::{Client, Selection};
 use k8s_openapi::api::core::v1::ConfigMap;
+use recovery::connection::Connection;
+use recovery::lock::Lock;
+use recovery::rebind::{self, JOURNAL, Journal};
 use tokio::sync::Notify;
 
 use crate::config::Config;
-use crate::connection::Connection;
-use crate::lock::Lock;
-use crate::rebind::{self, JOURNAL, Journal};
 
 /// Most commands have completed their journal before the first delay ends.
 const DELAYS: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(5 * 60));
 
 /// Runs within each server until it is dropped. `command` calls [`complete`] in a process of its own, which may block.
 pub async fn watch(client: &Client, command: impl Fn() -> Command) -> Result<()> {
-    tokio::try_join!(complete_journals(client, command), crate::mounts::delete_abandoned(client)).map(drop)
+    tokio::try_join!(complete_journals(client, command), recovery::mounts::delete_abandoned(client)).map(drop)
 }
 
 async fn complete_journals(client: &Client, command: impl Fn() -> Command) -> Result<()> {
@@ -61,7 +61,7 @@ async fn run(command: Command) -> Result<()> {
 /// unless all files had arrived.
 pub fn complete(config: &Config, api: &Connection) -> Result<()> {
     ensure!(!config.restore_marker().exists(), "the restore of this cluster is unfinished");
-    let lock = Lock::reserve(api, config)?;
+    let lock = Lock::reserve(api, config.server())?;
     let Some(journal) = Journal::load(api, &lock)? else { return Ok(()) };
 
     // A restored snapshot can bring back an outdated journal, and only the nodes know where the files are by now.

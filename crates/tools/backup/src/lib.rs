@@ -10,7 +10,7 @@
 //! original, and `retention` picks the expired backups (pure). `inventory` lists the places where pods keep files,
 //! for all that report on backups. `mounts` reaches CSI and NFS volumes, which have no path of their own.
 //!
-//! Objects of known kinds are read through `undo::typed`, which keeps them whole, and those that make pods through
+//! Objects of known kinds are read through `recovery::typed`, which keeps them whole, and those that make pods through
 //! `workloads`. `members` finds the applications whose data belongs together.
 //!
 //! A restore gathers facts in `survey`, decides in `plan` (pure), and acts in `execute`. `rebind` replaces
@@ -21,46 +21,32 @@ pub mod application_status;
 mod catalog;
 mod cluster_archive;
 mod config;
-mod connection;
 mod create;
 mod delete;
 mod files;
-mod identity;
 mod images;
 mod index;
 mod inspect;
 pub mod interrupted;
 mod inventory;
 mod lineage;
-mod lock;
 mod members;
-mod mounts;
 mod move_volume;
 mod node_volumes;
 mod output;
-mod pods;
-mod projects;
-mod rebind;
-mod records;
+mod repository_use;
 mod restic;
 pub mod restore;
 mod retention;
-mod roots;
 pub mod schedule;
 mod scratch;
 pub mod settings;
 pub mod status;
 mod summary;
-#[cfg(test)]
-mod testing;
-mod volumes;
-mod wait;
-mod workloads;
 
 pub use application_data::{ApplicationData, find_application};
 pub use catalog::time_in_name;
 pub use config::{Config, Flags};
-pub use connection::Connection;
 pub use create::{CreateOptions, Server, create, save_before_update};
 pub use delete::{DeleteOptions, delete};
 pub use inspect::{ListOptions, check, list, verify};
@@ -68,5 +54,3 @@ pub use inventory::Objects;
 pub use members::Members;
 pub use move_volume::{MoveOptions, approve_move, move_volumes};
 pub use node_volumes::{NodeVolume, node_volumes};
-pub use projects::declare_project_file;
-pub use volumes::Volume;

@@ -2,13 +2,12 @@
 
 use anyhow::{Context, Result};
 use jiff::Timestamp;
+use recovery::connection::Connection;
+use recovery::typed::Namespace;
+use recovery::volumes::short_hash;
+use recovery::wait::Wait;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use undo::typed::Namespace;
-
-use crate::connection::Connection;
-use crate::volumes::short_hash;
-use crate::wait::Wait;
 
 const HOLDER: &str = "kube-system";
 const ANNOTATION: &str = "isopod.io/backup-lineage";
@@ -19,11 +18,6 @@ pub struct Lineage {
     pub cluster: String,
     /// The clusters that it descends from, oldest first, each with the time of the backup that was restored.
     pub ancestors: Vec<(String, Timestamp)>,
-}
-
-/// The [`Lineage::root`] of the running cluster.
-pub fn cluster_id(api: &Connection) -> Result<String> {
-    Ok(api.get_object::<Namespace>(None, HOLDER).wait()?.uid().to_owned())
 }
 
 impl Lineage {

@@ -6,9 +6,19 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use application::advice;
 use application::check::{Check, Promise};
+use recovery::connection::Connection;
+use recovery::lock::{Lock, TransferLock};
+use recovery::projects::{self, is_service};
+use recovery::rebind::{self, Journal, find_claim, users};
+use recovery::records;
+use recovery::roots::name_on_node;
+use recovery::say;
+use recovery::typed::{Node, PersistentVolume, Pod};
+use recovery::volumes::{Volume, short_hash};
+use recovery::wait::Wait;
+use recovery::workloads::Workload;
 use serde_json::Value;
 use terminal::{CommandLine, Consent, Progress, Steps, command};
-use undo::typed::{Node, PersistentVolume, Pod};
 use volume_copy::client::{self, Archive, Download, Upload, exists};
 use volume_copy::listing::Listing;
 use volume_copy::mirror::Mirror;
@@ -17,16 +27,7 @@ use volume_copy::target::{NewVolume, Target};
 use volume_copy::{Place, Report};
 
 use crate::config::Config;
-use crate::connection::Connection;
-use crate::lock::{Lock, TransferLock};
-use crate::output::say;
-use crate::projects::{self, is_service};
-use crate::rebind::{self, Journal, find_claim, users};
-use crate::roots::name_on_node;
-use crate::volumes::{Volume, short_hash};
-use crate::wait::Wait;
-use crate::workloads::Workload;
-use crate::{images, records};
+use crate::images;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct MoveOptions {
@@ -107,8 +108,8 @@ pub fn move_volumes(config: &Config, api: &Connection, options: &MoveOptions) ->
 }
 
 fn carry_out(config: &Config, api: &Connection, check: &Check, options: &MoveOptions) -> Result<()> {
-    let _transfers = TransferLock::take(api, config)?;
-    let lock = Lock::take(api, config)?;
+    let _transfers = TransferLock::take(api, config.server())?;
+    let lock = Lock::take(api, config.server())?;
     options.claims.iter().try_for_each(|claim| check.cover(options.key_of(claim).0).wait())?;
     rebind::complete(api, &lock)?;
 

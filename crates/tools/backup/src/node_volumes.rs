@@ -1,11 +1,11 @@
 //! The volumes and host paths that only one node has, with their backups.
 
+use recovery::roots::Root;
+use recovery::volumes::Volume;
 use serde::Serialize;
 
 use crate::inventory::{Inventory, Objects, Place, Rule};
-use crate::roots::Root;
 use crate::status::{Status, VolumeBackup};
-use crate::volumes::Volume;
 
 /// A volume or host path that is out of reach while its node is down.
 #[derive(Clone, Debug, Serialize)]

@@ -1,13 +1,5 @@
 //! What commands print.
 
-/// Prints a line, which may hold names that pods or nodes have chosen.
-macro_rules! say {
-    ($($argument:tt)*) => {
-        terminal::print_line!("{}", terminal::printable(&format!($($argument)*)))
-    };
-}
-pub(crate) use say;
-
 /// Counts `places`, of which `files` are single files such as a project's `.env`.
 pub fn count_places(places: usize, files: usize) -> String {
     match (places - files, files) {

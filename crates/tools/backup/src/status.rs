@@ -9,19 +9,19 @@ use application::advice;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
+use recovery::connection::Connection;
+use recovery::roots::HostPath;
+use recovery::typed::{Claim, PersistentVolume};
+use recovery::{records, volumes};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use terminal::command;
-use undo::typed::{Claim, PersistentVolume};
 
 use crate::catalog::Backup;
-use crate::connection::Connection;
 use crate::index::Index;
 use crate::inventory::{Entry, State};
-pub use crate::rebind::JOURNAL;
-use crate::roots::HostPath;
 pub use crate::summary::{describe, newer_files};
-use crate::{records, volumes};
+pub use recovery::rebind::JOURNAL;
 
 /// In the namespace `kube-system`.
 pub const CONFIG_MAP: &str = "isopod-backup";
@@ -520,7 +520,7 @@ mod tests {
     use crate::catalog::tests::day;
     use crate::index::SavedVolume;
     use crate::lineage::Lineage;
-    use crate::testing::typed;
+    use recovery::testing::typed;
 
     fn stored() -> Status {
         Status::of(

@@ -3,18 +3,18 @@
 use anyhow::Result;
 use client::ApiError;
 use jiff::Timestamp;
+use recovery::connection::Connection;
+use recovery::local_volumes::LocalVolumes;
+use recovery::typed::Node;
+use recovery::volumes::{Volume, is_directory_of};
+use recovery::{rebind, records};
 use serde_json::Value;
-use undo::local_volumes::LocalVolumes;
-use undo::typed::Node;
 
-use crate::connection::Connection;
 use crate::inventory::{Inventory, Objects, Place, Rule, State};
 use crate::lineage::Lineage;
 use crate::output::count_places;
 use crate::restore::RESTORED_FROM;
 use crate::status::Status;
-use crate::volumes::{Volume, is_directory_of};
-use crate::{rebind, records};
 
 const NAMES_SHOWN: usize = 5;
 
@@ -140,7 +140,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::typed;
+    use recovery::testing::typed;
 
     #[test]
     fn the_directory_of_a_fresh_installation_is_not_called_newer() {

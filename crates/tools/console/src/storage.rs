@@ -207,7 +207,7 @@ fn rows(claims: &[Value], volumes: &[Value], reports: &Reports, backups: Option<
         let is_bound = claim.text("status.phase") == "Bound";
         let volume = volumes.get(claim.text("spec.volumeName")).copied().filter(|_| is_bound);
         // The column of backups reports a volume that cannot be decoded.
-        let local = volume.and_then(|volume| backup::Volume::read(volume).ok()?);
+        let local = volume.and_then(|volume| recovery::volumes::Volume::read(volume).ok()?);
         let name = (claim.text("metadata.namespace"), claim.text("metadata.name"));
         // The summary measures whole file systems, which may be larger than their claims.
         let file_system = mounted.get(&name).filter(|_| volume.is_some() && local.is_none());
@@ -219,13 +219,13 @@ fn rows(claims: &[Value], volumes: &[Value], reports: &Reports, backups: Option<
             claim.at(if is_bound { "status.capacity.storage" } else { "spec.resources.requests.storage" });
         let size = file_system.map_or(amount(size), |measured| measured.int("capacityBytes") as f64);
         let is_local = local.is_some() || claim.text("spec.storageClassName") == "local-path";
-        let has_size = !(is_local && backup::Volume::is_placeholder_capacity(size as u64));
+        let has_size = !(is_local && recovery::volumes::Volume::is_placeholder_capacity(size as u64));
 
         rows.push(json!({
             "key": key_of("PersistentVolumeClaim", claim),
             "phase": claim.text("status.phase"),
             "class": claim.text("spec.storageClassName"),
-            "node": local.as_ref().map(backup::Volume::node),
+            "node": local.as_ref().map(recovery::volumes::Volume::node),
             "size": has_size.then_some(size),
             "used": used,
             "backup": backups.zip(volume).map(|(backups, volume)| backups.of_volume(volume, claim)),
@@ -234,7 +234,7 @@ fn rows(claims: &[Value], volumes: &[Value], reports: &Reports, backups: Option<
     rows
 }
 
-fn counted_bytes(volume: &backup::Volume, reports: &Reports) -> Option<i64> {
+fn counted_bytes(volume: &recovery::volumes::Volume, reports: &Reports) -> Option<i64> {
     let directories = reports.get(volume.node())?.local_volumes.list("volumes");
     directories.iter().find(|directory| directory.text("name") == volume.directory())?.maybe_int("usedBytes")
 }

@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 use application::check::{Check, Checked, Promise};
 use client::JsonApi;
 use jiff::Timestamp;
+use recovery::object::Id;
+use recovery::recreate::{Report, outcome};
 use serde_json::Value;
 use terminal::{Consent, WithoutTerminal, command, note, print_line, printable};
 
 use crate::error::{Error, cannot};
 use crate::execute::execute;
-use crate::object::Id;
 use crate::plan::Plan;
 use crate::plan::volumes::Refill;
 use crate::records::Records;
-use crate::recreate::{Report, outcome};
 use crate::survey::survey;
 use crate::target::Target;
 use crate::timeline::local;
@@ -216,7 +216,7 @@ fn verdict(
 /// Tells the check what the undo concerns, and what to advise if that does not answer afterwards.
 async fn prepare(check: &Check, target: &Target, plan: &Plan) -> anyhow::Result<()> {
     let objects = plan.objects.iter().chain(plan.reverts.iter().map(|revert| &revert.live));
-    for namespace in objects.map(crate::object::namespace).chain([target.scope()]) {
+    for namespace in objects.map(recovery::object::namespace).chain([target.scope()]) {
         check.cover(namespace).await?;
     }
     if let Some(application) = &target.application {
@@ -284,7 +284,7 @@ async fn check_reverts(api: &JsonApi, plan: &Plan) -> Result<(), Error> {
                 Some(deployer) => {
                     Error::Redeployed { id: id.to_string(), deployer: Box::new(deployer.clone()) }
                 }
-                None => Error::Overwritten(id.to_string()),
+                None => recovery::error::Error::Overwritten(id.to_string()).into(),
             });
         }
     }
@@ -347,7 +347,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::object::testing::object;
+    use recovery::testing::object;
 
     #[test]
     fn an_application_without_a_workload_is_never_done() {

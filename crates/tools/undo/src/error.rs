@@ -2,24 +2,7 @@
 
 use application::Deployer;
 use client::ApiError;
-
-/// Why one step has failed.
-#[derive(Debug, thiserror::Error)]
-pub enum Failure {
-    #[error(transparent)]
-    Api(#[from] ApiError),
-    #[error("somebody else changed it meanwhile")]
-    Changed,
-    #[error(
-        "it is not ready, so its ready pods keep their old values. Find the cause with isopod why, and then delete them"
-    )]
-    NotReady,
-    #[error("a pod has not stopped in time")]
-    NotStopped,
-    /// An object of the same name is in the way.
-    #[error("{0}")]
-    Occupied(&'static str),
-}
+use recovery::error::Failure;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -31,8 +14,8 @@ pub enum Error {
     Busy(String),
     #[error(transparent)]
     History(#[from] history::Error),
-    #[error("cannot {action}: {error}")]
-    Cluster { action: String, error: Failure },
+    #[error(transparent)]
+    Recovery(#[from] recovery::error::Error),
     #[error(transparent)]
     Api(#[from] ApiError),
     #[error("the undo is incomplete. Remove the cause and run the same command again")]
@@ -41,15 +24,11 @@ pub enum Error {
         "the objects are back, but nothing runs, because the history no longer has the application's workloads. Deploy it again"
     )]
     NoWorkload,
-    #[error(
-        "{0} has been changed back already. Pause whatever manages it, such as Argo CD, and repeat the command"
-    )]
-    Overwritten(String),
     #[error("{deployer} has changed {id} back already. {}", deployer.advice())]
     Redeployed { id: String, deployer: Box<Deployer> },
 }
 
 /// Names the action that a failed request was for, as in "cannot read pod/web".
 pub fn cannot<E: Into<Failure>>(action: String) -> impl FnOnce(E) -> Error {
-    |error| Error::Cluster { action, error: error.into() }
+    |error| recovery::error::cannot(action)(error).into()
 }

@@ -3,19 +3,21 @@
 use api::value::Read;
 use application::check::Check;
 use client::JsonApi;
+use recovery::error::Failure;
+use recovery::local_volumes::LocalVolumes;
+use recovery::object::{Id, NAMESPACE, kind};
+use recovery::recreate::managers::hand_back;
+use recovery::recreate::{self, Report};
+use recovery::typed::PersistentVolume;
+use recovery::values::has_values;
+use recovery::writes;
+use recovery::writes::REVERT_MANAGER;
 use serde_json::Value;
 
-use crate::error::{Error, Failure, cannot};
-use crate::local_volumes::LocalVolumes;
-use crate::object::{Id, NAMESPACE, kind};
+use crate::error::{Error, cannot};
 use crate::plan::volumes::Directory;
 use crate::plan::{Plan, Revert};
-use crate::recreate::managers::hand_back;
-use crate::recreate::{self, Report};
-use crate::timeline::REVERT_MANAGER;
-use crate::typed::PersistentVolume;
-use crate::values::has_values;
-use crate::{rollout, writes};
+use crate::rollout;
 
 /// The `check` must cover the namespaces of the plan.
 pub async fn execute(api: &JsonApi, plan: &mut Plan, check: &Check) -> Result<Report, Error> {

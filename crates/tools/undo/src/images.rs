@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use application::Application;
 use application::compose::FAILED_IMAGES;
+use recovery::object::{annotation, copy, remove};
 use serde_json::Value;
 use terminal::command;
 
-use crate::object::{annotation, copy, remove};
 use crate::plan::Revert;
 
 /// On a workload: a JSON object that leads from each image as its template had it before the last update, to the same

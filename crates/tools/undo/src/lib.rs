@@ -2,7 +2,7 @@
 //!
 //! It runs in the client, with the user's rights. `records` reads the history, `timeline` finds the state to which
 //! one object returns, `story` that of a whole application, and `survey` reads the present. `plan` decides from those
-//! facts, and `execute` carries that out, for the most part through [`recreate`]. Only [`secrets`] runs in a server: it
+//! facts, and `execute` carries that out, for the most part through [`recovery::recreate`]. Only [`secrets`] runs in a server: it
 //! keeps the values that the history leaves out.
 //!
 //! An unfinished object is marked by its field manager, so a repeated command needs no other state.
@@ -13,23 +13,16 @@ mod command;
 mod error;
 mod execute;
 pub mod images;
-pub mod local_volumes;
-pub mod object;
 mod plan;
 mod records;
-pub mod recreate;
 pub mod rollout;
 pub mod secrets;
 mod story;
 mod survey;
 mod target;
 mod timeline;
-pub mod typed;
-pub mod values;
-mod writes;
 
 pub use command::Arguments;
-pub use error::{Error, Failure};
-pub use plan::releases::omit_installed_releases;
+pub use error::Error;
 pub use plan::volumes::Refill;
-pub use timeline::{COMMAND_DURATION, REVERT_MANAGER};
+pub use timeline::COMMAND_DURATION;

@@ -4,21 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use history::{Entry, Page, Query};
 use jiff::Timestamp;
+use recovery::object::{SECRET, kind};
+use recovery::values::WITHHELD;
 use serde_json::Value;
 
 use crate::error::Error;
-use crate::object::{SECRET, kind};
 use crate::{secrets, timeline};
 
 pub const PAGE_SIZE: usize = 5000;
-/// Takes the place of the data of a Secret whose values are unknown. No server would accept it as data.
-const WITHHELD: &str = "withheld";
-
-/// Whether this is a Secret of which only the history knows, and so one without its values.
-pub fn is_withheld(object: &Value) -> bool {
-    kind(object) == SECRET && object["data"] == WITHHELD
-}
-
 pub fn names_secrets(kind: &str) -> bool {
     matches!(kind.to_lowercase().trim_end_matches('.'), "secret" | "secrets")
 }

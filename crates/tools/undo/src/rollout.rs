@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 use api::value::Read;
 use client::{ApiError, JsonApi};
 use k8s_openapi::api::apps::v1::StatefulSet;
+use recovery::error::Failure;
+use recovery::object::{Id, STATEFUL_SET, uid};
+use recovery::recreate::outcome::spared_pods;
+use recovery::typed::Pod;
+use recovery::writes::REVERT_MANAGER;
 use serde_json::{Value, json};
-
-use crate::error::Failure;
-use crate::object::{Id, STATEFUL_SET, uid};
-use crate::recreate::outcome::spared_pods;
-use crate::timeline::REVERT_MANAGER;
-use crate::typed::Pod;
 
 /// For a controller to notice a change.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -88,7 +87,7 @@ pub(crate) async fn remove(api: &JsonApi, objects: &[&Value]) -> Result<(), Fail
 mod tests {
 
     use super::*;
-    use crate::object::testing::{object, owned_by, typed};
+    use recovery::testing::{object, owned_by, typed};
 
     #[test]
     fn only_an_unready_pod_of_another_revision_is_stuck() {

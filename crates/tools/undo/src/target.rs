@@ -6,16 +6,16 @@ use client::{ApiError, JsonApi};
 use erased::Sort;
 use history::{Category, Entry, Query};
 use jiff::{SignedDuration, Timestamp};
+use recovery::object::kind;
+use recovery::recreate;
+use recovery::typed::Namespace;
 use serde_json::Value;
 use terminal::command;
 
 use crate::error::{Error, cannot};
-use crate::object::kind;
 use crate::records::Records;
-use crate::recreate;
 use crate::story::project;
 use crate::timeline::{self, COMMAND_DURATION};
-use crate::typed::Namespace;
 
 /// How long before its last workload the other objects of an application may have been deleted by the same command.
 const DELETION_MAX: SignedDuration = SignedDuration::from_mins(15);
@@ -243,7 +243,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::object::testing::object;
+    use recovery::testing::object;
 
     #[test]
     fn a_deleted_application_has_its_own_parts_and_begins_with_the_command_that_deleted_it() {
@@ -257,7 +257,7 @@ mod tests {
             (60, object("apps/v1 Deployment web", json!({"spec": {"template": template}}))),
         ]
         .map(|(second, object)| {
-            let id = crate::object::Id::of(&object);
+            let id = recovery::object::Id::of(&object);
             Entry {
                 action: Action::Deleted,
                 time: Timestamp::from_second(second).unwrap(),

@@ -6,16 +6,14 @@ use api::value::Read;
 use history::command::{clock, local_zone};
 use history::{Action, Entry};
 use jiff::{SignedDuration, Timestamp};
+use recovery::object::{
+    CLAIM, DEFINITION, Id, JOB, NAMESPACE, POD, VOLUME, has_manager, is_terminating, kind, owners, uid,
+};
+use recovery::recreate;
+use recovery::writes::REVERT_MANAGER;
 use serde_json::Value;
 
 use crate::error::Error;
-use crate::object::{
-    CLAIM, DEFINITION, Id, JOB, NAMESPACE, POD, VOLUME, has_manager, is_terminating, kind, owners, uid,
-};
-use crate::recreate;
-
-/// The field manager of a revert, until the fields are handed back. The history shows it as the client.
-pub const REVERT_MANAGER: &str = "isopod-undo";
 
 /// The client of volume moves and restores.
 pub const BACKUP_CLIENT: &str = "isopod-backup";
@@ -233,7 +231,7 @@ pub(crate) mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::object::testing::{object, owned_by};
+    use recovery::testing::{object, owned_by};
 
     pub fn at(second: i64) -> Timestamp {
         Timestamp::from_second(second).unwrap()

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use application::{Application, Readiness};
+use backup::Members;
 use backup::status::Status;
-use backup::{Connection, Members};
 use clap::builder::Resettable;
 use client::{ApiError, JsonApi};
+use recovery::connection::Connection;
 use terminal::{Consent, Output, command};
 use tokio::task::block_in_place;
 

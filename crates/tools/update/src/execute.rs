@@ -288,8 +288,8 @@ impl Update<'_> {
         }
     }
 
-    fn connection(&self) -> Result<backup::Connection> {
-        backup::Connection::new(self.config.kube.clone())
+    fn connection(&self) -> Result<recovery::connection::Connection> {
+        recovery::connection::Connection::new(self.config.kube.clone())
     }
 }
 

@@ -176,7 +176,7 @@ async fn bring_back(api: &JsonApi, stored: &Job, changes: &[&Change]) -> Result<
         job.metadata.annotations.get_or_insert_default().insert(FAILED_IMAGES.into(), failed.join(" "));
     }
 
-    match undo::recreate::create(api, &[json!(job)]).await.failed.pop() {
+    match recovery::recreate::create(api, &[json!(job)]).await.failed.pop() {
         Some((_, failure)) => bail!("{failure}"),
         None => Ok(()),
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use application::compose::ONE_OFF;
 use application::{Application, Readiness, Workload};
+use recovery::typed::annotation;
 use serde::Deserialize;
-use undo::typed::annotation;
 
 /// On the pods of a Compose service: its name as the file has it.
 const SERVICE: &str = "compose.isopod.io/service";

@@ -8,8 +8,8 @@ use application::{Application, ContainerImage, Listing, ObjectRef, Objects, Read
 use client::JsonApi;
 use erased::Sort;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodSpec};
+use recovery::typed::annotation;
 use serde::Serialize;
-use undo::typed::annotation;
 
 use crate::reference::{Reference, Tag, digest_in};
 use crate::registry::{Answers, Running};

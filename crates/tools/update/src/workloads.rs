@@ -10,10 +10,10 @@ use client::JsonApi;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::PodSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use recovery::object::Id;
+use recovery::typed::annotation;
 use serde_json::json;
 use undo::images::{REPLACED_IMAGES, UPDATE_BACKUP};
-use undo::object::Id;
-use undo::typed::annotation;
 
 use crate::UserLogins;
 use crate::journal::{Change, Journal, MANAGER};

@@ -30,7 +30,7 @@ impl Volume {
         let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
         let claim = text("/spec/claimRef/namespace").zip(text("/spec/claimRef/name"));
         let capacity = text("/spec/capacity/storage").and_then(|text| Quantity::parse(&text).ok());
-        let local_path = backup::Volume::read(object)?;
+        let local_path = recovery::volumes::Volume::read(object)?;
 
         Ok(Volume {
             volume: text("/metadata/name"),
@@ -56,7 +56,8 @@ impl Volume {
     }
 
     fn row(&self) -> [String; 7] {
-        let is_placeholder = |bytes| self.node.is_some() && backup::Volume::is_placeholder_capacity(bytes);
+        let is_placeholder =
+            |bytes| self.node.is_some() && recovery::volumes::Volume::is_placeholder_capacity(bytes);
         let cells = [
             self.claim.clone(),
             self.node.clone(),

@@ -6,8 +6,9 @@ pub mod trash;
 
 use admin_api::Request;
 use anyhow::Result;
-use backup::{Connection, MoveOptions};
+use backup::MoveOptions;
 use client::JsonApi;
+use recovery::connection::Connection;
 use terminal::Output;
 
 use crate::cli::backup::{check_live, move_here};

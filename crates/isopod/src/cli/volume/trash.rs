@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::duration::human;
 use application::check::{Check, Promise};
-use backup::Connection;
 use backup::restore::bring_back::{self, Return};
 use client::path::segment;
 use client::{ApiError, JsonApi};
 use erased::Sort;
 use http::Method;
 use jiff::Timestamp;
+use recovery::connection::Connection;
 use serde::Serialize;
 use serde_json::Value;
 use terminal::{Consent, Output, Plan, Steps, WithoutTerminal, count, note, print_line};
@@ -498,8 +498,8 @@ async fn restore(
     let work = async |check: &Check| {
         let stopped = tokio::task::block_in_place(|| bring_back::run(&blocking, check, &returns))?;
 
-        let namespaces = stopped.iter().map(undo::object::namespace).collect();
-        for line in undo::values::Live::read(api, namespaces).await?.other_values(&stopped) {
+        let namespaces = stopped.iter().map(recovery::object::namespace).collect();
+        for line in recovery::values::Live::read(api, namespaces).await?.other_values(&stopped) {
             print_line!("warning: {line}");
             check.advise(line);
         }

@@ -5,19 +5,19 @@
 
 use anyhow::{Result, ensure};
 use jiff::Timestamp;
+use recovery::connection::Connection;
+use recovery::lock::{Lock, Overtaken, TransferLock};
+use recovery::say;
+use recovery::wait::Wait;
 
 use super::{CreateOptions, Run};
 use crate::application_data::{ApplicationData, find_application, read_applications};
 use crate::catalog::Backup;
 use crate::config::Config;
-use crate::connection::Connection;
 use crate::lineage::Lineage;
-use crate::lock::{Lock, Overtaken, TransferLock};
 use crate::members::Members;
-use crate::output::say;
 use crate::restic::Restic;
 use crate::status::Status;
-use crate::wait::Wait;
 use crate::{application_status, cluster_archive, index};
 
 const ATTEMPTS: usize = 3;
@@ -55,8 +55,8 @@ fn save(config: &Config, api: &Connection, data: &ApplicationData, is_manual: bo
 
 fn try_saving(config: &Config, api: &Connection, data: &ApplicationData, is_manual: bool) -> Result<String> {
     let restic = Restic::new(config)?;
-    let _transfers = TransferLock::take(api, config)?;
-    let lock = Lock::take(api, config)?;
+    let _transfers = TransferLock::take(api, config.server())?;
+    let lock = Lock::take(api, config.server())?;
     let status = Status::load(api)?;
 
     let backup =

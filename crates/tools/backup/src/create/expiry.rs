@@ -2,11 +2,12 @@
 
 use anyhow::{Context, Result};
 use jiff::{SignedDuration, Timestamp};
+use recovery::lock::Loan;
+use recovery::say;
 
 use super::Run;
 use crate::catalog::Catalog;
-use crate::lock::{Loan, RepositoryUse};
-use crate::output::say;
+use crate::repository_use::RepositoryUse;
 use crate::retention;
 
 const WEEK: SignedDuration = SignedDuration::from_hours(7 * 24);

@@ -2,15 +2,15 @@
 
 use anyhow::{Result, ensure};
 use erased::Sort;
-use undo::typed::Node;
+use recovery::say;
+use recovery::typed::Node;
+use recovery::wait::Wait;
 use volume_copy::client::{self, Download};
 
 use super::Run;
 use crate::images;
 use crate::index::{self, SavedImages};
-use crate::output::say;
 use crate::restic::WriteFailed;
-use crate::wait::Wait;
 
 impl Run<'_> {
     pub(super) fn save_images(&mut self) -> Result<()> {

@@ -4,7 +4,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use undo::typed::{PersistentVolume, Pod};
+use recovery::lock::Loan;
+use recovery::mounts::{self, Holder, Mount};
+use recovery::roots::{HostPath, Root};
+use recovery::say;
+use recovery::typed::{PersistentVolume, Pod};
+use recovery::volumes::Volume;
+use recovery::wait::Wait;
 use volume_copy::client::{self, exists};
 use volume_copy::exclusions::Exclusions;
 
@@ -14,13 +20,8 @@ use crate::files::{self, Earlier, stored_listing};
 use crate::index::{Content, SavedPath, SavedVolume};
 use crate::inventory::admission::{self, Admission};
 use crate::inventory::{self, Inventory, Objects, Place, Rule, State, exclusions, inner_disks};
-use crate::lock::Loan;
-use crate::mounts::{self, Holder, Mount};
-use crate::output::say;
-use crate::roots::{HostPath, Root};
+use crate::restic::WriteFailed;
 use crate::status::Status;
-use crate::volumes::Volume;
-use crate::wait::Wait;
 
 /// The inventory has to fit into a ConfigMap.
 const REASON_CHARS_MAX: usize = 200;
@@ -175,7 +176,7 @@ impl<'a> Run<'a> {
         let own = if root.node() == self.config.node_name { &own[..] } else { &[] };
         let find = || {
             if skipped.is_none() && (was_saved || matches!(place.rule, Rule::Save | Rule::Requested)) {
-                root.admit_if_local(self.config)?;
+                root.admit_if_local(self.config.server())?;
             }
             anyhow::Ok(client::find_host_path(self.api.connect(root.node())?, Path::new(root.path()))?)
         };
@@ -261,7 +262,11 @@ impl<'a> Run<'a> {
                     .attempt(first.node(), || self.save_group(&present, &shapes, excluded, &parents, loan))
             {
                 self.broken_uploads += 1;
-                self.miss(&present, mounts::explain(self.api, &present, error))?;
+                let is_of_node = !error.is::<WriteFailed>();
+                self.miss(
+                    &present,
+                    if is_of_node { mounts::explain(self.api, &present, error) } else { error },
+                )?;
             }
         }
         Ok(())

@@ -5,15 +5,15 @@ use std::collections::btree_map::Entry;
 
 use anyhow::Result;
 use parking_lot::Mutex;
+use recovery::roots::Root;
+use recovery::say;
 
 use super::parent::Parent;
 use super::stored_listing;
 use crate::catalog::{Backup, Catalog, State, TREE};
 use crate::index::{Index, StoredTree};
 use crate::lineage::Lineage;
-use crate::output::say;
 use crate::restic::Restic;
-use crate::roots::Root;
 
 /// The backups that a new one builds on.
 pub struct Earlier<'a> {

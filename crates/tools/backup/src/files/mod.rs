@@ -22,6 +22,8 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 pub use earlier::Earlier;
 pub use read_back::read_back;
+use recovery::connection::Connection;
+use recovery::roots::Root;
 pub use save::Group;
 use terminal::Progress;
 use volume_copy::Placed;
@@ -36,11 +38,9 @@ use volume_copy::target::{NewVolume, Target};
 
 use self::extract::Extraction;
 use crate::catalog::Backup;
-use crate::connection::Connection;
 use crate::index::Content;
 use crate::inventory::current_exclusions;
 use crate::restic::Restic;
-use crate::roots::Root;
 
 /// What a backup holds of one root.
 #[derive(Clone)]
@@ -142,7 +142,7 @@ impl Files<'_> {
 
         let damaged = target.apply(&plan, &wanted, &mut *self.contents(&listing, &wanted)?);
         if let Some(directory) = target.kept_locally()? {
-            crate::output::say!("the replaced files are in {}, until you delete them", directory.display());
+            recovery::say!("the replaced files are in {}, until you delete them", directory.display());
         }
         let damaged = damaged?;
         target.commit()?;

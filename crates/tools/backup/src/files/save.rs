@@ -11,6 +11,8 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use recovery::roots::Root;
+use recovery::say;
 use terminal::Progress;
 use volume_copy::client::{self, Archive, Download};
 use volume_copy::content::{Checksum, Outcome};
@@ -25,9 +27,7 @@ use super::view::Mount;
 use super::{Earlier, read_back, stored_listing};
 use crate::catalog::Backup;
 use crate::index::{ARCHIVE_NOTE, Content, StoredTree};
-use crate::output::say;
 use crate::restic::Restic;
-use crate::roots::Root;
 
 const ROUNDS_MAX: usize = 3;
 /// So much of a root's changes is staged as a precaution, which is cheaper than another round.

@@ -8,6 +8,9 @@ use std::sync::Arc;
 
 use nix::mount::{MsFlags, mount};
 use parking_lot::Mutex;
+use recovery::roots::HostPath;
+use recovery::testing::typed;
+use recovery::volumes::Volume;
 use serde_json::json;
 use volume_copy::listing::{Entry, Kind, Record};
 use volume_copy::{HookOutcome, Images, Reserve, WRITE_DURATION_MAX};
@@ -16,9 +19,6 @@ use super::*;
 use crate::catalog::Catalog;
 use crate::index::{self, Index, SavedPath};
 use crate::lineage::Lineage;
-use crate::roots::HostPath;
-use crate::testing::typed;
-use crate::volumes::Volume;
 
 /// The index and the volume of backups in each format. Its key is cheap to derive, which makes restic start quickly.
 const RELEASED: &[u8] = include_bytes!("../../released/repository.tar");
@@ -585,7 +585,7 @@ fn a_backup_waits_while_another_process_has_locked_the_repository() {
     let script = "mkfifo new; restic key passwd --new-password-file new >/dev/null 2>&1 & echo $!";
     let holder = setup.shell(script);
     let is_locked = || Ok(!setup.restic.run(&["list", "--no-lock", "locks"])?.is_empty());
-    crate::wait::wait_until("restic has its lock", std::time::Duration::from_secs(60), is_locked).unwrap();
+    recovery::wait::wait_until("restic has its lock", std::time::Duration::from_secs(60), is_locked).unwrap();
 
     std::thread::scope(|scope| {
         let saving = scope.spawn(|| setup.save());

@@ -74,7 +74,7 @@ pub fn admit(place: &Place, found: &HostPathState, was_saved: bool, own: &[PathB
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::roots::{HostPath, Root};
+    use recovery::roots::{HostPath, Root};
 
     const DORMANT: Rule = Rule::Dormant { is_requested: false };
     const PROJECT_FILE: Rule = Rule::ProjectFile { is_requested: false };

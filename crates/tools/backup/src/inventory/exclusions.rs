@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use undo::typed::Pod;
+use recovery::projects::Project;
+use recovery::roots::Root;
+use recovery::typed::Pod;
+use recovery::volumes::{has_opted_out, host_mounts, writable_on_network};
 use volume_copy::exclusions::{Exclusions, Pattern};
 
 use super::{EXCLUDE, Objects, Place};
-use crate::projects::Project;
-use crate::roots::Root;
-use crate::volumes::{has_opted_out, host_mounts, writable_on_network};
 
 /// For one annotation. Patterns are compared with each other and with every file, while the cluster's backup waits.
 const ENTRIES_MAX: usize = 100;
@@ -21,7 +21,7 @@ fn entries(owner: &ObjectMeta) -> impl Iterator<Item = &str> {
 }
 
 fn all_entries(owner: &ObjectMeta) -> impl Iterator<Item = &str> {
-    let list = undo::typed::annotation(owner, EXCLUDE).unwrap_or_default();
+    let list = recovery::typed::annotation(owner, EXCLUDE).unwrap_or_default();
     list.split([',', '\n']).map(str::trim).filter(|entry| !entry.is_empty())
 }
 

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::Result;
+use recovery::roots::{HostPath, Root};
 use volume_copy::HostPathState;
 
 use super::places::{EXCLUDED, listed};
 use super::system::is_system;
 use super::{Entry, INCLUDE, Objects, Place, Rule, State, is_excluded};
-use crate::roots::{HostPath, Root};
 
 /// Whether `path` is within `directory`, and not the same.
 pub fn is_below(path: &str, directory: &str) -> bool {

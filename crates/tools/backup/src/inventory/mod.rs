@@ -7,7 +7,6 @@ pub mod admission;
 pub mod exclusions;
 pub mod inner_disks;
 mod places;
-pub mod system;
 #[cfg(test)]
 mod tests;
 
@@ -19,15 +18,15 @@ use anyhow::Result;
 use client::pod_admission::{PodRefusal, try_workload};
 use erased::Sort;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use recovery::connection::Connection;
+use recovery::roots::{HostPath, Root};
+use recovery::typed::{Claim, Namespace, Node, PersistentVolume, Pod};
+use recovery::volumes::{Volume, host_mounts};
+use recovery::wait::Wait;
+use recovery::workloads::Workload;
 use serde::{Deserialize, Serialize};
-use undo::typed::{Claim, Namespace, Node, PersistentVolume, Pod};
 use volume_copy::exclusions::Exclusions;
 
-use crate::connection::Connection;
-use crate::roots::{HostPath, Root};
-use crate::volumes::{Volume, host_mounts};
-use crate::wait::Wait;
-use crate::workloads::Workload;
 pub use exclusions::is_excluded;
 pub use places::{EXCLUDE, INCLUDE};
 

@@ -5,17 +5,17 @@ use std::path::Path;
 
 use erased::Sort;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use undo::typed::{Namespace, Node, PersistentVolume, Pod};
-
-use super::system::{is_chosen_by, is_interface, is_system};
-use super::{Entry, Objects, Place, PodRefusal, Rule, State, is_excluded};
-use crate::projects::{self, Project};
-use crate::roots::{HostPath, Root};
-use crate::volumes::{
+use recovery::projects::{self, Project};
+use recovery::roots::{HostPath, Root};
+use recovery::typed::{Namespace, Node, PersistentVolume, Pod};
+use recovery::volumes::{
     HostMount, Volume, has_opted_in, has_opted_out, host_mounts, is_being_reclaimed, normalized,
     writable_on_network,
 };
-use crate::workloads::Workload;
+use recovery::workloads::Workload;
+
+use super::system::{is_chosen_by, is_interface, is_system};
+use super::{Entry, Objects, Place, PodRefusal, Rule, State, is_excluded};
 
 /// On a namespace or a pod: paths, separated by commas, whose mounts are saved.
 pub const INCLUDE: &str = "isopod.io/backup-include";
@@ -127,7 +127,7 @@ impl Finder<'_> {
         }
 
         if volume.needs_mount() {
-            let user = crate::mounts::best_user(volume.claim(), &self.objects.pods);
+            let user = recovery::mounts::best_user(volume.claim(), &self.objects.pods);
             volume = volume.mounted_on(user.and_then(Pod::node).or(Some("")));
         }
 
@@ -340,7 +340,7 @@ fn rule_of(mount: &HostMount, pod: &Pod, scope: &ObjectMeta, project: Option<&Pr
 }
 
 pub(super) fn listed<'a>(owners: &'a [&ObjectMeta], annotation: &'a str) -> impl Iterator<Item = &'a Path> {
-    let lists = owners.iter().filter_map(move |owner| undo::typed::annotation(owner, annotation));
+    let lists = owners.iter().filter_map(move |owner| recovery::typed::annotation(owner, annotation));
     lists.flat_map(|list| list.split(',')).map(str::trim).filter(|path| !path.is_empty()).map(Path::new)
 }
 

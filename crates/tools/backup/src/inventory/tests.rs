@@ -1,7 +1,7 @@
+use recovery::testing::typed;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::testing::typed;
 
 fn volume(claim: &str) -> PersistentVolume {
     let annotations = json!({"local.path.provisioner/selected-node": "n", "pv.kubernetes.io/provisioned-by": "rancher.io/local-path"});
@@ -212,7 +212,7 @@ fn a_stored_entry_keeps_the_path_of_a_workload_whose_node_is_gone() {
         "volumes":["v"],"state":"saved"},{"key":"a","label":"a","namespaces":[],"state":{"problem":"torn"}},
         {"key":"b","label":"b","namespaces":[],"state":{"excluded":"a cache"}}]"#;
     let earlier: Vec<Entry> = serde_json::from_str(stored).unwrap();
-    let workloads = vec![workload("shop", &crate::rebind::unassigned(pod(&["/srv"], Value::Null)))];
+    let workloads = vec![workload("shop", &recovery::rebind::unassigned(pod(&["/srv"], Value::Null)))];
 
     let objects = Objects { namespaces: shop(json!({INCLUDE: "/srv"})), workloads, ..Objects::default() };
     assert_eq!(verdicts(&objects, &earlier), ["save gone:/srv"]);

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use jiff::{SignedDuration, Timestamp};
+use recovery::say;
 use serde::Deserialize;
 
 use super::Restic;
-use crate::output::say;
 
 /// How long to wait for another cluster's `prune`. That is less than a node waits for its server.
 const EXCLUSIVE_LOCK_WAIT: Duration = Duration::from_secs(15 * 60);
@@ -116,7 +116,7 @@ mod tests {
 
         let is_locked = || restic.run(&["list", "--no-lock", "locks"]).map(|locks| !locks.is_empty());
         let _holder = restic.start_backup("file", &[], Stdio::piped()).unwrap();
-        crate::wait::wait_until("restic has its lock", std::time::Duration::from_secs(300), is_locked)
+        recovery::wait::wait_until("restic has its lock", std::time::Duration::from_secs(300), is_locked)
             .unwrap();
 
         restic.remove_own_locks_before(boot_time().unwrap()).unwrap();

@@ -8,6 +8,9 @@ use application::advice;
 use application::check::Check;
 use application::{Application, FindError, Listing, Storage};
 use erased::Sort;
+use recovery::connection::Connection;
+use recovery::rebind::find_claim;
+use recovery::wait::Wait;
 use serde_json::Value;
 use terminal::{CommandLine, command};
 
@@ -18,14 +21,11 @@ use super::{Machine, in_running_cluster};
 use crate::application_data::{ApplicationData, find_application, is_among, read_applications};
 use crate::catalog::{Backup, Catalog, LATEST};
 use crate::config::Config;
-use crate::connection::Connection;
 use crate::index::Index;
 use crate::lineage::Lineage;
-use crate::lock::RepositoryUse;
 use crate::members::{Members, neighbours};
-use crate::rebind::find_claim;
+use crate::repository_use::RepositoryUse;
 use crate::restic::Restic;
-use crate::wait::Wait;
 
 pub(super) fn run(config: &Config, machine: &dyn Machine, options: &Options, name: &str) -> Result<()> {
     let api = machine.connect()?;
@@ -159,7 +159,7 @@ fn find_in_backups(config: &Config, api: &Connection, options: &Options, name: &
     candidates.order_by_key(|backup| std::cmp::Reverse(backup.began));
 
     for backup in &candidates {
-        let objects = read_objects(&restic, backup, |object| !undo::values::has_values(object))?;
+        let objects = read_objects(&restic, backup, |object| !recovery::values::has_values(object))?;
         if let Some(advice) = advise_on_deleted(&objects, scope, name, &backup.name) {
             return Ok(advice);
         }
@@ -355,7 +355,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::typed;
+    use recovery::testing::typed;
 
     #[test]
     fn the_saved_objects_show_which_claims_an_application_had() {

@@ -9,25 +9,25 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use application::advice;
 use application::check::Check;
+use recovery::connection::Connection;
+use recovery::mounts::{self, Holder, Mount};
+use recovery::pods::stop_all;
+use recovery::rebind;
+use recovery::rebind::find_claim;
+use recovery::roots::{HostPath, Root};
+use recovery::say;
+use recovery::typed::{PersistentVolume, Pod};
+use recovery::volumes::Volume;
+use recovery::wait::Wait;
 use serde_json::Value;
 use terminal::command;
-use undo::typed::{PersistentVolume, Pod};
 use volume_copy::aside::{BringBack, Replaced, Stage};
 use volume_copy::awaited::Hold;
 use volume_copy::client;
 
 use super::in_place;
 use super::plan::occupant::{Verdict, judge_directory};
-use crate::connection::Connection;
-use crate::mounts::{self, Holder, Mount};
-use crate::output::say;
-use crate::pods::stop_all;
-use crate::rebind;
-use crate::rebind::find_claim;
-use crate::roots::{HostPath, Root};
 use crate::status::{Refill, Status};
-use crate::volumes::Volume;
-use crate::wait::Wait;
 
 /// Files in a node's trash, and the place that gets them. The node has confirmed that they fit.
 pub struct Return {
@@ -185,7 +185,7 @@ pub fn steps(api: &Connection, returns: &[Return]) -> Result<Vec<String>> {
 
 /// Stops the pods, and has the nodes move the files. Returns the pods that it has stopped.
 pub fn run(api: &Connection, check: &Check, returns: &[Return]) -> Result<Vec<Value>> {
-    let lock = crate::lock::take_as_client(api)?;
+    let lock = recovery::lock::take_as_client(api)?;
     let pods = users(api, returns)?;
     mounts::check_nodes(api, returns.iter().map(|planned| &planned.root))?;
     let _holders = mount_all(api, returns.iter().filter_map(|planned| planned.root.mounted()))?;
@@ -245,7 +245,7 @@ pub fn conclude_interrupted(api: &Connection, check: &Check, name: &str) -> Resu
         return Ok(false);
     }
 
-    let _lock = crate::lock::take_as_client(api)?;
+    let _lock = recovery::lock::take_as_client(api)?;
     for Refill { location, .. } in refills.into_values() {
         if super::survey::find(api, &location)?.is_held {
             return Ok(false);

@@ -9,9 +9,19 @@ use anyhow::{Context, Result, ensure};
 use application::advice;
 use application::check::Check;
 use data_dir::RESTORED_IMAGES;
+use recovery::connection::Connection;
+use recovery::lock::Lock;
+use recovery::pods::delete_pod;
+use recovery::rebind;
+use recovery::roots::HostPath;
+use recovery::say;
+use recovery::server::make_private_directory;
+use recovery::typed::{Node, Pod};
+use recovery::volumes::Volume;
+use recovery::wait::Wait;
+use recovery::workloads::Workload;
 use terminal::{CommandLine, command, size};
 use terminal::{Consent, Steps, WithoutTerminal};
-use undo::typed::{Node, Pod};
 use volume_copy::mounted::awaited_path;
 use volume_copy::{HostPathState, awaited};
 
@@ -20,20 +30,10 @@ use super::plan::{self, Plan, host_paths};
 use super::source::{Restore, Source};
 use super::{execute, hooks, images, mounted, survey};
 use crate::cluster_archive::{self, FILES, SETTINGS, SNAPSHOT, USER_DIRECTORIES};
-use crate::config::{Config, make_private_directory};
-use crate::connection::Connection;
+use crate::config::Config;
 use crate::index::{CLUSTER_FILE, IMAGES_FILE, Index};
-use crate::lineage::cluster_id;
-use crate::lock::Lock;
-use crate::output::say;
-use crate::pods::delete_pod;
-use crate::rebind;
-use crate::roots::HostPath;
 use crate::settings::{self, Settings};
 use crate::status::Status;
-use crate::volumes::Volume;
-use crate::wait::Wait;
-use crate::workloads::Workload;
 
 /// How long a node has to answer. An agent that lost its server pauses for up to 15 s between its attempts to connect.
 const NODE_PATIENCE: Duration = Duration::from_secs(40);
@@ -127,7 +127,7 @@ pub fn approve(
 fn await_host_paths(config: &Config, source: &Source<'_>) -> Result<()> {
     let contents = survey::contents(source);
     let mut paths = host_paths::used_by(source.workloads()?.iter().filter_map(Workload::pod_with_files));
-    paths.extend(source.index.host_paths.iter().map(|path| crate::volumes::normalized(path)));
+    paths.extend(source.index.host_paths.iter().map(|path| recovery::volumes::normalized(path)));
 
     for path in &paths {
         let is_empty = volume_copy::host_paths::is_empty(Path::new(path)).unwrap_or(false);
@@ -172,7 +172,7 @@ pub fn restore_server(
     occupied_paths.extend(unexamined.map(|volume| awaited_path(volume.name()).display().to_string()));
 
     let existed = config.data_dir.exists();
-    let state_dir = config.state_dir()?;
+    let state_dir = config.server().state_dir()?;
     let unpacked = state_dir.join("unpacked");
     let _ = fs::remove_dir_all(&unpacked);
     let outcome = fetch(machine, source, options, &unpacked).and_then(|saved| {
@@ -298,14 +298,14 @@ pub fn start_and_finish(
     let config = &Config { node_name, ..config.clone() };
     let api = &machine.connect().context(UNFINISHED)?;
     ensure!(
-        cluster_id(api)? == source.backup.lineage.root(),
+        api.cluster_id()? == source.backup.lineage.root(),
         "another cluster runs here by now; delete {}",
         config.restore_marker().display()
     );
     Lock::remove_restored(api)?;
 
     Check::around_blocking(api, options.promise(), options.wait_timeout, |check| {
-        let lock = &Lock::take(api, config)?;
+        let lock = &Lock::take(api, config.server())?;
         source.conclude(check, restore_files(&Restore { config, api, lock, check, source, options }, machine))
     })
 }
@@ -448,7 +448,7 @@ fn record(restore: &Restore<'_>) -> Result<()> {
 
     fs::remove_file(config.restore_marker())?;
     // A marker that a power cut brought back would block all backups.
-    Ok(File::open(config.state_dir()?)?.sync_all()?)
+    Ok(File::open(config.server().state_dir()?)?.sync_all()?)
 }
 
 fn shares_address(node: &Node, other: &Node) -> bool {
@@ -507,7 +507,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::typed;
+    use recovery::testing::typed;
 
     #[test]
     fn the_first_format_of_an_unfinished_restore_is_read() {

@@ -7,10 +7,16 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use application::advice;
+use recovery::projects;
+use recovery::rebind::{self, Journal, patch_volume};
+use recovery::recreate::outcome;
+use recovery::roots::{HostPath, Root};
+use recovery::say;
+use recovery::typed::{PersistentVolume, Pod};
+use recovery::volumes::Volume;
+use recovery::wait::{Wait, wait_until};
 use serde_json::json;
 use terminal::{Consent, WithoutTerminal, command};
-use undo::recreate::outcome;
-use undo::typed::{PersistentVolume, Pod};
 
 use super::in_place::{self, Target};
 use super::plan::{Plan, Transfer};
@@ -18,12 +24,6 @@ use super::project_folders::MissingFolders;
 use super::source::{Restore, VolumeCopy};
 use super::{lost_volumes, occupied, survey};
 use crate::files::Selection;
-use crate::output::say;
-use crate::projects;
-use crate::rebind::{self, Journal, patch_volume};
-use crate::roots::{HostPath, Root};
-use crate::volumes::Volume;
-use crate::wait::{Wait, wait_until};
 
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -96,7 +96,7 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
         };
         target.verify(&Selection::default(), options)?;
 
-        target.root.admit_if_local(restore.config)?;
+        target.root.admit_if_local(restore.config.server())?;
         if host.node == restore.config.node_name {
             declare_again(restore, &saved.place)?;
         }
@@ -122,7 +122,7 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
     }
     plan.released.iter().try_for_each(|host| in_place::release_kept(api, host))?;
     for claim in plan.mounted.iter().filter(|claim| claim.is_held) {
-        crate::mounts::set_restoring(api, claim.key(), true)?;
+        recovery::mounts::set_restoring(api, claim.key(), true)?;
     }
     for (host, hold) in &plan.holds {
         in_place::hold(api, &host.node, &host.path, *hold)?;

@@ -11,16 +11,16 @@ use k8s_openapi::api::core::v1::{
     self, Capabilities, Container, PodSpec, ResourceRequirements, SecurityContext,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use recovery::connection::Connection;
+use recovery::pods::delete_pod;
+use recovery::say;
+use recovery::typed::{Claim, Namespace, Pod};
+use recovery::volumes::{Volume, claims_of, short_hash, writable_without_claim};
+use recovery::wait::{Wait, wait_until};
 use serde_json::json;
 use terminal::command;
-use undo::typed::{Claim, Namespace, Pod};
 
 use super::source::Restore;
-use crate::connection::Connection;
-use crate::output::say;
-use crate::pods::delete_pod;
-use crate::volumes::{Volume, claims_of, short_hash, writable_without_claim};
-use crate::wait::{Wait, wait_until};
 
 const EXEC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Velero would wait for ever, but no backup can start meanwhile.
@@ -296,7 +296,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::testing::typed;
+    use recovery::testing::typed;
 
     fn pod(name: &str, claim: &str, container_id: &str) -> Pod {
         typed(json!({"metadata": {"namespace": "shop", "name": name, "generateName": "db-",

@@ -2,14 +2,14 @@
 
 use anyhow::Result;
 use erased::Sort;
-use undo::typed::{Node, Pod};
+use recovery::say;
+use recovery::typed::{Node, Pod};
+use recovery::wait::Wait;
 
 use super::source::Restore;
 use crate::catalog::Backup;
 use crate::images::{import, is_used_by, lacking};
 use crate::index::{IMAGES_FILE, SavedImages};
-use crate::output::say;
-use crate::wait::Wait;
 
 /// Gives a node the saved images that `workloads` name and it lacks. A failure is only a warning, as it must not keep
 /// data from being restored.
@@ -74,7 +74,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::typed;
+    use recovery::testing::typed;
 
     #[test]
     fn a_node_does_not_supply_the_images_of_other_nodes_pods() {

@@ -8,8 +8,17 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use recovery::connection::Connection;
+use recovery::mounts::{self, Mount};
+use recovery::pods::stop_all;
+use recovery::projects::Project;
+use recovery::rebind::{self, Journal, patch_volume};
+use recovery::roots::{HostPath, Root};
+use recovery::say;
+use recovery::typed::{Claim, Namespace, PersistentVolume, Pod};
+use recovery::volumes::{Volume, host_mounts};
+use recovery::wait::Wait;
 use serde_json::json;
-use undo::typed::{Claim, Namespace, PersistentVolume, Pod};
 use volume_copy::awaited::Hold;
 use volume_copy::{aside, client};
 
@@ -17,18 +26,9 @@ use super::occupied;
 use super::options::Options;
 use super::plan::occupant::{path_receipt, volume_receipt};
 use super::source::{RESTORED_FROM, Restore};
-use crate::connection::Connection;
 use crate::files::{Changes, Destination, Files, Selection};
 use crate::inventory::writes_to;
-use crate::mounts::{self, Mount};
-use crate::output::say;
-use crate::pods::stop_all;
-use crate::projects::Project;
-use crate::rebind::{self, Journal, patch_volume};
-use crate::roots::{HostPath, Root};
 use crate::status::Status;
-use crate::volumes::{Volume, host_mounts};
-use crate::wait::Wait;
 
 #[derive(Clone)]
 pub struct Target<'a> {
@@ -365,7 +365,7 @@ fn stop_pods(restore: &Restore<'_>, targets: &[Target<'_>], stop: Stop) -> Resul
 /// What no controller would create again after the deletion of these pods.
 pub fn journal_for(api: &Connection, pods: &[Pod]) -> Result<Journal> {
     let bare = pods.iter().filter(|pod| pod.controller().is_none()).cloned().collect();
-    let mut jobs = crate::projects::running_jobs(api)?;
+    let mut jobs = recovery::projects::running_jobs(api)?;
     jobs.retain(|job| pods.iter().filter_map(Pod::controller).any(|owner| owner.uid == job.uid()));
     Ok(Journal { pods: bare, jobs, ..Journal::default() })
 }

@@ -1,9 +1,8 @@
 //! Rewrites the copy of a namespace so that it neither reaches nor displaces the original. Pure.
 
+use recovery::object::{Id, is_custom, kind, name, remove};
+use recovery::workloads::{POD_SPECS, pod_template};
 use serde_json::{Value, json};
-use undo::object::{Id, is_custom, kind, name, remove};
-
-use crate::workloads::{POD_SPECS, pod_template};
 
 /// The NetworkPolicy that keeps a copy's connections within its namespace.
 pub const POLICY: &str = "isopod-isolated-copy";

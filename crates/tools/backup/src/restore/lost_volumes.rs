@@ -4,18 +4,18 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use erased::Sort;
-use undo::local_volumes::{ListedDirectory, LocalVolumes};
-use undo::typed::{Namespace, Pod};
+use recovery::connection::Connection;
+use recovery::local_volumes::{ListedDirectory, LocalVolumes};
+use recovery::pods::delete_pod;
+use recovery::rebind::{self, Journal};
+use recovery::say;
+use recovery::typed::{Namespace, Pod};
+use recovery::volumes::{LEFT_BEHIND, Volume};
+use recovery::wait::Wait;
 
 use super::plan::{self, Origin, Transfer};
 use super::source::Restore;
 use super::{execute, hooks, images, mounted, survey};
-use crate::connection::Connection;
-use crate::output::say;
-use crate::pods::delete_pod;
-use crate::rebind::{self, Journal};
-use crate::volumes::{LEFT_BEHIND, Volume};
-use crate::wait::Wait;
 
 pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     let Restore { api, source, options, .. } = *restore;
@@ -118,7 +118,7 @@ fn create_empty(api: &Connection, transfer: &Transfer) -> Result<Volume> {
     let Transfer { volume, node, .. } = transfer;
     let mut route =
         format!("{}?size={}", LocalVolumes::route(node.name(), volume.directory())?, volume.capacity());
-    if let Some(root) = volume.annotation(crate::roots::NODE_PATH) {
+    if let Some(root) = volume.annotation(recovery::roots::NODE_PATH) {
         route += &format!("&nodePath={}", client::path::query_value(root));
     }
 
@@ -153,7 +153,7 @@ fn point_to(restore: &Restore<'_>, transfer: &Transfer, placed: Volume, stored_p
     rebind::complete(api, lock)?;
 
     let unpinned: Vec<Pod> =
-        stored_pods.iter().filter(|pod| !crate::projects::is_service(pod)).cloned().collect();
+        stored_pods.iter().filter(|pod| !recovery::projects::is_service(pod)).cloned().collect();
     rebind::warn_of_obstacles(volume, &unpinned, &transfer.node);
     Ok(())
 }

@@ -32,19 +32,20 @@ pub use cluster::Machine;
 pub use options::Options;
 pub use rollback::Handover;
 pub(crate) use source::RESTORED_FROM;
-use undo::typed::PersistentVolume;
 
 pub use self::application::roll_back;
 use crate::catalog::{Catalog, LATEST};
 use crate::config::Config;
-use crate::connection::Connection;
 use crate::lineage::Lineage;
-use crate::lock::{Lock, RepositoryUse};
-use crate::rebind;
+use crate::repository_use::RepositoryUse;
 use crate::restic::Restic;
 use crate::status::Status;
-use crate::volumes::Volume;
-use crate::wait::Wait;
+use recovery::connection::Connection;
+use recovery::lock::Lock;
+use recovery::rebind;
+use recovery::typed::PersistentVolume;
+use recovery::volumes::Volume;
+use recovery::wait::Wait;
 use source::Source;
 
 /// Without a running server, restores the whole cluster and starts it. In a running cluster, restores a namespace or the
@@ -141,7 +142,7 @@ fn in_running_cluster(
     options: &Options,
     act: impl FnOnce(&source::Restore<'_>) -> Result<()>,
 ) -> Result<()> {
-    let lock = Lock::reserve(api, config)?;
+    let lock = Lock::reserve(api, config.server())?;
     if !options.consent.dry_run {
         if let Some(namespace) = options.into.as_ref().or(options.namespace.as_ref()) {
             check.cover(namespace).wait()?;

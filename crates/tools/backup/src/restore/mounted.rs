@@ -7,8 +7,15 @@ use anyhow::{Context, Result, ensure};
 use application::advice;
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use recovery::connection::Connection;
+use recovery::mounts::{self, Holder, MOUNT_TIMEOUT, Mount, best_user, sharing};
+use recovery::rebind::{self, Journal, NewClaim};
+use recovery::roots::Root;
+use recovery::say;
+use recovery::typed::{Claim, PersistentVolume, Pod, Whole};
+use recovery::volumes::{Volume, claims_of};
+use recovery::wait::{Wait, wait_until};
 use terminal::{Steps, WithoutTerminal, command};
-use undo::typed::{Claim, PersistentVolume, Pod, Whole};
 use volume_copy::mounted::RESTORING;
 
 use super::hooks;
@@ -16,15 +23,8 @@ use super::in_place::{self, Stop, Target};
 use super::options::Options;
 use super::plan::mounted::{Action, MountedClaim, ask_for_new_volume};
 use super::source::Restore;
-use crate::connection::Connection;
 use crate::files::{Destination, Selection};
-use crate::mounts::{self, Holder, MOUNT_TIMEOUT, Mount, best_user, sharing};
-use crate::output::say;
-use crate::rebind::{self, Journal, NewClaim};
-use crate::roots::Root;
 use crate::status::Status;
-use crate::volumes::{Volume, claims_of};
-use crate::wait::{Wait, wait_until};
 
 const SCHEDULING_PATIENCE: Duration = Duration::from_secs(20);
 

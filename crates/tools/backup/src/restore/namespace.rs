@@ -3,24 +3,24 @@
 use anyhow::{Context, Result, anyhow, ensure};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use recovery::connection::Connection;
+use recovery::object::kind;
+use recovery::rebind;
+use recovery::rebind::patch_claim;
+use recovery::roots::Root;
+use recovery::say;
+use recovery::typed::{Node, Pod};
+use recovery::values::Live;
+use recovery::volumes::{Volume, claims_of};
+use recovery::wait::Wait;
+use recovery::workloads::Workload;
 use serde_json::{Value, json};
-use undo::object::kind;
-use undo::typed::{Node, Pod};
-use undo::values::Live;
 
 use super::in_place::{self, Stop, Target};
 use super::plan::{self, Plan, Stored, Transfer};
 use super::source::{Restore, Source};
 use super::{execute, hooks, images, isolation, mounted, survey};
-use crate::connection::Connection;
-use crate::output::say;
-use crate::rebind;
-use crate::rebind::patch_claim;
-use crate::roots::Root;
 use crate::status::Status;
-use crate::volumes::{Volume, claims_of};
-use crate::wait::Wait;
-use crate::workloads::Workload;
 
 pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
     let Restore { source, options, .. } = *restore;
@@ -44,7 +44,7 @@ pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
     if !options.values_of.is_empty() {
         return restore_values(restore, cluster, &Plan::of_values(&stored.objects, &live, options)?);
     }
-    let releases = undo::omit_installed_releases(&mut stored.objects, &live.objects);
+    let releases = recovery::helm::omit_installed_releases(&mut stored.objects, &live.objects);
 
     let facts = survey::facts(restore, &contents, Some(&stored), Vec::new())?;
     let mut plan = plan::decide(&contents, &facts, Some(&stored), options)?;
@@ -293,7 +293,7 @@ fn prepare_workloads(
         let kinds = ["Namespace", "ServiceAccount", "Role", "RoleBinding", "Secret", "NetworkPolicy"];
         let needed = objects
             .iter()
-            .filter(|object| kinds.contains(&kind(object).1) && undo::object::owners(object).is_empty());
+            .filter(|object| kinds.contains(&kind(object).1) && recovery::object::owners(object).is_empty());
         rebind::recreate(restore.api, needed.cloned())?;
         hooks::run_init(restore, nodes.first().unwrap_or(&restore.config.node_name), returning);
     }

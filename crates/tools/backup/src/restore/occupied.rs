@@ -3,6 +3,8 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
+use recovery::connection::Connection;
+use recovery::roots::{HostPath, Root};
 use serde_json::json;
 use volume_copy::{HostPathState, Reserve, aside, awaited, client, host_paths};
 
@@ -12,10 +14,7 @@ use super::plan::{Contents, Facts};
 use super::source::{PathCopy, Restore, Source};
 use super::survey;
 use crate::config::Config;
-use crate::connection::Connection;
 use crate::files::{Destination, Selection};
-use crate::lineage::cluster_id;
-use crate::roots::{HostPath, Root};
 use crate::status::Status;
 
 /// The ConfigMap in `kube-system` with the receipts of the nodes whose release keeps none, by the paths' keys.
@@ -26,7 +25,7 @@ pub fn record(api: &Connection, copy: &PathCopy<'_>, host: &HostPath) -> Result<
     if let Some(present) = survey::find(api, host)?.identity {
         let receipt = occupant::path_receipt(copy.identity.as_deref(), &present);
         if !client::set_receipt(api.connect(&host.node)?, Root::Host(host.clone()).place(), &receipt)? {
-            crate::records::store(api, RECEIPTS, json!({host.key(): receipt}))?;
+            recovery::records::store(api, RECEIPTS, json!({host.key(): receipt}))?;
         }
     }
     Ok(())
@@ -35,9 +34,10 @@ pub fn record(api: &Connection, copy: &PathCopy<'_>, host: &HostPath) -> Result<
 /// Completes `facts`, which must have the states of the paths already.
 pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) -> Result<()> {
     let Restore { api, source, options, .. } = *restore;
-    facts.receipts = crate::records::load(api, RECEIPTS)?.and_then(|record| record.data).unwrap_or_default();
+    facts.receipts =
+        recovery::records::load(api, RECEIPTS)?.and_then(|record| record.data).unwrap_or_default();
     facts.unfinished = Status::load(api)?.rewrites.into_keys().collect();
-    facts.mends_own_cluster = !options.is_whole_cluster && cluster_id(api)? == source.backup.lineage.root();
+    facts.mends_own_cluster = !options.is_whole_cluster && api.cluster_id()? == source.backup.lineage.root();
 
     let requested: Vec<_> = match &options.namespace {
         _ if options.is_copy() => Vec::new(),
@@ -153,7 +153,7 @@ fn has_saved_content(source: &Source<'_>, copy: &PathCopy<'_>, destination: &Des
 fn check_dispensable(source: &Source<'_>, found: &HostPathState, options: &Options) -> Result<()> {
     let path = found.real_path.to_string_lossy();
     ensure!(
-        !crate::inventory::system::is_system(&path) && !options.controls_machine(&path),
+        !recovery::system_paths::is_system(&path) && !options.controls_machine(&path),
         "the machine may depend on it"
     );
     ensure!(

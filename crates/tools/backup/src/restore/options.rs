@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use application::advice;
 use application::check::Promise;
+use recovery::roots::HostPath;
+use recovery::system_paths::{controls_accounts, is_chosen_by, is_system};
 use terminal::{CommandLine, command};
-
-use crate::inventory::system::{controls_accounts, is_chosen_by, is_system};
-use crate::roots::HostPath;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(group = clap::ArgGroup::new("files").multiple(true).requires("scope").conflicts_with_all(["no_isolation", "to", "keep_node", "keep_path", "force"]))]
@@ -222,7 +221,7 @@ impl Options {
         match outcome {
             Ok(value) => Ok(Some(value)),
             Err(error) if self.partial => {
-                crate::output::say!("warning: {error:#}");
+                recovery::say!("warning: {error:#}");
                 Ok(None)
             }
             Err(error) => anyhow::bail!("{error:#}. To restore the rest, add --partial"),

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use k8s_openapi::api::core::v1::PersistentVolumeClaimSpec;
+use recovery::object::{Id, controller, namespace};
+use recovery::typed::{Claim, Pod};
+use recovery::volumes::{Volume, host_mounts, normalized, short_hash, writable_without_claim};
+use recovery::workloads::{POD_SPECS, Workload};
 use serde_json::{Value, json};
-use undo::object::{Id, controller, namespace};
-use undo::typed::{Claim, Pod};
 
 use super::plan::Contents;
 use crate::inventory::inner_disks::is_below;
-use crate::volumes::{Volume, host_mounts, normalized, short_hash, writable_without_claim};
-use crate::workloads::{POD_SPECS, Workload};
 
 const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 

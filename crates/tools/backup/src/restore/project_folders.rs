@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::output::say;
+use recovery::say;
 
 /// The folders that do not exist yet, each with its project's Compose file.
 pub struct MissingFolders(BTreeMap<PathBuf, PathBuf>);

@@ -6,27 +6,27 @@ use std::path::{Component, Path};
 use anyhow::{Context, Result, bail, ensure};
 use application::advice;
 use application::check::Check;
+use recovery::connection::Connection;
+use recovery::mounts::{self, Mount};
+use recovery::object::{Id, kind};
+use recovery::projects::Project;
+use recovery::rebind::find_claim;
+use recovery::roots::{HostPath, Root};
+use recovery::typed::{Claim, Namespace, Pod};
+use recovery::values::{Live, Returning, Values, has_values};
+use recovery::volumes::normalized;
+use recovery::wait::Wait;
 use serde::Serialize;
 use serde_json::Value;
 use terminal::{WithoutTerminal, command, shell_word};
-use undo::object::{Id, kind};
-use undo::typed::{Claim, Namespace, Pod};
-use undo::values::{Live, Returning, Values, has_values};
 
 use super::in_place::{self, Stop, Target};
 use super::options::Options;
 use super::source::{Restore, Source};
 use super::{own_storage, survey};
-use crate::connection::Connection;
 use crate::files::{Changes, Destination, Files, Selection};
 use crate::inventory::{Inventory, Objects};
-use crate::mounts::{self, Mount};
-use crate::projects::Project;
-use crate::rebind::find_claim;
-use crate::roots::{HostPath, Root};
 use crate::status::Status;
-use crate::volumes::normalized;
-use crate::wait::Wait;
 
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -252,7 +252,7 @@ pub fn run(restore: &Restore<'_>, cluster: &str, handover: Option<&Handover<'_>>
         ..Plan::default()
     };
     for target @ Target { files, root, .. } in &targets {
-        root.admit_if_local(restore.config)?;
+        root.admit_if_local(restore.config.server())?;
         plan.resumes |= is_unfinished(api, &status, root, &selection)?;
         plan.places.push(PlaceChanges::read(
             restore.source,
@@ -310,7 +310,7 @@ fn changed_values(restore: &Restore<'_>, targets: &[Target<'_>]) -> Result<Value
     let from = options.namespace.as_deref().unwrap_or_default();
     let scope = options.into.as_deref().unwrap_or(from);
     let mut saved = source.objects_of(from)?;
-    undo::recreate::move_to_namespace(&mut saved, from, scope);
+    recovery::recreate::move_to_namespace(&mut saved, from, scope);
 
     let live = Live::read(api, [scope].into()).wait()?;
     let files = Returning {

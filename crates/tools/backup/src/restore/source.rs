@@ -6,27 +6,27 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use application::check::Check;
+use recovery::connection::Connection;
+use recovery::lock::{Lock, TransferLock};
+use recovery::object;
+use recovery::roots::{HostPath, name_on_node};
+use recovery::say;
+use recovery::typed::{Node, Pod};
+use recovery::values::Values;
+use recovery::volumes::Volume;
+use recovery::wait::Wait;
+use recovery::workloads::{Workload, pod_template};
 use serde_json::Value;
 use terminal::{CommandLine, command, size};
-use undo::object;
-use undo::typed::{Node, Pod};
-use undo::values::Values;
 use volume_copy::client::Upload;
 
 use super::options::Options;
 use crate::catalog::{Backup, Catalog};
 use crate::cluster_archive;
 use crate::config::Config;
-use crate::connection::Connection;
 use crate::files::Files;
 use crate::index::{CLUSTER_FILE, Index, SavedImages, SavedPath, SavedVolume};
-use crate::lock::{Lock, TransferLock};
-use crate::output::say;
 use crate::restic::Restic;
-use crate::roots::{HostPath, name_on_node};
-use crate::volumes::Volume;
-use crate::wait::Wait;
-use crate::workloads::{Workload, pod_template};
 
 /// On a PersistentVolume: the backup and the volume that it was made from.
 pub const RESTORED_FROM: &str = "isopod.io/restored-from";

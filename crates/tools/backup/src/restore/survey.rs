@@ -5,8 +5,12 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use client::ApiError;
-use undo::object::Id;
-use undo::typed::Node;
+use recovery::connection::Connection;
+use recovery::object::Id;
+use recovery::roots::{HostPath, Root};
+use recovery::typed::Node;
+use recovery::volumes::Volume;
+use recovery::wait::Wait;
 use volume_copy::client::{exists, find_host_path};
 
 use super::occupied;
@@ -14,14 +18,10 @@ use super::plan::occupant::{Verdict, judge_directory};
 use super::plan::{Contents, Facts, Saved, Stored, directory_for, host_paths};
 use super::source::{Restore, Source};
 use crate::catalog::Backup;
-use crate::connection::Connection;
 use crate::files::{Destination, Selection};
 use crate::index::Content;
 use crate::inventory::Objects;
-use crate::roots::{HostPath, Root};
 use crate::summary::stray_directories;
-use crate::volumes::Volume;
-use crate::wait::Wait;
 
 pub fn contents(source: &Source<'_>) -> Contents {
     fn saved<T: Clone>(place: &T, backup: &Backup, content: &Content) -> Saved<T> {

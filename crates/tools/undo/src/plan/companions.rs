@@ -3,12 +3,12 @@
 use api::value::Read;
 use history::Entry;
 use jiff::{SignedDuration, Timestamp};
+use recovery::object::{
+    CLAIM, HELM_NAMESPACE, Id, NAMESPACE, SECRET, annotation, kind, name, namespace, owners, uid,
+};
 use serde_json::Value;
 
 use super::releases;
-use crate::object::{
-    CLAIM, HELM_NAMESPACE, Id, NAMESPACE, SECRET, annotation, kind, name, namespace, owners, uid,
-};
 use crate::timeline;
 
 /// How long after a resource is gone its operator may still be cleaning up.
@@ -28,7 +28,7 @@ pub fn release_namespace(chart: &Value) -> &str {
 pub fn of_chart(chart: &Value, end: &Entry, deletions: Vec<Entry>) -> Vec<Value> {
     let scope = release_namespace(chart);
     let is_part = |object: &Value| {
-        if releases::is_record(object) {
+        if recovery::helm::is_record(object) {
             return namespace(object) == scope && object["metadata"]["labels"]["name"] == name(chart);
         }
         annotation(object, HELM_NAMESPACE) == Some(scope)
@@ -142,8 +142,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::object::testing::{object, owned_by};
     use crate::timeline::tests::{at, entry};
+    use recovery::testing::{object, owned_by};
 
     #[test]
     fn a_chart_returns_with_its_own_release() {

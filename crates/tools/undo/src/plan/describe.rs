@@ -1,11 +1,11 @@
 //! A plan as the user reads it.
 
 use history::FieldChange;
+use recovery::object::{Id, NAMESPACE, SECRET, VOLUME, kind, namespace};
+use recovery::recreate::Reason;
+use recovery::recreate::select::is_finished_job;
 
 use super::{Plan, Refill};
-use crate::object::{Id, NAMESPACE, SECRET, VOLUME, kind, namespace};
-use crate::recreate::Reason;
-use crate::recreate::select::is_finished_job;
 use crate::story::project;
 
 impl Plan {

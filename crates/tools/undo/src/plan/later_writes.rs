@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use history::Entry;
+use recovery::object::{CLAIM, Id, kind, namespace};
+use recovery::recreate;
 use serde_json::Value;
 
 use super::Facts;
-use crate::object::{CLAIM, Id, kind, namespace};
-use crate::{recreate, timeline};
+use crate::timeline;
 
 impl Facts {
     /// `entries` are all writes in the namespace since that time, and `returning` the objects as they were then.

@@ -3,7 +3,6 @@
 pub mod companions;
 mod describe;
 mod later_writes;
-pub mod references;
 pub mod releases;
 mod revert;
 #[cfg(test)]
@@ -20,12 +19,13 @@ use serde_json::Value;
 use terminal::{CommandLine, command};
 
 use crate::error::Error;
-use crate::object::{CLAIM, DEFINITION, Id, NAMESPACE, VOLUME, has_manager, is_terminating, kind, name};
-use crate::records::is_withheld;
-use crate::recreate::{self, Reason, is_unfinished};
-use crate::timeline::{REVERT_MANAGER, local};
-use crate::typed::{Claim, PersistentVolume};
-use crate::values::{Live, Returning, Values};
+use crate::timeline::local;
+use recovery::object::{CLAIM, DEFINITION, Id, NAMESPACE, VOLUME, has_manager, is_terminating, kind, name};
+use recovery::recreate::{self, Reason, is_unfinished};
+use recovery::typed::{Claim, PersistentVolume};
+use recovery::values::is_withheld;
+use recovery::values::{Live, Returning, Values};
+use recovery::writes::REVERT_MANAGER;
 pub use revert::Revert;
 use volumes::{Directory, Recovery, Refill, VolumeFacts};
 

@@ -1,10 +1,10 @@
 //! Puts an earlier state into an object that exists. Pure.
 
 use history::FieldChange;
+use recovery::object::{CLAIM, JOB, POD, SERVICE, STATEFUL_SET, VOLUME, copy, kind, uid};
 use serde_json::Value;
 
 use super::volumes::is_retained;
-use crate::object::{CLAIM, JOB, POD, SERVICE, STATEFUL_SET, VOLUME, copy, kind, uid};
 
 const WHEN_SCALED: &str = "/spec/persistentVolumeClaimRetentionPolicy/whenScaled";
 /// Controllers record the present in these.

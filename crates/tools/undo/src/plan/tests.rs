@@ -1,8 +1,8 @@
+use recovery::object::remove;
+use recovery::testing::{object, typed};
 use serde_json::json;
 
 use super::*;
-use crate::object::remove;
-use crate::object::testing::{object, typed};
 
 fn claim(volume: &str) -> Value {
     object("v1 PersistentVolumeClaim data", json!({"spec": {"volumeName": volume}}))

@@ -3,18 +3,18 @@
 use api::value::Read;
 use application::advice;
 use jiff::{SignedDuration, Timestamp};
+use recovery::object::{CLAIM, Id, STATEFUL_SET, created, has_manager, kind, name, namespace};
+use recovery::recreate;
+use recovery::references::pod_specs;
+use recovery::typed::{Claim, PROVISIONER_FINALIZER, PersistentVolume};
 use serde_json::Value;
 use terminal::command;
 use volume_copy::occupant::{Occupant, Verdict, judge};
 
-use super::references::pod_specs;
 use crate::error::Error;
-use crate::object::{CLAIM, Id, STATEFUL_SET, created, has_manager, kind, name, namespace};
-use crate::typed::{Claim, PROVISIONER_FINALIZER, PersistentVolume};
-use crate::{recreate, timeline};
+use crate::timeline;
 
 /// The claims of only so many replicas of a StatefulSet are looked up one by one.
-const REPLICAS_MAX: u64 = 1000;
 
 #[derive(Clone, Debug, Default)]
 pub struct VolumeFacts {
@@ -213,42 +213,4 @@ fn returning(stored: &PersistentVolume, claim: &Claim) -> PersistentVolume {
         });
     }
     volume
-}
-
-pub struct NeededClaim {
-    pub id: Id,
-    /// Whether it had a pod, and the workload would put an empty claim in its place.
-    pub would_be_replaced: bool,
-    /// When the workload was created.
-    pub since: Timestamp,
-}
-
-/// The claims that the pods of a workload mount.
-pub fn needed_claims(workload: &Value) -> Vec<NeededClaim> {
-    let claim = |name: &str, would_be_replaced| NeededClaim {
-        id: Id::new(CLAIM, namespace(workload), name),
-        would_be_replaced,
-        since: created(workload),
-    };
-    let spec = &workload["spec"];
-
-    let mut claims: Vec<NeededClaim> = pod_specs(workload)
-        .into_iter()
-        .flat_map(|pod| pod.list("volumes"))
-        .filter_map(|volume| Some(claim(volume["persistentVolumeClaim"]["claimName"].as_str()?, false)))
-        .collect();
-
-    if kind(workload) == STATEFUL_SET {
-        let start = spec["ordinals"]["start"].as_u64().unwrap_or(0);
-        let pods = workload["status"]["replicas"].as_u64().unwrap_or(0);
-        for index in 0..spec["replicas"].as_u64().unwrap_or(1).min(REPLICAS_MAX) {
-            for template in spec.list("volumeClaimTemplates") {
-                claims.push(claim(
-                    &format!("{}-{}-{}", name(template), name(workload), start + index),
-                    index < pods,
-                ));
-            }
-        }
-    }
-    claims
 }

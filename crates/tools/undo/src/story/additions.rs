@@ -3,10 +3,10 @@
 use api::value::Read;
 use apimachinery::managed_fields::set;
 use application::additions::{self, Addition};
+use recovery::object::{Id, kind};
 use serde_json::Value;
 
 use super::Steps;
-use crate::object::{Id, kind};
 
 const SERVICE_LABEL: &str = "compose.isopod.io/service";
 

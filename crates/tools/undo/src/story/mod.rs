@@ -13,17 +13,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use application::compose::FAILED_IMAGES;
 use history::{Action, Entry};
 use jiff::{SignedDuration, Timestamp};
+use recovery::object::{CLAIM, Id, JOB, NAMESPACE, SERVICE, has_manager, is_terminating, kind, remove, uid};
+use recovery::recreate::clean::release_allocations;
+use recovery::recreate::outcome::is_workload;
+use recovery::recreate::{self, is_unfinished};
+use recovery::values::is_withheld;
+use recovery::writes::REVERT_MANAGER;
 use serde_json::Value;
 
 use self::additions::Additions;
 use crate::images::{UPDATE_BACKUP, UPDATE_RECORDS, with_replaced_images};
-use crate::object::{CLAIM, Id, JOB, NAMESPACE, SERVICE, has_manager, is_terminating, kind, remove, uid};
 use crate::plan::Revert;
-use crate::records::is_withheld;
-use crate::recreate::clean::release_allocations;
-use crate::recreate::outcome::is_workload;
-use crate::recreate::{self, is_unfinished};
-use crate::timeline::{self, BACKUP_CLIENT, COMMAND_DURATION, REVERT_MANAGER};
+use crate::timeline::{self, BACKUP_CLIENT, COMMAND_DURATION};
 
 /// The field manager of `isopod update`, which waits between its writes.
 const UPDATE_CLIENT: &str = "isopod-update";

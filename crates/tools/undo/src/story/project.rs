@@ -7,11 +7,11 @@ use application::compose::{
 };
 use application::{Deployer, DeployerKind};
 use history::{Action, Entry};
+use recovery::object::{JOB, NAMESPACE, SECRET, annotation, copy, kind, name, namespace, remove};
 use serde_json::Value;
 
 use super::{Steps, Story};
 use crate::images::UPDATE_RECORDS;
-use crate::object::{JOB, NAMESPACE, SECRET, annotation, copy, kind, name, namespace, remove};
 use crate::plan::Revert;
 
 /// The client of the writes of `isopod compose` that apply nothing.

@@ -1,10 +1,10 @@
 use application::compose::{FIELD_MANAGER, LAST_COMMAND, REVISION_IMAGE, SETTINGS, STOPPED, TAGGED_IMAGE};
 use history::FieldChange;
+use recovery::object::annotation;
+use recovery::testing::object;
 use serde_json::json;
 
 use super::*;
-use crate::object::annotation;
-use crate::object::testing::object;
 use crate::timeline::tests::{at, entry};
 
 /// Plays commands, a minute apart, and records them as the history would.

@@ -9,17 +9,18 @@ use client::ApiError;
 use erased::Sort;
 use history::{Action, Category, Entry};
 use jiff::{SignedDuration, Timestamp};
+use recovery::object::{CLAIM, Id, NAMESPACE, controller, core, is_terminating, kind, name, namespace, uid};
+use recovery::recreate::outcome::is_workload;
+use recovery::writes::REVERT_MANAGER;
 use serde_json::{Value, json};
 use terminal::command;
 
 use super::{Survey, Target, query};
 use crate::error::{Error, cannot};
-use crate::object::{CLAIM, Id, NAMESPACE, controller, core, is_terminating, kind, name, namespace, uid};
 use crate::plan::{releases, still_terminating};
-use crate::recreate::outcome::is_workload;
 use crate::story::{Story, additions, project};
 use crate::target::includes;
-use crate::timeline::{self, COMMAND_DURATION, REVERT_MANAGER, local};
+use crate::timeline::{self, COMMAND_DURATION, local};
 
 /// The `apiVersion` and kind of the objects that return together.
 const KINDS: [(&str, &str); 12] = [
@@ -53,7 +54,7 @@ fn is_member(application: &Application, object: &Value) -> bool {
         .any(|workload| workload.object == ObjectRef::new(kind(object).1, namespace(object), name(object)));
     let is_generated =
         controller(object).is_some() && kind(object) != CLAIM || object["type"] == "kubernetes.io/tls";
-    is_named || !is_generated && !releases::is_record(object) && includes(application, object)
+    is_named || !is_generated && !recovery::helm::is_record(object) && includes(application, object)
 }
 
 /// Whether one of the application's workloads owns the object, as a Deployment does its revisions.

@@ -11,24 +11,26 @@ use application::advice;
 use client::{ApiError, JsonApi};
 use history::{Action, Category, Entry, Query};
 use jiff::{SignedDuration, Timestamp};
+use recovery::local_volumes::{ListedDirectory, LocalVolumes};
+use recovery::object::{
+    CLAIM, DEFINITION, HELM_NAMESPACE, Id, NAMESPACE, annotation, core, has_manager, is_custom,
+    is_terminating, kind, namespace, uid,
+};
+use recovery::recreate;
+use recovery::typed::PersistentVolume;
+use recovery::values::is_withheld;
+use recovery::writes::REVERT_MANAGER;
 use serde_json::Value;
 use terminal::command;
 
 use crate::error::{Error, cannot};
 use crate::images::with_replaced_images;
-use crate::local_volumes::{ListedDirectory, LocalVolumes};
-use crate::object::{
-    CLAIM, DEFINITION, HELM_NAMESPACE, Id, NAMESPACE, annotation, core, has_manager, is_custom,
-    is_terminating, kind, namespace, uid,
-};
 use crate::plan::volumes::{self, Directory, VolumeFacts};
 use crate::plan::{Facts, Present, Revert, releases, still_terminating};
-use crate::records::{Records, is_withheld, names_secrets};
-use crate::recreate;
+use crate::records::{Records, names_secrets};
 use crate::story::project;
 use crate::target::{Target, project_in};
-use crate::timeline::{self, Goal, REVERT_MANAGER, local};
-use crate::typed::PersistentVolume;
+use crate::timeline::{self, Goal, local};
 
 /// How far the clocks of servers may differ. Within this margin, revisions tell the order of writes.
 const CLOCK_MARGIN: SignedDuration = SignedDuration::from_secs(60);

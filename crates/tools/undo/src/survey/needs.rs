@@ -7,17 +7,17 @@ use client::ApiError;
 use erased::Sort;
 use history::{Category, Entry, Query};
 use jiff::{SignedDuration, Timestamp};
+use recovery::object::{
+    HELM_CHART, Id, NAMESPACE, VOLUME, created, has_manager, is_custom, is_terminating, kind, namespace, uid,
+};
+use recovery::recreate;
 use serde_json::Value;
 use terminal::command;
 
 use super::{CLOCK_MARGIN, Survey, core, query};
 use crate::error::Error;
-use crate::object::{
-    HELM_CHART, Id, NAMESPACE, VOLUME, created, has_manager, is_custom, is_terminating, kind, namespace, uid,
-};
 use crate::plan::{companions, references, still_terminating, volumes};
 use crate::records::PAGE_SIZE;
-use crate::recreate;
 use crate::story::project;
 use crate::timeline::{self, COMMAND_DURATION};
 
@@ -177,7 +177,7 @@ impl Survey<'_> {
                 Ok(Some(live)) => live,
                 Ok(None) | Err(ApiError::Refused { code: 403, .. }) => continue,
                 Err(error) => {
-                    return Err(Error::Cluster { action: format!("read {id}"), error: error.into() });
+                    return Err(cannot(format!("read {id}"))(error));
                 }
             };
 

@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 
 use history::Category;
 use jiff::{SignedDuration, Timestamp};
+use recovery::object::{CLAIM, Id, SECRET, core, kind, namespace, uid};
+use recovery::references::references;
+use recovery::typed::Pod;
+use recovery::values::{Live, Versions, differ, has_values, reads};
 use serde_json::Value;
 
 use super::{Survey, Target, query};
 use crate::error::Error;
-use crate::object::{CLAIM, Id, SECRET, core, kind, namespace, uid};
-use crate::plan::references::references;
 use crate::plan::{releases, volumes};
 use crate::records::names_secrets;
 use crate::timeline;
-use crate::typed::Pod;
-use crate::values::{Live, Versions, differ, has_values, reads};
 
 impl Survey<'_> {
     /// For `--values-from`, which needs no history.

@@ -3,8 +3,9 @@
 use application::{Application, DeployerKind, advice};
 use history::Entry;
 use jiff::SignedDuration;
+use recovery::writes::REVERT_MANAGER;
 use terminal::{CommandLine, command};
-use undo::{COMMAND_DURATION, REVERT_MANAGER};
+use undo::COMMAND_DURATION;
 
 /// `changes` are the application's, the newest first. `None` if a controller would overwrite the outcome.
 pub fn command(application: &Application, changes: &[Entry]) -> Option<String> {

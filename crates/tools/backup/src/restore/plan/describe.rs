@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use recovery::roots::HostPath;
 use terminal::{command, shell_word, size};
 
 use super::{Contents, Origin, Plan, Saved, Transfer};
 use crate::inventory::Entry;
 use crate::restore::options::Options;
-use crate::roots::HostPath;
 
 impl<T> Saved<T> {
     pub fn describe(&self) -> String {

@@ -6,20 +6,20 @@ use std::path::Path;
 
 use anyhow::Result;
 use erased::Sort;
+use recovery::projects::{Project, malformed_settings};
+use recovery::roots::{HostPath, Root};
+use recovery::system_paths::is_interface;
+use recovery::typed::{Namespace, Node, Pod};
+use recovery::volumes::{Volume, host_mounts, normalized};
+use recovery::workloads::Workload;
 use terminal::{command, shell_word};
-use undo::typed::{Namespace, Node, Pod};
 use volume_copy::HostPathState;
 use volume_copy::awaited::Hold;
 
 use super::occupant::Verdict;
 use super::{Contents, Planner, Saved, Stored, immovable};
 use crate::inventory::inner_disks::is_below;
-use crate::inventory::system::is_interface;
 use crate::inventory::{Objects, State, is_excluded, writes_to};
-use crate::projects::{Project, malformed_settings};
-use crate::roots::{HostPath, Root};
-use crate::volumes::{Volume, host_mounts, normalized};
-use crate::workloads::Workload;
 
 /// The host paths in which these pods and templates expect their files. A DaemonSet is made to start on new machines.
 pub fn used_by<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> BTreeSet<String> {
@@ -57,7 +57,7 @@ impl Planner<'_> {
 
         let returning = stored.iter().flat_map(|stored| &stored.namespaces);
         let returning =
-            returning.filter(|scope| self.plan.created.contains(&undo::object::Id::of(scope.json())));
+            returning.filter(|scope| self.plan.created.contains(&recovery::object::Id::of(scope.json())));
         let scopes: Vec<&Namespace> = facts
             .live
             .namespaces

@@ -20,20 +20,20 @@ use jiff::Timestamp;
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::Value;
 use terminal::command;
-use undo::local_volumes::LocalVolumes;
-use undo::object::Id;
-use undo::typed::{Claim, Node, PersistentVolume, Pod, Whole};
 use volume_copy::HostPathState;
 use volume_copy::awaited::Hold;
 
 use super::options::Options;
 use crate::inventory::{Entry, Objects};
-use crate::roots::HostPath;
-use crate::volumes::Volume;
 pub use describe::{immovable, of_server};
 pub use lost_volumes::directory_for;
 pub use namespace::Stored;
 use occupant::{Occupant, Verdict};
+use recovery::local_volumes::LocalVolumes;
+use recovery::object::Id;
+use recovery::roots::HostPath;
+use recovery::typed::{Claim, Node, PersistentVolume, Pod, Whole};
+use recovery::volumes::Volume;
 
 /// A volume or host path whose files a backup has.
 #[derive(Clone, Debug)]
@@ -228,7 +228,7 @@ pub struct Plan {
     /// Those that exist stay as they are, except for `values`.
     pub objects: Vec<Value>,
     pub created: Vec<Id>,
-    pub values: undo::values::Values,
+    pub values: recovery::values::Values,
     /// The claims among `objects` that must be bound afterwards.
     pub claims: Vec<Claim>,
     /// The namespace of a Compose project that has lost its settings, and the saved ones.

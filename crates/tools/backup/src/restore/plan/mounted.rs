@@ -3,18 +3,18 @@
 use anyhow::{Result, bail, ensure};
 use application::advice;
 use k8s_openapi::api::storage::v1::StorageClass;
+use recovery::identity::{base, have_common_witness};
+use recovery::mounts::sharing::shares_files;
+use recovery::mounts::{Mount, best_user, is_restoring};
+use recovery::typed::{Claim, PersistentVolume, Pod, Whole};
+use recovery::volumes::Volume;
 use terminal::command;
-use undo::typed::{Claim, PersistentVolume, Pod, Whole};
 use volume_copy::HostPathState;
 use volume_copy::mounted::RESTORING;
 use volume_copy::occupant::{Occupant, SavedPath, Verdict, judge};
 
 use super::{Planner, Saved};
-use crate::identity::{base, have_common_witness};
-use crate::mounts::sharing::shares_files;
-use crate::mounts::{Mount, best_user, is_restoring};
 use crate::status::Rewrite;
-use crate::volumes::Volume;
 
 const BINDING_ANNOTATIONS: [&str; 5] = [
     "pv.kubernetes.io/bind-completed",
@@ -151,7 +151,7 @@ impl Planner<'_> {
         }
 
         let class = self.class_of(live.unwrap_or(claim));
-        let has_local_class = class.is_some_and(|class| class.provisioner == undo::typed::LOCAL_PATH);
+        let has_local_class = class.is_some_and(|class| class.provisioner == recovery::typed::LOCAL_PATH);
         match saved.is_provisioned() {
             true => has_local_class,
             false => self.options.is_copy() || has_local_class && live.is_some(),
@@ -283,7 +283,7 @@ mod tests {
     use super::super::{Contents, Facts, Plan, Stored};
     use super::*;
     use crate::restore::options::Options;
-    use crate::testing::typed;
+    use recovery::testing::typed;
 
     fn mount(handle: &str, file_system: &str, is_empty: bool) -> Mount {
         let spec = json!({"csi": {"volumeHandle": handle}, "claimRef": {"namespace": "shop", "name": "db"}});

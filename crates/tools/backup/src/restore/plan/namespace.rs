@@ -3,20 +3,20 @@
 use anyhow::{Context, Result, ensure};
 use application::advice;
 use k8s_openapi::api::rbac::v1::RoleBinding;
+use recovery::object::Id;
+use recovery::rebind;
+use recovery::typed::{Claim, Namespace, PersistentVolume, Pod, Whole};
+use recovery::volumes::{LEFT_BEHIND, Volume, has_opted_out, short_hash};
+use recovery::workloads::Workload;
 use serde_json::Value;
 use terminal::command;
-use undo::object::Id;
-use undo::typed::{Claim, Namespace, PersistentVolume, Pod, Whole};
 use volume_copy::aside::VOLUME_PREFIX;
 
 use super::occupant::{Occupant, Verdict, judge, volume_receipt};
 use super::{Contents, Origin, Planner, Saved, Transfer};
-use crate::rebind;
 use crate::restore::options::Options;
 use crate::restore::source::RESTORED_FROM;
 use crate::restore::{in_place, isolation, own_storage};
-use crate::volumes::{LEFT_BEHIND, Volume, has_opted_out, short_hash};
-use crate::workloads::Workload;
 
 /// A namespace of the backup, rewritten for the name under which it returns.
 pub struct Stored {
@@ -40,14 +40,14 @@ impl Stored {
         options: &Options,
     ) -> Result<Stored> {
         let into = options.into.as_deref().unwrap_or(from);
-        undo::recreate::move_to_namespace(&mut objects, from, into);
+        recovery::recreate::move_to_namespace(&mut objects, from, into);
 
         let mut notes = Vec::new();
         if options.is_copy() {
             notes = own_storage::separate(&mut objects, from, contents, options.is_isolated())?;
         }
         let mut pods = Pod::among(&objects)?;
-        let mut objects = undo::recreate::select(objects).objects;
+        let mut objects = recovery::recreate::select(objects).objects;
         if options.is_isolated() {
             notes.extend(isolation::isolate(&mut objects, into));
             pods.retain(|pod| isolation::reason_to_omit(pod.json()).is_none());
@@ -83,7 +83,7 @@ impl Planner<'_> {
 
         let live = facts.live.namespaces.iter().find(|live| live.name() == into && !self.options.is_copy());
         let scopes = stored.namespaces.first().zip(live);
-        let settings = scopes.and_then(|(stored, live)| crate::projects::forgotten_settings(stored, live));
+        let settings = scopes.and_then(|(stored, live)| recovery::projects::forgotten_settings(stored, live));
         self.plan.project_settings = settings.map(|settings| (into.clone(), settings.to_owned()));
 
         self.plan.notes.extend(stored.notes.iter().cloned());

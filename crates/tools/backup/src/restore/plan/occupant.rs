@@ -1,11 +1,11 @@
 //! Puts what a backup knows of its volumes and host paths into the terms of [`volume_copy::occupant`].
 
+use recovery::roots::HostPath;
+use recovery::volumes::Volume;
 use volume_copy::occupant::SavedPath;
 pub use volume_copy::occupant::{Occupant, Verdict, judge, path_receipt, volume_receipt};
 
 use super::Saved;
-use crate::roots::HostPath;
-use crate::volumes::Volume;
 
 /// Judges a directory that a node has, which need not be in the volume's place.
 pub fn judge_directory(wanted: &Volume, directory: &str) -> Verdict {

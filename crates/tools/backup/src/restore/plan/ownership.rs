@@ -4,16 +4,16 @@
 use std::path::Path;
 
 use anyhow::Result;
+use recovery::projects::Project;
+use recovery::typed::{Namespace, Pod};
+use recovery::volumes::host_mounts;
+use recovery::workloads::Workload;
 use serde_json::Value;
-use undo::typed::{Namespace, Pod};
 
 use super::Contents;
 use super::host_paths::used_by;
-use crate::projects::Project;
 use crate::restore::options::Options;
 use crate::restore::own_storage::borrowed_volumes;
-use crate::volumes::host_mounts;
-use crate::workloads::Workload;
 
 const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
 

@@ -1,9 +1,9 @@
+use recovery::testing::typed;
+use recovery::workloads::Workload;
 use serde_json::json;
 
 use super::*;
 use crate::inventory::State;
-use crate::testing::typed;
-use crate::workloads::Workload;
 
 fn saved<T>(place: T) -> Saved<T> {
     Saved {

@@ -1,12 +1,12 @@
-//! The Secrets and ConfigMaps that go with a namespace's files. The rule itself is in [`undo::values`].
+//! The Secrets and ConfigMaps that go with a namespace's files. The rule itself is in [`recovery::values`].
 
 use anyhow::{Context, Result};
 use application::advice;
+use recovery::object::Id;
+use recovery::typed::Pod;
+use recovery::values::{Live, Returning, has_values};
 use serde_json::Value;
 use terminal::{CommandLine, command};
-use undo::object::Id;
-use undo::typed::Pod;
-use undo::values::{Live, Returning, has_values};
 
 use super::Plan;
 use super::occupant::Verdict;
@@ -103,11 +103,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::typed;
+    use recovery::testing::typed;
 
     #[test]
     fn the_advice_on_a_projects_values_names_each_of_its_files_that_may_differ() {
-        let host = |path: &str| crate::roots::HostPath { node: "one".into(), path: path.into() };
+        let host = |path: &str| recovery::roots::HostPath { node: "one".into(), path: path.into() };
         let plan = Plan {
             project_files: ["/b/compose.yaml", "/b/.env", "/b/db.env"].map(String::from).into(),
             kept: vec![

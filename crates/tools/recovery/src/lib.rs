@@ -1,0 +1,45 @@
+//! What backups, restores, undo, updates and the trash share: the means to bring back files and objects.
+//!
+//! Files are in [`roots`]: volumes and host paths. A command reaches them through a [`connection`], and those of CSI and
+//! NFS volumes through [`mounts`]. That code blocks, and its errors are sentences for the user. [`rebind`] replaces
+//! PersistentVolumes, and [`lock`] keeps commands from harming each other.
+//!
+//! Objects are read through [`typed`], which keeps them whole. [`recreate`] creates deleted ones again, and [`values`]
+//! gives Secrets and ConfigMaps earlier values.
+
+#![forbid(unsafe_code)]
+
+pub mod claims;
+pub mod connection;
+pub mod error;
+pub mod helm;
+pub mod identity;
+pub mod local_volumes;
+pub mod lock;
+pub mod mounts;
+pub mod object;
+pub mod pods;
+pub mod projects;
+pub mod rebind;
+pub mod records;
+pub mod recreate;
+pub mod references;
+pub mod roots;
+pub mod server;
+pub mod system_paths;
+#[doc(hidden)]
+pub mod testing;
+pub mod typed;
+pub mod values;
+pub mod volumes;
+pub mod wait;
+pub mod workloads;
+pub mod writes;
+
+/// Prints a line, which may hold names that pods or nodes have chosen.
+#[macro_export]
+macro_rules! say {
+    ($($argument:tt)*) => {
+        terminal::print_line!("{}", terminal::printable(&format!($($argument)*)))
+    };
+}

@@ -1,0 +1,51 @@
+//! Ends pods.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use application::check::Check;
+use client::JsonApi;
+use serde_json::json;
+
+use crate::say;
+use crate::typed::Pod;
+use crate::wait::{CONTROLLER_TIMEOUT, Wait, wait_until};
+
+/// Begins to delete this very pod, and no later one of its name.
+pub fn delete_pod(api: &JsonApi, pod: &Pod, grace_seconds: Option<u32>) -> Result<()> {
+    let deleted = api.delete_object(pod, json!({"gracePeriodSeconds": grace_seconds})).wait();
+    deleted.with_context(|| format!("delete the pod {}/{}", pod.namespace(), pod.name()))
+}
+
+/// Deletes the pods, and returns once their containers have ended. Their applications must answer again afterwards.
+pub fn stop_all(api: &JsonApi, check: &Check, pods: &[Pod]) -> Result<()> {
+    pods.iter().try_for_each(|pod| check.cover(pod.namespace()).wait())?;
+    stop_for_journal(api, pods)
+}
+
+/// As [`stop_all`], for a step of a saved journal, which the server may complete after its command has ended.
+pub fn stop_for_journal(api: &JsonApi, pods: &[Pod]) -> Result<()> {
+    for pod in pods {
+        say!(
+            "stopping the pod {}/{}. If this command is interrupted, repeat it",
+            pod.namespace(),
+            pod.name()
+        );
+        // Without a grace period, the object would go before its containers.
+        delete_pod(api, pod, (pod.spec().termination_grace_period_seconds == Some(0)).then_some(1))?;
+    }
+
+    pods.iter().try_for_each(|pod| await_deletion(api, pod))
+}
+
+/// Waits until a pod is gone, if it is being deleted.
+pub fn await_deletion(api: &JsonApi, pod: &Pod) -> Result<()> {
+    let limit = stop_timeout(pod.spec().termination_grace_period_seconds);
+    wait_until(&format!("the pod {} has stopped", pod.name()), limit, || {
+        Ok(api.refresh(pod).wait()?.is_none_or(|live| !live.is_terminating()))
+    })
+}
+
+pub fn stop_timeout(grace_seconds: Option<i64>) -> Duration {
+    Duration::from_secs(grace_seconds.unwrap_or(0).unsigned_abs()).saturating_add(CONTROLLER_TIMEOUT)
+}

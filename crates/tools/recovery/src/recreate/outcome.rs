@@ -1,0 +1,76 @@
+//! Checks what became of objects that were brought back: whether claims have their volumes.
+
+use std::time::{Duration, Instant};
+
+use client::{ApiError, JsonApi};
+use k8s_openapi::api::apps::v1::StatefulSet;
+use serde_json::Value;
+
+use crate::object::{Id, JOB, POD, kind};
+use crate::typed::Claim;
+
+const BINDING_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Waits until the claims are bound to the volumes that they name. Returns those that are not.
+pub async fn await_binding(api: &JsonApi, claims: &[Claim]) -> Result<Vec<Id>, ApiError> {
+    let began = Instant::now();
+    let mut unbound = Vec::new();
+
+    for claim in claims {
+        let (namespace, name) = claim.key();
+        while !api.find_object(Some(namespace), name).await?.is_some_and(|live| is_bound(claim, &live)) {
+            if began.elapsed() > BINDING_TIMEOUT {
+                unbound.push(Id::of(claim.json()));
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(unbound)
+}
+
+/// Whether `live` has the volume that `claim` names, and is not about to lose it.
+pub fn is_bound(claim: &Claim, live: &Claim) -> bool {
+    live.phase() == "Bound" && live.volume_name() == claim.volume_name() && !live.is_terminating()
+}
+
+/// Whether the object keeps pods running, or is a pod.
+pub fn keeps_pods(object: &Value) -> bool {
+    match kind(object) {
+        ("apps", "Deployment" | "StatefulSet" | "DaemonSet") | POD => true,
+        JOB => object["spec"]["suspend"] != true,
+        _ => false,
+    }
+}
+
+/// Whether the object has pods, now or on occasion.
+pub fn is_workload(object: &Value) -> bool {
+    keeps_pods(object) || kind(object).0 == "batch"
+}
+
+/// How many pods of an earlier revision the strategy leaves on purpose.
+pub fn spared_pods(set: &StatefulSet) -> i32 {
+    match &set.spec.update_strategy {
+        Some(strategy) if strategy.type_.as_deref() == Some("OnDelete") => i32::MAX,
+        strategy => strategy.as_ref().and_then(|own| own.rolling_update.as_ref()?.partition).unwrap_or(0),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::typed;
+
+    #[test]
+    fn a_claim_that_is_being_deleted_again_is_not_back() {
+        let claim = json!({"spec": {"volumeName": "v"}, "status": {"phase": "Bound"}});
+        let mut live = claim.clone();
+        assert!(is_bound(&typed(claim.clone()), &typed(live.clone())));
+
+        live["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
+        assert!(!is_bound(&typed(claim), &typed(live)));
+    }
+}

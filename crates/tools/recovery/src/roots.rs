@@ -1,0 +1,138 @@
+//! The directories and files that a backup saves, each as a tree of its own.
+
+use std::fmt;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+use volume_copy::{Place, host_paths};
+
+use crate::server::LocalServer;
+use crate::volumes::{Volume, short_hash};
+
+/// On a PersistentVolume: the directory of its StorageClass, if that has one of its own.
+pub const NODE_PATH: &str = "isopod.io/node-path";
+
+/// A directory or a single file of a node's machine.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct HostPath {
+    pub node: String,
+    pub path: String,
+}
+
+impl HostPath {
+    /// Stands for it in tags and file names. No PersistentVolume has such a name.
+    pub fn key(&self) -> String {
+        let last = Path::new(&self.path).file_name().unwrap_or_default().to_string_lossy();
+        let last = last.replace(|letter: char| !letter.is_ascii_alphanumeric() && letter != '.', "-");
+        format!("host_{last:.100}_{}", &short_hash(&[&self.node, &self.path])[..16])
+    }
+}
+
+impl fmt::Display for HostPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.node, terminal::printable(&self.path))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Root {
+    Volume(Volume),
+    Host(HostPath),
+}
+
+impl Root {
+    pub fn node(&self) -> &str {
+        match self {
+            Root::Volume(volume) => volume.node(),
+            Root::Host(host) => &host.node,
+        }
+    }
+
+    pub fn path(&self) -> &str {
+        match self {
+            Root::Volume(volume) => volume.path(),
+            Root::Host(host) => &host.path,
+        }
+    }
+
+    pub fn volume(&self) -> Option<&Volume> {
+        match self {
+            Root::Volume(volume) => Some(volume),
+            Root::Host(_) => None,
+        }
+    }
+
+    /// Its volume, if that has no path of its own and must be mounted.
+    pub fn mounted(&self) -> Option<&Volume> {
+        self.volume().filter(|volume| volume.needs_mount())
+    }
+
+    /// Stands for it in the inventory.
+    pub fn key(&self) -> String {
+        match self {
+            Root::Volume(volume) => volume.name().to_owned(),
+            Root::Host(host) => host.key(),
+        }
+    }
+
+    /// The node and the path, also of a volume.
+    pub fn location(&self) -> HostPath {
+        HostPath { node: self.node().to_owned(), path: self.path().to_owned() }
+    }
+
+    pub fn place(&self) -> Place {
+        match self {
+            Root::Volume(volume) if volume.needs_mount() => Place::Mounted(volume.name().into()),
+            Root::Volume(_) => Place::Volume(self.path().into()),
+            Root::Host(_) => Place::Host(self.path().into()),
+        }
+    }
+
+    /// The name of its top directory in the repository.
+    pub fn stored_name(&self) -> String {
+        match self {
+            Root::Volume(volume) => volume.file().trim_end_matches(".tar").to_owned(),
+            Root::Host(host) => host.key(),
+        }
+    }
+
+    /// Lets this server's own kubelet serve a host path that no pod mounts. Whoever can do this can read the path anyway.
+    pub fn admit_if_local(&self, server: LocalServer<'_>) -> Result<()> {
+        if matches!(self, Root::Host(host) if host.node == server.node_name) {
+            host_paths::allow(Path::new(self.path()), &server.data_dir.join(host_paths::RECORDS))
+                .with_context(|| format!("cannot let the kubelet use {}", self.path()))?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Root {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Root::Volume(volume) => volume.fmt(f),
+            Root::Host(host) => host.fmt(f),
+        }
+    }
+}
+
+/// How to ask a node for a new directory of this volume, so that it lies where the volume's StorageClass says.
+pub fn name_on_node(volume: &Volume, directory: &str) -> String {
+    let class_directory = volume.annotation(NODE_PATH).unwrap_or_default();
+    Path::new(class_directory).join(directory).to_string_lossy().into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_directory_of_a_volumes_class_decides_where_its_copy_goes() {
+        for (stored, expected) in [
+            (r#"{"metadata":{"annotations":{"isopod.io/node-path":"/large/"}}}"#, "/large/pvc-1"),
+            ("{}", "pvc-1"),
+        ] {
+            assert_eq!(name_on_node(&serde_json::from_str(stored).unwrap(), "pvc-1"), expected);
+        }
+    }
+}
