@@ -151,6 +151,13 @@ pub async fn summary(config: kube::Config) -> Result<Vec<String>> {
     })
 }
 
+/// `None` unless this is a server with a repository, whose files the user may read.
+pub fn local_backups(installation: &Installation) -> Option<backup::Config> {
+    let config = installation.server().ok()?.backups().ok()?;
+    let is_usable = check_live(&config.data_dir).is_ok() && config.data_dir.join("pki").read_dir().is_ok();
+    (is_usable && config.flags.repository().is_some()).then_some(config)
+}
+
 /// Refuses an agent, and a rehearsal, whose backups would pass for those of the live cluster.
 pub fn check_live(data_dir: &Path) -> Result<()> {
     if rehearsal::is_marked(data_dir) {

@@ -6,7 +6,7 @@ use anyhow::Result;
 use compose::{Machine as _, Runtime as _};
 use update::{Login, NodeSettings};
 
-use crate::cli::backup::check_live;
+use crate::cli::backup::local_backups;
 use crate::cli::compose::Cluster;
 use crate::cli::installation::Installation;
 use crate::settings::runtime_flags::REGISTRIES;
@@ -25,13 +25,6 @@ pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
         registries: local_registries(installation),
     };
     Box::pin(flags.arguments.run(&config, &DockerLogins(Cluster(Ok(installation.clone()))))).await
-}
-
-/// If this is `None` although the cluster has a repository, the plan explains the consequence.
-fn local_backups(installation: &Installation) -> Option<backup::Config> {
-    let config = installation.server().ok()?.backups().ok()?;
-    let is_usable = check_live(&config.data_dir).is_ok() && config.data_dir.join("pki").read_dir().is_ok();
-    (is_usable && config.flags.repository().is_some()).then_some(config)
 }
 
 fn local_registries(installation: &Installation) -> NodeSettings {

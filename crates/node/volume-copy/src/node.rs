@@ -34,16 +34,6 @@ pub trait Node: Sync {
     /// containerd's client, set up for the runtime's images.
     fn ctr(&self) -> Command;
 
-    /// Whether the node keeps deleted volumes for a while.
-    fn has_trash(&self) -> bool {
-        false
-    }
-
-    /// Moves a directory that is named like a volume to the trash.
-    fn put_in_trash(&self, _name: &str) -> io::Result<()> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
     /// The directory that has the volume of this name, be it a part of the trash.
     fn find_holder(&self, name: &str) -> io::Result<Option<PathBuf>> {
         Ok(self.place(name)?.try_exists()?.then(|| self.root().to_owned()))

@@ -18,10 +18,6 @@ const NAMES_SHOWN: usize = 10;
 const LOG_SUFFIXES: [&[u8]; 3] = [b"-wal", b"-shm", b"-journal"];
 /// A SQLite database, even an encrypted one, consists of whole pages. Their size is a multiple of this.
 const PAGE_BYTES_MIN: u64 = 512;
-/// A rollback copies the files that it leaves alone while pods wait, so only up to this size, or [`COPIED_PER_WRITTEN`].
-const COPIED_BYTES_BASE: u64 = 1 << 30;
-/// How many bytes a large rollback may copy for each that it writes.
-const COPIED_PER_WRITTEN: u64 = 10;
 /// What copying a file costs besides its content.
 const BYTES_PER_COPY: u64 = 16 << 10;
 
@@ -263,7 +259,7 @@ pub(crate) struct Keeping {
     /// The room that the new files need beside the old ones.
     pub bytes: u64,
     /// The paths of all that stays below `tops`, and the room for copies of it. The application may change it later, and
-    /// the replaced files alone would then not fit to it. `None` if that is too much to copy.
+    /// the replaced files alone would then not fit to it. `None` if no copies are wanted.
     pub staying: Option<(Vec<Vec<u8>>, u64)>,
 }
 
@@ -283,10 +279,6 @@ fn has_same_content(wanted: &Record, present: &Record) -> bool {
     wanted.entry.kind == present.entry.kind
         && wanted.length == present.length
         && checksums.map_or(wanted.version == present.version, |(one, other)| one == other)
-}
-
-fn is_worth_copying(staying_bytes: u64, written_bytes: u64) -> bool {
-    staying_bytes <= COPIED_BYTES_BASE.max(written_bytes.saturating_mul(COPIED_PER_WRITTEN))
 }
 
 fn is_leaf(listing: &Listing, position: usize) -> bool {
@@ -314,8 +306,9 @@ impl Comparison<'_> {
         Ok(plan)
     }
 
-    /// Like [`Comparison::plan`], but the target moves aside what it would replace or remove.
-    pub fn plan_keeping(&self) -> io::Result<Plan> {
+    /// Like [`Comparison::plan`], but the target moves aside what it would replace or remove. `is_whole` is false if
+    /// only some paths in it are restored.
+    pub fn plan_keeping(&self, is_whole: bool) -> io::Result<Plan> {
         let plan = self.plan()?;
         let mut changed = HashSet::new();
         let mut bytes = 0;
@@ -340,11 +333,10 @@ impl Comparison<'_> {
         let keeping = Keeping {
             displaces: plan.changes.replaced.count > 0
                 || changed.iter().any(|path| self.present_at(path).is_some()),
-            is_whole: self.remove_extra,
+            is_whole,
             tops: self.tops.to_vec(),
             bytes,
-            staying: is_worth_copying(copied_bytes, bytes)
-                .then(|| (staying.map(|record| record.path().to_vec()).collect(), copied_bytes)),
+            staying: Some((staying.map(|record| record.path().to_vec()).collect(), copied_bytes)),
         };
         Ok(Plan { keeping: Some(keeping), ..plan })
     }
@@ -617,11 +609,5 @@ mod tests {
             let selection = Selection { paths: vec![path.into()], remove_extra: false };
             assert_eq!(selection.narrow(&saved).unwrap().1, [path.as_bytes()]);
         }
-    }
-
-    #[test]
-    fn a_large_database_is_copied_but_no_library_for_a_few_photos() {
-        assert!(is_worth_copying(500 << 20, 1) && is_worth_copying(20 << 30, 3 << 30));
-        assert!(!is_worth_copying(500 << 30, 10 << 20));
     }
 }

@@ -165,12 +165,6 @@ impl Target {
         Ok(bytes)
     }
 
-    /// The paths to keep copies of, if there is ample room for those.
-    fn copies<'a>(&self, keeping: &'a Keeping) -> io::Result<Option<&'a [Vec<u8>]>> {
-        let spare = self.measure(&Message::MeasureKeeping)?.saturating_sub(keeping.bytes);
-        Ok(keeping.staying.as_ref().filter(|(_, bytes)| *bytes <= spare / 2).map(|(paths, _)| &paths[..]))
-    }
-
     /// Fails unless the plan fits on the target's disk. Returns the files for which the old one must be deleted first.
     pub fn check_room(&self, plan: &Plan, wanted: &Listing) -> io::Result<Vec<usize>> {
         let crowded = plan.fit(wanted, self.measure(&Message::Measure)?)?;
@@ -179,7 +173,11 @@ impl Target {
         };
 
         let obstacle = if self.can_keep {
-            match keeping.bytes.max(1).saturating_sub(self.measure(&Message::MeasureKeeping)?) {
+            let copied_bytes = keeping.staying.as_ref().map_or(0, |(_, bytes)| *bytes);
+            match (keeping.bytes + copied_bytes)
+                .max(1)
+                .saturating_sub(self.measure(&Message::MeasureKeeping)?)
+            {
                 0 => return Ok(Vec::new()),
                 lacking => format!(
                     "not enough space to keep the replaced files: at least {} MB more must be free",
@@ -228,7 +226,7 @@ impl Target {
             .announce(created.filter(|at| wanted.records[*at].is_file() && !failed.contains(at)).collect())?;
 
         let keeping = plan.keeping.as_ref().filter(|_| self.can_keep);
-        let copies = keeping.map(|keeping| self.copies(keeping)).transpose()?.flatten();
+        let copies = keeping.and_then(|keeping| keeping.staying.as_ref()).map(|(paths, _)| &paths[..]);
         self.conversation.send(&match keeping {
             Some(&Keeping { displaces, is_whole, .. }) => Message::ApplyKeeping { displaces, is_whole },
             None => Message::Apply,

@@ -9,6 +9,7 @@
 //! them, the user of one namespace could otherwise add workloads to the application of another.
 //!
 //! [`verdict`] says whether an application answers, and every command that stops or replaces pods ends through [`check`].
+//! [`jobs`] reads what restores and moves have recorded of their work.
 
 #![forbid(unsafe_code)]
 
@@ -21,6 +22,7 @@ mod data;
 mod deployer;
 mod derive;
 mod gateway_api;
+pub mod jobs;
 mod listing;
 mod model;
 mod object_ref;

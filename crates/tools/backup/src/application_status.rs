@@ -4,6 +4,7 @@
 use anyhow::Result;
 use k8s_openapi::api::core::v1::ConfigMap;
 use recovery::connection::Connection;
+use recovery::journal::Journal;
 use recovery::{records, volumes};
 use serde_json::{Map, Value, json};
 
@@ -28,8 +29,12 @@ pub(crate) fn record(api: &Connection, backup: &Backup, index: &Index, repositor
     records::store(api, CONFIG_MAP, json!({key: json!(status).to_string()})).map(drop)
 }
 
-/// Removes the entries that vouch for one of the `deleted` backups.
+/// Removes the entries that vouch for one of the `deleted` backups, here and in the journal.
 pub(crate) fn forget(api: &Connection, deleted: &[&Backup]) -> Result<()> {
+    let mut journal = Journal::load(api)?;
+    journal.forget_backups(&deleted.iter().map(|backup| backup.name.as_str()).collect::<Vec<_>>());
+    journal.save(api)?;
+
     let stored = records::load(api, CONFIG_MAP)?.unwrap_or_default();
     let removals = removals(&stored, deleted);
 

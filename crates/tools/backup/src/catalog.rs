@@ -20,6 +20,8 @@ const NAME_FORMAT: &str = "%Y%m%d-%H%M%S";
 /// The tag with the name of an application's backup. Earlier releases know only `backup`, and so cannot take it for one
 /// of the whole cluster.
 const APPLICATION_BACKUP: &str = "application-backup";
+/// Likewise for the backup of the files that a restore has replaced, which earlier releases then do not see.
+const REPLACED_BACKUP: &str = "replaced-backup";
 /// The tag with the namespace and name of that application.
 const APPLICATION: &str = "application";
 /// Restic prints so much of a snapshot's ID.
@@ -61,6 +63,8 @@ pub struct Backup {
     pub began: Timestamp,
     /// `NAMESPACE/NAME`, if it holds only the data of that application.
     pub application: Option<String>,
+    /// Whether it holds what a restore has replaced. Such a backup is used only by its name.
+    pub has_replaced_files: bool,
     pub snapshots: Vec<Snapshot>,
 }
 
@@ -74,13 +78,14 @@ impl Backup {
     pub fn begin(lineage: Lineage, began: Timestamp) -> Backup {
         let unique = short_hash(&[&lineage.cluster, &began.to_string()]);
         let name = format!("{}-{}", began.strftime(NAME_FORMAT), &unique[..4]);
-        Backup { name, lineage, began, application: None, snapshots: Vec::new() }
+        Backup { name, lineage, began, application: None, has_replaced_files: false, snapshots: Vec::new() }
     }
 
     pub fn tags(&self) -> Vec<String> {
         let identity = match &self.application {
             Some(label) => {
-                vec![format!("{APPLICATION_BACKUP}={}", self.name), format!("{APPLICATION}={label}")]
+                let kind = if self.has_replaced_files { REPLACED_BACKUP } else { APPLICATION_BACKUP };
+                vec![format!("{kind}={}", self.name), format!("{APPLICATION}={label}")]
             }
             None => vec![format!("backup={}", self.name)],
         };
@@ -89,6 +94,11 @@ impl Backup {
 
     pub fn is_of_whole_cluster(&self) -> bool {
         self.application.is_none()
+    }
+
+    /// `None` for a backup of the whole cluster.
+    pub fn namespace(&self) -> Option<&str> {
+        self.application.as_deref()?.split('/').next()
     }
 
     /// Whether it holds an earlier state of that cluster: as its own backup, or as an ancestor's up to the restored one.
@@ -156,7 +166,7 @@ impl Backup {
     }
 
     /// The names of the saved PersistentVolumes, by those of their claims in the namespace.
-    fn claims_in(&self, namespace: &str) -> BTreeMap<&str, &str> {
+    pub fn claims_in(&self, namespace: &str) -> BTreeMap<&str, &str> {
         let claims = self.snapshots.iter().filter_map(|part| {
             let (scope, claim) = part.tag("claim")?.split_once('/')?;
             (scope == namespace).then_some((claim, part.tag("volume")?))
@@ -266,7 +276,9 @@ impl Catalog {
         let mut grouped: BTreeMap<(Timestamp, String, String), Vec<Snapshot>> = BTreeMap::new();
         for snapshot in snapshots {
             if let Some(began) = snapshot.tag("began").and_then(|time| time.parse().ok())
-                && let Some(name) = snapshot.tag("backup").or(snapshot.tag(APPLICATION_BACKUP))
+                && let Some(name) = ["backup", APPLICATION_BACKUP, REPLACED_BACKUP]
+                    .into_iter()
+                    .find_map(|key| snapshot.tag(key))
                 && let Some(cluster) = snapshot.tag("cluster")
             {
                 grouped.entry((began, name.into(), cluster.into())).or_default().push(snapshot);
@@ -277,13 +289,20 @@ impl Catalog {
             lineage: Lineage::from_tags(cluster, snapshots.iter().find_map(|part| part.tag("ancestors"))),
             began,
             application: snapshots.iter().find_map(|part| part.tag(APPLICATION)).map(str::to_owned),
+            has_replaced_files: snapshots.iter().any(|part| part.tag(REPLACED_BACKUP).is_some()),
             snapshots,
         });
         Catalog(backups.collect())
     }
 
-    pub fn finished(&self) -> impl DoubleEndedIterator<Item = &Backup> {
+    /// All that a user can restore by name.
+    pub fn listed(&self) -> impl DoubleEndedIterator<Item = &Backup> {
         self.0.iter().filter(|backup| backup.state() != State::Unfinished)
+    }
+
+    /// The listed backups, without those of replaced files. A restore may choose among these by itself.
+    pub fn finished(&self) -> impl DoubleEndedIterator<Item = &Backup> {
+        self.listed().filter(|backup| !backup.has_replaced_files)
     }
 
     /// The finished backups, without those of single applications.
@@ -293,7 +312,8 @@ impl Catalog {
 
     /// Whether the cluster's last attempt may have uploaded data that is in no snapshot.
     pub fn has_interrupted_upload(&self, cluster: &str) -> bool {
-        let newest = self.0.iter().rfind(|backup| backup.lineage.cluster == cluster);
+        let newest =
+            self.0.iter().rfind(|backup| backup.lineage.cluster == cluster && !backup.has_replaced_files);
         newest.is_some_and(|backup| {
             backup.state() == State::Unfinished || backup.count(BROKEN_UPLOADS).unwrap_or(0) > 0
         })
@@ -331,30 +351,18 @@ impl Catalog {
         Ok(backup)
     }
 
-    /// The newest backup of only this application.
-    pub fn newest_of_application(&self, namespace: Option<&str>, name: &str) -> Option<&Backup> {
-        self.finished().rfind(|backup| {
-            let label = backup.application.as_deref().and_then(|label| label.split_once('/'));
-            label.is_some_and(|(scope, saved)| {
-                saved == name && namespace.is_none_or(|namespace| namespace == scope)
-            })
-        })
-    }
+    /// The backups that [`LATEST`] can mean for a namespace, the newest first. They are those in the past of the `own`
+    /// cluster, and then those of the cluster that [`Catalog::select`] chooses if the own one has no whole backup.
+    pub fn candidates(&self, own: Option<&Lineage>, namespace: &str) -> impl Iterator<Item = &Backup> {
+        let is_own = |backup: &Backup| own.is_some_and(|own| backup.is_past_of(own));
+        let other = self.select(LATEST, own).ok().filter(|whole| !is_own(whole));
+        let is_of_other = |backup: &Backup| other.is_some_and(|whole| backup.is_past_of(&whole.lineage));
+        let has_namespace = |backup: &&Backup| backup.namespace().is_none_or(|scope| scope == namespace);
 
-    /// The newest backup of any one application in the namespace, if it is newer than `chosen`.
-    pub fn newer_of_an_application(&self, chosen: Option<&Backup>, namespace: &str) -> Option<&Backup> {
-        self.finished().rfind(|backup| {
-            let label = backup.application.as_deref().and_then(|label| label.split_once('/'));
-            chosen.is_none_or(|chosen| backup.began > chosen.began)
-                && label.is_some_and(|(scope, _)| scope == namespace)
-        })
-    }
-
-    /// As [`Catalog::select`], but [`LATEST`] may also be a backup of only this application.
-    pub fn select_for_application(&self, name: &str, own: &Lineage, label: &str) -> Result<&Backup> {
-        let fits = |backup: &&Backup| backup.application.as_deref().is_none_or(|saved| saved == label);
-        let newest = self.finished().filter(fits).rfind(|backup| name == LATEST && backup.is_past_of(own));
-        newest.map_or_else(|| self.select(name, Some(own)), Ok)
+        let (own, others): (Vec<&Backup>, Vec<&Backup>) =
+            self.finished().rev().filter(has_namespace).partition(|backup| is_own(backup));
+        let others: Vec<&Backup> = others.into_iter().filter(|backup| is_of_other(backup)).collect();
+        own.into_iter().chain(others)
     }
 
     /// The backup of this name. [`LATEST`] is the newest of a whole cluster in the past of the `own` cluster, or else the one that
@@ -447,19 +455,40 @@ pub mod tests {
         snapshots
     }
 
+    /// As [`of_application`], for the files that a restore has replaced.
+    pub fn of_replaced_files(number: i64) -> Vec<Snapshot> {
+        let mut snapshots = of_application(number, "");
+        for tag in snapshots.iter_mut().flat_map(|snapshot| &mut snapshot.tags) {
+            *tag = tag.replace("application-backup=", "replaced-backup=");
+        }
+        snapshots
+    }
+
+    fn candidates(catalog: &Catalog, own: &str, namespace: &str) -> Vec<String> {
+        catalog
+            .candidates(Some(&Lineage::original(own)), namespace)
+            .map(|backup| backup.name.clone())
+            .collect()
+    }
+
     #[test]
-    fn a_deleted_applications_backup_is_found_by_its_name() {
-        let catalog = Catalog::of([1, 2].map(|number| of_application(number, "manual=true")).concat());
-        let found =
-            |scope, name| catalog.newest_of_application(scope, name).map(|backup| backup.name.as_str());
+    fn the_files_that_a_restore_has_replaced_are_never_the_latest_but_have_a_name() {
+        let catalog = Catalog::of([stored("a", 1, "", Some("")), of_replaced_files(2)].concat());
 
-        assert_eq!([found(None, "blog"), found(Some("home"), "blog")], [Some("2"); 2]);
-        assert_eq!([found(None, "wiki"), found(Some("work"), "blog")], [None; 2]);
+        assert_eq!(candidates(&catalog, "a", "home"), ["1"]);
+        assert!(catalog.select("2", None).unwrap().has_replaced_files);
+        let is_known_to_0_5_0 =
+            |tag: &String| tag.starts_with("backup=") || tag.starts_with("application-backup=");
+        assert!(!catalog.0[1].tags().iter().any(is_known_to_0_5_0));
+    }
 
-        let newer = |at: usize| {
-            catalog.newer_of_an_application(catalog.0.get(at), "home").map(|backup| &*backup.name)
-        };
-        assert_eq!([newer(0), newer(1)], [Some("2"), None]);
+    #[test]
+    fn another_clusters_backups_are_candidates_only_without_a_whole_one_of_the_own() {
+        let backups = [stored("b", 1, "", Some("")), of_application(2, ""), stored("b", 3, "", Some(""))];
+        let catalog = Catalog::of(backups.concat());
+
+        assert_eq!(candidates(&catalog, "a", "home"), ["2", "3", "1"]);
+        assert_eq!(candidates(&catalog, "b", "home"), ["3", "1"]);
     }
 
     #[test]
@@ -479,14 +508,14 @@ pub mod tests {
     }
 
     #[test]
-    fn an_applications_backup_is_the_latest_only_for_that_application() {
+    fn an_applications_backup_can_be_the_latest_only_in_its_namespace() {
         let catalog = Catalog::of([stored("a", 1, "", Some("")), of_application(2, "")].concat());
         let own = Lineage::original("a");
 
         assert_eq!(catalog.select(LATEST, Some(&own)).unwrap().name, "1");
         assert_eq!(catalog.select(LATEST, None).unwrap().name, "1");
-        assert_eq!(catalog.select_for_application(LATEST, &own, "home/blog").unwrap().name, "2");
-        assert_eq!(catalog.select_for_application(LATEST, &own, "home/shop").unwrap().name, "1");
+        assert_eq!(candidates(&catalog, "a", "home"), ["2", "1"]);
+        assert_eq!(candidates(&catalog, "a", "work"), ["1"]);
         assert!(catalog.0[1].tags().iter().all(|tag| !tag.starts_with("backup=")));
     }
 

@@ -2,8 +2,10 @@
 
 mod application;
 mod expiry;
+mod guard;
 mod images;
 mod places;
+mod replaced;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,19 +16,22 @@ use ::application::advice;
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 use recovery::connection::Connection;
+use recovery::executor;
+use recovery::journal::Journal;
 use recovery::lock::{Loan, Lock, Overtaken, TransferLock};
-use recovery::rebind;
 use recovery::say;
 use volume_copy::Images;
 
 pub use self::application::save_before_update;
+use self::guard::Guard;
+pub(crate) use self::replaced::ReplacedFiles;
 use crate::application_data::ApplicationData;
 use crate::catalog::{BROKEN_UPLOADS, Backup, Catalog, MANUAL, UNCOVERED};
 use crate::config::Config;
 use crate::index::{self, Index};
 use crate::lineage::Lineage;
 use crate::output::count_places;
-use crate::restic::{Restic, WriteFailed, is_repository_full};
+use crate::restic::{Restic, Snapshot, WriteFailed, is_repository_full};
 use crate::settings::Settings;
 use crate::status::{EXPIRY_ADVICE, Faults, Status};
 use crate::{cluster_archive, files, retention};
@@ -120,16 +125,12 @@ pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &
         say!("warning: failed to free space in the backup repository: {error:#}");
     }
 
-    // A restore may have begun after the last volume was read, also on a place that the backup does not know.
-    let known_rewrites = status.rewrites;
     let mut status = Status::load(api)?;
-    let mut new_rewrites = status.rewrites.clone();
-    new_rewrites.retain(|key, _| !known_rewrites.contains_key(key));
-
     let failure = outcome.as_ref().err().map(|error| format!("{error:#}"));
     if is_usual {
         status.prune_deferred_since = run.prune_deferred_since;
         if let Some(repository) = saved_to {
+            run.abandon_vanished_places()?;
             status.record_backup(&run.backup, &run.index, repository);
             status.inherited = std::mem::take(&mut run.inherited);
             status.record_attempt(Timestamp::now(), None);
@@ -140,7 +141,6 @@ pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &
     } else {
         status.record_elsewhere(saved_to, failure);
     }
-    status.rewrites.extend(new_rewrites);
     status.follow(schedule.as_ref(), now);
     outcome.and(status.save(api))
 }
@@ -164,6 +164,8 @@ struct Run<'a> {
     /// `None` if the whole cluster is saved.
     application: Option<&'a ApplicationData>,
     index: Index,
+    /// As it was when the backup began.
+    journal: Journal,
     /// This server's images, once they are saved.
     own_images: Images,
     inherited: BTreeMap<String, usize>,
@@ -186,6 +188,7 @@ impl<'a> Run<'a> {
             backup,
             application: None,
             index: Index { format: index::FORMAT, ..Index::default() },
+            journal: Journal::default(),
             own_images: Images::default(),
             inherited: BTreeMap::new(),
             uncovered: 0,
@@ -208,10 +211,21 @@ impl<'a> Run<'a> {
         }
 
         self.inherited = retention::inherited(&earlier, &self.backup.lineage, self.backup.began);
-        if let Err(error) = rebind::complete(self.api, lock) {
+        if let Err(error) = executor::clean_up(self.api, lock) {
             self.index.failures.push(format!("{error:#}"));
         }
+        self.journal = Journal::load(self.api)?;
         Ok(earlier)
+    }
+
+    /// No command can finish the restore of a volume that has been deleted. A job that began during the backup may be on
+    /// a place that the backup does not know.
+    fn abandon_vanished_places(&self) -> Result<()> {
+        let mut journal = Journal::load(self.api)?;
+        let vanished = journal.abandon(|job, place| {
+            self.journal.jobs.contains(job) && self.index.inventory.iter().all(|entry| entry.key != place.key)
+        });
+        if vanished.is_empty() { Ok(()) } else { journal.save(self.api) }
     }
 
     fn warn_of_shared_disk(&self) {
@@ -235,7 +249,7 @@ impl<'a> Run<'a> {
     ) -> Result<Catalog> {
         // Objects before volumes: a volume without its claim does no harm, but a claim without its volume does.
         self.save_cluster(server)?;
-        self.save_places(loan, earlier, status)?;
+        self.save_places(&Guard::Cluster(loan), earlier, status)?;
         self.save_images()?;
         self.save_index(earlier, status, !options.if_due)
     }
@@ -258,16 +272,16 @@ impl<'a> Run<'a> {
             self.read_back(stored, Some(turn));
         }
 
+        stored.snapshots.push(self.write_index(is_manual)?);
+        Ok(catalog)
+    }
+
+    fn write_index(&self, is_manual: bool) -> Result<Snapshot> {
         let mut tags = self.backup.index_tags(&self.index);
         tags.push(format!("{UNCOVERED}={}", self.uncovered));
         tags.push(format!("{BROKEN_UPLOADS}={}", self.broken_uploads));
         tags.extend(is_manual.then(|| MANUAL.to_owned()));
-        stored.snapshots.push(self.restic.save_whole(
-            index::FILE,
-            &tags,
-            &serde_json::to_vec_pretty(&self.index)?,
-        )?);
-        Ok(catalog)
+        self.restic.save_whole(index::FILE, &tags, &serde_json::to_vec_pretty(&self.index)?)
     }
 
     fn read_back(&mut self, stored: &Backup, turn: Option<u64>) {
@@ -325,6 +339,16 @@ impl<'a> Run<'a> {
             archive.finish(snapshot, &settings, &self.config.data_dir)
         })?;
         say!("saved the cluster: {}", terminal::size(self.index.cluster_bytes));
+        Ok(())
+    }
+
+    /// The objects of a namespace say whose files the backup has.
+    fn save_namespace(&mut self, namespace: &str) -> Result<()> {
+        self.index.cluster_bytes = self.restic.save(index::CLUSTER_FILE, &self.backup.tags(), |out| {
+            let mut archive = cluster_archive::Writer::new(out).only_namespace(namespace);
+            archive.add_objects(self.api, &mut self.index)?;
+            archive.finish_objects()
+        })?;
         Ok(())
     }
 

@@ -128,7 +128,7 @@ fn choose<'a>(catalog: &'a Catalog, options: &DeleteOptions) -> Result<Vec<&'a B
 
 fn describe(catalog: &Catalog, chosen: &[&Backup]) -> Vec<String> {
     let kept: Vec<&Backup> =
-        catalog.finished().filter(|backup| chosen.iter().all(|other| other.name != backup.name)).collect();
+        catalog.listed().filter(|backup| chosen.iter().all(|other| other.name != backup.name)).collect();
     let describe = |backup: &&Backup| {
         let has_last_copy =
             backup.volumes().keys().any(|key| kept.iter().all(|other| !other.volumes().contains_key(key)));

@@ -40,7 +40,7 @@ pub fn list(config: &Config, api: Option<&Connection>, options: &ListOptions) ->
         return options.output.print(&details(backup, &index), || describe(&index));
     }
 
-    options.output.print_list(&catalog.finished().map(summary).collect::<Vec<_>>(), || table(&catalog))
+    options.output.print_list(&catalog.listed().map(summary).collect::<Vec<_>>(), || table(&catalog))
 }
 
 fn state(backup: &Backup) -> &'static str {
@@ -55,12 +55,15 @@ fn state(backup: &Backup) -> &'static str {
 fn table(catalog: &Catalog) -> String {
     let mut lines =
         vec!["NAME                  BEGAN                 CLUSTER   VOLUMES      SIZE  STATE".to_owned()];
-    for backup in catalog.finished() {
+    for backup in catalog.listed() {
         let began = backup.began.strftime("%F %R UTC");
         let size = size(backup.count("bytes").unwrap_or_default());
         let single_files = backup.count(SINGLE_FILES).unwrap_or(0);
         let volumes = backup.volumes().len().saturating_sub(single_files as usize);
-        let scope = backup.application.iter().map(|label| format!(", only {}", terminal::printable(label)));
+        let scope = backup.application.iter().map(|label| match backup.has_replaced_files {
+            true => format!(", before a restore of {}", terminal::printable(label)),
+            false => format!(", only {}", terminal::printable(label)),
+        });
         let scope: String = scope.collect();
         lines.push(format!(
             "{}  {began}  {:8.8}  {volumes:>7}  {size:>8}  {}{scope}",
@@ -88,6 +91,7 @@ fn summary(backup: &Backup) -> Value {
         "began": backup.began,
         "cluster": backup.lineage.cluster,
         "application": backup.application,
+        "beforeRestore": backup.has_replaced_files,
         "volumeCount": backup.volumes().len(),
         "bytes": backup.count("bytes"),
         "state": state(backup),
@@ -147,7 +151,7 @@ pub fn verify(config: &Config, api: Option<&Connection>, name: Option<&str>) -> 
     let outcome = verify_repository(&restic, &catalog);
     record(api, &restic, outcome.is_ok());
     outcome?;
-    ensure!(catalog.finished().next().is_some(), "the repository has no backup");
+    ensure!(catalog.listed().next().is_some(), "the repository has no backup");
     Ok(())
 }
 
@@ -172,7 +176,7 @@ fn verify_repository(restic: &Restic, catalog: &Catalog) -> Result<()> {
     }
 
     let mut damage = Vec::new();
-    for backup in catalog.finished() {
+    for backup in catalog.listed() {
         let remark = match backup.state() {
             State::Partial => ", but partial",
             State::NotConsistent => ", but not consistent",
@@ -202,7 +206,7 @@ fn read_all(restic: &Restic, backup: &Backup) -> Result<Index> {
 /// Restic names only its own files. This takes long, so each result is shown at once.
 fn name_damaged_files(restic: &Restic, catalog: &Catalog) {
     say!("restic's check has failed. Reading each backup to find the damaged files, the newest first");
-    for backup in catalog.finished().rev() {
+    for backup in catalog.listed().rev() {
         match read_all(restic, backup) {
             Ok(_) => say!("backup {} is readable", backup.name),
             Err(error) => format!("{error:#}").lines().for_each(|line| say!("{line}")),

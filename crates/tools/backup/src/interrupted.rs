@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use application::jobs::{self, Job};
 use backoff::Backoff;
 use client::{Client, Selection};
 use k8s_openapi::api::core::v1::ConfigMap;
 use recovery::connection::Connection;
+use recovery::executor;
 use recovery::lock::Lock;
-use recovery::rebind::{self, JOURNAL, Journal};
+use recovery::rebind::{JOURNAL, Journal};
 use tokio::sync::Notify;
 
 use crate::config::Config;
@@ -25,19 +27,26 @@ pub async fn watch(client: &Client, command: impl Fn() -> Command) -> Result<()>
 }
 
 async fn complete_journals(client: &Client, command: impl Fn() -> Command) -> Result<()> {
-    let selection = Selection::namespace("kube-system").with_fields(format!("metadata.name={JOURNAL}"));
-    let journals = client.informer_selected::<ConfigMap>(selection);
     let changed = Arc::new(Notify::new());
-    let notify = changed.clone();
-    journals.subscribe(move |_| notify.notify_one());
+    let [rebinding, journal] = [JOURNAL, jobs::CONFIG_MAP].map(|name| {
+        let selection = Selection::namespace("kube-system").with_fields(format!("metadata.name={name}"));
+        let informer = client.informer_selected::<ConfigMap>(selection);
+        let notify = changed.clone();
+        informer.subscribe(move |_| notify.notify_one());
+        informer
+    });
+    let has_work = || {
+        let can_cancel = |stored: &ConfigMap| jobs::stored_in(stored).iter().any(Job::can_be_cancelled);
+        !rebinding.is_empty() || journal.list_typed(None).iter().any(can_cancel)
+    };
 
     loop {
         changed.notified().await;
 
         let mut delays = DELAYS.delays();
-        while !journals.is_empty() {
+        while has_work() {
             tokio::time::sleep(delays.next_delay()).await;
-            if !journals.is_empty()
+            if has_work()
                 && let Err(error) = run(command()).await
             {
                 tracing::warn!(
@@ -57,12 +66,12 @@ async fn run(command: Command) -> Result<()> {
     Ok(())
 }
 
-/// Waits until no command holds the lock, and completes the journal if one is left. A move then ends on the old node,
-/// unless all files had arrived.
+/// Waits until no command holds the lock, and cleans up. A move then ends on the old node, unless all files had
+/// arrived, and a restore that has changed nothing is cancelled.
 pub fn complete(config: &Config, api: &Connection) -> Result<()> {
     ensure!(!config.restore_marker().exists(), "the restore of this cluster is unfinished");
     let lock = Lock::reserve(api, config.server())?;
-    let Some(journal) = Journal::load(api, &lock)? else { return Ok(()) };
+    let journal = Journal::load(api, &lock)?.unwrap_or_default();
 
     // A restored snapshot can bring back an outdated journal, and only the nodes know where the files are by now.
     for volume in &journal.volumes {
@@ -74,5 +83,5 @@ pub fn complete(config: &Config, api: &Connection) -> Result<()> {
             volume.node()
         );
     }
-    rebind::complete(api, &lock)
+    executor::clean_up(api, &lock)
 }

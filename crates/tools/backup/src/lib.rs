@@ -8,13 +8,10 @@
 //! `restic` calls that program, and `files` shows it a node's listing through FUSE and reads files back by
 //! checksum. `catalog` groups its snapshots into backups, `lineage` distinguishes a restored cluster from its
 //! original, and `retention` picks the expired backups (pure). `inventory` lists the places where pods keep files,
-//! for all that report on backups. `mounts` reaches CSI and NFS volumes, which have no path of their own.
+//! for all that report on backups. `members` finds the applications whose data belongs together.
 //!
-//! Objects of known kinds are read through `recovery::typed`, which keeps them whole, and those that make pods through
-//! `workloads`. `members` finds the applications whose data belongs together.
-//!
-//! A restore gathers facts in `survey`, decides in `plan` (pure), and acts in `execute`. `rebind` replaces
-//! PersistentVolumes by a journal. If the command is killed, the next one or `interrupted` completes it.
+//! A restore gathers facts in `survey`, decides in `plan` (pure), and acts in `execute`. Files that pods use are changed
+//! through the crate `recovery`. If the command is killed, the next one or `interrupted` cleans up.
 
 mod application_data;
 pub mod application_status;

@@ -6,12 +6,15 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use application::advice;
 use application::check::{Check, Promise};
+use application::jobs::Kind;
 use recovery::connection::Connection;
+use recovery::executor::{self, Executor, Stop, Work};
+use recovery::journal;
 use recovery::lock::{Lock, TransferLock};
 use recovery::projects::{self, is_service};
 use recovery::rebind::{self, Journal, find_claim, users};
 use recovery::records;
-use recovery::roots::name_on_node;
+use recovery::roots::{Root, name_on_node};
 use recovery::say;
 use recovery::typed::{Node, PersistentVolume, Pod};
 use recovery::volumes::{Volume, short_hash};
@@ -92,8 +95,10 @@ fn prepare(api: &Connection, options: &MoveOptions) -> Result<(Vec<Volume>, Node
     let target = api.ready_node(&options.to)?;
     let all: Vec<Volume> = api.list_all::<PersistentVolume>().wait()?.iter().filter_map(Volume::of).collect();
     let volumes = chosen(api, &all, options)?;
-    let rewrites = crate::status::Status::load(api)?.rewrites;
-    if let Some(volume) = volumes.iter().find(|volume| rewrites.contains_key(volume.name())) {
+    let journal = journal::Journal::load(api)?;
+    let is_restoring =
+        |volume: &&Volume| journal.unfinished_job(volume.name()).is_some_and(|job| job.has_changed);
+    if let Some(volume) = volumes.iter().find(is_restoring) {
         bail!("the restore of {volume} is unfinished. Repeat it first");
     }
     if !volumes.is_empty() {
@@ -111,7 +116,7 @@ fn carry_out(config: &Config, api: &Connection, check: &Check, options: &MoveOpt
     let _transfers = TransferLock::take(api, config.server())?;
     let lock = Lock::take(api, config.server())?;
     options.claims.iter().try_for_each(|claim| check.cover(options.key_of(claim).0).wait())?;
-    rebind::complete(api, &lock)?;
+    executor::clean_up(api, &lock)?;
 
     let (volumes, target) = prepare(api, options)?;
     if volumes.is_empty() {
@@ -129,15 +134,13 @@ fn carry_out(config: &Config, api: &Connection, check: &Check, options: &MoveOpt
     let begun: Result<Vec<_>> = nodes.into_iter().filter_map(|node| step.begin(node).transpose()).collect();
     let begun = begun.context("the move failed before any pod was stopped")?;
 
-    match (step.run(begun), rebind::complete(api, &lock)) {
-        (Ok(()), completed) => completed?,
-        (Err(error), Ok(())) => return Err(error.context("the move failed, and the pods start again")),
-        (Err(error), Err(also)) => {
-            bail!(
-                "{error:#}. Also: {also:#}. The pods are stopped, and the servers keep trying to start them"
-            )
-        }
-    }
+    // Its claims take no pods while they have no PersistentVolumes, so no path has to be held.
+    let roots: Vec<Root> = volumes.iter().cloned().map(Root::Volume).collect();
+    let claims = volumes.iter().map(Volume::to_string);
+    let command =
+        ["volume", "move", "--to", &options.to].map(str::to_owned).into_iter().chain(claims).collect();
+    let work = Work::new(Kind::Move, command, roots.iter().collect(), Stop::NoPods);
+    Executor::on_server(api, check, &lock).run(work, |_, _| Ok(()), |_| step.run(begun))?;
 
     for volume in &volumes {
         say!("moved {volume} from {} to {}", volume.node(), options.to);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use application::jobs::KEPT_FOR;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::catalog::{Backup, Catalog, State};
@@ -10,8 +11,6 @@ use crate::lineage::Lineage;
 const DAY: SignedDuration = SignedDuration::from_hours(24);
 /// A copy of the cluster may still be writing a backup that has no index.
 const UNFINISHED_KEPT: SignedDuration = SignedDuration::from_hours(7 * 24);
-/// How long the backup from before an application's update stays.
-const BEFORE_UPDATE_KEPT: SignedDuration = SignedDuration::from_hours(30 * 24);
 /// A cluster that has made no backup for so long is taken to be gone.
 const GONE_AFTER: SignedDuration = SignedDuration::from_hours(7 * 24);
 
@@ -67,7 +66,8 @@ pub fn expired<'a>(catalog: &'a Catalog, cluster: &str, policy: Policy, now: Tim
         let age_min = match backup.state() {
             State::Unfinished => UNFINISHED_KEPT,
             _ if backup.is_of_whole_cluster() => DAY,
-            _ => BEFORE_UPDATE_KEPT,
+            // It is from before an update or a restore.
+            _ => KEPT_FOR,
         };
         now.duration_since(backup.began) > age_min
     };

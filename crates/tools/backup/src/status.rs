@@ -1,7 +1,7 @@
 //! The outcome of backups, kept in a ConfigMap for all servers, `isopod status`, `isopod why` and the metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::Result;
 use apimachinery::cron::Schedule;
@@ -10,18 +10,16 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use recovery::connection::Connection;
-use recovery::roots::HostPath;
 use recovery::typed::{Claim, PersistentVolume};
 use recovery::{records, volumes};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use terminal::command;
 
 use crate::catalog::Backup;
 use crate::index::Index;
 use crate::inventory::{Entry, State};
 pub use crate::summary::{describe, newer_files};
-pub use recovery::rebind::JOURNAL;
 
 /// In the namespace `kube-system`.
 pub const CONFIG_MAP: &str = "isopod-backup";
@@ -38,8 +36,6 @@ pub const EXPIRY_ADVICE: &str = "If the repository is append-only, set --backup-
 pub enum Subject {
     /// The latest attempt made no backup, or none was made in time.
     Saving,
-    /// A restore in place is unfinished.
-    Restore,
     /// Saved data cannot be read.
     Damage,
     /// Volumes or host paths have no sound copy.
@@ -114,40 +110,13 @@ pub struct Status {
     last_restore: Option<Timestamp>,
     /// See `retention::inherited`.
     pub(crate) inherited: BTreeMap<String, usize>,
-    /// The places that a restore has begun to write to, by their keys.
-    pub(crate) rewrites: BTreeMap<String, Rewrite>,
-    /// The places that are getting files from the trash, by their keys.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) refills: BTreeMap<String, Refill>,
+    /// The unfinished restores of versions up to 0.5.0, until the journal takes them over.
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    rewrites: Map<String, Value>,
     /// The repository that has failed `isopod backup verify`. It has a key of its own in the ConfigMap, so that a backup
     /// which runs meanwhile does not overwrite it.
     #[serde(skip)]
     damaged_repository: Option<String>,
-}
-
-/// An unfinished restore of files in place.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Rewrite {
-    pub label: String,
-    /// Whether the place had no files when the restore began.
-    #[serde(default, rename = "wasEmpty")]
-    pub was_empty: bool,
-    /// The values of `--path`.
-    pub paths: Vec<PathBuf>,
-    /// The paths for which pods wait on its node.
-    pub held: BTreeSet<String>,
-    /// What follows `isopod backup restore` in the command that continues it.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub arguments: Vec<String>,
-}
-
-/// An unfinished restore from the trash. Its node has the progress; this lets `status` and `why` name it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Refill {
-    pub label: String,
-    pub location: HostPath,
-    /// What follows `isopod trash restore` in the command that continues it.
-    pub trash: Vec<String>,
 }
 
 /// What the latest backup holds of one volume.
@@ -220,11 +189,6 @@ impl Status {
         self.inventory = index.inventory.clone();
         self.inventory.retain(|entry| entry.host.is_some() || entry.state != State::Saved);
         self.without_files = index.without_files.clone();
-        // A place that pods still wait for is never saved.
-        self.refills.retain(|key, _| {
-            index.inventory.iter().any(|entry| entry.key == *key && entry.state != State::Saved)
-        });
-        self.rewrites.retain(|key, _| index.inventory.iter().any(|entry| entry.key == *key));
         if index.read_back.as_ref().is_some_and(|read_back| read_back.damaged.is_empty()) {
             self.last_read_back = self.last_backup;
         }
@@ -248,7 +212,6 @@ impl Status {
     pub(crate) fn turn_off(&mut self) {
         *self = Status {
             repositories: std::mem::take(&mut self.repositories),
-            refills: std::mem::take(&mut self.refills),
             rewrites: std::mem::take(&mut self.rewrites),
             ..Status::default()
         };
@@ -256,11 +219,6 @@ impl Status {
 
     pub fn is_on(&self) -> bool {
         self.since.is_some() || self.last_backup.is_some() || self.failure.is_some()
-    }
-
-    /// Whether a restore has begun to replace files, so that pods wait for it.
-    pub fn has_unfinished_restore(&self) -> bool {
-        !self.rewrites.is_empty()
     }
 
     pub(crate) fn has_used(&self, repository: &str) -> bool {
@@ -329,9 +287,6 @@ impl Status {
         let explain = |what: &str, why: &Option<String>| why.as_ref().map(|why| format!("{what}: {why}"));
         let has_stopped = self.is_overdue(now) && self.partial_overdue_at.is_none_or(|at| at < now);
         let overdue = has_stopped.then(|| format!("scheduled backup is overdue; {}", self.summary()));
-        let restore = self.rewrites.values().next().map(|Rewrite { label, .. }| {
-            format!("restore of {label} is unfinished, and its pods wait. If that command was interrupted, repeat it")
-        });
         let unverified = self.damaged_repository().filter(|_| self.is_on()).map(|repository| {
             format!(
                 "repository {repository} has failed a verification, and counts as damaged until isopod backup verify passes"
@@ -340,7 +295,6 @@ impl Status {
 
         let problems = [
             (Subject::Saving, explain("latest backup failed", &self.failure).or(overdue)),
-            (Subject::Restore, restore),
             (
                 Subject::Damage,
                 explain("latest backup cannot be read back", &self.faults.read_back).or(unverified),
@@ -531,20 +485,6 @@ mod tests {
     }
 
     #[test]
-    fn the_verdict_reads_the_command_that_continues_each_kind_of_restore() {
-        let location = HostPath { node: "a".into(), path: "/srv".into() };
-        let refill = Refill { label: "a:/srv".into(), location, trash: vec!["replaced-1".into()] };
-        let rewrite = Rewrite { arguments: vec!["7".into()], ..Rewrite::default() };
-
-        for (record, command) in
-            [(json!(refill), "trash restore replaced-1"), (json!(rewrite), "backup restore 7")]
-        {
-            let work: application::verdict::Unfinished = serde_json::from_value(record).unwrap();
-            assert!(work.advice().ends_with(command), "{}", work.advice());
-        }
-    }
-
-    #[test]
     fn a_missed_backup_is_made_up_and_a_failed_one_is_retried_within_an_hour() {
         let nightly = Schedule::parse("0 3 * * *").unwrap();
         let mut status = stored();
@@ -603,13 +543,12 @@ mod tests {
 
     #[test]
     fn every_reader_sees_a_problem_of_the_stored_inventory() {
-        let mut status = Status::of(&json!({"data": {"status": r#"{"lastBackup":"2026-01-02T03:30:00Z",
+        let status = Status::of(&json!({"data": {"status": r#"{"lastBackup":"2026-01-02T03:30:00Z",
             "lastReadBack":"2026-01-01T03:30:00Z","inherited":{"0123456789":3},"withoutFiles":["x"],
             "rewrites":{"pvc-1":{"label":"shop/db","paths":[],"held":["/v/a"]}},
             "inventory":[{"key":"k","label":"n:/srv","host":{"node":"n","path":"/srv"},"namespaces":["shop"],
                 "state":{"problem":"it is missing"}}]}"#}}));
-        assert!(status.problems(day(1))[&Subject::Restore].starts_with("restore of shop/db is unfinished"));
-        status.rewrites.clear();
+        assert!(status.data()["status"].as_str().unwrap().contains(r#""rewrites":{"pvc-1""#));
 
         assert_eq!(
             status.problems(day(1))[&Subject::Coverage],

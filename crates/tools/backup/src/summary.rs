@@ -130,8 +130,12 @@ pub fn stray_directories<'a>(node: &str, listing: &'a LocalVolumes, volumes: &[V
     let is_used = |directory: &str| {
         volumes.iter().any(|volume| volume.node() == node && volume.directory() == directory)
     };
-    let stray =
-        listing.volumes.iter().filter(|listed| listed.name.starts_with("pvc-") && !is_used(&listed.name));
+    let stray = listing.volumes.iter().filter(|listed| {
+        // The trash lists the replaced files.
+        listed.name.starts_with("pvc-")
+            && !listed.name.starts_with(volume_copy::aside::VOLUME_PREFIX)
+            && !is_used(&listed.name)
+    });
     stray.map(|listed| listed.path.as_str()).collect()
 }
 

@@ -1,9 +1,12 @@
 //! Backups that have failed, lack something or are overdue, and what restores have left to do.
 
-use backup::status::{CONFIG_MAP, EXPIRY_ADVICE, JOURNAL, Status, Subject, UnprotectedPlace, newer_files};
+use application::jobs::{self, Job};
+use application::verdict::Unfinished;
+use backup::status::{CONFIG_MAP, EXPIRY_ADVICE, Status, Subject, UnprotectedPlace, newer_files};
 use client::JsonApi;
 use jiff::Timestamp;
 use membership::tasks::Task;
+use recovery::rebind::JOURNAL;
 use serde_json::Value;
 use why::{Object, Problem, Step, Verdict};
 
@@ -18,12 +21,7 @@ const REPEAT: &str = "Remove the cause, then run isopod backup create.";
 pub async fn check(api: &JsonApi, system_namespace: &Value, listings: &Listings, findings: &mut Findings) {
     check_latest(api, findings).await;
 
-    let journal = api.find(&format!("{CONFIG_MAPS}/{JOURNAL}")).await;
-    if findings.read("backups", "restore/", journal).flatten().is_some() {
-        let step = Step::broken("volume-moving", config_map(JOURNAL), "A volume is being moved or restored.")
-            .fix("If that command was interrupted, repeat it.");
-        findings.add("restore/journal/".into(), Step { verdict: Verdict::Unknown, ..step });
-    }
+    check_unfinished(api, findings).await;
 
     if listings.is_empty() {
         return;
@@ -38,6 +36,33 @@ pub async fn check(api: &JsonApi, system_namespace: &Value, listings: &Listings,
             let step = Step::broken("newer-files", Object::new("Node", None, node), text);
             findings.add(format!("disk/{node}/newer-files/"), step.with(directories));
         }
+    }
+}
+
+/// Reports the restores and moves that no application's verdict has shown, as when its workloads have yet to return.
+async fn check_unfinished(api: &JsonApi, findings: &mut Findings) {
+    let is_listed = findings.problems.iter().any(|known| known.step.cause == Some(why::UNFINISHED_RESTORE));
+    let all = findings.read("backups", "backup/restore/", jobs::read(api).await).unwrap_or_default();
+    let unfinished: Option<Job> = all.into_iter().find(|job| !job.is_finished());
+
+    let rebinding = api.find(&format!("{CONFIG_MAPS}/{JOURNAL}")).await;
+    if findings.read("backups", "restore/", rebinding).flatten().is_some() && unfinished.is_none() {
+        let step = Step::broken("volume-moving", config_map(JOURNAL), "A volume is being moved or restored.")
+            .fix("If that command was interrupted, repeat it.");
+        findings.add("restore/journal/".into(), Step { verdict: Verdict::Unknown, ..step });
+    }
+
+    if let Some(job) = unfinished.filter(|_| !is_listed) {
+        let work = Unfinished::Job(Box::new(job));
+        let object = config_map(jobs::CONFIG_MAP);
+        let step = Step::broken(why::UNFINISHED_RESTORE, object.clone(), format!("In the journal, {work}."));
+
+        let step = Step { way_back: work.way_back(), ..step.fix(work.advice()) };
+        findings.problems.push(Problem { step, affected: vec![object] });
+        findings
+            .notices
+            .problems
+            .insert("backup/restore/".into(), "A restore is unfinished: see isopod why.".into());
     }
 }
 
@@ -67,15 +92,11 @@ fn judge(status: &Status, findings: &mut Findings) {
         });
     }
 
-    let is_restore_listed =
-        findings.problems.iter().any(|known| known.step.cause == Some(why::UNFINISHED_RESTORE));
     for (subject, problem) in problems {
         let fix = match subject {
-            Subject::Restore if is_restore_listed => continue,
             Subject::Saving => {
                 format!("{REPEAT} To turn backups off, start the servers with --backup-repository none.")
             }
-            Subject::Restore => "Wait for isopod backup restore, or repeat it.".to_owned(),
             Subject::Expiry => format!("{REPEAT} {EXPIRY_ADVICE}"),
             _ => REPEAT.to_owned(),
         };
@@ -89,7 +110,6 @@ fn judge(status: &Status, findings: &mut Findings) {
 fn notices(status: &Status, subject: Subject) -> Vec<(String, String)> {
     let (key, text) = match subject {
         Subject::Saving => (SAVING, "Nothing was saved, because the latest backup failed or is overdue"),
-        Subject::Restore => ("backup/restore/", "A restore is unfinished"),
         Subject::Damage => ("backup/damage/", "Data in the backup repository cannot be read"),
         Subject::Coverage if status.unprotected_places().next().is_some() => {
             return status.unprotected_places().map(notice_of_place).collect();

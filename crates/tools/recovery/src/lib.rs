@@ -1,5 +1,8 @@
 //! What backups, restores, undo, updates and the trash share: the means to bring back files and objects.
 //!
+//! The commands plan, and the [`executor`] changes the files. It records each job in the [`journal`], and keeps pods
+//! away through [`holds`]. The crate `backup` gives it files from a repository, and [`bring_back`] from a node's trash.
+//!
 //! Files are in [`roots`]: volumes and host paths. A command reaches them through a [`connection`], and those of CSI and
 //! NFS volumes through [`mounts`]. That code blocks, and its errors are sentences for the user. [`rebind`] replaces
 //! PersistentVolumes, and [`lock`] keeps commands from harming each other.
@@ -9,11 +12,15 @@
 
 #![forbid(unsafe_code)]
 
+pub mod bring_back;
 pub mod claims;
 pub mod connection;
 pub mod error;
+pub mod executor;
 pub mod helm;
+pub mod holds;
 pub mod identity;
+pub mod journal;
 pub mod local_volumes;
 pub mod lock;
 pub mod mounts;
@@ -24,6 +31,7 @@ pub mod rebind;
 pub mod records;
 pub mod recreate;
 pub mod references;
+pub mod rollout;
 pub mod roots;
 pub mod server;
 pub mod system_paths;

@@ -13,7 +13,8 @@ use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
 use ring::hmac;
 use serde_json::json;
 
-use self::lease::{Lease, Record, SERVER_DURATION};
+pub use self::lease::Lease;
+use self::lease::{Record, SERVER_DURATION};
 use crate::connection::Connection;
 use crate::records::SYSTEM;
 use crate::server::LocalServer;

@@ -50,6 +50,14 @@ pub struct Journal {
 }
 
 impl Journal {
+    /// What no controller would create again after the deletion of these pods.
+    pub fn for_pods(api: &Connection, pods: &[Pod]) -> Result<Journal> {
+        let bare = pods.iter().filter(|pod| pod.controller().is_none()).cloned().collect();
+        let mut jobs = crate::projects::running_jobs(api)?;
+        jobs.retain(|job| pods.iter().filter_map(Pod::controller).any(|owner| owner.uid == job.uid()));
+        Ok(Journal { pods: bare, jobs, ..Journal::default() })
+    }
+
     pub fn load(api: &Connection, lock: &Lock) -> Result<Option<Journal>> {
         let stored = records::load(api, JOURNAL)?;
         stored.map(|stored| Journal::verified(&stored, &lock.journal_key).with_context(failed)).transpose()

@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use application::jobs;
 use serde::{Deserialize, Serialize};
 use volume_copy::{Place, host_paths};
 
@@ -86,6 +87,17 @@ impl Root {
             Root::Volume(volume) if volume.needs_mount() => Place::Mounted(volume.name().into()),
             Root::Volume(_) => Place::Volume(self.path().into()),
             Root::Host(_) => Place::Host(self.path().into()),
+        }
+    }
+
+    pub fn in_journal(&self) -> jobs::Place {
+        jobs::Place {
+            key: self.key(),
+            label: self.to_string(),
+            node: self.node().to_owned(),
+            path: self.path().to_owned(),
+            claim: self.volume().map(|volume| volume.claim()).map(|(namespace, name)| (namespace.into(), name.into())),
+            ..jobs::Place::default()
         }
     }
 

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 pub use volume_copy::occupant::is_directory_of;
+use volume_copy::occupant::{Occupant, Verdict, judge};
 
 use crate::system_paths::is_system;
 use crate::typed::{
@@ -195,6 +196,15 @@ impl fmt::Display for Volume {
             (namespace, name) => write!(f, "{namespace}/{name}"),
         }
     }
+}
+
+/// Judges a directory that a node has, which need not be in the volume's place.
+pub fn judge_directory(wanted: &Volume, directory: &str) -> Verdict {
+    // Another provisioner may not have named the directory after its volume.
+    if directory.rsplit('/').next() == Some(wanted.directory()) {
+        return Verdict::Same;
+    }
+    judge(Occupant::Volume { wanted: wanted.name(), backup: None, directory, receipt: None })
 }
 
 /// The requirement that a node's label or field has this value.

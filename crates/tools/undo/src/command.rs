@@ -1,23 +1,29 @@
 //! `isopod undo`: its arguments, and the dialogue with the user.
 
+use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
+use application::Application;
 use application::check::{Check, Checked, Promise};
+use application::jobs::{Job, Kind};
+use backup::restore::WayBack;
 use client::JsonApi;
 use jiff::Timestamp;
+use recovery::connection::Connection;
 use recovery::object::Id;
 use recovery::recreate::{Report, outcome};
+use recovery::wait::Wait;
 use serde_json::Value;
-use terminal::{Consent, WithoutTerminal, command, note, print_line, printable};
+use terminal::{Consent, StandardStreams, Steps, WithoutTerminal, command, note, print_line, printable};
 
 use crate::error::{Error, cannot};
 use crate::execute::execute;
 use crate::plan::Plan;
-use crate::plan::volumes::Refill;
 use crate::records::Records;
-use crate::survey::survey;
+use crate::survey::{last_change, survey};
 use crate::target::Target;
 use crate::timeline::local;
+use crate::{Config, data, images};
 
 /// How long to wait for a deletion that is under way. By default, pods have 30 seconds to stop.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(90);
@@ -57,8 +63,9 @@ pub struct Arguments {
 struct Proposal<'a> {
     steps: Vec<String>,
     losses: &'a [String],
+    /// The command that restores the lost files from a backup, if there are any.
     #[serde(skip)]
-    namespace: &'a str,
+    restore: Option<String>,
     #[serde(skip)]
     is_empty: bool,
     #[serde(skip)]
@@ -75,16 +82,11 @@ impl terminal::Plan for Proposal<'_> {
     }
 
     fn refusal(&self) -> Option<String> {
-        let lacks_files = self.losses.iter().any(|loss| loss.starts_with(crate::plan::LOST_FILES));
-        let backups = match lacks_files {
-            true => format!(
-                ". If a backup has the files, run: {}",
-                application::advice::isopod(command!("backup restore latest -n", self.namespace))
-            ),
-            false => String::new(),
-        };
+        let backups =
+            self.restore.as_ref().map(|command| format!(". If a backup has the files, run: {command}"));
+        let backups = backups.unwrap_or_default();
 
-        let advice = match lacks_files {
+        let advice = match self.restore.is_some() {
             true => ". --partial brings back the rest, with new, empty volumes in place of lost ones",
             false => ". --partial brings back the rest",
         };
@@ -115,34 +117,46 @@ impl Arguments {
         Ok(Target { to: self.to.or(target.to), values_from: self.values_from.clone(), ..target })
     }
 
-    /// `refill` moves files into the claims that were created again.
-    pub async fn run(
-        &self,
-        kube: kube::Client,
-        cluster_name: &str,
-        refill: impl FnOnce(&[Refill], &Check) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
+    pub async fn run(&self, kube: kube::Client, config: &Config) -> anyhow::Result<()> {
         let target = self.target(&kube).await?;
         let api = JsonApi::new(kube.clone());
 
+        if let Some(application) = target.application.as_ref().filter(|_| target.to.is_none())
+            && let Some(job) = data::last_restore(&api, application).await?
+            && (!job.is_finished()
+                || last_change(&api, Records::new(kube.clone()), application).await? < Some(job.time))
+        {
+            return self.take_back(config, &api, application, job).await;
+        }
+
         let mut plan = plan_when_settled(&kube, &api, &target).await?;
-        plan.restore =
-            target.application.as_ref().and_then(|own| crate::images::restore_after(&plan.reverts, own));
-        plan.warnings.extend(plan.restore.iter().map(|command| {
+        let update = target.application.as_ref().zip(images::backup_before(&plan.reverts));
+        let restore =
+            update.as_ref().map(|(own, backup)| images::restore_command(backup, &own.namespace, &own.name));
+        plan.warnings.extend(restore.iter().map(|command| {
             format!("if the update has migrated the data, the old images may not start. Then run: {command}")
         }));
 
         let proposal = Proposal {
             steps: plan.lines(),
             losses: &plan.losses,
-            namespace: target.scope(),
+            restore: advise_on_lost_files(config, target.scope(), &plan).filter(|_| !self.partial),
             is_empty: plan.is_empty(),
             accepts_losses: self.partial,
         };
-        let is_approved = self.consent.approve(cluster_name, &proposal)?;
+        let is_approved = self.consent.approve(&config.cluster, &proposal)?;
         if self.consent.dry_run {
             return Ok(());
         }
+
+        let rollback = match update
+            .filter(|_| is_approved && config.backups.is_some() && plan.refills.is_empty())
+        {
+            Some((application, backup)) if data::asks_for_data(&StandardStreams, self.consent, &backup)? => {
+                Some((application, backup))
+            }
+            _ => None,
+        };
 
         // One object may be only the first of several that have to return.
         let is_whole = (target.application.is_some() || target.is_namespace()) && plan.losses.is_empty();
@@ -150,8 +164,20 @@ impl Arguments {
 
         // Even an empty plan is checked: an earlier run may have been interrupted while it waited.
         let work = async |check: &Check| {
-            prepare(check, &target, &plan).await?;
-            if is_approved { carry_out(&api, check, &mut plan, refill).await } else { Ok(()) }
+            prepare(check, &target, &plan, restore.filter(|_| rollback.is_none())).await?;
+            match &rollback {
+                Some((application, backup)) => {
+                    let plan = RefCell::new(&mut plan);
+                    let revert = || {
+                        let plan = &mut **plan.borrow_mut();
+                        carry_out(config, &api, check, plan).wait()?;
+                        data::end_new_pods(&api, plan)
+                    };
+                    data::roll_back_update(config, check, application, backup, &revert)
+                }
+                None if is_approved => carry_out(config, &api, check, &mut plan).await,
+                None => Ok(()),
+            }
         };
         let Checked { all_answer, .. } = Check::around(&api, promise, self.wait_timeout, work).await?;
 
@@ -159,6 +185,44 @@ impl Arguments {
             self.conclude(&api, &plan, all_answer).await?;
         }
         Ok(())
+    }
+
+    /// For an application whose last change is a restore. As with any other change, a repeated undo does nothing more.
+    async fn take_back(
+        &self,
+        config: &Config,
+        api: &JsonApi,
+        application: &Application,
+        job: Job,
+    ) -> anyhow::Result<()> {
+        let Arguments { consent, wait_timeout, .. } = *self;
+        let Application { namespace, name, .. } = application;
+
+        let original = match job.kind {
+            Kind::WayBack if job.is_finished() => None,
+            Kind::WayBack => data::taken_back_by(api, &job).await?,
+            _ => Some(job),
+        };
+        let Some(original) = original else {
+            note!(
+                "The last restore of {name} is taken back already; --to TIME chooses another state of its objects."
+            );
+            consent.approve(&config.cluster, &Steps::new("Undo it?", Vec::new()))?;
+            if consent.dry_run {
+                return Ok(());
+            }
+            let work = async |check: &Check| {
+                check.require(namespace, name);
+                check.cover(namespace).await
+            };
+            return Check::around(api, Promise::Answers, wait_timeout, work).await.map(drop);
+        };
+
+        note!("The last change of {name} is the restore at {}. This takes it back.", local(original.time));
+        let api = &Connection::new(config.kube.clone())?;
+        let way_back =
+            WayBack { config: config.backups.as_ref(), api, cluster: &config.cluster, consent, wait_timeout };
+        tokio::task::block_in_place(|| way_back.run(&original))
     }
 
     /// Says "Done" only if nothing was overwritten, and the applications answer.
@@ -213,8 +277,15 @@ fn verdict(
     })
 }
 
-/// Tells the check what the undo concerns, and what to advise if that does not answer afterwards.
-async fn prepare(check: &Check, target: &Target, plan: &Plan) -> anyhow::Result<()> {
+fn advise_on_lost_files(config: &Config, namespace: &str, plan: &Plan) -> Option<String> {
+    let claims: Vec<&str> = plan.lost_claims.iter().map(String::as_str).collect();
+    let restore = || command!("backup restore", data::backup_of(config, namespace, &claims), "-n", namespace);
+    (!claims.is_empty()).then(|| application::advice::isopod(restore()))
+}
+
+/// Tells the check what the undo concerns, and what to advise if that does not answer afterwards. `restore` is the
+/// command that brings back the data from before an update.
+async fn prepare(check: &Check, target: &Target, plan: &Plan, restore: Option<String>) -> anyhow::Result<()> {
     let objects = plan.objects.iter().chain(plan.reverts.iter().map(|revert| &revert.live));
     for namespace in objects.map(recovery::object::namespace).chain([target.scope()]) {
         check.cover(namespace).await?;
@@ -223,7 +294,7 @@ async fn prepare(check: &Check, target: &Target, plan: &Plan) -> anyhow::Result<
         check.require(&application.namespace, &application.name);
     }
 
-    if let Some(command) = &plan.restore {
+    if let Some(command) = restore {
         check.advise(format!(
             "The update may have migrated the data. To restore it as it was before, which moves what was written since \
              to the trash, run: {command}"
@@ -240,24 +311,19 @@ async fn prepare(check: &Check, target: &Target, plan: &Plan) -> anyhow::Result<
         };
         let command = command!("undo -n", target.scope(), subject, "--to", local(Timestamp::now()));
         check.offer_way_back(format!(
-            "The files were not changed, and may not suit the earlier version. To take this undo back, run: {}",
+            "The files may not suit the earlier version. To take this undo back, run: {}",
             application::advice::isopod(command)
         ));
     }
     Ok(())
 }
 
-async fn carry_out(
-    api: &JsonApi,
-    check: &Check,
-    plan: &mut Plan,
-    refill: impl FnOnce(&[Refill], &Check) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
+async fn carry_out(config: &Config, api: &JsonApi, check: &Check, plan: &mut Plan) -> anyhow::Result<()> {
     plan.values.write(api).await?;
     plan.values.ways_back().iter().for_each(|line| print(line));
 
     if !plan.refills.is_empty() {
-        refill(&plan.refills, check)?;
+        data::refill(config, check, &plan.refills)?;
     }
     print_report(&execute(api, plan, check).await?)?;
 

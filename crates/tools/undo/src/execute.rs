@@ -10,14 +10,13 @@ use recovery::recreate::managers::hand_back;
 use recovery::recreate::{self, Report};
 use recovery::typed::PersistentVolume;
 use recovery::values::has_values;
-use recovery::writes;
 use recovery::writes::REVERT_MANAGER;
+use recovery::{rollout, writes};
 use serde_json::Value;
 
 use crate::error::{Error, cannot};
 use crate::plan::volumes::Directory;
 use crate::plan::{Plan, Revert};
-use crate::rollout;
 
 /// The `check` must cover the namespaces of the plan.
 pub async fn execute(api: &JsonApi, plan: &mut Plan, check: &Check) -> Result<Report, Error> {

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use application::Application;
 use application::compose::FAILED_IMAGES;
 use recovery::object::{annotation, copy, remove};
 use serde_json::Value;
@@ -30,18 +29,17 @@ const CONTAINER_LISTS: [&str; 4] = [
     "/spec/jobTemplate/spec/template/spec/initContainers",
 ];
 
-/// The command that brings back the data from before the update that the `reverts` take back.
-pub(crate) fn restore_after(reverts: &[Revert], application: &Application) -> Option<String> {
+/// The backup from before the update that the `reverts` take back.
+pub(crate) fn backup_before(reverts: &[Revert]) -> Option<String> {
     let backup = reverts.iter().find_map(|Revert { earlier, live }| {
         annotation(live, UPDATE_BACKUP).filter(|own| annotation(earlier, UPDATE_BACKUP) != Some(own))
-    })?;
-    Some(application::advice::isopod(command!(
-        "backup restore",
-        backup,
-        "-n",
-        application.namespace,
-        application.name
-    )))
+    });
+    backup.map(str::to_owned)
+}
+
+/// The command that restores an application's data from the backup of its update.
+pub fn restore_command(backup: &str, namespace: &str, application: &str) -> String {
+    application::advice::isopod(command!("backup restore", backup, "-n", namespace, application))
 }
 
 /// The state to which `live` returns instead of `earlier`. It differs only if an update lies between the two.
@@ -70,7 +68,7 @@ pub(crate) fn with_replaced_images(earlier: &Value, live: &Value) -> Value {
     state
 }
 
-fn images(workload: &Value) -> BTreeSet<String> {
+pub(crate) fn images(workload: &Value) -> BTreeSet<String> {
     let containers = CONTAINER_LISTS.iter().filter_map(|list| workload.pointer(list)?.as_array()).flatten();
     containers.filter_map(|container| container["image"].as_str().map(str::to_owned)).collect()
 }
@@ -121,11 +119,9 @@ mod tests {
     #[test]
     fn only_the_backup_of_the_update_that_is_undone_is_advised() {
         let after = |backup: &str| json!({"metadata": {"annotations": {UPDATE_BACKUP: backup}}});
-        let blog = Application { name: "blog".into(), namespace: "home".into(), ..Application::default() };
-        let advice = |earlier| restore_after(&[Revert { earlier: after(earlier), live: after("2") }], &blog);
+        let backup = |earlier| backup_before(&[Revert { earlier: after(earlier), live: after("2") }]);
 
-        assert!(advice("1").unwrap().ends_with("isopod backup restore 2 -n home blog"));
-        assert_eq!(advice("2"), None);
+        assert_eq!([backup("1"), backup("2")], [Some("2".to_owned()), None]);
     }
 
     #[test]

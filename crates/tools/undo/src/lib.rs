@@ -5,17 +5,19 @@
 //! facts, and `execute` carries that out, for the most part through [`recovery::recreate`]. Only [`secrets`] runs in a server: it
 //! keeps the values that the history leaves out.
 //!
+//! `data` has the parts that change files, such as the way back from a restore.
+//!
 //! An unfinished object is marked by its field manager, so a repeated command needs no other state.
 
 #![forbid(unsafe_code)]
 
 mod command;
+mod data;
 mod error;
 mod execute;
 pub mod images;
 mod plan;
 mod records;
-pub mod rollout;
 pub mod secrets;
 mod story;
 mod survey;
@@ -24,5 +26,13 @@ mod timeline;
 
 pub use command::Arguments;
 pub use error::Error;
-pub use plan::volumes::Refill;
 pub use timeline::COMMAND_DURATION;
+
+/// The cluster, and what this machine has of it.
+pub struct Config {
+    pub kube: kube::Config,
+    /// The name to show above a plan.
+    pub cluster: String,
+    /// `None` unless this is a server whose backup repository the user can reach.
+    pub backups: Option<backup::Config>,
+}

@@ -6,7 +6,6 @@ use history::{Entry, Page, Query};
 use jiff::Timestamp;
 use recovery::object::{SECRET, kind};
 use recovery::values::WITHHELD;
-use serde_json::Value;
 
 use crate::error::Error;
 use crate::{secrets, timeline};

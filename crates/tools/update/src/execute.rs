@@ -7,9 +7,8 @@ use application::Application;
 use application::advice;
 use application::check::{Check, Promise};
 use backup::restore::Handover;
-use backup::status::Status;
 use client::JsonApi;
-use terminal::{CommandLine, Consent, StandardStreams, Terminal, command, note, print_line};
+use terminal::{Consent, StandardStreams, Terminal, command, note, print_line};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 
@@ -60,7 +59,7 @@ impl Update<'_> {
 
             // Last, because a restore loses what is written between the backup and the update.
             if let Some(config) = self.config.backups.as_ref().filter(|_| !journal.data.is_empty()) {
-                let save = || backup::save_before_update(config, &self.connection()?, &journal.data);
+                let save = || backup::save_before_update(config, &self.connection()?, members);
                 journal.backup =
                     Some(block_in_place(save).context("back up its data (--no-backup does without)")?);
             }
@@ -135,8 +134,9 @@ impl Update<'_> {
             && (self.keeps_data || self.outdated_backup.is_some() && !self.asks_for_data(journal)?)
         {
             // The restore holds the pods back before the journal learns of it.
-            let status = block_in_place(|| Status::load(&self.connection()?))?;
-            let has_begun = journal.phase == Phase::Restoring || status.has_unfinished_restore();
+            let jobs = application::jobs::read(self.api).await.context("look for an unfinished restore")?;
+            let is_restoring = jobs.iter().any(|job| job.has_changed && !job.is_finished());
+            let has_begun = journal.phase == Phase::Restoring || is_restoring;
             ensure!(!has_begun, "the restore has begun, so it is too late to keep the data");
             journal.phase = Phase::ReturningImages;
             self.record(journal).await?;
@@ -337,13 +337,8 @@ fn superseded(journal: &Journal, workload: &str) -> Ended {
     ))
 }
 
-/// It names each place, because the backup may lack some of the application's.
 fn restore_command(journal: &Journal) -> Option<String> {
-    let claims = CommandLine::flags("--claim", &journal.data.claims);
-    let paths = CommandLine::flags("--bind-mount", &journal.data.host_paths);
-
-    let backup = journal.backup.as_ref()?;
-    Some(advice::isopod(command!("backup restore", backup, "-n", journal.namespace, ..claims, ..paths)))
+    Some(undo::images::restore_command(journal.backup.as_ref()?, &journal.namespace, &journal.application))
 }
 
 #[cfg(test)]

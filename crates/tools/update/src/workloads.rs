@@ -1,15 +1,13 @@
 //! Changes the images of workloads, and ends the pods of a version that is taken back.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use application::Workload;
+use anyhow::{Context, Result};
 use application::compose::{FAILED_IMAGES, TAGGED_IMAGE};
+use application::{ObjectRef, Workload};
 use client::JsonApi;
-use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::PodSpec;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use recovery::object::Id;
 use recovery::typed::annotation;
 use serde_json::json;
@@ -18,7 +16,7 @@ use undo::images::{REPLACED_IMAGES, UPDATE_BACKUP};
 use crate::UserLogins;
 use crate::journal::{Change, Journal, MANAGER};
 use crate::reference::without_digest;
-use crate::survey::{Survey, find_container, has_ended, pull_policy};
+use crate::survey::{Survey, find_container, pull_policy};
 
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -91,7 +89,7 @@ pub async fn set_images(api: &JsonApi, survey: &Survey, journal: &Journal, versi
         api.send(request).await.with_context(|| format!("change the images of {}", workload.object))?;
 
         let application::ObjectRef { kind, namespace, name } = &workload.object;
-        undo::rollout::replace_stuck_pods(api, &Id::new(("apps", kind), namespace, name)).await?;
+        recovery::rollout::replace_stuck_pods(api, &Id::new(("apps", kind), namespace, name)).await?;
     }
     Ok(())
 }
@@ -168,92 +166,15 @@ impl Ending {
     }
 }
 
-/// Returns once those pods are gone, and nothing is left that would create others. A rollout alone would keep them
-/// until the old version's pods are ready, which wait for their data.
+/// Returns once the pods of the version that is taken back are gone.
 pub async fn end_pods(api: &JsonApi, journal: &Journal, ending: Ending) -> Result<()> {
-    let began = Instant::now();
-    while !try_ending(api, journal, ending).await? {
-        ensure!(began.elapsed() < STOP_TIMEOUT, "the pods of the new version have not ended");
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
-}
+    let workload = |change: &Change| ObjectRef::new(&change.kind, &journal.namespace, &change.name);
+    let workloads: Vec<ObjectRef> = journal.changes.iter().map(workload).collect();
 
-async fn try_ending(api: &JsonApi, journal: &Journal, ending: Ending) -> Result<bool> {
-    let namespace = Some(journal.namespace.as_str());
-    let has_settled = have_controllers_followed(&Survey::read(api, namespace).await?.complete()?, journal);
-    let is_ending = |metadata: &ObjectMeta, spec: Option<&PodSpec>| {
-        let owners = || metadata.owner_references.iter().flatten();
-        let is_own =
-            |change: &&Change| owners().any(|owner| owner.kind == change.kind && owner.name == change.name);
-        journal.changes.iter().filter(is_own).any(|change| ending.applies_to(change, spec))
+    let is_outgoing = |own: &ObjectRef, spec: &PodSpec| {
+        journal.changes.iter().any(|change| workload(change) == *own && ending.applies_to(change, Some(spec)))
     };
-    let mut is_done = has_settled;
-
-    for set in api.list_in::<ReplicaSet>(&journal.namespace).await? {
-        let set_spec = &set.spec;
-        let is_idle = set_spec.replicas == Some(0)
-            && set
-                .status
-                .as_ref()
-                .is_some_and(|status| status.observed_generation >= set.metadata.generation);
-        if !is_idle
-            && is_ending(
-                &set.metadata,
-                set_spec.template.as_ref().and_then(|template| template.spec.as_ref()),
-            )
-        {
-            api.patch_object(&set, &json!({"spec": {"replicas": 0}})).await?;
-            is_done = false;
-        }
-    }
-
-    let survey = Survey::read(api, namespace).await?.complete()?;
-    for job in &survey.objects.jobs {
-        let is_complete = job.status.as_ref().is_some_and(|status| status.completion_time.is_some());
-        if !is_complete
-            && is_ending(&job.metadata, job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()))
-        {
-            api.delete_object(job, json!({"propagationPolicy": "Foreground"})).await?;
-            is_done = false;
-        }
-    }
-
-    for change in &journal.changes {
-        let pods =
-            survey.workloads().filter(|workload| change.is_of(workload)).flat_map(|own| survey.pods_of(own));
-        for pod in pods.filter(|pod| !has_ended(pod) && ending.applies_to(change, pod.spec.as_ref())) {
-            // Without a grace period, the object would go before its containers.
-            let grace =
-                pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds).unwrap_or(30).max(1);
-            api.delete_object(pod, json!({"gracePeriodSeconds": grace})).await?;
-            is_done = false;
-        }
-    }
-    Ok(is_done)
-}
-
-/// Whether the controllers of the changed workloads have seen their present templates.
-fn have_controllers_followed(survey: &Survey, journal: &Journal) -> bool {
-    let objects = &survey.objects;
-    let deployments = objects.deployments.iter().map(|object| {
-        ("Deployment", &object.metadata, object.status.as_ref().and_then(|status| status.observed_generation))
-    });
-    let stateful_sets = objects.stateful_sets.iter().map(|object| {
-        (
-            "StatefulSet",
-            &object.metadata,
-            object.status.as_ref().and_then(|status| status.observed_generation),
-        )
-    });
-    let daemon_sets = objects.daemon_sets.iter().map(|object| {
-        ("DaemonSet", &object.metadata, object.status.as_ref().and_then(|status| status.observed_generation))
-    });
-
-    deployments.chain(stateful_sets).chain(daemon_sets).all(|(kind, metadata, observed)| {
-        let is_own = |change: &Change| change.kind == kind && metadata.name.as_ref() == Some(&change.name);
-        !journal.changes.iter().any(is_own) || observed >= metadata.generation
-    })
+    recovery::rollout::end_pods(api, &workloads, is_outgoing).await
 }
 
 #[cfg(test)]

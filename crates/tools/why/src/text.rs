@@ -43,7 +43,10 @@ impl Display for Step {
             writeln!(f, "      It comes from {name}. {advice}")?;
         }
         if let Some(command) = &self.way_back {
-            writeln!(f, "      If its last change broke it: {command}")?;
+            let is_unfinished = self.cause == Some(crate::UNFINISHED_RESTORE);
+            let occasion =
+                if is_unfinished { "To take it back instead" } else { "If its last change broke it" };
+            writeln!(f, "      {occasion}: {command}")?;
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! `isopod volume`.
 
+mod backed_up;
 mod list;
 mod nodes;
 pub mod trash;

@@ -7,17 +7,19 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::duration::human;
 use application::check::{Check, Promise};
-use backup::restore::bring_back::{self, Return};
+use application::jobs::Job;
 use client::path::segment;
 use client::{ApiError, JsonApi};
 use erased::Sort;
 use http::Method;
 use jiff::Timestamp;
+use recovery::bring_back::{self, Return};
 use recovery::connection::Connection;
 use serde::Serialize;
 use serde_json::Value;
 use terminal::{Consent, Output, Plan, Steps, WithoutTerminal, count, note, print_line};
 
+use super::backed_up;
 use super::nodes::{self, DeletedDirectory, LIST_TIMEOUT};
 use crate::cli::installation::Installation;
 
@@ -78,12 +80,33 @@ struct DeletedVolume {
     node: String,
     #[serde(flatten)]
     directory: DeletedDirectory,
+    /// The backup that has the files, if no node does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup: Option<String>,
 }
 
 impl DeletedVolume {
     fn new(node: &str, directory: DeletedDirectory) -> DeletedVolume {
         let (volume, claim) = directory.name.split_once('_').unwrap_or((&directory.name, ""));
-        DeletedVolume { volume: volume.into(), claim: claim.replace('_', "/"), node: node.into(), directory }
+        DeletedVolume {
+            volume: volume.into(),
+            claim: claim.replace('_', "/"),
+            node: node.into(),
+            directory,
+            backup: None,
+        }
+    }
+
+    fn of_job(job: &Job) -> DeletedVolume {
+        let claims =
+            job.places.iter().filter(|place| place.claim.is_some()).map(|place| place.label.as_str());
+        DeletedVolume {
+            volume: job.id.clone(),
+            claim: claims.collect::<Vec<_>>().join(","),
+            node: job.places.first().map(|place| place.node.clone()).unwrap_or_default(),
+            directory: backed_up::directory(job),
+            backup: job.backup.as_ref().map(|backup| backup.name.clone()),
+        }
     }
 
     fn is_called(&self, name: &str) -> bool {
@@ -145,6 +168,9 @@ impl DeletedVolume {
     }
 
     async fn erase(&self, installation: &Installation, api: &JsonApi) -> Result<()> {
+        if let Some(backup) = &self.backup {
+            return backed_up::forget(installation, &self.volume, backup).await;
+        }
         if self.directory.expires.is_some() {
             return Ok(self.change(api, Method::DELETE, "trash").await.map(drop)?);
         }
@@ -195,7 +221,12 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
         Command::List(output) => {
             output.print_list(&volumes, || if is_empty { EMPTY.into() } else { table(&volumes) })?
         }
-        Command::Restore(options) => {
+        Command::Restore(mut options) => {
+            restore_from_backups(installation, &api, &mut options).await?;
+            if options.volumes.is_empty() {
+                return Ok(());
+            }
+
             let mut missing = options.volumes.clone();
             missing.retain(|name| !volumes.iter().any(|volume| volume.is_called(name)));
             if !missing.is_empty() && !options.directory_only {
@@ -219,6 +250,27 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
         Command::Delete { consent, .. } => Erasure { volumes }.run(installation, &api, consent).await?,
     }
     ensure!(failures.is_empty(), "the trash of some nodes was left out");
+    Ok(())
+}
+
+/// Takes back the restores whose files are in backups, and removes their names from the options.
+async fn restore_from_backups(
+    installation: &Installation,
+    api: &JsonApi,
+    options: &mut RestoreOptions,
+) -> Result<()> {
+    let jobs = backed_up::read(api).await?;
+    for name in options.volumes.clone() {
+        let Some(job) = jobs.iter().find(|job| job.id == name) else { continue };
+        let backup = job.backup.as_ref().map_or("", |backup| &backup.name);
+        ensure!(
+            !options.directory_only,
+            "{name} is in backup {backup}, and no directory. To get its files, use isopod backup restore with --to-dir"
+        );
+
+        backed_up::restore(installation, job, options.consent, options.wait_timeout).await?;
+        options.volumes.retain(|other| *other != name);
+    }
     Ok(())
 }
 
@@ -266,6 +318,9 @@ async fn read(api: &JsonApi, only: Option<&str>, timeout: Duration) -> Result<Co
             Err(error) => contents.failures.push((node, error)),
         }
     }
+    let jobs = backed_up::read(&api.with_timeout(timeout)).await?;
+    let is_chosen = |job: &&Job| only.is_none_or(|node| job.places.iter().any(|place| place.node == node));
+    contents.volumes.extend(jobs.iter().filter(is_chosen).map(DeletedVolume::of_job));
     contents.volumes.order_by_key(|volume| volume.directory.deleted);
 
     // A user who may not list them sees the names of the PersistentVolumes.
@@ -320,7 +375,9 @@ impl Erasure {
             async |_| self.check(api).await,
         );
         if erased.await?.is_some() {
-            print_line!("erased {}", total(&self.volumes));
+            let on_nodes: Vec<_> =
+                self.volumes.iter().filter(|volume| volume.backup.is_none()).cloned().collect();
+            print_line!("erased {}", total(&on_nodes));
         }
         Ok(())
     }
@@ -338,7 +395,8 @@ impl Erasure {
     }
 
     async fn check(&self, api: &JsonApi) -> Result<()> {
-        for node in BTreeSet::from_iter(self.volumes.iter().map(|volume| &volume.node)) {
+        let on_nodes = self.volumes.iter().filter(|volume| volume.backup.is_none());
+        for node in on_nodes.map(|volume| &volume.node).collect::<BTreeSet<_>>() {
             let left = nodes::list(api, node, "").await?;
             for volume in self.volumes.iter().filter(|volume| volume.node == *node) {
                 let is_gone =
@@ -469,7 +527,8 @@ async fn restore(
     let planner = blocking.clone();
     let Restoration { returns, directories, steps } =
         erased::spawn_blocking(move || Restoration::plan(&planner, volumes, &options)).await??;
-    for volume in &directories {
+    // Replaced files that do not expire are in their place already.
+    for volume in directories.iter().filter(|volume| volume.directory.expires.is_some()) {
         if let Some(path) = volume.path_in_place(api).await? {
             bail!("{path} exists on node {}; rename it first", volume.node);
         }
@@ -496,7 +555,7 @@ async fn restore(
     }
 
     let work = async |check: &Check| {
-        let stopped = tokio::task::block_in_place(|| bring_back::run(&blocking, check, &returns))?;
+        let stopped = tokio::task::block_in_place(|| bring_back::run(&blocking, check, &returns, false))?;
 
         let namespaces = stopped.iter().map(recovery::object::namespace).collect();
         for line in recovery::values::Live::read(api, namespaces).await?.other_values(&stopped) {

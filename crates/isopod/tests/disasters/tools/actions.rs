@@ -2,7 +2,6 @@
 
 use super::advice;
 use super::application::Deployer;
-use super::copies::is_in_trash;
 use super::home::Home;
 use super::plan::{Action, Fault, Release, Step};
 use super::request::{AskedRows, Request};
@@ -16,26 +15,17 @@ impl Home {
         self.fault = step.fault;
         self.has_struck = false;
         let settings = self.app().page.settings.clone();
-        let mut in_trash = Deployer::ALL.map(|deployer| self.rows_on_disks(deployer, is_in_trash));
-        let replaced_earlier = &self.app().site.acknowledged() - &self.app().present_rows();
+        let rows = self.app().present_rows();
 
         self.act(step.action);
         self.deployer = step.deployer;
 
         let app = self.app_mut();
         app.earlier_settings = (settings != app.page.settings).then_some(settings);
-        if matches!(
-            step.action,
-            Action::Restore { .. } | Action::RestoreAndUp | Action::TakeRestoreBack | Action::Update(_)
-        ) {
-            in_trash[step.deployer as usize].extend(&app.site.acknowledged() - &replaced_earlier);
-        }
+        app.rows_before_update = matches!(step.action, Action::Update(_)).then_some(rows);
 
         self.check_bystanders();
-        let was_full = matches!(step.fault, Some(Fault::FullDisk { percent_free: ..5 }));
-        for (deployer, rows) in Deployer::ALL.into_iter().zip(in_trash) {
-            self.check_reach(deployer, &if was_full { rows } else { Rows::new() });
-        }
+        Deployer::ALL.into_iter().for_each(|deployer| self.check_reach(deployer));
     }
 
     fn act(&mut self, action: Action) {
@@ -257,6 +247,10 @@ impl Home {
     }
 
     fn undo(&mut self) {
+        if self.undo_migration() {
+            return;
+        }
+
         // If a fault has prevented the last change, the owner makes another one to regret.
         let earlier = self.app_mut().earlier_settings.take().unwrap_or_else(|| {
             let settings = self.app().page.settings.clone();
@@ -273,6 +267,23 @@ impl Home {
                 .expect("rule 3: undo names no command of Helm");
         }
         self.change_to(&earlier, Request::new(line), is_risky);
+    }
+
+    /// After every other update that has migrated the data, the owner agrees to restore the data too.
+    fn undo_migration(&mut self) -> bool {
+        let app = self.app();
+        let (Some(earlier), Some(rows)) = (app.earlier_settings.clone(), app.rows_before_update.clone())
+        else {
+            return false;
+        };
+        let present = &app.page.settings;
+        if earlier.schema == present.schema || present.release.is_multiple_of(2) {
+            return false;
+        }
+
+        let request = Request::new(format!("isopod undo {}", app.name)).asking_for(AskedRows::AtLeast(rows));
+        self.change_to(&earlier, request, false);
+        true
     }
 
     /// Prepares a step, and keeps its fault for the main command.

@@ -45,6 +45,8 @@ pub struct Application {
     pub given_up: Rows,
     /// The settings before the application's last step, if that has changed them.
     pub earlier_settings: Option<Settings>,
+    /// The rows before the application's last step, if that was an update.
+    pub rows_before_update: Option<Rows>,
     /// The command that takes back the last restore or deletion, and the rows that it must bring back.
     pub way_back: Option<(String, Rows)>,
 }
@@ -59,6 +61,7 @@ impl Application {
             judged: Rows::new(),
             given_up: Rows::new(),
             earlier_settings: None,
+            rows_before_update: None,
             way_back: None,
         }
     }

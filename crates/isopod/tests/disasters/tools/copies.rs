@@ -23,7 +23,9 @@ pub fn rows_below(directory: &Path, application: &str, is_wanted: fn(&Path) -> b
 }
 
 pub fn is_in_trash(path: &Path) -> bool {
-    path.iter().any(|part| part == ".trash" || part == ".isopod-replaced")
+    let is_trash =
+        |name: &str| matches!(name, ".trash" | ".isopod-replaced") || name.starts_with("pvc-replaced-");
+    path.iter().any(|part| is_trash(&part.to_string_lossy()))
 }
 
 /// A finished backup that has an application's database.
@@ -31,6 +33,7 @@ pub fn is_in_trash(path: &Path) -> bool {
 pub struct Backup {
     pub name: String,
     pub is_of_cluster: bool,
+    is_before_restore: bool,
     snapshot: String,
 }
 
@@ -48,8 +51,13 @@ impl Repository {
         Repository { directory, listed: Vec::new(), snapshots: Vec::new(), contents: BTreeMap::new() }
     }
 
-    /// The newest comes first.
+    /// The backups that the owner or an update has made. The newest comes first.
     pub fn backups(&mut self, application: &str) -> Vec<Backup> {
+        self.all_backups(application).into_iter().filter(|backup| !backup.is_before_restore).collect()
+    }
+
+    /// As [`Repository::backups`], with those that restores have made.
+    pub fn all_backups(&mut self, application: &str) -> Vec<Backup> {
         let files = fs::read_dir(self.directory.join("snapshots")).expect("list the snapshots");
         let files: Vec<PathBuf> = files.flatten().map(|entry| entry.path()).collect();
         if files != self.listed {
@@ -67,16 +75,11 @@ impl Repository {
                 Some(Backup {
                     name: name.to_owned(),
                     is_of_cluster: tag(index, "backup=").is_some(),
+                    is_before_restore: tag(index, "replaced-backup=").is_some(),
                     snapshot,
                 })
             })
             .collect()
-    }
-
-    /// Whether the cluster has a backup that is newer than this one, as of the last [`Repository::backups`].
-    pub fn has_newer_of_cluster(&self, backup: &Backup) -> bool {
-        let mut newer = self.indexes().take_while(|index| backup_name(index) != Some(&backup.name));
-        newer.any(|index| tag(index, "backup=").is_some())
     }
 
     /// The snapshot that ends each finished backup. The newest comes first.
@@ -108,7 +111,9 @@ fn tag<'a>(snapshot: &'a Value, prefix: &str) -> Option<&'a str> {
 }
 
 fn backup_name(snapshot: &Value) -> Option<&str> {
-    tag(snapshot, "backup=").or(tag(snapshot, "application-backup="))
+    ["backup=", "application-backup=", "replaced-backup="]
+        .into_iter()
+        .find_map(|prefix| tag(snapshot, prefix))
 }
 
 fn has_database(snapshot: &Value, application: &str) -> bool {

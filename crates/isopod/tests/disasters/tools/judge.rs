@@ -6,12 +6,9 @@ use std::time::{Duration, Instant};
 use super::advice;
 use super::application::Deployer;
 use super::copies::{is_in_trash, rows_below};
-use super::exemptions::Exemption;
 use super::home::Home;
 use super::plan::Fault;
-use super::request::{
-    ADVICE_WAIT, AskedRows, LONG_WAIT, Prospect, Request, SHORT_WAIT, is_isopod, with_wait,
-};
+use super::request::{ADVICE_WAIT, AskedRows, LONG_WAIT, Prospect, Request, SHORT_WAIT, with_wait};
 use super::shell::Outcome;
 use super::site::{Page, Rows, rows_in};
 use crate::waiting::{until_true, within};
@@ -49,9 +46,6 @@ impl Home {
             }
         }
 
-        if outcome.was_interrupted && request.prospect == Prospect::MayBreakSite {
-            self.repair_if_exempt(&outcome.line);
-        }
         self.follow_advice(&outcome);
         self.app_mut().accept_page();
 
@@ -126,19 +120,6 @@ impl Home {
         }
     }
 
-    /// See [`Exemption::InterruptedRestoreLeavesNoWayBack`]. Rule 2 holds nevertheless.
-    fn repair_if_exempt(&self, interrupted: &str) {
-        let Err(why) = self.app().site.read() else { return };
-        let is_restore = is_isopod(interrupted, &["backup restore"]) && why.contains("refused: password");
-        if !is_restore || !Exemption::InterruptedRestoreLeavesNoWayBack.is_granted() {
-            return;
-        }
-
-        self.check_status(true);
-        self.set_database_password("");
-        let _ = self.app().settle(&self.api);
-    }
-
     /// Rule 3. Returns when the application answers and `status --check` passes.
     fn follow_advice(&self, original: &Outcome) {
         let name = self.app().name;
@@ -187,8 +168,8 @@ impl Home {
         advice::commands(&why.printed).into_iter().next()
     }
 
-    /// Rule 4. `erasable` are the rows that were in the trash, or went there, while the disk was nearly full.
-    pub fn check_reach(&mut self, deployer: Deployer, erasable: &Rows) {
+    /// Rule 4.
+    pub fn check_reach(&mut self, deployer: Deployer) {
         let app = &self.applications[deployer as usize];
         let mut missing = &app.site.acknowledged() - &app.given_up;
         if app.should_run {
@@ -200,16 +181,14 @@ impl Home {
             return;
         }
 
-        for backup in self.repository.backups(app.name) {
+        for backup in self.repository.all_backups(app.name) {
             missing = &missing - &rows_in(self.repository.content(&backup), app.name);
             if missing.is_empty() {
                 return;
             }
         }
 
-        let is_exempt = missing.is_subset(erasable) && Exemption::FullDiskErasesReplacedFiles.is_granted();
-        assert!(is_exempt, "rule 4: no database, trash or backup has the rows {missing:?} of {}", app.name);
-        self.applications[deployer as usize].given_up.extend(missing);
+        panic!("rule 4: no database, trash or backup has the rows {missing:?} of {}", app.name);
     }
 
     pub fn rows_on_disks(&self, deployer: Deployer, is_wanted: fn(&Path) -> bool) -> Rows {

@@ -9,14 +9,11 @@
 //! 3. The printed advice, pasted as it is, leads to an answering application within two commands.
 //! 4. No acknowledged row is out of reach, unless the owner has deleted it.
 //! 5. No other application is disturbed, and no protected site opens.
-//!
-//! [`exemptions`] lists the cases in which a rule does not hold yet.
 
 mod actions;
 mod advice;
 mod application;
 mod copies;
-mod exemptions;
 mod home;
 mod judge;
 mod plan;

@@ -61,14 +61,22 @@ impl Request {
     }
 }
 
-pub fn is_isopod(line: &str, subcommands: &[&str]) -> bool {
+fn is_isopod(line: &str, subcommands: &[&str]) -> bool {
     let rest = without_sudo(line).strip_prefix("isopod ");
     rest.is_some_and(|rest| subcommands.iter().any(|subcommand| rest.starts_with(subcommand)))
 }
 
 /// Limits how long a command waits, which by default is up to five minutes. Advice is changed in no other way.
 pub fn with_wait(line: &str, seconds: u32) -> String {
-    let waits = ["undo", "update", "backup restore", "compose up", "compose start", "compose restart"];
+    let waits = [
+        "undo",
+        "update",
+        "backup restore",
+        "trash restore",
+        "compose up",
+        "compose start",
+        "compose restart",
+    ];
     if !is_isopod(line, &waits) || line.contains("--wait-timeout") {
         return line.to_owned();
     }

@@ -3,7 +3,6 @@
 use super::advice;
 use super::application::Deployer;
 use super::copies::{Backup, is_in_trash, rows_below};
-use super::exemptions::Exemption;
 use super::home::{BACKUP_FLAGS, Home, NODES};
 use super::plan::Form;
 use super::request::{AskedRows, Request};
@@ -32,13 +31,6 @@ impl Home {
 
     fn backups(&mut self) -> Vec<Backup> {
         self.repository.backups(self.deployer.name())
-    }
-
-    /// What the owner calls the newest backup that has the database.
-    fn latest<'a>(&self, newest: &'a Backup, form: Form) -> &'a str {
-        let is_skipped = self.repository.has_newer_of_cluster(newest)
-            || !newest.is_of_cluster && form != Form::Application;
-        if is_skipped && Exemption::LatestIsNotNewestWithData.is_granted() { &newest.name } else { "latest" }
     }
 
     fn saved_rows(&mut self, backup: &Backup) -> Rows {
@@ -71,7 +63,7 @@ impl Home {
         let rows = self.saved_rows(backup);
         let is_risky = self.would_refuse(backup);
 
-        let which = if is_latest { self.latest(backup, form) } else { &backup.name };
+        let which = if is_latest { "latest" } else { &backup.name };
         let restore = format!("isopod backup restore {which} --yes");
         let volume = self.volume_flags();
         match form {
@@ -145,20 +137,18 @@ impl Home {
 
     pub fn take_restore_back(&mut self) {
         // If the last restore has failed or its files have left the trash, the owner makes another one to regret.
-        let in_trash = self.rows_on_disks(self.deployer, is_in_trash);
-        if self.app().way_back.as_ref().is_none_or(|(_, rows)| !rows.is_subset(&in_trash)) {
+        if self.app().way_back.is_none() {
             self.without_fault(|home| home.restore(Form::File, 0));
         }
 
-        let (line, rows) = self.app_mut().way_back.take().expect("rule 3: the restore names no way back");
-        let request = Request::new(advice::without_sudo(&line)).asking_for(AskedRows::AtLeast(rows));
-        let outcome = self.perform(request.refusable());
-
-        if !outcome.has_succeeded && !self.has_struck {
-            let is_exempt =
-                outcome.printed.contains("--allow-mixed") && Exemption::WayBackNeedsRoom.is_granted();
-            assert!(is_exempt, "rule 3: the way back from the restore has failed");
+        let (mut line, rows) = self.app_mut().way_back.take().expect("rule 3: the restore names no way back");
+        if self.new_number().is_multiple_of(2) {
+            // With plain manifests, the database is an application of its own.
+            let name = self.app().name;
+            let application = if self.deployer == Deployer::Kubectl { "db" } else { name };
+            line = format!("isopod undo -n {name} {application}");
         }
+        self.perform(Request::new(advice::without_sudo(&line)).asking_for(AskedRows::AtLeast(rows)));
     }
 
     pub fn restore_and_up(&mut self) {
@@ -166,8 +156,7 @@ impl Home {
         let rows = self.saved_rows(&backup);
         // Nothing runs, so no command could tell the owner that the saved password or schema does not fit.
         let part = if self.would_refuse(&backup) { " --path rows" } else { "" };
-        let latest = self.latest(&backup, Form::Volume);
-        let line = format!("isopod backup restore {latest} --yes {}{part}", self.volume_flags());
+        let line = format!("isopod backup restore latest --yes {}{part}", self.volume_flags());
 
         self.perform(Request::new(line).repeated());
         self.start(self.deployment(&self.app().page.settings).asking_for(AskedRows::Exactly(rows)));
@@ -241,6 +230,7 @@ impl Home {
             let rows = self.rows_on_disks(deployer, is_in_trash);
             let app = &mut self.applications[deployer as usize];
             app.given_up.extend(&rows - &app.present_rows());
+            app.way_back = None;
         }
         self.perform(Request::new("isopod trash delete --yes").repeated());
     }

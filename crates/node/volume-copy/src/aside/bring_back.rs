@@ -157,7 +157,7 @@ fn reverse(
     if abandoned.is_retained {
         return records.remove(&abandoned.name).map(|()| None);
     }
-    keep(node, abandoned, proceed).map(Some)
+    keep(&records, abandoned, proceed).map(Some)
 }
 
 fn deleted_volume(name: &str, site: &Site) -> Replaced {

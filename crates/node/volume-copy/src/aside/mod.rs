@@ -1,8 +1,9 @@
 //! Keeps the files that a restore or an undo replaces, and brings them back.
 //!
 //! What one command displaces from one place is a [`Replaced`]: a directory with those files under their own paths, on
-//! the same disk. That of a volume goes to the node's trash. That of a host path is in [`DIRECTORY`] beside it, and
-//! never expires. `keeper` fills such a directory file by file, `host_path` by one rename, and `bring_back` empties it.
+//! the same disk. That of a volume is beside the volumes, and that of a host path in [`DIRECTORY`] beside it. Neither
+//! expires, because it may be the only copy. `keeper` fills such a directory file by file, `host_path` by one rename,
+//! and `bring_back` empties it.
 
 pub(crate) mod bring_back;
 pub(crate) mod host_path;
@@ -239,7 +240,7 @@ pub(crate) fn finish(
     let mut kept = Vec::new();
 
     for replaced in records.unfinished(site)?.into_iter().filter(|replaced| Some(&*replaced.name) != except) {
-        kept.push(keep(node, replaced, proceed)?);
+        kept.push(keep(&records, replaced, proceed)?);
     }
 
     // Only this disk is known to be mounted, so only here does a missing directory mean that it has expired.
@@ -253,18 +254,16 @@ pub(crate) fn finish(
     Ok(kept)
 }
 
-fn keep(node: &dyn Node, mut replaced: Replaced, proceed: Proceed<'_>) -> io::Result<Replaced> {
-    replaced.expires = replaced.site.is_volume() && node.has_trash();
-    // An interrupted call may have put it into the trash already.
-    if replaced.directory().try_exists()? {
+fn keep(records: &Records, mut replaced: Replaced, proceed: Proceed<'_>) -> io::Result<Replaced> {
+    // An interrupted call of 0.5.0 may have put it among the deleted volumes.
+    let exists = replaced.directory().try_exists()?;
+    replaced.expires = replaced.site.is_volume() && !exists;
+    if exists {
         replaced.bytes = replaced.measure(proceed)?;
-        if replaced.expires {
-            node.put_in_trash(&replaced.name)?;
-        }
     }
 
     replaced.stage = Stage::Kept;
-    Records::of(node).save(&replaced)?;
+    records.save(&replaced)?;
     Ok(replaced)
 }
 

@@ -59,7 +59,8 @@ impl TestNode {
         node
     }
 
-    /// Gives a place the files of the directory `backup`. `is_huge` pretends that the others are too many to copy.
+    /// Gives a place the files of the directory `backup`. `is_huge` keeps only the changed files, as 0.5.0 did
+    /// above 1 GiB.
     fn roll_back(
         &self,
         place: &Place,
@@ -91,7 +92,7 @@ impl TestNode {
                 remove_extra,
                 keeps_root: false,
             }
-            .plan_keeping()?;
+            .plan_keeping(remove_extra)?;
             plan.keeping.as_mut().unwrap().staying.take_if(|_| is_huge);
 
             target.apply(

@@ -154,7 +154,10 @@ impl Entry {
     fn next_step(&self) -> String {
         let Application { namespace, name, .. } = &self.application;
         match &self.verdict.unfinished {
-            Some(work) => work.advice(),
+            Some(work) => match work.way_back() {
+                Some(command) => format!("{}\nTo take it back instead, run: {command}", work.advice()),
+                None => work.advice(),
+            },
             None => {
                 format!("To find the cause, run: {}", advice::isopod(command!("why -n", namespace, name)))
             }

@@ -161,17 +161,24 @@ fn each_site_of_a_ready_pod_is_examined_once_and_only_at_the_clusters_own_addres
 
 #[test]
 fn unfinished_work_counts_for_its_own_application_and_names_its_command() {
-    for (record, state, advice) in [
-        (json!({"namespace": "home", "application": "blog"}), "Unfinished", ": isopod update -n home blog"),
-        (json!({"namespace": "shop", "application": "blog"}), "Answers", "-n shop blog"),
+    let update =
+        |namespace: &str| Unfinished::Update { namespace: namespace.into(), application: "blog".into() };
+    let job = |job: Value| Unfinished::Job(serde_json::from_value(job).unwrap());
+
+    for (work, state, advice) in [
+        (update("home"), "Unfinished", ": isopod update -n home blog"),
+        (update("shop"), "Answers", "-n shop blog"),
         (
-            json!({"label": "home/posts", "arguments": ["7", "a;b"]}),
+            job(json!({"places": [{"label": "home/posts"}], "command": ["backup", "restore", "7", "a;b"]})),
             "Unfinished",
             ": isopod backup restore 7 'a;b'",
         ),
-        (json!({"label": "home/other"}), "Answers", "repeat that command"),
+        (
+            job(json!({"places": [{"label": "home/posts", "isFinished": true}, {"label": "home/other"}]})),
+            "Answers",
+            "repeat that command",
+        ),
     ] {
-        let work: Unfinished = serde_json::from_value(record).unwrap();
         assert!(work.advice().ends_with(advice), "{}", work.advice());
         assert_eq!(Site::replying(Status(200)).with(|site| site.unfinished.push(work)).state(), state);
     }

@@ -1,48 +1,31 @@
-//! The updates and restores that still run, or were interrupted.
+//! The updates, restores and moves that still run, or were interrupted.
 //!
-//! The crates `update` and `backup` record them in ConfigMaps of `kube-system`, which only administrators can read.
+//! They are recorded in ConfigMaps of `kube-system`, which only administrators can read.
 
-use std::collections::BTreeMap;
 use std::fmt;
-use std::path::Path;
 
 use client::{ApiError, JsonApi};
 use serde::Deserialize;
 use terminal::{CommandLine, command};
 
 use crate::advice;
-use crate::data::Storage;
+use crate::jobs::{self, Job, Kind};
 use crate::model::Application;
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 const UPDATE_PREFIX: &str = "isopod-update-";
-const BACKUP_STATUS: &str = "isopod-backup";
 
-/// The part of a record that says which application it concerns, and how the work continues.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
-#[serde(untagged)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Unfinished {
-    Update {
-        namespace: String,
-        application: String,
-    },
-    Restore {
-        /// A claim such as `shop/data`, or a host path such as `node-1:/srv/shop`.
-        label: String,
-        /// What follows `isopod backup restore`. Versions up to 0.5.0 did not record it.
-        #[serde(default)]
-        arguments: Vec<String>,
-        /// What follows `isopod trash restore`, if the files come from there instead.
-        #[serde(default)]
-        trash: Vec<String>,
-    },
+    Update { namespace: String, application: String },
+    Job(Box<Job>),
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct BackupStatus {
-    rewrites: BTreeMap<String, Unfinished>,
-    refills: BTreeMap<String, Unfinished>,
+/// The part of an update's journal that says which application it concerns.
+#[derive(Deserialize)]
+struct UpdateJournal {
+    namespace: String,
+    application: String,
 }
 
 impl Unfinished {
@@ -52,21 +35,23 @@ impl Unfinished {
             Err(error) if error.code() == Some(403) => return Ok(Vec::new()),
             listed => listed?,
         };
-        let names = listed.iter().filter_map(|object| object["metadata"]["name"].as_str());
-        let paths: Vec<String> = names
-            .filter(|name| name.starts_with(UPDATE_PREFIX) || *name == BACKUP_STATUS)
-            .map(|name| format!("{CONFIG_MAPS}/{name}"))
-            .collect();
+        let names: Vec<&str> =
+            listed.iter().filter_map(|object| object["metadata"]["name"].as_str()).collect();
 
         let mut found = Vec::new();
-        for path in paths {
-            let stored = api.find(&path).await?.unwrap_or_default();
-            let text = |key: &str| stored["data"][key].as_str().unwrap_or_default();
+        for name in names.iter().filter(|name| name.starts_with(UPDATE_PREFIX)) {
+            let stored = api.find(&format!("{CONFIG_MAPS}/{name}")).await?.unwrap_or_default();
+            // The next update of its application reports a journal that is damaged.
+            if let Ok(UpdateJournal { namespace, application }) =
+                serde_json::from_str(stored["data"]["journal"].as_str().unwrap_or_default())
+            {
+                found.push(Unfinished::Update { namespace, application });
+            }
+        }
 
-            // The commands that own these records report one that is damaged.
-            found.splice(..0, serde_json::from_str::<Unfinished>(text("journal")));
-            let status: BackupStatus = serde_json::from_str(text("status")).unwrap_or_default();
-            found.extend(status.refills.into_values().chain(status.rewrites.into_values()));
+        if names.contains(&jobs::CONFIG_MAP) || names.contains(&jobs::EARLIER_CONFIG_MAP) {
+            let unfinished = jobs::read(api).await?.into_iter().filter(|job| !job.is_finished());
+            found.extend(unfinished.map(|job| Unfinished::Job(Box::new(job))));
         }
         Ok(found)
     }
@@ -76,12 +61,7 @@ impl Unfinished {
             Unfinished::Update { namespace, application } => {
                 *namespace == other.namespace && *application == other.name
             }
-            Unfinished::Restore { label, .. } => other.data.iter().any(|data| match &data.storage {
-                Storage::Claim { namespace, name } => *label == format!("{namespace}/{name}"),
-                Storage::HostPath { path } => {
-                    label.split_once(':').is_some_and(|(_, restored)| Path::new(path).starts_with(restored))
-                }
-            }),
+            Unfinished::Job(job) => job.unfinished_places().any(|place| place.belongs_to(other)),
         }
     }
 
@@ -89,17 +69,20 @@ impl Unfinished {
     pub fn advice(&self) -> String {
         let command = match self {
             Unfinished::Update { namespace, application } => command!("update -n", namespace, application),
-            Unfinished::Restore { trash, .. } if !trash.is_empty() => {
-                command!("trash restore", ..CommandLine::arguments(trash))
-            }
-            Unfinished::Restore { arguments, .. } if arguments.is_empty() => {
+            Unfinished::Job(job) if job.command.is_empty() => {
                 return "If it was interrupted, repeat that command".to_owned();
             }
-            Unfinished::Restore { arguments, .. } => {
-                command!("backup restore", ..CommandLine::arguments(arguments))
-            }
+            Unfinished::Job(job) => CommandLine::arguments(&job.command),
         };
         format!("If it was interrupted, continue it: {}", advice::isopod(command))
+    }
+
+    /// The command that takes the work back instead.
+    pub fn way_back(&self) -> Option<String> {
+        match self {
+            Unfinished::Job(job) if job.kind != Kind::Step => job.way_back(),
+            _ => None,
+        }
     }
 }
 
@@ -107,7 +90,11 @@ impl fmt::Display for Unfinished {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Unfinished::Update { application, .. } => write!(f, "an update of {application}")?,
-            Unfinished::Restore { label, .. } => write!(f, "a restore of {label}")?,
+            Unfinished::Job(job) => {
+                let work = if job.kind == Kind::Move { "move" } else { "restore" };
+                let label = job.unfinished_places().next().map_or("", |place| &place.label);
+                write!(f, "a {work} of {label}")?;
+            }
         }
         f.write_str(" is unfinished: it still runs, or was interrupted")
     }

@@ -4,21 +4,22 @@
 //! changes neither the status of the cluster's backups nor which of them expire.
 
 use anyhow::{Result, ensure};
+use application::Application;
 use jiff::Timestamp;
 use recovery::connection::Connection;
 use recovery::lock::{Lock, Overtaken, TransferLock};
 use recovery::say;
 use recovery::wait::Wait;
 
-use super::{CreateOptions, Run};
+use super::{CreateOptions, Guard, Run};
 use crate::application_data::{ApplicationData, find_application, read_applications};
+use crate::application_status;
 use crate::catalog::Backup;
 use crate::config::Config;
 use crate::lineage::Lineage;
 use crate::members::Members;
 use crate::restic::Restic;
 use crate::status::Status;
-use crate::{application_status, cluster_archive, index};
 
 const ATTEMPTS: usize = 3;
 
@@ -37,12 +38,15 @@ pub(super) fn create(config: &Config, api: &Connection, options: &CreateOptions,
     save(config, api, &data, true).map(drop)
 }
 
-/// Saves the data before an update, and returns the name of the backup, which expires. Fails unless it is complete.
-pub fn save_before_update(config: &Config, api: &Connection, data: &ApplicationData) -> Result<String> {
-    save(config, api, data, false)
+/// Makes an ordinary backup of the `members` before an update, except that it expires. Returns its name, and fails
+/// unless it is complete. The update has warned of the places that backups do not cover.
+pub fn save_before_update(config: &Config, api: &Connection, members: &[&Application]) -> Result<String> {
+    let mut data = ApplicationData::all(members);
+    data.keep_covered(api)?;
+    save(config, api, &data, false)
 }
 
-/// Any restore in the cluster ends a running backup. The next attempt waits for that one.
+/// A restore of the same files ends a running backup. The next attempt waits for that one.
 fn save(config: &Config, api: &Connection, data: &ApplicationData, is_manual: bool) -> Result<String> {
     for _ in 0..ATTEMPTS {
         match try_saving(config, api, data, is_manual) {
@@ -63,14 +67,10 @@ fn try_saving(config: &Config, api: &Connection, data: &ApplicationData, is_manu
         Backup { application: Some(data.label()), ..Backup::begin(Lineage::load(api)?, Timestamp::now()) };
     let mut run = Run { application: Some(data), ..Run::new(config, api, &restic, backup) };
     let earlier = run.prepare(&lock, &status, &CreateOptions::default())?;
-    let loan = lock.lend(api)?;
+    drop(lock);
 
-    run.index.cluster_bytes = restic.save(index::CLUSTER_FILE, &run.backup.tags(), |out| {
-        let mut archive = cluster_archive::Writer::new(out).only_namespace(&data.namespace);
-        archive.add_objects(api, &mut run.index)?;
-        archive.finish_objects()
-    })?;
-    run.save_places(&loan, &earlier, &status)?;
+    run.save_namespace(&data.namespace)?;
+    run.save_places(&Guard::of_places(&run.journal), &earlier, &status)?;
     run.save_index(&earlier, &status, is_manual)?;
 
     run.conclude(Ok(()))?;

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use recovery::lock::Loan;
 use recovery::mounts::{self, Holder, Mount};
 use recovery::roots::{HostPath, Root};
 use recovery::say;
@@ -14,7 +13,7 @@ use recovery::wait::Wait;
 use volume_copy::client::{self, exists};
 use volume_copy::exclusions::Exclusions;
 
-use super::{Run, tolerate};
+use super::{Guard, Run, tolerate};
 use crate::catalog::Catalog;
 use crate::files::{self, Earlier, stored_listing};
 use crate::index::{Content, SavedPath, SavedVolume};
@@ -44,14 +43,19 @@ impl StalledNodes {
 
 /// What a node has at the path of a root.
 #[derive(PartialEq)]
-enum Shape {
+pub(super) enum Shape {
     Directory,
     File,
     Mount { identity: String, is_used_elsewhere: bool },
 }
 
 impl<'a> Run<'a> {
-    pub(super) fn save_places(&mut self, loan: &Loan, earlier: &Catalog, status: &Status) -> Result<()> {
+    pub(super) fn save_places(
+        &mut self,
+        guard: &Guard<'_>,
+        earlier: &Catalog,
+        status: &Status,
+    ) -> Result<()> {
         let mut objects = Objects::read(self.api)?;
         objects.try_templates(self.api);
         let mut inventory = Inventory::of(&objects, &status.inventory);
@@ -72,7 +76,7 @@ impl<'a> Run<'a> {
             }
             self.index.static_volumes.extend(place.volumes.iter().cloned());
             self.index.host_paths.extend(place.volumes.iter().map(|volume| volume.path().to_owned()));
-            let admission = match status.rewrites.contains_key(&place.key) {
+            let admission = match self.journal.unfinished(&place.key).is_some() {
                 true => Admission::Miss("its restore is unfinished".into()),
                 false => self.admit(&place, saved_before.contains(&*place.key)),
             };
@@ -107,8 +111,13 @@ impl<'a> Run<'a> {
         }
         let excluded =
             wanted.iter().map(|place| (place.key.clone(), exclusions::within(place, &objects))).collect();
-        self.save_roots(inventory::groups(wanted.iter().collect(), &objects.pods), &excluded, loan, earlier)?;
-        loan.check_unused(self.api)?;
+        self.save_roots(
+            inventory::groups(wanted.iter().collect(), &objects.pods),
+            &excluded,
+            guard,
+            earlier,
+        )?;
+        guard.check(self.api, &self.index.inventory)?;
         if self.application.is_some() {
             return Ok(());
         }
@@ -225,13 +234,13 @@ impl<'a> Run<'a> {
         &mut self,
         groups: Vec<Vec<Root>>,
         excluded: &BTreeMap<String, Exclusions>,
-        loan: &Loan,
+        guard: &Guard<'_>,
         earlier: &Catalog,
     ) -> Result<()> {
         let mut stalled = StalledNodes::default();
         let parents = Earlier::new(earlier);
         for group in groups {
-            loan.check_unused(self.api)?;
+            guard.check(self.api, &self.index.inventory)?;
 
             // A root that is missing must not fail the others of its pod.
             let mut present = Vec::new();
@@ -259,7 +268,7 @@ impl<'a> Run<'a> {
 
             if let Some(first) = present.first()
                 && let Err(error) = stalled
-                    .attempt(first.node(), || self.save_group(&present, &shapes, excluded, &parents, loan))
+                    .attempt(first.node(), || self.save_group(&present, &shapes, excluded, &parents, guard))
             {
                 self.broken_uploads += 1;
                 let is_of_node = !error.is::<WriteFailed>();
@@ -322,13 +331,13 @@ impl<'a> Run<'a> {
     }
 
     /// Saves all or none: half of a group would be restored beside older copies of the other half.
-    fn save_group(
+    pub(super) fn save_group(
         &mut self,
         roots: &[Root],
         shapes: &[Shape],
         excluded: &BTreeMap<String, Exclusions>,
         earlier: &Earlier<'_>,
-        loan: &Loan,
+        guard: &Guard<'_>,
     ) -> Result<()> {
         let of_root = |root: &Root| excluded.get(&root.key()).cloned().unwrap_or_default();
         let connect = &|| self.api.connect(roots[0].node());
@@ -341,7 +350,7 @@ impl<'a> Run<'a> {
             roots,
             excluded: &Vec::from_iter(roots.iter().map(of_root)),
             connect,
-            check_undisturbed: &|| loan.check_unused(self.api),
+            check_undisturbed: &|| guard.check(self.api, &self.index.inventory),
         };
         let contents = group.save()?;
 
@@ -357,17 +366,14 @@ impl<'a> Run<'a> {
             self.index
                 .failures
                 .extend(content.hook_failure(&self.backup.name).map(|why| format!("{root}: {why}")));
-            match root.clone() {
+            let description = match root.clone() {
                 Root::Volume(volume) => {
-                    let saved = SavedVolume { volume, content };
-                    say!("saved {}", saved.describe());
-                    self.index.volumes.push(saved);
+                    self.index.volumes.push_mut(SavedVolume { volume, content }).describe()
                 }
-                Root::Host(host) => {
-                    let saved = SavedPath { host, content };
-                    say!("saved {}", saved.describe());
-                    self.index.paths.push(saved);
-                }
+                Root::Host(host) => self.index.paths.push_mut(SavedPath { host, content }).describe(),
+            };
+            if !self.backup.has_replaced_files {
+                say!("saved {description}");
             }
         }
         Ok(())

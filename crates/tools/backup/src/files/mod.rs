@@ -53,13 +53,21 @@ pub struct Files<'a> {
 /// A directory that is missing appears only once it is complete.
 pub enum Destination<'a> {
     /// An existing volume, or a host path.
-    Node(&'a Connection, &'a Root),
-    /// The same, but the node keeps what is replaced or removed.
-    NodeWithTrash(&'a Connection, &'a Root),
+    Node(&'a Connection, &'a Root, Keeping),
     /// A path on this machine. A directory that has files already keeps its own owner and permissions.
     Local(&'a Path),
     /// The same, but what is replaced is moved aside within that directory.
     LocalKeeping(&'a Path),
+}
+
+/// Where the files are afterwards that a restore replaces or removes on a node.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Keeping {
+    Nowhere,
+    /// The caller has saved them.
+    InBackup,
+    /// The node keeps the whole earlier state.
+    OnNode,
 }
 
 /// Why a destination is compared with the backup.
@@ -104,7 +112,7 @@ impl Files<'_> {
         let listing = self.listing()?;
         let (mut wanted, mut tops) = selection.narrow(&listing)?;
         let (target, is_occupied) = match destination {
-            Destination::Node(api, root) | Destination::NodeWithTrash(api, root) => {
+            Destination::Node(api, root, _) => {
                 (Target::on_node(api.connect(root.node())?, root.place(), self.is_single_file())?, false)
             }
             Destination::Local(path) | Destination::LocalKeeping(path) => {
@@ -122,7 +130,7 @@ impl Files<'_> {
         let mut present = target.list_for_comparison(&wanted, &tops, selection.paths.is_empty())?;
         selection
             .spare_lookalikes(&mut wanted, &mut present, &mut tops, |pair| target.may_be_sqlite(pair))?;
-        spare_excluded(&self.spared(&listing, destination, selection, purpose)?, &wanted, &mut present)?;
+        spare_excluded(&self.spared_of(&listing, destination, selection, purpose)?, &wanted, &mut present)?;
         let comparison = Comparison {
             wanted: &wanted,
             present: &present,
@@ -130,9 +138,10 @@ impl Files<'_> {
             remove_extra: selection.remove_extra,
             keeps_root: is_occupied || self.is_single_file(),
         };
+        let is_whole = selection.remove_extra && selection.paths.is_empty();
         let plan = match destination {
-            Destination::NodeWithTrash(..) => comparison.plan_keeping()?,
-            Destination::LocalKeeping(_) => comparison.plan_keeping()?.without_copies(),
+            Destination::Node(_, _, Keeping::OnNode) => comparison.plan_keeping(is_whole)?,
+            Destination::LocalKeeping(_) => comparison.plan_keeping(is_whole)?.without_copies(),
             _ => comparison.plan()?,
         };
         if purpose != Purpose::Write {
@@ -149,9 +158,14 @@ impl Files<'_> {
         Ok(plan.outcome(&wanted, &damaged))
     }
 
+    /// The excluded files that a restore leaves alone.
+    pub fn spared(&self, destination: &Destination<'_>, selection: &Selection) -> Result<Exclusions> {
+        self.spared_of(&self.listing()?, destination, selection, Purpose::Survey)
+    }
+
     /// What was excluded at the backup, and what is excluded now. If the backup has files of the latter, they return as
     /// one state.
-    fn spared(
+    fn spared_of(
         &self,
         saved: &Listing,
         destination: &Destination<'_>,
@@ -159,11 +173,7 @@ impl Files<'_> {
         purpose: Purpose,
     ) -> Result<Exclusions> {
         let mut current = match destination {
-            Destination::Node(api, root) | Destination::NodeWithTrash(api, root)
-                if selection.remove_extra =>
-            {
-                current_exclusions(api, root)?
-            }
+            Destination::Node(api, root, _) if selection.remove_extra => current_exclusions(api, root)?,
             _ => Exclusions::default(),
         };
         let all = current.clone();
@@ -171,7 +181,7 @@ impl Files<'_> {
         ensure!(
             current == all
                 || purpose == Purpose::Survey
-                || matches!(destination, Destination::NodeWithTrash(..)),
+                || !matches!(destination, Destination::Node(_, _, Keeping::Nowhere)),
             "--overwrite would erase newer files that backups exclude: {}. Omit it, or remove that exclusion",
             Exclusions(&all.0 - &current.0)
         );
@@ -259,7 +269,7 @@ impl Files<'_> {
         self.restic.read(self.backup.snapshot(&self.content.file)?)
     }
 
-    fn listing(&self) -> Result<Listing> {
+    pub fn listing(&self) -> Result<Listing> {
         let unreadable = |file: &str| format!("cannot get {file} from backup {}", self.backup.name);
         let Some(tree) = &self.content.tree else {
             return archived::list(self.archive()?).with_context(|| unreadable(&self.content.file));

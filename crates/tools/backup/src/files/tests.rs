@@ -564,6 +564,17 @@ fn a_connection_that_breaks_leaves_no_snapshot_and_is_not_blamed_on_the_reposito
 }
 
 #[test]
+fn a_restic_that_dies_while_it_waits_for_a_file_ends_the_backup() {
+    let Some(setup) = Setup::with("head -c 80M /dev/urandom >a; head -c 1M /dev/urandom >b") else { return };
+    enter_mount_namespace();
+    setup.shell("mv repository old; mkdir repository; mount -t tmpfs -o size=8M none repository; cp -a old/* repository");
+
+    let error = setup.save_through(&|| setup.connect()).err().unwrap();
+    setup.shell("umount repository");
+    assert!(crate::restic::is_repository_full(&error), "{error:#}");
+}
+
+#[test]
 fn the_data_of_an_interrupted_upload_is_not_stored_again() {
     let Some(setup) = Setup::with(PHOTOS) else { return };
     let kilobytes = || setup.shell("du -sk repository/data | cut -f1").parse::<u64>().unwrap();

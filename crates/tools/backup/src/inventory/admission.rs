@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use recovery::system_paths::{controls_accounts, is_system};
 use volume_copy::HostPathState;
 
-use super::system::{controls_accounts, is_system};
 use super::{EXCLUDE, Place, Rule, State};
 
 #[derive(Debug, PartialEq)]

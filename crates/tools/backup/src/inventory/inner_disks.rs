@@ -6,10 +6,10 @@ use std::path::Path;
 
 use anyhow::Result;
 use recovery::roots::{HostPath, Root};
+use recovery::system_paths::is_system;
 use volume_copy::HostPathState;
 
 use super::places::{EXCLUDED, listed};
-use super::system::is_system;
 use super::{Entry, INCLUDE, Objects, Place, Rule, State, is_excluded};
 
 /// Whether `path` is within `directory`, and not the same.

@@ -19,7 +19,9 @@ use client::pod_admission::{PodRefusal, try_workload};
 use erased::Sort;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use recovery::connection::Connection;
+use recovery::holds::writes_to;
 use recovery::roots::{HostPath, Root};
+use recovery::system_paths::is_interface;
 use recovery::typed::{Claim, Namespace, Node, PersistentVolume, Pod};
 use recovery::volumes::{Volume, host_mounts};
 use recovery::wait::Wait;
@@ -183,14 +185,6 @@ impl Place {
     }
 }
 
-/// Whether a pod can write to `root`: directly, through a directory above or within it, or through `volumes`.
-pub fn writes_to(pod: &Pod, root: &Root, volumes: &[Volume]) -> bool {
-    let has_claim = matches!(root, Root::Volume(volume) if volume.is_used_by(pod))
-        || volumes.iter().any(|volume| volume.is_used_by(pod));
-    let has_mount = host_mounts(pod).iter().any(|mount| mount.is_writable && mount.reaches(root.path()));
-    pod.is_on(root.node()) && (has_claim || has_mount)
-}
-
 pub struct Inventory(pub Vec<Place>);
 
 impl Inventory {
@@ -207,8 +201,7 @@ impl Inventory {
             let scope = workload.pod.namespace();
 
             for mount in host_mounts(&workload.pod) {
-                if mount.is_writable && !system::is_interface(&mount.path) && !self.covers(scope, &mount.path)
-                {
+                if mount.is_writable && !is_interface(&mount.path) && !self.covers(scope, &mount.path) {
                     lines.push(format!(
                         "{} for {scope}/{}: its pods are refused ({why:.200})",
                         mount.path,

@@ -7,6 +7,7 @@ use erased::Sort;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use recovery::projects::{self, Project};
 use recovery::roots::{HostPath, Root};
+use recovery::system_paths::{is_chosen_by, is_interface, is_system};
 use recovery::typed::{Namespace, Node, PersistentVolume, Pod};
 use recovery::volumes::{
     HostMount, Volume, has_opted_in, has_opted_out, host_mounts, is_being_reclaimed, normalized,
@@ -14,7 +15,6 @@ use recovery::volumes::{
 };
 use recovery::workloads::Workload;
 
-use super::system::{is_chosen_by, is_interface, is_system};
 use super::{Entry, Objects, Place, PodRefusal, Rule, State, is_excluded};
 
 /// On a namespace or a pod: paths, separated by commas, whose mounts are saved.

@@ -10,14 +10,15 @@ use application::{Application, FindError, Listing, Storage};
 use erased::Sort;
 use recovery::connection::Connection;
 use recovery::rebind::find_claim;
+use recovery::roots::HostPath;
 use recovery::wait::Wait;
 use serde_json::Value;
 use terminal::{CommandLine, command};
 
 use super::options::{Options, claim_name};
-use super::rollback::{self, Handover};
+use super::rollback::{self, Handover, Purpose};
 use super::source::{Restore, Source, read_objects};
-use super::{Machine, in_running_cluster};
+use super::{in_running_cluster, latest};
 use crate::application_data::{ApplicationData, find_application, is_among, read_applications};
 use crate::catalog::{Backup, Catalog, LATEST};
 use crate::config::Config;
@@ -27,11 +28,18 @@ use crate::members::{Members, neighbours};
 use crate::repository_use::RepositoryUse;
 use crate::restic::Restic;
 
-pub(super) fn run(config: &Config, machine: &dyn Machine, options: &Options, name: &str) -> Result<()> {
-    let api = machine.connect()?;
-    let listing = read_applications(&api)?;
+/// With a `handover`, the caller has asked the user, and checks the outcome.
+pub(super) fn run(
+    config: &Config,
+    api: &Connection,
+    cluster: &str,
+    options: &Options,
+    name: &str,
+    handover: Option<&Handover<'_>>,
+) -> Result<()> {
+    let listing = read_applications(api)?;
     let application = find_application(&listing, options.namespace.as_deref(), name)
-        .map_err(|error| explain_absence(error, config, &api, options, name))?;
+        .map_err(|error| explain_absence(error, config, api, options, name))?;
     let options = with_stored_names(options, application);
 
     let select = |source: &Source<'_>, options: &mut Options| {
@@ -54,17 +62,36 @@ pub(super) fn run(config: &Config, machine: &dyn Machine, options: &Options, nam
         }
         warn_of_missing_files(config, application, &options.backup);
         warn_of_dependencies(
-            &Members::read(&api, &listing, application, &[]).wait()?,
+            &Members::read(api, &listing, application, &[]).wait()?,
             &members,
             source.backup,
         );
 
         let secrets = members.iter().flat_map(|member| &member.parts).filter(|part| part.kind == "Secret");
         options.own_secrets = secrets.map(|secret| secret.name.clone()).collect();
-        refuse_deleted_claims(&api, source, &data)?;
+        refuse_deleted_claims(api, source, &data)?;
         select_saved(source, &data, options)
     };
-    restore(config, &api, &machine.name(), &ApplicationData::all(&[application]), options, None, select)
+    let (data, _) = ApplicationData::own(&listing, &[application]);
+    restore(config, api, cluster, &data, options, handover, select)
+}
+
+/// As `isopod backup restore BACKUP APPLICATION`, without a question, for the undo of an update.
+pub fn roll_back_application(
+    config: &Config,
+    api: &Connection,
+    cluster: &str,
+    backup: &str,
+    application: &Application,
+    handover: &Handover<'_>,
+) -> Result<()> {
+    let options = Options {
+        backup: backup.to_owned(),
+        namespace: Some(application.namespace.clone()),
+        consent: terminal::Consent::YES,
+        ..Options::default()
+    };
+    run(config, api, cluster, &options, &application.name, Some(handover))
 }
 
 /// The application, and the others whose data its own backup was made to include.
@@ -150,9 +177,13 @@ fn find_in_backups(config: &Config, api: &Connection, options: &Options, name: &
     let catalog = Catalog::read(&restic)?;
     let scope = options.namespace.as_deref();
 
-    let chosen = catalog.select(&options.backup, Some(&Lineage::load(api)?));
-    let mut candidates = match catalog.newest_of_application(scope, name).filter(|_| options.backup == LATEST)
-    {
+    let own = Lineage::load(api)?;
+    let chosen = catalog.select(&options.backup, Some(&own));
+    let is_its_own = |backup: &&Backup| {
+        let label = backup.application.as_deref().and_then(|label| label.split_once('/'));
+        label.is_some_and(|(namespace, saved)| saved == name && scope.is_none_or(|scope| scope == namespace))
+    };
+    let mut candidates = match catalog.finished().rfind(is_its_own).filter(|_| options.backup == LATEST) {
         Some(own) => chosen.into_iter().chain([own]).collect(),
         None => vec![chosen?],
     };
@@ -243,14 +274,19 @@ fn restore(
     let restic = Restic::new(config)?;
     let _reading = RepositoryUse::read(config)?;
     let catalog = Catalog::read(&restic)?;
-    let backup = catalog.select_for_application(&options.backup, &Lineage::load(api)?, &data.label())?;
-    let source = Source::open(&restic, &catalog, backup, &options)?;
+    let has_all = |source: &Source<'_>| match options.selects_files() {
+        true => rollback::has_selected_files(source, &options),
+        false => Ok(has_data(source, data)),
+    };
+    let source = latest::open(&restic, &catalog, Some(&Lineage::load(api)?), &options, has_all)?;
     if let Some(directory) = &options.to_dir {
         return rollback::extract(&source, cluster, directory, &options);
     }
 
     select(&source, &mut options)?;
-    let act = |restore: &Restore<'_>| rollback::run(restore, cluster, handover);
+    let act = |restore: &Restore<'_>| {
+        rollback::run(restore, cluster, handover.map_or(Purpose::Restore, Purpose::Handover))
+    };
     match handover {
         Some(handover) => in_running_cluster(config, api, handover.check, source, &options, act),
         None => Check::around_blocking(api, options.promise(), options.wait_timeout, |check| {
@@ -258,6 +294,34 @@ fn restore(
             in_running_cluster(config, api, check, source, &options, act)
         }),
     }
+}
+
+/// A backup that was made for another application counts only if it has all of this one's places. A backup of the
+/// cluster may lack the newer ones, and the application's own may have only the data of its database.
+fn has_data(source: &Source<'_>, data: &ApplicationData) -> bool {
+    let claims = data.claims.iter().map(|claim| has_claim(source, &data.namespace, claim));
+    let paths = data.host_paths.iter().map(|path| !saved_within(source, &data.namespace, path).is_empty());
+    let found: Vec<bool> = claims.chain(paths).collect();
+
+    match &source.backup.application {
+        Some(label) => *label == data.label() || found.contains(&true) && !found.contains(&false),
+        None => found.contains(&true),
+    }
+}
+
+fn has_claim(source: &Source<'_>, namespace: &str, claim: &str) -> bool {
+    let copied = source.copies.iter().map(|copy| &copy.saved.volume);
+    let on_hosts = source.index.static_volumes.iter().filter(|volume| {
+        source.paths.iter().any(|copy| Path::new(&copy.saved.host.path) == Path::new(volume.path()))
+    });
+    copied.chain(on_hosts).any(|volume| volume.claim() == (namespace, claim))
+}
+
+/// The namespace's saved host paths at and below `path`.
+fn saved_within<'a>(source: &'a Source<'_>, namespace: &str, path: &str) -> Vec<&'a HostPath> {
+    let entries = source.index.inventory.iter().filter(|entry| entry.namespaces.contains(namespace));
+    let hosts = entries.filter_map(|entry| entry.host.as_ref());
+    hosts.filter(|host| Path::new(&host.path).starts_with(path) && source.copy_at(host).is_ok()).collect()
 }
 
 /// The backup decides what belongs to the application. A rollback cannot fill a claim that no longer exists.
@@ -293,12 +357,7 @@ fn saved_data(objects: &[Value], name: &str) -> ApplicationData {
 fn select_saved(source: &Source<'_>, data: &ApplicationData, options: &mut Options) -> Result<()> {
     let name = &source.backup.name;
     for claim in &data.claims {
-        let copied = source.copies.iter().map(|copy| &copy.saved.volume);
-        let on_hosts = source.index.static_volumes.iter().filter(|volume| {
-            source.paths.iter().any(|copy| Path::new(&copy.saved.host.path) == Path::new(volume.path()))
-        });
-
-        if copied.chain(on_hosts).any(|volume| volume.claim() == (&*data.namespace, claim.as_str())) {
+        if has_claim(source, &data.namespace, claim) {
             options.claim.push(claim.clone());
         } else {
             terminal::note!(
@@ -307,10 +366,8 @@ fn select_saved(source: &Source<'_>, data: &ApplicationData, options: &mut Optio
         }
     }
 
-    let entries = source.index.inventory.iter().filter(|entry| entry.namespaces.contains(&data.namespace));
-    let hosts = entries.filter_map(|entry| entry.host.as_ref()).filter(|host| source.copy_at(host).is_ok());
     for path in &data.host_paths {
-        let within = Vec::from_iter(hosts.clone().filter(|host| Path::new(&host.path).starts_with(path)));
+        let within = saved_within(source, &data.namespace, path);
         if within.is_empty() {
             terminal::note!("warning: {path} stays as it is, because backup {name} does not have it");
         }

@@ -10,6 +10,8 @@ use application::advice;
 use application::check::Check;
 use data_dir::RESTORED_IMAGES;
 use recovery::connection::Connection;
+use recovery::executor;
+use recovery::journal::Journal;
 use recovery::lock::Lock;
 use recovery::pods::delete_pod;
 use recovery::rebind;
@@ -146,10 +148,10 @@ fn hold_here(config: &Config, path: &str, hold: awaited::Hold) -> Result<()> {
 
 /// Lets pods use the occupied paths that need no other files after all.
 fn release_occupied_paths(config: &Config, api: &Connection, plan: &Plan) -> Result<()> {
-    let rewrites = Status::load(api)?.rewrites;
+    let journal = Journal::load(api)?;
     for path in unfinished(config)?.into_iter().flat_map(|marker| marker.occupied_paths) {
         let host = HostPath { node: config.node_name.clone(), path };
-        if !rewrites.contains_key(&host.key()) && !plan.blocked.contains(&host) {
+        if journal.unfinished(&host.key()).is_none() && !plan.blocked.contains(&host) {
             hold_here(config, &host.path, awaited::Hold::Released)?;
         }
     }
@@ -306,7 +308,7 @@ pub fn start_and_finish(
 
     Check::around_blocking(api, options.promise(), options.wait_timeout, |check| {
         let lock = &Lock::take(api, config.server())?;
-        source.conclude(check, restore_files(&Restore { config, api, lock, check, source, options }, machine))
+        source.conclude(restore_files(&Restore { config, api, lock, check, source, options }, machine))
     })
 }
 
@@ -315,7 +317,7 @@ fn restore_files(restore: &Restore<'_>, machine: &dyn Machine) -> Result<()> {
     restore.recall(source.workloads().context(UNFINISHED)?.iter().map(|workload| &workload.object));
 
     let finish = || {
-        rebind::complete(api, lock)?;
+        executor::clean_up(api, lock)?;
         let plan = plan_volumes(restore, &machine.name())?;
         carry_out(restore, &machine.name(), &plan)?;
         record(restore).map(|()| plan)

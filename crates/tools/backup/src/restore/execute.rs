@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use application::advice;
+use recovery::executor::Stop;
+use recovery::holds;
 use recovery::projects;
 use recovery::rebind::{self, Journal, patch_volume};
 use recovery::recreate::outcome;
@@ -125,11 +127,11 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
         recovery::mounts::set_restoring(api, claim.key(), true)?;
     }
     for (host, hold) in &plan.holds {
-        in_place::hold(api, &host.node, &host.path, *hold)?;
+        holds::set_on_path(api, &host.node, &host.path, *hold)?;
     }
 
     let folders = missing_folders(restore, plan);
-    let written = in_place::write(restore, &targets, &Selection::default(), in_place::Stop::RunningPods);
+    let written = in_place::write(restore, &targets, &Selection::default(), Stop::RunningPods);
     folders.give_to_owners();
     written.map(|()| postponed)
 }
@@ -200,7 +202,7 @@ pub fn finish(restore: &Restore<'_>, plan: &Plan, mut postponed: Vec<Target<'_>>
         }
         postponed.retain(is_admitted);
     }
-    in_place::write(restore, &postponed, &Selection::default(), in_place::Stop::RunningPods)
+    in_place::write(restore, &postponed, &Selection::default(), Stop::RunningPods)
 }
 
 /// Fails unless all files are back. With `--partial`, returns whether they are.

@@ -1,34 +1,32 @@
-//! Writes saved files into a volume or host path while no pod uses it.
-//!
-//! The cluster's status records the work first, so that no backup saves a half-written place. Then the node refuses to
-//! mount the place, so the successors of the stopped pods wait, also after a reboot. Only a finished write ends both,
-//! or the user's decision to keep the files that were to be moved aside.
+//! Writes saved files into volumes and host paths, as a job of [`recovery::executor`].
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use application::jobs::{Job, Kind, Place};
+use recovery::bring_back::note_displaced;
 use recovery::connection::Connection;
+use recovery::executor::{Executor, Stop, Work};
+use recovery::journal::Journal;
 use recovery::mounts::{self, Mount};
-use recovery::pods::stop_all;
 use recovery::projects::Project;
-use recovery::rebind::{self, Journal, patch_volume};
+use recovery::rebind::patch_volume;
 use recovery::roots::{HostPath, Root};
-use recovery::say;
-use recovery::typed::{Claim, Namespace, PersistentVolume, Pod};
-use recovery::volumes::{Volume, host_mounts};
+use recovery::typed::Namespace;
 use recovery::wait::Wait;
+use recovery::{holds, say};
 use serde_json::json;
 use volume_copy::awaited::Hold;
 use volume_copy::{aside, client};
 
+use super::keeping::Displaced;
 use super::occupied;
 use super::options::Options;
 use super::plan::occupant::{path_receipt, volume_receipt};
 use super::source::{RESTORED_FROM, Restore};
-use crate::files::{Changes, Destination, Files, Selection};
-use crate::inventory::writes_to;
-use crate::status::Status;
+use crate::files::{Changes, Destination, Files, Keeping, Selection};
 
 #[derive(Clone)]
 pub struct Target<'a> {
@@ -43,18 +41,9 @@ pub fn everything() -> Selection {
     Selection { remove_extra: true, ..Selection::default() }
 }
 
-/// Whether a claim still exists once its pods are stopped.
-pub fn outlasts_pods(claim: &Claim) -> bool {
-    !claim.is_terminating() && !claim.is_controlled_by("Pod")
-}
-
 impl Target<'_> {
-    /// Its node keeps what is replaced, unless the user does without that.
-    pub fn destination<'a>(&'a self, restore: &Restore<'a>) -> Destination<'a> {
-        match restore.options.overwrite {
-            true => Destination::Node(restore.api, &self.root),
-            false => Destination::NodeWithTrash(restore.api, &self.root),
-        }
+    pub fn destination<'a>(&'a self, restore: &Restore<'a>, keeping: Keeping) -> Destination<'a> {
+        Destination::Node(restore.api, &self.root, keeping)
     }
 
     /// A pod may have put a link into a host path, to have files written where the user has not allowed it.
@@ -68,22 +57,28 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// Writes the files that differ, whatever pods do.
-    pub fn write(&self, restore: &Restore<'_>, selection: &Selection) -> Result<()> {
+    /// Writes the files that differ, and records in `place` what its node has kept.
+    fn write(
+        &self,
+        restore: &Restore<'_>,
+        selection: &Selection,
+        keeping: Keeping,
+        place: &mut Place,
+    ) -> Result<()> {
         let Restore { lock, source, options, .. } = *restore;
         lock.check()?;
         self.check_links(restore)?;
 
-        self.move_aside(restore)?;
+        self.move_aside(restore, place)?;
         // Also beforehand, so that a repeated command recognizes a half-written directory. A rollback needs no such
         // proof, and its replaced files keep the earlier receipt.
         if !selection.remove_extra {
             self.record(restore, selection)?;
         }
 
-        let changes = self.files.restore(&self.destination(restore), selection);
+        let changes = self.files.restore(&self.destination(restore, keeping), selection);
         let changes = changes.with_context(|| format!("cannot restore {}", self.root))?;
-        self.finish_keeping(restore)?;
+        self.finish_keeping(restore, place)?;
         self.record(restore, selection)?;
 
         source.damaged.set(source.damaged.get() + changes.damaged.count);
@@ -119,7 +114,7 @@ impl Target<'_> {
         Ok(())
     }
 
-    fn finish_keeping(&self, restore: &Restore<'_>) -> Result<()> {
+    fn finish_keeping(&self, restore: &Restore<'_>, place: &mut Place) -> Result<()> {
         let root = &self.root;
         let kept = match client::finish_keeping(restore.api.connect(root.node())?, root.place()) {
             // Such a node has refused to replace files, unless `--overwrite` was given.
@@ -129,22 +124,18 @@ impl Target<'_> {
             }
         };
 
-        let mut names = kept.iter().map(|kept| kept.short_name().to_owned());
-        restore.source.replaced.borrow_mut().extend(names.next());
-        for name in names {
-            say!("note: the trash also has {name}, with files of {root} from between the attempts");
-        }
+        note_displaced(place, &kept);
         Ok(())
     }
 
-    fn move_aside(&self, restore: &Restore<'_>) -> Result<()> {
+    fn move_aside(&self, restore: &Restore<'_>, place: &mut Place) -> Result<()> {
         let Target { files, root, occupant: Some(identity) } = self else { return Ok(()) };
         let connection = restore.api.connect(root.node())?;
         let moved = client::move_aside(connection, root.path().as_ref(), identity, files.content.bytes)
             .with_context(|| format!("cannot move {root} aside"))?;
 
         say!("moved {root} to {}, where it stays until you delete it", moved.path.display());
-        restore.source.replaced.borrow_mut().extend(aside::name_at(&moved.path).map(str::to_owned));
+        place.kept = aside::name_at(&moved.path).map(str::to_owned);
         Ok(())
     }
 
@@ -193,84 +184,67 @@ impl Target<'_> {
     }
 }
 
-#[derive(Clone, Copy, PartialEq)]
-pub enum Stop {
-    AllPods,
-    /// For a place that lacks its files. The other pods are waiting for it, unless other files are there.
-    RunningPods,
-}
-
-pub fn hold(api: &Connection, node: &str, path: &str, hold: Hold) -> Result<()> {
-    client::hold(api.connect(node)?, Path::new(path), hold)
-        .with_context(|| format!("cannot tell node {node} whether pods may use {path}"))
-}
-
-/// Whether pods wait for the place to get its files.
-pub fn is_held(api: &Connection, root: &Root) -> Result<bool> {
-    Ok(match root.mounted() {
-        Some(volume) => mounts::is_restoring(&mounts::claim_of(api, volume)?),
-        None => super::survey::find(api, &root.location())?.is_held,
-    })
-}
-
-/// The pods that write to one of the targets, or mount it or a part of it.
-pub fn users(api: &Connection, targets: &[Target<'_>]) -> Result<Vec<Pod>> {
-    users_of(api, &Vec::from_iter(targets.iter().map(|target| &target.root)))
-}
-
-/// As [`users`], for any places.
-pub fn users_of(api: &Connection, roots: &[&Root]) -> Result<Vec<Pod>> {
-    let volumes: Vec<Volume> =
-        api.list_all::<PersistentVolume>().wait()?.iter().map(Volume::stored).collect();
-    let uses = |pod: &Pod, root: &Root| {
-        if let Some(volume) = root.mounted() {
-            return volume.is_used_by(pod) && !mounts::is_holder(pod);
-        }
-
-        let is_within = |path: &str| Path::new(path).starts_with(root.path());
-        let mounts = host_mounts(pod).iter().any(|mount| is_within(&mount.path))
-            || volumes.iter().any(|volume| is_within(volume.path()) && volume.is_used_by(pod));
-        mounts && pod.is_on(root.node()) || writes_to(pod, root, &[])
-    };
-
-    let mut pods = api.list_all::<Pod>().wait()?;
-    pods.retain(|pod| !pod.has_ended());
-    pods.retain(|pod| roots.iter().any(|root| uses(pod, root)));
-    Ok(pods)
-}
-
-pub fn write(restore: &Restore<'_>, targets: &[Target<'_>], selection: &Selection, stop: Stop) -> Result<()> {
-    write_after(restore, targets, selection, stop, &|| Ok(()))
-}
-
-/// As [`write`], with a step between the end of the pods and the first write.
-pub fn write_after(
+/// The job that writes the targets, with the values that the restore has replaced so far.
+pub fn work<'a>(
     restore: &Restore<'_>,
-    targets: &[Target<'_>],
+    targets: &'a [Target<'_>],
     selection: &Selection,
     stop: Stop,
-    while_stopped: &dyn Fn() -> Result<()>,
-) -> Result<()> {
-    let api = restore.api;
+) -> Work<'a> {
+    let command = ["backup".to_owned(), "restore".to_owned()];
+    let command = command.into_iter().chain(restore.options.arguments(&restore.source.backup.name)).collect();
+    let roots = targets.iter().map(|target| &target.root).collect();
+
+    let mut work = Work::new(Kind::Restore, command, roots, stop);
+    work.job.places.iter_mut().for_each(|place| place.paths.clone_from(&selection.paths));
+    work.job.values = restore.source.replaced_values.borrow().clone();
+    work
+}
+
+/// Writes files as a part of a larger restore, which has changed other things already.
+pub fn write(restore: &Restore<'_>, targets: &[Target<'_>], selection: &Selection, stop: Stop) -> Result<()> {
     if targets.is_empty() {
         return Ok(());
     }
 
-    targets.iter().try_for_each(|target| target.check_links(restore))?;
-    mounts::check_nodes(api, targets.iter().map(|target| &target.root))?;
-    let work = || {
-        hold_all(restore, targets, selection, stop)?;
-        stop_pods(restore, targets, stop)?;
-        while_stopped()?;
-        mounted(targets).try_for_each(|volume| mounts::await_handover(api, volume))?;
-        targets.iter().try_for_each(|target| target.write(restore, selection))?;
-        release_all(api, targets)
-    };
-    work().context("the restore is unfinished, and pods wait for it. Remove the cause and repeat the command")
+    let was_empty = stop == Stop::RunningPods;
+    let moves_aside = targets.iter().any(|target| target.occupant.is_some());
+    let mut work = work(restore, targets, selection, if moves_aside { Stop::AllPods } else { stop });
+    work.job.has_changed = true;
+    work.job.places.iter_mut().for_each(|place| place.was_empty = was_empty);
+    if was_empty && !moves_aside || restore.options.is_whole_cluster {
+        work.job.kind = Kind::Step;
+    }
+    run(restore, work, targets, selection, &|| Ok(()))
 }
 
-fn mounted<'a>(targets: &'a [Target<'_>]) -> impl Iterator<Item = &'a Volume> {
-    targets.iter().filter_map(|target| target.root.mounted())
+/// `while_stopped` is the job's first change.
+pub fn run(
+    restore: &Restore<'_>,
+    work: Work<'_>,
+    targets: &[Target<'_>],
+    selection: &Selection,
+    while_stopped: &dyn Fn() -> Result<()>,
+) -> Result<()> {
+    targets.iter().try_for_each(|target| target.check_links(restore))?;
+
+    // Where no file is in the way, the node keeps any that may turn up.
+    let displaces = work.stop == Stop::AllPods && work.job.places.iter().any(|place| !place.was_empty);
+    let displaced = displaces.then(|| Displaced::prepare(restore, targets, selection)).transpose()?;
+    let keeping = Cell::new(if restore.options.overwrite { Keeping::Nowhere } else { Keeping::OnNode });
+
+    let save = |job: &mut Job, found| {
+        if let Some(displaced) = displaced {
+            keeping.set(displaced.save(job, found)?);
+        }
+        Ok(())
+    };
+    let write = |job: &mut Job| {
+        while_stopped()?;
+        let mut places = targets.iter().zip(&mut job.places);
+        places.try_for_each(|(target, place)| target.write(restore, selection, keeping.get(), place))
+    };
+    Executor::on_server(restore.api, restore.check, restore.lock).run(work, save, write)
 }
 
 /// Fails if files were damaged, unless the user accepts that. They were saved from `origin`, and went to `label`.
@@ -300,116 +274,26 @@ pub fn report(
     Ok(())
 }
 
-/// Deleting a static pod's object would not stop it.
-pub fn refuse_static_pods(pods: &[Pod]) -> Result<()> {
-    if let Some(pod) = pods.iter().find(|pod| pod.is_controlled_by("Node")) {
-        anyhow::bail!("the static pod {} uses the files. Move its manifest away first", pod.name());
-    }
-    Ok(())
-}
-
-/// The place's own path, and those above it through which the pods can write to it.
-pub fn paths_to_hold(root: &Root, pods: &[Pod]) -> Vec<String> {
-    if root.mounted().is_some() {
-        return Vec::new();
-    }
-
-    let mounts = pods.iter().flat_map(host_mounts);
-    let above = mounts.filter(|mount| {
-        mount.is_writable && mount.reaches(root.path()) && Path::new(root.path()).starts_with(&mount.path)
-    });
-    above.map(|mount| mount.path).chain([root.path().to_owned()]).collect()
-}
-
-fn hold_all(restore: &Restore<'_>, targets: &[Target<'_>], selection: &Selection, stop: Stop) -> Result<()> {
-    let api = restore.api;
-    let pods = users(api, targets)?;
-    refuse_static_pods(&pods)?;
-
-    let mut status = Status::load(api)?;
-    for Target { root, .. } in targets {
-        let was_empty = stop == Stop::RunningPods;
-        ensure!(
-            !was_empty || status.rewrites.get(&root.key()).is_none_or(|begun| begun.was_empty),
-            "{root} is being rolled back. Finish that first, with --claim or --bind-mount"
-        );
-
-        let rewrite = status.rewrites.entry(root.key()).or_default();
-        rewrite.was_empty = was_empty;
-        rewrite.label = root.to_string();
-        rewrite.arguments = restore.options.arguments(&restore.source.backup.name);
-        rewrite.paths = selection.paths.clone();
-        rewrite.held.extend(paths_to_hold(root, &pods));
-    }
-    status.save(api)?;
-
-    for Target { root, .. } in targets {
-        for path in &status.rewrites[&root.key()].held {
-            hold(api, root.node(), path, Hold::UntilReleased)?;
-        }
-    }
-    mounted(targets).try_for_each(|volume| mounts::set_restoring(api, volume.claim(), true))
-}
-
-fn stop_pods(restore: &Restore<'_>, targets: &[Target<'_>], stop: Stop) -> Result<()> {
-    let api = restore.api;
-    let mut pods = users(api, targets)?;
-    let displaces = targets.iter().any(|target| target.occupant.is_some());
-    pods.retain(|pod| stop == Stop::AllPods || displaces || pod.is_running());
-
-    journal_for(api, &pods)?.save(api, restore.lock)?;
-    stop_all(api, restore.check, &pods)?;
-    rebind::complete(api, restore.lock)
-}
-
-/// What no controller would create again after the deletion of these pods.
-pub fn journal_for(api: &Connection, pods: &[Pod]) -> Result<Journal> {
-    let bare = pods.iter().filter(|pod| pod.controller().is_none()).cloned().collect();
-    let mut jobs = recovery::projects::running_jobs(api)?;
-    jobs.retain(|job| pods.iter().filter_map(Pod::controller).any(|owner| owner.uid == job.uid()));
-    Ok(Journal { pods: bare, jobs, ..Journal::default() })
-}
-
-fn release_all(api: &Connection, targets: &[Target<'_>]) -> Result<()> {
-    let mut status = Status::load(api)?;
-    for Target { root, .. } in targets {
-        status.refills.remove(&root.key());
-        for path in status.rewrites.remove(&root.key()).unwrap_or_default().held {
-            hold(api, root.node(), &path, Hold::Released)?;
-        }
-    }
-    status.save(api)?;
-
-    // Last, because a repeated restore would write an unfinished volume again, whatever pods have put there.
-    mounted(targets).try_for_each(|volume| mounts::set_restoring(api, volume.claim(), false))
-}
-
 /// Lets pods use a path that keeps its files, although an earlier restore meant to move them aside.
 pub fn release_kept(api: &Connection, host: &HostPath) -> Result<()> {
-    let mut status = Status::load(api)?;
-    for path in abandon(&mut status, host) {
-        hold(api, &host.node, &path, Hold::Released)?;
+    let mut journal = Journal::load(api)?;
+    for path in abandon(&mut journal, host) {
+        holds::set_on_path(api, &host.node, &path, Hold::Released)?;
     }
-    status.save(api)
+    journal.save(api)
 }
 
 /// Forgets the restore of `host`, unless it is a rollback, whose files are half written. Returns the paths that no
 /// restore holds any longer.
-fn abandon(status: &mut Status, host: &HostPath) -> BTreeSet<String> {
-    let key = host.key();
-    let mut paths = BTreeSet::from([host.path.clone()]);
-    if status.rewrites.get(&key).is_some_and(|begun| begun.was_empty) {
-        paths.extend(status.rewrites.remove(&key).unwrap_or_default().held);
-    }
-
-    paths.retain(|path| !status.rewrites.values().any(|other| other.held.contains(path)));
-    paths
+fn abandon(journal: &mut Journal, host: &HostPath) -> BTreeSet<String> {
+    let abandoned = journal.abandon(|_, place| place.key == host.key() && place.was_empty);
+    let held = abandoned.into_iter().flat_map(|place| place.held).chain([host.path.clone()]);
+    held.filter(|path| !journal.unfinished_places().any(|other| other.held.contains(path))).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::Rewrite;
 
     #[test]
     fn keeping_a_path_ends_its_displacement_but_no_rollback_or_other_restore() {
@@ -418,10 +302,11 @@ mod tests {
             [(host.key(), true, [2, 0]), (host.key(), false, [0, 1]), ("other".into(), true, [0, 1])]
         {
             let held = ["/srv".to_owned(), host.path.clone()].into();
-            let mut status = Status::default();
-            status.rewrites.insert(key, Rewrite { was_empty, held, ..Rewrite::default() });
+            let place = Place { key, was_empty, held, ..Place::default() };
+            let mut journal = Journal { jobs: vec![Job { places: vec![place], ..Job::default() }] };
 
-            assert_eq!([abandon(&mut status, &host).len(), status.rewrites.len()], released_and_left);
+            let released = abandon(&mut journal, &host).len();
+            assert_eq!([released, journal.unfinished_places().count()], released_and_left);
         }
     }
 }

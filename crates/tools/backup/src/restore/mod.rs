@@ -2,17 +2,18 @@
 //!
 //! `survey` gathers facts, `plan` decides, and `execute` shows the plan, asks, acts and checks. A node creates a volume
 //! only if it has none of that name, and only when all of its files have arrived. `volume_copy::occupant` decides
-//! whether the files in a place stay. `in_place` replaces them, and the node keeps them for [`bring_back`]. Each restore
-//! does whatever is still to be done, so that it can be repeated.
+//! whether the files in a place stay. `in_place` replaces them, once `keeping` has saved them for the [`WayBack`]. Each
+//! restore does whatever is still to be done, so that it can be repeated.
 
 mod application;
-pub mod bring_back;
 mod cluster;
 mod execute;
 mod hooks;
 mod images;
 mod in_place;
 mod isolation;
+mod keeping;
+mod latest;
 mod lost_volumes;
 mod mounted;
 mod namespace;
@@ -24,16 +25,20 @@ mod project_folders;
 mod rollback;
 mod source;
 mod survey;
+mod way_back;
 
 use ::application::advice;
 use ::application::check::Check;
 use anyhow::{Result, ensure};
 pub use cluster::Machine;
 pub use options::Options;
+use options::Request;
 pub use rollback::Handover;
+use rollback::Purpose;
 pub(crate) use source::RESTORED_FROM;
+pub use way_back::WayBack;
 
-pub use self::application::roll_back;
+pub use self::application::{roll_back, roll_back_application};
 use crate::catalog::{Catalog, LATEST};
 use crate::config::Config;
 use crate::lineage::Lineage;
@@ -41,8 +46,8 @@ use crate::repository_use::RepositoryUse;
 use crate::restic::Restic;
 use crate::status::Status;
 use recovery::connection::Connection;
+use recovery::executor;
 use recovery::lock::Lock;
-use recovery::rebind;
 use recovery::typed::PersistentVolume;
 use recovery::volumes::Volume;
 use recovery::wait::Wait;
@@ -52,23 +57,23 @@ use source::Source;
 /// volumes that are lost.
 pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<()> {
     if let Some(name) = &options.application {
-        return application::run(config, machine, options, name);
+        return application::run(config, &machine.connect()?, &machine.name(), options, name, None);
     }
 
     let restic = Restic::new(config)?;
     let _reading = RepositoryUse::read(config)?;
     let catalog = Catalog::read(&restic)?;
-    if let Some(directory) = &options.to_dir {
+    if let Request::Extract(directory) = options.request() {
         let own_cluster = machine.connect().and_then(|api| Lineage::load(&api)).ok();
-        let source =
-            Source::open(&restic, &catalog, catalog.select(&options.backup, own_cluster.as_ref())?, options)?;
+        let has_all = |source: &Source<'_>| latest::has_requested(source, None, options);
+        let source = latest::open(&restic, &catalog, own_cluster.as_ref(), options, has_all)?;
         return rollback::extract(&source, &machine.name(), directory, options);
     }
 
     let options = &options.clone().with_data_dirs(config)?;
     let unfinished = cluster::unfinished(config)?.map(|unfinished| unfinished.backup);
 
-    if options.namespace.is_none() && (!machine.is_running() || unfinished.is_some()) {
+    if options.request() == Request::Cluster && (!machine.is_running() || unfinished.is_some()) {
         let options = &Options { is_whole_cluster: true, ..options.clone() };
         let starts_anew = options.force && !machine.is_running();
         let unfinished = unfinished.filter(|_| !starts_anew);
@@ -104,17 +109,9 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
     );
     let api = machine.connect()?;
     let own_cluster = Lineage::load(&api)?;
-    let backup = catalog.select(&options.backup, Some(&own_cluster));
-    if let Some(scope) = options.namespace.as_deref().filter(|_| options.backup == LATEST)
-        && let Some(newer) = catalog.newer_of_an_application(backup.as_ref().ok().copied(), scope)
-    {
-        terminal::note!(
-            "note: backup {} has the newest files of an application in {scope}. For those, name it instead of {LATEST}",
-            newer.name
-        );
-    }
-
-    let backup = backup?;
+    let has_all = |source: &Source<'_>| latest::has_requested(source, Some(&api), options);
+    let source = latest::open(&restic, &catalog, Some(&own_cluster), options, has_all)?;
+    let backup = source.backup;
     ensure!(
         options.namespace.is_some() || backup.lineage.root() == own_cluster.root(),
         "backup {} is of another cluster than the one that runs here. Restore a part of it with --namespace, or replace \
@@ -123,14 +120,25 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
         advice::isopod("down")
     );
 
-    let source = Source::open(&restic, &catalog, backup, options)?;
+    let cluster = &machine.name();
     Check::around_blocking(&api, options.promise(), options.wait_timeout, |check| {
-        in_running_cluster(config, &api, check, source, options, |restore| match &options.namespace {
-            _ if options.selects_files() => rollback::run(restore, &machine.name(), None),
-            Some(name) => namespace::restore(restore, &machine.name(), name),
-            None => lost_volumes::restore_all(restore, &machine.name()),
+        in_running_cluster(config, &api, check, source, options, |restore| match options.request() {
+            Request::Extract(_) | Request::Files => rollback::run(restore, cluster, Purpose::Restore),
+            Request::Values | Request::Namespace => namespace::restore(restore, cluster),
+            Request::Cluster => lost_volumes::restore_all(restore, cluster),
         })
     })
+}
+
+/// The name of the newest backup with the files of all these claims.
+pub fn find_backup_of_claims(
+    config: &Config,
+    api: &Connection,
+    namespace: &str,
+    claims: &[&str],
+) -> Result<Option<String>> {
+    let catalog = Catalog::read(&Restic::new(config)?)?;
+    Ok(latest::with_claims(&catalog, &Lineage::load(api)?, namespace, claims))
 }
 
 /// Does what precedes and follows every restore into a running cluster.
@@ -144,10 +152,10 @@ fn in_running_cluster(
 ) -> Result<()> {
     let lock = Lock::reserve(api, config.server())?;
     if !options.consent.dry_run {
-        if let Some(namespace) = options.into.as_ref().or(options.namespace.as_ref()) {
+        if let Some(namespace) = options.scope() {
             check.cover(namespace).wait()?;
         }
-        rebind::complete(api, &lock)?;
+        executor::clean_up(api, &lock)?;
     }
     if options.is_copy() {
         source.add_paths_as_volumes();
@@ -165,5 +173,5 @@ fn in_running_cluster(
     {
         terminal::note!("warning: failed to postpone a backup that may be due: {error:#}");
     }
-    source.conclude(check, outcome)
+    source.conclude(outcome)
 }

@@ -8,8 +8,11 @@ use application::advice;
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use recovery::connection::Connection;
+use recovery::executor::Stop;
+use recovery::holds;
+use recovery::journal::Journal;
 use recovery::mounts::{self, Holder, MOUNT_TIMEOUT, Mount, best_user, sharing};
-use recovery::rebind::{self, Journal, NewClaim};
+use recovery::rebind::{self, NewClaim};
 use recovery::roots::Root;
 use recovery::say;
 use recovery::typed::{Claim, PersistentVolume, Pod, Whole};
@@ -19,12 +22,11 @@ use terminal::{Steps, WithoutTerminal, command};
 use volume_copy::mounted::RESTORING;
 
 use super::hooks;
-use super::in_place::{self, Stop, Target};
+use super::in_place::{self, Target};
 use super::options::Options;
 use super::plan::mounted::{Action, MountedClaim, ask_for_new_volume};
 use super::source::Restore;
-use crate::files::{Destination, Selection};
-use crate::status::Status;
+use crate::files::{Destination, Keeping, Selection};
 
 const SCHEDULING_PATIENCE: Duration = Duration::from_secs(20);
 
@@ -65,7 +67,7 @@ fn check_claim(api: &Connection, claim: &MountedClaim) -> Result<()> {
     );
 
     let root = Root::Volume(claim.saved.place.clone());
-    for pod in in_place::users_of(api, &[&root])? {
+    for pod in holds::users_of(api, &[&root])? {
         let Some(node) = pod.node() else { continue };
         ensure!(
             api.node(node)?.is_none_or(|node| node.is_ready()),
@@ -91,14 +93,14 @@ pub fn restore(
     let fail = |claim: &MountedClaim, error: anyhow::Error| {
         source.unwritten_mounts.borrow_mut().push(format!("{}: {error:#}", claim.label()));
     };
-    let status = Status::load(api)?;
+    let journal = Journal::load(api)?;
     before.mounted = claims.iter().map(MountedClaim::label).collect();
     replace_claims(restore, claims)?;
 
     let mut holders = Vec::new();
     let scheduled_by = Instant::now() + SCHEDULING_PATIENCE;
     for claim in claims {
-        if is_in_order(api, claim, &status).unwrap_or(false) {
+        if is_in_order(api, claim, &journal).unwrap_or(false) {
             keep(api, claim)?;
             continue;
         }
@@ -111,7 +113,7 @@ pub fn restore(
     let deadline = Instant::now() + MOUNT_TIMEOUT.max(options.wait_timeout.unwrap_or_default());
     let mut pending = Vec::new();
     for (claim, holder) in holders {
-        match examine(restore, claim, holder, deadline, &status) {
+        match examine(restore, claim, holder, deadline, &journal) {
             Ok(work) => pending.extend(work),
             Err(error) => fail(claim, error),
         }
@@ -138,14 +140,14 @@ fn live_claim(api: &Connection, claim: &MountedClaim) -> Result<Claim> {
 }
 
 /// Whether a running pod shows that the volume has its files, so that it needs no holder.
-fn is_in_order(api: &Connection, claim: &MountedClaim, status: &Status) -> Result<bool> {
+fn is_in_order(api: &Connection, claim: &MountedClaim, journal: &Journal) -> Result<bool> {
     if claim.is_held {
         return Ok(false);
     }
 
     let volume = api.get_object(None, live_claim(api, claim)?.volume_name()).wait()?;
     let Some(mount) = Mount::of_user(api, &Volume::stored(&volume))? else { return Ok(false) };
-    Ok(claim.decide(&mount, status.rewrites.get(mount.volume.name()))? == Action::Keep)
+    Ok(claim.decide(&mount, journal.unfinished(mount.volume.name()))? == Action::Keep)
 }
 
 fn keep(api: &Connection, claim: &MountedClaim) -> Result<()> {
@@ -211,8 +213,8 @@ fn replace_claims(restore: &Restore<'_>, claims: &[MountedClaim]) -> Result<()> 
         return Ok(());
     }
 
-    let pods = in_place::users_of(api, &Vec::from_iter(&roots))?;
-    Journal { claims: new_claims, ..in_place::journal_for(api, &pods)? }.save(api, lock)?;
+    let pods = holds::users_of(api, &Vec::from_iter(&roots))?;
+    rebind::Journal { claims: new_claims, ..rebind::Journal::for_pods(api, &pods)? }.save(api, lock)?;
     rebind::complete(api, lock)
 }
 
@@ -222,7 +224,7 @@ fn examine<'a>(
     claim: &'a MountedClaim,
     holder: Holder<'a>,
     deadline: Instant,
-    status: &Status,
+    journal: &Journal,
 ) -> Result<Option<Work<'a>>> {
     let Restore { api, source, .. } = *restore;
     let live = live_claim(api, claim)?;
@@ -234,12 +236,14 @@ fn examine<'a>(
         anyhow::anyhow!("{error:#}. Repeat the restore once its storage works{}", other.unwrap_or_default())
     })?;
 
-    let action = claim.decide(&mount, status.rewrites.get(mount.volume.name()))?;
+    let action = claim.decide(&mount, journal.unfinished(mount.volume.name()))?;
     let copy = source.copy_of(claim.saved.place.name()).context("the backup lacks a volume")?;
     let target =
         Target { files: copy.files(source.restic), root: Root::Volume(mount.volume.clone()), occupant: None };
     if action == Action::Compare {
-        let changes = target.files.survey(&Destination::Node(api, &target.root), &Selection::default())?;
+        let changes = target
+            .files
+            .survey(&Destination::Node(api, &target.root, Keeping::Nowhere), &Selection::default())?;
         ensure!(
             !changes.has_other_content,
             "its share has other files than the backup, and may be a new one at the old address. Check them. For the \
@@ -251,7 +255,7 @@ fn examine<'a>(
     if matches!(action, Action::Keep | Action::Compare) {
         return keep(api, claim).map(|()| None);
     }
-    ensure!(in_place::outlasts_pods(&live), "the claim would be deleted as soon as its pods stop");
+    ensure!(holds::outlasts_pods(&live), "the claim would be deleted as soon as its pods stop");
 
     if action == Action::Displace {
         let volumes = api.list_all::<PersistentVolume>().wait()?;
@@ -313,7 +317,7 @@ fn displace(
     for Work { claim, target, .. } in works {
         target
             .files
-            .compare(&target.destination(restore), selection)
+            .compare(&target.destination(restore, restore.keeping()?), selection)
             .with_context(|| format!("cannot restore {}", target.root))?;
         steps.push(format!(
             "stop the pods that use {}, whose volume lacks the saved files, and restore it: {}. Its present files {fate}",

@@ -4,6 +4,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use recovery::connection::Connection;
+use recovery::executor::Stop;
+use recovery::journal::Journal;
 use recovery::object::kind;
 use recovery::rebind;
 use recovery::rebind::patch_claim;
@@ -16,14 +18,15 @@ use recovery::wait::Wait;
 use recovery::workloads::Workload;
 use serde_json::{Value, json};
 
-use super::in_place::{self, Stop, Target};
+use super::in_place::{self, Target};
 use super::plan::{self, Plan, Stored, Transfer};
 use super::source::{Restore, Source};
 use super::{execute, hooks, images, isolation, mounted, survey};
-use crate::status::Status;
+use crate::files::Selection;
 
-pub fn restore(restore: &Restore<'_>, cluster: &str, from: &str) -> Result<()> {
+pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
     let Restore { source, options, .. } = *restore;
+    let from = options.namespace.as_deref().unwrap_or_default();
     let objects = source.objects_of(from)?;
     if objects.is_empty() {
         return Err(explain_absence(source, from));
@@ -109,6 +112,11 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<(
         return Ok(());
     }
 
+    // It has no places, but lets an undo know what to take back.
+    let mut work = in_place::work(restore, &[], &Selection::default(), Stop::NoPods);
+    work.job.values = plan.values.in_journal();
+    in_place::run(restore, work, &[], &Selection::default(), &|| Ok(()))?;
+
     execute::begin(restore, plan)?;
     plan.values.offer_ways_back(restore.check);
     plan.values.restart(restore.api, restore.check).wait()?;
@@ -119,11 +127,11 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<(
 
 /// The recreated claims with their saved files. Fails unless those fit.
 fn refills<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> {
-    let rewrites = Status::load(restore.api)?.rewrites;
+    let journal = Journal::load(restore.api)?;
     let mut targets = Vec::new();
     for (saved, volume) in &plan.refills {
         ensure!(
-            rewrites.get(volume.name()).is_none_or(|begun| begun.paths.is_empty()),
+            journal.unfinished(volume.name()).is_none_or(|begun| begun.paths.is_empty()),
             "a restore of some files of {volume} is unfinished. Repeat that first, with --claim and --path"
         );
 
@@ -134,7 +142,8 @@ fn refills<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> {
             occupant: None,
         };
 
-        let compared = target.files.compare(&target.destination(restore), &in_place::everything());
+        let compared =
+            target.files.compare(&target.destination(restore, restore.keeping()?), &in_place::everything());
         compared.with_context(|| format!("cannot restore {volume}"))?;
         targets.push(target);
     }

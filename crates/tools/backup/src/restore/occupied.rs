@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use recovery::connection::Connection;
+use recovery::journal::Journal;
 use recovery::roots::{HostPath, Root};
 use serde_json::json;
 use volume_copy::{HostPathState, Reserve, aside, awaited, client, host_paths};
@@ -14,8 +15,7 @@ use super::plan::{Contents, Facts};
 use super::source::{PathCopy, Restore, Source};
 use super::survey;
 use crate::config::Config;
-use crate::files::{Destination, Selection};
-use crate::status::Status;
+use crate::files::{Destination, Keeping, Selection};
 
 /// The ConfigMap in `kube-system` with the receipts of the nodes whose release keeps none, by the paths' keys.
 const RECEIPTS: &str = "isopod-restored-paths";
@@ -36,7 +36,7 @@ pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) ->
     let Restore { api, source, options, .. } = *restore;
     facts.receipts =
         recovery::records::load(api, RECEIPTS)?.and_then(|record| record.data).unwrap_or_default();
-    facts.unfinished = Status::load(api)?.rewrites.into_keys().collect();
+    facts.unfinished = Journal::load(api)?.unfinished_places().map(|place| place.key.clone()).collect();
     facts.mends_own_cluster = !options.is_whole_cluster && api.cluster_id()? == source.backup.lineage.root();
 
     let requested: Vec<_> = match &options.namespace {
@@ -57,7 +57,7 @@ pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) ->
             let root = Root::Host(host.clone());
             let destination = match !found.is_admitted && host.node == facts.own_node {
                 true => Destination::Local(Path::new(&host.path)),
-                false => Destination::Node(api, &root),
+                false => Destination::Node(api, &root, Keeping::Nowhere),
             };
             if has_saved_content(source, copy, &destination) {
                 facts.equal.insert((saved.place.clone(), host.clone()));

@@ -84,6 +84,21 @@ pub struct Options {
     pub consent: terminal::Consent,
 }
 
+/// What a restore is to bring back. The flags allow only one of these.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Request<'a> {
+    /// The files of a claim or bind mount, into this directory.
+    Extract(&'a Path),
+    /// The files of claims and bind mounts, in their places.
+    Files,
+    /// The values of Secrets and ConfigMaps.
+    Values,
+    /// What a namespace lacks, or a copy of it.
+    Namespace,
+    /// The whole cluster, or the volumes that a running one has lost.
+    Cluster,
+}
+
 fn inner_path(text: &str) -> Result<PathBuf, &'static str> {
     let path: PathBuf = Path::new(text).components().filter(|part| *part != Component::CurDir).collect();
     let is_valid =
@@ -114,6 +129,22 @@ impl Options {
         let data_dir = std::path::absolute(&config.data_dir)?;
         let data_dirs = vec![volume_copy::host_paths::resolve(&data_dir)?, data_dir];
         Ok(Options { data_dirs, ..self })
+    }
+
+    /// An application's name only selects the files.
+    pub(super) fn request(&self) -> Request<'_> {
+        match (&self.to_dir, &self.namespace) {
+            (Some(directory), _) => Request::Extract(directory),
+            _ if self.selects_files() || self.application.is_some() => Request::Files,
+            _ if !self.values_of.is_empty() => Request::Values,
+            (None, Some(_)) => Request::Namespace,
+            (None, None) => Request::Cluster,
+        }
+    }
+
+    /// The namespace of the running cluster that gets the files; `None` for all.
+    pub(super) fn scope(&self) -> Option<&str> {
+        self.into.as_deref().or(self.namespace.as_deref())
     }
 
     /// An application may be unable to answer if the user has cut it off, or does without some files or nodes.
@@ -172,7 +203,7 @@ impl Options {
 
     /// Whether the restore concerns this namespace of the running cluster.
     pub(super) fn covers(&self, namespace: &str) -> bool {
-        self.into.as_ref().or(self.namespace.as_ref()).is_none_or(|chosen| chosen == namespace)
+        self.scope().is_none_or(|chosen| chosen == namespace)
     }
 
     pub(super) fn is_copy(&self) -> bool {

@@ -1,12 +1,16 @@
 //! `--claim` and `--bind-mount`: brings back earlier files, in their place or in a directory. No object is revived.
 
 use std::io;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use application::advice;
 use application::check::Check;
+use application::jobs::{Job, Kind};
 use recovery::connection::Connection;
+use recovery::executor::Stop;
+use recovery::holds;
+use recovery::journal::Journal;
 use recovery::mounts::{self, Mount};
 use recovery::object::{Id, kind};
 use recovery::projects::Project;
@@ -20,11 +24,11 @@ use serde::Serialize;
 use serde_json::Value;
 use terminal::{WithoutTerminal, command, shell_word};
 
-use super::in_place::{self, Stop, Target};
+use super::in_place::{self, Target};
 use super::options::Options;
 use super::source::{Restore, Source};
-use super::{own_storage, survey};
-use crate::files::{Changes, Destination, Files, Selection};
+use super::{own_storage, survey, way_back};
+use crate::files::{Changes, Destination, Files, Keeping, Selection};
 use crate::inventory::{Inventory, Objects};
 use crate::status::Status;
 
@@ -120,6 +124,53 @@ fn is_same_place(one: &str, other: &str) -> bool {
 }
 
 impl Plan {
+    fn of_files(
+        restore: &Restore<'_>,
+        targets: &[Target<'_>],
+        selection: &Selection,
+        purpose: Purpose<'_>,
+    ) -> Result<Plan> {
+        let journal = Journal::load(restore.api)?;
+        let keeping = restore.keeping()?;
+        let mut plan = Plan {
+            deletes_extra_files: selection.remove_extra,
+            keeps_replaced_files: keeping != Keeping::Nowhere,
+            ..Plan::default()
+        };
+
+        for target @ Target { files, root, .. } in targets {
+            root.admit_if_local(restore.config.server())?;
+            plan.resumes |= is_unfinished(restore.api, &journal, root, selection, purpose)?;
+
+            let destination = &target.destination(restore, keeping);
+            plan.places.push(PlaceChanges::read(
+                restore.source,
+                root.to_string(),
+                files,
+                destination,
+                selection,
+            )?);
+        }
+        Ok(plan)
+    }
+
+    /// Adds what happens besides the files.
+    fn add_effects(&mut self, restore: &Restore<'_>, targets: &[Target<'_>], values: &Values) -> Result<()> {
+        self.value_steps = values.steps().into_iter().map(|(verb, rest)| format!("{verb} {rest}")).collect();
+
+        if self.stops_pods() {
+            let roots: Vec<&Root> = targets.iter().map(|target| &target.root).collect();
+            self.warnings = mounts::sharing::check(restore.api, roots.iter().copied())?;
+            let pods = holds::users_of(restore.api, &roots)?;
+            self.stopped_pods =
+                pods.iter().map(|pod| format!("{}/{}", pod.namespace(), pod.name())).collect();
+        }
+
+        self.warnings.extend(restore.backup_warning());
+        self.warnings.extend(values.warnings.iter().cloned());
+        Ok(())
+    }
+
     /// Whether files that exist now are replaced or deleted.
     fn destroys(&self) -> bool {
         let mut all = self.places.iter().map(|place| &place.changes);
@@ -233,10 +284,18 @@ pub struct Handover<'a> {
     pub has_begun: bool,
 }
 
-pub fn run(restore: &Restore<'_>, cluster: &str, handover: Option<&Handover<'_>>) -> Result<()> {
+/// Why files are rolled back.
+#[derive(Clone, Copy)]
+pub enum Purpose<'a> {
+    Restore,
+    Handover(&'a Handover<'a>),
+    /// The backup has the files that this job has replaced.
+    WayBack(&'a Job),
+}
+
+pub fn run(restore: &Restore<'_>, cluster: &str, purpose: Purpose<'_>) -> Result<()> {
     let Restore { api, options, .. } = *restore;
-    let status = Status::load(api)?;
-    let mut targets = targets(restore, &status)?;
+    let mut targets = targets(restore, purpose)?;
     let mut holders = Vec::new();
     for Target { root, .. } in &mut targets {
         let Some(volume) = root.mounted() else { continue };
@@ -244,25 +303,10 @@ pub fn run(restore: &Restore<'_>, cluster: &str, handover: Option<&Handover<'_>>
             .with_context(|| format!("cannot restore {volume}"))?;
         *root = Root::Volume(mount.volume);
     }
-    let selection = Selection { paths: options.path.clone(), remove_extra: options.path.is_empty() };
+    let selection = &selection(options, purpose, &targets)?;
 
-    let mut plan = Plan {
-        deletes_extra_files: selection.remove_extra,
-        keeps_replaced_files: !options.overwrite,
-        ..Plan::default()
-    };
-    for target @ Target { files, root, .. } in &targets {
-        root.admit_if_local(restore.config.server())?;
-        plan.resumes |= is_unfinished(api, &status, root, &selection)?;
-        plan.places.push(PlaceChanges::read(
-            restore.source,
-            root.to_string(),
-            files,
-            &target.destination(restore),
-            &selection,
-        )?);
-    }
-    if let Some(handover) = handover {
+    let mut plan = Plan::of_files(restore, &targets, selection, purpose)?;
+    if let Purpose::Handover(handover) = purpose {
         if handover.has_begun && !plan.resumes {
             return Ok(());
         }
@@ -270,38 +314,70 @@ pub fn run(restore: &Restore<'_>, cluster: &str, handover: Option<&Handover<'_>>
         plan.resumes = true;
     }
 
-    let values =
-        if selection.paths.is_empty() { changed_values(restore, &targets)? } else { Values::default() };
-    plan.value_steps = values.steps().into_iter().map(|(verb, rest)| format!("{verb} {rest}")).collect();
-    if plan.stops_pods() {
-        plan.warnings = mounts::sharing::check(api, targets.iter().map(|target| &target.root))?;
-    }
-
-    let pods = if plan.stops_pods() { in_place::users(api, &targets)? } else { Vec::new() };
-    plan.warnings.extend(restore.backup_warning());
-    plan.warnings.extend(values.warnings.iter().cloned());
-    plan.stopped_pods = pods.iter().map(|pod| format!("{}/{}", pod.namespace(), pod.name())).collect();
+    let values = match purpose {
+        Purpose::WayBack(job) => way_back::values_before(api, job)?,
+        _ if selection.paths.is_empty() => changed_values(restore, &targets)?,
+        _ => Values::default(),
+    };
+    plan.add_effects(restore, &targets, &values)?;
     if !options.consent.approve(cluster, &plan)? {
         restore.advise_on_values(&values);
         return Ok(());
     }
 
     restore.lock.check()?;
-    if !plan.stops_pods() {
-        return targets.iter().try_for_each(|target| target.write(restore, &selection));
+    let stop = if plan.stops_pods() { Stop::AllPods } else { Stop::NoPods };
+    if stop == Stop::AllPods {
+        targets.iter().try_for_each(|target| target.verify(selection, options))?;
     }
-    targets.iter().try_for_each(|target| target.verify(&selection, options))?;
-    restore.write_values(&values)?;
 
-    let while_stopped = || handover.map_or(Ok(()), |handover| (handover.while_stopped)());
-    in_place::write_after(restore, &targets, &selection, Stop::AllPods, &while_stopped)?;
+    let mut work = in_place::work(restore, &targets, selection, stop);
+    work.job.values = values.in_journal();
+    match purpose {
+        Purpose::Restore => {}
+        Purpose::Handover(_) => work.job.kind = Kind::Step,
+        Purpose::WayBack(job) => {
+            work.job.kind = Kind::WayBack;
+            work.job.command = ["trash", "restore", &job.id].map(str::to_owned).into();
+            work.takes_back = Some(&job.id);
+        }
+    }
+
+    let while_stopped = || {
+        restore.write_values(&values)?;
+        if let Purpose::Handover(handover) = purpose { (handover.while_stopped)() } else { Ok(()) }
+    };
+    in_place::run(restore, work, &targets, selection, &while_stopped)?;
     drop(holders);
-    if handover.is_some() {
-        return Ok(());
-    }
 
-    values.restart(api, restore.check).wait()?;
-    Ok(values.check(api).wait()?)
+    if !matches!(purpose, Purpose::Handover(_)) {
+        values.restart(api, restore.check).wait()?;
+        values.check(api).wait()?;
+    }
+    Ok(())
+}
+
+/// The way back also removes what the restore has added within the selected directories.
+fn selection(options: &Options, purpose: Purpose<'_>, targets: &[Target<'_>]) -> Result<Selection> {
+    let Purpose::WayBack(job) = purpose else {
+        return Ok(Selection { paths: options.path.clone(), remove_extra: options.path.is_empty() });
+    };
+
+    let restored = job.places.first().map_or(&[][..], |place| &place.paths);
+    let existed = |path: &PathBuf| {
+        let alone = Selection { paths: vec![path.clone()], remove_extra: false };
+        targets.iter().any(|target| target.files.has(&alone))
+    };
+    let (paths, added): (Vec<PathBuf>, Vec<PathBuf>) = restored.iter().cloned().partition(existed);
+
+    for path in &added {
+        terminal::note!("warning: {} stays, although it did not exist before the restore", path.display());
+    }
+    ensure!(
+        added.is_empty() || !paths.is_empty(),
+        "nothing was changed, because the restore has only added files"
+    );
+    Ok(Selection { paths, remove_extra: true })
 }
 
 /// Decides about the Secrets and ConfigMaps that may not match the earlier files.
@@ -345,12 +421,21 @@ fn compare_values(
 }
 
 /// Fails if the selection would let pods start on what another restore has left half written.
-fn is_unfinished(api: &Connection, status: &Status, root: &Root, selection: &Selection) -> Result<bool> {
-    let begun = status.rewrites.get(&root.key());
-    let is_unfinished = begun.is_some() || in_place::is_held(api, root)?;
+fn is_unfinished(
+    api: &Connection,
+    journal: &Journal,
+    root: &Root,
+    selection: &Selection,
+    purpose: Purpose<'_>,
+) -> Result<bool> {
+    let begun = journal.unfinished(&root.key());
+    let is_unfinished = begun.is_some() || holds::is_held(api, &root.in_journal())?;
+    let takes_it_back =
+        matches!(purpose, Purpose::WayBack(job) if journal.unfinished_job(&root.key()) == Some(job));
 
     ensure!(
         !is_unfinished
+            || takes_it_back
             || selection.paths.is_empty()
             || begun.is_some_and(|begun| begun.paths == selection.paths),
         "another restore of {root} is unfinished. Repeat that one, or leave out --path"
@@ -359,12 +444,12 @@ fn is_unfinished(api: &Connection, status: &Status, root: &Root, selection: &Sel
 }
 
 /// The saved files, each with the place where the application has them now.
-fn targets<'a>(restore: &Restore<'a>, status: &Status) -> Result<Vec<Target<'a>>> {
+fn targets<'a>(restore: &Restore<'a>, purpose: Purpose<'_>) -> Result<Vec<Target<'a>>> {
     let Restore { api, source, options, .. } = *restore;
     let mut objects = Objects::read(api)?;
     objects.try_templates(api);
-    let inventory = Inventory::of(&objects, &status.inventory);
-    let scope = options.into.as_deref().or(options.namespace.as_deref()).unwrap_or_default();
+    let inventory = Inventory::of(&objects, &Status::load(api)?.inventory);
+    let scope = options.scope().unwrap_or_default();
 
     let mut targets = Vec::new();
     for claim in &options.claim {
@@ -373,7 +458,7 @@ fn targets<'a>(restore: &Restore<'a>, status: &Status) -> Result<Vec<Target<'a>>
             format!("there is no claim {scope}/{claim}. Bring it back with isopod undo, or leave out --claim, or add --to-dir")
         })?;
         ensure!(
-            in_place::outlasts_pods(&live),
+            holds::outlasts_pods(&live),
             "the claim {scope}/{claim} would be deleted as soon as its pods stop. To get the files, add --to-dir"
         );
 
@@ -423,7 +508,32 @@ fn targets<'a>(restore: &Restore<'a>, status: &Status) -> Result<Vec<Target<'a>>
         let root = if let [only] = present[..] { only.clone() } else { Root::Host(host.clone()) };
         targets.push(Target { files, root, occupant: None });
     }
+
+    if let Purpose::WayBack(_) = purpose {
+        targets.extend(source.paths.iter().map(|copy| Target {
+            files: copy.files(source.restic),
+            root: Root::Host(copy.saved.host.clone()),
+            occupant: None,
+        }));
+    }
     Ok(targets)
+}
+
+/// Whether the backup has all that `--claim`, `--bind-mount` and `--path` select.
+pub fn has_selected_files(source: &Source<'_>, options: &Options) -> Result<bool> {
+    // Damage must not pass for absence, and so lead to an older backup.
+    source.objects_of(options.namespace.as_deref().unwrap_or_default())?;
+
+    let claims = options.claim.iter().map(|claim| files_of_claim(source, options, claim));
+    let mounts = options.bind_mount.iter().map(|written| Ok(files_of_mount(source, options, written)?.1));
+    let selection = Selection { paths: options.path.clone(), remove_extra: false };
+    for files in claims.chain(mounts) {
+        let Ok(files) = files else { return Ok(false) };
+        if !options.path.is_empty() && selection.narrow(&files.listing()?).is_err() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 fn files_of_claim<'a>(source: &'a Source<'a>, options: &Options, claim: &str) -> Result<Files<'a>> {

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use application::check::Check;
+use application::jobs::ReplacedValues;
 use recovery::connection::Connection;
 use recovery::lock::{Lock, TransferLock};
 use recovery::object;
@@ -17,7 +18,7 @@ use recovery::volumes::Volume;
 use recovery::wait::Wait;
 use recovery::workloads::{Workload, pod_template};
 use serde_json::Value;
-use terminal::{CommandLine, command, size};
+use terminal::{command, size};
 use volume_copy::client::Upload;
 
 use super::options::Options;
@@ -31,15 +32,6 @@ use crate::restic::Restic;
 /// On a PersistentVolume: the backup and the volume that it was made from.
 pub const RESTORED_FROM: &str = "isopod.io/restored-from";
 
-/// Prints the command that brings back the replaced files of these names.
-pub(super) fn advise(check: &Check, names: &[String]) {
-    if !names.is_empty() {
-        let command = application::advice::isopod(command!("trash restore", ..CommandLine::arguments(names)));
-        say!("the replaced files are in the trash. To bring them back, run: {command}");
-        check.offer_way_back(format!("To bring back the files that were replaced, run: {command}"));
-    }
-}
-
 pub struct Source<'a> {
     pub restic: &'a Restic,
     pub catalog: &'a Catalog,
@@ -49,8 +41,8 @@ pub struct Source<'a> {
     pub paths: Vec<PathCopy<'a>>,
     /// How many damaged files `--partial` has left out of new volumes.
     pub damaged: Cell<u64>,
-    /// The names under which nodes keep the files that have made way.
-    pub replaced: RefCell<Vec<String>>,
+    /// The Secrets and ConfigMaps that have got other values so far.
+    pub replaced_values: RefCell<Vec<ReplacedValues>>,
     /// A sentence for each Secret or ConfigMap whose values were replaced.
     pub ways_back: RefCell<Vec<String>>,
     /// A sentence for each hook that had to succeed. No other pod waits because of it.
@@ -62,6 +54,8 @@ pub struct Source<'a> {
     /// The server's come first.
     pub images: Vec<(&'a Backup, SavedImages)>,
     workloads: OnceCell<Vec<Workload>>,
+    /// The result of [`Source::objects_of`], with its namespace.
+    namespace: OnceCell<(String, Vec<Value>)>,
 }
 
 /// A volume's files in a backup.
@@ -92,30 +86,19 @@ impl PathCopy<'_> {
 }
 
 impl<'a> Source<'a> {
-    /// For each volume that the backup missed, takes the newest earlier copy: after a node has died, every backup misses
-    /// exactly the volumes that are needed.
     pub fn open(
         restic: &'a Restic,
         catalog: &'a Catalog,
         backup: &'a Backup,
         options: &Options,
     ) -> Result<Source<'a>> {
-        if let Some((namespace, name)) = backup.application.as_deref().and_then(|label| label.split_once('/'))
-        {
-            let command = command!("backup restore", backup.name, "-n", namespace, name);
-            ensure!(
-                options.namespace.as_deref() == Some(namespace),
-                "backup {} holds only the data of one application. To restore that, run: {}",
-                backup.name,
-                application::advice::isopod(command)
-            );
-        }
+        Source::read(restic, catalog, backup)?.announce(options)
+    }
 
-        let tell =
-            |line: String| if options.consent.is_json() { terminal::note!("{line}") } else { say!("{line}") };
-        tell(format!("restoring from backup {} of {}", backup.name, backup.began.strftime("%F %R UTC")));
+    /// For each volume that the backup missed, takes the newest earlier copy: after a node has died, every backup misses
+    /// exactly the volumes that are needed.
+    pub fn read(restic: &'a Restic, catalog: &'a Catalog, backup: &'a Backup) -> Result<Source<'a>> {
         let index = backup.index(restic)?;
-        index.failures.iter().for_each(|why| tell(format!("warning: the backup is partial: {why}")));
         let copy = |backup, saved| VolumeCopy { backup, saved, is_verified: Cell::new(false) };
         let mut copies: Vec<VolumeCopy<'a>> =
             index.volumes.iter().map(|saved| copy(backup, saved.clone())).collect();
@@ -139,6 +122,47 @@ impl<'a> Source<'a> {
         let missed = index.missing.clone();
         let images = newest_images(restic, catalog, backup, &index)?;
         let paths = newest_paths(restic, catalog, backup, &index)?;
+
+        let mut source = Source {
+            catalog,
+            restic,
+            backup,
+            index,
+            copies,
+            paths,
+            damaged: Cell::new(0),
+            replaced_values: RefCell::default(),
+            ways_back: RefCell::default(),
+            failed_hooks: RefCell::default(),
+            has_written_mounts: Cell::new(false),
+            unwritten_mounts: RefCell::default(),
+            images,
+            workloads: OnceCell::new(),
+            namespace: OnceCell::new(),
+        };
+        source.add_origins(catalog, missed)?;
+        Ok(source)
+    }
+
+    /// Says that this is the backup to restore. Fails if the flags do not fit it.
+    pub fn announce(self, options: &Options) -> Result<Source<'a>> {
+        let Source { backup, index, copies, paths, .. } = &self;
+        if let Some((namespace, name)) = backup.application.as_deref().and_then(|label| label.split_once('/'))
+        {
+            let command = command!("backup restore", backup.name, "-n", namespace, name);
+            ensure!(
+                options.namespace.as_deref() == Some(namespace),
+                "backup {} holds only the data of one application. To restore that, run: {}",
+                backup.name,
+                application::advice::isopod(command)
+            );
+        }
+
+        let tell =
+            |line: String| if options.consent.is_json() { terminal::note!("{line}") } else { say!("{line}") };
+        tell(format!("restoring from backup {} of {}", backup.name, backup.began.strftime("%F %R UTC")));
+        index.failures.iter().for_each(|why| tell(format!("warning: the backup is partial: {why}")));
+
         for kept in &options.keep_path {
             let is_known = paths.iter().any(|copy| Path::new(&copy.saved.host.path).starts_with(kept));
             ensure!(is_known, "--keep-path {}: the backup has no such host path", kept.display());
@@ -156,25 +180,7 @@ impl<'a> Source<'a> {
                 "--new-volume {claim}: this restore has no such claim with a CSI or NFS volume from a StorageClass"
             );
         }
-
-        let mut source = Source {
-            catalog,
-            restic,
-            backup,
-            index,
-            copies,
-            paths,
-            damaged: Cell::new(0),
-            replaced: RefCell::default(),
-            ways_back: RefCell::default(),
-            failed_hooks: RefCell::default(),
-            has_written_mounts: Cell::new(false),
-            unwritten_mounts: RefCell::default(),
-            images,
-            workloads: OnceCell::new(),
-        };
-        source.add_origins(catalog, missed)?;
-        Ok(source)
+        Ok(self)
     }
 
     /// A volume that a restore made, and that has no copy of its own, gets the copy that it was made from.
@@ -200,8 +206,7 @@ impl<'a> Source<'a> {
     }
 
     /// Ends the restore, whatever its outcome, with what is left for the user to do.
-    pub fn conclude(&self, check: &Check, outcome: Result<()>) -> Result<()> {
-        advise(check, &self.replaced.borrow());
+    pub fn conclude(&self, outcome: Result<()>) -> Result<()> {
         self.ways_back.borrow().iter().for_each(|line| say!("{line}"));
 
         let hooks = self.failed_hooks.borrow();
@@ -241,10 +246,16 @@ impl<'a> Source<'a> {
 
     /// The stored Namespace, and the objects in it.
     pub fn objects_of(&self, scope: &str) -> Result<Vec<Value>> {
-        self.objects(|object| {
+        if let Some((_, objects)) = self.namespace.get().filter(|(known, _)| known == scope) {
+            return Ok(objects.clone());
+        }
+
+        let objects = self.objects(|object| {
             object::namespace(object) == scope
                 || object::namespace(object).is_empty() && object::name(object) == scope
-        })
+        })?;
+        self.namespace.get_or_init(|| (scope.to_owned(), objects.clone()));
+        Ok(objects)
     }
 
     /// The stored pods, and the objects that make pods.
@@ -373,6 +384,7 @@ impl Restore<'_> {
     /// Replaces the values of Secrets and ConfigMaps, and prepares the advice on the ones that differ and stay.
     pub fn write_values(&self, values: &Values) -> Result<()> {
         values.write(self.api).wait()?;
+        self.source.replaced_values.borrow_mut().extend(values.in_journal());
         self.source.ways_back.borrow_mut().extend(values.ways_back());
         self.advise_on_values(values);
         Ok(())
@@ -393,7 +405,7 @@ impl Restore<'_> {
     pub fn backup_warning(&self) -> Option<String> {
         let loss = if self.options.overwrite { ". What --overwrite erases is then in no backup" } else { "" };
         TransferLock::is_in_use(self.api).then(|| {
-            format!("a backup is running. If it is still saving volumes, this restore ends it{loss}")
+            format!("a backup is running. If it is still saving these files or the whole cluster, this restore ends it{loss}")
         })
     }
 

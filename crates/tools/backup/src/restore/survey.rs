@@ -10,15 +10,16 @@ use recovery::object::Id;
 use recovery::roots::{HostPath, Root};
 use recovery::typed::Node;
 use recovery::volumes::Volume;
+use recovery::volumes::judge_directory;
 use recovery::wait::Wait;
 use volume_copy::client::{exists, find_host_path};
 
 use super::occupied;
-use super::plan::occupant::{Verdict, judge_directory};
+use super::plan::occupant::Verdict;
 use super::plan::{Contents, Facts, Saved, Stored, directory_for, host_paths};
 use super::source::{Restore, Source};
 use crate::catalog::Backup;
-use crate::files::{Destination, Selection};
+use crate::files::{Destination, Keeping, Selection};
 use crate::index::Content;
 use crate::inventory::Objects;
 use crate::summary::stray_directories;
@@ -165,7 +166,7 @@ fn is_newer(
 
     let root = Root::Volume(volume.placed(&restore.api.ready_node(&directory.node)?, path));
     let changes = copy.files(restore.source.restic).survey(
-        &Destination::Node(restore.api, &root),
+        &Destination::Node(restore.api, &root, Keeping::Nowhere),
         &Selection { remove_extra: true, ..Selection::default() },
     )?;
     Ok(changes.newer.count > 0)

@@ -25,11 +25,30 @@ pub fn for_creation(stored: &Value) -> Value {
             remove(&mut object, "/metadata/annotations", &["kubernetes.io/service-account.uid"]);
             remove(&mut object, "/data", &["token", "ca.crt", "namespace"]);
         }
+        ("", "Endpoints") | ("discovery.k8s.io", "EndpointSlice") => remove_addresses_of_pods(&mut object),
         // Without the subresource, the status is a field like any other. With it, the server drops the status.
         _ if is_custom(stored) => copy(stored, &mut object, "", &["status"]),
         _ => {}
     }
     object
+}
+
+/// Programs such as Patroni keep their Service's addresses themselves. By now, a pod's address may be that of another
+/// pod, and in a copy it is that of the original's database.
+fn remove_addresses_of_pods(object: &mut Value) {
+    let remove_from = |owner: &mut Value, field: &str| {
+        if let Some(addresses) = owner.get_mut(field).and_then(Value::as_array_mut) {
+            addresses.retain(|address| address["targetRef"]["kind"] != "Pod");
+        }
+        owner[field].as_array().is_some_and(|addresses| !addresses.is_empty())
+    };
+
+    remove_from(object, "endpoints");
+    if let Some(subsets) = object.get_mut("subsets").and_then(Value::as_array_mut) {
+        // A subset without any address is invalid.
+        subsets
+            .retain_mut(|subset| remove_from(subset, "addresses") | remove_from(subset, "notReadyAddresses"));
+    }
 }
 
 /// The status with which a custom resource returns. Its generations count from 1 again, and its operator has seen none.

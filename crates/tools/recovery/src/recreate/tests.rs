@@ -112,3 +112,19 @@ fn a_custom_resource_returns_with_its_status_and_its_copy_without() {
     assert_eq!(copy[0]["metadata"]["ownerReferences"], json!([]));
     assert_eq!(returning_status(&copy[1]), None);
 }
+
+#[test]
+fn the_address_of_a_pod_is_never_restored_but_that_of_an_outside_machine_is() {
+    let pod = json!({"ip": "10.42.0.7", "targetRef": {"kind": "Pod", "name": "db-0"}});
+    let machine = json!({"ip": "192.0.2.7"});
+    let subsets = json!([{"addresses": [pod]}, {"addresses": [pod, machine], "notReadyAddresses": [pod]}]);
+    let metadata = json!({"annotations": {"leader": "db-0"}});
+
+    let created =
+        clean::for_creation(&object("v1 Endpoints db", json!({"metadata": metadata, "subsets": subsets})));
+    assert_eq!(created["subsets"], json!([{"addresses": [machine], "notReadyAddresses": []}]));
+    assert_eq!(created["metadata"]["annotations"]["leader"], "db-0");
+
+    let slice = object("discovery.k8s.io/v1 EndpointSlice db", json!({"endpoints": [pod, machine]}));
+    assert_eq!(clean::for_creation(&slice)["endpoints"], json!([machine]));
+}

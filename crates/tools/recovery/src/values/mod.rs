@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use api::value::Read;
 use application::advice;
 use application::check::Check;
+use application::jobs::ReplacedValues;
 use application::{Deployer, DeployerKind};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde_json::Value;
@@ -348,6 +349,33 @@ impl Values {
     pub fn replaces_those_of_a_project(&self) -> bool {
         let deployers = self.replacements.iter().map(|replacement| Deployer::of_object(&replacement.live));
         deployers.flatten().any(|deployer| deployer.kind == DeployerKind::Compose)
+    }
+
+    /// What the journal needs to take the replacements back.
+    pub fn in_journal(&self) -> Vec<ReplacedValues> {
+        let describe = |(id, copy): &(Id, String)| ReplacedValues {
+            kind: id.kind.clone(),
+            namespace: id.namespace.clone(),
+            name: id.name.clone(),
+            copy: copy.clone(),
+        };
+        self.copies.iter().map(describe).collect()
+    }
+
+    /// The plan that takes back a job's replacements.
+    pub fn taking_back(replaced: &[ReplacedValues], live: &Live) -> Values {
+        let mut values = Values::default();
+        // If an object was replaced twice, its first copy has the values from before the job.
+        for ReplacedValues { kind, namespace, name, copy } in replaced {
+            let [id, copy] = [name, copy].map(|name| Id::new(("", kind), namespace, name));
+            match live.find(&copy).zip(live.find(&id)) {
+                Some((saved, present)) => values.replace(saved, present, live),
+                None => values
+                    .warnings
+                    .push(format!("{id} gets no earlier values, because it or {copy} is missing")),
+            }
+        }
+        values
     }
 
     /// For a command that changes nothing but values: their way back is that of the whole command.

@@ -8,7 +8,6 @@ use recovery::object::{
 };
 use serde_json::Value;
 
-use super::releases;
 use crate::timeline;
 
 /// How long after a resource is gone its operator may still be cleaning up.

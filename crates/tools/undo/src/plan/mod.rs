@@ -73,6 +73,8 @@ pub struct Facts {
     /// For `--values-from`: the copy, and the object that gets its values.
     pub replacement: Option<(Value, Value)>,
     pub losses: Vec<String>,
+    /// The names of the claims that `losses` are about.
+    pub lost_claims: Vec<String>,
     pub warnings: Vec<String>,
 }
 
@@ -95,8 +97,8 @@ pub struct Plan {
     pub application: Option<Vec<Value>>,
     /// A controller that will overwrite the undo.
     pub deployer: Option<Deployer>,
-    /// The command that restores the data from before the update that is undone.
-    pub restore: Option<String>,
+    /// The names of the claims whose files are gone.
+    pub lost_claims: Vec<String>,
     /// The claims that must be bound afterwards to the volumes that they name.
     pub claims: Vec<Claim>,
     /// Deleted objects whose names are in use again.
@@ -106,9 +108,6 @@ pub struct Plan {
     pub losses: Vec<String>,
     pub warnings: Vec<String>,
 }
-
-/// How a loss begins for which `--partial` gives a claim a new, empty volume.
-pub const LOST_FILES: &str = "the files of";
 
 /// A deletion cannot be called off, so it has to finish before the object can return.
 pub fn still_terminating(live: &Value) -> Error {
@@ -134,13 +133,15 @@ impl Plan {
             deployer,
             volumes,
             losses,
+            lost_claims,
             warnings,
             mut live,
             mut related,
             saved_at,
             replacement,
         } = facts;
-        let mut plan = Plan { title, skipped, removals, application, losses, warnings, ..Plan::default() };
+        let mut plan =
+            Plan { title, skipped, removals, application, losses, lost_claims, warnings, ..Plan::default() };
 
         for revert in reverts {
             plan.add_revert(revert)?;
@@ -296,7 +297,10 @@ impl Plan {
             Recovery::Postponed(why) => self.losses.push(format!(
                 "{id} with its files yet: {why}. With --partial, the claim waits until you run this command again"
             )),
-            Recovery::Lost(why) => self.losses.push(format!("{LOST_FILES} {id}: {why}")),
+            Recovery::Lost(why) => {
+                self.losses.push(format!("the files of {id}: {why}"));
+                self.lost_claims.push(id.name);
+            }
         }
         Ok(())
     }

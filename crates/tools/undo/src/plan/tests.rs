@@ -192,7 +192,7 @@ fn a_stateful_set_needs_the_claims_of_all_its_ordinals() {
     let spec = json!({"replicas": 2, "ordinals": {"start": 5}, "volumeClaimTemplates": [claim("")]});
     let set = object("apps/v1 StatefulSet db", json!({"spec": spec, "status": {"replicas": 1}}));
 
-    let needed = volumes::needed_claims(&set);
+    let needed = recovery::claims::needed_claims(&set);
     let needed: Vec<_> = needed.iter().map(|claim| (&*claim.id.name, claim.would_be_replaced)).collect();
     assert_eq!(needed, [("data-db-5", true), ("data-db-6", false)]);
 }
@@ -247,7 +247,7 @@ fn a_workload_requires_the_configuration_that_is_not_optional() {
         "initContainers": [{"envFrom": [{"configMapRef": {"name": "settings"}}]}]});
     let workload = object("apps/v1 Deployment web", json!({"spec": {"template": {"spec": pod}}}));
 
-    let required: Vec<String> = references::required(&workload).iter().map(Id::to_string).collect();
+    let required: Vec<String> = recovery::references::required(&workload).iter().map(Id::to_string).collect();
     assert_eq!(required, ["configmap/settings", "secret/tls"]);
 }
 
@@ -276,7 +276,7 @@ fn the_files_on_a_node_that_does_not_answer_are_not_reported_as_lost() {
     let plan = Plan::new(Facts { deleted: vec![(claim("v"), Present::Absent)], volumes, ..Facts::default() })
         .unwrap();
 
-    assert!(!plan.losses[0].starts_with(LOST_FILES), "{:?}", plan.losses);
+    assert!(plan.lost_claims.is_empty() && !plan.losses.is_empty(), "{:?}", plan.losses);
     assert_eq!(plan.objects[0]["spec"]["volumeName"], "v");
 }
 

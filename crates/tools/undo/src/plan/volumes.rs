@@ -1,11 +1,9 @@
 //! How a claim gets its files back. Pure.
 
-use api::value::Read;
 use application::advice;
 use jiff::{SignedDuration, Timestamp};
-use recovery::object::{CLAIM, Id, STATEFUL_SET, created, has_manager, kind, name, namespace};
+use recovery::object::{CLAIM, Id, has_manager, kind};
 use recovery::recreate;
-use recovery::references::pod_specs;
 use recovery::typed::{Claim, PROVISIONER_FINALIZER, PersistentVolume};
 use serde_json::Value;
 use terminal::command;

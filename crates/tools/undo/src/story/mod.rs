@@ -13,7 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use application::compose::FAILED_IMAGES;
 use history::{Action, Entry};
 use jiff::{SignedDuration, Timestamp};
-use recovery::object::{CLAIM, Id, JOB, NAMESPACE, SERVICE, has_manager, is_terminating, kind, remove, uid};
+use recovery::object::{
+    CLAIM, CONFIG_MAP, Id, JOB, NAMESPACE, SECRET, SERVICE, has_manager, is_terminating, kind, remove, uid,
+};
 use recovery::recreate::clean::release_allocations;
 use recovery::recreate::outcome::is_workload;
 use recovery::recreate::{self, is_unfinished};
@@ -239,6 +241,15 @@ impl Story {
             }
         }
         None
+    }
+
+    /// When the last change began, or when an undo last wrote to something other than the values of Secrets and
+    /// ConfigMaps. A restore writes those under the same name.
+    pub fn time_of_last_change(&self) -> Option<Timestamp> {
+        let has_values = |entry: &Entry| matches!((&*entry.group, &*entry.kind), SECRET | CONFIG_MAP);
+        let undone = self.entries.iter().rfind(|entry| is_by_undo(entry) && !has_values(entry));
+        let changed = self.last_change().map(|position| &self.entries[position]);
+        undone.map(|entry| entry.time).max(changed.map(|entry| entry.time))
     }
 
     /// Whether `steps` would take back an undo, as one with `--to`. Then they complete none.

@@ -17,7 +17,7 @@ use terminal::command;
 
 use super::{Survey, Target, query};
 use crate::error::{Error, cannot};
-use crate::plan::{releases, still_terminating};
+use crate::plan::still_terminating;
 use crate::story::{Story, additions, project};
 use crate::target::includes;
 use crate::timeline::{self, COMMAND_DURATION, local};
@@ -212,7 +212,10 @@ impl Survey<'_> {
     }
 
     /// Also returns the writes of the namespace's other objects of the same kinds.
-    async fn read_story(&mut self, application: &Application) -> Result<(Story, Vec<Entry>), Error> {
+    pub(super) async fn read_story(
+        &mut self,
+        application: &Application,
+    ) -> Result<(Story, Vec<Entry>), Error> {
         let scope = &application.namespace;
         let is_project = is_project(application);
         let objects = application.workloads.iter().map(|workload| &workload.object).chain(&application.parts);

@@ -7,6 +7,7 @@ mod values;
 use std::collections::BTreeSet;
 
 use api::value::Read;
+use application::Application;
 use application::advice;
 use client::{ApiError, JsonApi};
 use history::{Action, Category, Entry, Query};
@@ -43,6 +44,17 @@ struct Survey<'a> {
     moment: Timestamp,
     /// For the undo of a namespace, the first of a user's deletions that it takes back.
     first_deletion: Option<Entry>,
+}
+
+/// When a user or an undo last changed the application's objects, as far as the history knows.
+pub async fn last_change(
+    api: &JsonApi,
+    records: Records,
+    application: &Application,
+) -> Result<Option<Timestamp>, Error> {
+    let mut survey =
+        Survey { api, records, facts: Facts::default(), moment: Timestamp::MAX, first_deletion: None };
+    Ok(survey.read_story(application).await?.0.time_of_last_change())
 }
 
 pub async fn survey(api: &JsonApi, records: Records, target: &Target) -> Result<Facts, Error> {

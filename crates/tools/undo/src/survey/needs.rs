@@ -7,16 +7,17 @@ use client::ApiError;
 use erased::Sort;
 use history::{Category, Entry, Query};
 use jiff::{SignedDuration, Timestamp};
+use recovery::claims::needed_claims;
 use recovery::object::{
     HELM_CHART, Id, NAMESPACE, VOLUME, created, has_manager, is_custom, is_terminating, kind, namespace, uid,
 };
-use recovery::recreate;
+use recovery::{recreate, references};
 use serde_json::Value;
 use terminal::command;
 
 use super::{CLOCK_MARGIN, Survey, core, query};
-use crate::error::Error;
-use crate::plan::{companions, references, still_terminating, volumes};
+use crate::error::{Error, cannot};
+use crate::plan::{companions, still_terminating, volumes};
 use crate::records::PAGE_SIZE;
 use crate::story::project;
 use crate::timeline::{self, COMMAND_DURATION};
@@ -100,7 +101,7 @@ impl Survey<'_> {
         let is_only_revert = deleted.is_empty();
         let returning = recreate::select(deleted.clone()).objects;
         let reverted = self.facts.reverts.iter().map(|revert| &revert.earlier);
-        let mut needed: Vec<_> = returning.iter().chain(reverted).flat_map(volumes::needed_claims).collect();
+        let mut needed: Vec<_> = returning.iter().chain(reverted).flat_map(needed_claims).collect();
         needed.order_by_key(|claim| claim.since);
         let mut known: BTreeSet<Id> = deleted.iter().map(Id::of).collect();
 
@@ -119,11 +120,10 @@ impl Survey<'_> {
             match timeline::in_use_at(self.moment, &entries, live.as_ref()) {
                 Some(stored) => deleted.push(stored),
                 None if claim.would_be_replaced && live.is_none() => {
-                    self.facts.losses.push(format!(
-                        "{} {}: the history lacks that claim",
-                        crate::plan::LOST_FILES,
-                        claim.id
-                    ));
+                    self.facts
+                        .losses
+                        .push(format!("the files of {}: the history lacks that claim", claim.id));
+                    self.facts.lost_claims.push(claim.id.name);
                 }
                 None => {}
             }

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use history::Category;
 use jiff::{SignedDuration, Timestamp};
+use recovery::claims::needed_claims;
+use recovery::helm::omit_installed_releases;
 use recovery::object::{CLAIM, Id, SECRET, core, kind, namespace, uid};
 use recovery::references::references;
 use recovery::typed::Pod;
@@ -12,7 +14,6 @@ use serde_json::Value;
 
 use super::{Survey, Target, query};
 use crate::error::Error;
-use crate::plan::{releases, volumes};
 use crate::records::names_secrets;
 use crate::timeline;
 
@@ -48,7 +49,7 @@ impl Survey<'_> {
 
         // Whoever names a single record wants it in the history that exists.
         if deleted.len() > 1 {
-            self.facts.warnings.extend(releases::omit_installed_releases(deleted, &live.objects));
+            self.facts.warnings.extend(omit_installed_releases(deleted, &live.objects));
         }
 
         self.facts.saved_at =
@@ -67,7 +68,7 @@ impl Survey<'_> {
             .pods
             .iter()
             .map(Pod::json)
-            .partition(|pod| volumes::needed_claims(pod).iter().any(|claim| known.contains(&claim.id)));
+            .partition(|pod| needed_claims(pod).iter().any(|claim| known.contains(&claim.id)));
 
         let own = self.earlier_values(&users, live, &mut known).await?;
         let secrets = deleted.iter().chain(own.iter().map(|(saved, _)| saved));

@@ -4,6 +4,7 @@ mod healthy;
 mod rollback;
 mod way_back;
 
+use application::jobs::{self, Job, Kind};
 use application::{Application, ObjectRef};
 use erased::Sort;
 use history::{Action, Category, Entry, FieldChange};
@@ -175,11 +176,34 @@ fn offer_undo(facts: &Facts, step: &mut Step) -> Flow {
     let Some(application) = owners.first() else { return Ok(()) };
 
     let may_follow_others = OF_ANY_INPUT.contains(&step.cause.unwrap_or_default());
-    if step.changed.is_some() || may_follow_others && has_recent_update(facts, application)? {
-        step.way_back =
-            way_back::command(application, &users_changes(facts, application)?).as_deref().map(line);
+    let restore =
+        if may_follow_others { recent_restore(facts, namespace).optional()?.flatten() } else { None };
+    if restore.is_none()
+        && step.changed.is_none()
+        && !(may_follow_others && has_recent_update(facts, application)?)
+    {
+        return Ok(());
     }
+
+    let changes = users_changes(facts, application)?;
+    let command = match restore.filter(|job| changes.first().is_none_or(|last| last.time < job.time)) {
+        Some(job) => job.way_back(),
+        None => way_back::command(application, &changes),
+    };
+    step.way_back = command.as_deref().map(line);
     Ok(())
+}
+
+/// The namespace's last restore, if it has a way back. A site can fail by the files of its database.
+fn recent_restore(facts: &Facts, namespace: &str) -> Flow<Option<Job>> {
+    let journal = facts.get(CONFIG_MAP, "kube-system", jobs::CONFIG_MAP)?;
+    let journal = journal.and_then(|stored| client::view(stored).ok()).unwrap_or_default();
+
+    let is_recent = |job: &Job| {
+        let is_own = job.backup.as_ref().is_some_and(|backup| backup.namespace == namespace);
+        is_own && job.kind != Kind::Step && facts.now.duration_since(job.time) < RECENT
+    };
+    Ok(jobs::stored_in(&journal).into_iter().rfind(is_recent))
 }
 
 /// The changes that people and their tools have made to an application's objects, the newest first.

@@ -154,14 +154,6 @@ impl volume_copy::Node for ThisNode {
         self.deps.config.awaited_paths_dir.clone()
     }
 
-    fn has_trash(&self) -> bool {
-        self.deps.volumes.volume_roots.all().iter().all(|trash| trash.is_enabled())
-    }
-
-    fn put_in_trash(&self, name: &str) -> io::Result<()> {
-        self.deps.volumes.volume_roots.holding(name)?.map_or(Ok(()), |trash| trash.move_in(name))
-    }
-
     fn find_holder(&self, name: &str) -> io::Result<Option<PathBuf>> {
         let roots = &self.deps.volumes.volume_roots;
         if let Some(trash) = roots.holding(name)? {

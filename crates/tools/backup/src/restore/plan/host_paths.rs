@@ -6,6 +6,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use erased::Sort;
+use recovery::holds::writes_to;
 use recovery::projects::{Project, malformed_settings};
 use recovery::roots::{HostPath, Root};
 use recovery::system_paths::is_interface;
@@ -19,7 +20,7 @@ use volume_copy::awaited::Hold;
 use super::occupant::Verdict;
 use super::{Contents, Planner, Saved, Stored, immovable};
 use crate::inventory::inner_disks::is_below;
-use crate::inventory::{Objects, State, is_excluded, writes_to};
+use crate::inventory::{Objects, State, is_excluded};
 
 /// The host paths in which these pods and templates expect their files. A DaemonSet is made to start on new machines.
 pub fn used_by<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> BTreeSet<String> {

@@ -1,9 +1,10 @@
 //! The volumes whose claims exist and whose files do not. Whatever a node still has of them comes before the backup.
 
 use anyhow::Result;
+use recovery::volumes::judge_directory;
 use recovery::volumes::{Volume, has_opted_out, is_being_reclaimed, short_hash};
 
-use super::occupant::{Verdict, judge_directory};
+use super::occupant::Verdict;
 use super::{Origin, Planner, Saved, Transfer};
 
 /// The name of a lost volume's directory on another node. It is the same at each attempt.

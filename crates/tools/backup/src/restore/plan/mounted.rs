@@ -1,7 +1,7 @@
 //! The claims whose saved volume is a CSI or NFS file system: which volume each gets, and whether its files stay.
 
 use anyhow::{Result, bail, ensure};
-use application::advice;
+use application::{advice, jobs};
 use k8s_openapi::api::storage::v1::StorageClass;
 use recovery::identity::{base, have_common_witness};
 use recovery::mounts::sharing::shares_files;
@@ -14,7 +14,6 @@ use volume_copy::mounted::RESTORING;
 use volume_copy::occupant::{Occupant, SavedPath, Verdict, judge};
 
 use super::{Planner, Saved};
-use crate::status::Rewrite;
 
 const BINDING_ANNOTATIONS: [&str; 5] = [
     "pv.kubernetes.io/bind-completed",
@@ -79,7 +78,7 @@ impl MountedClaim {
     }
 
     /// `begun` is the unfinished restore of the mounted volume, if it has one.
-    pub fn decide(&self, mount: &Mount, begun: Option<&Rewrite>) -> Result<Action> {
+    pub fn decide(&self, mount: &Mount, begun: Option<&jobs::Place>) -> Result<Action> {
         ensure!(
             !mount.state.is_held,
             "files are returning to it from the trash. Repeat isopod trash restore"
@@ -333,7 +332,7 @@ mod tests {
             ("copy", mount("b", "1", false), None, None),
             ("copy", mount("b", "2", true), None, Some(Action::Fill)),
         ] {
-            let begun = was_empty.map(|was_empty| Rewrite { was_empty, ..Rewrite::default() });
+            let begun = was_empty.map(|was_empty| jobs::Place { was_empty, ..jobs::Place::default() });
             assert_eq!(claim_in(scope).decide(&mount, begun.as_ref()).ok(), expected);
         }
     }

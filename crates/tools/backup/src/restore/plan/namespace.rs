@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use application::advice;
 use k8s_openapi::api::rbac::v1::RoleBinding;
+use recovery::holds;
 use recovery::object::Id;
 use recovery::rebind;
 use recovery::typed::{Claim, Namespace, PersistentVolume, Pod, Whole};
@@ -16,7 +17,7 @@ use super::occupant::{Occupant, Verdict, judge, volume_receipt};
 use super::{Contents, Origin, Planner, Saved, Transfer};
 use crate::restore::options::Options;
 use crate::restore::source::RESTORED_FROM;
-use crate::restore::{in_place, isolation, own_storage};
+use crate::restore::{isolation, own_storage};
 
 /// A namespace of the backup, rewritten for the name under which it returns.
 pub struct Stored {
@@ -198,7 +199,7 @@ impl Planner<'_> {
 
             if verdict == Verdict::Foreign || facts.unfinished.contains(bound) && !is_lost {
                 ensure!(
-                    in_place::outlasts_pods(live),
+                    holds::outlasts_pods(live),
                     "the claim {label} would be deleted as soon as its pods stop"
                 );
                 ensure!(

@@ -1,20 +1,10 @@
 //! Puts what a backup knows of its volumes and host paths into the terms of [`volume_copy::occupant`].
 
 use recovery::roots::HostPath;
-use recovery::volumes::Volume;
 use volume_copy::occupant::SavedPath;
 pub use volume_copy::occupant::{Occupant, Verdict, judge, path_receipt, volume_receipt};
 
 use super::Saved;
-
-/// Judges a directory that a node has, which need not be in the volume's place.
-pub fn judge_directory(wanted: &Volume, directory: &str) -> Verdict {
-    // Another provisioner may not have named the directory after its volume.
-    if directory.rsplit('/').next() == Some(wanted.directory()) {
-        return Verdict::Same;
-    }
-    judge(Occupant::Volume { wanted: wanted.name(), backup: None, directory, receipt: None })
-}
 
 impl<'a> From<&'a Saved<HostPath>> for SavedPath<'a> {
     fn from(saved: &'a Saved<HostPath>) -> SavedPath<'a> {

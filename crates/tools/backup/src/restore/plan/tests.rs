@@ -1,4 +1,5 @@
 use recovery::testing::typed;
+use recovery::volumes::judge_directory;
 use recovery::workloads::Workload;
 use serde_json::json;
 
@@ -339,7 +340,7 @@ fn the_directory_of_an_equally_named_claim_is_not_the_lost_volume() {
         ("/v/pvc-2_shop_data", Verdict::Foreign),
         ("/v/pvc-12_shop_data", Verdict::Foreign),
     ] {
-        assert_eq!(occupant::judge_directory(&facts.lost[0], path), verdict, "{path}");
+        assert_eq!(judge_directory(&facts.lost[0], path), verdict, "{path}");
     }
 }
 

@@ -112,11 +112,6 @@ impl Trash {
         &self.volumes_dir
     }
 
-    /// Whether it keeps anything at all.
-    pub fn is_enabled(&self) -> bool {
-        !self.retention.is_zero()
-    }
-
     /// Moves a volume into the trash; one that is gone is no error.
     pub fn put(&self, name: &str) -> io::Result<()> {
         if self.retention.is_zero() {
@@ -136,7 +131,7 @@ impl Trash {
     }
 
     /// As [`Trash::put`], but it fails rather than erase the volume.
-    pub fn move_in(&self, name: &str) -> io::Result<()> {
+    fn move_in(&self, name: &str) -> io::Result<()> {
         let path = directory(&self.volumes_dir, name)?;
         let mut state = self.state.lock();
         if !exists(&path)? {

@@ -9,25 +9,22 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use application::advice;
 use application::check::Check;
-use recovery::connection::Connection;
-use recovery::mounts::{self, Holder, Mount};
-use recovery::pods::stop_all;
-use recovery::rebind;
-use recovery::rebind::find_claim;
-use recovery::roots::{HostPath, Root};
-use recovery::say;
-use recovery::typed::{PersistentVolume, Pod};
-use recovery::volumes::Volume;
-use recovery::wait::Wait;
+use application::jobs::{Job, Kind, Place};
 use serde_json::Value;
-use terminal::command;
 use volume_copy::aside::{BringBack, Replaced, Stage};
-use volume_copy::awaited::Hold;
 use volume_copy::client;
+use volume_copy::occupant::Verdict;
 
-use super::in_place;
-use super::plan::occupant::{Verdict, judge_directory};
-use crate::status::{Refill, Status};
+use crate::connection::Connection;
+use crate::executor::{self, Executor, Stop, Work};
+use crate::journal::Journal;
+use crate::mounts::{self, Holder, Mount};
+use crate::rebind::find_claim;
+use crate::roots::{HostPath, Root};
+use crate::typed::{PersistentVolume, Pod};
+use crate::volumes::{Volume, judge_directory};
+use crate::wait::Wait;
+use crate::{holds, say};
 
 /// Files in a node's trash, and the place that gets them. The node has confirmed that they fit.
 pub struct Return {
@@ -47,7 +44,7 @@ impl Return {
         let volume = find_volume(api, node, volume)?
             .with_context(|| format!("{name} was deleted with the volume {volume}"))?;
         ensure!(
-            in_place::outlasts_pods(&mounts::claim_of(api, &volume)?),
+            holds::outlasts_pods(&mounts::claim_of(api, &volume)?),
             "the claim {volume} would be deleted as soon as its pods stop"
         );
 
@@ -72,12 +69,29 @@ impl Return {
             return Ok(None);
         };
 
-        ensure!(
-            in_place::outlasts_pods(&live),
-            "the claim {volume} would be deleted as soon as its pods stop"
-        );
+        ensure!(holds::outlasts_pods(&live), "the claim {volume} would be deleted as soon as its pods stop");
         ensure!(volume.node() == node, "{}", advice::move_claim(scope, claim, node));
         Return::new(api, directory, Root::Volume(volume)).map(Some)
+    }
+
+    /// For the files that a job has replaced, and that their nodes keep.
+    pub fn of_job(api: &Connection, job: &Job) -> Result<Vec<Return>> {
+        let mut returns = Vec::new();
+        for Place { key, label, node, path, claim, kept, .. } in &job.places {
+            let Some(name) = kept else { continue };
+            returns.push(match claim {
+                Some(_) if path.is_empty() => Return::to_mounted(api, node, name, key)?,
+                Some((scope, claim)) => Return::to_claim(api, node, name, scope, claim)?
+                    .with_context(|| format!("the claim {label} no longer has its volume"))?,
+                None => Return::to_host_path(api, node, name, path)?,
+            });
+        }
+
+        if job.is_from_trash {
+            returns.reverse();
+        }
+        returns.iter_mut().try_for_each(|planned| planned.refuse_mix(api))?;
+        Ok(returns)
     }
 
     fn new(api: &Connection, name: &str, root: Root) -> Result<Return> {
@@ -110,7 +124,7 @@ impl Return {
 
     /// Whether an interrupted command has left pods waiting for the place.
     pub fn is_awaited(&self, api: &Connection) -> Result<bool> {
-        in_place::is_held(api, &self.root)
+        holds::is_held(api, &self.root.in_journal())
     }
 }
 
@@ -125,8 +139,11 @@ fn check_fit(api: &Connection, root: &Root, request: &BringBack) -> Result<Repla
         .with_context(|| format!("cannot bring back the files of {root}"))?;
 
     // Only the files that a restore has displaced can take back its unfinished work.
+    let journal = Journal::load(api)?;
+    let is_half_written =
+        journal.unfinished_job(&root.key()).is_some_and(|job| job.has_changed && !job.is_from_trash);
     ensure!(
-        files.stage != Stage::Kept || !Status::load(api)?.rewrites.contains_key(&root.key()),
+        files.stage != Stage::Kept || !is_half_written,
         "a restore of {root} is unfinished. Repeat that first"
     );
     Ok(files)
@@ -153,8 +170,8 @@ fn mount_all<'a, 'v>(
 }
 
 fn users(api: &Connection, returns: &[Return]) -> Result<Vec<Pod>> {
-    let pods = in_place::users_of(api, &Vec::from_iter(returns.iter().map(|planned| &planned.root)))?;
-    in_place::refuse_static_pods(&pods).map(|()| pods)
+    let pods = holds::users_of(api, &Vec::from_iter(returns.iter().map(|planned| &planned.root)))?;
+    holds::refuse_static_pods(&pods).map(|()| pods)
 }
 
 /// A sentence for each thing that [`run`] would do.
@@ -184,143 +201,90 @@ pub fn steps(api: &Connection, returns: &[Return]) -> Result<Vec<String>> {
 }
 
 /// Stops the pods, and has the nodes move the files. Returns the pods that it has stopped.
-pub fn run(api: &Connection, check: &Check, returns: &[Return]) -> Result<Vec<Value>> {
-    let lock = recovery::lock::take_as_client(api)?;
+///
+/// `is_step` is true if the command has changed other things first, so that its job can be neither cancelled nor taken
+/// back alone.
+pub fn run(api: &Connection, check: &Check, returns: &[Return], is_step: bool) -> Result<Vec<Value>> {
+    let executor = Executor::as_client(api, check)?;
     let pods = users(api, returns)?;
-    mounts::check_nodes(api, returns.iter().map(|planned| &planned.root))?;
     let _holders = mount_all(api, returns.iter().filter_map(|planned| planned.root.mounted()))?;
     // Another command may have had the lock since the plan.
     for Return { root, request, .. } in returns {
         check_fit(api, root, request)?;
     }
 
-    // A user who may not take the lock must not write the status either.
-    if lock.is_some() {
-        record(api, returns)?;
-    }
-
-    let mut displaced = Vec::new();
-    let outcome = move_files(api, check, returns, &pods, &mut displaced);
-    super::source::advise(check, &displaced);
-    outcome.context(
-        "not all files are back, and pods may wait for them. Remove the cause and repeat the command",
-    )?;
-
-    if let Some(last) = returns.last().filter(|_| lock.is_some()) {
-        forget(api, last.files.short_name())?;
-    }
-    Ok(pods.into_iter().map(Value::from).collect())
-}
-
-/// Precedes the first hold. A held place looks sound until its pod is replaced, which may be days later.
-fn record(api: &Connection, returns: &[Return]) -> Result<()> {
+    let names: Vec<&str> = returns.iter().map(|planned| planned.files.short_name()).collect();
     let allows_mix = returns.iter().any(|planned| !planned.request.refuses_mix && !planned.files.is_exact);
-    let names = returns.iter().map(|planned| planned.files.short_name());
-    let trash: Vec<String> =
-        allows_mix.then_some("--allow-mixed").into_iter().chain(names).map(str::to_owned).collect();
+    let words = ["trash", "restore"].into_iter().chain(allows_mix.then_some("--allow-mixed"));
+    let command = words.chain(names.iter().copied()).map(str::to_owned).collect();
 
-    let mut status = Status::load(api)?;
-    for Return { root, .. } in returns {
-        status.refills.insert(
-            root.key(),
-            Refill { label: root.to_string(), location: root.location(), trash: trash.clone() },
-        );
-    }
-    status.save(api)
-}
+    let journal = Journal::load(api)?;
+    let taken_back = journal.jobs.iter().rfind(|job| job.names_in_trash() == names);
+    let kind = match taken_back {
+        _ if is_step => Kind::Step,
+        Some(_) => Kind::WayBack,
+        None => Kind::Restore,
+    };
 
-/// Removes the records of the command that names this entry of the trash.
-fn forget(api: &Connection, name: &str) -> Result<()> {
-    let mut status = Status::load(api)?;
-    status.refills.retain(|_, refill| refill.trash.iter().all(|other| other != name));
-    status.save(api)
+    let roots = returns.iter().map(|planned| &planned.root).collect();
+    let mut work = Work::new(kind, command, roots, Stop::AllPods);
+    work.takes_back = taken_back.map(|job| job.id.as_str());
+    work.job.is_from_trash = true;
+    work.job.has_changed = is_step || returns.iter().any(|planned| planned.files.stage != Stage::Kept);
+
+    executor.run(work, |_, _| Ok(()), |job| move_files(api, returns, job))?;
+    Ok(pods.into_iter().map(Value::from).collect())
 }
 
 /// For a `name` that has left the trash: whether the nodes have finished its restore after the command was interrupted.
 /// If so, this ends that restore.
 pub fn conclude_interrupted(api: &Connection, check: &Check, name: &str) -> Result<bool> {
-    let mut refills = Status::load(api)?.refills;
-    refills.retain(|_, refill| refill.trash.iter().any(|other| other == name));
-    if refills.is_empty() {
-        return Ok(false);
-    }
+    let find_job = || {
+        let is_wanted = |job: &Job| {
+            job.is_from_trash && !job.is_finished() && job.command.iter().any(|word| word == name)
+        };
+        anyhow::Ok(Journal::load(api)?.jobs.into_iter().find(is_wanted))
+    };
+    let Some(job) = find_job()? else { return Ok(false) };
 
-    let _lock = recovery::lock::take_as_client(api)?;
-    for Refill { location, .. } in refills.into_values() {
-        if super::survey::find(api, &location)?.is_held {
-            return Ok(false);
-        }
-        for pod in in_place::users_of(api, &[&Root::Host(location)])? {
-            check.cover(pod.namespace()).wait()?;
-        }
-    }
-    forget(api, name).map(|()| true)
+    executor::cover(api, check, &job)?;
+    drop(Executor::as_client(api, check)?);
+    Ok(find_job()?.is_none())
 }
 
-fn move_files(
-    api: &Connection,
-    check: &Check,
-    returns: &[Return],
-    pods: &[Pod],
-    displaced: &mut Vec<String>,
-) -> Result<()> {
-    let rewrites = Status::load(api)?.rewrites;
-    let held_for = |root: &Root| -> BTreeSet<String> {
-        let abandoned =
-            rewrites.get(&root.key()).into_iter().flat_map(|rewrite| rewrite.held.iter().cloned());
-        abandoned.chain(in_place::paths_to_hold(root, pods)).collect()
-    };
-    for Return { root, .. } in returns {
-        if let Some(volume) = root.mounted() {
-            mounts::set_restoring(api, volume.claim(), true)?;
-        }
-        held_for(root)
-            .iter()
-            .try_for_each(|path| in_place::hold(api, root.node(), path, Hold::UntilReleased))?;
-    }
-
-    // A pod may have started before the hold.
-    let running = users(api, returns)?;
-    let journal = in_place::journal_for(api, &running)?;
-    for pod in &journal.pods {
-        let command = advice::isopod(command!("undo -n", pod.namespace(), format!("pod/{}", pod.name())));
-        say!(
-            "no controller replaces the pod {}. If an interruption leaves it deleted, run: {command}",
-            pod.name()
-        );
-    }
-    stop_all(api, check, &running)?;
-    rebind::apply(api, journal)?;
-
+/// Each node releases the paths that it has filled, so that a lost answer leaves no pod waiting.
+fn move_files(api: &Connection, returns: &[Return], job: &mut Job) -> Result<()> {
     for (position, Return { root, request, files }) in returns.iter().enumerate() {
-        let mut held = held_for(root);
-        for later in returns[position + 1..].iter().filter(|later| later.root.node() == root.node()) {
-            held = &held - &held_for(&later.root);
-        }
+        let later = job.places[position + 1..].iter().filter(|later| later.node == root.node());
+        let held_for_later: BTreeSet<&String> = later.flat_map(|later| &later.held).collect();
+        let held = job.places[position].held.iter().filter(|path| !held_for_later.contains(path));
 
-        if let Some(volume) = root.mounted() {
-            mounts::await_handover(api, volume)?;
-            if files.is_whole {
-                mounts::set_receipt(api, volume, None)?;
-            }
+        if let Some(volume) = root.mounted().filter(|_| files.is_whole) {
+            mounts::set_receipt(api, volume, None)?;
         }
-
-        let request = BringBack { held: held.into_iter().map(PathBuf::from).collect(), ..request.clone() };
-        let kept = client::bring_back(api.connect(root.node())?, &request)
+        let request = BringBack { held: held.map(PathBuf::from).collect(), ..request.clone() };
+        let displaced = client::bring_back(api.connect(root.node())?, &request)
             .with_context(|| format!("cannot bring back the files of {root}"))?;
-        // They are taken back in the opposite order.
-        displaced.splice(..0, kept.iter().map(|kept| kept.short_name().to_owned()));
 
-        let mut status = Status::load(api)?;
-        if status.rewrites.remove(&root.key()).is_some() {
-            status.save(api)?;
-        }
-        if let Some(volume) = root.mounted() {
-            mounts::set_restoring(api, volume.claim(), false)?;
-        }
+        note_displaced(&mut job.places[position], &displaced);
         say!("restored {root} from {}", files.short_name());
     }
     Ok(())
+}
+
+/// Records the way back to the first of the states that a node has kept of a place.
+pub fn note_displaced(place: &mut Place, displaced: &[Replaced]) {
+    for files in displaced {
+        if place.kept.is_none() {
+            place.kept = Some(files.name.clone());
+        } else {
+            say!(
+                "note: the trash also has {}, with files of {} from between the attempts",
+                files.short_name(),
+                place.label
+            );
+        }
+    }
 }
 
 /// Erases the replaced files of a host path, or those in a CSI or NFS `volume`.

@@ -1,0 +1,70 @@
+//! The entries of the trash that are in the backup repository: the files that restores have replaced.
+
+use anyhow::{Context, Result, ensure};
+use application::advice;
+use application::jobs::{self, Job, KEPT_FOR};
+use backup::restore::WayBack;
+use client::JsonApi;
+use recovery::connection::Connection;
+use recovery::journal::Journal;
+use terminal::{Consent, command, print_line};
+
+use super::nodes::DeletedDirectory;
+use crate::cli::backup::local_backups;
+use crate::cli::installation::Installation;
+
+/// The restores that have saved files. Empty for a user who may not read the journal.
+pub async fn read(api: &JsonApi) -> Result<Vec<Job>> {
+    let mut all = match jobs::read(api).await {
+        Err(error) if error.code() == Some(403) => Vec::new(),
+        read => read.context("read the journal of restores")?,
+    };
+    all.retain(|job| job.backup.is_some());
+    Ok(all)
+}
+
+/// Describes a job's replaced files as a node would.
+pub fn directory(job: &Job) -> DeletedDirectory {
+    DeletedDirectory {
+        name: job.id.clone(),
+        deleted: job.time,
+        expires: Some(job.time + KEPT_FOR),
+        host_path: job.places.iter().find(|place| place.claim.is_none()).map(|place| place.path.clone()),
+        persistent_volume: None,
+        bytes: job.backup.as_ref().map_or(0, |backup| backup.bytes),
+    }
+}
+
+pub async fn restore(
+    installation: &Installation,
+    job: &Job,
+    consent: Consent,
+    wait_timeout: Option<std::time::Duration>,
+) -> Result<()> {
+    let api = &Connection::new(installation.kube_config().await?)?;
+    let config = local_backups(installation);
+    let cluster = &installation.name_for_plan();
+
+    let way_back = WayBack { config: config.as_ref(), api, cluster, consent, wait_timeout };
+    tokio::task::block_in_place(|| way_back.run(job))
+}
+
+/// Takes the entry out of the trash. Deleting from the repository can take hours, and has its own command.
+pub async fn forget(installation: &Installation, name: &str, backup: &str) -> Result<()> {
+    let api = &Connection::new(installation.kube_config().await?)?;
+    tokio::task::block_in_place(|| {
+        let _lock = recovery::lock::take_as_client(api)?;
+        let mut journal = Journal::load(api)?;
+        let is_needed = journal.jobs.iter().any(|job| job.id == name && !job.is_finished());
+        ensure!(!is_needed, "an unfinished restore needs these files. Repeat its command first");
+
+        journal.forget_backups(&[backup]);
+        journal.save(api)
+    })?;
+
+    let command = advice::isopod(command!("backup delete", backup));
+    print_line!(
+        "{name} has left the trash, but its backup stays until it expires. To erase that now, run: {command}"
+    );
+    Ok(())
+}

@@ -1,0 +1,251 @@
+//! The entries of the journal in which restores and moves record their work. The crate `recovery` writes them.
+//!
+//! The journal is a ConfigMap in `kube-system`, which only administrators can read, with a key for each job. A finished
+//! job stays in it for a while, because it knows the way back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use client::{ApiError, JsonApi};
+use erased::Sort;
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::ConfigMap;
+use serde::{Deserialize, Serialize};
+use terminal::{CommandLine, command};
+
+use crate::advice;
+use crate::data::Storage;
+use crate::model::Application;
+use crate::object_ref::ObjectRef;
+
+pub const CONFIG_MAP: &str = "isopod-journal";
+/// The ConfigMap of the backups' status, in which versions up to 0.5.0 recorded unfinished restores.
+pub const EARLIER_CONFIG_MAP: &str = "isopod-backup";
+/// How long the backup of a job's replaced files stays, and the finished job with it.
+pub const KEPT_FOR: SignedDuration = SignedDuration::from_hours(30 * 24);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Kind {
+    /// `isopod undo` takes it back.
+    Restore,
+    /// It takes a restore back.
+    WayBack,
+    Move,
+    /// A part of a larger command, such as the rollback of an update.
+    #[default]
+    Step,
+}
+
+/// One command's change of the files in some volumes and host paths, or of the values of Secrets.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Job {
+    /// Its key in the journal, and the name of its replaced files in the trash, such as `replaced-1f3a9c20be`.
+    #[serde(skip)]
+    pub id: String,
+    pub kind: Kind,
+    /// What follows `isopod` in the command that continues it. Versions up to 0.5.0 did not record that.
+    pub command: Vec<String>,
+    /// When it was last written.
+    pub time: Timestamp,
+    /// False until just before its first change. So long, it can be cancelled.
+    pub has_changed: bool,
+    /// Whether the files come from a node's trash, and not from a backup.
+    pub is_from_trash: bool,
+    pub places: Vec<Place>,
+    /// The backup with the files that the places had before.
+    pub backup: Option<ReplacedBackup>,
+    pub values: Vec<ReplacedValues>,
+}
+
+/// A volume or host path that a job writes to.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Place {
+    /// The name of its PersistentVolume, or a key that stands for the host path.
+    pub key: String,
+    /// A claim such as `shop/data`, or a host path such as `node-1:/srv/shop`.
+    pub label: String,
+    pub node: String,
+    /// Empty for a CSI or NFS volume.
+    pub path: String,
+    /// The namespace and name of its claim; `None` for a host path.
+    pub claim: Option<(String, String)>,
+    /// Whether it had no files when the job began.
+    pub was_empty: bool,
+    /// The values of `--path`.
+    pub paths: Vec<PathBuf>,
+    /// The paths for which pods wait on its node.
+    pub held: BTreeSet<String>,
+    /// Whether this job has released it, or a later job has taken it over.
+    pub is_finished: bool,
+    /// The name under which its node keeps the replaced files, if no backup could take them.
+    pub kept: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ReplacedBackup {
+    pub name: String,
+    pub namespace: String,
+    pub bytes: u64,
+    /// The values of `--host-paths`, which the way back needs too.
+    pub host_paths: Vec<PathBuf>,
+}
+
+/// A Secret or ConfigMap that a job gives other values.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ReplacedValues {
+    pub kind: String,
+    pub namespace: String,
+    pub name: String,
+    /// The name of the object that has the replaced values.
+    pub copy: String,
+}
+
+/// All jobs, the oldest first.
+pub async fn read(api: &JsonApi) -> Result<Vec<Job>, ApiError> {
+    let find = async |name| api.find_object::<ConfigMap>(Some("kube-system"), name).await;
+    let (journal, earlier) = futures::try_join!(find(CONFIG_MAP), find(EARLIER_CONFIG_MAP))?;
+
+    let mut jobs = stored_in(&journal.unwrap_or_default());
+    let mut earlier = of_earlier_release(&earlier.unwrap_or_default());
+    earlier.retain(|old| jobs.iter().all(|job| job.id != old.id));
+    jobs.splice(..0, earlier);
+    Ok(jobs)
+}
+
+/// The jobs in the journal's ConfigMap, the oldest first. An entry that cannot be read counts as unfinished work.
+pub fn stored_in(journal: &ConfigMap) -> Vec<Job> {
+    let parse = |(id, text): (&String, &String)| {
+        let job = serde_json::from_str(text).unwrap_or_else(|_| {
+            let label = format!("an unknown volume (the entry {id} in kube-system/{CONFIG_MAP} is damaged)");
+            Job::of_unknown_command(Place { label, ..Place::default() })
+        });
+        Job { id: id.clone(), ..job }
+    };
+
+    let mut jobs: Vec<Job> = journal.data.iter().flatten().map(parse).collect();
+    jobs.order_by_key(|job| job.time);
+    jobs
+}
+
+/// The unfinished restores in [`EARLIER_CONFIG_MAP`]. The backups report it if that is damaged.
+pub fn of_earlier_release(status: &ConfigMap) -> Vec<Job> {
+    #[derive(Default, Deserialize)]
+    struct Status {
+        rewrites: BTreeMap<String, Place>,
+    }
+
+    let text = status.data.as_ref().and_then(|data| data.get("status"));
+    let status: Status = text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+    let convert = |(key, place): (String, Place)| Job {
+        id: format!("earlier-{key:.200}"),
+        ..Job::of_unknown_command(Place { key, ..place })
+    };
+    status.rewrites.into_iter().map(convert).collect()
+}
+
+impl Job {
+    fn of_unknown_command(place: Place) -> Job {
+        Job { has_changed: true, places: vec![place], ..Job::default() }
+    }
+
+    pub fn unfinished_places(&self) -> impl Iterator<Item = &Place> {
+        self.places.iter().filter(|place| !place.is_finished)
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.unfinished_places().next().is_none()
+    }
+
+    /// Whether ending it now would leave everything as it was before.
+    pub fn can_be_cancelled(&self) -> bool {
+        !self.has_changed && !self.is_finished()
+    }
+
+    /// Whether it replaces files or values of the application.
+    pub fn concerns(&self, application: &Application) -> bool {
+        let is_part = |values: &ReplacedValues| {
+            application.contains(&ObjectRef::new(&values.kind, &values.namespace, &values.name))
+        };
+        self.places.iter().any(|place| place.belongs_to(application)) || self.values.iter().any(is_part)
+    }
+
+    /// What `isopod trash` calls the files that it has replaced.
+    pub fn names_in_trash(&self) -> Vec<&str> {
+        if self.backup.is_some() {
+            return vec![&self.id];
+        }
+
+        // A node's name ends with the claim's, which the trash shows in another column.
+        let kept = self.places.iter().filter_map(|place| place.kept.as_deref()?.split('_').next());
+        // Files from the trash may have displaced each other, and so go back in the opposite order.
+        if self.is_from_trash { kept.rev().collect() } else { kept.collect() }
+    }
+
+    /// The command that brings back the files that it has replaced.
+    pub fn way_back(&self) -> Option<String> {
+        let names = self.names_in_trash();
+        (!names.is_empty())
+            .then(|| advice::isopod(command!("trash restore", ..CommandLine::arguments(names))))
+    }
+}
+
+impl Place {
+    pub fn belongs_to(&self, application: &Application) -> bool {
+        application.data.iter().any(|data| match &data.storage {
+            Storage::Claim { namespace, name } => {
+                self.label == format!("{namespace}/{name}")
+                    || self.claim.as_ref().is_some_and(|(scope, claim)| scope == namespace && claim == name)
+            }
+            Storage::HostPath { path } => {
+                self.label.split_once(':').is_some_and(|(_, restored)| Path::new(path).starts_with(restored))
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config_map(key: &str, text: &str) -> ConfigMap {
+        ConfigMap { data: Some([(key.to_owned(), text.to_owned())].into()), ..ConfigMap::default() }
+    }
+
+    #[test]
+    fn a_restore_that_0_5_0_left_unfinished_is_a_job_that_cannot_be_cancelled() {
+        let status =
+            r#"{"rewrites":{"pvc-1":{"label":"shop/db","wasEmpty":true,"paths":["a"],"held":["/v/a"]}}}"#;
+        let [job] = &of_earlier_release(&config_map("status", status))[..] else { panic!("not one job") };
+
+        assert!(!job.is_finished() && !job.can_be_cancelled());
+        let expected = Place {
+            key: "pvc-1".into(),
+            label: "shop/db".into(),
+            was_empty: true,
+            paths: vec!["a".into()],
+            held: ["/v/a".into()].into(),
+            ..Place::default()
+        };
+        assert_eq!(job.places, [expected]);
+    }
+
+    #[test]
+    fn a_stored_job_keeps_its_way_back() {
+        let text = include_str!("../released/journal-entry.json");
+        let [job] = &stored_in(&config_map("replaced-1f", text))[..] else { panic!("not one job") };
+
+        assert!(job.is_finished() && job.kind == Kind::Restore);
+        assert_eq!(job.way_back().as_deref(), Some("isopod trash restore replaced-1f"));
+        assert_eq!(serde_json::json!(job), serde_json::from_str::<serde_json::Value>(text).unwrap());
+    }
+
+    #[test]
+    fn a_damaged_entry_counts_as_unfinished_work() {
+        let jobs = stored_in(&config_map("replaced-1f", "{"));
+        assert!(!jobs[0].is_finished() && !jobs[0].can_be_cancelled());
+    }
+}

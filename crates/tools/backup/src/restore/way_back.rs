@@ -1,0 +1,134 @@
+//! Takes a restore back, for `isopod undo` and `isopod trash restore`.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use application::advice;
+use application::check::{Check, Promise};
+use application::jobs::{Job, Kind, ReplacedBackup};
+use recovery::bring_back::{self, Return};
+use recovery::connection::Connection;
+use recovery::executor::{self, Executor, Stop, Work};
+use recovery::values::{Live, Values};
+use recovery::wait::Wait;
+use terminal::{Consent, Steps, WithoutTerminal};
+
+use super::options::Options;
+use super::rollback::{self, Purpose};
+use super::source::Source;
+use crate::catalog::Catalog;
+use crate::config::Config;
+use crate::repository_use::RepositoryUse;
+use crate::restic::Restic;
+
+/// The request to take back a job.
+pub struct WayBack<'a> {
+    /// `None` unless this is a server whose repository the user can reach.
+    pub config: Option<&'a Config>,
+    pub api: &'a Connection,
+    /// The cluster's name in plans.
+    pub cluster: &'a str,
+    pub consent: Consent,
+    pub wait_timeout: Option<Duration>,
+}
+
+impl WayBack<'_> {
+    /// Brings back the files and values that the job has replaced, and checks that the applications answer.
+    pub fn run(&self, job: &Job) -> Result<()> {
+        Check::around_blocking(self.api, Promise::Answers, self.wait_timeout, |check| {
+            if !self.consent.dry_run {
+                executor::cover(self.api, check, job)?;
+            }
+
+            match &job.backup {
+                _ if job.can_be_cancelled() => self.cancel(check),
+                Some(backup) => self.restore_backup(check, job, backup),
+                None => self.bring_back_from_nodes(check, job),
+            }
+        })
+    }
+
+    fn cancel(&self, check: &Check) -> Result<()> {
+        let steps =
+            vec!["Cancel the interrupted restore, which has changed nothing, and start its pods.".into()];
+        if self.consent.approve(self.cluster, &Steps::new("Cancel it?", steps))? {
+            drop(Executor::as_client(self.api, check)?);
+        }
+        Ok(())
+    }
+
+    fn restore_backup(&self, check: &Check, job: &Job, saved: &ReplacedBackup) -> Result<()> {
+        let name = &saved.name;
+        let config = self.config.with_context(|| {
+            format!("the replaced files are in backup {name}, which only root on a server can restore. Repeat this there")
+        })?;
+        let options = Options {
+            backup: name.clone(),
+            namespace: Some(saved.namespace.clone()),
+            host_paths: saved.host_paths.clone(),
+            consent: self.consent,
+            ..Options::default()
+        };
+        let mut options = options.with_data_dirs(config)?;
+
+        let restic = Restic::new(config)?;
+        let _reading = RepositoryUse::read(config)?;
+        let catalog = Catalog::read(&restic)?;
+        let backup = catalog
+            .select(name, None)
+            .context("cannot find the replaced files. Is the same disk connected?")?;
+        ensure!(
+            backup.has_replaced_files,
+            "backup {name} does not have the files that a restore has replaced"
+        );
+
+        let source = Source::open(&restic, &catalog, backup, &options)?;
+        options.claim = source.copies.iter().map(|copy| copy.saved.volume.claim().1.to_owned()).collect();
+        super::in_running_cluster(config, self.api, check, source, &options, |restore| {
+            rollback::run(restore, self.cluster, Purpose::WayBack(job))
+        })
+    }
+
+    fn bring_back_from_nodes(&self, check: &Check, job: &Job) -> Result<()> {
+        let api = self.api;
+        let returns = Return::of_job(api, job)?;
+        ensure!(
+            !returns.is_empty() || job.places.is_empty(),
+            "nothing was changed: the last restore has kept no earlier files, or they have left the trash. See {} and {}",
+            advice::isopod("trash list"),
+            advice::isopod("backup list")
+        );
+
+        let values = values_before(api, job)?;
+        let mut steps = bring_back::steps(api, &returns)?;
+        steps.extend(values.steps().iter().map(|(verb, rest)| format!("Also {verb} {rest}.")));
+        values.warnings.iter().for_each(|warning| terminal::note!("warning: {warning}"));
+        let plan = Steps::new("Take the restore back?", steps).with_rule(WithoutTerminal::Refuse);
+        if !self.consent.approve(self.cluster, &plan)? {
+            return Ok(());
+        }
+
+        values.write(api).wait()?;
+        if returns.is_empty() {
+            let work = Work::new(Kind::WayBack, Vec::new(), Vec::new(), Stop::NoPods);
+            let work = Work {
+                job: Job { values: values.in_journal(), ..work.job },
+                takes_back: Some(&job.id),
+                ..work
+            };
+            Executor::as_client(api, check)?.run(work, |_, _| Ok(()), |_| Ok(()))?;
+            values.offer_ways_back(check);
+        } else {
+            bring_back::run(api, check, &returns, false)?;
+        }
+
+        values.restart(api, check).wait()?;
+        Ok(values.check(api).wait()?)
+    }
+}
+
+/// The plan that gives Secrets and ConfigMaps the values that they had before the job.
+pub(super) fn values_before(api: &Connection, job: &Job) -> Result<Values> {
+    let live = Live::read(api, job.values.iter().map(|values| values.namespace.as_str()).collect()).wait()?;
+    Ok(Values::taking_back(&job.values, &live))
+}

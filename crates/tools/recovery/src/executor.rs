@@ -1,0 +1,402 @@
+//! The one sequence in which restores, undo, updates, the trash and moves change files that pods use.
+//!
+//! Under the lock, it writes the job to the journal, holds the places, stops their pods, lets the caller save what is
+//! there and then write, and releases the places. The caller's [`Check`] then asks the application.
+//!
+//! Until the journal says that a job has changed something, it can be cancelled: by its own command after a failure,
+//! or by the next holder of the lock, which is usually the server. Afterwards, pods wait until another job has
+//! finished the places: the same command again, or its way back.
+
+use anyhow::{Context, Result, ensure};
+use application::check::Check;
+use application::jobs::{Job, Kind, Place};
+use jiff::Timestamp;
+
+use crate::connection::Connection;
+use crate::journal::Journal;
+use crate::lock::{self, Lease, Lock};
+use crate::roots::Root;
+use crate::typed::Pod;
+use crate::volumes::short_hash;
+use crate::wait::Wait;
+use crate::{holds, mounts, pods, rebind, say};
+
+pub struct Executor<'a> {
+    api: &'a Connection,
+    check: &'a Check,
+    permit: Permit<'a>,
+}
+
+enum Permit<'a> {
+    Server(&'a Lock),
+    /// `None` for a user who may not take the lock, and so must not write the journal either.
+    Client(Option<Lease>),
+}
+
+/// Which of the pods that use a job's places have to stop.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Stop {
+    AllPods,
+    /// For places that lack their files. The other pods are waiting for those.
+    RunningPods,
+    /// The places are not held either, as when single files are added.
+    NoPods,
+}
+
+/// What an earlier job has left in the places.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Found {
+    /// The application's own files.
+    Untouched,
+    /// The files that an interrupted run of the same command has half written.
+    OwnAttempt,
+    /// The files that another command has half written.
+    OtherAttempt,
+}
+
+/// A job that has yet to run.
+pub struct Work<'a> {
+    /// It has a place for each of the `roots`, and no ID yet.
+    pub job: Job,
+    pub roots: Vec<&'a Root>,
+    pub stop: Stop,
+    /// The ID of the job that it takes back, which then leaves the journal.
+    pub takes_back: Option<&'a str>,
+}
+
+impl<'a> Work<'a> {
+    pub fn new(kind: Kind, command: Vec<String>, roots: Vec<&'a Root>, stop: Stop) -> Work<'a> {
+        let places = roots.iter().map(|root| root.in_journal()).collect();
+        Work { job: Job { kind, command, places, ..Job::default() }, roots, stop, takes_back: None }
+    }
+}
+
+impl<'a> Executor<'a> {
+    pub fn on_server(api: &'a Connection, check: &'a Check, lock: &'a Lock) -> Executor<'a> {
+        Executor { api, check, permit: Permit::Server(lock) }
+    }
+
+    /// For a command that can run on any machine. It has the lock until it is dropped.
+    pub fn as_client(api: &'a Connection, check: &'a Check) -> Result<Executor<'a>> {
+        let lease = lock::take_as_client(api)?;
+        if lease.is_some() {
+            end_abandoned_jobs(api, |job| job.kind != Kind::Move)?;
+        }
+        Ok(Executor { api, check, permit: Permit::Client(lease) })
+    }
+
+    /// `save` runs once the pods have stopped, and must change none of the files. Both steps record in the job where
+    /// the replaced files are.
+    pub fn run(
+        &self,
+        work: Work<'_>,
+        save: impl FnOnce(&mut Job, Found) -> Result<()>,
+        write: impl FnOnce(&mut Job) -> Result<()>,
+    ) -> Result<()> {
+        let Work { mut job, roots, stop, takes_back } = work;
+        let api = self.api;
+        if stop != Stop::NoPods {
+            mounts::check_nodes(api, roots.iter().copied())?;
+            let users = holds::users_of(api, &roots)?;
+            holds::refuse_static_pods(&users)?;
+            job.places.iter_mut().for_each(|place| place.held.extend(holds::paths_to_hold(place, &users)));
+        }
+
+        let mut journal = Journal::load(api)?;
+        let found = take_over(&mut journal, &mut job)?;
+        self.record(&mut journal, &job)?;
+
+        let steps = || {
+            if stop != Stop::NoPods {
+                job.places.iter().try_for_each(|place| holds::hold(api, place))?;
+                self.stop_pods(&roots, stop)?;
+            }
+            save(&mut job, found)?;
+
+            // The rebinding of a move has a record of its own, which leads to a working state at any moment.
+            job.has_changed = job.kind != Kind::Move;
+            self.record(&mut journal, &job)?;
+            write(&mut job)?;
+            self.release(&mut journal, &mut job, takes_back)
+        };
+        match steps() {
+            Ok(()) => self.offer_way_back(&job),
+            Err(error) => return Err(self.give_up(&mut journal, &job, stop, error)),
+        }
+        Ok(())
+    }
+
+    fn record(&self, journal: &mut Journal, job: &Job) -> Result<()> {
+        journal.put(job);
+        match &self.permit {
+            Permit::Server(lock) => lock.check()?,
+            Permit::Client(Some(lease)) => lease.check()?,
+            Permit::Client(None) => return Ok(()),
+        }
+        journal.save(self.api)
+    }
+
+    /// Pods without a controller are created again at once, and wait for the places like all others.
+    fn stop_pods(&self, roots: &[&Root], stop: Stop) -> Result<()> {
+        let Executor { api, check, .. } = *self;
+        // A pod may have started before the hold.
+        let mut users = holds::users_of(api, roots)?;
+        users.retain(|pod| stop == Stop::AllPods || pod.is_running());
+
+        let successors = rebind::Journal::for_pods(api, &users)?;
+        if let Permit::Server(lock) = self.permit {
+            successors.save(api, lock)?;
+            pods::stop_all(api, check, &users)?;
+            rebind::complete(api, lock)?;
+        } else {
+            successors.pods.iter().for_each(warn_of_missing_controller);
+            pods::stop_all(api, check, &users)?;
+            rebind::apply(api, successors)?;
+        }
+
+        let mut mounted = roots.iter().filter_map(|root| root.mounted());
+        mounted.try_for_each(|volume| mounts::await_handover(api, volume))
+    }
+
+    fn release(&self, journal: &mut Journal, job: &mut Job, takes_back: Option<&str>) -> Result<()> {
+        if let Permit::Server(lock) = self.permit {
+            rebind::complete(self.api, lock)?;
+        }
+
+        journal.remove(&job.id);
+        release_paths(self.api, job, journal)?;
+        job.places.iter_mut().for_each(|place| place.is_finished = true);
+        journal.remove(takes_back.unwrap_or_default());
+        self.record(journal, job)?;
+
+        // Last, because a repeated restore would write an unfinished volume again, whatever pods have put there.
+        job.places.iter().try_for_each(|place| holds::release_claim(self.api, place))
+    }
+
+    fn offer_way_back(&self, job: &Job) {
+        let Some(command) = job.way_back() else { return };
+        say!("the replaced files are in the trash. To bring them back, run: {command}");
+        self.check.offer_way_back(format!("To bring back the files that were replaced, run: {command}"));
+    }
+
+    /// Cancels a job that has changed nothing. Adds to the error what has become of the pods.
+    fn give_up(&self, journal: &mut Journal, job: &Job, stop: Stop, error: anyhow::Error) -> anyhow::Error {
+        if job.has_changed {
+            let _ = self.record(journal, job);
+            self.offer_way_back(job);
+            let waits = if stop == Stop::NoPods { "" } else { ", and pods wait for it" };
+            return error.context(format!(
+                "the restore is unfinished{waits}. Remove the cause and repeat the command"
+            ));
+        }
+
+        let cancelled = match self.permit {
+            Permit::Server(lock) => rebind::complete(self.api, lock),
+            Permit::Client(_) => Ok(()),
+        };
+        let cancelled =
+            cancelled.and_then(|()| cancel(self.api, journal, job)).and_then(|()| match self.permit {
+                Permit::Client(None) => Ok(()),
+                _ => journal.save(self.api),
+            });
+        match cancelled {
+            Ok(()) => error.context("no file was changed, and the pods start again"),
+            Err(also) => anyhow::anyhow!(
+                "{error:#}. Also: {also:#}. The pods are stopped, and the servers keep trying to start them"
+            ),
+        }
+    }
+}
+
+fn warn_of_missing_controller(pod: &Pod) {
+    let undo = terminal::command!("undo -n", pod.namespace(), format!("pod/{}", pod.name()));
+    say!(
+        "no controller replaces the pod {}. If an interruption leaves it deleted, run: {}",
+        pod.name(),
+        application::advice::isopod(undo)
+    );
+}
+
+/// Gives the job its ID, and those of its places that earlier jobs have left unfinished. The same command continues
+/// its earlier job, and so keeps that one's way back.
+fn take_over(journal: &mut Journal, job: &mut Job) -> Result<Found> {
+    let mut found = Found::Untouched;
+    job.id = format!("replaced-{:.10}", short_hash(&[&Timestamp::now().to_string(), &job.command.join(" ")]));
+
+    for place in &mut job.places {
+        let Some((earlier, begun)) = journal.unfinished_job(&place.key).zip(journal.unfinished(&place.key))
+        else {
+            continue;
+        };
+        ensure!(
+            !place.was_empty || begun.was_empty || !earlier.has_changed,
+            "{} is being rolled back. Finish that first, with --claim or --bind-mount",
+            place.label
+        );
+        place.held.extend(begun.held.iter().cloned());
+        if !earlier.has_changed {
+            continue;
+        }
+
+        let is_same_command = earlier.command == job.command || earlier.command.is_empty();
+        found = if is_same_command && found != Found::OtherAttempt {
+            Found::OwnAttempt
+        } else {
+            Found::OtherAttempt
+        };
+        place.kept = begun.kept.clone().filter(|_| is_same_command);
+    }
+
+    let is_own = |place: &Place| job.places.iter().any(|own| own.key == place.key);
+    let continued = journal.jobs.iter().find(|earlier| {
+        earlier.command == job.command && !earlier.is_finished() && earlier.unfinished_places().all(is_own)
+    });
+    let continued = continued.filter(|_| found == Found::OwnAttempt).cloned();
+    journal.abandon(|_, place| is_own(place));
+
+    if let Some(mut earlier) = continued {
+        job.values.retain(|values| !earlier.values.contains(values));
+        earlier.values.append(&mut job.values);
+        *job = Job { id: earlier.id, backup: earlier.backup, values: earlier.values, ..job.clone() };
+    }
+    job.has_changed |= found != Found::Untouched;
+    Ok(found)
+}
+
+/// `journal` has the other jobs, whose holds stay.
+fn release_paths(api: &Connection, job: &Job, journal: &Journal) -> Result<()> {
+    let others: Vec<&Place> = journal.unfinished_places().collect();
+    for place in job.unfinished_places() {
+        // A restored snapshot can bring back a job whose node is gone.
+        if !place.held.is_empty() && api.node(&place.node)?.is_some() {
+            holds::release_paths(api, place, &others)?;
+        }
+    }
+    Ok(())
+}
+
+fn cancel(api: &Connection, journal: &mut Journal, job: &Job) -> Result<()> {
+    journal.remove(&job.id);
+    release_paths(api, job, journal)?;
+    job.unfinished_places().try_for_each(|place| holds::release_claim(api, place))
+}
+
+/// Ends what interrupted commands have left, as far as that needs no decision. Every holder of the lock begins with it.
+pub fn clean_up(api: &Connection, lock: &Lock) -> Result<()> {
+    rebind::complete(api, lock)?;
+
+    if Journal::load(api)?.jobs.iter().any(may_be_abandoned) {
+        lock.check()?;
+        end_abandoned_jobs(api, |_| true)?;
+    }
+    Ok(())
+}
+
+/// A node that gets files from its trash releases them itself, even if its command has gone.
+fn may_be_abandoned(job: &Job) -> bool {
+    job.can_be_cancelled() || job.is_from_trash && !job.is_finished()
+}
+
+/// The caller has the lock, so no job is running. One that cannot be ended must not keep others from their work.
+fn end_abandoned_jobs(api: &Connection, is_chosen: impl Fn(&Job) -> bool) -> Result<()> {
+    let mut abandoned = Journal::load(api)?.jobs;
+    abandoned.retain(|job| may_be_abandoned(job) && is_chosen(job));
+
+    for job in &abandoned {
+        let mut journal = Journal::load(api)?;
+        let ended = if job.can_be_cancelled() {
+            cancel(api, &mut journal, job)
+        } else {
+            finish_released_places(api, &mut journal, job)
+        };
+        match ended {
+            Ok(()) => journal.save(api)?,
+            Err(error) => terminal::note!("warning: cannot end an interrupted restore: {error:#}"),
+        }
+    }
+    Ok(())
+}
+
+fn finish_released_places(api: &Connection, journal: &mut Journal, job: &Job) -> Result<()> {
+    for place in job.unfinished_places() {
+        if holds::is_held(api, place)? {
+            return Ok(());
+        }
+    }
+    journal.abandon(|other, _| other.id == job.id);
+    Ok(())
+}
+
+/// Makes sure that the check covers every application that waits for the job.
+pub fn cover(api: &Connection, check: &Check, job: &Job) -> Result<()> {
+    for place in &job.places {
+        let root = Root::Host(crate::roots::HostPath { node: place.node.clone(), path: place.path.clone() });
+        let users = if place.claim.is_some() { Vec::new() } else { holds::users_of(api, &[&root])? };
+
+        let namespaces = place.claim.iter().map(|(namespace, _)| namespace.as_str());
+        for namespace in namespaces.chain(users.iter().map(Pod::namespace)) {
+            check.cover(namespace).wait()?;
+        }
+    }
+    job.values
+        .iter()
+        .try_for_each(|values| check.cover(&values.namespace).wait())
+        .context("observe the applications")
+}
+
+#[cfg(test)]
+mod tests {
+    use application::jobs::ReplacedBackup;
+
+    use super::*;
+
+    fn job(command: &str, keys: &[&str]) -> Job {
+        let place = |key: &&str| Place {
+            key: (*key).into(),
+            held: [format!("/{command}")].into(),
+            ..Place::default()
+        };
+        Job { command: vec![command.into()], places: keys.iter().map(place).collect(), ..Job::default() }
+    }
+
+    fn interrupted(has_changed: bool) -> Journal {
+        let backup = Some(ReplacedBackup { name: "before".into(), ..ReplacedBackup::default() });
+        Journal { jobs: vec![Job { id: "first".into(), has_changed, backup, ..job("one", &["a", "b"]) }] }
+    }
+
+    #[test]
+    fn a_repeated_command_keeps_the_way_back_of_its_first_attempt() {
+        let mut again = job("one", &["a", "b"]);
+
+        assert_eq!(take_over(&mut interrupted(true), &mut again).unwrap(), Found::OwnAttempt);
+        assert_eq!((again.id.as_str(), again.backup.unwrap().name.as_str()), ("first", "before"));
+    }
+
+    #[test]
+    fn a_job_on_half_written_files_inherits_their_holds_and_cannot_be_cancelled() {
+        let mut journal = interrupted(true);
+        let mut other = job("other", &["a"]);
+
+        assert_eq!(take_over(&mut journal, &mut other).unwrap(), Found::OtherAttempt);
+        assert!(!other.can_be_cancelled() && other.backup.is_none());
+        assert_eq!(other.places[0].held, ["/one".to_owned(), "/other".to_owned()].into());
+        assert!(journal.unfinished("a").is_none() && journal.unfinished("b").is_some());
+        assert!(journal.jobs[0].way_back().is_some());
+    }
+
+    #[test]
+    fn a_job_that_changed_nothing_passes_on_only_its_holds() {
+        let mut again = job("one", &["a", "b"]);
+
+        assert_eq!(take_over(&mut interrupted(false), &mut again).unwrap(), Found::Untouched);
+        assert!(again.can_be_cancelled() && again.backup.is_none());
+    }
+
+    #[test]
+    fn a_half_written_place_is_not_taken_for_an_empty_one() {
+        let mut filling = job("other", &["a"]);
+        filling.places[0].was_empty = true;
+
+        assert!(take_over(&mut interrupted(true), &mut filling).is_err());
+    }
+}

@@ -1,0 +1,106 @@
+//! Keeps pods off volumes and host paths while their files change.
+//!
+//! A node refuses to mount a held path, also after a reboot, so the successors of stopped pods wait. A CSI or NFS
+//! volume has no path, and is held by an annotation on its claim.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use application::jobs::Place;
+use volume_copy::awaited::Hold;
+use volume_copy::client;
+
+use crate::connection::Connection;
+use crate::mounts;
+use crate::roots::Root;
+use crate::typed::{Claim, PersistentVolume, Pod};
+use crate::volumes::{Volume, host_mounts};
+use crate::wait::Wait;
+
+pub fn set_on_path(api: &Connection, node: &str, path: &str, hold: Hold) -> Result<()> {
+    client::hold(api.connect(node)?, Path::new(path), hold)
+        .with_context(|| format!("cannot tell node {node} whether pods may use {path}"))
+}
+
+/// The claim that is held in place of a path.
+fn mounted_claim(place: &Place) -> Option<(&str, &str)> {
+    let (namespace, name) = place.claim.as_ref().filter(|_| place.path.is_empty())?;
+    Some((namespace, name))
+}
+
+pub(crate) fn hold(api: &Connection, place: &Place) -> Result<()> {
+    place.held.iter().try_for_each(|path| set_on_path(api, &place.node, path, Hold::UntilReleased))?;
+    mounted_claim(place).map_or(Ok(()), |claim| mounts::set_restoring(api, claim, true))
+}
+
+/// Releases a place's paths, except for those that one of the `others` holds too.
+pub(crate) fn release_paths(api: &Connection, place: &Place, others: &[&Place]) -> Result<()> {
+    let is_shared = |path| others.iter().any(|other| other.node == place.node && other.held.contains(path));
+    let mut own = place.held.iter().filter(|path| !is_shared(*path));
+    own.try_for_each(|path| set_on_path(api, &place.node, path, Hold::Released))
+}
+
+pub(crate) fn release_claim(api: &Connection, place: &Place) -> Result<()> {
+    mounted_claim(place).map_or(Ok(()), |claim| mounts::set_restoring(api, claim, false))
+}
+
+/// Whether pods wait for the place to get its files.
+pub fn is_held(api: &Connection, place: &Place) -> Result<bool> {
+    Ok(match mounted_claim(place) {
+        Some(claim) => crate::rebind::find_claim(api, claim)?.as_ref().is_some_and(mounts::is_restoring),
+        None => client::find_host_path(api.connect(&place.node)?, Path::new(&place.path))?.is_held,
+    })
+}
+
+/// Whether a claim still exists once its pods are stopped.
+pub fn outlasts_pods(claim: &Claim) -> bool {
+    !claim.is_terminating() && !claim.is_controlled_by("Pod")
+}
+
+/// The pods that write to one of the roots, or mount it or a part of it.
+pub fn users_of(api: &Connection, roots: &[&Root]) -> Result<Vec<Pod>> {
+    let volumes: Vec<Volume> =
+        api.list_all::<PersistentVolume>().wait()?.iter().map(Volume::stored).collect();
+    let uses = |pod: &Pod, root: &Root| {
+        if let Some(volume) = root.mounted() {
+            return volume.is_used_by(pod) && !mounts::is_holder(pod);
+        }
+
+        let is_within = |path: &str| Path::new(path).starts_with(root.path());
+        let mounts = host_mounts(pod).iter().any(|mount| is_within(&mount.path))
+            || volumes.iter().any(|volume| is_within(volume.path()) && volume.is_used_by(pod));
+        mounts && pod.is_on(root.node()) || writes_to(pod, root, &[])
+    };
+
+    let mut pods = api.list_all::<Pod>().wait()?;
+    pods.retain(|pod| !pod.has_ended() && roots.iter().any(|root| uses(pod, root)));
+    Ok(pods)
+}
+
+/// Whether a pod can write to `root`: directly, through a directory above or within it, or through `volumes`.
+pub fn writes_to(pod: &Pod, root: &Root, volumes: &[Volume]) -> bool {
+    let has_claim = matches!(root, Root::Volume(volume) if volume.is_used_by(pod))
+        || volumes.iter().any(|volume| volume.is_used_by(pod));
+    let has_mount = host_mounts(pod).iter().any(|mount| mount.is_writable && mount.reaches(root.path()));
+    pod.is_on(root.node()) && (has_claim || has_mount)
+}
+
+/// Deleting a static pod's object would not stop it.
+pub(crate) fn refuse_static_pods(pods: &[Pod]) -> Result<()> {
+    if let Some(pod) = pods.iter().find(|pod| pod.is_controlled_by("Node")) {
+        anyhow::bail!("the static pod {} uses the files. Move its manifest away first", pod.name());
+    }
+    Ok(())
+}
+
+/// The place's own path, and those above it through which the pods can write to it.
+pub(crate) fn paths_to_hold(place: &Place, pods: &[Pod]) -> Vec<String> {
+    if place.path.is_empty() {
+        return Vec::new();
+    }
+
+    let above = pods.iter().flat_map(host_mounts).filter(|mount| {
+        mount.is_writable && mount.reaches(&place.path) && Path::new(&place.path).starts_with(&mount.path)
+    });
+    above.map(|mount| mount.path).chain([place.path.clone()]).collect()
+}

@@ -1,0 +1,116 @@
+//! The parts of an undo that change files. They block.
+
+use anyhow::{Context, Result};
+use application::check::Check;
+use application::jobs::{self, Job, Kind};
+use application::{Application, ObjectRef};
+use backup::restore::Handover;
+use client::JsonApi;
+use k8s_openapi::api::core::v1::PodSpec;
+use recovery::bring_back::{self, Return};
+use recovery::connection::Connection;
+use recovery::object::{kind, name, namespace};
+use recovery::rollout;
+use recovery::wait::Wait;
+use terminal::{Consent, Terminal};
+use tokio::task::block_in_place;
+
+use crate::Config;
+use crate::error::{Error, cannot};
+use crate::images;
+use crate::plan::Plan;
+use crate::plan::volumes::Refill;
+
+/// The newest restore of the application, or way back from one. `None` also if the user may not read the journal.
+pub async fn last_restore(api: &JsonApi, application: &Application) -> Result<Option<Job>, Error> {
+    let all = match jobs::read(api).await {
+        Err(error) if error.code() == Some(403) => return Ok(None),
+        read => read.map_err(cannot("look for restores".into()))?,
+    };
+    let is_wanted =
+        |job: &Job| matches!(job.kind, Kind::Restore | Kind::WayBack) && job.concerns(application);
+    Ok(all.into_iter().rfind(is_wanted))
+}
+
+/// The job that an unfinished way back is for. Its command names the replaced files.
+pub async fn taken_back_by(api: &JsonApi, way_back: &Job) -> Result<Option<Job>, Error> {
+    let all = jobs::read(api).await.map_err(cannot("look for restores".into()))?;
+    let is_named =
+        |job: &Job| job.names_in_trash().iter().any(|name| way_back.command.iter().any(|word| word == name));
+    Ok(all.into_iter().rfind(is_named))
+}
+
+/// Moves files from the trash into the claims that were created again.
+pub fn refill(config: &Config, check: &Check, refills: &[Refill]) -> Result<()> {
+    block_in_place(|| {
+        let api = &Connection::new(config.kube.clone())?;
+        let mut returns = Vec::new();
+        for Refill { claim, node, directory } in refills {
+            let planned = Return::to_claim(api, node, directory, &claim.namespace, &claim.name)?;
+            returns
+                .push(planned.with_context(|| format!("{claim} has changed meanwhile. Repeat the command"))?);
+        }
+        bring_back::run(api, check, &returns, true).map(drop)
+    })
+}
+
+/// What to call the backup that has the files of these claims. Only a server can look into the repository.
+pub fn backup_of(config: &Config, namespace: &str, claims: &[&str]) -> String {
+    let found = config.backups.as_ref().filter(|_| !claims.is_empty()).and_then(|backups| {
+        let api = Connection::new(config.kube.clone()).ok()?;
+        block_in_place(|| backup::restore::find_backup_of_claims(backups, &api, namespace, claims)).ok()?
+    });
+    found.unwrap_or_else(|| "latest".to_owned())
+}
+
+/// Whether to restore the data from before an update too. That takes rows away from the application, so `--yes` does
+/// not cover it.
+pub fn asks_for_data(terminal: &impl Terminal, consent: Consent, backup: &str) -> Result<bool> {
+    if consent.yes || !terminal.is_interactive() {
+        return Ok(false);
+    }
+
+    let question = format!(
+        "The update may have changed the data. Restore that too, from backup {backup}? What was written since goes to \
+         the trash."
+    );
+    terminal.confirm(&question).context("read the answer")
+}
+
+/// Takes an update back as it would itself: `revert` sets the old images while the restore holds the pods back, so that
+/// neither version sees the other's data.
+pub fn roll_back_update(
+    config: &Config,
+    check: &Check,
+    application: &Application,
+    backup: &str,
+    revert: &dyn Fn() -> Result<()>,
+) -> Result<()> {
+    let backups = config.backups.as_ref().context("only root on a server can restore the data")?;
+    let handover = Handover { check, while_stopped: revert, has_begun: false };
+
+    block_in_place(|| {
+        let api = &Connection::new(config.kube.clone())?;
+        backup::restore::roll_back_application(backups, api, &config.cluster, backup, application, &handover)
+    })
+}
+
+/// Ends the pods that run an image which the plan has taken back.
+pub fn end_new_pods(api: &JsonApi, plan: &Plan) -> Result<()> {
+    let mut outgoing = Vec::new();
+    for revert in &plan.reverts {
+        let workload = ObjectRef::new(kind(&revert.live).1, namespace(&revert.live), name(&revert.live));
+        let taken_back = &images::images(&revert.live) - &images::images(&revert.earlier);
+        outgoing.extend((!taken_back.is_empty()).then_some((workload, taken_back)));
+    }
+
+    let is_outgoing = |workload: &ObjectRef, spec: &PodSpec| {
+        let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+        let mut used = containers.filter_map(|container| container.image.as_ref());
+        used.any(|image| {
+            outgoing.iter().any(|(own, taken_back)| own == workload && taken_back.contains(image))
+        })
+    };
+    let workloads: Vec<ObjectRef> = outgoing.iter().map(|(workload, _)| workload.clone()).collect();
+    rollout::end_pods(api, &workloads, is_outgoing).wait()
+}
