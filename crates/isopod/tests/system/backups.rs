@@ -177,6 +177,63 @@ pub fn databases_outlive_all_their_machines(cluster: &Cluster) {
     m.assert_album("a");
 }
 
+/// Its pod takes five seconds to stop, because `sleep` ignores the signal.
+const NOTES: &str = "
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: notes},
+ spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
+---
+{apiVersion: apps/v1, kind: Deployment, metadata: {name: notes}, spec: {selector: {matchLabels: {app: notes}}, template: {
+  metadata: {labels: {app: notes}},
+  spec: {terminationGracePeriodSeconds: 5, volumes: [{name: data, persistentVolumeClaim: {claimName: notes}}], containers: [
+    {name: app, image: 'isopod.local/tests/sqlite:1', command: [sleep, '9999'], volumeMounts: [{name: data, mountPath: /data}]}]}}}}";
+
+pub fn restores_are_taken_back(cluster: &Cluster) {
+    assert!(prerequisites::program("restic"));
+    let m = Nodes { cluster, machines: Machines::new(cluster, "backups") };
+    m.follow("Turning backups on");
+    m.run("a", USE_CHEAP_KEY);
+    m.run("a", "isopod images import $IMAGES/sqlite.tar; isopod backup create");
+    m.eventually("a", &format!("kubectl apply -f - <<'END'{NOTES}\nEND"));
+
+    let files = || m.eventually("a", "kubectl exec deploy/notes -- sh -c 'cat /data/*'");
+    m.eventually("a", "kubectl exec deploy/notes -- sh -c 'echo old >/data/a'");
+    m.run("a", "isopod backup create notes; cd data/volumes/pvc-*_notes; echo new >a; echo added >b");
+
+    // Only the application's own backup has the claim, and the backup of the replaced files is never the latest.
+    let restore = "isopod backup restore latest -n default --claim notes --yes";
+    m.run("a", &format!("{restore}; {restore}"));
+    assert_eq!(files(), "old");
+    m.run("a", "isopod backup list | grep 'before a restore of default/notes' && ! ls -d data/volumes/pvc-replaced-*");
+
+    let first = m.run("a", "isopod trash list | grep -o 'replaced-[0-9a-f]*' | head -n 1");
+    m.run("a", &format!("isopod trash restore {} --yes", first.trim()));
+    assert_eq!(files(), "new\nadded");
+
+    a_restore_that_has_changed_nothing_is_cancelled(&m, restore);
+    assert_eq!(files(), "new\nadded");
+
+    let read_only = format!("unshare --mount sh -ec 'mount --bind -o ro $REPOSITORY $REPOSITORY; {restore}'");
+    assert!(m.run("a", &read_only).contains("the repository cannot take the present files"));
+    assert_eq!(files(), "old");
+    m.run("a", "isopod trash list | grep 'never *pvc-replaced-'");
+
+    // A repeated undo does not redo the restore.
+    m.run("a", "isopod undo notes --yes; isopod undo notes --yes");
+    assert_eq!(files(), "new\nadded");
+}
+
+fn a_restore_that_has_changed_nothing_is_cancelled(m: &Nodes<'_>, restore: &str) {
+    m.run("a", &format!("{restore} >restore.log 2>&1 & echo $! >restore.pid"));
+    m.eventually("a", "grep 'stopping the pod' restore.log");
+    m.run("a", "kill -KILL $(cat restore.pid)");
+
+    m.eventually(
+        "a",
+        "! kubectl -n kube-system get configmap isopod-journal -o yaml | grep '\"isFinished\":false'",
+    );
+    m.run("a", "kubectl rollout status deploy/notes --timeout 90s");
+}
+
 fn bring_back_earlier_files(m: &Nodes<'_>) {
     let restore = "isopod backup restore latest -n default --claim album";
     m.run(

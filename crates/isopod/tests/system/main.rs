@@ -146,6 +146,7 @@ const WITHOUT_SERVER: &[Scenario] = &[
         "backups_restore_files_in_place_and_databases_as_a_copy",
         backups::restore_files_in_place_and_databases_as_a_copy,
     ),
+    ("backups_take_restores_back_with_and_without_the_repository", backups::restores_are_taken_back),
     ("a_laptop_manages_the_cluster_without_root", remote::a_laptop_manages_the_cluster_without_root),
     ("images_reach_every_node_from_a_laptop", images::reach_every_node_from_a_laptop),
     ("the_api_vip_follows_a_ready_server", addresses::the_api_vip_follows_a_ready_server),

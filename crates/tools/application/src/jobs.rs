@@ -72,6 +72,9 @@ pub struct Place {
     pub path: String,
     /// The namespace and name of its claim; `None` for a host path.
     pub claim: Option<(String, String)>,
+    /// For a host path, the claim that leads to it, such as `shop/photos`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub static_claim: Option<String>,
     /// Whether it had no files when the job began.
     pub was_empty: bool,
     /// The values of `--path`.
@@ -197,8 +200,7 @@ impl Place {
     pub fn belongs_to(&self, application: &Application) -> bool {
         application.data.iter().any(|data| match &data.storage {
             Storage::Claim { namespace, name } => {
-                self.label == format!("{namespace}/{name}")
-                    || self.claim.as_ref().is_some_and(|(scope, claim)| scope == namespace && claim == name)
+                *self.static_claim.as_ref().unwrap_or(&self.label) == format!("{namespace}/{name}")
             }
             Storage::HostPath { path } => {
                 self.label.split_once(':').is_some_and(|(_, restored)| Path::new(path).starts_with(restored))

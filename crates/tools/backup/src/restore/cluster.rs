@@ -23,7 +23,7 @@ use recovery::volumes::Volume;
 use recovery::wait::Wait;
 use recovery::workloads::Workload;
 use terminal::{CommandLine, command, size};
-use terminal::{Consent, Steps, WithoutTerminal};
+use terminal::{Steps, WithoutTerminal};
 use volume_copy::mounted::awaited_path;
 use volume_copy::{HostPathState, awaited};
 
@@ -379,12 +379,13 @@ fn plan_volumes(restore: &Restore<'_>, cluster: &str) -> Result<Plan> {
     let facts = plan::Facts { kept_nodes, ..survey::facts(restore, &contents, None, lost)? };
     let plan = plan::decide(&contents, &facts, None, options)?;
 
-    let consent = if plan.removed_nodes.is_empty() && plan.displaced.is_empty() {
-        Consent::YES
+    if plan.removed_nodes.is_empty() && plan.displaced.is_empty() {
+        // Each place gets a line when it is restored.
+        plan.notes.iter().for_each(|note| say!("note: {note}"));
+        plan.warnings.iter().for_each(|warning| say!("warning: {warning}"));
     } else {
-        options.consent
-    };
-    execute::approve(consent, cluster, &plan)?;
+        execute::approve(options.consent, cluster, &plan)?;
+    }
     Ok(plan)
 }
 

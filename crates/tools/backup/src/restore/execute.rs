@@ -58,7 +58,7 @@ impl terminal::Plan for Proposal<'_> {
 /// Returns false after a dry run. A plan without steps needs no answer: it only completes an interrupted restore.
 pub fn approve(consent: Consent, cluster: &str, plan: &Plan) -> Result<bool> {
     let proposal = Proposal {
-        steps: plan.steps(),
+        steps: plan.describe(consent.dry_run || consent.is_json()),
         notes: &plan.notes,
         warnings: &plan.warnings,
         not_restored: plan.gaps(),

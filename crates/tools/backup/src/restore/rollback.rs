@@ -8,7 +8,7 @@ use application::advice;
 use application::check::Check;
 use application::jobs::{Job, Kind};
 use recovery::connection::Connection;
-use recovery::executor::Stop;
+use recovery::executor::{Stop, Work};
 use recovery::holds;
 use recovery::journal::Journal;
 use recovery::mounts::{self, Mount};
@@ -331,18 +331,8 @@ pub fn run(restore: &Restore<'_>, cluster: &str, purpose: Purpose<'_>) -> Result
         targets.iter().try_for_each(|target| target.verify(selection, options))?;
     }
 
-    let mut work = in_place::work(restore, &targets, selection, stop);
+    let mut work = work(restore, &targets, selection, stop, purpose);
     work.job.values = values.in_journal();
-    match purpose {
-        Purpose::Restore => {}
-        Purpose::Handover(_) => work.job.kind = Kind::Step,
-        Purpose::WayBack(job) => {
-            work.job.kind = Kind::WayBack;
-            work.job.command = ["trash", "restore", &job.id].map(str::to_owned).into();
-            work.takes_back = Some(&job.id);
-        }
-    }
-
     let while_stopped = || {
         restore.write_values(&values)?;
         if let Purpose::Handover(handover) = purpose { (handover.while_stopped)() } else { Ok(()) }
@@ -355,6 +345,36 @@ pub fn run(restore: &Restore<'_>, cluster: &str, purpose: Purpose<'_>) -> Result
         values.check(api).wait()?;
     }
     Ok(())
+}
+
+fn work<'a>(
+    restore: &Restore<'_>,
+    targets: &'a [Target<'_>],
+    selection: &Selection,
+    stop: Stop,
+    purpose: Purpose<'a>,
+) -> Work<'a> {
+    let mut work = in_place::work(restore, targets, selection, stop);
+    // The targets of the claims come first.
+    for (place, claim) in work.job.places.iter_mut().zip(&restore.options.claim) {
+        let label = format!("{}/{claim}", restore.options.scope().unwrap_or_default());
+        place.static_claim = place.claim.is_none().then_some(label);
+    }
+
+    match purpose {
+        Purpose::Restore => {}
+        Purpose::Handover(_) => work.job.kind = Kind::Step,
+        Purpose::WayBack(job) => {
+            work.job.kind = Kind::WayBack;
+            work.job.command = ["trash", "restore", &job.id].map(str::to_owned).into();
+            work.takes_back = Some(&job.id);
+            for place in &mut work.job.places {
+                let restored = job.places.iter().find(|restored| restored.key == place.key);
+                place.static_claim = restored.and_then(|restored| restored.static_claim.clone());
+            }
+        }
+    }
+    work
 }
 
 /// The way back also removes what the restore has added within the selected directories.

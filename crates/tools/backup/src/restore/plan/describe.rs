@@ -9,6 +9,21 @@ use super::{Contents, Origin, Plan, Saved, Transfer};
 use crate::inventory::Entry;
 use crate::restore::options::Options;
 
+/// A plan names so many objects or places of one kind. It counts more than that, unless the user asks for details.
+const NAMED_MAX: usize = 8;
+
+/// The steps, or the `summary` in their place if they would fill the screen.
+fn named_or_counted(
+    steps: Vec<String>,
+    is_detailed: bool,
+    summary: impl FnOnce(usize) -> String,
+) -> Vec<String> {
+    if is_detailed || steps.len() <= NAMED_MAX {
+        return steps;
+    }
+    vec![format!("{}; --dry-run names them", summary(steps.len()))]
+}
+
 impl<T> Saved<T> {
     pub fn describe(&self) -> String {
         format!("{}, as of {}", size(self.bytes), self.began.strftime("%F %R UTC"))
@@ -18,6 +33,11 @@ impl<T> Saved<T> {
 impl Plan {
     /// A sentence for each change.
     pub fn steps(&self) -> Vec<String> {
+        self.describe(true)
+    }
+
+    /// As [`Plan::steps`], but what only adds objects may be counted instead.
+    pub fn describe(&self, is_detailed: bool) -> Vec<String> {
         let mut steps = Vec::new();
         steps.extend(self.removed_nodes.iter().map(|node| {
             let keep = command!("--keep-node", node);
@@ -25,17 +45,21 @@ impl Plan {
                 "remove node {node}, which does not answer. If it still has its files, pass {keep} instead"
             )
         }));
-        steps.extend(
-            self.holds.iter().map(|(host, _)| format!("start no pod on {host} until its files are there")),
-        );
+        let is_written = |host: &HostPath| self.paths.iter().any(|(_, target)| target == host);
+        let waiting = self.holds.iter().filter(|(host, _)| !is_written(host));
+        steps.extend(waiting.map(|(host, _)| format!("start no pod on {host} until its files are there")));
         steps.extend(self.released.iter().map(|host| format!("let pods start on the files that {host} has")));
-        steps.extend(
-            self.displaced
-                .keys()
-                .map(|host| format!("stop the pods that use {host}, and {}", move_aside(&host.path))),
-        );
-        steps
-            .extend(self.paths.iter().map(|(saved, target)| format!("write {target}: {}", saved.describe())));
+
+        for (saved, host) in &self.paths {
+            steps.push(match self.displaced.contains_key(host) {
+                true => format!(
+                    "write {host}: {}. First stop its pods, and {}",
+                    saved.describe(),
+                    move_aside(&host.path)
+                ),
+                false => format!("write {host}: {}", saved.describe()),
+            });
+        }
 
         for Transfer { volume, origin, node } in self.new_volumes.iter().chain(&self.lost_volumes) {
             let node = node.name();
@@ -66,7 +90,8 @@ impl Plan {
                 .iter()
                 .map(|volume| format!("bind the volume {} to its claim again", volume.name())),
         );
-        steps.extend(self.created.iter().map(|id| format!("create {id}")));
+        let created = self.created.iter().map(|id| format!("create {id}")).collect();
+        steps.extend(named_or_counted(created, is_detailed, |count| format!("create {count} objects")));
         steps.extend(
             self.project_settings
                 .iter()
@@ -137,21 +162,30 @@ pub fn of_server(
         true => format!("keep node {node} and its files"),
         false => format!("look for node {node}, which keeps its files unless it is lost"),
     }));
+    let mut places = Vec::new();
     for saved in &contents.volumes {
         let condition = match saved.place.needs_mount() {
             true if options.new_volume.contains(&saved.place.to_string()) => "into a new volume",
             true => "unless its volume still has its files",
             false => "if no node has it",
         };
-        steps.push(format!("restore {} {condition}: {}", saved.place, saved.describe()));
+        places.push(format!("restore {} {condition}: {}", saved.place, saved.describe()));
     }
+    let (allowed, others): (Vec<_>, Vec<_>) =
+        contents.paths.iter().partition(|saved| options.allows(&saved.place.path));
+    for saved in allowed.into_iter().filter(|saved| !occupied.contains(&saved.place.path)) {
+        places.push(format!("write {} unless its files are still there: {}", saved.place, saved.describe()));
+    }
+    steps.extend(named_or_counted(places, options.consent.dry_run || options.consent.is_json(), |count| {
+        format!("restore {count} volumes and host paths, unless their files are still there")
+    }));
+
     steps.extend(occupied.iter().map(|path| move_aside(path)));
-    for saved in &contents.paths {
-        steps.push(match options.allows(&saved.place.path) {
-            true => format!("write {} unless its files are still there: {}", saved.place, saved.describe()),
-            false => format!("leave out {}; to restore it, name it in --host-paths", saved.place),
-        });
-    }
+    steps.extend(
+        others
+            .iter()
+            .map(|saved| format!("leave out {}; to restore it, name it in --host-paths", saved.place)),
+    );
     steps.extend(
         contents
             .inventory
@@ -160,4 +194,23 @@ pub fn of_server(
             .map(|problem| format!("the backup lacks {problem}")),
     );
     steps
+}
+
+#[cfg(test)]
+mod tests {
+    use recovery::object::{Id, SECRET};
+
+    use super::*;
+
+    #[test]
+    fn many_new_objects_are_counted_unless_details_are_wanted() {
+        let secrets = |count: usize| Plan {
+            created: (0..count).map(|number| Id::new(SECRET, "shop", &number.to_string())).collect(),
+            ..Plan::default()
+        };
+
+        assert_eq!(secrets(1).describe(false), ["create secret/0"]);
+        assert_eq!(secrets(40).describe(false), ["create 40 objects; --dry-run names them"]);
+        assert_eq!(secrets(40).describe(true).len(), 40);
+    }
 }
