@@ -6,6 +6,7 @@ mod guard;
 mod images;
 mod places;
 mod replaced;
+mod room;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -86,6 +87,7 @@ pub fn create(config: &Config, api: &Connection, server: &dyn Server, options: &
     let is_usual = options.if_due || status.is_usual(&restic.location());
     let backup = Backup::begin(Lineage::load(api)?, now);
     let mut run = Run {
+        is_scheduled: options.if_due,
         prune_deferred_since: status.prune_deferred_since.filter(|_| is_usual),
         faults: Faults { expiry: status.faults.expiry.clone(), ..Faults::default() },
         ..Run::new(config, api, restic, backup)
@@ -163,6 +165,7 @@ struct Run<'a> {
     backup: Backup,
     /// `None` if the whole cluster is saved.
     application: Option<&'a ApplicationData>,
+    is_scheduled: bool,
     index: Index,
     /// As it was when the backup began.
     journal: Journal,
@@ -187,6 +190,7 @@ impl<'a> Run<'a> {
             restic,
             backup,
             application: None,
+            is_scheduled: false,
             index: Index { format: index::FORMAT, ..Index::default() },
             journal: Journal::default(),
             own_images: Images::default(),
@@ -249,8 +253,9 @@ impl<'a> Run<'a> {
     ) -> Result<Catalog> {
         // Objects before volumes: a volume without its claim does no harm, but a claim without its volume does.
         self.save_cluster(server)?;
-        self.save_places(&Guard::Cluster(loan), earlier, status)?;
+        // A large place may take all the room but that of the index.
         self.save_images()?;
+        self.save_places(&Guard::Cluster(loan), earlier, status)?;
         self.save_index(earlier, status, !options.if_due)
     }
 

@@ -4,6 +4,7 @@ mod locks;
 mod memory;
 mod prune;
 mod retries;
+mod watchdog;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -13,16 +14,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::Value;
-use volume_copy::process::Process;
 
 pub use self::memory::is_memory_scarce;
 use self::retries::Retries;
+pub use self::watchdog::Watched;
 use crate::config::{Config, UploadLimit};
 use crate::scratch::Scratch;
 
@@ -170,6 +170,20 @@ impl Restic {
         self.location.starts_with('/')
     }
 
+    /// The free space of the repository's disk. `None` if the repository is remote, or its file system does not tell.
+    pub fn free_bytes(&self) -> Option<u64> {
+        let usage = self.is_local().then(|| nix::sys::statvfs::statvfs(Path::new(&self.location)))?.ok()?;
+        (usage.blocks() > 0).then(|| usage.blocks_available() * usage.fragment_size())
+    }
+
+    /// Fails like a write to a full repository if fewer bytes are free.
+    pub fn ensure_free(&self, bytes: u64) -> Result<()> {
+        if bytes > 0 && self.free_bytes().is_some_and(|free| free < bytes) {
+            return Err(anyhow::anyhow!("no space left for the rest of the backup").context(WriteFailed));
+        }
+        Ok(())
+    }
+
     pub fn scratch(&self) -> io::Result<Scratch> {
         Scratch::new(&self.state_dir)
     }
@@ -262,10 +276,8 @@ impl Restic {
         write: impl FnOnce(&mut dyn Write) -> Result<()>,
     ) -> Result<u64> {
         let mut restic = self.start_backup(file, tags, Stdio::piped())?;
-        let mut input = BufWriter::with_capacity(
-            BUFFER_BYTES,
-            Counted { out: restic.input()?, bytes: 0, has_failed: false },
-        );
+        let mut input =
+            BufWriter::with_capacity(BUFFER_BYTES, Counted { out: &mut restic, bytes: 0, has_failed: false });
         let written = write(&mut input).and_then(|()| Ok(input.flush()?));
         let (Counted { bytes, has_failed, .. }, _) = input.into_parts();
 
@@ -375,12 +387,12 @@ impl Restic {
     }
 
     /// A snapshot's file. Restic checks each piece against its hash, and reading fails at the first that is damaged.
-    pub fn read(&self, snapshot: &Snapshot) -> Result<BufReader<Process>> {
+    pub fn read(&self, snapshot: &Snapshot) -> Result<BufReader<Watched>> {
         self.dump(snapshot, b"")
     }
 
     /// A file of a snapshot's tree, or a tar archive of a directory there. `path` is empty or begins with a slash.
-    pub fn dump(&self, snapshot: &Snapshot, path: &[u8]) -> Result<BufReader<Process>> {
+    pub fn dump(&self, snapshot: &Snapshot, path: &[u8]) -> Result<BufReader<Watched>> {
         let mut command = self.command(&["dump", "--no-lock", &snapshot.id]);
         command.arg(OsStr::from_bytes(&snapshot.full_path(path)));
         Ok(BufReader::with_capacity(BUFFER_BYTES, spawn(command, Stdio::null())?))
@@ -449,7 +461,7 @@ impl Restic {
         Ok(io::read_to_string(self.start(arguments, Stdio::null())?)?)
     }
 
-    fn start_backup(&self, file: &str, tags: &[String], input: Stdio) -> Result<Process> {
+    fn start_backup(&self, file: &str, tags: &[String], input: Stdio) -> Result<Watched> {
         let mut command = self.backup_command(tags);
         command.args(["--force", "--stdin", "--stdin-filename", file]);
         spawn(command, input)
@@ -461,13 +473,14 @@ impl Restic {
         self.command(&arguments)
     }
 
-    fn start(&self, arguments: &[&str], input: Stdio) -> Result<Process> {
+    fn start(&self, arguments: &[&str], input: Stdio) -> Result<Watched> {
         spawn(self.command(arguments), input)
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("restic");
-        command.arg("--quiet").args(arguments);
+        // Deleting files transfers no bytes, so only the line about each file shows the watchdog that a prune goes on.
+        command.arg(if arguments[0] == "prune" { "--verbose=2" } else { "--quiet" }).args(arguments);
         if let Some(rate) = self.upload_limit.bytes_per_second {
             command.arg(format!("--limit-upload={}", rate / 1024));
             command.envs((rate < SLOW_UPLOAD).then_some(SMALL_PACKS));
@@ -524,19 +537,12 @@ fn parse_version(printed: &str) -> Option<Version> {
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-fn spawn(command: Command, input: Stdio) -> Result<Process> {
+fn spawn(command: Command, input: Stdio) -> Result<Watched> {
     spawn_with(command, input, Retries::default())
 }
 
-fn spawn_with(command: Command, input: Stdio, mut retries: Retries) -> Result<Process> {
-    let watch = move |message: &str| {
-        if let Some(cause) = retries.observe(message, Instant::now())? {
-            terminal::note!("warning: restic tries again after an error: {cause}");
-        }
-        Ok(())
-    };
-
-    match Process::start_watched(command, input, watch) {
+fn spawn_with(command: Command, input: Stdio, retries: Retries) -> Result<Watched> {
+    match Watched::start(command, input, retries) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             bail!("backups need the program restic. Install it (apt-get install restic)")
         }
@@ -545,7 +551,7 @@ fn spawn_with(command: Command, input: Stdio, mut retries: Retries) -> Result<Pr
 }
 
 /// Returns the new snapshot's ID.
-fn finish_backup(restic: Process, bytes: u64) -> Result<String> {
+fn finish_backup(restic: Watched, bytes: u64) -> Result<String> {
     let output = io::read_to_string(restic).context(WriteFailed)?;
     let mut messages = output.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let summary = messages.rfind(|message| message["total_bytes_processed"] == bytes).unwrap_or_default();

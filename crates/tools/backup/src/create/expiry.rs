@@ -44,12 +44,11 @@ impl Run<'_> {
     pub(super) fn make_room(&mut self) -> Result<()> {
         let _deleting =
             RepositoryUse::try_delete(self.config)?.context("a restore or a verification is reading it")?;
-        self.restic.remove_stale_locks()?;
-        self.restic.prune(&["--max-repack-size", "0"])?;
+        self.restic.discard_failed_uploads(|| false)?;
 
         self.forget_expired(&Catalog::read(self.restic)?)?;
         if self.prune_deferred_since.is_some() {
-            self.restic.prune(&[])?;
+            self.restic.prune()?;
             self.prune_deferred_since = None;
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! Saves the volumes and host paths, and records in the inventory what has become of each.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 
@@ -13,13 +14,14 @@ use recovery::wait::Wait;
 use volume_copy::client::{self, exists};
 use volume_copy::exclusions::Exclusions;
 
+use super::room::{Allowance, Facts, Unsaved};
 use super::{Guard, Run, tolerate};
 use crate::catalog::Catalog;
 use crate::files::{self, Earlier, stored_listing};
 use crate::index::{Content, SavedPath, SavedVolume};
 use crate::inventory::admission::{self, Admission};
 use crate::inventory::{self, Inventory, Objects, Place, Rule, State, exclusions, inner_disks};
-use crate::restic::WriteFailed;
+use crate::restic::{WriteFailed, is_repository_full};
 use crate::status::Status;
 
 /// The inventory has to fit into a ConfigMap.
@@ -27,7 +29,7 @@ const REASON_CHARS_MAX: usize = 200;
 
 /// The nodes whose disk hangs. Each of their other volumes would delay the backup as long again.
 #[derive(Default)]
-struct StalledNodes(BTreeSet<String>);
+pub(super) struct StalledNodes(BTreeSet<String>);
 
 impl StalledNodes {
     fn attempt<T>(&mut self, node: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
@@ -38,6 +40,24 @@ impl StalledNodes {
                 self.0.insert(node.to_owned());
             }
         })
+    }
+}
+
+/// What is the same for all groups of a backup.
+pub(super) struct Saving<'a> {
+    /// By the key of each root.
+    pub excluded: &'a BTreeMap<String, Exclusions>,
+    pub earlier: &'a Earlier<'a>,
+    pub guard: &'a Guard<'a>,
+}
+
+/// A group has more to upload than its [`Allowance`], so nothing was uploaded.
+#[derive(Debug)]
+struct Postponed;
+
+impl std::fmt::Display for Postponed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("smaller places are saved first")
     }
 }
 
@@ -111,11 +131,10 @@ impl<'a> Run<'a> {
         }
         let excluded =
             wanted.iter().map(|place| (place.key.clone(), exclusions::within(place, &objects))).collect();
-        self.save_roots(
+        self.save_groups(
             inventory::groups(wanted.iter().collect(), &objects.pods),
-            &excluded,
-            guard,
-            earlier,
+            &Saving { excluded: &excluded, earlier: &Earlier::new(earlier), guard },
+            &Facts { places: &wanted, objects: &objects, status, saved_before: &saved_before },
         )?;
         guard.check(self.api, &self.index.inventory)?;
         if self.application.is_some() {
@@ -222,63 +241,63 @@ impl<'a> Run<'a> {
         why.map_or(Ok(()), |why| self.miss(place.root.as_slice(), anyhow::Error::msg(why)))
     }
 
-    fn settle(&mut self, root: &Root, state: State) {
+    pub(super) fn settle(&mut self, root: &Root, state: State) {
         let key = root.key();
         if let Some(entry) = self.index.inventory.iter_mut().find(|entry| entry.key == key) {
             entry.state = state;
         }
     }
 
-    /// The roots of a group are on one node, and are saved as of one instant.
-    fn save_roots(
+    /// Saves a group, or records why that failed. Returns its roots instead if the `allowance` does not suffice.
+    pub(super) fn try_group(
         &mut self,
-        groups: Vec<Vec<Root>>,
-        excluded: &BTreeMap<String, Exclusions>,
-        guard: &Guard<'_>,
-        earlier: &Catalog,
-    ) -> Result<()> {
-        let mut stalled = StalledNodes::default();
-        let parents = Earlier::new(earlier);
-        for group in groups {
-            guard.check(self.api, &self.index.inventory)?;
+        group: Vec<Root>,
+        allowance: Allowance,
+        saving: &Saving<'_>,
+        stalled: &mut StalledNodes,
+    ) -> Result<Option<Unsaved>> {
+        saving.guard.check(self.api, &self.index.inventory)?;
+        let earlier = saving.earlier.catalog;
 
-            // A root that is missing must not fail the others of its pod.
-            let mut present = Vec::new();
-            let mut shapes = Vec::new();
-            let mut holders = Vec::new();
-            for mut root in group {
-                let found = match &mut root {
-                    Root::Volume(volume) if volume.needs_mount() => self.mount(earlier, volume, &mut holders),
-                    root => stalled.attempt(root.node(), || self.find(root, earlier)),
-                };
-                match found {
-                    Ok(_) if present.iter().any(|other: &Root| other.node() != root.node()) => {
-                        self.miss(
-                            &[root],
-                            anyhow::anyhow!("its pod has moved to another node during the backup"),
-                        )?;
-                    }
-                    Ok(shape) => {
-                        present.push(root);
-                        shapes.push(shape);
-                    }
-                    Err(error) => self.miss(&[root], error)?,
+        // A root that is missing must not fail the others of its pod.
+        let mut present = Vec::new();
+        let mut shapes = Vec::new();
+        let mut holders = Vec::new();
+        for mut root in group {
+            let found = match &mut root {
+                Root::Volume(volume) if volume.needs_mount() => self.mount(earlier, volume, &mut holders),
+                root => stalled.attempt(root.node(), || self.find(root, earlier)),
+            };
+            match found {
+                Ok(_) if present.iter().any(|other: &Root| other.node() != root.node()) => {
+                    self.miss(
+                        &[root],
+                        anyhow::anyhow!("its pod has moved to another node during the backup"),
+                    )?;
                 }
-            }
-
-            if let Some(first) = present.first()
-                && let Err(error) = stalled
-                    .attempt(first.node(), || self.save_group(&present, &shapes, excluded, &parents, guard))
-            {
-                self.broken_uploads += 1;
-                let is_of_node = !error.is::<WriteFailed>();
-                self.miss(
-                    &present,
-                    if is_of_node { mounts::explain(self.api, &present, error) } else { error },
-                )?;
+                Ok(shape) => {
+                    present.push(root);
+                    shapes.push(shape);
+                }
+                Err(error) => self.miss(&[root], error)?,
             }
         }
-        Ok(())
+        let Some(first) = present.first() else { return Ok(None) };
+
+        let measured = RefCell::new(vec![0; present.len()]);
+        let save = || self.save_within(&present, &shapes, saving, allowance, &measured);
+        match stalled.attempt(first.node(), save) {
+            Ok(()) => return Ok(None),
+            Err(error) if error.is::<Postponed>() => {}
+            Err(error) if is_repository_full(&error) => self.discard(&present, saving),
+            Err(error) => {
+                self.broken_uploads += 1;
+                let is_of_node = !error.is::<WriteFailed>();
+                let error = if is_of_node { mounts::explain(self.api, &present, error) } else { error };
+                return self.miss(&present, error).map(|()| None);
+            }
+        }
+        Ok(Some(Unsaved(present.into_iter().zip(measured.into_inner()).collect())))
     }
 
     fn find(&mut self, root: &Root, earlier: &Catalog) -> Result<Shape> {
@@ -339,6 +358,20 @@ impl<'a> Run<'a> {
         earlier: &Earlier<'_>,
         guard: &Guard<'_>,
     ) -> Result<()> {
+        let saving = Saving { excluded, earlier, guard };
+        self.save_within(roots, shapes, &saving, Allowance::UNLIMITED, &RefCell::default())
+    }
+
+    /// Like [`Run::save_group`]. Also if it fails, `measured` gets the bytes that each root has to upload.
+    fn save_within(
+        &mut self,
+        roots: &[Root],
+        shapes: &[Shape],
+        saving: &Saving<'_>,
+        allowance: Allowance,
+        measured: &RefCell<Vec<u64>>,
+    ) -> Result<()> {
+        let Saving { excluded, earlier, guard } = *saving;
         let of_root = |root: &Root| excluded.get(&root.key()).cloned().unwrap_or_default();
         let connect = &|| self.api.connect(roots[0].node());
         let group = files::Group {
@@ -351,6 +384,12 @@ impl<'a> Run<'a> {
             excluded: &Vec::from_iter(roots.iter().map(of_root)),
             connect,
             check_undisturbed: &|| guard.check(self.api, &self.index.inventory),
+            admit: &|bytes| {
+                measured.replace(bytes);
+                ensure!(measured.borrow().iter().sum::<u64>() <= allowance.upload_bytes, Postponed);
+                Ok(())
+            },
+            kept_free: allowance.kept_free,
         };
         let contents = group.save()?;
 
@@ -379,7 +418,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    fn miss(&mut self, roots: &[Root], error: anyhow::Error) -> Result<()> {
+    pub(super) fn miss(&mut self, roots: &[Root], error: anyhow::Error) -> Result<()> {
         for root in roots {
             self.settle(root, State::Problem(format!("{error:#}").chars().take(REASON_CHARS_MAX).collect()));
             match root.clone() {

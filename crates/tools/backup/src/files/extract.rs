@@ -11,9 +11,8 @@ use terminal::Progress;
 use volume_copy::Tree;
 use volume_copy::content::{Contents, Hasher, Outcome, Piece, Sink, pass_on, read_file};
 use volume_copy::listing::{Listing, ROOT, Record, ancestors, is_within};
-use volume_copy::process::Process;
 
-use crate::restic::{Restic, Snapshot};
+use crate::restic::{Restic, Snapshot, Watched};
 use crate::scratch::Scratch;
 
 const BATCH_BYTES_MAX: u64 = 1 << 30;
@@ -29,7 +28,7 @@ const TAR_LENGTH_MAX: u64 = (8 << 30) - 1;
 
 /// A directory's tar archive, whose regular files are those of the listing, in its order.
 struct Dump {
-    input: BufReader<Process>,
+    input: BufReader<Watched>,
     /// The position at which the archive goes on.
     next: usize,
 }
@@ -120,7 +119,7 @@ impl<'a> Extraction<'a> {
         (is_quick && wanted >= dumped / 2).then_some(top)
     }
 
-    fn start_dump(&self, record: &Record) -> io::Result<BufReader<Process>> {
+    fn start_dump(&self, record: &Record) -> io::Result<BufReader<Watched>> {
         self.restic.dump(self.snapshot, &record.path()[ROOT.len()..]).map_err(io::Error::other)
     }
 

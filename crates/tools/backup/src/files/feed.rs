@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -17,6 +18,7 @@ const BUFFER_BYTES_MAX: usize = 32 << 20;
 const SMALL_BUFFER_BYTES_MAX: usize = 4 << 20;
 /// So that tiny files also fill the buffer.
 const BYTES_PER_PIECE: usize = 512;
+const EXIT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A file's index among those that restic is expected to read.
 pub type Turn = usize;
@@ -24,7 +26,8 @@ pub type Turn = usize;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum End {
     ResticEnded,
-    NodeFailed,
+    /// The node has failed, or the repository has too little room left.
+    FetchFailed,
     /// Restic and the stored listing disagree about what the parent snapshot holds.
     UnexpectedAccess,
 }
@@ -137,9 +140,14 @@ impl Feed {
         }
 
         let mut state = self.state.lock();
-        self.has_data.wait_while(&mut state, |state| {
-            state.end.is_none() && state.files.get(&turn).is_none_or(|file| file.end < end)
-        });
+        while state.end.is_none() && state.files.get(&turn).is_none_or(|file| file.end < end) {
+            // Not even a killed process ends before its reads are answered, and its other files may fill the buffer.
+            if self.has_data.wait_for(&mut state, EXIT_CHECK_INTERVAL).timed_out()
+                && state.restic.is_some_and(is_exiting)
+            {
+                return None;
+            }
+        }
         let Some(file) = state.files.get_mut(&turn).filter(|file| file.start <= offset && end <= file.end)
         else {
             self.end_locked(&mut state, End::UnexpectedAccess);
@@ -171,6 +179,18 @@ impl Feed {
     }
 }
 
+/// Whether the main thread of a process has ended, or has yet to act on a SIGKILL.
+fn is_exiting(process: Pid) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
+    status.lines().filter_map(|line| line.split_once(":\t")).any(|(name, value)| match name {
+        "State" => value.starts_with('Z'),
+        "SigPnd" => {
+            u64::from_str_radix(value, 16).is_ok_and(|set| set & (1 << (Signal::SIGKILL as u8 - 1)) != 0)
+        }
+        _ => false,
+    })
+}
+
 impl State {
     fn is_running_low(&self) -> bool {
         self.buffered < self.buffered_max * 3 / 4
@@ -200,5 +220,21 @@ impl Arrived {
             freed += length + BYTES_PER_PIECE;
         }
         freed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_read_of_a_killed_restic_is_answered() {
+        let feed = Feed::new(vec![(2, 100)]);
+        let mut restic = std::process::Command::new("sleep").arg("600").spawn().unwrap();
+        feed.set_restic(Some(restic.id()));
+
+        restic.kill().unwrap();
+        assert_eq!(feed.read(0, 0, 100, false), None);
+        restic.wait().unwrap();
     }
 }

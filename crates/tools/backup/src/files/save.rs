@@ -52,6 +52,10 @@ pub struct Group<'a> {
     pub connect: &'a dyn Fn() -> Result<UnixStream>,
     /// Fails if a restore may have begun. A capture runs hooks, which could overwrite a restored dump.
     pub check_undisturbed: &'a dyn Fn() -> Result<()>,
+    /// Gets the bytes that each root has to upload at most, before any hook runs. If it fails, nothing is saved.
+    pub admit: &'a dyn Fn(Vec<u64>) -> Result<()>,
+    /// Saving fails if it would leave fewer bytes free in the repository.
+    pub kept_free: u64,
 }
 
 /// What the rounds so far have saved of one root.
@@ -71,8 +75,17 @@ struct Saved {
 impl Group<'_> {
     /// Returns what was saved of each root.
     pub fn save(&self) -> Result<Vec<Content>> {
+        let contents = self.save_trees_or_archives()?;
+        self.restic.ensure_free(self.kept_free)?;
+        Ok(contents)
+    }
+
+    fn save_trees_or_archives(&self) -> Result<Vec<Content>> {
         let why = match Mount::probe(&self.restic.trees_dir()) {
-            Err(error) => format!("this server cannot use FUSE ({error:#})"),
+            Err(error) => {
+                self.admit_archives()?;
+                format!("this server cannot use FUSE ({error:#})")
+            }
             Ok(()) => match self.save_trees()? {
                 Some(contents) => return Ok(contents),
                 None => "its node runs an older release of Isopod".to_owned(),
@@ -84,6 +97,11 @@ impl Group<'_> {
             content.report.notes.push(format!("{ARCHIVE_NOTE}{why}"));
         }
         Ok(contents)
+    }
+
+    fn admit_archives(&self) -> Result<()> {
+        let opened = Source::open_without((self.connect)()?, self.places(), self.excluded.to_vec())?;
+        opened.map_or(Ok(()), |(_, listings)| (self.admit)(listings.iter().map(Listing::room).collect()))
     }
 
     fn places(&self) -> Vec<Place> {
@@ -115,6 +133,7 @@ impl Group<'_> {
         });
         let Some((source, listings)) = opened? else { return Ok(None) };
         let mut transfer = Transfer { group: self, source, listings, saved };
+        (self.admit)((0..roots.len()).map(|root| transfer.lacking_bytes(root)).collect())?;
 
         let report = transfer.save_one_instant()?;
         let contents = (0..self.roots.len()).map(|root| transfer.conclude(root, report.clone()));
@@ -172,6 +191,12 @@ struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
+    fn lacking_bytes(&self, root: usize) -> u64 {
+        let listing = &self.listings[root];
+        let lacking = self.saved[root].parent.lacking(listing);
+        lacking.into_iter().map(|position| listing.records[position].room()).sum()
+    }
+
     fn save_one_instant(&mut self) -> Result<Report> {
         let roots = 0..self.listings.len();
         roots.clone().try_for_each(|root| self.find_hidden_writes(root))?;
@@ -299,6 +324,7 @@ impl Transfer<'_> {
             parent: parent.as_deref(),
             listing: &listing,
             inodes: &saved.inodes,
+            kept_free: self.group.kept_free,
         };
         let (id, fetched) = snapshot.save(&mut self.source.contents(number, &listing), &root.to_string())?;
 

@@ -1,6 +1,5 @@
 //! One run of restic on a node's listing.
 
-use std::io;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
@@ -11,6 +10,9 @@ use volume_copy::listing::Listing;
 use super::feed::{End, Feed};
 use super::view::{Mount, View};
 use crate::restic::Restic;
+
+/// After so many bytes, an upload that may not fit looks at the repository's free space again.
+const ROOM_CHECK_BYTES: u64 = 4 << 20;
 
 /// Restic did not read the files that it was expected to. The parent snapshot is probably damaged.
 #[derive(Debug)]
@@ -38,6 +40,8 @@ pub struct NewSnapshot<'a> {
     /// The parent has the files with a checksum.
     pub listing: &'a Arc<Listing>,
     pub inodes: &'a [u64],
+    /// The upload ends if fewer bytes are free in the repository.
+    pub kept_free: u64,
 }
 
 impl NewSnapshot<'_> {
@@ -46,20 +50,22 @@ impl NewSnapshot<'_> {
         let lacking = self.listing.files().filter(|(_, file)| file.checksum.is_none());
         let (positions, expected): (Vec<usize>, Vec<(u64, u64)>) =
             lacking.map(|(position, file)| (position, (self.inodes[position], file.length))).unzip();
-        let progress = Progress::bytes(label, Some(expected.iter().map(|(_, length)| length).sum()));
+        let bytes: u64 = expected.iter().map(|(_, length)| length).sum();
+        let progress = Progress::bytes(label, Some(bytes));
+        let may_not_fit = self.restic.ensure_free(self.kept_free.saturating_add(bytes)).is_err();
         let feed = Arc::new(Feed::new(expected));
 
         let (fetched, (saved, end)) = std::thread::scope(|scope| {
             let restic = scope.spawn(|| (self.run_restic(&feed), feed.end(End::ResticEnded)));
-            let fetched = self.fetch(contents, positions, &feed, &progress);
+            let fetched = self.fetch(contents, positions, &feed, &progress, may_not_fit);
             if fetched.is_err() {
-                feed.end(End::NodeFailed);
+                feed.end(End::FetchFailed);
             }
             (fetched, restic.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         });
 
         match (end, fetched) {
-            (End::NodeFailed, Err(error)) => Err(error.into()),
+            (End::FetchFailed, Err(error)) => Err(error),
             (end, fetched) => {
                 ensure!(end != End::UnexpectedAccess, UnusableParent);
                 let id = saved?;
@@ -89,12 +95,24 @@ impl NewSnapshot<'_> {
         positions: Vec<usize>,
         feed: &Feed,
         progress: &Progress,
-    ) -> io::Result<Vec<Fetched>> {
+        may_not_fit: bool,
+    ) -> Result<Vec<Fetched>> {
         contents.announce(positions.clone())?;
         let mut fetched = Vec::with_capacity(positions.len());
+        let mut unchecked_bytes = 0;
+        let mut room = Ok(());
         for (turn, position) in positions.into_iter().enumerate() {
             let mut hasher = Hasher::default();
             let mut pass_on = |bytes: &[u8]| {
+                unchecked_bytes += bytes.len() as u64;
+                if may_not_fit && unchecked_bytes >= ROOM_CHECK_BYTES {
+                    unchecked_bytes = 0;
+                    room = self.restic.ensure_free(self.kept_free);
+                }
+                if room.is_err() {
+                    return Err(std::io::ErrorKind::StorageFull.into());
+                }
+
                 progress.advance(bytes.len() as u64);
                 hasher.add(Piece::Data(bytes))?;
                 feed.push(turn, bytes)
@@ -106,8 +124,12 @@ impl NewSnapshot<'_> {
                     left -= bytes.len() as u64;
                     pass_on(bytes)
                 })
-            })?;
-            Piece::Hole(left).expand(pass_on)?;
+            });
+            let outcome =
+                match outcome.and_then(|outcome| Piece::Hole(left).expand(pass_on).map(|()| outcome)) {
+                    Ok(outcome) => outcome,
+                    Err(error) => return room.and(Err(error.into())),
+                };
             fetched.push(Fetched { position, checksum: hasher.finish(), outcome });
         }
         Ok(fetched)

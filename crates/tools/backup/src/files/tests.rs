@@ -115,6 +115,9 @@ struct Setup {
     node: Arc<TestNode>,
     restic: Restic,
     root: Root,
+    kept_free: u64,
+    /// What the last backup had to upload.
+    measured: Mutex<Vec<u64>>,
     requests: Mutex<Vec<std::thread::JoinHandle<io::Result<()>>>>,
     directory: tempfile::TempDir,
 }
@@ -144,7 +147,15 @@ impl Setup {
         };
         let root = Root::Volume(Volume(typed(json!({"metadata": {"name": "pvc-1"},
             "spec": {"local": {"path": "v"}, "claimRef": {"namespace": "test", "name": "data"}}}))));
-        Some(Setup { node: Arc::new(node), restic, root, requests: Mutex::default(), directory })
+        Some(Setup {
+            node: Arc::new(node),
+            restic,
+            root,
+            kept_free: 0,
+            measured: Mutex::default(),
+            requests: Mutex::default(),
+            directory,
+        })
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -219,6 +230,11 @@ impl Setup {
             excluded: &[],
             connect,
             check_undisturbed: &|| Ok(()),
+            admit: &|bytes| {
+                *self.measured.lock() = bytes;
+                Ok(())
+            },
+            kept_free: self.kept_free,
         }
         .save()?
         .remove(0))
@@ -564,14 +580,33 @@ fn a_connection_that_breaks_leaves_no_snapshot_and_is_not_blamed_on_the_reposito
 }
 
 #[test]
-fn a_restic_that_dies_while_it_waits_for_a_file_ends_the_backup() {
-    let Some(setup) = Setup::with("head -c 80M /dev/urandom >a; head -c 1M /dev/urandom >b") else { return };
+fn only_changed_files_are_measured_and_an_upload_fails_only_if_it_really_does_not_fit() {
+    let Some(mut setup) = Setup::with("head -c 12M /dev/zero >compressible") else { return };
     enter_mount_namespace();
     setup.shell("mv repository old; mkdir repository; mount -t tmpfs -o size=8M none repository; cp -a old/* repository");
+    setup.kept_free = 4 << 20;
+    std::thread::sleep(WRITE_DURATION_MAX);
+    let saved = setup.save();
+    assert_eq!(*setup.measured.lock(), [12 << 20]);
 
-    let error = setup.save_through(&|| setup.connect()).err().unwrap();
+    let free = setup.restic.free_bytes().unwrap();
+    // The first would leave too little free, and the second fills the disk.
+    for mebibytes in [5, 12] {
+        setup.shell(&format!("head -c {mebibytes}M /dev/urandom >v/film"));
+        let error = setup.save_through(&|| setup.connect()).err().unwrap();
+        assert!(crate::restic::is_repository_full(&error), "{error:#}");
+        assert_eq!(*setup.measured.lock(), [mebibytes << 20]);
+
+        let failed = Catalog::read(&setup.restic).unwrap().0.pop().filter(|last| last.name != saved.0.name);
+        setup.shell("mkdir -p repository/data/00; head -c 200K /dev/zero >repository/data/00/00-tmp-1");
+        setup.restic.remove_stale_locks().unwrap();
+        setup.restic.forget(&failed.iter().flat_map(|backup| &backup.snapshots).collect::<Vec<_>>()).unwrap();
+        setup.restic.discard_failed_uploads(|| false).unwrap();
+        assert!(setup.restic.free_bytes().unwrap() > free - (100 << 10));
+    }
+
+    assert_eq!(setup.files(&saved).check().unwrap().count, 0);
     setup.shell("umount repository");
-    assert!(crate::restic::is_repository_full(&error), "{error:#}");
 }
 
 #[test]
