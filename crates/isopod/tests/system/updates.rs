@@ -39,7 +39,8 @@ pub fn failed_ones_are_taken_back_with_their_data(cluster: &Cluster) {
     of_a_project_with_a_migration(&lab);
     of_manifests(&lab);
 
-    let refusal = try_output(&mut lab.isopod("backup restore latest -n blog --yes")).unwrap_err();
+    // The backups before updates are of one application each.
+    let refusal = try_output(&mut lab.isopod("backup restore latest --yes")).unwrap_err();
     assert!(refusal.contains("no backup of a whole cluster"), "{refusal}");
 }
 
