@@ -71,6 +71,13 @@ pub struct Data {
     pub mounts: Vec<Mount>,
 }
 
+impl Data {
+    /// Data without mounts is that of a stopped project, or only init containers use it.
+    pub fn is_written(&self) -> bool {
+        self.mounts.is_empty() || self.mounts.iter().any(|mount| !mount.is_read_only)
+    }
+}
+
 /// The claims of all namespaces.
 pub(crate) struct Claims<'a> {
     by_name: HashMap<(&'a str, &'a str), &'a PersistentVolumeClaim>,

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use terminal::{CommandLine, command};
 
 use crate::advice;
-use crate::data::Storage;
+use crate::data::{Data, Storage};
 use crate::model::Application;
 use crate::object_ref::ObjectRef;
 
@@ -51,8 +51,12 @@ pub struct Job {
     pub time: Timestamp,
     /// False until just before its first change. So long, it can be cancelled.
     pub has_changed: bool,
-    /// Whether the files come from a node's trash, and not from a backup.
+    /// The name of the backup that the files come from.
+    pub source: Option<String>,
+    /// Whether they come from a node's trash instead.
     pub is_from_trash: bool,
+    /// Whether the nodes keep the replaced files, because no backup has taken them.
+    pub keeps_on_nodes: bool,
     pub places: Vec<Place>,
     /// The backup with the files that the places had before.
     pub backup: Option<ReplacedBackup>,
@@ -152,7 +156,7 @@ pub fn of_earlier_release(status: &ConfigMap) -> Vec<Job> {
 
 impl Job {
     fn of_unknown_command(place: Place) -> Job {
-        Job { has_changed: true, places: vec![place], ..Job::default() }
+        Job { has_changed: true, keeps_on_nodes: true, places: vec![place], ..Job::default() }
     }
 
     pub fn unfinished_places(&self) -> impl Iterator<Item = &Place> {
@@ -168,12 +172,19 @@ impl Job {
         !self.has_changed && !self.is_finished()
     }
 
-    /// Whether it replaces files or values of the application.
+    /// Whether it is a restore of the application. That is not so if the application only reads some of its files.
     pub fn concerns(&self, application: &Application) -> bool {
-        let is_part = |values: &ReplacedValues| {
-            application.contains(&ObjectRef::new(&values.kind, &values.namespace, &values.name))
-        };
-        self.places.iter().any(|place| place.belongs_to(application)) || self.values.iter().any(is_part)
+        if self.backup.as_ref().is_some_and(|backup| backup.namespace != application.namespace) {
+            return false;
+        }
+        if self.places.is_empty() {
+            let id = |values: &ReplacedValues| ObjectRef::new(&values.kind, &values.namespace, &values.name);
+            return self.values.iter().any(|values| application.contains(&id(values)));
+        }
+
+        let mut written = application.data.iter().filter(|data| data.is_written());
+        written.any(|data| self.places.iter().any(|place| place.has(data)))
+            || self.places.iter().all(|place| place.belongs_to(application))
     }
 
     /// What `isopod trash` calls the files that it has replaced.
@@ -188,9 +199,10 @@ impl Job {
         if self.is_from_trash { kept.rev().collect() } else { kept.collect() }
     }
 
-    /// The command that brings back the files that it has replaced.
+    /// The command that brings back the files that it has replaced. Nodes name what they keep only at the end.
     pub fn way_back(&self) -> Option<String> {
-        let names = self.names_in_trash();
+        let names =
+            if self.is_finished() || self.backup.is_some() { self.names_in_trash() } else { Vec::new() };
         (!names.is_empty())
             .then(|| advice::isopod(command!("trash restore", ..CommandLine::arguments(names))))
     }
@@ -198,14 +210,18 @@ impl Job {
 
 impl Place {
     pub fn belongs_to(&self, application: &Application) -> bool {
-        application.data.iter().any(|data| match &data.storage {
+        application.data.iter().any(|data| self.has(data))
+    }
+
+    fn has(&self, data: &Data) -> bool {
+        match &data.storage {
             Storage::Claim { namespace, name } => {
                 *self.static_claim.as_ref().unwrap_or(&self.label) == format!("{namespace}/{name}")
             }
             Storage::HostPath { path } => {
                 self.label.split_once(':').is_some_and(|(_, restored)| Path::new(path).starts_with(restored))
             }
-        })
+        }
     }
 }
 
@@ -243,6 +259,34 @@ mod tests {
         assert!(job.is_finished() && job.kind == Kind::Restore);
         assert_eq!(job.way_back().as_deref(), Some("isopod trash restore replaced-1f"));
         assert_eq!(serde_json::json!(job), serde_json::from_str::<serde_json::Value>(text).unwrap());
+    }
+
+    #[test]
+    fn a_restore_concerns_those_who_write_its_files_or_have_them_all() {
+        let data = |path: &str, is_read_only| Data {
+            name: path.into(),
+            aliases: Vec::new(),
+            storage: Storage::HostPath { path: path.into() },
+            mounts: vec![crate::Mount {
+                workload: ObjectRef::new("", "", ""),
+                path: String::new(),
+                is_read_only,
+            }],
+        };
+        let job = |paths: &[&str]| Job {
+            places: paths
+                .iter()
+                .map(|path| Place { label: format!("a:{path}"), ..Place::default() })
+                .collect(),
+            ..Job::default()
+        };
+        let application = Application {
+            data: vec![data("/config", false), data("/media", true)],
+            ..Application::default()
+        };
+
+        assert!(job(&["/config", "/db"]).concerns(&application) && job(&["/media"]).concerns(&application));
+        assert!(!job(&["/media", "/db"]).concerns(&application));
     }
 
     #[test]

@@ -47,7 +47,7 @@ impl ApplicationData {
     pub fn own(listing: &Listing, members: &[&Application]) -> (ApplicationData, Vec<String>) {
         let mut own = ApplicationData::empty(members[0]);
         let mut left_out = Vec::new();
-        for data in members.iter().flat_map(|member| &member.data).filter(|data| is_written(data)) {
+        for data in members.iter().flat_map(|member| &member.data).filter(|data| data.is_written()) {
             let mut others = listing.applications.iter().filter(|other| !is_among(members, other));
             let sharer = others.find(|other| other.data.iter().any(|theirs| is_written_within(theirs, data)));
 
@@ -63,7 +63,7 @@ impl ApplicationData {
     /// What the `members` mount, but only to read it.
     pub(crate) fn only_read(members: &[&Application]) -> ApplicationData {
         let mut read = ApplicationData::empty(members[0]);
-        for data in members.iter().flat_map(|member| &member.data).filter(|data| !is_written(data)) {
+        for data in members.iter().flat_map(|member| &member.data).filter(|data| !data.is_written()) {
             read.add(&data.storage);
         }
         read
@@ -147,11 +147,6 @@ pub(crate) fn is_among(applications: &[&Application], wanted: &Application) -> b
     applications.iter().any(|application| std::ptr::eq(*application, wanted))
 }
 
-/// Data without mounts is that of a stopped project, or only init containers use it.
-fn is_written(data: &Data) -> bool {
-    data.mounts.is_empty() || data.mounts.iter().any(|mount| !mount.is_read_only)
-}
-
 /// Whether rolling `own` back would change `theirs`. A file manager that mounts a directory above it does not count.
 fn is_written_within(theirs: &Data, own: &Data) -> bool {
     let is_within = match (&theirs.storage, &own.storage) {
@@ -160,7 +155,7 @@ fn is_written_within(theirs: &Data, own: &Data) -> bool {
         }
         (one, other) => one == other,
     };
-    is_within && is_written(theirs)
+    is_within && theirs.is_written()
 }
 
 /// The applications of all namespaces.

@@ -266,6 +266,7 @@ fn move_files(api: &Connection, returns: &[Return], job: &mut Job) -> Result<()>
         let displaced = client::bring_back(api.connect(root.node())?, &request)
             .with_context(|| format!("cannot bring back the files of {root}"))?;
 
+        holds::release_claim(api, &job.places[position])?;
         note_displaced(&mut job.places[position], &displaced);
         say!("restored {root} from {}", files.short_name());
     }

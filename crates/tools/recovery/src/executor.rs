@@ -39,16 +39,17 @@ pub enum Stop {
     AllPods,
     /// For places that lack their files. The other pods are waiting for those.
     RunningPods,
-    /// The places are not held either, as when single files are added.
+    /// The places are not held either. Each step leaves a working state, so the job can be cancelled at any moment: a
+    /// single file appears whole, and a move has its own record in `rebind`.
     NoPods,
 }
 
 /// What an earlier job has left in the places.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Found {
     /// The application's own files.
     Untouched,
-    /// The files that an interrupted run of the same command has half written.
+    /// The files that an interrupted attempt at the same work has half written.
     OwnAttempt,
     /// The files that another command has half written.
     OtherAttempt,
@@ -103,6 +104,11 @@ impl<'a> Executor<'a> {
         }
 
         let mut journal = Journal::load(api)?;
+        // Pods may wait for a place without a job, as for a lost disk. Cancelling would let them start on it.
+        for place in job.places.iter().filter(|place| !place.held.is_empty() || place.path.is_empty()) {
+            job.has_changed =
+                job.has_changed || journal.unfinished(&place.key).is_none() && holds::is_held(api, place)?;
+        }
         let found = take_over(&mut journal, &mut job)?;
         self.record(&mut journal, &job)?;
 
@@ -113,8 +119,7 @@ impl<'a> Executor<'a> {
             }
             save(&mut job, found)?;
 
-            // The rebinding of a move has a record of its own, which leads to a working state at any moment.
-            job.has_changed = job.kind != Kind::Move;
+            job.has_changed |= stop != Stop::NoPods;
             self.record(&mut journal, &job)?;
             write(&mut job)?;
             self.release(&mut journal, &mut job, takes_back)
@@ -166,7 +171,12 @@ impl<'a> Executor<'a> {
         journal.remove(&job.id);
         release_paths(self.api, job, journal)?;
         job.places.iter_mut().for_each(|place| place.is_finished = true);
-        journal.remove(takes_back.unwrap_or_default());
+        if let Some(original) = journal.jobs.iter().find(|other| Some(&*other.id) == takes_back).cloned() {
+            // A backup lacks only the places that did not exist, and those appear whole or not at all.
+            if original.backup.is_some() || original.is_finished() {
+                cancel(self.api, journal, &original)?;
+            }
+        }
         self.record(journal, job)?;
 
         // Last, because a repeated restore would write an unfinished volume again, whatever pods have put there.
@@ -184,10 +194,9 @@ impl<'a> Executor<'a> {
         if job.has_changed {
             let _ = self.record(journal, job);
             self.offer_way_back(job);
-            let waits = if stop == Stop::NoPods { "" } else { ", and pods wait for it" };
-            return error.context(format!(
-                "the restore is unfinished{waits}. Remove the cause and repeat the command"
-            ));
+            return error.context(
+                "the restore is unfinished, and pods wait for it. Remove the cause and repeat the command",
+            );
         }
 
         let cancelled = match self.permit {
@@ -200,6 +209,7 @@ impl<'a> Executor<'a> {
                 _ => journal.save(self.api),
             });
         match cancelled {
+            Ok(()) if stop == Stop::NoPods && job.kind != Kind::Move => error,
             Ok(()) => error.context("no file was changed, and the pods start again"),
             Err(also) => anyhow::anyhow!(
                 "{error:#}. Also: {also:#}. The pods are stopped, and the servers keep trying to start them"
@@ -217,50 +227,62 @@ fn warn_of_missing_controller(pod: &Pod) {
     );
 }
 
-/// Gives the job its ID, and those of its places that earlier jobs have left unfinished. The same command continues
-/// its earlier job, and so keeps that one's way back.
+/// Gives the job its ID, and those of its places that earlier jobs have left unfinished.
 fn take_over(journal: &mut Journal, job: &mut Job) -> Result<Found> {
-    let mut found = Found::Untouched;
     job.id = format!("replaced-{:.10}", short_hash(&[&Timestamp::now().to_string(), &job.command.join(" ")]));
 
-    for place in &mut job.places {
-        let Some((earlier, begun)) = journal.unfinished_job(&place.key).zip(journal.unfinished(&place.key))
-        else {
+    let mut found = Found::Untouched;
+    let mut continued = None;
+    for position in 0..job.places.len() {
+        let key = &job.places[position].key;
+        let Some((earlier, begun)) = journal.unfinished_job(key).zip(journal.unfinished(key)) else {
             continue;
         };
-        ensure!(
-            !place.was_empty || begun.was_empty || !earlier.has_changed,
-            "{} is being rolled back. Finish that first, with --claim or --bind-mount",
-            place.label
-        );
+        let is_continued = continues(job, earlier);
+
+        let place = &mut job.places[position];
         place.held.extend(begun.held.iter().cloned());
         if !earlier.has_changed {
             continue;
         }
+        ensure!(
+            !place.was_empty || begun.was_empty,
+            "{} is being rolled back. Finish that first, with --claim or --bind-mount",
+            place.label
+        );
 
-        let is_same_command = earlier.command == job.command || earlier.command.is_empty();
-        found = if is_same_command && found != Found::OtherAttempt {
-            Found::OwnAttempt
-        } else {
-            Found::OtherAttempt
-        };
-        place.kept = begun.kept.clone().filter(|_| is_same_command);
+        found = found.max(if is_continued { Found::OwnAttempt } else { Found::OtherAttempt });
+        if is_continued {
+            place.kept.clone_from(&begun.kept);
+            continued = Some(earlier.clone());
+        }
     }
+    journal.abandon(|_, place| job.places.iter().any(|own| own.key == place.key));
 
-    let is_own = |place: &Place| job.places.iter().any(|own| own.key == place.key);
-    let continued = journal.jobs.iter().find(|earlier| {
-        earlier.command == job.command && !earlier.is_finished() && earlier.unfinished_places().all(is_own)
-    });
-    let continued = continued.filter(|_| found == Found::OwnAttempt).cloned();
-    journal.abandon(|_, place| is_own(place));
-
-    if let Some(mut earlier) = continued {
+    if let Some(mut earlier) = continued.filter(|_| found == Found::OwnAttempt) {
         job.values.retain(|values| !earlier.values.contains(values));
-        earlier.values.append(&mut job.values);
-        *job = Job { id: earlier.id, backup: earlier.backup, values: earlier.values, ..job.clone() };
+        job.values.splice(..0, earlier.values.drain(..));
+        job.keeps_on_nodes = earlier.keeps_on_nodes;
+        job.backup = earlier.backup;
+        if !earlier.command.is_empty() {
+            job.id = earlier.id;
+        }
     }
     job.has_changed |= found != Found::Untouched;
     Ok(found)
+}
+
+/// Whether a job does the work of an earlier one again, and so keeps its way back. The user may have added a flag, or
+/// chosen another backup.
+fn continues(job: &Job, earlier: &Job) -> bool {
+    let has = |job: &Job, place: &Place| job.places.iter().any(|own| own.key == place.key);
+    let is_forward = |job: &Job| job.kind != Kind::WayBack && !job.is_from_trash;
+
+    let is_same_work = earlier.command == job.command
+        || is_forward(job)
+            && is_forward(earlier)
+            && (earlier.command.is_empty() || job.places.iter().all(|place| has(earlier, place)));
+    is_same_work && earlier.unfinished_places().all(|place| has(job, place))
 }
 
 /// `journal` has the other jobs, whose holds stay.
@@ -318,12 +340,11 @@ fn end_abandoned_jobs(api: &Connection, is_chosen: impl Fn(&Job) -> bool) -> Res
 }
 
 fn finish_released_places(api: &Connection, journal: &mut Journal, job: &Job) -> Result<()> {
-    for place in job.unfinished_places() {
-        if holds::is_held(api, place)? {
-            return Ok(());
+    for released in job.unfinished_places() {
+        if !holds::is_held(api, released)? {
+            journal.abandon(|other, place| other.id == job.id && place.key == released.key);
         }
     }
-    journal.abandon(|other, _| other.id == job.id);
     Ok(())
 }
 
@@ -365,8 +386,16 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_command_keeps_the_way_back_of_its_first_attempt() {
-        let mut again = job("one", &["a", "b"]);
+    fn a_way_back_does_not_continue_the_job_that_it_takes_back() {
+        let mut way_back = Job { kind: Kind::WayBack, ..job("back", &["a", "b"]) };
+
+        assert_eq!(take_over(&mut interrupted(true), &mut way_back).unwrap(), Found::OtherAttempt);
+        assert!(way_back.id != "first" && way_back.backup.is_none());
+    }
+
+    #[test]
+    fn a_command_that_is_repeated_with_another_flag_keeps_the_way_back_of_its_first_attempt() {
+        let mut again = job("one --partial", &["a", "b"]);
 
         assert_eq!(take_over(&mut interrupted(true), &mut again).unwrap(), Found::OwnAttempt);
         assert_eq!((again.id.as_str(), again.backup.unwrap().name.as_str()), ("first", "before"));

@@ -96,7 +96,10 @@ impl Root {
             label: self.to_string(),
             node: self.node().to_owned(),
             path: self.path().to_owned(),
-            claim: self.volume().map(|volume| volume.claim()).map(|(namespace, name)| (namespace.into(), name.into())),
+            claim: self
+                .volume()
+                .map(|volume| volume.claim())
+                .map(|(namespace, name)| (namespace.into(), name.into())),
             ..jobs::Place::default()
         }
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use application::Application;
 use application::check::{Check, Checked, Promise};
-use application::jobs::{Job, Kind};
+use application::jobs::Job;
 use backup::restore::WayBack;
 use client::JsonApi;
 use jiff::Timestamp;
@@ -20,7 +20,7 @@ use crate::error::{Error, cannot};
 use crate::execute::execute;
 use crate::plan::Plan;
 use crate::records::Records;
-use crate::survey::{last_change, survey};
+use crate::survey::{is_unchanged_since, survey};
 use crate::target::Target;
 use crate::timeline::local;
 use crate::{Config, data, images};
@@ -121,12 +121,17 @@ impl Arguments {
         let target = self.target(&kube).await?;
         let api = JsonApi::new(kube.clone());
 
-        if let Some(application) = target.application.as_ref().filter(|_| target.to.is_none())
-            && let Some(job) = data::last_restore(&api, application).await?
-            && (!job.is_finished()
-                || last_change(&api, Records::new(kube.clone()), application).await? < Some(job.time))
-        {
-            return self.take_back(config, &api, application, job).await;
+        let mut resumed = None;
+        if let Some(application) = target.application.as_ref().filter(|_| target.to.is_none()) {
+            let jobs = data::read_jobs(&api).await?;
+            resumed = data::interrupted_rollback(&jobs, application).map(|backup| (application, backup));
+
+            if let Some(job) = data::last_restore(&jobs, application).filter(|_| resumed.is_none())
+                && (!job.is_finished()
+                    || is_unchanged_since(&api, Records::new(kube.clone()), application, job.time).await?)
+            {
+                return self.take_back(config, &api, application, &data::jobs_to_take_back(&jobs, job)).await;
+            }
         }
 
         let mut plan = plan_when_settled(&kube, &api, &target).await?;
@@ -152,6 +157,7 @@ impl Arguments {
         let rollback = match update
             .filter(|_| is_approved && config.backups.is_some() && plan.refills.is_empty())
         {
+            _ if resumed.is_some() => resumed,
             Some((application, backup)) if data::asks_for_data(&StandardStreams, self.consent, &backup)? => {
                 Some((application, backup))
             }
@@ -170,7 +176,9 @@ impl Arguments {
                     let plan = RefCell::new(&mut plan);
                     let revert = || {
                         let plan = &mut **plan.borrow_mut();
-                        carry_out(config, &api, check, plan).wait()?;
+                        if is_approved {
+                            carry_out(config, &api, check, plan).wait()?;
+                        }
                         data::end_new_pods(&api, plan)
                     };
                     data::roll_back_update(config, check, application, backup, &revert)
@@ -193,17 +201,12 @@ impl Arguments {
         config: &Config,
         api: &JsonApi,
         application: &Application,
-        job: Job,
+        jobs: &[&Job],
     ) -> anyhow::Result<()> {
         let Arguments { consent, wait_timeout, .. } = *self;
         let Application { namespace, name, .. } = application;
 
-        let original = match job.kind {
-            Kind::WayBack if job.is_finished() => None,
-            Kind::WayBack => data::taken_back_by(api, &job).await?,
-            _ => Some(job),
-        };
-        let Some(original) = original else {
+        let Some(newest) = jobs.first() else {
             note!(
                 "The last restore of {name} is taken back already; --to TIME chooses another state of its objects."
             );
@@ -218,11 +221,21 @@ impl Arguments {
             return Check::around(api, Promise::Answers, wait_timeout, work).await.map(drop);
         };
 
-        note!("The last change of {name} is the restore at {}. This takes it back.", local(original.time));
+        note!("The last change of {name} is the restore at {}. This takes it back.", local(newest.time));
         let api = &Connection::new(config.kube.clone())?;
-        let way_back =
-            WayBack { config: config.backups.as_ref(), api, cluster: &config.cluster, consent, wait_timeout };
-        tokio::task::block_in_place(|| way_back.run(&original))
+        for (position, job) in jobs.iter().enumerate() {
+            // The application cannot be expected to answer before all of its files are back.
+            let wait_timeout = if position + 1 < jobs.len() { Some(Duration::ZERO) } else { wait_timeout };
+            let way_back = WayBack {
+                config: config.backups.as_ref(),
+                api,
+                cluster: &config.cluster,
+                consent,
+                wait_timeout,
+            };
+            tokio::task::block_in_place(|| way_back.run(job))?;
+        }
+        Ok(())
     }
 
     /// Says "Done" only if nothing was overwritten, and the applications answer.

@@ -21,23 +21,49 @@ use crate::images;
 use crate::plan::Plan;
 use crate::plan::volumes::Refill;
 
-/// The newest restore of the application, or way back from one. `None` also if the user may not read the journal.
-pub async fn last_restore(api: &JsonApi, application: &Application) -> Result<Option<Job>, Error> {
-    let all = match jobs::read(api).await {
-        Err(error) if error.code() == Some(403) => return Ok(None),
-        read => read.map_err(cannot("look for restores".into()))?,
-    };
-    let is_wanted =
-        |job: &Job| matches!(job.kind, Kind::Restore | Kind::WayBack) && job.concerns(application);
-    Ok(all.into_iter().rfind(is_wanted))
+/// Empty if the user may not read the journal.
+pub async fn read_jobs(api: &JsonApi) -> Result<Vec<Job>, Error> {
+    match jobs::read(api).await {
+        Err(error) if error.code() == Some(403) => Ok(Vec::new()),
+        read => read.map_err(cannot("look for restores".into())),
+    }
 }
 
-/// The job that an unfinished way back is for. Its command names the replaced files.
-pub async fn taken_back_by(api: &JsonApi, way_back: &Job) -> Result<Option<Job>, Error> {
-    let all = jobs::read(api).await.map_err(cannot("look for restores".into()))?;
-    let is_named =
-        |job: &Job| job.names_in_trash().iter().any(|name| way_back.command.iter().any(|word| word == name));
-    Ok(all.into_iter().rfind(is_named))
+/// The newest restore of the application, or way back from one.
+pub fn last_restore<'a>(jobs: &'a [Job], application: &Application) -> Option<&'a Job> {
+    jobs.iter().rfind(|job| matches!(job.kind, Kind::Restore | Kind::WayBack) && job.concerns(application))
+}
+
+/// The jobs to take back if `last` is the application's last change, the newest first. The restore of a namespace can
+/// have several, on different places.
+pub fn jobs_to_take_back<'a>(jobs: &'a [Job], last: &'a Job) -> Vec<&'a Job> {
+    if last.kind == Kind::WayBack {
+        let is_named =
+            |job: &&Job| job.names_in_trash().iter().any(|name| last.command.iter().any(|word| word == name));
+        return jobs.iter().rfind(is_named).filter(|_| !last.is_finished()).into_iter().collect();
+    }
+
+    let mut chosen = vec![last];
+    let earlier = jobs.iter().rev().skip_while(|job| job.id != last.id).skip(1);
+    for job in earlier.take_while(|job| job.command == last.command) {
+        let mut taken = chosen.iter().flat_map(|job| &job.places);
+        if taken.any(|place| job.places.iter().any(|own| own.key == place.key)) {
+            break;
+        }
+        chosen.extend((job.kind == Kind::Restore && job.way_back().is_some()).then_some(job));
+    }
+    chosen
+}
+
+fn command(application: &Application) -> Vec<String> {
+    ["undo", "-n", &application.namespace, &application.name].map(str::to_owned).into()
+}
+
+/// The backup whose data an interrupted [`roll_back_update`] has begun to restore.
+pub fn interrupted_rollback(jobs: &[Job], application: &Application) -> Option<String> {
+    let is_interrupted =
+        |job: &&Job| job.has_changed && !job.is_finished() && job.command == command(application);
+    jobs.iter().find(is_interrupted)?.source.clone()
 }
 
 /// Moves files from the trash into the claims that were created again.
@@ -87,7 +113,7 @@ pub fn roll_back_update(
     revert: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
     let backups = config.backups.as_ref().context("only root on a server can restore the data")?;
-    let handover = Handover { check, while_stopped: revert, has_begun: false };
+    let handover = Handover { check, command: command(application), while_stopped: revert, has_begun: false };
 
     block_in_place(|| {
         let api = &Connection::new(config.kube.clone())?;
@@ -113,4 +139,43 @@ pub fn end_new_pods(api: &JsonApi, plan: &Plan) -> Result<()> {
     };
     let workloads: Vec<ObjectRef> = outgoing.iter().map(|(workload, _)| workload.clone()).collect();
     rollout::end_pods(api, &workloads, is_outgoing).wait()
+}
+
+#[cfg(test)]
+mod tests {
+    use application::jobs::{Place, ReplacedBackup};
+
+    use super::*;
+
+    fn job(id: &str, kind: Kind, command: &str, key: &str) -> Job {
+        Job {
+            id: id.into(),
+            kind,
+            command: command.split(' ').map(str::to_owned).collect(),
+            places: vec![Place { key: key.into(), is_finished: true, ..Place::default() }],
+            backup: Some(ReplacedBackup::default()),
+            ..Job::default()
+        }
+    }
+
+    fn taken_back(jobs: &[Job]) -> Vec<&str> {
+        jobs_to_take_back(jobs, &jobs[jobs.len() - 1]).iter().map(|job| job.id.as_str()).collect()
+    }
+
+    #[test]
+    fn the_jobs_of_one_restore_go_back_together_but_not_an_earlier_run_of_its_command() {
+        let jobs =
+            [("1", "b"), ("2", "a"), ("3", "b")].map(|(id, key)| job(id, Kind::Restore, "restore", key));
+        assert_eq!(taken_back(&jobs), ["3", "2"]);
+    }
+
+    #[test]
+    fn an_interrupted_way_back_is_continued_and_a_finished_one_is_not_redone() {
+        let mut jobs =
+            [job("1", Kind::Restore, "restore", "a"), job("2", Kind::WayBack, "trash restore 1", "a")];
+        assert!(taken_back(&jobs).is_empty());
+
+        jobs[1].places[0].is_finished = false;
+        assert_eq!(taken_back(&jobs), ["1"]);
+    }
 }

@@ -235,8 +235,13 @@ impl Update<'_> {
             })
         };
 
-        let handover =
-            Handover { check, while_stopped: &while_stopped, has_begun: journal.phase == Phase::Restoring };
+        let command = ["update", "-n", &journal.namespace, &journal.application].map(str::to_owned).into();
+        let handover = Handover {
+            check,
+            command,
+            while_stopped: &while_stopped,
+            has_begun: journal.phase == Phase::Restoring,
+        };
         let cluster = &self.config.cluster;
         block_in_place(|| {
             backup::restore::roll_back(config, &self.connection()?, cluster, name, &journal.data, &handover)

@@ -70,6 +70,9 @@ pub(super) fn run(
         let secrets = members.iter().flat_map(|member| &member.parts).filter(|part| part.kind == "Secret");
         options.own_secrets = secrets.map(|secret| secret.name.clone()).collect();
         refuse_deleted_claims(api, source, &data)?;
+        if handover.is_some() {
+            allow_static_claims(source, &data, options);
+        }
         select_saved(source, &data, options)
     };
     let (data, _) = ApplicationData::own(&listing, &[application]);
@@ -249,13 +252,17 @@ pub fn roll_back(
     let options =
         Options { backup: backup.to_owned(), consent: terminal::Consent::YES, ..Options::default() };
     let select = |source: &Source<'_>, options: &mut Options| {
-        // The plan of the update has named these claims.
-        let own = source.index.static_volumes.iter().filter(|volume| data.claims.contains(volume.claim().1));
-        let paths = own.map(|volume| volume.path()).filter(|path| !options.controls_machine(path));
-        options.host_paths = paths.map(Into::into).collect();
+        allow_static_claims(source, data, options);
         select_saved(source, data, options)
     };
     restore(config, api, cluster, data, options, Some(handover), select)
+}
+
+/// For a rollback without flags of its own, whose user has agreed to the restore of the application's data.
+fn allow_static_claims(source: &Source<'_>, data: &ApplicationData, options: &mut Options) {
+    let own = source.index.static_volumes.iter().filter(|volume| data.claims.contains(volume.claim().1));
+    let paths = own.map(|volume| volume.path()).filter(|path| !options.controls_machine(path));
+    options.host_paths = paths.map(Into::into).collect();
 }
 
 /// `select` chooses the places, once the backup is open.

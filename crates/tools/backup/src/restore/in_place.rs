@@ -197,6 +197,7 @@ pub fn work<'a>(
 
     let mut work = Work::new(Kind::Restore, command, roots, stop);
     work.job.places.iter_mut().for_each(|place| place.paths.clone_from(&selection.paths));
+    work.job.source = Some(restore.source.backup.name.clone());
     work.job.values = restore.source.replaced_values.borrow().clone();
     work
 }
@@ -228,14 +229,19 @@ pub fn run(
 ) -> Result<()> {
     targets.iter().try_for_each(|target| target.check_links(restore))?;
 
-    // Where no file is in the way, the node keeps any that may turn up.
+    // Where no file is in the way, the node keeps any that may turn up. A new file system has none to keep.
     let displaces = work.stop == Stop::AllPods && work.job.places.iter().any(|place| !place.was_empty);
     let displaced = displaces.then(|| Displaced::prepare(restore, targets, selection)).transpose()?;
-    let keeping = Cell::new(if restore.options.overwrite { Keeping::Nowhere } else { Keeping::OnNode });
+    let fills_mounts = !displaces
+        && targets.iter().all(|target| target.root.mounted().is_some())
+        && work.stop != Stop::NoPods;
+    let keeping =
+        Cell::new(if restore.options.overwrite || fills_mounts { Keeping::Nowhere } else { Keeping::OnNode });
 
     let save = |job: &mut Job, found| {
         if let Some(displaced) = displaced {
             keeping.set(displaced.save(job, found)?);
+            job.keeps_on_nodes = keeping.get() == Keeping::OnNode;
         }
         Ok(())
     };

@@ -63,7 +63,7 @@ impl<'a> Displaced<'a> {
     pub fn save(mut self, job: &mut Job, found: Found) -> Result<Keeping> {
         let Restore { source, options, .. } = *self.restore;
         // A node that has begun to keep the files goes on, so that one command takes back both attempts.
-        let is_on_node = found == Found::OwnAttempt && job.backup.is_none();
+        let is_on_node = found == Found::OwnAttempt && job.keeps_on_nodes;
         let Some(backup) = self.backup.take().filter(|_| !is_on_node) else {
             return Ok(if options.overwrite { Keeping::Nowhere } else { Keeping::OnNode });
         };

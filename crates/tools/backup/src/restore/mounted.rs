@@ -23,7 +23,6 @@ use volume_copy::mounted::RESTORING;
 
 use super::hooks;
 use super::in_place::{self, Target};
-use super::options::Options;
 use super::plan::mounted::{Action, MountedClaim, ask_for_new_volume};
 use super::source::Restore;
 use crate::files::{Destination, Keeping, Selection};
@@ -291,10 +290,8 @@ fn fill(
     let volumes = Vec::from_iter(work.target.root.volume().cloned());
     run_init_hooks(restore, &volumes, stored_pods, restored);
 
-    // There is nothing to keep in the trash.
-    let options = &Options { overwrite: true, ..restore.options.clone() };
     let targets = std::slice::from_ref(&work.target);
-    in_place::write(&Restore { options, ..*restore }, targets, &Selection::default(), Stop::RunningPods)?;
+    in_place::write(restore, targets, &Selection::default(), Stop::RunningPods)?;
 
     restore.source.has_written_mounts.set(true);
     restored.extend(volumes);

@@ -278,6 +278,8 @@ pub fn extract(source: &Source<'_>, cluster: &str, directory: &Path, options: &O
 pub struct Handover<'a> {
     /// The caller's command ends through it, once the programs have been exchanged too.
     pub check: &'a Check,
+    /// What follows `isopod` in that command, which also continues it.
+    pub command: Vec<String>,
     /// Runs when the pods that use the files have ended. No others start until the files are restored.
     pub while_stopped: &'a dyn Fn() -> Result<()>,
     /// Whether that has run in an earlier attempt. If that one has also released the files, they stay as they are.
@@ -363,7 +365,10 @@ fn work<'a>(
 
     match purpose {
         Purpose::Restore => {}
-        Purpose::Handover(_) => work.job.kind = Kind::Step,
+        Purpose::Handover(handover) => {
+            work.job.kind = Kind::Step;
+            work.job.command.clone_from(&handover.command);
+        }
         Purpose::WayBack(job) => {
             work.job.kind = Kind::WayBack;
             work.job.command = ["trash", "restore", &job.id].map(str::to_owned).into();

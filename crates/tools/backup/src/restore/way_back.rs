@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use application::advice;
 use application::check::{Check, Promise};
 use application::jobs::{Job, Kind, ReplacedBackup};
+use application::verdict::Unfinished;
 use recovery::bring_back::{self, Return};
 use recovery::connection::Connection;
 use recovery::executor::{self, Executor, Stop, Work};
@@ -91,12 +92,20 @@ impl WayBack<'_> {
 
     fn bring_back_from_nodes(&self, check: &Check, job: &Job) -> Result<()> {
         let api = self.api;
+        ensure!(
+            job.is_finished(),
+            "nothing was changed: the last restore is unfinished, and no backup has the files that it replaces. {}\n\
+             Or bring back what its node has kept so far. See {}",
+            Unfinished::Job(Box::new(job.clone())).advice(),
+            advice::isopod("trash list")
+        );
+
         let returns = Return::of_job(api, job)?;
         ensure!(
             !returns.is_empty() || job.places.is_empty(),
-            "nothing was changed: the last restore has kept no earlier files, or they have left the trash. See {} and {}",
-            advice::isopod("trash list"),
-            advice::isopod("backup list")
+            "nothing was changed: the last change was a restore that has kept no earlier files, or they have left the \
+             trash. To take back an earlier change, pass --to with a time from: {}",
+            advice::isopod("history")
         );
 
         let values = values_before(api, job)?;

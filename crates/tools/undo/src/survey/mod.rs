@@ -46,15 +46,17 @@ struct Survey<'a> {
     first_deletion: Option<Entry>,
 }
 
-/// When a user or an undo last changed the application's objects, as far as the history knows.
-pub async fn last_change(
+/// Whether the history shows that neither a user nor an undo has changed the application's objects since that time.
+pub async fn is_unchanged_since(
     api: &JsonApi,
     records: Records,
     application: &Application,
-) -> Result<Option<Timestamp>, Error> {
+    time: Timestamp,
+) -> Result<bool, Error> {
     let mut survey =
         Survey { api, records, facts: Facts::default(), moment: Timestamp::MAX, first_deletion: None };
-    Ok(survey.read_story(application).await?.0.time_of_last_change())
+    let (story, _) = survey.read_story(application).await?;
+    Ok(survey.records.begins < time && story.time_of_last_change() < Some(time))
 }
 
 pub async fn survey(api: &JsonApi, records: Records, target: &Target) -> Result<Facts, Error> {
