@@ -22,7 +22,7 @@ const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a deletion may take beyond its pods' grace period.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the pods of a version that is taken back may take to end.
-pub const VERSION_END_TIMEOUT: Duration = Duration::from_secs(600);
+const VERSION_END_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Deletes the unready pods that a StatefulSet has of another revision than its template's. Its controller would wait
