@@ -245,7 +245,9 @@ mod tests {
         stored["baseline"]["ports"] = json!({"open": ["deployment/web:80"], "pages": ["deployment/web:80"]});
 
         assert_eq!(json!(Journal::parse(&stored.to_string()).unwrap()), stored);
-        assert!(serde_json::from_value::<Unfinished>(stored).unwrap().concerns(&blog));
+        let text = |key: &str| stored[key].as_str().unwrap().to_owned();
+        let work = Unfinished::Update { namespace: text("namespace"), application: text("application") };
+        assert!(work.concerns(&blog));
     }
 
     #[test]
