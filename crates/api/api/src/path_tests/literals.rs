@@ -1,4 +1,4 @@
-//! Every path literal in this crate, the API server, `why`, `undo`, `backup` and `compose` must exist in some type.
+//! Every path literal in this crate, the API server and the tools that read objects must exist in some type.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -66,7 +66,8 @@ fn every_path_literal_is_in_the_tables() {
         ("api/api/src", 2000),
         ("control-plane/kube-apiserver/src", 500),
         ("tools/why/src", 300),
-        ("tools/undo/src", 100),
+        ("tools/undo/src", 50),
+        ("tools/recovery/src", 100),
         ("tools/backup/src", 20),
         ("tools/compose/src", 100),
     ] {
