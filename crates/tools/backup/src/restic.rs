@@ -170,7 +170,7 @@ impl Restic {
         self.location.starts_with('/')
     }
 
-    /// The free space of the repository's disk. `None` if the repository is remote, or its file system does not tell.
+    /// The free space of the repository's disk. `None` if the repository is remote, or its file system reports none.
     pub fn free_bytes(&self) -> Option<u64> {
         let usage = self.is_local().then(|| nix::sys::statvfs::statvfs(Path::new(&self.location)))?.ok()?;
         (usage.blocks() > 0).then(|| usage.blocks_available() * usage.fragment_size())

@@ -19,7 +19,7 @@ use crate::wait::Wait;
 
 pub fn set_on_path(api: &Connection, node: &str, path: &str, hold: Hold) -> Result<()> {
     client::hold(api.connect(node)?, Path::new(path), hold)
-        .with_context(|| format!("cannot tell node {node} whether pods may use {path}"))
+        .with_context(|| format!("cannot set whether pods on node {node} may use {path}"))
 }
 
 /// The claim that is held in place of a path.

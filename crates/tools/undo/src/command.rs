@@ -296,7 +296,7 @@ fn advise_on_lost_files(config: &Config, namespace: &str, plan: &Plan) -> Option
     (!claims.is_empty()).then(|| application::advice::isopod(restore()))
 }
 
-/// Tells the check what the undo concerns, and what to advise if that does not answer afterwards. `restore` is the
+/// Extends the check to what the undo concerns, with the advice to print if that does not answer. `restore` is the
 /// command that brings back the data from before an update.
 async fn prepare(check: &Check, target: &Target, plan: &Plan, restore: Option<String>) -> anyhow::Result<()> {
     let objects = plan.objects.iter().chain(plan.reverts.iter().map(|revert| &revert.live));

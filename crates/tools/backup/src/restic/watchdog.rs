@@ -65,9 +65,9 @@ impl State {
 impl Watched {
     pub fn start(command: Command, input: Stdio, mut retries: Retries) -> io::Result<Watched> {
         let state = Arc::<Mutex<State>>::default();
-        let told = state.clone();
+        let reported = state.clone();
         let process = Process::start_watched(command, input, move |message| {
-            told.lock().has_failed_upload |= is_failed_upload(message);
+            reported.lock().has_failed_upload |= is_failed_upload(message);
             if let Some(cause) = retries.observe(message, Instant::now())? {
                 terminal::note!("warning: restic tries again after an error: {cause}");
             }

@@ -158,10 +158,10 @@ impl<'a> Source<'a> {
             );
         }
 
-        let tell =
+        let report =
             |line: String| if options.consent.is_json() { terminal::note!("{line}") } else { say!("{line}") };
-        tell(format!("restoring from backup {} of {}", backup.name, backup.began.strftime("%F %R UTC")));
-        index.failures.iter().for_each(|why| tell(format!("warning: the backup is partial: {why}")));
+        report(format!("restoring from backup {} of {}", backup.name, backup.began.strftime("%F %R UTC")));
+        index.failures.iter().for_each(|why| report(format!("warning: the backup is partial: {why}")));
 
         for kept in &options.keep_path {
             let is_known = paths.iter().any(|copy| Path::new(&copy.saved.host.path).starts_with(kept));
