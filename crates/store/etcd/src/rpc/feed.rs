@@ -163,16 +163,17 @@ impl Feed {
         let mut sent = Instant::now();
         loop {
             let next = self.ring.read().revision + 1;
-            if *applied.borrow_and_update() < next {
+            let newest = *applied.borrow_and_update();
+            if newest < next {
                 tokio::select! {
                     () = &mut shutdown => return,
                     changed = applied.changed() => if changed.is_err() { return },
                 }
                 continue;
             }
+            // `newest` was read first, so a stream that subscribes from now on awaits none of the skipped events.
             if self.tip.receiver_count() == 0 {
-                let now = *applied.borrow();
-                self.ring.write().skip_to(now);
+                self.ring.write().skip_to(newest);
                 continue;
             }
             // Events accumulate while the streams process the last ones (estimated for one core): a message with

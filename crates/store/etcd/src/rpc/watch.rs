@@ -19,9 +19,9 @@ use super::feed::{Entry, Place};
 use super::grpc::{Frames, Requests};
 use super::wire::{self, WatchFields};
 use super::{Call, Member, failure, grpc};
+use crate::EventsMax;
 use crate::api::{FilterType, WatchCreateRequest, WatchRequest, watch_request::RequestUnion};
 use crate::auth::permission::Access;
-use crate::{EventsMax, Query};
 
 /// The watch ID of a response that is not for a specific watcher.
 const NO_WATCHER: i64 = -1;
@@ -341,27 +341,10 @@ impl Stream {
         let engine = self.member.engine.clone();
         let batch = match engine.events(std::slice::from_ref(&range), from, BATCH, previous).await {
             Ok(batch) => batch,
-            // Values written at the compacted revision itself are still available, unless they were superseded.
-            Err(Error::Compacted { compacted }) if compacted == from => {
-                let query = Query {
-                    revision: Some(compacted),
-                    min_mod_revision: compacted,
-                    max_mod_revision: compacted,
-                    ..Query::new(range)
-                };
-                match engine.query(&query).await {
-                    Ok(found) => storage::EventBatch {
-                        events: found.kvs.into_iter().map(|kv| Event::Put { kv, previous: None }).collect(),
-                        revision: compacted,
-                    },
-                    Err(_) => {
-                        self.end_compacted(id, engine.compacted());
-                        return Ok(());
-                    }
-                }
-            }
+            // A compaction also drops the deletions of its own revision, so that revision's events are incomplete.
+            // Clients resume at the reported revision, and would try for ever if it were the refused one.
             Err(Error::Compacted { compacted }) => {
-                self.end_compacted(id, compacted);
+                self.end_compacted(id, compacted.max(from + 1));
                 return Ok(());
             }
             Err(error) => return Err(failure::status(error)),

@@ -15,3 +15,4 @@ mod remote;
 mod serving;
 mod simulation;
 mod support;
+mod watch_guarantee;

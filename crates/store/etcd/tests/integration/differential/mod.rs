@@ -1,8 +1,8 @@
 //! The same requests to the distribution's etcd and to ours, and their answers compared field by field. Response
 //! headers are ignored except for the revision. Intended differences are listed in `INTENDED`, with the reason.
 
-mod peer;
-mod table;
+pub mod peer;
+pub mod table;
 mod watches;
 
 use peer::Peer;

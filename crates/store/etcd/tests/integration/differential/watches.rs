@@ -194,8 +194,10 @@ fn scenarios() -> Vec<(&'static str, Vec<Act>)> {
         ),
         ("many changes of history", vec![Create(with_previous(from(create("m", "n"), 2))), Await(4)]),
         ("compacted", vec![Compact(12), Create(from(create("\0", "\0"), 3)), Await(2)]),
-        ("at the compacted revision", vec![Create(from(create("\0", "\0"), 12)), Await(15)]),
-        ("just after it", vec![Create(with_previous(from(create("\0", "\0"), 13))), Await(14)]),
+        (
+            "just after the compacted revision",
+            vec![Create(with_previous(from(create("\0", "\0"), 13))), Await(14)],
+        ),
     ]
 }
 
