@@ -221,6 +221,7 @@ fn finalizers_for(default: GarbageCollection, existing: &[String], options: &Del
 
 /// The result of a deletion.
 pub struct Deleted {
+    /// With the resource version of the deletion's last watch event, so that a client can wait for its cache.
     pub object: Arc<Encoded>,
     /// Whether the object is gone.
     pub gone: bool,
@@ -285,43 +286,34 @@ impl Write<'_> {
             options.check_preconditions(entry, &old)?;
             self.admit_deletion(namespace, name, &old).await?;
             let plan = plan(entry, old, options, registry.clock.now());
-            let gone = matches!(plan, Plan::MarkAndRemove(_));
-            let outcome = match plan {
-                Plan::Wait => return Ok(Deleted { object: stored, gone: false }),
+            let gone = matches!(plan, Plan::Remove | Plan::MarkAndRemove(_));
+            let (object, outcome) = match plan {
+                Plan::Wait => return Ok(Deleted { object: stored, gone }),
+                Plan::Remove if self.dry_run => return Ok(Deleted { object: stored, gone }),
+                Plan::Remove => (Encoded::clone(&stored), self.remove(&key, &stored).await?),
                 Plan::Mark(mut new) | Plan::MarkAndRemove(mut new) => {
                     entry.strategy.to_stored(&mut new)?;
                     let encoded = encode_with(entry, &mut new, managed.as_deref());
-                    if self.dry_run {
-                        let object = Encoded { resource_version: stored.resource_version, ..encoded };
-                        return Ok(Deleted { object: Arc::new(object), gone });
-                    }
-                    let put = if gone {
+                    let outcome = if self.dry_run {
+                        Stored::Done { revision: stored.resource_version }
+                    } else if gone {
                         let both =
                             mark_and_remove(OwnedWrite::new(self)?, key.clone(), stored, encoded.clone());
                         uninterrupted::run(Box::pin(both)).await?
                     } else {
                         self.put(&key, Some(&stored), &encoded, 0, Allocation::default()).await?
                     };
-                    match put {
-                        Stored::Done { revision } => {
-                            let object = Arc::new(Encoded { resource_version: revision, ..encoded });
-                            return Ok(Deleted { object, gone });
-                        }
-                        changed => changed,
-                    }
-                }
-                Plan::Remove => {
-                    if self.dry_run {
-                        return Ok(Deleted { object: stored, gone: true });
-                    }
-                    match self.remove(&key, &stored).await? {
-                        Stored::Done { .. } => return Ok(Deleted { object: stored, gone: true }),
-                        changed => changed,
-                    }
+                    (encoded, outcome)
                 }
             };
-            if let Stored::Changed(None) = outcome {
-                return Err(missing());
+
+            match outcome {
+                Stored::Done { revision } => {
+                    let object = Arc::new(Encoded { resource_version: revision, ..object });
+                    return Ok(Deleted { object, gone });
+                }
+                Stored::Changed(None) => return Err(missing()),
+                Stored::Changed(Some(_)) => {}
             }
         }
     }
@@ -343,7 +335,8 @@ async fn mark_and_remove(
     loop {
         match write.remove(&key, &current).await? {
             Stored::Changed(Some(newer)) if newer.uid() == stored.uid() => current = newer,
-            Stored::Changed(_) | Stored::Done { .. } => return Ok(outcome),
+            Stored::Changed(_) => return Ok(outcome),
+            removed @ Stored::Done { .. } => return Ok(removed),
         }
     }
 }

@@ -13,6 +13,7 @@ mod pod_status;
 mod service_allocation;
 mod strategies;
 mod versions;
+mod written_versions;
 
 use std::time::Duration;
 
