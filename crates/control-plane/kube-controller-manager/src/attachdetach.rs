@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::object::Encoded;
-use client::{Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
+use client::{Delta, EventRecorder, Informer, WorkQueue, reference};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
@@ -22,6 +22,7 @@ use sha2::{Digest, Sha256};
 
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
+use crate::support::workers::run_workers;
 use crate::support::{deletion, pacing, pods};
 use crate::volume_metrics::{self, ATTACH, DETACH, Operations, csi_plugin};
 
@@ -290,7 +291,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let attachments = controller.attachments.list_typed(None);
     let attached = attachments.iter().filter_map(present).filter(|p| p.attached).map(|p| p.name);
     controller.reported.lock().extend(attached);
-    run_workers(queue, 1, ctx.shutdown.clone(), move |()| {
+    run_workers(queue, 1, ctx.scope(), move |()| {
         let controller = controller.clone();
         async move { controller.sync().await }
     })

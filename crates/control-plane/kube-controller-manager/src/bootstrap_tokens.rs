@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use client::{Delta, Selection, run_workers};
+use client::{Delta, Selection};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::PostParams;
@@ -16,6 +16,7 @@ use crate::Context;
 use crate::support::dates::{requeue_when_clock_is_set, when_clock_is_set};
 use crate::support::deletion;
 use crate::support::errors::{ApiError as _, IgnoreNotFound as _};
+use crate::support::workers::run_workers;
 
 const TOKENS: &str = "kube-system";
 const INFO: (&str, &str) = ("kube-public", "cluster-info");
@@ -76,7 +77,7 @@ pub(crate) async fn run_signer(ctx: Context) -> anyhow::Result<()> {
     ctx.subscribe(&secrets, move |_| q.add(()));
     info.synced().await;
     secrets.synced().await;
-    run_workers(queue, 1, ctx.shutdown.clone(), move |()| {
+    run_workers(queue, 1, ctx.scope(), move |()| {
         let (ctx, present) = (ctx.clone(), info.get_typed(INFO.0, INFO.1));
         let secrets = secrets.list_typed(None);
         async move {
@@ -116,7 +117,7 @@ pub(crate) async fn run_cleaner(ctx: Context) -> anyhow::Result<()> {
     });
     secrets.synced().await;
     let _requeuing = requeue_when_clock_is_set(&queue, &secrets);
-    run_workers(queue, 1, ctx.shutdown.clone(), move |key| {
+    run_workers(queue, 1, ctx.scope(), move |key| {
         let (ctx, secret) = (ctx.clone(), secrets.get_key_typed(&key));
         async move {
             let now = ctx.clock.now();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Informer, run_workers};
+use client::Informer;
 use erased::Sort;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use kube::api::{Patch, PatchParams};
@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::Context;
 use crate::support::errors::IgnoreNotFound;
 use crate::support::selectors;
+use crate::support::workers::run_workers;
 
 /// Changes come in bursts (at start, when a chart is installed).
 const BATCH_PERIOD: Duration = Duration::from_millis(100);
@@ -23,7 +24,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     ctx.subscribe(&roles, move |_| q.add_after((), BATCH_PERIOD));
     roles.synced().await;
     let roles = Arc::new(roles);
-    run_workers(queue, 1, ctx.shutdown.clone(), move |()| {
+    run_workers(queue, 1, ctx.scope(), move |()| {
         let (ctx, roles) = (ctx.clone(), roles.clone());
         async move {
             let all = roles.list_typed(None);

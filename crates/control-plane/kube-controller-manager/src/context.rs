@@ -4,7 +4,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use apimachinery::clock::Clock;
-use client::{Client, Delta, QueueMetrics, RawInformer, WorkQueue};
+use client::{Client, Delta, EventRecorder, QueueMetrics, RawInformer, WorkQueue};
 use metrics::{Families, Family};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -15,6 +15,10 @@ use crate::Config;
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) client: Client,
+    /// The name of the controller's service account in kube-system.
+    pub(crate) account: &'static str,
+    /// Records refused requests as the controller manager, because some controllers' roles allow no events.
+    pub(crate) refusals: EventRecorder,
     pub(crate) config: Arc<Config>,
     pub(crate) clock: Clock,
     pub(crate) shutdown: CancellationToken,

@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use apimachinery::object::Encoded;
 use client::{
-    AnyVersion, Delta, EventRecorder, Informer, JsonApi, Selection, WorkQueue, reference, run_workers,
-    unless_absent,
+    AnyVersion, Delta, EventRecorder, Informer, JsonApi, Selection, WorkQueue, reference, unless_absent,
 };
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
@@ -29,6 +28,7 @@ use crate::Context;
 use crate::support::errors::IgnoreNotFound;
 use crate::support::evictions::Evictions;
 use crate::support::pods;
+use crate::support::workers::run_workers;
 use rule_status::Counts;
 use taints::{Eviction, results};
 
@@ -116,8 +116,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
     });
     controller.slices.synced().await;
-    let shutdown = controller.ctx.shutdown.clone();
-    run_workers(queue, workers, shutdown, move |work| {
+    run_workers(queue, workers, controller.ctx.scope(), move |work| {
         let controller = controller.clone();
         async move {
             match work {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Delta, EventRecorder, Informer, Selection, WorkQueue, reference, run_workers};
+use client::{Delta, EventRecorder, Informer, Selection, WorkQueue, reference};
 use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service,
 };
@@ -18,6 +18,7 @@ use crate::support::expectations::{OwnWrites, revision};
 use crate::support::pacing;
 use crate::support::pod_view::{PodView, views};
 use crate::support::services::{ServiceSelectors, find_service, has_address, selector};
+use crate::support::workers::run_workers;
 use crate::support::{decoding, deletion};
 
 const MANAGED_BY: (&str, &str) = ("endpoints.kubernetes.io/managed-by", "endpoint-controller");
@@ -79,10 +80,15 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
     });
     controller.endpoints.synced().await;
-    run_workers(queue, ctx.workers("concurrent-endpoint-syncs"), ctx.shutdown.clone(), move |key| {
-        let controller = controller.clone();
-        async move { controller.sync(&key).await }
-    })
+    run_workers(
+        queue,
+        ctx.workers("concurrent-endpoint-syncs"),
+        ctx.scope_of(&controller.services),
+        move |key| {
+            let controller = controller.clone();
+            async move { controller.sync(&key).await }
+        },
+    )
     .await;
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Informer, run_workers};
+use client::Informer;
 use k8s_openapi::api::core::v1::{EndpointAddress, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
@@ -17,6 +17,7 @@ use serde::de::IgnoredAny;
 use crate::Context;
 use crate::endpointslice::{MANAGED_BY, SERVICE_NAME};
 use crate::support::errors::{ApiError, IgnoreNotFound};
+use crate::support::workers::run_workers;
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
@@ -55,32 +56,27 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     slices.synced().await;
     let all = Arc::new((endpoints, services, slices));
-    run_workers(
-        queue,
-        ctx.workers("mirroring-concurrent-service-endpoint-syncs"),
-        ctx.shutdown.clone(),
-        move |key| {
-            let (ctx, all) = (ctx.clone(), all.clone());
-            async move {
-                let (endpoints, services, slices) = &*all;
-                // Most Services have a selector, and their Endpoints change with every pod.
-                let service = services.get_key(&key).and_then(|service| services.view::<Selected>(&service));
-                let manual = service.is_some_and(|service| service.spec.selector.is_none());
-                let mirrored = manual.then(|| endpoints.get_key_typed(&key)).flatten().filter(should_mirror);
-                let present: Vec<EndpointSlice> = slices.by_index_typed(SERVICE_INDEX, &key);
-                let max = usize::from(ctx.config.endpoints.mirroring_max_endpoints_per_subset);
-                let is_deleted = mirrored.as_ref().is_some_and(|e| e.metadata.deletion_timestamp.is_some());
-                let wanted = mirrored.map(|endpoints| wanted(&endpoints, max)).unwrap_or_default();
-                let (namespace, _) = key.split_once('/').unwrap_or_default();
-                let mut plan = plan(wanted, present);
-                // The garbage collector may be waiting for the last slice to go.
-                if is_deleted {
-                    plan.create.clear();
-                }
-                carry_out(&ctx, namespace, plan).await
+    run_workers(queue, ctx.workers("mirroring-concurrent-service-endpoint-syncs"), ctx.scope(), move |key| {
+        let (ctx, all) = (ctx.clone(), all.clone());
+        async move {
+            let (endpoints, services, slices) = &*all;
+            // Most Services have a selector, and their Endpoints change with every pod.
+            let service = services.get_key(&key).and_then(|service| services.view::<Selected>(&service));
+            let manual = service.is_some_and(|service| service.spec.selector.is_none());
+            let mirrored = manual.then(|| endpoints.get_key_typed(&key)).flatten().filter(should_mirror);
+            let present: Vec<EndpointSlice> = slices.by_index_typed(SERVICE_INDEX, &key);
+            let max = usize::from(ctx.config.endpoints.mirroring_max_endpoints_per_subset);
+            let is_deleted = mirrored.as_ref().is_some_and(|e| e.metadata.deletion_timestamp.is_some());
+            let wanted = mirrored.map(|endpoints| wanted(&endpoints, max)).unwrap_or_default();
+            let (namespace, _) = key.split_once('/').unwrap_or_default();
+            let mut plan = plan(wanted, present);
+            // The garbage collector may be waiting for the last slice to go.
+            if is_deleted {
+                plan.create.clear();
             }
-        },
-    )
+            carry_out(&ctx, namespace, plan).await
+        }
+    })
     .await;
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use apimachinery::object::Encoded;
-use client::{Delta, Informer, reference, run_workers};
+use client::{Delta, Informer, reference};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
@@ -12,6 +12,7 @@ use memchr::memmem::Finder;
 use crate::Context;
 use crate::support::errors::ApiError;
 use crate::support::ownership::Owner;
+use crate::support::workers::run_workers;
 
 fn needs_claims(pod: &Encoded) -> bool {
     // Cheap enough to check without decoding: few pods have such volumes.
@@ -53,7 +54,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             q.add(pod.key());
         }
     });
-    run_workers(queue, ctx.workers("concurrent-ephemeralvolume-syncs"), ctx.shutdown.clone(), move |key| {
+    run_workers(queue, ctx.workers("concurrent-ephemeralvolume-syncs"), ctx.scope_of(&all), move |key| {
         let (ctx, pod, claims, recorder) =
             (ctx.clone(), all.get_key_typed(&key), claims.clone(), recorder.clone());
         let (created, failed) = (created.clone(), failed.clone());

@@ -9,14 +9,14 @@
 //! # Add a controller
 //!
 //! 1. Write a module with `pub(crate) async fn run(ctx: Context) -> anyhow::Result<()>`. Subscribe to informers
-//!    with `ctx.subscribe`, which ends with the controller, add keys to a `WorkQueue`, and let `run_workers`
-//!    reconcile each key. `ttlafterfinished.rs` is a short example.
+//!    with `ctx.subscribe`, which ends with the controller, add keys to a `WorkQueue`, and let
+//!    `support::workers::run_workers` reconcile each key. `ttlafterfinished.rs` is a short example.
 //! 2. Keep the decision in a function from the informer caches to a plan, and test that. Kinds come from
 //!    `k8s-openapi`; one that it lacks is a struct with serde's traits and `kube::Resource`.
 //! 3. Add a line to `CONTROLLERS` in `manager.rs`, by upstream's name. After an error or a panic `run` is called
 //!    again; after `Ok` it is not.
-//! 4. Define the role of its service account in the API server's `bootstrap/rbac.txt`. Roles that allow updates
-//!    allow patches too, because some controllers here send patches.
+//! 4. Send only requests that upstream's role for it allows, as the API server's `bootstrap/rbac.txt` has it. Many
+//!    roles allow updates but no patches. A controller of Isopod's own gets a role of its own.
 
 #![forbid(unsafe_code)]
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::quantity::Quantity;
-use client::{Delta, EventRecorder, Informer, reference, run_workers};
+use client::{Delta, EventRecorder, Informer, reference};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{DeleteParams, PostParams, Preconditions};
@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
+use crate::support::workers::run_workers;
 use crate::volumebinder::claim_class;
 
 pub const PROVISIONER: &str = "rancher.io/local-path";
@@ -76,7 +77,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             q.add(Key::Claim(delta.key()));
         }
     });
-    run_workers(queue, 8, ctx.shutdown.clone(), move |key| {
+    run_workers(queue, 8, ctx.scope(), move |key| {
         let provisioner = provisioner.clone();
         async move {
             match key {

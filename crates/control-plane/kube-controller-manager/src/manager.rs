@@ -124,6 +124,8 @@ pub async fn run_with_metrics(
     };
     let ctx = Context {
         client: client.clone(),
+        account: NAME,
+        refusals: client.recorder(NAME, ""),
         config: Arc::new(config),
         clock: Clock::system(),
         shutdown: shutdown.clone(),
@@ -198,7 +200,10 @@ async fn run_all(ctx: Context, controllers: &'static [(&'static str, Start)]) {
         let ctx = match &ctx.config.credentials {
             // It issues service account tokens and has no service account itself.
             Some(_) if name == "serviceaccount-token-controller" => ctx.clone(),
-            Some(credentials) => Context { client: (credentials.0)(service_account(name)), ..ctx.clone() },
+            Some(credentials) => {
+                let account = service_account(name);
+                Context { client: (credentials.0)(account), account, ..ctx.clone() }
+            }
             None => ctx.clone(),
         };
         supervisor.restart_on_failure(name, move |shutdown| {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use client::{Delta, Resource, run_workers};
+use client::{Delta, Resource};
 use futures::{StreamExt, TryStreamExt};
 use http::Request;
 use jiff::Timestamp;
@@ -15,6 +15,7 @@ use serde::Deserialize;
 use crate::Context;
 use crate::support::discovery::{Discovered, discover};
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
+use crate::support::workers::run_workers;
 
 const FINALIZER: &str = "kubernetes";
 /// The estimated time for the content's finalizers to finish.
@@ -48,7 +49,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
     });
     namespaces.synced().await;
-    run_workers(queue, ctx.workers("concurrent-namespace-syncs"), ctx.shutdown.clone(), move |name| {
+    run_workers(queue, ctx.workers("concurrent-namespace-syncs"), ctx.scope(), move |name| {
         let (ctx, known) = (ctx.clone(), namespaces.get("", &name).is_some());
         async move { if known { sync(&ctx, &name).await } else { Ok(None) } }
     })

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Delta, EventRecorder, Informer, reference, run_workers};
+use client::{Delta, EventRecorder, Informer, reference};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::Patch;
@@ -15,6 +15,7 @@ use serde_json::json;
 
 use crate::Context;
 use crate::support::nodes::patch_node;
+use crate::support::workers::run_workers;
 
 /// Each waits for a durable write; concurrent writes share one fsync.
 const WORKERS: usize = 64;
@@ -200,7 +201,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     // All existing allocations must be known before allocating.
     controller.nodes.synced().await;
-    run_workers(queue, WORKERS, ctx.shutdown.clone(), move |name| {
+    run_workers(queue, WORKERS, ctx.scope(), move |name| {
         let controller = controller.clone();
         async move { controller.sync(&name).await }
     })

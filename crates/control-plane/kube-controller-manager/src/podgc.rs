@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::object::Encoded;
-use client::{Delta, Informer, WorkQueue, run_workers};
+use client::{Delta, Informer, WorkQueue};
 use erased::Sort;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{DeleteParams, Preconditions};
@@ -16,6 +16,7 @@ use serde_json::json;
 use crate::Context;
 use crate::support::errors::IgnoreNotFound;
 use crate::support::pods;
+use crate::support::workers::run_workers;
 
 /// How long a node must be missing before its pods are deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
@@ -104,7 +105,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     ctx.subscribe(&controller.pods, move |delta| c.pod_changed(delta));
     controller.pods.synced().await;
     let queue = controller.queue.clone();
-    run_workers(queue, 2, ctx.shutdown.clone(), move |key| {
+    run_workers(queue, 2, ctx.scope(), move |key| {
         let controller = controller.clone();
         async move {
             match key {

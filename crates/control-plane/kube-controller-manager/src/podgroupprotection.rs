@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use client::{Delta, Informer, run_workers};
+use client::{Delta, Informer};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use kube::api::PostParams;
@@ -11,6 +11,7 @@ use pod_rules::claims::group_of;
 use crate::Context;
 use crate::support::errors::IgnoreNotFound;
 use crate::support::pods;
+use crate::support::workers::run_workers;
 
 const FINALIZER: &str = "scheduling.k8s.io/podgroup-protection";
 
@@ -53,7 +54,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
     });
     all.synced().await;
-    run_workers(queue, 1, ctx.shutdown.clone(), move |key| {
+    run_workers(queue, 1, ctx.scope(), move |key| {
         let (ctx, groups, all) = (ctx.clone(), groups.clone(), all.clone());
         async move {
             let Some(mut group) = groups.get_key_typed(&key) else { return Ok(None) };

@@ -11,7 +11,7 @@ use apimachinery::quantity::{Format, Quantity};
 use apimachinery::quota_usage::{
     ClaimContext, count_name, extended_resource_names, scopes_match, tracks, usage,
 };
-use client::{Delta, Informer, RawInformer, Resource, Selection, WorkQueue, run_workers};
+use client::{Delta, Informer, RawInformer, Resource, Selection, WorkQueue};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ResourceQuota;
 use k8s_openapi::api::resource::v1::ResourceClaim;
@@ -22,6 +22,7 @@ use crate::Context;
 use crate::support::discovery::discover;
 use crate::support::pacing;
 use crate::support::status::update_status;
+use crate::support::workers::run_workers;
 
 /// The full resync period, in case a deletion raced with a charge.
 const RECOUNT: Duration = Duration::from_secs(300);
@@ -69,10 +70,15 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     controller.quotas.synced().await;
     let queue = controller.queue.clone();
-    run_workers(queue, ctx.workers("concurrent-resource-quota-syncs"), ctx.shutdown.clone(), move |key| {
-        let controller = controller.clone();
-        async move { controller.sync(&key).await }
-    })
+    run_workers(
+        queue,
+        ctx.workers("concurrent-resource-quota-syncs"),
+        ctx.scope_of(&controller.quotas),
+        move |key| {
+            let controller = controller.clone();
+            async move { controller.sync(&key).await }
+        },
+    )
     .await;
     Ok(())
 }

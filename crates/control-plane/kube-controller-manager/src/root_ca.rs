@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use client::{Delta, Selection, run_workers};
+use client::{Delta, Selection};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::Context;
 use crate::support::errors::ApiError;
+use crate::support::workers::run_workers;
 
 const NAME: &str = "kube-root-ca.crt";
 const KEY: &str = "ca.crt";
@@ -54,7 +55,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             16.384,
         ],
     );
-    run_workers(queue, 2, ctx.shutdown.clone(), move |namespace| {
+    run_workers(queue, 2, ctx.scope(), move |namespace| {
         let (ctx, namespaces, root_ca) = (ctx.clone(), namespaces.clone(), root_ca.clone());
         let present = published.get_typed(&namespace, NAME);
         let (syncs, sync_time) = (syncs.clone(), sync_time.clone());

@@ -1,12 +1,13 @@
 //! serviceaccount-controller: the service account `default` in every namespace.
 
-use client::{Delta, Selection, run_workers};
+use client::{Delta, Selection};
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 
 use crate::Context;
 use crate::support::errors::ApiError;
+use crate::support::workers::run_workers;
 
 const NAME: &str = "default";
 
@@ -30,7 +31,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     namespaces.synced().await;
     accounts.synced().await;
-    run_workers(queue, 1, ctx.shutdown.clone(), move |namespace| {
+    run_workers(queue, 1, ctx.scope(), move |namespace| {
         let ctx = ctx.clone();
         let wanted = namespaces.get("", &namespace).is_some_and(|n| !n.attributes.deleting)
             && accounts.get(&namespace, NAME).is_none();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use client::{Delta, Informer, Selection, run_workers};
+use client::{Delta, Informer, Selection};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
@@ -19,6 +19,7 @@ use sha2::Digest as _;
 use crate::Context;
 use crate::support::deletion;
 use crate::support::errors::ApiError;
+use crate::support::workers::run_workers;
 
 const TYPE: &str = "kubernetes.io/service-account-token";
 const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
@@ -100,21 +101,16 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     secrets.synced().await;
     accounts.synced().await;
-    run_workers(
-        queue,
-        ctx.workers("concurrent-serviceaccount-token-syncs"),
-        ctx.shutdown.clone(),
-        move |key| {
-            let (ctx, signer, accounts) = (ctx.clone(), signer.clone(), accounts.clone());
-            let secret = secrets.get_key_typed(&key);
-            async move {
-                match secret {
-                    Some(secret) => sync(&ctx, &signer, &accounts, secret).await,
-                    None => forget(&ctx, &accounts, &key).await,
-                }
+    run_workers(queue, ctx.workers("concurrent-serviceaccount-token-syncs"), ctx.scope(), move |key| {
+        let (ctx, signer, accounts) = (ctx.clone(), signer.clone(), accounts.clone());
+        let secret = secrets.get_key_typed(&key);
+        async move {
+            match secret {
+                Some(secret) => sync(&ctx, &signer, &accounts, secret).await,
+                None => forget(&ctx, &accounts, &key).await,
             }
-        },
-    )
+        }
+    })
     .await;
     Ok(())
 }

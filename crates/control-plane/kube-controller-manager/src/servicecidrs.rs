@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Delta, Informer, run_workers};
+use client::{Delta, Informer};
 use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
@@ -15,6 +15,7 @@ use serde_json::json;
 
 use crate::Context;
 use crate::support::errors::IgnoreNotFound;
+use crate::support::workers::run_workers;
 
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 /// The label of the addresses that the API server allocates. Others do not come from a ServiceCIDR.
@@ -46,7 +47,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     ranges.synced().await;
     addresses.synced().await;
     let all = Arc::new((ranges, addresses));
-    run_workers(queue, 1, ctx.shutdown.clone(), move |name| {
+    run_workers(queue, 1, ctx.scope(), move |name| {
         let (ctx, all) = (ctx.clone(), all.clone());
         async move { sync(&ctx, &all.0, &all.1, &name).await }
     })

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
+use client::{Delta, EventRecorder, Informer, WorkQueue, reference};
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use kube::api::{DeleteParams, Preconditions};
 use parking_lot::Mutex;
@@ -17,6 +17,7 @@ use crate::nodelifecycle::evicting_taints;
 use crate::support::errors::IgnoreNotFound;
 use crate::support::evictions::Evictions;
 use crate::support::pods;
+use crate::support::workers::run_workers;
 
 struct Controller {
     ctx: Context,
@@ -60,7 +61,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
     });
     let queue = controller.queue.clone();
-    run_workers(queue, 8, ctx.shutdown.clone(), move |key| {
+    run_workers(queue, 8, ctx.scope(), move |key| {
         let controller = controller.clone();
         async move { controller.sync(&key).await }
     })

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Informer, run_workers};
+use client::Informer;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::Patch;
 use parking_lot::Mutex;
@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::Context;
 use crate::support::nodes::patch_node;
+use crate::support::workers::run_workers;
 
 const ANNOTATION: &str = "node.alpha.kubernetes.io/ttl";
 /// Seconds, for more nodes than this.
@@ -40,7 +41,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             q.add(delta.key());
         }
     });
-    run_workers(queue, 5, ctx.shutdown.clone(), |name| {
+    run_workers(queue, 5, ctx.scope(), |name| {
         let (ctx, exists) = (ctx.clone(), nodes.get_key(&name).is_some());
         let patch =
             Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION: wanted.lock().to_string()}}}));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use client::{Delta, run_workers};
+use client::Delta;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
 use kube::api::{DeleteParams, Preconditions, PropagationPolicy};
@@ -11,6 +11,7 @@ use metrics::Family;
 use crate::Context;
 use crate::support::dates::requeue_when_clock_is_set;
 use crate::support::errors::IgnoreNotFound;
+use crate::support::workers::run_workers;
 
 pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let queue = ctx.queue("ttl_jobs_to_delete");
@@ -29,20 +30,15 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         &[0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 51.2, 102.4, 204.8, 409.6, 819.2],
     );
     let _requeuing = requeue_when_clock_is_set(&queue, &jobs);
-    run_workers(
-        queue,
-        ctx.workers("concurrent-ttl-after-finished-syncs"),
-        ctx.shutdown.clone(),
-        move |key| {
-            let (ctx, job, delay) = (ctx.clone(), jobs.get_key_typed(&key), delay.clone());
-            async move {
-                match job.as_ref().and_then(|j| left(j, ctx.clock.now())) {
-                    Some(left) if left.is_zero() => expire(&ctx, &key, &delay).await,
-                    left => Ok(left),
-                }
+    run_workers(queue, ctx.workers("concurrent-ttl-after-finished-syncs"), ctx.scope_of(&jobs), move |key| {
+        let (ctx, job, delay) = (ctx.clone(), jobs.get_key_typed(&key), delay.clone());
+        async move {
+            match job.as_ref().and_then(|j| left(j, ctx.clock.now())) {
+                Some(left) if left.is_zero() => expire(&ctx, &key, &delay).await,
+                left => Ok(left),
             }
-        },
-    )
+        }
+    })
     .await;
     Ok(())
 }

@@ -7,13 +7,14 @@ mod unused;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Delta, Informer, run_workers};
+use client::{Delta, Informer};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use kube::api::{ListParams, PostParams};
 
 use crate::Context;
 use crate::support::errors::IgnoreNotFound;
+use crate::support::workers::run_workers;
 use crate::support::{pods, status};
 
 const CLAIM: &str = "kubernetes.io/pvc-protection";
@@ -108,7 +109,7 @@ pub(crate) async fn run_claims(ctx: Context) -> anyhow::Result<()> {
         }
     });
     all.synced().await;
-    run_workers(queue, 2, ctx.shutdown.clone(), move |key| {
+    run_workers(queue, 2, ctx.scope_of(&claims), move |key| {
         let (ctx, claims, all) = (ctx.clone(), claims.clone(), all.clone());
         async move {
             let Some(claim) = claims.get_key_typed(&key) else { return Ok(None) };
@@ -143,7 +144,7 @@ pub(crate) async fn run_volumes(ctx: Context) -> anyhow::Result<()> {
     });
     volumes.synced().await;
     let volumes = Arc::new(volumes);
-    run_workers(queue, 1, ctx.shutdown.clone(), move |name| {
+    run_workers(queue, 1, ctx.scope(), move |name| {
         let (ctx, volumes) = (ctx.clone(), volumes.clone());
         async move {
             let Some(volume) = volumes.get_typed("", &name) else { return Ok(None) };
@@ -212,7 +213,7 @@ pub(crate) async fn run_attributes_classes(ctx: Context) -> anyhow::Result<()> {
         }
     });
     volumes.synced().await;
-    run_workers(queue, 1, ctx.shutdown.clone(), move |name| {
+    run_workers(queue, 1, ctx.scope(), move |name| {
         let (ctx, classes, claims, volumes) = (ctx.clone(), classes.clone(), claims.clone(), volumes.clone());
         async move {
             let Some(mut class) = classes.get_typed("", &name) else { return Ok(None) };

@@ -4,8 +4,8 @@
 //! clusterrole:ROLE SUBJECT…`, `rolebinding NS/NAME …`); indented lines below a role are its rules:
 //! `verbs | groups | resources [| names]` or `verbs | /path …`.
 //!
-//! One departure from upstream: roles of controllers (`system:controller:*`) that may update may also patch, because
-//! Isopod's controllers send what changes instead of whole objects.
+//! The roles of controllers (`system:controller:*`) allow nothing that upstream's do not, so that Isopod's controller
+//! manager works with upstream's API server. A feature of Isopod's own gets a role of its own.
 
 use erased::Sort;
 use serde_json::{Map, Value, json};

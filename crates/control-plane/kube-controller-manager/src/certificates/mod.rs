@@ -11,10 +11,11 @@ pub(crate) mod trust_bundle_publisher;
 
 use std::time::Duration;
 
-use client::{Delta, run_workers};
+use client::Delta;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 
 use crate::Context;
+use crate::support::workers::run_workers;
 
 pub(crate) const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
 pub(crate) const CLIENT_KUBELET: &str = "kubernetes.io/kube-apiserver-client-kubelet";
@@ -45,7 +46,7 @@ where
         }
     });
     requests.synced().await;
-    run_workers(queue, workers, ctx.shutdown.clone(), move |key| {
+    run_workers(queue, workers, ctx.scope(), move |key| {
         let work = requests.get_key_typed(&key).map(|csr| work(ctx.clone(), csr));
         async move {
             match work {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use client::{AnyVersion, Delta, Informer, Resource, Selection, run_workers};
+use client::{AnyVersion, Delta, Informer, Resource, Selection};
 use jiff::SignedDuration;
 use k8s_openapi::api::certificates::v1::PodCertificateRequest;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::Context;
 use crate::support::dynamic;
+use crate::support::workers::run_workers;
 
 const AGE_MAX: SignedDuration = SignedDuration::from_mins(15);
 
@@ -30,7 +31,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     requests.synced().await;
 
-    run_workers(queue, 1, ctx.shutdown.clone(), move |key| {
+    run_workers(queue, 1, ctx.scope(), move |key| {
         let metadata = requests.get_key_typed(&key).map(|request| request.0.metadata);
         delete_if_old(ctx.clone(), resource.clone(), metadata.unwrap_or_default())
     })

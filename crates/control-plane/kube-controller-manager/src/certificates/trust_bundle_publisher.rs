@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use client::{AnyVersion, Informer, JsonApi, Resource, Selection, run_workers};
+use client::{AnyVersion, Informer, JsonApi, Resource, Selection};
 use k8s_openapi::api::certificates::v1::{ClusterTrustBundle, ClusterTrustBundleSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use crate::Context;
+use crate::support::workers::run_workers;
 
 const SIGNER: &str = "kubernetes.io/kube-apiserver-serving";
 
@@ -25,7 +26,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     bundles.synced().await;
 
     queue.add(SIGNER);
-    run_workers(queue, 1, ctx.shutdown.clone(), move |_| {
+    run_workers(queue, 1, ctx.scope(), move |_| {
         let present = bundles.list_typed(None).into_iter().map(|bundle| bundle.0).collect();
         publish(ctx.clone(), resource.clone(), root_ca.clone(), present)
     })

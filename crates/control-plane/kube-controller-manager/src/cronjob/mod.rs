@@ -4,7 +4,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use apimachinery::cron::Schedule;
-use client::{EventRecorder, Informer, reference, run_workers};
+use client::{EventRecorder, Informer, reference};
 use erased::Sort;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -20,6 +20,7 @@ use crate::support::deletion;
 use crate::support::errors::{ApiError, message};
 use crate::support::ownership::{self, Owner};
 use crate::support::status::update_status;
+use crate::support::workers::run_workers;
 
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// More missed start times than this suggest clock skew.
@@ -66,10 +67,15 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     controller.jobs.synced().await;
     let _requeuing = requeue_when_clock_is_set(&queue, &controller.crons);
-    run_workers(queue, ctx.workers("concurrent-cron-job-syncs"), ctx.shutdown.clone(), move |key| {
-        let controller = controller.clone();
-        async move { controller.sync(&key).await }
-    })
+    run_workers(
+        queue,
+        ctx.workers("concurrent-cron-job-syncs"),
+        ctx.scope_of(&controller.crons),
+        move |key| {
+            let controller = controller.clone();
+            async move { controller.sync(&key).await }
+        },
+    )
     .await;
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backoff::Backoff;
-use client::{Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
+use client::{Delta, EventRecorder, Informer, WorkQueue, reference};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
@@ -27,6 +27,7 @@ use crate::support::pod_view::{PodView, views};
 use crate::support::revisions::{self, POD_REVISION};
 use crate::support::selectors;
 use crate::support::status::update_status_with_retry;
+use crate::support::workers::run_workers;
 use plan::{Observed, Plan};
 
 const GENERATION: &str = "pod-template-generation";
@@ -95,10 +96,15 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     controller.revisions.synced().await;
     controller.nodes.synced().await;
     let queue = controller.queue.clone();
-    run_workers(queue, ctx.workers("concurrent-daemonset-syncs"), ctx.shutdown.clone(), move |key| {
-        let controller = controller.clone();
-        async move { controller.sync(&key).await }
-    })
+    run_workers(
+        queue,
+        ctx.workers("concurrent-daemonset-syncs"),
+        ctx.scope_of(&controller.sets),
+        move |key| {
+            let controller = controller.clone();
+            async move { controller.sync(&key).await }
+        },
+    )
     .await;
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::object::Encoded;
-use client::{Api, Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
+use client::{Api, Delta, EventRecorder, Informer, WorkQueue, reference};
 use erased::Sort;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::api::core::v1::Pod;
@@ -26,6 +26,7 @@ use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pod_view::PodView;
 use crate::support::selectors;
 use crate::support::status::send_status;
+use crate::support::workers::run_workers;
 
 struct Controller {
     ctx: Context,
@@ -68,10 +69,15 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     controller.sets.synced().await;
     controller.pods.synced().await;
     let queue = controller.queue.clone();
-    run_workers(queue, ctx.workers("concurrent-deployment-syncs"), ctx.shutdown.clone(), move |key| {
-        let controller = controller.clone();
-        async move { controller.sync(&key).await }
-    })
+    run_workers(
+        queue,
+        ctx.workers("concurrent-deployment-syncs"),
+        ctx.scope_of(&controller.deployments),
+        move |key| {
+            let controller = controller.clone();
+            async move { controller.sync(&key).await }
+        },
+    )
     .await;
     Ok(())
 }

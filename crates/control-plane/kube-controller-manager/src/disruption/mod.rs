@@ -9,9 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use apimachinery::object::{Encoded, Owner};
 use apimachinery::selector::LabelSelector;
-use client::{
-    Delta, EventRecorder, Informer, RawInformer, Resource, Selection, WorkQueue, reference, run_workers,
-};
+use client::{Delta, EventRecorder, Informer, RawInformer, Resource, Selection, WorkQueue, reference};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec, PodDisruptionBudgetStatus};
@@ -25,6 +23,7 @@ use crate::support::errors::{IgnoreNotFound, message};
 use crate::support::pod_view::{PodView, views};
 use crate::support::selectors::{self, PodSelectors};
 use crate::support::status::update_status;
+use crate::support::workers::run_workers;
 
 /// An evicted pod that is still there after this long was not deleted after all.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -96,11 +95,15 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         informer.synced().await;
     }
     let queue = controller.queue.clone();
-    let budgets =
-        run_workers(queue, ctx.workers("concurrent-disruption-syncs"), ctx.shutdown.clone(), move |key| {
+    let budgets = run_workers(
+        queue,
+        ctx.workers("concurrent-disruption-syncs"),
+        ctx.scope_of(&controller.budgets),
+        move |key| {
             let controller = controller.clone();
             async move { controller.sync(&key).await }
-        });
+        },
+    );
     tokio::join!(budgets, stale_targets::run(&ctx));
     Ok(())
 }

@@ -4,7 +4,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use client::{Informer, run_workers};
+use client::Informer;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Patch, PatchParams};
@@ -15,6 +15,7 @@ use super::DELETION_TIMEOUT;
 use crate::Context;
 use crate::support::errors::IgnoreNotFound;
 use crate::support::pods;
+use crate::support::workers::run_workers;
 
 const TARGET: &str = "DisruptionTarget";
 
@@ -28,7 +29,7 @@ pub(super) async fn run(ctx: &Context) {
             q.add(delta.key());
         }
     });
-    run_workers(queue, 1, ctx.shutdown.clone(), |key| sync(ctx.clone(), all.get_key_typed(&key))).await;
+    run_workers(queue, 1, ctx.scope(), |key| sync(ctx.clone(), all.get_key_typed(&key))).await;
 }
 
 /// How long the condition may stay; `None` if it is not to be reset.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::object::Encoded;
-use client::{Api, Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
+use client::{Api, Delta, EventRecorder, Informer, WorkQueue, reference};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -24,6 +24,7 @@ use crate::support::pacing;
 use crate::support::pod_view::views;
 use crate::support::pods;
 use crate::support::services::{ServiceSelectors, find_service, selector};
+use crate::support::workers::run_workers;
 use topology::Capacities;
 
 pub(crate) const MANAGER: &str = "endpointslice-controller.k8s.io";
@@ -108,10 +109,15 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
     });
     controller.slices.synced().await;
-    run_workers(queue, ctx.workers("concurrent-service-endpoint-syncs"), ctx.shutdown.clone(), move |key| {
-        let controller = controller.clone();
-        async move { controller.sync(&key).await }
-    })
+    run_workers(
+        queue,
+        ctx.workers("concurrent-service-endpoint-syncs"),
+        ctx.scope_of(&controller.services),
+        move |key| {
+            let controller = controller.clone();
+            async move { controller.sync(&key).await }
+        },
+    )
     .await;
     Ok(())
 }

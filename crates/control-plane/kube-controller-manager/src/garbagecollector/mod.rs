@@ -13,7 +13,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use apimachinery::object::Encoded;
-use client::{Delta, EventRecorder, Resource, Selection, WorkQueue, run_workers};
+use client::{Delta, EventRecorder, Resource, Selection, WorkQueue};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
@@ -27,6 +27,7 @@ use crate::support::discovery::discover;
 use crate::support::dynamic;
 use crate::support::errors::ApiError;
 use crate::support::pacing;
+use crate::support::workers::run_workers;
 use plan::{Action, Observed, OwnerState, plan};
 use resources::{Kind, Resources, Served};
 
@@ -100,10 +101,10 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     ctx.subscribe(&services, move |_| queue.add_after((), REDISCOVER_AFTER[0]));
     definitions.synced().await;
     collector.discovery.add(());
-    let (shutdown, workers) = (&ctx.shutdown, ctx.config.concurrent_gc_syncs);
+    let workers = ctx.config.concurrent_gc_syncs;
     tokio::join!(
-        run_workers(collector.discovery.clone(), 1, shutdown.clone(), |()| collector.clone().refresh()),
-        run_workers(collector.queue.clone(), workers, shutdown.clone(), |item| collector.clone().sync(item)),
+        run_workers(collector.discovery.clone(), 1, ctx.scope(), |()| collector.clone().refresh()),
+        run_workers(collector.queue.clone(), workers, ctx.scope(), |item| collector.clone().sync(item)),
     );
     Ok(())
 }

@@ -14,7 +14,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use apimachinery::object::Encoded;
-use client::{Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
+use client::{Delta, EventRecorder, Informer, WorkQueue, reference};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use jiff::Timestamp;
@@ -39,6 +39,7 @@ use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slo
 use crate::support::pods;
 use crate::support::selectors;
 use crate::support::status::update_status;
+use crate::support::workers::run_workers;
 use gang::Gangs;
 use plan::{FINALIZER, INDEX, Plan, Work, has_finalizer, plan};
 use retries::{Backoff, Failures};
@@ -119,13 +120,13 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         run_workers(
             controller.queue.clone(),
             ctx.workers("concurrent-job-syncs"),
-            ctx.shutdown.clone(),
+            ctx.scope_of(&controller.jobs),
             move |key| {
                 let controller = c.clone();
                 async move { controller.sync(&key).await }
             }
         ),
-        run_workers(controller.orphan_queue.clone(), 2, ctx.shutdown.clone(), move |key| {
+        run_workers(controller.orphan_queue.clone(), 2, ctx.scope(), move |key| {
             let controller = s.clone();
             async move { controller.sync_orphan(&key).await }
         }),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::object::Encoded;
-use client::{Delta, EventRecorder, Informer, Selection, WorkQueue, run_workers};
+use client::{Delta, EventRecorder, Informer, Selection, WorkQueue};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
@@ -24,6 +24,7 @@ use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound};
 use crate::support::nodes::patch_node;
 use crate::support::pods;
+use crate::support::workers::run_workers;
 use zones::{Change, Standing, Turn, Zones, zone_of};
 
 /// Enough to keep up when many nodes register at once. Evictions have their own rate limit.
@@ -84,7 +85,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     controller.nodes.synced().await;
     controller.leases.synced().await;
     let queue = controller.queue.clone();
-    run_workers(queue, WORKERS, ctx.shutdown.clone(), move |name| {
+    run_workers(queue, WORKERS, ctx.scope(), move |name| {
         let controller = controller.clone();
         async move {
             let start = Instant::now();

@@ -16,7 +16,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use apimachinery::selector::LabelSelector;
-use client::{Delta, EventRecorder, Informer, reference, run_workers};
+use client::{Delta, EventRecorder, Informer, reference};
 use jiff::SignedDuration;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::{
@@ -31,6 +31,7 @@ use tokio::time::Instant;
 use crate::Context;
 use crate::support::errors::{ApiError, message};
 use crate::support::status::update_status_with_retry;
+use crate::support::workers::run_workers;
 use behavior::{Bounds, History};
 use evaluate::Evaluation;
 use monitor::Monitor;
@@ -115,7 +116,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     run_workers(
         queue,
         ctx.workers("concurrent-horizontal-pod-autoscaler-syncs"),
-        ctx.shutdown.clone(),
+        ctx.scope_of(&controller.autoscalers),
         move |key| {
             let controller = controller.clone();
             async move {

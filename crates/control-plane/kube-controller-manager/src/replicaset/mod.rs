@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::object::Encoded;
-use client::{Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
+use client::{Delta, EventRecorder, Informer, WorkQueue, reference};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::apps::v1::ReplicaSet;
@@ -29,6 +29,7 @@ use crate::support::pod_control::{create_pod, delete_pod_at, pod_from_template, 
 use crate::support::pod_view::PodView;
 use crate::support::rejections::Rejections;
 use crate::support::status::update_status_with_retry;
+use crate::support::workers::run_workers;
 use crate::support::{pacing, selectors};
 use kind::Replicated;
 
@@ -78,7 +79,7 @@ async fn run<K: Replicated>(ctx: Context, workers_flag: &'static str) -> anyhow:
     ctx.subscribe(&controller.pods, move |delta| c.pod_changed(delta));
     controller.pods.synced().await;
     let queue = controller.queue.clone();
-    run_workers(queue, ctx.workers(workers_flag), ctx.shutdown.clone(), move |key| {
+    run_workers(queue, ctx.workers(workers_flag), ctx.scope_of(&controller.sets), move |key| {
         let controller = controller.clone();
         async move { controller.sync(&key).await }
     })

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use apimachinery::object::{Encoded, object_key};
-use client::{Delta, EventRecorder, Informer, WorkQueue, run_workers};
+use client::{Delta, EventRecorder, Informer, WorkQueue};
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReference, ResourceClaimTemplate};
 use k8s_openapi::api::scheduling::v1beta1::{PodGroup, PodGroupResourceClaim};
@@ -25,6 +25,7 @@ use crate::Context;
 use crate::support::deletion;
 use crate::support::errors::{IgnoreNotFound, message};
 use crate::support::pods;
+use crate::support::workers::run_workers;
 
 const FIELD_MANAGER: &str = "ResourceClaimController";
 /// Pods by the claims, templates and group that they name.
@@ -158,8 +159,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
     });
     controller.pods.synced().await;
-    let shutdown = controller.ctx.shutdown.clone();
-    run_workers(queue, workers, shutdown, move |key| {
+    run_workers(queue, workers, controller.ctx.scope(), move |key| {
         let controller = controller.clone();
         async move {
             match key {

@@ -8,7 +8,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
+use client::{Delta, EventRecorder, Informer, WorkQueue, reference};
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetStatus};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::{Patch, PatchParams, PostParams};
@@ -26,6 +26,7 @@ use crate::support::rejections::{Rejections, is_rejected};
 use crate::support::revisions;
 use crate::support::selectors;
 use crate::support::status::update_status_with_retry;
+use crate::support::workers::run_workers;
 use plan::{Revision, Step};
 
 const REVISION_HASH: &str = "controller.kubernetes.io/hash";
@@ -74,10 +75,15 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     ctx.subscribe(&controller.claims, move |delta| c.claim_changed(delta));
     controller.claims.synced().await;
     let queue = controller.queue.clone();
-    run_workers(queue, ctx.workers("concurrent-statefulset-syncs"), ctx.shutdown.clone(), move |key| {
-        let controller = controller.clone();
-        async move { controller.sync(&key).await }
-    })
+    run_workers(
+        queue,
+        ctx.workers("concurrent-statefulset-syncs"),
+        ctx.scope_of(&controller.sets),
+        move |key| {
+            let controller = controller.clone();
+            async move { controller.sync(&key).await }
+        },
+    )
     .await;
     Ok(())
 }
@@ -326,10 +332,10 @@ impl Controller {
     }
 
     async fn apply_retention(&self, key: &str, set: &StatefulSet, pod: &Pod) -> anyhow::Result<()> {
-        for PersistentVolumeClaim { metadata, .. } in self.claims_of(set, pod) {
-            let (namespace, name) =
-                (metadata.namespace.unwrap_or_default(), metadata.name.unwrap_or_default());
-            let present = metadata.owner_references.unwrap_or_default();
+        for mut claim in self.claims_of(set, pod) {
+            let namespace = claim.metadata.namespace.clone().unwrap_or_default();
+            let name = claim.metadata.name.clone().unwrap_or_default();
+            let present = claim.metadata.owner_references.take().unwrap_or_default();
             let wanted = retention::retention(set, pod, &present);
             if wanted.conflict {
                 let text = format!(
@@ -346,10 +352,13 @@ impl Controller {
             let live = sets.get(set.metadata.name.as_deref().unwrap_or_default()).await?.metadata;
             let same = live.uid == set.metadata.uid && live.generation == set.metadata.generation;
             anyhow::ensure!(same && live.deletion_timestamp.is_none(), "the StatefulSet has changed");
-            let patch = json!({"metadata": {"resourceVersion": metadata.resource_version, "ownerReferences": wanted.owners}});
+
+            // The controller's role allows no patch of a claim.
+            claim.metadata.owner_references = Some(wanted.owners);
             let api = self.ctx.client.namespaced::<PersistentVolumeClaim>(&namespace);
-            let patched = api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await;
-            if let Some(claim) = patched.ignore_not_found()? {
+            if let Some(claim) =
+                api.replace(&name, &PostParams::default(), &claim).await.ignore_not_found()?
+            {
                 self.claim_writes.record(key, &claim.metadata);
             }
         }

@@ -43,7 +43,7 @@ async fn a_surplus_pod_owns_its_claim_before_it_is_deleted() {
     let api = start(vec![pod("db-0", true)]).await;
     api.next(&format!("GET {SET}")).await.answer(200, &set()).await;
     let claim =
-        api.next("PATCH /api/v1/namespaces/default/persistentvolumeclaims/data-db-0").await.accept().await;
+        api.next("PUT /api/v1/namespaces/default/persistentvolumeclaims/data-db-0").await.accept().await;
     assert_eq!(claim["metadata"]["ownerReferences"][0]["uid"], "db-0");
     api.next("DELETE /api/v1/namespaces/default/pods/db-0").await;
 }
@@ -101,7 +101,7 @@ async fn a_pod_that_is_wanted_again_is_not_replaced_while_it_owns_its_claim() {
     tokio::spawn(super::run(api.ctx.clone()));
     api.next(REVISE).await.accept().await;
     api.next(&format!("GET {SET}")).await.answer(200, &set).await;
-    let release = api.next("PATCH /api/v1/namespaces/default/persistentvolumeclaims/data-db-0").await;
+    let release = api.next("PUT /api/v1/namespaces/default/persistentvolumeclaims/data-db-0").await;
     release.fail(409, "Conflict").await;
     api.next(&format!("PUT {SET}/status")).await;
 }
@@ -157,8 +157,8 @@ async fn a_rollout_takes_no_ready_pod_while_pods_are_refused() {
 async fn a_set_waits_until_the_cache_shows_the_new_owner_of_a_claim() {
     let api = start(vec![pod("db-0", true)]).await;
     api.next(&format!("GET {SET}")).await.answer(200, &set()).await;
-    let patch = api.next("PATCH /api/v1/namespaces/default/persistentvolumeclaims/data-db-0").await;
-    patch.answer(200, &json!({"metadata": {"resourceVersion": "9"}})).await;
+    let update = api.next("PUT /api/v1/namespaces/default/persistentvolumeclaims/data-db-0").await;
+    update.answer(200, &json!({"metadata": {"resourceVersion": "9"}})).await;
     api.next("DELETE /api/v1/namespaces/default/pods/db-0").await.missing().await;
     let status = api.next(&format!("PUT {SET}/status")).await;
     let mut grown = set();

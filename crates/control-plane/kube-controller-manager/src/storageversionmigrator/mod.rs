@@ -10,7 +10,7 @@ mod definition;
 use std::time::Duration;
 
 use backoff::Backoff;
-use client::{ApiError, JsonApi, Resource, Selection, run_workers};
+use client::{ApiError, JsonApi, Resource, Selection};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 use serde_json::{Value, json};
@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use self::definition::Definition;
 use crate::Context;
+use crate::support::workers::run_workers;
 use crate::support::{discovery, dynamic};
 
 const METADATA_LIST: &str =
@@ -88,7 +89,7 @@ async fn follow(ctx: Context, resource: Resource) {
     });
 
     // With one worker, no two migrations write the status of a CRD at once, and a mark that it finds is stale.
-    run_workers(queue, 1, ctx.shutdown.clone(), move |name: String| {
+    run_workers(queue, 1, ctx.scope(), move |name: String| {
         let (ctx, migrations) = (ctx.clone(), migrations.clone());
         async move {
             if let Some(name) = name.strip_prefix(DEFINITION_PREFIX) {
@@ -272,7 +273,7 @@ impl Migration {
                 Err(error) => return Err(error),
             };
 
-            let current = self.api.get(&self.path).await?;
+            let Some(current) = self.read().await? else { return Err(conflict) };
             if current["metadata"]["uid"] != self.object["metadata"]["uid"]
                 || current["status"] != self.stored_status
             {
@@ -281,6 +282,13 @@ impl Migration {
             self.object["metadata"] = current["metadata"].clone();
             retries += 1;
         }
+    }
+
+    /// Reads the migration live. The controller's role allows `list`, but no `get`.
+    async fn read(&self) -> Result<Option<Value>, ApiError> {
+        let (collection, name) = self.path.rsplit_once('/').unwrap_or_default();
+        let found = self.api.list(&format!("{collection}?fieldSelector=metadata.name%3D{name}")).await?;
+        Ok(found.into_iter().next())
     }
 }
 
@@ -296,14 +304,14 @@ mod tests {
         {
             let server = FakeApi::with(vec![]).await;
             let object = json!({"metadata": {"uid": "a", "resourceVersion": "1"}, "status": {}});
-            let mut migration = Migration::new(server.ctx.clone(), "/m".into(), object);
+            let mut migration = Migration::new(server.ctx.clone(), "/all/m".into(), object);
             let reported = tokio::spawn(async move { migration.report("half").await });
 
             let edited = json!({"metadata": {"uid": uid, "resourceVersion": "2"}, "status": status});
-            server.next("PUT /m/status").await.fail(409, "Conflict").await;
-            server.next("GET /m").await.answer(200, &edited).await;
+            server.next("PUT /all/m/status").await.fail(409, "Conflict").await;
+            server.next("GET /all").await.answer(200, &json!({"items": [edited]})).await;
             if continues {
-                let written = server.next("PUT /m/status").await.accept().await;
+                let written = server.next("PUT /all/m/status").await.accept().await;
                 assert_eq!(written["metadata"], edited["metadata"]);
                 assert!(conditions::holds(&written, "Running"));
             }

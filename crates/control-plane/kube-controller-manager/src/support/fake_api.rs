@@ -75,8 +75,11 @@ impl FakeApi {
         let kube = client::connect(kube::Config::new(url.parse().unwrap())).unwrap();
         let source = Arc::new(Source { objects, watches: Mutex::default(), withheld: Mutex::default() });
         let shutdown = CancellationToken::new();
+        let client = Client::new(kube, source.clone(), Informers::new(shutdown.clone()), "test");
         let ctx = Context {
-            client: Client::new(kube, source.clone(), Informers::new(shutdown.clone()), "test"),
+            account: "test",
+            refusals: client.recorder("test", ""),
+            client,
             config: Arc::default(),
             clock: Clock::system(),
             shutdown,

@@ -22,3 +22,4 @@ pub(crate) mod revisions;
 pub(crate) mod selectors;
 pub(crate) mod services;
 pub(crate) mod status;
+pub(crate) mod workers;

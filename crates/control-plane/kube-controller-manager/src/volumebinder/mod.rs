@@ -17,13 +17,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Delta, EventRecorder, Informer, WorkQueue, run_workers};
+use client::{Delta, EventRecorder, Informer, WorkQueue};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use parking_lot::Mutex;
 
 use crate::Context;
 use crate::support::pods;
+use crate::support::workers::run_workers;
 use crate::volume_metrics::{self, Operations};
 pub(crate) use fields::claim_class;
 use fields::{claim_key, claim_phase, volume_name};
@@ -107,17 +108,13 @@ async fn run_with(ctx: Context, event_renewal: Duration) -> anyhow::Result<()> {
         }
     });
     let c = controller.clone();
-    let recycling = run_workers(
-        controller.recycle_queue.clone(),
-        MAX_RECYCLER_PODS,
-        ctx.shutdown.clone(),
-        move |name: String| {
+    let recycling =
+        run_workers(controller.recycle_queue.clone(), MAX_RECYCLER_PODS, ctx.scope(), move |name: String| {
             let controller = c.clone();
             async move { controller.recycle(&name).await }
-        },
-    );
+        });
     // One worker: concurrent claims would compete for the same volume.
-    let binding = run_workers(controller.queue.clone(), 1, ctx.shutdown.clone(), move |key| {
+    let binding = run_workers(controller.queue.clone(), 1, ctx.scope(), move |key| {
         let controller = controller.clone();
         async move {
             let result = match key {

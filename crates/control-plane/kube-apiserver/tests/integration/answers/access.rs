@@ -353,14 +353,9 @@ async fn every_identity_is_refused_what_upstream_refuses_it() {
         let upstream_lets = |verb: &str, path: &str, name: &str| {
             upstream.get(&(verb, path)).is_some_and(|names| names.contains(name))
         };
-        // Isopod's controllers may patch what they may update.
-        let is_more_on_purpose = |name: &str| {
-            matches!(verb, "patch" | "apply")
-                && name.starts_with("sa:")
-                && upstream_lets("update", path, name)
-                // New in v1.37.
-                || verb == "get" && name.ends_with("node-controller") && path.contains("/leases/")
-        };
+        // New in v1.37.
+        let is_more_on_purpose =
+            |name: &str| verb == "get" && name.ends_with("node-controller") && path.contains("/leases/");
         let is_fewer_on_purpose = |name: &str| match (verb, path.rsplit_once('/').unwrap()) {
             // Upstream finds a new object invalid before it asks whether the user may create it.
             ("update" | "apply", (all, object))
