@@ -338,7 +338,7 @@ pub async fn client_of(kubeconfig: &Path) -> Result<kube::Client> {
 async fn ready(flags: &ServerFlags) -> Result<Option<String>> {
     let client = client_of(&flags.write_kubeconfig).await?;
     client.apiserver_version().await?;
-    if flags.disable_agent || !flags.has(Part::Flannel) {
+    if flags.disable_agent || !flags.has(Part::Flannel) || flags.control_plane.disable_controller_manager {
         return Ok(None);
     }
     let name = flags.node_name()?;

@@ -45,6 +45,7 @@ pub struct ApiConfig {
     pub encryption: kube_apiserver::EncryptionFlags,
     pub audit: Option<audit::Config>,
     pub serves_resource_metrics: bool,
+    pub component_probes: Vec<(&'static str, Component)>,
     /// The parsed values of `--kube-apiserver-arg`.
     pub overrides: Option<clap::ArgMatches>,
 }
@@ -127,7 +128,7 @@ pub fn apiserver_config(api: &ApiConfig, pki: &Pki, store: Arc<dyn Store>) -> Re
         kube_apiserver::Config::new(store, serving.certificate.into_bytes(), serving.key.into_bytes());
     config.bind_address = api.bind_address;
     config.secure_port = api.port;
-    config.components = ["scheduler", "controller-manager"].map(|name| (name, Component::Within)).to_vec();
+    config.components = api.component_probes.clone();
     let security = &mut config.security;
     security.client_ca = Some(pki.client_cas().into_bytes());
     security.revocable = Some(revocable(pki.holders()));

@@ -56,6 +56,12 @@ impl Elections {
         Elections { identity: server.may_have_others.then(|| server.name.clone()), alone }
     }
 
+    /// For the server `name` of a cluster that has several.
+    #[cfg(test)]
+    pub fn among_others(name: &str) -> Elections {
+        Elections { identity: Some(name.to_owned()), alone: Alone::default() }
+    }
+
     /// The election for a singleton component; `None` on a single server.
     pub fn of(&self, lease: &str) -> Option<LeaderElection> {
         let election = LeaderElection::new("kube-system", lease, self.identity.clone()?);

@@ -304,7 +304,13 @@ impl Server<'_> {
                 &self.config.api.node_ips,
                 is_only_server,
             )?;
-            node::report_ready(&config.node, ready, name.clone());
+            if config.control_plane.disable_controller_manager {
+                // The replacement may start only after this server, and a new node needs it for its pod CIDR.
+                progress::step(format!("not waiting for node {name}, as the controller manager is disabled"));
+                progress::ready();
+            } else {
+                node::report_ready(&config.node, ready, name.clone());
+            }
         }
 
         if let Some(saver) = self.saver.clone() {

@@ -17,6 +17,12 @@ pub struct ControlPlaneFlags {
     /// Extra flag for the scheduler, such as config=FILE; may be repeated
     #[arg(long, value_name = "FLAG=VALUE")]
     pub kube_scheduler_arg: Vec<String>,
+    /// Run no controller manager, so that another can take its place
+    #[arg(long)]
+    pub disable_controller_manager: bool,
+    /// Run no scheduler, so that another can take its place
+    #[arg(long)]
+    pub disable_scheduler: bool,
 }
 
 const KUBE_APISERVER: ReservedFlags = &[
@@ -45,7 +51,19 @@ impl ControlPlaneFlags {
             kube_apiserver_arg: extended(&self.kube_apiserver_arg),
             kube_controller_manager_arg: extended(&self.kube_controller_manager_arg),
             kube_scheduler_arg: extended(&self.kube_scheduler_arg),
+            ..*self
         }
+    }
+
+    /// How `componentstatuses` finds out whether the scheduler and the controller manager are healthy.
+    pub fn component_probes(&self) -> Vec<(&'static str, kube_apiserver::Component)> {
+        use kube_apiserver::Component::{Port, Within};
+
+        // A replacement is expected at upstream's port.
+        vec![
+            ("scheduler", if self.disable_scheduler { Port(10259) } else { Within }),
+            ("controller-manager", if self.disable_controller_manager { Port(10257) } else { Within }),
+        ]
     }
 
     /// The flags that override the API server's configuration, if there are any. `node_ports` is the server's
@@ -121,6 +139,13 @@ pub fn check(given: &ControlPlaneFlags, node_ports: Option<&str>) -> Result<()> 
         &given.kube_controller_manager_arg,
     )?;
     warn_of_ignored::<kube_scheduler::Flags>("kube-scheduler", &given.kube_scheduler_arg)?;
+
+    if given.disable_controller_manager && !given.kube_controller_manager_arg.is_empty() {
+        tracing::warn!("--kube-controller-manager-arg is ignored because of --disable-controller-manager");
+    }
+    if given.disable_scheduler && !given.kube_scheduler_arg.is_empty() {
+        tracing::warn!("--kube-scheduler-arg is ignored because of --disable-scheduler");
+    }
     Ok(())
 }
 

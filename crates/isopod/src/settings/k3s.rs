@@ -4,11 +4,6 @@
 const COUNTERPARTS: &[(&[&str], &str)] = &[
     (&["disable-kube-proxy"], "use --disable kube-proxy"),
     (&["disable-network-policy"], "use --disable network-policy"),
-    (&["disable-scheduler"], "give pods the schedulerName of your own scheduler"),
-    (
-        &["disable-controller-manager"],
-        "turn controllers off with --kube-controller-manager-arg controllers=*,-NAME",
-    ),
     (
         &["disable-apiserver", "disable-etcd"],
         "run isopod etcd by itself, and name it with --datastore-endpoint",
