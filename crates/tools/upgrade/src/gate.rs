@@ -115,7 +115,7 @@ impl KnownProblems {
     }
 
     /// Succeeds if there is no other problem. One that comes of a restart passes, so none is final.
-    pub fn check(&self, now: &Overview) -> Result<(), Setback> {
+    pub fn check(&self, now: &Overview, stage: Stage) -> Result<(), Setback> {
         let is_excused = |cause: &str| {
             // A newer release may merely be the first to report what expires.
             cause.ends_with("-expiring") || self.ignored_causes.iter().any(|ignored| ignored == cause)
@@ -124,10 +124,10 @@ impl KnownProblems {
             .filter(|problem| !problem.step.cause.is_some_and(is_excused) && !self.contains(problem));
 
         let mut lines = Vec::from_iter(new.map(|problem| match problem.step.cause {
-            Some(cause) => {
+            Some(cause) if stage == Stage::Trial => {
                 format!("\n  {} If the release is not the reason, pass --ignore {cause}", describe(problem))
             }
-            None => format!("\n  {}", describe(problem)),
+            _ => format!("\n  {}", describe(problem)),
         }));
         let unread = now.unread.iter().filter(|what| !self.unread.contains(what));
         lines.extend(unread.map(|what| format!("\n  Cannot read {what}.")));
@@ -244,9 +244,28 @@ mod tests {
             (with(Verdict::Unknown, problem("unchecked", "Node", "b")), "waits"),
             (with(Verdict::Waiting, problem("rollout", "Deployment", "db")), "passes"),
         ] {
-            assert_eq!(outcome(known.check(&Overview::new(vec![now.clone()], Vec::new()))), want, "{now:?}");
+            assert_eq!(
+                outcome(known.check(&Overview::new(vec![now.clone()], Vec::new()), Stage::Trial)),
+                want,
+                "{now:?}"
+            );
         }
-        assert_eq!(outcome(known.check(&Overview::new(Vec::new(), vec!["pods".into()]))), "waits");
+        assert_eq!(
+            outcome(known.check(&Overview::new(Vec::new(), vec!["pods".into()]), Stage::Trial)),
+            "waits"
+        );
+    }
+
+    #[test]
+    fn ignoring_a_problem_is_advised_only_while_it_can_stop_the_upgrade() {
+        let step = Step::broken("crash", Object::new("Deployment", Some("shop"), "web"), "It exits.");
+        let now = Overview::new(vec![Problem { step, affected: Vec::new() }], Vec::new());
+
+        for (stage, is_advised) in [(Stage::Trial, true), (Stage::Installed, false)] {
+            let Err(Pending(text)) = KnownProblems::default().check(&now, stage) else { panic!("{stage:?}") };
+            assert!(text.contains("It exits."), "{text}");
+            assert_eq!(text.contains("--ignore crash"), is_advised, "{text}");
+        }
     }
 
     #[test]
@@ -270,7 +289,11 @@ mod tests {
             ("Pod/alone", "Pod/alone", "waits"),
             ("Node/a", "CronJob/nightly", "waits"),
         ] {
-            assert_eq!(outcome(known.check(&overview(origin, affected))), want, "{origin} {affected}");
+            assert_eq!(
+                outcome(known.check(&overview(origin, affected), Stage::Trial)),
+                want,
+                "{origin} {affected}"
+            );
         }
     }
 }

@@ -35,6 +35,7 @@ impl Format {
 /// What a file says of itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Contents {
+    pub version: String,
     pub architecture: String,
     pub unpacked_bytes: u64,
     /// The digest of its program. The Debian packages of 0.4.0 do not state it.
@@ -182,11 +183,12 @@ fn check_tarball(file: File) -> Result<Contents> {
     // The directory is named isopod-VERSION-linux-ARCHITECTURE.
     let directory = entries.iter().find_map(|entry| entry.path.strip_suffix("/install.sh"));
     let directory = directory.filter(|name| !name.contains('/')).context(NO_RELEASE)?;
-    let (_, architecture) = directory.rsplit_once("-linux-").context(NO_RELEASE)?;
+    let (release, architecture) = directory.rsplit_once("-linux-").context(NO_RELEASE)?;
     let program_path = format!("{directory}/bin/isopod");
     let program = entries.iter().rfind(|entry| entry.path == program_path).context(NO_RELEASE)?;
 
     Ok(Contents {
+        version: release.trim_start_matches("isopod-").into(),
         architecture: architecture.into(),
         unpacked_bytes: entries.iter().map(|entry| entry.bytes).sum(),
         program_sha256: Some(program.sha256.clone()),
@@ -251,7 +253,12 @@ mod tests {
         let packages = open_files(&files, &["a", "b", "a", "isopod.symbols.gz"]).unwrap();
 
         let program_sha256 = Some(format!("{:x}", Sha256::digest("true")));
-        let contents = Contents { architecture: "arm64".into(), unpacked_bytes: 8, program_sha256 };
+        let contents = Contents {
+            version: "1.0.0".into(),
+            architecture: "arm64".into(),
+            unpacked_bytes: 8,
+            program_sha256,
+        };
         assert_eq!(
             Vec::from_iter(packages.into_iter().map(|package| package.layout)),
             [Layout::Deb { description_bytes: 136 }, Layout::Tarball(contents)]

@@ -43,6 +43,7 @@ pub enum Role {
 pub struct Change {
     pub from: Release,
     pub to: Release,
+    /// Empty if the machine has the release already, and no file fits it.
     pub file: String,
     pub architecture: String,
     /// Whether the installation of `from` has ended, and that program runs.
@@ -129,9 +130,9 @@ impl Plan {
             a.to.version != b.to.version || a.architecture == b.architecture && a.to != b.to
         };
         if changes.iter().any(|a| changes.iter().any(|b| differ(a, b))) {
-            let files = BTreeSet::from_iter(
-                changes.iter().map(|change| format!("{} has {}", change.file, change.to)),
-            );
+            let with_files = changes.iter().filter(|change| !change.file.is_empty());
+            let files =
+                BTreeSet::from_iter(with_files.map(|change| format!("{} has {}", change.file, change.to)));
             self.obstacles
                 .push(format!("the files are not of one release: {}", Vec::from_iter(files).join(", ")));
         }

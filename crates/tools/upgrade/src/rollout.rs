@@ -139,7 +139,7 @@ impl<'a> Rollout<'a> {
             if age < SETTLING_TIME {
                 return Err(Setback::Pending("the release has only just started".into()));
             }
-            if stage == Stage::Trial { self.check_problems().await } else { Ok(()) }
+            if stage == Stage::Trial { self.check_problems(stage).await } else { Ok(()) }
         })
         .await
     }
@@ -151,8 +151,8 @@ impl<'a> Rollout<'a> {
         earlier.find_map(|remote| Some((remote.name(), gate::failure(remote.last_status.lock().as_ref()?)?)))
     }
 
-    async fn check_problems(&self) -> Result<(), Setback> {
-        self.known.check(&health::report(self.session.api.kube()).await.overview)
+    async fn check_problems(&self, stage: Stage) -> Result<(), Setback> {
+        self.known.check(&health::report(self.session.api.kube()).await.overview, stage)
     }
 
     async fn check_all(&self) -> Result<(), Setback> {
@@ -164,7 +164,7 @@ impl<'a> Rollout<'a> {
                 Setback::Failed(reason) => Setback::Failed(format!("on {}, {reason}", remote.name())),
             })?;
         }
-        self.check_problems().await
+        self.check_problems(Stage::Trial).await
     }
 
     async fn install_all(&mut self) -> Result<()> {
@@ -177,8 +177,11 @@ impl<'a> Rollout<'a> {
             print_line!("{}: installed", machine.name);
         }
 
-        if let Err(error) = until(FINAL_WATCH, async || self.check_problems().await).await {
+        if let Err(error) = until(FINAL_WATCH, async || self.check_problems(Stage::Installed).await).await {
             note!("warning: {error:#}");
+            note!(
+                "A pod that exits while the API is unavailable recovers by itself. Check again with isopod status."
+            );
         }
         Ok(())
     }

@@ -39,10 +39,9 @@ struct Candidate {
 struct Inspection<'a> {
     found: Answer,
     format: Format,
-    package: &'a Package,
-    contents: Contents,
-    /// Another file that fits as well.
-    rival: Option<&'a Package>,
+    architecture: String,
+    /// The files that fit the machine. It can use only one.
+    files: Vec<(&'a Package, Contents)>,
 }
 
 pub async fn run(session: &Session, packages: &[Package], arguments: &Arguments) -> Result<Plan> {
@@ -71,11 +70,23 @@ pub async fn run(session: &Session, packages: &[Package], arguments: &Arguments)
         }
         (machine, inspection)
     });
-    let inspected: Vec<_> = futures::stream::iter(inspections).buffered(MACHINES_AT_ONCE).collect().await;
-    for (machine, inspection) in &inspected {
-        if let Some(Inspection { package, rival: Some(rival), .. }) = inspection {
-            let (one, other, name) = (package.name(), rival.name(), &machine.name);
-            bail!("nothing was changed, as both {one} and {other} fit {name}. Name the files of one release");
+    let mut inspected: Vec<_> = futures::stream::iter(inspections).buffered(MACHINES_AT_ONCE).collect().await;
+
+    let files = inspected.iter().flat_map(|(_, inspection)| inspection).flat_map(|it| &it.files);
+    let offered: Vec<Contents> = files.map(|(_, contents)| contents.clone()).collect();
+    for (machine, inspection) in &mut inspected {
+        let Some(Inspection { found, format, architecture, files }) = inspection else { continue };
+        match &files[..] {
+            [] if !has_release(found, architecture, &offered) => {
+                machine.obstacles.push(missing_file(*format, architecture));
+            }
+            [(one, _), (other, _), ..] => {
+                let (one, other, name) = (one.name(), other.name(), &machine.name);
+                bail!(
+                    "nothing was changed, as both {one} and {other} fit {name}. Name the files of one release"
+                );
+            }
+            _ => {}
         }
     }
 
@@ -236,19 +247,33 @@ async fn inspect<'a>(
     machine.role = if found.require("unit")? == "isopod.service" { Role::Server } else { Role::Agent };
 
     let format = if found.require("format")? == Format::Deb.name() { Format::Deb } else { Format::Tarball };
-    let mut fitting = fitting_files(session, &remote, format, packages).await?.into_iter();
-    let architecture = &remote.place.architecture;
-    let (package, contents) = fitting.next().with_context(|| match format {
+    let files = fitting_files(session, &remote, format, packages).await?;
+    if let Some((package, contents)) = files.first()
+        && !is_installed(&found, contents)
+    {
+        check_space(&found, package, contents)?;
+    }
+    Ok(Inspection { found, format, architecture: remote.place.architecture.clone(), files })
+}
+
+fn missing_file(format: Format, architecture: &str) -> String {
+    match format {
         Format::Deb => format!("it has the Debian package, and so needs isopod_VERSION_{architecture}.deb"),
         Format::Tarball => {
             format!("it has no Debian package, and so needs isopod-VERSION-linux-{architecture}.tar.gz")
         }
-    })?;
-
-    if !is_installed(&found, &contents) {
-        check_space(&found, package, &contents)?;
     }
-    Ok(Inspection { found, format, package, contents, rival: fitting.next().map(|(rival, _)| rival) })
+}
+
+/// Whether a machine has completely installed the release of the files that are `offered` to the other machines.
+///
+/// Builds from source share a version, so the program decides wherever a file has the machine's architecture.
+fn has_release(found: &Answer, architecture: &str, offered: &[Contents]) -> bool {
+    let is_same = |contents: &Contents| {
+        found.get("installed-version") == Some(contents.version.as_str())
+            && (contents.architecture != architecture || is_installed(found, contents))
+    };
+    found.get("complete") == Some("yes") && !offered.is_empty() && offered.iter().all(is_same)
 }
 
 /// Whether a machine has completely installed the file's program, and so needs no file.
@@ -259,23 +284,24 @@ fn is_installed(found: &Answer, contents: &Contents) -> bool {
 
 /// Unpacks the file on a machine that needs it, and adds the change and further obstacles to it.
 async fn check(session: &Session, machine: &mut Machine, inspection: Inspection<'_>) -> Result<()> {
-    let Inspection { found, format, package, contents, .. } = inspection;
+    let Inspection { found, format, architecture, files } = inspection;
     let remote = session.remote(&machine.name)?;
     let from = release(&found, "installed")?;
 
-    let to = if is_installed(&found, &contents) {
-        from.clone()
-    } else {
-        note!("{}: sending and checking {} ({})", machine.name, package.name(), size(package.bytes));
-        let prepared = deliver(&remote, package, format).await.with_context(|| package.name())?;
-        machine.obstacles.extend(prepared.all("obstacle").map(str::to_owned));
-        release(&prepared, "new")?
+    let to = match files.first() {
+        Some((package, contents)) if !is_installed(&found, contents) => {
+            note!("{}: sending and checking {} ({})", machine.name, package.name(), size(package.bytes));
+            let prepared = deliver(&remote, package, format).await.with_context(|| package.name())?;
+            machine.obstacles.extend(prepared.all("obstacle").map(str::to_owned));
+            release(&prepared, "new")?
+        }
+        _ => from.clone(),
     };
     machine.change = Some(Change {
         from,
         to,
-        file: package.name(),
-        architecture: contents.architecture,
+        file: files.first().map(|(package, _)| package.name()).unwrap_or_default(),
+        architecture,
         is_complete: found.get("complete") == Some("yes"),
     });
     if machine.work().is_none() {
@@ -328,6 +354,7 @@ async fn describe(session: &Session, remote: &Remote, input: Input<'_>) -> Resul
 
     let kibibytes: u64 = fields.get("Installed-Size").and_then(|size| size.parse().ok()).unwrap_or_default();
     Ok(Contents {
+        version: fields.require("Version")?.to_owned(),
         architecture: fields.require("Architecture")?.to_owned(),
         unpacked_bytes: kibibytes << 10,
         program_sha256: fields.require("Program-Sha256").ok().map(str::to_owned),
@@ -386,8 +413,36 @@ mod tests {
         ] {
             let found = Answer::parse(&format!("installed-digest=a\ncomplete={complete}"));
             let program_sha256 = program.map(str::to_owned);
-            let contents = Contents { architecture: "amd64".into(), unpacked_bytes: 0, program_sha256 };
+            let contents = Contents {
+                version: "0.5.0".into(),
+                architecture: "amd64".into(),
+                unpacked_bytes: 0,
+                program_sha256,
+            };
             assert_eq!(is_installed(&found, &contents), !is_sent, "{program:?} {complete}");
+        }
+    }
+
+    #[test]
+    fn a_machine_needs_no_file_only_if_it_has_the_release_of_the_other_files() {
+        let file = |version: &str, architecture: &str, program: &str| Contents {
+            version: version.into(),
+            architecture: architecture.into(),
+            unpacked_bytes: 0,
+            program_sha256: Some(program.into()),
+        };
+
+        for (complete, offered, want) in [
+            ("yes", vec![file("0.5.0", "amd64", "a")], true),
+            ("yes", vec![file("0.5.0", "arm64", "b")], true),
+            ("no", vec![file("0.5.0", "arm64", "b")], false),
+            ("yes", vec![file("0.6.0", "arm64", "b")], false),
+            ("yes", vec![file("0.5.0", "arm64", "b"), file("0.5.0", "amd64", "c")], false),
+            ("yes", vec![], false),
+        ] {
+            let found =
+                Answer::parse(&format!("installed-version=0.5.0\ninstalled-digest=a\ncomplete={complete}"));
+            assert_eq!(has_release(&found, "amd64", &offered), want, "{complete} {offered:?}");
         }
     }
 
