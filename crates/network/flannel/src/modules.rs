@@ -12,7 +12,7 @@ const BRIDGE_FILTER: (&str, &str) = ("br_netfilter", "/proc/sys/net/bridge/bridg
 pub enum Missing {
     #[error(
         "the kernel module br_netfilter is missing: pods cannot reach services whose backend runs on the same node. \
-         Load it (modprobe br_netfilter): {0}"
+         Install it (kernel-modules-extra on RHEL and its relatives) and load it (modprobe br_netfilter): {0}"
     )]
     BridgeFilter(String),
     #[error("the kernel module overlay is missing, which containers need. Load it (modprobe overlay): {0}")]
