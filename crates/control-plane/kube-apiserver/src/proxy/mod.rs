@@ -5,17 +5,19 @@ pub mod headers;
 mod rewrite;
 mod spdy_command;
 mod target;
+mod translation;
 pub(crate) mod tunnels;
 
 use std::sync::{Arc, OnceLock};
 
 use anyhow::Context as _;
 use apimachinery::status::Status;
-use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
+use stream_translation::Session;
 use tokio_util::task::TaskTracker;
 
 use crate::admission::versions::VersionsOf;
@@ -309,7 +311,7 @@ async fn checked(answer: Response<Incoming>) -> Result<Response<Incoming>, Statu
     })
 }
 
-/// `pods/exec`, `pods/attach`, `pods/portforward`: proxies bytes both ways, without translating the protocol.
+/// `pods/exec`, `pods/attach`, `pods/portforward`: proxies bytes both ways, or translates for a kubelet that cannot.
 pub async fn stream(
     registry: &Registry,
     kubelets: &Kubelets,
@@ -363,6 +365,16 @@ pub async fn stream(
     *request.headers_mut() = headers::forwarded(call);
     let authority = HeaderValue::from_str(&kubelet.authority()).map_err(Status::internal)?;
     request.headers_mut().insert(header::HOST, authority);
+
+    let session = translation::session(kind, &options);
+    if session.needs_translation(&call.headers) && !target::translates_websockets(registry, node).await? {
+        let accepted =
+            session.accept(&call.headers).map_err(|error| Status::bad_request(error.to_string()))?;
+        translation::ask_for_spdy(session, &mut request);
+        let answer = upgraded(kubelets.send(registry, node, &kubelet, request).await?).await?;
+        return join(registry, &kubelets.tasks, call, answer, Joint::Translated(session), accepted);
+    }
+
     let answer = kubelets.send(registry, node, &kubelet, request).await?;
     splice(registry, &kubelets.tasks, call, answer).await
 }
@@ -391,17 +403,43 @@ pub async fn splice(
     registry: &Registry,
     tasks: &TaskTracker,
     call: &mut Call,
-    mut answer: Response<Incoming>,
+    answer: Response<Incoming>,
 ) -> Result<Response<Body>, Status> {
-    if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-        let answer = checked(answer).await?;
-        return Err(Status::internal(format!("unable to upgrade: unexpected response {}", answer.status())));
+    let answer = upgraded(answer).await?;
+    let headers = answer.headers().clone();
+    let joint = if spdy_command::is_negotiated(&headers) { Joint::SpdyCommand } else { Joint::Bytes };
+    join(registry, tasks, call, answer, joint, headers)
+}
+
+/// A 101 response, or the failure that another one reports.
+async fn upgraded(answer: Response<Incoming>) -> Result<Response<Incoming>, Status> {
+    if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
+        return Ok(answer);
     }
+    let answer = checked(answer).await?;
+    Err(Status::internal(format!("unable to upgrade: unexpected response {}", answer.status())))
+}
+
+/// What runs between a client's and a backend's upgraded connection.
+enum Joint {
+    Bytes,
+    SpdyCommand,
+    Translated(Session),
+}
+
+/// Joins the client's connection with that of the backend's `answer`. Returns the client's 101 response, with `headers`.
+fn join(
+    registry: &Registry,
+    tasks: &TaskTracker,
+    call: &mut Call,
+    mut answer: Response<Incoming>,
+    joint: Joint,
+    headers: HeaderMap,
+) -> Result<Response<Body>, Status> {
     let client = call.upgrade.take().ok_or_else(upgrade_required)?;
     let backend = hyper::upgrade::on(&mut answer);
     let ending = call.session_end(registry.ending.clone());
     let shutdown = registry.ending.clone();
-    let is_spdy_command = spdy_command::is_negotiated(answer.headers());
 
     tasks.spawn(async move {
         let mut ending = std::pin::pin!(ending);
@@ -417,18 +455,23 @@ pub async fn splice(
             }
         };
 
-        if is_spdy_command {
-            return spdy_command::run(client, backend, ending, &shutdown).await;
-        }
-        tokio::select! {
-            () = ending => {}
-            () = transport::relay::relay(client, backend) => {}
+        match joint {
+            Joint::SpdyCommand => spdy_command::run(client, backend, ending, &shutdown).await,
+            Joint::Bytes => tokio::select! {
+                () = ending => {}
+                () = transport::relay::relay(client, backend) => {}
+            },
+            // Boxed, so that the tasks of other streams stay small.
+            Joint::Translated(session) => tokio::select! {
+                () = ending => {}
+                () = Box::pin(session.run(client, backend)) => {}
+            },
         }
     });
 
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    *response.headers_mut() = answer.headers().clone();
+    *response.headers_mut() = headers;
     Ok(response)
 }
 

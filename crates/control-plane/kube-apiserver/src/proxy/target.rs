@@ -80,6 +80,13 @@ pub async fn kubelet(registry: &Registry, node: &str, types: &[String]) -> Resul
     Ok(Target::new(true, host, port.unwrap_or(10250)))
 }
 
+/// Whether a node's kubelet translates the WebSocket protocols that container runtimes lack. Upstream's does since v1.36.
+pub async fn translates_websockets(registry: &Registry, node: &str) -> Result<bool, Status> {
+    let node = read(registry, "nodes", "", node).await?;
+    let mut features = node["status"]["declaredFeatures"].as_array().into_iter().flatten();
+    Ok(features.any(|feature| feature == "ExtendWebSocketsToKubelet"))
+}
+
 /// Has the kubelet verified by its node's name if another node has the same address, as nodes behind different routers
 /// may. The other node's kubelet would pass a check of the address.
 pub fn unambiguous(registry: &Registry, node: &str, kubelet: &Target) -> Result<Target, Status> {

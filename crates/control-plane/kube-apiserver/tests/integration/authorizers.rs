@@ -3,6 +3,7 @@
 mod forwarding;
 mod logs;
 mod scope;
+mod translation;
 mod tunnels;
 
 use std::sync::Arc;

@@ -1,6 +1,5 @@
-//! A SPDY/3.1 client for the streaming servers of container runtimes: a few streams over one
-//! connection. Neither side uses flow control, and reply headers are skipped because they carry
-//! nothing needed.
+//! A SPDY/3.1 client for the streaming servers of container runtimes: a few streams over one connection. Neither side
+//! uses flow control, and reply headers are skipped because they carry nothing needed.
 
 use std::collections::HashMap;
 use std::io;

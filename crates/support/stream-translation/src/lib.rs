@@ -1,0 +1,103 @@
+//! Serves the WebSocket protocols of exec, attach and port-forward from a backend that speaks only SPDY.
+//!
+//! The kubelet does this in front of the container runtime. The API server does it in front of a kubelet that does not.
+//!
+//! If [`Session::needs_translation`], upgrade a connection to the backend with [`Session::backend_headers`], answer the
+//! client with [`Session::accept`], and pass both connections to [`Session::run`].
+
+#![forbid(unsafe_code)]
+
+mod command;
+mod port_forward;
+mod spdy;
+
+use http::{HeaderMap, HeaderValue, header};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::Role;
+use transport::relay::{BACKEND_DRAIN_TIMEOUT, CLIENT_DRAIN_TIMEOUT, drain_and_close};
+
+pub use command::Streams;
+
+#[derive(Clone, Copy, Debug)]
+pub enum Session {
+    /// Exec or attach.
+    Command(Streams),
+    PortForward,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("Sec-WebSocket-Key is missing")]
+pub struct MissingKey;
+
+impl Session {
+    /// Whether a request asks for a WebSocket protocol that runtimes lack. They understand the older ones themselves.
+    pub fn needs_translation(self, request: &HeaderMap) -> bool {
+        let upgrade = request.get(header::UPGRADE);
+        let lists =
+            request.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|list| list.to_str().ok());
+
+        upgrade.is_some_and(|upgrade| upgrade.as_bytes().eq_ignore_ascii_case(b"websocket"))
+            && lists.flat_map(|list| list.split(',')).any(|offered| offered.trim() == self.client_protocol())
+    }
+
+    /// The headers of the request that upgrades the connection to the backend.
+    pub fn backend_headers(self) -> HeaderMap {
+        let protocol = match self {
+            Session::Command(_) => "v4.channel.k8s.io",
+            Session::PortForward => "portforward.k8s.io",
+        };
+
+        let mut headers = upgrade_to("SPDY/3.1");
+        headers.insert("x-stream-protocol-version", HeaderValue::from_static(protocol));
+        headers
+    }
+
+    /// The headers of the response that accepts the client's WebSocket.
+    pub fn accept(self, request: &HeaderMap) -> Result<HeaderMap, MissingKey> {
+        let key = request.get(header::SEC_WEBSOCKET_KEY);
+        let accept = key.and_then(|key| HeaderValue::try_from(derive_accept_key(key.as_bytes())).ok());
+
+        let mut headers = upgrade_to("websocket");
+        headers.insert(header::SEC_WEBSOCKET_ACCEPT, accept.ok_or(MissingKey)?);
+        headers.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(self.client_protocol()));
+        Ok(headers)
+    }
+
+    /// Translates between two upgraded connections, and closes each once its peer has read what was sent to it.
+    pub async fn run(
+        self,
+        client: impl AsyncRead + AsyncWrite + Unpin,
+        mut backend: impl AsyncRead + AsyncWrite + Unpin,
+    ) {
+        let mut socket = WebSocketStream::from_raw_socket(client, Role::Server, None).await;
+        match self {
+            Session::Command(streams) => {
+                if let Err(error) = command::translate(&mut socket, &mut backend, streams).await {
+                    tracing::debug!(%error, "a stream ended");
+                }
+            }
+            Session::PortForward => port_forward::unwrap_messages(&mut socket, &mut backend).await,
+        }
+
+        tokio::join!(
+            drain_and_close(socket.get_mut(), CLIENT_DRAIN_TIMEOUT),
+            drain_and_close(backend, BACKEND_DRAIN_TIMEOUT),
+        );
+    }
+
+    fn client_protocol(self) -> &'static str {
+        match self {
+            Session::Command(_) => "v5.channel.k8s.io",
+            Session::PortForward => "SPDY/3.1+portforward.k8s.io",
+        }
+    }
+}
+
+fn upgrade_to(protocol: &'static str) -> HeaderMap {
+    HeaderMap::from_iter([
+        (header::CONNECTION, HeaderValue::from_static("Upgrade")),
+        (header::UPGRADE, HeaderValue::from_static(protocol)),
+    ])
+}
