@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use parking_lot::RwLock;
+use private_key::tls::Pem;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls_pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -43,12 +43,7 @@ impl Renewable {
 }
 
 fn read(chain: &[u8], key: &[u8]) -> anyhow::Result<Arc<CertifiedKey>> {
-    let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(chain)
-        .collect::<Result<_, _>>()
-        .context("the certificate is not PEM")?;
-    let key = PrivateKeyDer::from_pem_slice(key).context("the key is not PEM")?;
-    let provider = rustls::crypto::ring::default_provider();
-    Ok(Arc::new(CertifiedKey::from_der(chain, key, &provider)?))
+    Ok(private_key::tls::load(&Pem::new("the certificate", chain), &Pem::new("the key", key))?)
 }
 
 /// A certificate served for its SNI names.

@@ -12,24 +12,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
 use http::uri::PathAndQuery;
 use parking_lot::Mutex;
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject;
 use storage::{
     Change, Error, Event, EventBatch, Expect, KeyRange, KeyValue, LeaseId, RangeRequest, RangeResponse,
     Revision, Store, WatchStream, WriteOutcome, WriteRequest,
 };
 use tokio::sync::{mpsc, watch};
 use tonic::metadata::AsciiMetadataValue;
-use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
 use crate::api;
+use crate::tls::dial::{Credentials, Dialer};
 use members::{Connected, Effect, Members, classify_failure};
 
 /// The default prefix of the API server's keys.
@@ -342,51 +342,35 @@ fn is_denial(why: &str) -> bool {
     why.contains("permission denied")
 }
 
-fn endpoints(options: &Options) -> anyhow::Result<Vec<(String, Endpoint)>> {
+fn endpoints(options: &Options) -> anyhow::Result<Vec<(String, Dialer)>> {
     anyhow::ensure!(!options.endpoints.is_empty(), "no endpoint is given");
     options.endpoints.iter().map(|text| Ok((text.clone(), endpoint(text, options)?))).collect()
 }
 
-/// A channel to whichever endpoint answers; it connects when it is first used.
+/// A channel to the first endpoint; it connects when it is first used.
 pub fn channel(options: &Options) -> anyhow::Result<Channel> {
-    let endpoints: Vec<Endpoint> = endpoints(options)?.into_iter().map(|(_, endpoint)| endpoint).collect();
-    Ok(match <[Endpoint; 1]>::try_from(endpoints) {
-        Ok([one]) => one.connect_lazy(),
-        Err(several) => Channel::balance_list(several.into_iter()),
-    })
+    let first = options.endpoints.first().context("no endpoint is given")?;
+    Ok(endpoint(first, options)?.connect_lazy())
 }
 
-fn endpoint(text: &str, options: &Options) -> anyhow::Result<Endpoint> {
-    let wrong = |e: tonic::transport::Error| anyhow::anyhow!("etcd endpoint {text}: {e}");
+fn endpoint(text: &str, options: &Options) -> anyhow::Result<Dialer> {
     let url = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
-    let mut endpoint = Endpoint::from_shared(url.clone())
-        .map_err(wrong)?
+    let credentials = Credentials {
+        ca: options.ca.as_deref(),
+        certificate: options.certificate.as_deref(),
+        key: options.key.as_deref(),
+    };
+    Dialer::new(&url, &credentials, tune).with_context(|| format!("etcd endpoint {text}"))
+}
+
+fn tune(endpoint: Endpoint) -> Endpoint {
+    endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .initial_stream_window_size(4 << 20)
-        .initial_connection_window_size(8 << 20);
-    if url.starts_with("https://") {
-        let mut tls = ClientTlsConfig::new();
-        match (&options.certificate, &options.key) {
-            (Some(certificate), Some(key)) => tls = tls.identity(Identity::from_pem(certificate, key)),
-            (None, None) => {}
-            _ => anyhow::bail!("a client certificate and its key must be set together"),
-        }
-        let authorities = CertificateDer::pem_slice_iter(options.ca.as_deref().unwrap_or_default())
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|e| anyhow::anyhow!("the CA certificates for etcd endpoint {text}: {e}"))?;
-        endpoint = match authorities.is_empty() {
-            true => endpoint.tls_config(tls),
-            false => {
-                let verifier = x509::ServerVerifier::trusting(x509::Authorities::new(authorities)?);
-                endpoint.tls_config_with_verifier(tls, Arc::new(verifier))
-            }
-        }
-        .map_err(wrong)?;
-    }
-    Ok(endpoint)
+        .initial_connection_window_size(8 << 20)
 }
 
 /// Whether progress that was requested comes after all events it covers.

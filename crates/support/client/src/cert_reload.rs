@@ -26,14 +26,15 @@ pub(crate) struct ReloadingConnection<F> {
 }
 
 impl<F: Fn(kube::Config) -> Result<kube::Client, ClientError>> ReloadingConnection<F> {
-    /// `None` if there is no certificate, or it is embedded in the kubeconfig.
+    /// Follows the files of the kubeconfig's certificate, and `other_file`. `None` if there is no file to follow.
     pub(crate) fn new(
         kubeconfig: &Path,
         config: &kube::Config,
+        other_file: Option<PathBuf>,
         open: F,
     ) -> Result<Option<ReloadingConnection<F>>, ClientError> {
         let files = [&config.auth_info.client_certificate, &config.auth_info.client_key];
-        let files: Vec<PathBuf> = files.into_iter().flatten().map(PathBuf::from).collect();
+        let files: Vec<PathBuf> = files.into_iter().flatten().map(PathBuf::from).chain(other_file).collect();
         if files.is_empty() {
             return Ok(None);
         }

@@ -1,6 +1,6 @@
 //! The handle a component holds to the API.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,13 +77,29 @@ impl Client {
         server: Option<http::Uri>,
         component: &str,
     ) -> Result<Client, ClientError> {
+        let adjust = move |config: &mut kube::Config| {
+            if let Some(server) = &server {
+                config.cluster_url = server.clone();
+            }
+        };
+        Client::from_adjusted_kubeconfig(path, component, None, adjust).await
+    }
+
+    /// As [`Client::from_kubeconfig`], with the changes of `adjust`. It is called anew whenever `followed` or a file of
+    /// the kubeconfig's certificate changes.
+    pub async fn from_adjusted_kubeconfig(
+        path: &Path,
+        component: &str,
+        followed: Option<PathBuf>,
+        adjust: impl Fn(&mut kube::Config) + Clone + Send + Sync + 'static,
+    ) -> Result<Client, ClientError> {
         let config = cert_reload::load(path).await?;
         let agent = component.to_owned();
         let open = move |mut config: kube::Config| {
-            config.cluster_url = server.clone().unwrap_or(config.cluster_url);
+            adjust(&mut config);
             open(config, &agent)
         };
-        let Some(renewed) = ReloadingConnection::new(path, &config, open.clone())? else {
+        let Some(renewed) = ReloadingConnection::new(path, &config, followed, open.clone())? else {
             return Ok(Client::over(open(config)?, component));
         };
         let renewed = Arc::new(renewed);

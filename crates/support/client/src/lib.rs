@@ -65,7 +65,7 @@ pub use resource::{Resource, Selection};
 pub use selector_index::SelectorIndex;
 pub use service_accounts::ServiceAccounts;
 pub use source::{SourceEvent, WatchSource};
-pub use tls::tls_config;
+pub use tls::{client_certificate, tls_config};
 pub use work_queue::WorkQueue;
 pub use workers::activity::LoggedWrite;
 pub use workers::run_workers;

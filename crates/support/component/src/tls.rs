@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use private_key::tls::Pem;
+use rustls::sign::SingleCertAndKey;
 use tokio_rustls::TlsAcceptor;
 use transport::reload::Reloaded;
 use transport::tls::Version;
@@ -49,22 +49,19 @@ impl Settings {
     fn config(&self) -> Result<Arc<rustls::ServerConfig>> {
         let pair =
             self.pair.as_ref().filter(|(certificate, _)| !self.pair_is_requested || certificate.exists());
-        let (chain, key) = match pair {
+        let (certificate, key) = match pair {
             Some((certificate, key)) => {
-                let chain = CertificateDer::pem_file_iter(certificate)
-                    .and_then(|i| i.collect::<Result<Vec<_>, _>>())
-                    .with_context(|| format!("reading {}", certificate.display()))?;
-                let key = PrivateKeyDer::from_pem_file(key);
-                (chain, key.with_context(|| format!("reading {}", self.pair_key()))?)
+                (Pem::read("--tls-cert-file", certificate)?, Pem::read("--tls-private-key-file", key)?)
             }
             None => {
                 let names = self.names.clone();
                 let made = rcgen::generate_simple_self_signed(names).context("making a certificate")?;
-                let key = PrivateKeyDer::try_from(made.signing_key.serialize_der())
-                    .map_err(|e| anyhow::anyhow!("the key of a new certificate: {e}"))?;
-                (vec![made.cert.der().clone()], key)
+                let key = Pem::new("a new key", made.signing_key.serialize_pem());
+                (Pem::new("a new certificate", made.cert.pem()), key)
             }
         };
+        let identity = SingleCertAndKey::from(private_key::tls::load(&certificate, &key)?);
+
         let provider = Arc::new(transport::tls::provider(&self.cipher_suites).context("cipher suites")?);
         let builder = rustls::ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(self.min_version.and_later())?;
@@ -77,13 +74,9 @@ impl Settings {
             }
             None => builder.with_no_client_auth(),
         };
-        let mut config = builder.with_single_cert(chain, key)?;
+        let mut config = builder.with_cert_resolver(Arc::new(identity));
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(Arc::new(config))
-    }
-
-    fn pair_key(&self) -> String {
-        self.pair.as_ref().map(|(_, key)| key.display().to_string()).unwrap_or_default()
     }
 }
 

@@ -1,18 +1,25 @@
-//! Reads the keys that sign certificates and tokens, in PKCS #8, PKCS #1 (as kubeadm writes them) or SEC 1 (as k3s does).
+//! Reads private keys in PKCS #8, PKCS #1 (as kubeadm writes them) or SEC 1 (as k3s does).
 //!
-//! TLS keys are read by rustls, which takes the same forms.
+//! [`parse`] reads the keys that sign certificates and tokens. [`tls`] loads a TLS certificate with its key.
 
 #![forbid(unsafe_code)]
+
+mod p521_key;
+pub mod tls;
 
 use rcgen::KeyPair;
 use x509::der::{self, oid, positive, sequence, tlv};
 use x509::pem::Block;
+use x509_parser::asn1_rs::{Any, FromDer};
 
 const RSA: &[u64] = &[1, 2, 840, 113549, 1, 1, 1];
 const ELLIPTIC: &[u64] = &[1, 2, 840, 10045, 2, 1];
 const NULL: &[u8] = &[0x05, 0];
 const P256: &[u64] = &[1, 2, 840, 10045, 3, 1, 7];
 const P384: &[u64] = &[1, 3, 132, 0, 34];
+/// The tags of the curve and of the public key within an elliptic private key (RFC 5915).
+const EC_CURVE: u8 = 0xa0;
+const EC_PUBLIC_KEY: u8 = 0xa1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -36,6 +43,45 @@ pub fn parse_all(pem: impl AsRef<[u8]>) -> Result<Vec<KeyPair>, Error> {
         return Err(Error::Missing);
     }
     blocks.iter().map(convert).collect()
+}
+
+/// An elliptic key in SEC 1, as client-go writes it. Any other text is returned unchanged.
+///
+/// Kubeconfigs need this form: Java's fabric8 client takes every key for RSA unless its label is `EC PRIVATE KEY`.
+pub fn for_kubeconfig(pem: &str) -> String {
+    let sec1 = parse(pem).ok().and_then(|key| to_sec1(&key));
+    sec1.map_or_else(|| pem.to_owned(), |der| x509::pem::encode("EC PRIVATE KEY", &der))
+}
+
+fn to_sec1(key: &KeyPair) -> Option<Vec<u8>> {
+    let curves = [(&rcgen::PKCS_ECDSA_P256_SHA256, P256), (&rcgen::PKCS_ECDSA_P384_SHA384, P384)];
+    let (_, curve) = curves.into_iter().find(|(algorithm, _)| *algorithm == key.algorithm())?;
+
+    // The key inside PKCS #8 lacks the curve, which Go and OpenSSL require.
+    let secret = elliptic_secret(key.serialized_der())?;
+    let public = tlv(der::BIT_STRING, &[&[0], key.public_key_raw()].concat());
+    Some(sequence(&[
+        &positive(&[1]),
+        &tlv(der::OCTET_STRING, secret),
+        &tlv(EC_CURVE, &oid(curve)),
+        &tlv(EC_PUBLIC_KEY, &public),
+    ]))
+}
+
+/// The secret number of an elliptic key in PKCS #8 or SEC 1.
+fn elliptic_secret(key: &[u8]) -> Option<&[u8]> {
+    octets_at(octets_at(key, 2).unwrap_or(key), 1)
+}
+
+/// The content of a member of a DER sequence, if that member is an octet string.
+fn octets_at(sequence: &[u8], index: usize) -> Option<&[u8]> {
+    let mut rest = Any::from_der(sequence).ok()?.1.data;
+    for _ in 0..index {
+        rest = Any::from_der(rest).ok()?.0;
+    }
+
+    let member = Any::from_der(rest).ok()?.1;
+    (rest.first() == Some(&der::OCTET_STRING)).then_some(member.data)
 }
 
 fn key_blocks(pem: &[u8]) -> Vec<Block> {
@@ -70,7 +116,7 @@ mod tests {
 
     use super::*;
 
-    fn shell(script: &str, key: &str) -> String {
+    pub fn shell(script: &str, key: &str) -> String {
         let output = Command::new("sh").args(["-c", script]).env("KEY", key).output().unwrap();
         assert!(output.status.success(), "{script}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
@@ -98,6 +144,23 @@ mod tests {
             }
             assert_eq!(parse_all(key.repeat(2)).unwrap().len(), 2);
         }
+    }
+
+    #[test]
+    fn an_elliptic_key_for_a_kubeconfig_is_written_as_openssl_and_go_write_it() {
+        if !prerequisites::program("openssl") {
+            return;
+        }
+        for algorithm in [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384] {
+            let key = KeyPair::generate_for(algorithm).unwrap().serialize_pem();
+            let sec1 = shell(r#"echo "$KEY" | openssl ec"#, &key);
+
+            assert_eq!(for_kubeconfig(&key), sec1);
+            assert_eq!(for_kubeconfig(&sec1), sec1);
+        }
+
+        let other = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap().serialize_pem();
+        assert_eq!(for_kubeconfig(&other), other);
     }
 
     #[test]

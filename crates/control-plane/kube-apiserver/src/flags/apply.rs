@@ -9,6 +9,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches as _};
 use component::accepted::AcceptedByAll;
 use component::feature_gates::FeatureGates;
+use private_key::tls::Pem;
 
 use super::{
     Accepted, AdmissionFlags, AuditFlags, AuthenticationFlags, AuthorizationFlags, EncryptionFlags, Flags,
@@ -130,7 +131,45 @@ impl Flags {
         self.apply_feature_gates(&mut config.security);
         self.authorization.apply(&["AlwaysAllow"], &mut config.security)?;
         forbid_anonymous_everything(&mut config.security);
+        self.check_key_pairs(config)?;
         check_front_proxy(&config.security)
+    }
+
+    /// Loads the certificates and keys that the flags have put into `config`, so that an error names the flag and file.
+    fn check_key_pairs(&self, config: &Config) -> anyhow::Result<()> {
+        let security = &config.security;
+        let pairs = [
+            given("--tls-cert-file", &self.tls_cert_file, Some(&config.tls_certificate)).zip(given(
+                "--tls-private-key-file",
+                &self.tls_private_key_file,
+                Some(&config.tls_key),
+            )),
+            given(
+                "--kubelet-client-certificate",
+                &self.kubelet_client_certificate,
+                config.kubelet.certificate.as_ref(),
+            )
+            .zip(given(
+                "--kubelet-client-key",
+                &self.kubelet_client_key,
+                config.kubelet.key.as_ref(),
+            )),
+            given(
+                "--proxy-client-cert-file",
+                &self.proxy_client_cert_file,
+                security.proxy_client_certificate.as_ref(),
+            )
+            .zip(given(
+                "--proxy-client-key-file",
+                &self.proxy_client_key_file,
+                security.proxy_client_key.as_ref(),
+            )),
+        ];
+
+        for (certificate, key) in pairs.iter().flatten() {
+            private_key::tls::load(certificate, key)?;
+        }
+        Ok(())
     }
 
     fn browsers(&self) -> anyhow::Result<Browsers> {
@@ -237,8 +276,14 @@ impl Flags {
             flags.authorization.apply(&["Node", "RBAC"], &mut config.security)?;
         }
         forbid_anonymous_everything(&mut config.security);
+        flags.check_key_pairs(config)?;
         check_front_proxy(&config.security)
     }
+}
+
+/// The text of the file that a flag names, if the flag is set.
+fn given(flag: &str, path: &Option<PathBuf>, text: Option<&Vec<u8>>) -> Option<Pem> {
+    Some(Pem::new(format!("{flag} {}", path.as_ref()?.display()), text?.as_slice()))
 }
 
 /// Refuses CAs by which every user with a certificate would be a front proxy, free to name any user.
@@ -298,6 +343,30 @@ mod tests {
             let field = flag.get_id().as_str();
             let applies = SETTINGS.iter().any(|(name, _)| *name == field) || applies_with_others(field);
             assert!(applies || CALLERS.contains(&field), "{field} changes nothing");
+        }
+    }
+
+    #[test]
+    fn a_key_of_another_certificate_is_refused_with_both_flags_and_files() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().display();
+        for name in ["a", "b"] {
+            let made = fixtures::Certificate::for_hosts(&[name]);
+            made.write(format!("{path}/{name}.crt"), format!("{path}/{name}.key"));
+        }
+
+        for (certificate, key) in [
+            ("--tls-cert-file", "--tls-private-key-file"),
+            ("--kubelet-client-certificate", "--kubelet-client-key"),
+            ("--proxy-client-cert-file", "--proxy-client-key-file"),
+        ] {
+            let certificate = format!("{certificate} {path}/a.crt");
+            let key = format!("{key} {path}/b.key");
+            let matches = parse(&format!("{certificate} {key}"));
+
+            let error = changed(|config| Flags::apply_given(&matches, config)).err().unwrap();
+
+            assert_eq!(error.to_string(), format!("{key} is not the key of {certificate}"));
         }
     }
 
@@ -406,13 +475,14 @@ mod tests {
             "--audit-policy-file={policy} --audit-log-path=/log --audit-log-maxbackup=7 \
              --oidc-issuer-url=https://issuer.example --oidc-client-id=c"
         );
+        let serving = fixtures::Certificate::for_hosts(&["a"]);
         let given = format!(
             "--anonymous-auth=false --audit-log-maxage=30 --profiling=false --service-account-lookup=true \
              --service-account-extend-token-expiration=false --request-timeout=30s --tls-min-version=VersionTLS13 \
              --enable-admission-plugins=AlwaysPullImages --enable-admission-plugins=DenyServiceExternalIPs \
              --tls-cert-file={} --tls-private-key-file={} --kubelet-certificate-authority={}",
-            file("crt", "certificate"),
-            file("key", "key"),
+            file("crt", &serving.pem),
+            file("key", &serving.key_pem),
             file("ca", "authority"),
         );
         let config = changed(|config| {
@@ -427,7 +497,7 @@ mod tests {
         assert_eq!(security.enable_admission_plugins, ["AlwaysPullImages", "DenyServiceExternalIPs"]);
         assert_eq!(
             (&*tls_certificate, kubelet.ca.as_deref()),
-            (&b"certificate"[..], Some(&b"authority"[..]))
+            (serving.pem.as_bytes(), Some(&b"authority"[..]))
         );
     }
 }

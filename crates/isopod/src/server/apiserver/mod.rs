@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail};
 use etcd::remote::{self, Remote};
 use host::heap;
 use kube_apiserver::Flags;
+use private_key::tls::Pem;
 use tokio_util::sync::CancellationToken;
 
 use self::renewal::Renewals;
@@ -21,14 +22,7 @@ pub async fn run(flags: &Flags, flag_values: FlagValues, shutdown: CancellationT
     flags.validate()?;
     // Before the files are read, so that a renewal during the start is not missed.
     let renewals = Renewals::of(flags);
-    let options = remote::Options {
-        endpoints: flags.etcd_servers.clone(),
-        ca: read(flags.etcd_cafile.as_deref())?,
-        certificate: read(flags.etcd_certfile.as_deref())?,
-        key: read(flags.etcd_keyfile.as_deref())?,
-        prefix: Some(flags.etcd_prefix.clone()),
-    };
-    let store = Remote::connect(options).await?;
+    let store = Remote::connect(store_options(flags)?).await?;
     let advertised = match advertised(flags.advertise_address, flags.bind_address) {
         Some(address) => address,
         None => or_loopback(machine::default_address(), flags.bind_address)
@@ -47,6 +41,24 @@ pub async fn run(flags: &Flags, flag_values: FlagValues, shutdown: CancellationT
     erased::spawn(heap::release_freed(handle.freed(), shutdown.clone()));
     erased::spawn(renewals.follow(handle, shutdown.clone()));
     prepared.run(shutdown).await
+}
+
+fn store_options(flags: &Flags) -> Result<remote::Options> {
+    let certificate =
+        flags.etcd_certfile.as_ref().map(|path| Pem::read("--etcd-certfile", path)).transpose()?;
+    let key = flags.etcd_keyfile.as_ref().map(|path| Pem::read("--etcd-keyfile", path)).transpose()?;
+    // The store loads them too, but does not know their flags and files.
+    if let (Some(certificate), Some(key)) = (&certificate, &key) {
+        private_key::tls::load(certificate, key)?;
+    }
+
+    Ok(remote::Options {
+        endpoints: flags.etcd_servers.clone(),
+        ca: read(flags.etcd_cafile.as_deref())?,
+        certificate: certificate.map(|pem| pem.text().to_vec()),
+        key: key.map(|pem| pem.text().to_vec()),
+        prefix: Some(flags.etcd_prefix.clone()),
+    })
 }
 
 /// The advertise address, if the flags specify one. Host-local addresses are ignored.

@@ -6,18 +6,17 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
+use private_key::tls::Pem;
 use rustls::crypto::ring;
 use rustls::server::{ClientHello, ResolvesServerCert};
-use rustls::sign::{CertifiedKey, SigningKey};
-use rustls_pki_types::pem::{self, PemObject};
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use rustls_pki_types::PrivateKeyDer;
 use sha2::{Digest, Sha256};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::config::claims::Claims;
 use crate::config::cluster_certificates::ClusterCertificate;
-use crate::config::p521_key::P521Key;
 use crate::config::settings::Settings;
 
 /// On a Secret: the hash of `tls.crt` as Isopod issued it. With another certificate the Secret is its user's.
@@ -41,31 +40,10 @@ pub enum CertificateError {
     NoSecret,
     #[error("no {0}")]
     NoEntry(&'static str),
-    #[error("{}: {}", .0, pem_flaw(.1))]
-    Pem(&'static str, pem::Error),
-    #[error("tls.crt has no certificate")]
-    EmptyChain,
     #[error("tls.crt: {0}")]
     Malformed(x509_parser::nom::Err<x509_parser::error::X509Error>),
-    #[error("tls.key: {0}")]
-    UnsupportedKey(rustls::Error),
-    #[error("tls.key is not the key of tls.crt")]
-    WrongKey,
-}
-
-/// The library's own messages list the bytes of the line at fault, which may hold a whole key.
-fn pem_flaw(error: &pem::Error) -> &'static str {
-    match error {
-        pem::Error::MissingSectionEnd { .. } => {
-            "its -----END line is missing, or is not on a line of its own"
-        }
-        pem::Error::IllegalSectionStart { .. } => {
-            "its -----BEGIN line is malformed, or is not on a line of its own"
-        }
-        pem::Error::Base64Decode(_) => "the text between BEGIN and END is not base64",
-        pem::Error::NoItemsFound => "it has no unencrypted private key in PEM format",
-        _ => "it is not valid PEM",
-    }
+    #[error(transparent)]
+    Unusable(#[from] private_key::tls::Error),
 }
 
 impl Certificate {
@@ -82,24 +60,12 @@ impl Certificate {
     }
 
     pub fn of_pem(certificate: &[u8], key: &[u8]) -> Result<Certificate, CertificateError> {
-        let chain: Result<Vec<CertificateDer<'static>>, _> =
-            CertificateDer::pem_slice_iter(certificate).collect();
-        let chain = chain.map_err(|e| CertificateError::Pem("tls.crt", e))?;
-        let Some(first) = chain.first() else { return Err(CertificateError::EmptyChain) };
-        // The parser of rustls knows only certificates of version 3.
-        let (_, parsed) = X509Certificate::from_der(first).map_err(CertificateError::Malformed)?;
-        let (names, public) = (names(&parsed).into(), parsed.public_key());
-        let key = PrivateKeyDer::from_pem_slice(key).map_err(|e| CertificateError::Pem("tls.key", e))?;
-        let key: Arc<dyn SigningKey> = match P521Key::of(&key, &public.subject_public_key.data) {
-            Some(key) => Arc::new(key),
-            None => ring::sign::any_supported_type(&key).map_err(CertificateError::UnsupportedKey)?,
-        };
-        if key.public_key().is_some_and(|own| own.as_ref() != public.raw) {
-            return Err(CertificateError::WrongKey);
-        }
+        let key = private_key::tls::load(&Pem::new("tls.crt", certificate), &Pem::new("tls.key", key))?;
+        let (_, parsed) = X509Certificate::from_der(&key.cert[0]).map_err(CertificateError::Malformed)?;
 
+        let names = names(&parsed).into();
         let expires = parsed.validity().not_after.timestamp();
-        Ok(Certificate { key: Arc::new(CertifiedKey::new(chain, key)), names, expires, is_automatic: false })
+        Ok(Certificate { key, names, expires, is_automatic: false })
     }
 }
 

@@ -28,7 +28,6 @@ pub mod node;
 pub mod objects;
 pub mod options;
 pub mod overview;
-pub mod p521_key;
 pub mod passwords;
 pub mod paths;
 pub mod pattern;

@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
+
+use crate::tls::dial::Dialer;
 use tonic::{Code, Status};
 
 /// The initial and maximum reconnect delay.
@@ -53,7 +55,7 @@ pub struct Members {
 }
 
 impl Members {
-    pub fn new(endpoints: Vec<(String, Endpoint)>) -> Members {
+    pub fn new(endpoints: Vec<(String, Dialer)>) -> Members {
         let made = Arc::new(watch::Sender::new(0));
         let (mut all, mut tasks) = (Vec::new(), Vec::new());
         for (address, endpoint) in endpoints {
@@ -108,7 +110,7 @@ impl Connected {
 }
 
 /// Keeps a connection to a member.
-async fn keep(member: Arc<Member>, endpoint: Endpoint, made: Arc<watch::Sender<usize>>) {
+async fn keep(member: Arc<Member>, endpoint: Dialer, made: Arc<watch::Sender<usize>>) {
     let mut delays = RETRY.delays();
     let mut is_missed = false;
     loop {

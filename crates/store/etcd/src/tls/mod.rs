@@ -1,6 +1,7 @@
 //! Serving certificates that may change on disk, and clients' certificates.
 
 mod clients;
+pub(crate) mod dial;
 mod peer_trust;
 
 use std::os::unix::fs::DirBuilderExt;
@@ -8,16 +9,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Result, anyhow, ensure};
 use parking_lot::Mutex;
+use private_key::tls::Pem;
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::default_provider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use transport::reload::Reloaded;
 use transport::tls::Unusable;
 
@@ -37,9 +37,14 @@ pub struct Tls {
 /// The minimum interval between checks of the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The flags of a certificate and of its key, for errors.
+type FlagNames = [&'static str; 2];
+const CLIENT_FLAGS: FlagNames = ["--cert-file", "--key-file"];
+const PEER_FLAGS: FlagNames = ["--peer-cert-file", "--peer-key-file"];
+
 /// The server's TLS configuration, with client certificate verification if required.
 pub fn config(tls: &Tls, access: &Access) -> Result<rustls::ServerConfig> {
-    let reloaded = KeyPair::new(&tls.certificate, &tls.key)?;
+    let reloaded = KeyPair::new(CLIENT_FLAGS, &tls.certificate, &tls.key)?;
     let versions = versions(&access.versions)?;
     ensure!(
         access.cipher_suites.is_empty() || versions.contains(&&rustls::version::TLS12),
@@ -90,7 +95,8 @@ pub fn peer_config(tls: &Tls) -> Result<rustls::ServerConfig> {
         Some(path) => builder.with_client_cert_verifier(PeerTrust::open(path)?),
         None => builder.with_no_client_auth(),
     };
-    let mut config = builder.with_cert_resolver(Arc::new(KeyPair::new(&tls.certificate, &tls.key)?));
+    let mut config =
+        builder.with_cert_resolver(Arc::new(KeyPair::new(PEER_FLAGS, &tls.certificate, &tls.key)?));
     // A resumed session is not verified again, and would outlive its CA.
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     Ok(config)
@@ -108,7 +114,7 @@ pub fn client_config(certificate: &Path, key: &Path, ca: Option<&Path>) -> Resul
             builder.dangerous().with_custom_certificate_verifier(Arc::new(x509::ServerVerifier::insecure()))
         }
     };
-    let mut config = builder.with_client_cert_resolver(Arc::new(KeyPair::new(certificate, key)?));
+    let mut config = builder.with_client_cert_resolver(Arc::new(KeyPair::new(PEER_FLAGS, certificate, key)?));
     config.resumption = rustls::client::Resumption::disabled();
     Ok(config)
 }
@@ -122,33 +128,30 @@ pub fn common_name(certificate: &[u8]) -> Option<Arc<str>> {
 /// A certificate that is read again when its files change.
 #[derive(Debug)]
 struct KeyPair {
+    flags: FlagNames,
     certificate: PathBuf,
     key: PathBuf,
     loaded: Mutex<Reloaded<Arc<CertifiedKey>>>,
 }
 
 impl KeyPair {
-    fn new(certificate: &Path, key: &Path) -> Result<KeyPair> {
+    fn new(flags: FlagNames, certificate: &Path, key: &Path) -> Result<KeyPair> {
         let files = vec![certificate.to_owned(), key.to_owned()];
-        let loaded = Mutex::new(Reloaded::new(files, RELOAD_INTERVAL, || load(certificate, key))?);
-        Ok(KeyPair { certificate: certificate.to_owned(), key: key.to_owned(), loaded })
+        let loaded = Mutex::new(Reloaded::new(files, RELOAD_INTERVAL, || load(flags, certificate, key))?);
+        Ok(KeyPair { flags, certificate: certificate.to_owned(), key: key.to_owned(), loaded })
     }
 
     fn newest(&self) -> Arc<CertifiedKey> {
-        self.loaded.lock().newest(|| load(&self.certificate, &self.key)).clone()
+        self.loaded.lock().newest(|| load(self.flags, &self.certificate, &self.key)).clone()
     }
 }
 
-fn load(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>> {
-    let named = |path: &Path| format!("read {}", path.display());
-    let chain = CertificateDer::pem_file_iter(certificate)
-        .with_context(|| named(certificate))?
-        .collect::<Result<Vec<_>, _>>()
-        .with_context(|| named(certificate))?;
-    let key = PrivateKeyDer::from_pem_file(key).with_context(|| named(key))?;
-    let pair = CertifiedKey::from_der(chain, key, &default_provider())
-        .context("certificate and key do not match")?;
-    Ok(Arc::new(pair))
+fn load(
+    [certificate_flag, key_flag]: FlagNames,
+    certificate: &Path,
+    key: &Path,
+) -> Result<Arc<CertifiedKey>> {
+    Ok(private_key::tls::load(&Pem::read(certificate_flag, certificate)?, &Pem::read(key_flag, key)?)?)
 }
 
 impl ResolvesServerCert for KeyPair {

@@ -4,13 +4,10 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use outbound::{Client, Clients, Proxy, Trust};
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::CertifiedKey;
+use private_key::tls::Pem;
 use serde::Deserialize;
 use toml::Spanned;
 use url::Url;
@@ -148,10 +145,8 @@ impl Endpoint {
 
         let mut identity = None;
         if let Some(certificate) = self.identity.first() {
-            let chain = CertificateDer::pem_slice_iter(&read(certificate)?).collect::<Result<Vec<_>, _>>()?;
-            let key = PrivateKeyDer::from_pem_slice(&read(self.identity.get(1).unwrap_or(certificate))?)?;
-            let provider = rustls::crypto::ring::default_provider();
-            identity = Some(Arc::new(CertifiedKey::from_der(chain, key, &provider)?));
+            let key = Pem::read("key_file", self.identity.get(1).unwrap_or(certificate))?;
+            identity = Some(private_key::tls::load(&Pem::read("cert_file", certificate)?, &key)?);
         }
 
         let clients = Clients::new(outbound::Config { proxy: Proxy::Environment, ..Default::default() });

@@ -7,8 +7,6 @@ use p521::ecdsa::{self, Signature, VerifyingKey};
 use p521::elliptic_curve::rand_core::OsRng;
 use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
-use rustls_pki_types::PrivateKeyDer;
-use x509_parser::asn1_rs::{Any, FromDer};
 
 const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
 
@@ -16,25 +14,12 @@ const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
 pub struct P521Key(ecdsa::SigningKey);
 
 impl P521Key {
-    /// `None` unless `key` is on this curve and has the public point `public`.
-    pub fn of(key: &PrivateKeyDer<'_>, public: &[u8]) -> Option<P521Key> {
+    /// `None` unless `key`, in DER, is on this curve and has the public point `public`.
+    pub fn matching(key: &[u8], public: &[u8]) -> Option<P521Key> {
         let expected = VerifyingKey::from_sec1_bytes(public).ok()?;
-        let sec1 = match key {
-            PrivateKeyDer::Pkcs8(key) => member(key.secret_pkcs8_der(), 2)?,
-            other => other.secret_der(),
-        };
-        let key = ecdsa::SigningKey::from_slice(member(sec1, 1)?).ok()?;
+        let key = ecdsa::SigningKey::from_slice(crate::elliptic_secret(key)?).ok()?;
         (VerifyingKey::from(&key).as_affine() == expected.as_affine()).then_some(P521Key(key))
     }
-}
-
-/// The content of a member of a DER sequence.
-fn member(sequence: &[u8], index: usize) -> Option<&[u8]> {
-    let mut rest = Any::from_der(sequence).ok()?.1.data;
-    for _ in 0..index {
-        rest = Any::from_der(rest).ok()?.0;
-    }
-    Some(Any::from_der(rest).ok()?.1.data)
 }
 
 impl fmt::Debug for P521Key {
