@@ -78,7 +78,7 @@ pub fn given(config: &Config) -> Result<ServerToken> {
 
 /// The token in the data directory, if `password` is its password.
 fn pinned_before(data_dir: &Path, password: &str) -> Option<ServerToken> {
-    let token = ServerToken::parse(&std::fs::read_to_string(file(data_dir)).ok()?).ok()?;
+    let token = ServerToken::parse(&read_file(&file(data_dir)).ok()?).ok()?;
     (token.password == password).then_some(token)
 }
 
@@ -118,11 +118,15 @@ fn given_text(config: &Config) -> Result<String> {
             "--server needs the cluster's server token: pass the file server-token in the data directory of a server with \
              --token or --token-file"
         ),
-        None => {
-            std::fs::read_to_string(&path).with_context(|| format!("read the token of {}", path.display()))?
-        }
+        None => read_file(&path)?,
     };
     Ok(text.trim().to_owned())
+}
+
+/// Reads the token of a server or an agent from a file, in any encoding that common editors write.
+pub fn read_file(path: &Path) -> Result<String> {
+    let read = || anyhow::Ok(apimachinery::text::decode(&std::fs::read(path)?)?.trim().to_owned());
+    read().with_context(|| format!("read the token of {}", path.display()))
 }
 
 pub fn random_password() -> String {
@@ -164,11 +168,8 @@ pub fn prepare(config: &Config, pki: &Pki) -> Result<()> {
     let chosen = match (&config.server, &config.token, &config.token_file) {
         (None, Some(token), _) => Some(chosen_password(token).context("--token")),
         (None, None, Some(path)) => {
-            let text = std::fs::read_to_string(path).map_err(anyhow::Error::from);
-            Some(
-                text.and_then(|text| chosen_password(&text))
-                    .with_context(|| format!("--token-file {}", path.display())),
-            )
+            let password = read_file(path).and_then(|text| chosen_password(&text));
+            Some(password.with_context(|| format!("--token-file {}", path.display())))
         }
         _ => None,
     };
@@ -296,6 +297,22 @@ mod tests {
         pki::make_directory(&directory.path().join(pki::keyring::DIRECTORY)).unwrap();
         std::fs::write(directory.path().join("keyring/server.key"), "").unwrap();
         assert_eq!(start().unwrap(), None);
+    }
+
+    #[test]
+    fn a_token_file_may_be_saved_as_windows_saves_text() {
+        let text = "\u{feff}a-token-of-my-choice\r\n";
+        for bytes in [text.as_bytes().to_vec(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+            let directory = tempfile::tempdir().unwrap();
+            let path = directory.path().join("mine");
+            std::fs::write(&path, bytes).unwrap();
+            let config = Config { token_file: Some(path), ..Config::for_test(directory.path()) };
+
+            prepare(&config, &Pki::open(&config.pki_dir()).unwrap()).unwrap();
+
+            check(directory.path(), "a-token-of-my-choice").unwrap();
+            assert_eq!(given_text(&config).unwrap(), "a-token-of-my-choice");
+        }
     }
 
     #[test]

@@ -73,6 +73,18 @@ mod tests {
     }
 
     #[test]
+    fn the_key_is_on_one_line_and_in_the_form_that_java_clients_read() {
+        let pair = crate::self_signed("a", &[], &[]).unwrap();
+        let text = crate::kubeconfig("https://127.0.0.1:6443", "authority", "007", &pair);
+
+        let data = text.lines().find_map(|line| line.trim().strip_prefix("client-key-data: ")).unwrap();
+        let key = String::from_utf8(base64::engine::general_purpose::STANDARD.decode(data).unwrap()).unwrap();
+        assert!(key.starts_with("-----BEGIN EC PRIVATE KEY-----\n"));
+        assert!(crate::Pair { key, ..pair }.matches());
+        assert_eq!(client::kubeconfig::parse(text.as_bytes()).unwrap().auth_infos[0].name, "007");
+    }
+
+    #[test]
     fn a_cluster_is_identified_by_its_ca() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config");

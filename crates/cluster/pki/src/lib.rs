@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use apimachinery::user::SYSTEM_MASTERS;
 use rcgen::KeyPair;
+use serde_json::json;
 
 use authority::Authority;
 pub use certificate::{Pair, Subject, expires, names, renew_in, request, self_signed};
@@ -283,13 +284,17 @@ fn sign(ca: &Pair, mut params: rcgen::CertificateParams) -> Result<Pair> {
 pub fn kubeconfig(server: &str, ca: &str, user: &str, pair: &Pair) -> String {
     use base64::Engine;
     let encode = |s: &str| base64::engine::general_purpose::STANDARD.encode(s);
-    format!(
-        "apiVersion: v1\nkind: Config\nclusters:\n- name: isopod\n  cluster:\n    server: {server}\n    \
-         certificate-authority-data: {}\ncontexts:\n- name: isopod\n  context:\n    cluster: isopod\n    user: {user}\n\
-         current-context: isopod\nusers:\n- name: {user}\n  user:\n    client-certificate-data: {}\n    \
-         client-key-data: {}\n",
-        encode(ca),
-        encode(&pair.certificate),
-        encode(&pair.key)
-    )
+    let credentials = json!({
+        "client-certificate-data": encode(&pair.certificate),
+        "client-key-data": encode(&private_key::for_kubeconfig(&pair.key)),
+    });
+
+    apimachinery::codec::yaml::write(&json!({
+        "apiVersion": "v1",
+        "kind": "Config",
+        "clusters": [{"name": "isopod", "cluster": {"server": server, "certificate-authority-data": encode(ca)}}],
+        "contexts": [{"name": "isopod", "context": {"cluster": "isopod", "user": user}}],
+        "current-context": "isopod",
+        "users": [{"name": user, "user": credentials}],
+    }))
 }

@@ -74,8 +74,7 @@ impl Config {
     fn token(&self) -> Result<Option<Token>> {
         let text = match (&self.token, &self.token_file) {
             (Some(token), _) => token.clone(),
-            (None, Some(path)) => std::fs::read_to_string(path)
-                .with_context(|| format!("read the token of {}", path.display()))?,
+            (None, Some(path)) => membership::token::read_file(path)?,
             (None, None) => return Ok(None),
         };
         Token::parse(&text, &self.ca_hashes).map(Some)

@@ -8,6 +8,7 @@ use agent::published::{
     SETTINGS, TRASH_RETENTION_ANNOTATION,
 };
 use anyhow::{Context, Result};
+use apimachinery::codec::yaml;
 use base64::Engine as _;
 use client::{Api, Client};
 use ingress::HttpsOverview;
@@ -225,7 +226,6 @@ fn config_maps(
         "authorization": {"mode": "Webhook"}, "clusterDNS": node.cluster_dns()?,
         "clusterDomain": node.cluster.cluster_domain, "rotateCertificates": true, "serverTLSBootstrap": true,
         "staticPodPath": "/etc/kubernetes/manifests"});
-    let yaml = |value: &Value| serde_saphyr::to_string(value).context("write YAML");
     let cluster_dns = join(&node.cluster_dns()?);
     let shared = SHARED_FLAGS.iter().filter_map(|name| {
         // Nodes restart when a value changes, and `cluster-dns` has no static default.
@@ -237,21 +237,21 @@ fn config_maps(
         (
             "kube-public",
             "cluster-info",
-            vec![("kubeconfig".to_owned(), yaml(&kubeconfig)?)],
+            vec![("kubeconfig".to_owned(), yaml::write(&kubeconfig))],
             "kubeadm:bootstrap-signer-clusterinfo",
             json!([user("system:anonymous"), group(JOINERS), group(NODES)]),
         ),
         (
             "kube-system",
             "kubeadm-config",
-            vec![("ClusterConfiguration".to_owned(), yaml(&cluster)?)],
+            vec![("ClusterConfiguration".to_owned(), yaml::write(&cluster))],
             "kubeadm:nodes-kubeadm-config",
             joining.clone(),
         ),
         (
             "kube-system",
             "kubelet-config",
-            vec![("kubelet".to_owned(), yaml(&kubelet)?)],
+            vec![("kubelet".to_owned(), yaml::write(&kubelet))],
             "kubeadm:kubelet-config",
             joining.clone(),
         ),

@@ -106,7 +106,7 @@ impl Export {
     pub fn rewrite(&self, kubeconfig: &str) -> Result<String> {
         let mut entries = Entries::of(&super::parse(kubeconfig.as_bytes())?, &self.name);
         entries.cluster["server"] = self.url.as_str().into();
-        Ok(serde_saphyr::to_string(&merged(Value::Null, &entries)?)?)
+        Ok(apimachinery::codec::yaml::write(&merged(Value::Null, &entries)?))
     }
 }
 

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use apimachinery::codec::yaml;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use client::JsonApi;
 use nix::unistd::{Gid, Uid, User, chown, fchown};
@@ -128,7 +129,7 @@ fn add_to_file(target: &Path, entries: &Entries, user: &User) -> Result<()> {
     };
 
     let merged = merged(existing, entries).with_context(|| format!("merge into {}", target.display()))?;
-    replace(&target, &serde_saphyr::to_string(&merged)?, user)
+    replace(&target, &yaml::write(&merged), user)
 }
 
 /// Waits for other merges, and creates the directory if needed. The file cannot carry the lock, because it is replaced.
@@ -313,7 +314,7 @@ mod tests {
         );
         let error = merged(other, &Entries::of_this_machine(&new, "work")).unwrap_err().to_string();
         assert!(error.contains("https://work"), "{error}");
-        assert!(kube::config::Kubeconfig::from_yaml(&serde_saphyr::to_string(&both).unwrap()).is_ok());
+        assert!(kube::config::Kubeconfig::from_yaml(&yaml::write(&both)).is_ok());
     }
 
     #[test]
@@ -342,6 +343,20 @@ mod tests {
 
         let all = parse(&std::fs::read(&target).unwrap()).unwrap();
         assert_eq!(listed(&all, "contexts").count(), 8);
+    }
+
+    #[test]
+    fn a_merged_key_is_on_one_line() {
+        let home = tempfile::tempdir().unwrap();
+        let target = home.path().join("config");
+        let pair = pki::self_signed("ada", &[], &[]).unwrap();
+        let new = parse(pki::kubeconfig("https://home", "authority", "ada", &pair).as_bytes()).unwrap();
+        let entries = Entries::of(&new, "home");
+
+        add_to_file(&target, &entries, &User::from_uid(Uid::effective()).unwrap().unwrap()).unwrap();
+
+        let line = format!("client-key-data: {}\n", entries.user["client-key-data"].as_str().unwrap());
+        assert!(std::fs::read_to_string(&target).unwrap().contains(&line));
     }
 
     #[test]

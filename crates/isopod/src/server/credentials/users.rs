@@ -181,20 +181,14 @@ pub async fn find_node_access(operator: &Operator, wanted: &Wanted) -> Result<Op
 }
 
 fn kubeconfig(pki: &Pki, url: &str, user: &User) -> Result<String> {
-    let name = match user.export_label() {
-        Some(_) => holders::ADMIN.to_owned(),
-        // As JSON, which YAML reads, so that a name such as `no` or `007` stays text.
-        None => json!(user.name).to_string(),
-    };
-    let text = pki::kubeconfig(url, pki.ca_certificate(), &name, &pki.user(user)?);
-    let context = "  context:\n";
-    let text = match &user.namespace {
-        Some(namespace) => {
-            text.replacen(context, &format!("{context}    namespace: {}\n", json!(namespace)), 1)
-        }
-        None => text,
-    };
-    Ok(text.trim_end().to_owned())
+    let name = if user.export_label().is_some() { holders::ADMIN } else { &user.name };
+    let text = pki::kubeconfig(url, pki.ca_certificate(), name, &pki.user(user)?);
+
+    let mut config = apimachinery::config_file::read(text.as_bytes())?.value;
+    if let Some(namespace) = &user.namespace {
+        config["contexts"][0]["context"]["namespace"] = json!(namespace);
+    }
+    Ok(apimachinery::codec::yaml::write(&config).trim_end().to_owned())
 }
 
 fn binding_name(user: &User) -> String {
