@@ -40,6 +40,17 @@ const HOLD_DATA: [&str; 8] = [
     "VolumeSnapshot",
     "VolumeSnapshotContent",
 ];
+/// Metadata that the API server sets for one instance of an object. A file saved by `kubectl get -o yaml` has it.
+const INSTANCE_FIELDS: [&str; 8] = [
+    "creationTimestamp",
+    "deletionGracePeriodSeconds",
+    "deletionTimestamp",
+    "generation",
+    "managedFields",
+    "resourceVersion",
+    "selfLink",
+    "uid",
+];
 /// The record of applied objects, stored outside the manifests directory.
 const RECORD: &str = "applied.json";
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
@@ -542,7 +553,9 @@ async fn apply(admin: &Client, kinds: &mut Kinds, object: &Applied, value: &Valu
         }
         api => api?,
     };
-    let applied = api.patch(&object.name, &PatchParams::apply(MANAGER).force(), &Patch::Apply(value)).await;
+
+    let patch = Patch::Apply(without_instance(value));
+    let applied = api.patch(&object.name, &PatchParams::apply(MANAGER).force(), &patch).await;
     let applied = applied.map_err(|error| for_the_log(&object.kind, error))?;
 
     if let Some(patch) = without_k3s_manager(&applied) {
@@ -550,6 +563,15 @@ async fn apply(admin: &Client, kinds: &mut Kinds, object: &Applied, value: &Valu
         patched.map_err(|error| for_the_log(&object.kind, error)).context("take its fields over from k3s")?;
     }
     Ok(applied.metadata.uid)
+}
+
+/// The object without [`INSTANCE_FIELDS`], which the API server would take for preconditions or refuse.
+fn without_instance(object: &Value) -> Value {
+    let mut object = object.clone();
+    if let Some(metadata) = object["metadata"].as_object_mut() {
+        metadata.retain(|field, _| !INSTANCE_FIELDS.contains(&field.as_str()));
+    }
+    object
 }
 
 /// A patch for an object that k3s applied. While k3s owns a field too, removing it from the file has no effect.
@@ -690,6 +712,22 @@ mod tests {
         let status = apimachinery::object::typed(&json!({"code": 422, "message": "got 987654321"})).unwrap();
         let shown = for_the_status(&for_the_log("Deployment", kube::Error::Api(status)));
         assert!(shown.contains("422") && !shown.contains("987654321"), "{shown}");
+    }
+
+    #[tokio::test]
+    async fn a_saved_object_is_applied_whether_or_not_it_exists() {
+        let servers = TwoServers::start().await;
+        let admin = &servers.admin;
+        let saved = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"a": "1"}, "metadata": {
+            "name": "saved", "namespace": "default", "uid": "of-another-cluster", "resourceVersion": "1",
+            "creationTimestamp": "2020-01-01T00:00:00Z", "managedFields": [{"manager": "kubectl", "operation": "Update"}]}});
+        let object = Applied::of(Path::new("saved.yaml"), 1, &saved);
+
+        let created = apply(admin, &mut Kinds::new(), &object, &saved).await.unwrap();
+        let updated = apply(admin, &mut Kinds::new(), &object, &saved).await.unwrap();
+
+        assert_eq!(created, updated);
+        assert_ne!(created.as_deref(), Some("of-another-cluster"));
     }
 
     #[test]
