@@ -50,35 +50,42 @@ pub async fn connect(
         let requested = shutdown.run_until_cancelled(certificates.bootstrap(bootstrap, kubeconfig)).await;
         requested.context("stopped before the node had a certificate")?;
     }
-    let client = api_connection::connect(flags.kubeconfig.as_deref(), "kubelet").await?;
-    let mut purposes = Vec::new();
-    if config.rotate_certificates {
-        let current = certificates.current(Purpose::Client);
-        if flags.kubeconfig.as_deref().is_some_and(|kubeconfig| names_certificate(kubeconfig, &current)) {
-            purposes.push(Purpose::Client);
-        } else {
-            tracing::warn!(
-                "the kubelet's client certificate will not be renewed, because client-certificate in the --kubeconfig file is not {}",
-                current.display()
-            );
+
+    let client = match (flags.kubeconfig.as_deref(), config.rotate_certificates) {
+        (Some(kubeconfig), true) => certificates.rotating_client(kubeconfig, shutdown).await?,
+        (kubeconfig, rotates) => {
+            if rotates {
+                tracing::warn!(
+                    "the kubelet's client certificate will not be renewed, because --kubeconfig is not set"
+                );
+            }
+            api_connection::connect(kubeconfig, "kubelet").await?
         }
-    }
+    };
+
     if config.server_tls_bootstrap {
         let current = certificates.current(Purpose::Server);
         config.tls = Some((current.clone(), current));
-        purposes.push(Purpose::Server);
-    }
-    if !purposes.is_empty() {
-        erased::spawn(certificates.keep(client.kube(), purposes, shutdown.clone()));
+        erased::spawn(certificates.keep(client.kube(), Purpose::Server, false, shutdown.clone()));
     }
     Ok(client)
 }
 
-/// Whether a user in the kubeconfig authenticates with this certificate file.
-fn names_certificate(kubeconfig: &Path, file: &Path) -> bool {
-    let users = client::kubeconfig::read(kubeconfig).map(|k| k.auth_infos).unwrap_or_default();
-    let mut files = users.into_iter().filter_map(|user| user.auth_info?.client_certificate);
-    files.any(|named| Path::new(&named) == file)
+/// Whether the first certificate in a text has not expired.
+fn is_unexpired(pem: &str) -> bool {
+    pki::expires(pem).is_some_and(|end| end > jiff::Timestamp::now())
+}
+
+/// Replaces a kubeconfig's credentials by the certificate and key in `file`, unless that is missing or has expired.
+fn prefer_certificate(file: &Path, user: &mut AuthInfo) {
+    if std::fs::read_to_string(file).is_ok_and(|pem| is_unexpired(&pem)) {
+        *user = user_with_certificate(file);
+    }
+}
+
+fn user_with_certificate(file: &Path) -> AuthInfo {
+    let file = Some(file.to_string_lossy().into_owned());
+    AuthInfo { client_certificate: file.clone(), client_key: file, ..AuthInfo::default() }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,23 +123,73 @@ impl KubeletCertificates {
         self.directory.join(format!("{}-current.pem", purpose.stem()))
     }
 
+    /// A client that presents the current certificate, which is rotated until `shutdown`. The credentials in
+    /// `kubeconfig` serve only to get the first one.
+    async fn rotating_client(&self, kubeconfig: &Path, shutdown: &CancellationToken) -> Result<Client> {
+        let given = client::kubeconfig::config(client::kubeconfig::read(kubeconfig)?).await;
+        let given = given.with_context(|| format!("kubeconfig {}", kubeconfig.display()))?;
+        let is_due = self.take_over(&given.auth_info)?;
+
+        let current = self.current(Purpose::Client);
+        let followed = Some(current.clone());
+        let adjust = move |config: &mut kube::Config| prefer_certificate(&current, &mut config.auth_info);
+        let client = Client::from_adjusted_kubeconfig(kubeconfig, "kubelet", followed, adjust).await?;
+
+        erased::spawn(self.clone().keep(client.kube(), Purpose::Client, is_due, shutdown.clone()));
+        Ok(client)
+    }
+
+    /// Makes the user's certificate the current one if there is no valid one yet, and returns whether it did.
+    ///
+    /// `kubeadm init` embeds the first certificate in the kubeconfig, and points that to the file if the file exists.
+    fn take_over(&self, user: &AuthInfo) -> Result<bool> {
+        if is_unexpired(&self.stored(Purpose::Client)) {
+            return Ok(false);
+        }
+        let Some((certificate, key)) = client::client_certificate(user)? else { return Ok(false) };
+        private_key::tls::load(&certificate, &key)?;
+
+        let chain = x509::pem::certificates(&String::from_utf8_lossy(certificate.text())).concat();
+        if !is_unexpired(&chain) {
+            return Ok(false);
+        }
+
+        // The key's file may hold the certificates too.
+        let mut blocks = pki::certificate::blocks(&String::from_utf8_lossy(key.text()));
+        blocks.retain(|block| block.ends_with("PRIVATE KEY-----\n"));
+        self.store(Purpose::Client, &chain, &blocks.concat())?;
+        Ok(true)
+    }
+
+    /// The text of the current certificate and its key; empty if there is none.
+    fn stored(&self, purpose: Purpose) -> String {
+        std::fs::read_to_string(self.current(purpose)).unwrap_or_default()
+    }
+
     /// Requests a certificate for the names, and makes it the current one.
     async fn renew(&self, client: &kube::Client, purpose: Purpose, names: &Names) -> Result<String> {
         let (request, key) = pki::request(&subject(&self.user(), purpose, names))?;
         let certificate = request_certificate(client, purpose.signer(), request, ISSUED_WITHIN)
             .await
             .with_context(|| format!("request the certificate {} of node {}", purpose.stem(), self.node))?;
+        self.store(purpose, &certificate, &key)?;
+        Ok(certificate)
+    }
+
+    /// Saves a certificate with its key, and makes it the current one.
+    fn store(&self, purpose: Purpose, certificate: &str, key: &str) -> Result<()> {
         pki::make_directory(&self.directory)?;
+        let key = private_key::for_kubeconfig(key);
         let time = jiff::Timestamp::now().strftime("%Y-%m-%d-%H-%M-%S");
         let name = format!("{}-{time}.pem", purpose.stem());
         pki::write_private(&self.directory.join(&name), &format!("{certificate}{key}"))?;
+
         // Atomic: readers of the symlink see either the old certificate or the new one.
         let link = self.directory.join(format!("{}-new.pem", purpose.stem()));
         let _ = std::fs::remove_file(&link);
         std::os::unix::fs::symlink(&name, &link)?;
         std::fs::rename(&link, self.current(purpose))?;
-        atomic_file::sync_parent(&link)?;
-        Ok(certificate)
+        Ok(atomic_file::sync_parent(&link)?)
     }
 
     /// Ensures that `kubeconfig` is usable. If it is missing or its certificate has expired, bootstraps it with the
@@ -163,7 +220,6 @@ impl KubeletCertificates {
         let current =
             current.and_then(|c| c.context.as_ref()).context("the kubeconfig has no current context")?;
         let reached = bootstrap.clusters.iter().find(|c| c.name == current.cluster);
-        let certificate = Some(self.current(Purpose::Client).to_string_lossy().into_owned());
         let kubeconfig = Kubeconfig {
             clusters: vec![NamedCluster {
                 name: cluster.clone(),
@@ -172,11 +228,7 @@ impl KubeletCertificates {
             }],
             auth_infos: vec![NamedAuthInfo {
                 name: user.clone(),
-                auth_info: Some(AuthInfo {
-                    client_certificate: certificate.clone(),
-                    client_key: certificate,
-                    ..AuthInfo::default()
-                }),
+                auth_info: Some(user_with_certificate(&self.current(Purpose::Client))),
                 ..NamedAuthInfo::default()
             }],
             contexts: vec![NamedContext {
@@ -189,26 +241,31 @@ impl KubeletCertificates {
             api_version: Some("v1".to_owned()),
             ..Kubeconfig::default()
         };
-        Ok(serde_saphyr::to_string(&kubeconfig)?)
+        Ok(apimachinery::codec::yaml::write(&serde_json::to_value(&kubeconfig)?))
     }
 
-    /// Rotates the certificates until `shutdown`. The serving certificate is also renewed when the node's addresses
-    /// change.
-    async fn keep(self, client: kube::Client, purposes: Vec<Purpose>, shutdown: CancellationToken) {
-        let nodes: Api<Node> = Api::all(client.clone());
+    /// Rotates a certificate until `shutdown`, beginning at once if `is_due`. The serving certificate is also renewed
+    /// when the node's addresses change.
+    async fn keep(
+        self,
+        client: kube::Client,
+        purpose: Purpose,
+        mut is_due: bool,
+        shutdown: CancellationToken,
+    ) {
         let work = async {
             let mut timer = wall_clock::Timer::new();
             loop {
-                let mut next = CHECK_INTERVAL;
-                for purpose in &purposes {
-                    next = next.min(match self.renew_if_due(&client, &nodes, *purpose).await {
-                        Ok(left) => left,
-                        Err(error) => {
-                            tracing::warn!(?purpose, "failed to renew the kubelet's certificate: {error:#}");
-                            RETRY_AFTER
-                        }
-                    });
-                }
+                let next = match self.renew_if_due(&client, purpose, is_due).await {
+                    Ok(left) => {
+                        is_due = false;
+                        left.min(CHECK_INTERVAL)
+                    }
+                    Err(error) => {
+                        tracing::warn!(?purpose, "failed to renew the kubelet's certificate: {error:#}");
+                        RETRY_AFTER
+                    }
+                };
                 // A certificate that is due at once must not be requested in a tight loop.
                 timer.sleep(next.max(Duration::from_secs(1))).await;
             }
@@ -217,12 +274,8 @@ impl KubeletCertificates {
     }
 
     /// Renews a certificate if it is due. Returns the delay until the next check.
-    async fn renew_if_due(
-        &self,
-        client: &kube::Client,
-        nodes: &Api<Node>,
-        purpose: Purpose,
-    ) -> Result<Duration> {
+    async fn renew_if_due(&self, client: &kube::Client, purpose: Purpose, is_due: bool) -> Result<Duration> {
+        let nodes: Api<Node> = Api::all(client.clone());
         let names = match purpose {
             Purpose::Client => Default::default(),
             Purpose::Server => match nodes.get_opt(&self.node).await?.map(|node| names_of(&node)) {
@@ -231,9 +284,9 @@ impl KubeletCertificates {
                 _ => return Ok(Duration::from_secs(1)),
             },
         };
-        let stored = std::fs::read_to_string(self.current(purpose)).unwrap_or_default();
+        let stored = self.stored(purpose);
         let is_ours = pki::names(&stored, &subject(&self.user(), purpose, &names));
-        let left = pki::renew_in(&stored).filter(|_| is_ours).unwrap_or_default();
+        let left = pki::renew_in(&stored).filter(|_| is_ours && !is_due).unwrap_or_default();
         if !left.is_zero() {
             return Ok(left);
         }
@@ -286,13 +339,12 @@ fn is_valid(kubeconfig: &Path) -> bool {
             (None, None) => None,
         }
     });
-    let now = jiff::Timestamp::now();
-    !kubeconfig.auth_infos.is_empty()
-        && certificates.into_iter().all(|pem| pki::expires(&pem).is_some_and(|end| end > now))
+    !kubeconfig.auth_infos.is_empty() && certificates.into_iter().all(|pem| is_unexpired(&pem))
 }
 
 #[cfg(test)]
 mod tests {
+    use base64::prelude::{BASE64_STANDARD, Engine as _};
     use serde_json::json;
 
     use super::*;
@@ -311,6 +363,46 @@ mod tests {
         let user = kubeconfig.auth_infos[0].auth_info.as_ref().unwrap();
         assert_eq!(user.client_key.as_deref(), Some("/pki/kubelet-client-current.pem"));
         assert!(!text.contains("token"), "{text}");
+    }
+
+    /// A user with an embedded certificate that expires in this year, and that certificate.
+    fn embedded_user(until: i32) -> (AuthInfo, String) {
+        let made = fixtures::Draft::default().valid_from(2019).valid_until(until).self_signed();
+        let user = AuthInfo {
+            client_certificate_data: Some(BASE64_STANDARD.encode(&made.pem)),
+            client_key_data: Some(BASE64_STANDARD.encode(&made.key_pem).into()),
+            ..AuthInfo::default()
+        };
+        (user, made.pem)
+    }
+
+    #[test]
+    fn the_kubeconfigs_certificate_becomes_the_current_one_only_while_there_is_no_valid_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let certificates = KubeletCertificates { directory: directory.path().join("pki"), node: "a".into() };
+        assert!(!certificates.take_over(&AuthInfo::default()).unwrap());
+        assert!(!certificates.take_over(&embedded_user(2020).0).unwrap());
+
+        let (first, pem) = embedded_user(2100);
+        assert!(certificates.take_over(&first).unwrap());
+        assert!(!certificates.take_over(&embedded_user(2101).0).unwrap());
+
+        let stored = certificates.stored(Purpose::Client);
+        assert!(stored.starts_with(&pem) && stored.ends_with("-----END EC PRIVATE KEY-----\n"));
+    }
+
+    #[test]
+    fn the_current_certificate_replaces_the_kubeconfigs_credentials_until_it_expires() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (until, is_preferred) in [(2020, false), (2100, true)] {
+            std::fs::write(&file, embedded_user(until).1).unwrap();
+            let mut user = embedded_user(2100).0;
+
+            prefer_certificate(file.path(), &mut user);
+
+            assert_eq!(user.client_certificate.is_some(), is_preferred, "{until}");
+            assert_eq!(user.client_certificate_data.is_none(), is_preferred, "{until}");
+        }
     }
 
     #[test]
