@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use fixtures::{Failure, Hiccups};
 use membership::Settings;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -63,6 +64,8 @@ pub fn error_response(status: u16, code: &str) -> String {
 /// An HTTP server on loopback that records its requests.
 pub struct MockService {
     pub address: SocketAddr,
+    /// A request that fails in one is not recorded, and uses up no response.
+    pub hiccups: Hiccups,
     requests: Arc<Mutex<Vec<String>>>,
 }
 
@@ -70,14 +73,18 @@ impl MockService {
     /// Gives the responses in order, and then repeats the last. An empty response closes the connection.
     pub async fn start(responses: &[&str]) -> MockService {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let service = MockService { address: listener.local_addr().unwrap(), requests: Arc::default() };
+        let hiccups = Hiccups::from_environment();
+        let service = MockService {
+            address: listener.local_addr().unwrap(),
+            hiccups: hiccups.clone(),
+            requests: Arc::default(),
+        };
         let responses: Vec<String> = responses.iter().map(ToString::to_string).collect();
         let requests = service.requests.clone();
 
         tokio::spawn(async move {
             for response in responses.iter().chain(responses.last().into_iter().cycle()) {
-                let mut stream = BufReader::new(listener.accept().await.unwrap().0);
-                let request = read_request(&mut stream).await;
+                let (mut stream, request) = next_request(&listener, &hiccups).await;
                 requests.lock().unwrap().push(request);
                 stream.write_all(response.as_bytes()).await.unwrap();
             }
@@ -95,6 +102,21 @@ impl MockService {
 
     pub fn requests(&self) -> Vec<String> {
         self.requests.lock().unwrap().clone()
+    }
+}
+
+/// Returns the first request that does not fail in a hiccup, with its connection.
+async fn next_request(listener: &TcpListener, hiccups: &Hiccups) -> (BufReader<TcpStream>, String) {
+    loop {
+        let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+        let request = read_request(&mut stream).await;
+
+        // A repetition has a new signature, so its text does not identify it. But it is always the next request.
+        match hiccups.before("S3").await {
+            None => return (stream, request),
+            Some(Failure::Status(status)) => stream.write_all(response(status, "").as_bytes()).await.unwrap(),
+            Some(Failure::NoAnswer) => {}
+        }
     }
 }
 

@@ -1,0 +1,116 @@
+//! Repeats a request that an outside service has failed, because a single failure says little about the service.
+//!
+//! Registries, DNS providers, CAs and the receivers of notifications all refuse a request now and then, and take the
+//! same one a moment later. This crate bridges a few seconds. Longer outages are left to the caller.
+
+#![forbid(unsafe_code)]
+
+use std::time::Duration;
+
+use http::Response;
+use http::header::RETRY_AFTER;
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimeParser;
+use tokio::time::{Instant, sleep};
+
+const ATTEMPTS_MAX: usize = 5;
+/// The pause between two attempts, unless the service asks for a longer one.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Calls `attempt` until its outcome is final, five times at most, and returns the last outcome.
+///
+/// It repeats after the statuses 429, 500, 502, 503 and 504, and after the errors for which `is_transient` holds. No
+/// attempt begins later than `patience` after the first. The service may have acted on a request that has failed, so
+/// a repetition must do no harm.
+pub async fn send<B, E, F>(
+    patience: Duration,
+    is_transient: impl Fn(&E) -> bool,
+    mut attempt: impl FnMut() -> F,
+) -> Result<Response<B>, E>
+where
+    F: Future<Output = Result<Response<B>, E>>,
+{
+    let began = Instant::now();
+    for _ in 1..ATTEMPTS_MAX {
+        let outcome = attempt().await;
+        let pause = match &outcome {
+            Ok(response) if matches!(response.status().as_u16(), 429 | 500 | 502..=504) => {
+                requested_pause(response, Timestamp::now()).unwrap_or_default().max(PAUSE)
+            }
+            Err(error) if is_transient(error) => PAUSE,
+            _ => return outcome,
+        };
+        if began.elapsed() + pause > patience {
+            return outcome;
+        }
+
+        let status = outcome.ok().map(|response| response.status().as_u16());
+        tracing::debug!(status, ?pause, "repeating a request that has failed");
+        sleep(pause).await;
+    }
+    attempt().await
+}
+
+/// How long a response's `Retry-After` asks to wait, which it gives in seconds or as a date.
+pub fn requested_pause<B>(response: &Response<B>, now: Timestamp) -> Option<Duration> {
+    let text = response.headers().get(RETRY_AFTER)?.to_str().ok()?;
+    if let Ok(seconds) = text.parse::<u64>() {
+        // Callers add it to a time, which must not overflow.
+        return Some(Duration::from_secs(seconds.min(u32::MAX.into())));
+    }
+
+    let date = DateTimeParser::new().parse_timestamp(text).ok()?;
+    Some(date.duration_since(now).try_into().unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn response(status: u16, retry_after: &str) -> Response<()> {
+        Response::builder().status(status).header(RETRY_AFTER, retry_after).body(()).unwrap()
+    }
+
+    /// Each answer is an error or `STATUS:RETRY_AFTER`. Returns the last outcome, and the time that has passed.
+    async fn outcome_of(answers: &'static str) -> String {
+        let mut answers = answers.split(' ');
+        let attempt = || {
+            let answer = answers.next().expect("no further attempt");
+            let parts = answer.split_once(':').ok_or(answer);
+            std::future::ready(parts.map(|(status, pause)| response(status.parse().unwrap(), pause)))
+        };
+
+        let began = Instant::now();
+        let outcome = send(Duration::from_secs(30), |error| *error == "broken", attempt).await;
+        let outcome = outcome.map_or_else(str::to_owned, |response| response.status().as_str().to_owned());
+        format!("{outcome} after {} s", began.elapsed().as_secs())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failure_that_may_pass_is_repeated_a_few_times_within_the_callers_patience() {
+        for (answers, want) in [
+            ("429: 200:", "200 after 1 s"),
+            ("429:0 500: broken 503:7 404:", "404 after 10 s"),
+            ("502: 502: 502: 502: 504:", "504 after 4 s"),
+            ("429:20 429:20", "429 after 20 s"),
+            ("429:18446744073709551615", "429 after 0 s"),
+            ("403:1", "403 after 0 s"),
+            ("untrusted", "untrusted after 0 s"),
+        ] {
+            assert_eq!(outcome_of(answers).await, want, "{answers}");
+        }
+    }
+
+    #[test]
+    fn a_pause_is_given_in_seconds_or_as_a_date() {
+        let now = "2026-01-01T00:00:00Z".parse().unwrap();
+        for (text, seconds) in [
+            ("7", Some(7)),
+            ("Thu, 01 Jan 2026 00:01:00 GMT", Some(60)),
+            ("Wed, 31 Dec 2025 00:00:00 GMT", Some(0)),
+            ("", None),
+        ] {
+            assert_eq!(requested_pause(&response(429, text), now).map(|pause| pause.as_secs()), seconds);
+        }
+    }
+}
