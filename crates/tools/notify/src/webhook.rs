@@ -11,11 +11,13 @@ use http::{StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use outbound::{Body, Proxy, Reuse, Trust};
 use percent_encoding::percent_decode_str;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
 
 use crate::message::{Format, Message};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// For how long a request is repeated at once. Its sender tries again later.
+const PATIENCE: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 4096;
 const REASON_CHARS_MAX: usize = 200;
 
@@ -36,6 +38,10 @@ impl Error {
     pub fn may_be_about_the_text(&self) -> bool {
         let Error::Refused { status, .. } = self else { return false };
         matches!(status.as_u16(), 400..=500) && !matches!(status.as_u16(), 401 | 404 | 408 | 410 | 429)
+    }
+
+    fn is_broken_connection(&self) -> bool {
+        matches!(self, Error::Connection(outbound::Error::Http(_)))
     }
 }
 
@@ -108,18 +114,20 @@ impl Webhook {
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization.as_str());
         }
-        let request = request.header(USER_AGENT, "isopod").body(Body::Whole(body.into()))?;
+        let request = request.header(USER_AGENT, "isopod").body(body)?;
 
-        let deadline = Instant::now() + REQUEST_TIMEOUT;
-        let response =
-            timeout_at(deadline, self.client.send(request)).await.map_err(|_| Error::TimedOut)??;
+        let attempt = || async {
+            let sending = self.client.send(request.clone().map(|body| Body::Whole(body.into())));
+            Ok(timeout(REQUEST_TIMEOUT, sending).await.map_err(|_| Error::TimedOut)??)
+        };
+        let response = retry::send(PATIENCE, Error::is_broken_connection, attempt).await?;
         let status = response.status();
         if status.is_success() {
             return Ok(());
         }
 
         let answer =
-            timeout_at(deadline, Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect()).await;
+            timeout(REQUEST_TIMEOUT, Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect()).await;
         let answer = answer.ok().and_then(Result::ok).map(|body| body.to_bytes()).unwrap_or_default();
         Err(Error::Refused { status, reason: self.without_secrets(&String::from_utf8_lossy(&answer)) })
     }
