@@ -198,11 +198,11 @@ impl Keyring {
 
         if let Some(lease) = lease {
             // Changes then do not wait for this server.
-            let _ = timeout(RETRY_AFTER, records.store.lease_revoke(lease)).await;
+            let _ = timeout(RETRY_AFTER, records.store.lease_revoke(lease.id)).await;
         }
     }
 
-    async fn round(&self, records: &Records, lease: &mut Option<LeaseId>) -> Result<(), Error> {
+    async fn round(&self, records: &Records, lease: &mut Option<RunningLease>) -> Result<(), Error> {
         let renewed = in_time(renew(records, lease)).await;
         // A store that is full takes no lease, and still hands out keys.
         let revision = in_time(self.sync(records)).await?;
@@ -314,16 +314,32 @@ impl Keyring {
     }
 }
 
-async fn renew(records: &Records, lease: &mut Option<LeaseId>) -> Result<(), Error> {
-    if let Some(id) = *lease {
-        match records.store.lease_keep_alive(id).await {
+/// The lease of the mark that says that this server runs.
+struct RunningLease {
+    id: LeaseId,
+    has_mark: bool,
+}
+
+async fn renew(records: &Records, lease: &mut Option<RunningLease>) -> Result<(), Error> {
+    if let Some(held) = lease {
+        match records.store.lease_keep_alive(held.id).await {
             Err(storage::Error::LeaseNotFound) => *lease = None,
-            outcome => return Ok(outcome?),
+            outcome => outcome?,
         }
     }
-    let id = records.store.lease_grant(LEASE_SECONDS).await?;
-    records.mark_running(id).await?;
-    *lease = Some(id);
+
+    // A server that stops while it writes the mark must know the lease, to revoke it.
+    let held = match lease {
+        Some(held) => held,
+        None => {
+            let id = records.store.lease_grant(LEASE_SECONDS).await?;
+            lease.insert(RunningLease { id, has_mark: false })
+        }
+    };
+    if !held.has_mark {
+        records.mark_running(held.id).await?;
+        held.has_mark = true;
+    }
     Ok(())
 }
 
