@@ -33,7 +33,7 @@ pub enum Command {
         backup: Option<String>,
     },
     /// Restore and start a whole cluster; in a running cluster, restore files, an application's data, a namespace or the volumes that are lost
-    Restore(Box<backup::restore::Options>),
+    Restore(Box<backup::restore::Flags>),
     /// Delete backups from the repository
     #[command(visible_aliases = ["rm", "remove"])]
     Delete(backup::DeleteOptions),
@@ -117,7 +117,7 @@ pub async fn run_here(installation: &Installation, command: Command) -> Result<(
             let api = server.is_running().then(|| server.connect()).transpose()?;
             backup::delete(&config, api.as_ref(), &server.name(), &options)
         }
-        Command::Restore(options) => backup::restore::run(&config, &server, &options),
+        Command::Restore(flags) => backup::restore::run(&config, &server, *flags),
     };
     erased::spawn_blocking(work).await?
 }

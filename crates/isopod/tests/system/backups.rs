@@ -220,6 +220,28 @@ pub fn restores_are_taken_back(cluster: &Cluster) {
     // A repeated undo does not redo the restore.
     m.run("a", "isopod undo notes --yes; isopod undo notes --yes");
     assert_eq!(files(), "new\nadded");
+
+    an_interrupted_restore_without_a_backup_is_taken_back(&m, &read_only);
+    assert_eq!(files(), "new\nadded");
+}
+
+/// Kills the restore that calls it, once that is changing files.
+const DEADLY_RESTIC: &str = r#"#!/bin/sh
+kubectl -n kube-system get configmap isopod-journal -o json | grep 'hasChanged\\":true.*isFinished\\":false' >&2 &&
+  exec kill -KILL $PPID
+PATH=${PATH#*:} exec restic "$@"
+"#;
+
+fn an_interrupted_restore_without_a_backup_is_taken_back(m: &Nodes<'_>, restore: &str) {
+    m.run(
+        "a",
+        &format!("mkdir deadly; cat >deadly/restic <<'END'\n{DEADLY_RESTIC}END\nchmod +x deadly/restic"),
+    );
+    m.run("a", &format!("! PATH=$PWD/deadly:$PATH {restore}"));
+
+    m.assert_refused("a", "isopod status --check", "isopod trash restore replaced-");
+    m.run("a", "isopod undo notes --yes");
+    m.run("a", "! kubectl -n kube-system get configmap isopod-journal -o yaml | grep '\"isFinished\":false'");
 }
 
 fn a_restore_that_has_changed_nothing_is_cancelled(m: &Nodes<'_>, restore: &str) {

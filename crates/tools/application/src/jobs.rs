@@ -61,6 +61,9 @@ pub struct Job {
     /// The backup with the files that the places had before.
     pub backup: Option<ReplacedBackup>,
     pub values: Vec<ReplacedValues>,
+    /// A sentence about what the replaced files need before they return.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub caveat: Option<String>,
 }
 
 /// A volume or host path that a job writes to.
@@ -89,6 +92,9 @@ pub struct Place {
     pub is_finished: bool,
     /// The name under which its node keeps the replaced files, if no backup could take them.
     pub kept: Option<String>,
+    /// What its node kept of it before this job. It is set until the job has learnt the name for `kept`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kept_before: Option<BTreeSet<String>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -199,10 +205,23 @@ impl Job {
         if self.is_from_trash { kept.rev().collect() } else { kept.collect() }
     }
 
-    /// The command that brings back the files that it has replaced. Nodes name what they keep only at the end.
+    /// Whether it is unfinished, and only the nodes can say which files it has replaced so far.
+    pub fn awaits_names(&self) -> bool {
+        self.unfinished_places().any(|place| place.kept_before.is_some())
+    }
+
+    /// Whether `isopod trash restore` takes it back by its ID. Versions up to 0.5.0 recorded too little for that.
+    pub fn is_taken_back_by_id(&self) -> bool {
+        self.backup.is_some() || self.keeps_on_nodes && !self.is_finished() && !self.command.is_empty()
+    }
+
+    /// The command that brings back the files that it has replaced.
     pub fn way_back(&self) -> Option<String> {
-        let names =
-            if self.is_finished() || self.backup.is_some() { self.names_in_trash() } else { Vec::new() };
+        let names = match self.is_taken_back_by_id() {
+            true => vec![self.id.as_str()],
+            false if self.is_finished() => self.names_in_trash(),
+            false => Vec::new(),
+        };
         (!names.is_empty())
             .then(|| advice::isopod(command!("trash restore", ..CommandLine::arguments(names))))
     }
@@ -287,6 +306,19 @@ mod tests {
 
         assert!(job(&["/config", "/db"]).concerns(&application) && job(&["/media"]).concerns(&application));
         assert!(!job(&["/media", "/db"]).concerns(&application));
+    }
+
+    #[test]
+    fn an_interrupted_restore_has_a_way_back_before_its_nodes_have_named_the_replaced_files() {
+        let mut job = Job { id: "replaced-1f".into(), ..Job::of_unknown_command(Place::default()) };
+        assert_eq!(job.way_back(), None);
+
+        job.command = vec!["backup".into()];
+        assert_eq!(job.way_back().as_deref(), Some("isopod trash restore replaced-1f"));
+
+        job.places[0] =
+            Place { is_finished: true, kept: Some("pvc-replaced-2_a_b".into()), ..Place::default() };
+        assert_eq!(job.way_back().as_deref(), Some("isopod trash restore pvc-replaced-2"));
     }
 
     #[test]

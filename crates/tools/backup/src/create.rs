@@ -254,8 +254,9 @@ impl<'a> Run<'a> {
         // Objects before volumes: a volume without its claim does no harm, but a claim without its volume does.
         self.save_cluster(server)?;
         // A large place may take all the room but that of the index.
-        self.save_images()?;
-        self.save_places(&Guard::Cluster(loan), earlier, status)?;
+        let guard = &Guard::Cluster(loan);
+        self.save_images(guard)?;
+        self.save_places(guard, earlier, status)?;
         self.save_index(earlier, status, !options.if_due)
     }
 

@@ -18,6 +18,7 @@ use volume_copy::occupant::Verdict;
 use crate::connection::Connection;
 use crate::executor::{self, Executor, Stop, Work};
 use crate::journal::Journal;
+use crate::local_volumes::LocalVolumes;
 use crate::mounts::{self, Holder, Mount};
 use crate::rebind::find_claim;
 use crate::roots::{HostPath, Root};
@@ -142,11 +143,41 @@ fn check_fit(api: &Connection, root: &Root, request: &BringBack) -> Result<Repla
     let journal = Journal::load(api)?;
     let is_half_written =
         journal.unfinished_job(&root.key()).is_some_and(|job| job.has_changed && !job.is_from_trash);
+    let displaced = journal.unfinished(&root.key()).map(|place| find_kept(api, place)).transpose()?.flatten();
     ensure!(
-        files.stage != Stage::Kept || !is_half_written,
+        files.stage != Stage::Kept || !is_half_written || displaced.as_ref() == Some(&files.name),
         "a restore of {root} is unfinished. Repeat that first"
     );
     Ok(files)
+}
+
+/// The name of the files that a job has displaced from a place so far, if it has begun with that place.
+fn find_kept(api: &Connection, place: &Place) -> Result<Option<String>> {
+    let (None, Some(before)) = (&place.kept, &place.kept_before) else { return Ok(place.kept.clone()) };
+    let listing = LocalVolumes::read(api, &place.node).wait()?;
+    Ok(listing.replaced_in(place).find(|name| !before.contains(name)))
+}
+
+/// Completes the record of an interrupted job with what its nodes have kept.
+pub fn with_kept_files(api: &Connection, job: &Job) -> Result<Job> {
+    let mut job = job.clone();
+    for place in job.places.iter_mut().filter(|place| !place.is_finished) {
+        place.kept =
+            find_kept(api, place).with_context(|| format!("ask node {} for its trash", place.node))?;
+        place.kept_before = None;
+    }
+    Ok(job)
+}
+
+/// Stores the outcome of [`with_kept_files`], so that [`run`] recognizes the way back from the whole job.
+pub fn record_kept_files(api: &Connection, earlier: &Job, completed: &Job) -> Result<()> {
+    let _lock = crate::lock::take_as_client(api)?;
+    let mut journal = Journal::load(api)?;
+    let stored = journal.jobs.iter_mut().find(|job| *job == earlier);
+    *stored
+        .context("nothing was changed, because the restore has gone on meanwhile. Repeat the command")? =
+        completed.clone();
+    journal.save(api)
 }
 
 fn find_volume(api: &Connection, node: &str, volume: &str) -> Result<Option<Volume>> {
@@ -228,7 +259,8 @@ pub fn run(api: &Connection, check: &Check, returns: &[Return], is_step: bool) -
 
     let roots = returns.iter().map(|planned| &planned.root).collect();
     let mut work = Work::new(kind, command, roots, Stop::AllPods);
-    work.takes_back = taken_back.map(|job| job.id.as_str());
+    let has_all_names = |job: &&Job| job.is_finished() || job.is_taken_back_by_id() && !job.awaits_names();
+    work.takes_back = taken_back.filter(has_all_names).map(|job| job.id.as_str());
     work.job.is_from_trash = true;
     work.job.has_changed = is_step || returns.iter().any(|planned| planned.files.stage != Stage::Kept);
 

@@ -14,6 +14,7 @@ use jiff::Timestamp;
 
 use crate::connection::Connection;
 use crate::journal::Journal;
+use crate::local_volumes::LocalVolumes;
 use crate::lock::{self, Lease, Lock};
 use crate::roots::Root;
 use crate::typed::Pod;
@@ -61,7 +62,7 @@ pub struct Work<'a> {
     pub job: Job,
     pub roots: Vec<&'a Root>,
     pub stop: Stop,
-    /// The ID of the job that it takes back, which then leaves the journal.
+    /// The ID of the job that it takes back as a whole. That one then leaves the journal, and releases its places.
     pub takes_back: Option<&'a str>,
 }
 
@@ -118,6 +119,9 @@ impl<'a> Executor<'a> {
                 self.stop_pods(&roots, stop)?;
             }
             save(&mut job, found)?;
+            if job.keeps_on_nodes {
+                note_earlier_files(api, &mut job)?;
+            }
 
             job.has_changed |= stop != Stop::NoPods;
             self.record(&mut journal, &job)?;
@@ -170,12 +174,12 @@ impl<'a> Executor<'a> {
 
         journal.remove(&job.id);
         release_paths(self.api, job, journal)?;
-        job.places.iter_mut().for_each(|place| place.is_finished = true);
+        for place in &mut job.places {
+            place.is_finished = true;
+            place.kept_before = None;
+        }
         if let Some(original) = journal.jobs.iter().find(|other| Some(&*other.id) == takes_back).cloned() {
-            // A backup lacks only the places that did not exist, and those appear whole or not at all.
-            if original.backup.is_some() || original.is_finished() {
-                cancel(self.api, journal, &original)?;
-            }
+            cancel(self.api, journal, &original)?;
         }
         self.record(journal, job)?;
 
@@ -186,13 +190,16 @@ impl<'a> Executor<'a> {
     fn offer_way_back(&self, job: &Job) {
         let Some(command) = job.way_back() else { return };
         say!("the replaced files are in the trash. To bring them back, run: {command}");
+        job.caveat.iter().for_each(|caveat| say!("note: {caveat}"));
         self.check.offer_way_back(format!("To bring back the files that were replaced, run: {command}"));
     }
 
     /// Cancels a job that has changed nothing. Adds to the error what has become of the pods.
     fn give_up(&self, journal: &mut Journal, job: &Job, stop: Stop, error: anyhow::Error) -> anyhow::Error {
         if job.has_changed {
-            let _ = self.record(journal, job);
+            if let Err(also) = self.record(journal, job) {
+                terminal::note!("warning: failed to record how far the restore has come: {also:#}");
+            }
             self.offer_way_back(job);
             return error.context(
                 "the restore is unfinished, and pods wait for it. Remove the cause and repeat the command",
@@ -216,6 +223,15 @@ impl<'a> Executor<'a> {
             ),
         }
     }
+}
+
+/// After an interruption, this distinguishes the job's replaced files from those of earlier ones.
+fn note_earlier_files(api: &Connection, job: &mut Job) -> Result<()> {
+    for place in job.places.iter_mut().filter(|place| place.kept.is_none() && place.kept_before.is_none()) {
+        let listing = LocalVolumes::read(api, &place.node).wait()?;
+        place.kept_before = Some(listing.replaced_in(place).collect());
+    }
+    Ok(())
 }
 
 fn warn_of_missing_controller(pod: &Pod) {
@@ -254,6 +270,7 @@ fn take_over(journal: &mut Journal, job: &mut Job) -> Result<Found> {
         found = found.max(if is_continued { Found::OwnAttempt } else { Found::OtherAttempt });
         if is_continued {
             place.kept.clone_from(&begun.kept);
+            place.kept_before.clone_from(&begun.kept_before);
             continued = Some(earlier.clone());
         }
     }

@@ -1,8 +1,10 @@
 //! What a kubelet says about its `local-path` directories.
 
+use application::jobs::Place;
 use client::path::segment;
 use client::{ApiError, JsonApi};
 use serde::Deserialize;
+use volume_copy::aside::VOLUME_PREFIX;
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
@@ -14,12 +16,15 @@ pub struct LocalVolumes {
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub struct ListedDirectory {
     pub name: String,
     pub path: String,
     /// Where it has got its files, if they are not its own.
     pub receipt: Option<String>,
+    /// Where replaced files are from, unless their name has the claim.
+    pub host_path: Option<String>,
+    pub persistent_volume: Option<String>,
 }
 
 impl LocalVolumes {
@@ -38,8 +43,56 @@ impl LocalVolumes {
             .await
     }
 
+    /// The names of the files that restores have replaced in a place, the oldest first.
+    pub fn replaced_in(&self, place: &Place) -> impl Iterator<Item = String> {
+        let is_from_place = |files: &&ListedDirectory| match &place.claim {
+            None => files.host_path.as_ref() == Some(&place.path),
+            Some(_) if place.path.is_empty() => files.persistent_volume.as_ref() == Some(&place.key),
+            Some(_) => {
+                let directory = place.path.rsplit('/').next().unwrap_or_default();
+                files.name.starts_with(VOLUME_PREFIX) && claim_in(&files.name) == claim_in(directory)
+            }
+        };
+        self.replaced.iter().filter(is_from_place).map(|files| files.name.clone())
+    }
+
     /// The directory of this name, unless it is in the trash.
     pub fn find(&self, directory: &str) -> Option<&ListedDirectory> {
         self.volumes.iter().find(|listed| listed.name == directory)
+    }
+}
+
+/// The end of a directory's name, such as `shop_db`.
+fn claim_in(directory: &str) -> Option<&str> {
+    Some(directory.split_once('_')?.1)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::typed;
+
+    #[test]
+    fn replaced_files_are_found_by_their_place() {
+        let listing: LocalVolumes = typed(json!({"replaced": [
+            {"name": "pvc-replaced-1_shop_db"},
+            {"name": "pvc-replaced-2_shop_db-2"},
+            {"name": "replaced-3", "hostPath": "/srv/shop"},
+            {"name": "replaced-4", "persistentVolume": "share"},
+            {"name": "pvc-replaced-5_shop_db"},
+        ]}));
+        let claim = Some(("shop".to_owned(), "db".to_owned()));
+
+        for (claim, path, expected) in [
+            (claim.clone(), "/my_disk/pvc-9_shop_db", "pvc-replaced-1_shop_db pvc-replaced-5_shop_db"),
+            (claim, "", "replaced-4"),
+            (None, "/srv/shop", "replaced-3"),
+            (None, "/srv", ""),
+        ] {
+            let place = Place { key: "share".into(), path: path.into(), claim, ..Place::default() };
+            assert_eq!(Vec::from_iter(listing.replaced_in(&place)).join(" "), expected);
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! The entries of the trash that are in the backup repository: the files that restores have replaced.
+//! The entries of the trash that come from the journal of restores. Most of their files are in the backup repository.
 
 use anyhow::{Context, Result, ensure};
 use application::advice;
@@ -13,13 +13,13 @@ use super::nodes::DeletedDirectory;
 use crate::cli::backup::local_backups;
 use crate::cli::installation::Installation;
 
-/// The restores that have saved files. Empty for a user who may not read the journal.
+/// The restores that can be taken back by their IDs. Empty for a user who may not read the journal.
 pub async fn read(api: &JsonApi) -> Result<Vec<Job>> {
     let mut all = match jobs::read(api).await {
         Err(error) if error.code() == Some(403) => Vec::new(),
         read => read.context("read the journal of restores")?,
     };
-    all.retain(|job| job.backup.is_some());
+    all.retain(Job::is_taken_back_by_id);
     Ok(all)
 }
 

@@ -138,8 +138,10 @@ impl DeletedVolume {
 
     fn row(&self, now: Timestamp) -> [String; 6] {
         let between = |from, to: Timestamp| human(to.duration_since(from).try_into().unwrap_or_default());
+        let places = [Some(&self.claim), self.directory.host_path.as_ref()].into_iter().flatten();
+        let places = Vec::from_iter(places.filter(|place| !place.is_empty()).map(String::as_str)).join(",");
         [
-            self.place().filter(|_| self.claim.is_empty()).unwrap_or(&self.claim).clone(),
+            self.place().filter(|_| places.is_empty()).cloned().unwrap_or(places),
             self.node.clone(),
             megabytes(self.directory.bytes),
             format!("{} ago", between(self.directory.deleted, now)),
@@ -222,7 +224,7 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
             output.print_list(&volumes, || if is_empty { EMPTY.into() } else { table(&volumes) })?
         }
         Command::Restore(mut options) => {
-            restore_from_backups(installation, &api, &mut options).await?;
+            take_back_restores(installation, &api, &mut options).await?;
             if options.volumes.is_empty() {
                 return Ok(());
             }
@@ -253,8 +255,8 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
     Ok(())
 }
 
-/// Takes back the restores whose files are in backups, and removes their names from the options.
-async fn restore_from_backups(
+/// Takes back the restores that are named by their IDs, and removes their names from the options.
+async fn take_back_restores(
     installation: &Installation,
     api: &JsonApi,
     options: &mut RestoreOptions,
@@ -262,11 +264,13 @@ async fn restore_from_backups(
     let jobs = backed_up::read(api).await?;
     for name in options.volumes.clone() {
         let Some(job) = jobs.iter().find(|job| job.id == name) else { continue };
-        let backup = job.backup.as_ref().map_or("", |backup| &backup.name);
-        ensure!(
-            !options.directory_only,
-            "{name} is in backup {backup}, and no directory. To get its files, use isopod backup restore with --to-dir"
-        );
+        if options.directory_only {
+            let backup =
+                &job.backup.as_ref().with_context(|| format!("{name} is an unfinished restore"))?.name;
+            bail!(
+                "{name} is in backup {backup}, and no directory. To get its files, use isopod backup restore with --to-dir"
+            );
+        }
 
         backed_up::restore(installation, job, options.consent, options.wait_timeout).await?;
         options.volumes.retain(|other| *other != name);
@@ -319,7 +323,9 @@ async fn read(api: &JsonApi, only: Option<&str>, timeout: Duration) -> Result<Co
         }
     }
     let jobs = backed_up::read(&api.with_timeout(timeout)).await?;
-    let is_chosen = |job: &&Job| only.is_none_or(|node| job.places.iter().any(|place| place.node == node));
+    let is_chosen = |job: &&Job| {
+        job.backup.is_some() && only.is_none_or(|node| job.places.iter().any(|place| place.node == node))
+    };
     contents.volumes.extend(jobs.iter().filter(is_chosen).map(DeletedVolume::of_job));
     contents.volumes.order_by_key(|volume| volume.directory.deleted);
 

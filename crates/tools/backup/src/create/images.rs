@@ -7,20 +7,20 @@ use recovery::typed::Node;
 use recovery::wait::Wait;
 use volume_copy::client::{self, Download};
 
-use super::Run;
+use super::{Guard, Run};
 use crate::images;
 use crate::index::{self, SavedImages};
-use crate::restic::WriteFailed;
+use crate::restic::{WriteFailed, is_repository_full};
 
 impl Run<'_> {
-    pub(super) fn save_images(&mut self) -> Result<()> {
+    pub(super) fn save_images(&mut self, guard: &Guard<'_>) -> Result<()> {
         let mut nodes = self.api.list_all::<Node>().wait()?;
         nodes.order_by_key(|node| node.name() != self.config.node_name);
         self.index.nodes = nodes.iter().map(|node| node.name().to_owned()).collect();
 
         for node in &nodes {
             // A node that is down and had no images of its own leaves no gap.
-            if let Err(error) = self.save_images_of(node)
+            if let Err(error) = self.save_images_of(node, guard)
                 && (error.is::<WriteFailed>() || !self.unsaved(images::reported(node)).is_empty())
             {
                 self.miss_images(node.name(), error)?;
@@ -35,7 +35,7 @@ impl Run<'_> {
         names
     }
 
-    fn save_images_of(&mut self, object: &Node) -> Result<()> {
+    fn save_images_of(&mut self, object: &Node, guard: &Guard<'_>) -> Result<()> {
         let node = object.name();
         let is_own = node == self.config.node_name;
         ensure!(is_own || object.is_ready(), "the node is not Ready");
@@ -66,6 +66,13 @@ impl Run<'_> {
         };
         let bytes = match save() {
             Ok(bytes) => bytes,
+            Err(error) if is_repository_full(&error) => {
+                self.discard(std::slice::from_ref(&file), guard);
+                let why = anyhow::anyhow!(
+                    "they do not fit into the repository. Make room there, or remove unused images"
+                );
+                return self.miss_images(node, why);
+            }
             Err(error) => return self.miss_images(node, error),
         };
 

@@ -289,7 +289,9 @@ impl<'a> Run<'a> {
         match stalled.attempt(first.node(), save) {
             Ok(()) => return Ok(None),
             Err(error) if error.is::<Postponed>() => {}
-            Err(error) if is_repository_full(&error) => self.discard(&present, saving),
+            Err(error) if is_repository_full(&error) => {
+                self.discard(&Vec::from_iter(present.iter().map(Root::stored_name)), saving.guard)
+            }
             Err(error) => {
                 self.broken_uploads += 1;
                 let is_of_node = !error.is::<WriteFailed>();

@@ -14,8 +14,8 @@ use recovery::roots::Root;
 use recovery::say;
 use terminal::command;
 
-use super::Run;
 use super::places::{Saving, StalledNodes};
+use super::{Guard, Run};
 use crate::catalog::Catalog;
 use crate::files::stored_listing;
 use crate::inventory::{EXCLUDE, Objects, Place, State};
@@ -158,22 +158,23 @@ impl Run<'_> {
         Ok(Some(group).filter(|group| !group.0.is_empty()))
     }
 
-    /// Deletes what this backup has uploaded of the `roots`, so that the others have room.
-    pub(super) fn discard(&mut self, roots: &[Root], saving: &Saving<'_>) {
-        if let Err(error) = self.try_discard(roots, saving) {
+    /// Deletes what this backup has uploaded under these names, so that the rest has room.
+    pub(super) fn discard(&mut self, names: &[String], guard: &Guard<'_>) {
+        if let Err(error) = self.try_discard(names, guard) {
             say!("warning: failed to free space in the backup repository: {error:#}");
             self.prune_deferred_since.get_or_insert(self.backup.began);
         }
     }
 
-    fn try_discard(&self, roots: &[Root], saving: &Saving<'_>) -> Result<()> {
+    fn try_discard(&self, names: &[String], guard: &Guard<'_>) -> Result<()> {
         let _deleting =
             RepositoryUse::try_delete(self.config)?.context("a restore or a verification is reading it")?;
         self.restic.remove_stale_locks()?;
 
-        let names = roots.iter().map(Root::stored_name);
-        let files: Vec<String> =
-            names.flat_map(|name| [format!("{name}.tar"), stored_listing::file_name(&name), name]).collect();
+        let files: Vec<String> = names
+            .iter()
+            .flat_map(|name| [format!("{name}.tar"), stored_listing::file_name(name), name.clone()])
+            .collect();
         let catalog = Catalog::read(self.restic)?;
         let own = catalog.0.iter().filter(|backup| backup.name == self.backup.name);
         let snapshots = own.flat_map(|backup| &backup.snapshots);
@@ -182,10 +183,7 @@ impl Run<'_> {
 
         self.restic.discard_failed_uploads(|| {
             RepositoryUse::is_awaited(self.config)
-                || saving
-                    .guard
-                    .check(self.api, &self.index.inventory)
-                    .is_err_and(|error| error.is::<Overtaken>())
+                || guard.check(self.api, &self.index.inventory).is_err_and(|error| error.is::<Overtaken>())
         })
     }
 }

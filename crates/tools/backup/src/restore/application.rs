@@ -5,7 +5,6 @@ use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
 use application::advice;
-use application::check::Check;
 use application::{Application, FindError, Listing, Storage};
 use erased::Sort;
 use recovery::connection::Connection;
@@ -15,17 +14,17 @@ use recovery::wait::Wait;
 use serde_json::Value;
 use terminal::{CommandLine, command};
 
-use super::options::{Options, claim_name};
+use super::flags::claim_name;
+use super::request::{ChosenFiles, Request};
 use super::rollback::{self, Handover, Purpose};
 use super::source::{Restore, Source, read_objects};
-use super::{in_running_cluster, latest};
+use super::{checked, in_running_cluster, latest, with_catalog};
 use crate::application_data::{ApplicationData, find_application, is_among, read_applications};
 use crate::catalog::{Backup, Catalog, LATEST};
 use crate::config::Config;
 use crate::index::Index;
 use crate::lineage::Lineage;
 use crate::members::{Members, neighbours};
-use crate::repository_use::RepositoryUse;
 use crate::restic::Restic;
 
 /// With a `handover`, the caller has asked the user, and checks the outcome.
@@ -33,20 +32,16 @@ pub(super) fn run(
     config: &Config,
     api: &Connection,
     cluster: &str,
-    options: &Options,
+    request: &Request,
     name: &str,
+    written: &ChosenFiles,
     handover: Option<&Handover<'_>>,
 ) -> Result<()> {
     let listing = read_applications(api)?;
-    let application = find_application(&listing, options.namespace.as_deref(), name)
-        .map_err(|error| explain_absence(error, config, api, options, name))?;
-    let options = with_stored_names(options, application);
+    let application = find_application(&listing, request.namespace.as_deref(), name)
+        .map_err(|error| explain_absence(error, config, api, request, name))?;
 
-    let select = |source: &Source<'_>, options: &mut Options| {
-        if options.selects_files() {
-            return Ok(());
-        }
-
+    let select = |source: &Source<'_>| {
         let members = saved_together(source, &listing, application);
         let (data, left_out) = ApplicationData::own(&listing, &members);
         for line in left_out {
@@ -60,7 +55,7 @@ pub(super) fn run(
                 "warning: what the application only reads stays as it is. To restore it, run: {command}"
             );
         }
-        warn_of_missing_files(config, application, &options.backup);
+        warn_of_missing_files(config, application, &request.backup);
         warn_of_dependencies(
             &Members::read(api, &listing, application, &[]).wait()?,
             &members,
@@ -68,15 +63,14 @@ pub(super) fn run(
         );
 
         let secrets = members.iter().flat_map(|member| &member.parts).filter(|part| part.kind == "Secret");
-        options.own_secrets = secrets.map(|secret| secret.name.clone()).collect();
+        let own_secrets = secrets.map(|secret| secret.name.clone()).collect();
         refuse_deleted_claims(api, source, &data)?;
-        if handover.is_some() {
-            allow_static_claims(source, &data, options);
-        }
-        select_saved(source, &data, options)
+        Ok(ChosenFiles { own_secrets, ..select_saved(source, &data)? })
     };
+
     let (data, _) = ApplicationData::own(&listing, &[application]);
-    restore(config, api, cluster, &data, options, handover, select)
+    let rollback = Rollback { config, api, cluster, data: &data, handover };
+    rollback.run(request, &with_stored_names(written, application), select)
 }
 
 /// As `isopod backup restore BACKUP APPLICATION`, without a question, for the undo of an update.
@@ -88,13 +82,13 @@ pub fn roll_back_application(
     application: &Application,
     handover: &Handover<'_>,
 ) -> Result<()> {
-    let options = Options {
+    let request = Request {
         backup: backup.to_owned(),
         namespace: Some(application.namespace.clone()),
         consent: terminal::Consent::YES,
-        ..Options::default()
+        ..Request::default()
     };
-    run(config, api, cluster, &options, &application.name, Some(handover))
+    run(config, api, cluster, &request, &application.name, &ChosenFiles::default(), Some(handover))
 }
 
 /// The application, and the others whose data its own backup was made to include.
@@ -164,29 +158,29 @@ fn explain_absence(
     error: anyhow::Error,
     config: &Config,
     api: &Connection,
-    options: &Options,
+    request: &Request,
     name: &str,
 ) -> anyhow::Error {
     if !matches!(error.downcast_ref(), Some(FindError::NotFound(_))) {
         return error;
     }
-    find_in_backups(config, api, options, name)
+    find_in_backups(config, api, request, name)
         .map_or_else(|unreadable| unreadable, |advice| anyhow!("{error}\n{advice}"))
 }
 
 /// A sentence about the application in the chosen backup. [`LATEST`] may also be one of only that application.
-fn find_in_backups(config: &Config, api: &Connection, options: &Options, name: &str) -> Result<String> {
+fn find_in_backups(config: &Config, api: &Connection, request: &Request, name: &str) -> Result<String> {
     let restic = Restic::new(config)?;
     let catalog = Catalog::read(&restic)?;
-    let scope = options.namespace.as_deref();
+    let scope = request.namespace.as_deref();
 
     let own = Lineage::load(api)?;
-    let chosen = catalog.select(&options.backup, Some(&own));
+    let chosen = catalog.select(&request.backup, Some(&own));
     let is_its_own = |backup: &&Backup| {
         let label = backup.application.as_deref().and_then(|label| label.split_once('/'));
         label.is_some_and(|(namespace, saved)| saved == name && scope.is_none_or(|scope| scope == namespace))
     };
-    let mut candidates = match catalog.finished().rfind(is_its_own).filter(|_| options.backup == LATEST) {
+    let mut candidates = match catalog.finished().rfind(is_its_own).filter(|_| request.backup == LATEST) {
         Some(own) => chosen.into_iter().chain([own]).collect(),
         None => vec![chosen?],
     };
@@ -249,58 +243,64 @@ pub fn roll_back(
     data: &ApplicationData,
     handover: &Handover<'_>,
 ) -> Result<()> {
-    let options =
-        Options { backup: backup.to_owned(), consent: terminal::Consent::YES, ..Options::default() };
-    let select = |source: &Source<'_>, options: &mut Options| {
-        allow_static_claims(source, data, options);
-        select_saved(source, data, options)
-    };
-    restore(config, api, cluster, data, options, Some(handover), select)
+    let request =
+        Request { backup: backup.to_owned(), consent: terminal::Consent::YES, ..Request::default() };
+    let rollback = Rollback { config, api, cluster, data, handover: Some(handover) };
+    rollback.run(&request, &ChosenFiles::default(), |source| select_saved(source, data))
+}
+
+struct Rollback<'a> {
+    config: &'a Config,
+    api: &'a Connection,
+    cluster: &'a str,
+    data: &'a ApplicationData,
+    handover: Option<&'a Handover<'a>>,
+}
+
+impl Rollback<'_> {
+    /// Unless places are `named`, `select` chooses them, once the backup is open.
+    fn run(
+        &self,
+        request: &Request,
+        named: &ChosenFiles,
+        select: impl FnOnce(&Source<'_>) -> Result<ChosenFiles>,
+    ) -> Result<()> {
+        let Rollback { config, api, cluster, data, handover } = *self;
+        let request =
+            &Request { namespace: Some(data.namespace.clone()), ..request.clone() }.with_data_dirs(config)?;
+        let has_all = |source: &Source<'_>| match named.has_places() {
+            true => rollback::has_selected_files(source, request, named),
+            false => Ok(has_data(source, data)),
+        };
+
+        with_catalog(config, |restic, catalog| {
+            let source = latest::open(restic, catalog, Some(&Lineage::load(api)?), request, has_all)?;
+            if let Some(directory) = &named.to_dir {
+                return rollback::extract(&source, cluster, directory, request, named);
+            }
+
+            let places = if named.has_places() { named.clone() } else { select(&source)? };
+            let files = &ChosenFiles { application: Some(data.application.clone()), ..places };
+            let mut request = request.with_files(files);
+            let act = |restore: &Restore<'_>| {
+                rollback::run(restore, cluster, files, handover.map_or(Purpose::Restore, Purpose::Handover))
+            };
+
+            if let Some(handover) = handover {
+                allow_static_claims(&source, files, &mut request);
+                return in_running_cluster(config, api, handover.check, source, &request, act);
+            }
+            checked(config, api, source, &request, Some(&data.application), act)
+        })
+    }
 }
 
 /// For a rollback without flags of its own, whose user has agreed to the restore of the application's data.
-fn allow_static_claims(source: &Source<'_>, data: &ApplicationData, options: &mut Options) {
-    let own = source.index.static_volumes.iter().filter(|volume| data.claims.contains(volume.claim().1));
-    let paths = own.map(|volume| volume.path()).filter(|path| !options.controls_machine(path));
-    options.host_paths = paths.map(Into::into).collect();
-}
-
-/// `select` chooses the places, once the backup is open.
-fn restore(
-    config: &Config,
-    api: &Connection,
-    cluster: &str,
-    data: &ApplicationData,
-    options: Options,
-    handover: Option<&Handover<'_>>,
-    select: impl FnOnce(&Source<'_>, &mut Options) -> Result<()>,
-) -> Result<()> {
-    let (application, namespace) = (Some(data.application.clone()), Some(data.namespace.clone()));
-    let mut options = Options { application, namespace, ..options }.with_data_dirs(config)?;
-
-    let restic = Restic::new(config)?;
-    let _reading = RepositoryUse::read(config)?;
-    let catalog = Catalog::read(&restic)?;
-    let has_all = |source: &Source<'_>| match options.selects_files() {
-        true => rollback::has_selected_files(source, &options),
-        false => Ok(has_data(source, data)),
-    };
-    let source = latest::open(&restic, &catalog, Some(&Lineage::load(api)?), &options, has_all)?;
-    if let Some(directory) = &options.to_dir {
-        return rollback::extract(&source, cluster, directory, &options);
-    }
-
-    select(&source, &mut options)?;
-    let act = |restore: &Restore<'_>| {
-        rollback::run(restore, cluster, handover.map_or(Purpose::Restore, Purpose::Handover))
-    };
-    match handover {
-        Some(handover) => in_running_cluster(config, api, handover.check, source, &options, act),
-        None => Check::around_blocking(api, options.promise(), options.wait_timeout, |check| {
-            check.require(&data.namespace, &data.application);
-            in_running_cluster(config, api, check, source, &options, act)
-        }),
-    }
+fn allow_static_claims(source: &Source<'_>, files: &ChosenFiles, request: &mut Request) {
+    let volumes = source.index.static_volumes.iter();
+    let own = volumes.filter(|volume| files.claims.iter().any(|claim| claim == volume.claim().1));
+    let paths = own.map(|volume| volume.path()).filter(|path| !request.controls_machine(path));
+    request.host_paths = paths.map(Into::into).collect();
 }
 
 /// A backup that was made for another application counts only if it has all of this one's places. A backup of the
@@ -361,11 +361,12 @@ fn saved_data(objects: &[Value], name: &str) -> ApplicationData {
 }
 
 /// Selects those of the application's claims and host paths that the backup has, with the disks inside them.
-fn select_saved(source: &Source<'_>, data: &ApplicationData, options: &mut Options) -> Result<()> {
+fn select_saved(source: &Source<'_>, data: &ApplicationData) -> Result<ChosenFiles> {
     let name = &source.backup.name;
+    let mut files = ChosenFiles::default();
     for claim in &data.claims {
         if has_claim(source, &data.namespace, claim) {
-            options.claim.push(claim.clone());
+            files.claims.push(claim.clone());
         } else {
             terminal::note!(
                 "warning: the claim {claim} stays as it is, because backup {name} does not have it"
@@ -378,17 +379,17 @@ fn select_saved(source: &Source<'_>, data: &ApplicationData, options: &mut Optio
         if within.is_empty() {
             terminal::note!("warning: {path} stays as it is, because backup {name} does not have it");
         }
-        options.bind_mount.extend(within.iter().map(|host| host.to_string()));
+        files.bind_mounts.extend(within.iter().map(|host| host.to_string()));
     }
-    options.bind_mount.sort();
-    options.bind_mount.dedup();
+    files.bind_mounts.sort();
+    files.bind_mounts.dedup();
 
-    ensure!(options.selects_files(), "backup {name} has no files of the application {}", data.application);
-    Ok(())
+    ensure!(files.has_places(), "backup {name} has no files of the application {}", data.application);
+    Ok(files)
 }
 
 /// Replaces the owner's names in `--claim` and `--bind-mount`, such as `db_data` and `./html`. Other names stay.
-fn with_stored_names(options: &Options, application: &Application) -> Options {
+fn with_stored_names(files: &ChosenFiles, application: &Application) -> ChosenFiles {
     let claims = |written: &String| {
         let is_called = |data: &&application::Data| {
             data.aliases.iter().chain([&data.name]).any(|name| claim_name(name) == *written)
@@ -406,10 +407,10 @@ fn with_stored_names(options: &Options, application: &Application) -> Options {
         _ => written.clone(),
     };
 
-    Options {
-        claim: options.claim.iter().flat_map(claims).collect(),
-        bind_mount: options.bind_mount.iter().map(path).collect(),
-        ..options.clone()
+    ChosenFiles {
+        claims: files.claims.iter().flat_map(claims).collect(),
+        bind_mounts: files.bind_mounts.iter().map(path).collect(),
+        ..files.clone()
     }
 }
 
@@ -492,14 +493,14 @@ mod tests {
             data("./html", Storage::HostPath { path: "/srv/blog/html".into() }),
         ];
         let application = Application { namespace: "blog".into(), data, ..Application::default() };
-        let written = Options {
-            claim: vec![claim_name("db_data"), "other".into()],
-            bind_mount: vec!["./html/".into()],
-            ..Options::default()
+        let written = ChosenFiles {
+            claims: vec![claim_name("db_data"), "other".into()],
+            bind_mounts: vec!["./html/".into()],
+            ..ChosenFiles::default()
         };
 
         let stored = with_stored_names(&written, &application);
-        assert_eq!(stored.claim, ["db-data-db-0", "db-data-db-1", "other"]);
-        assert_eq!(stored.bind_mount, ["/srv/blog/html"]);
+        assert_eq!(stored.claims, ["db-data-db-0", "db-data-db-1", "other"]);
+        assert_eq!(stored.bind_mounts, ["/srv/blog/html"]);
     }
 }

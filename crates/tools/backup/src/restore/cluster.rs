@@ -27,8 +27,8 @@ use terminal::{Steps, WithoutTerminal};
 use volume_copy::mounted::awaited_path;
 use volume_copy::{HostPathState, awaited};
 
-use super::options::Options;
 use super::plan::{self, Plan, host_paths};
+use super::request::Request;
 use super::source::{Restore, Source};
 use super::{execute, hooks, images, mounted, survey};
 use crate::cluster_archive::{self, FILES, SETTINGS, SNAPSHOT, USER_DIRECTORIES};
@@ -87,8 +87,8 @@ pub fn unfinished(config: &Config) -> Result<Option<Unfinished>> {
 }
 
 /// A mistyped name would let the restore take that node for lost.
-pub fn check_kept_nodes(index: &Index, options: &Options) -> Result<()> {
-    for node in &options.keep_node {
+pub fn check_kept_nodes(index: &Index, request: &Request) -> Result<()> {
+    for node in &request.keep_node {
         let mut volumes = index.volumes.iter().map(|saved| &saved.volume).chain(&index.missing);
         let is_known = index.nodes.contains(node) || volumes.any(|volume| volume.node() == node);
         ensure!(is_known, "--keep-node {node}: the backup knows no node of that name");
@@ -101,7 +101,7 @@ pub fn approve(
     config: &Config,
     machine: &dyn Machine,
     source: &Source<'_>,
-    options: &Options,
+    request: &Request,
     occupied: &[String],
     resumes: bool,
 ) -> Result<bool> {
@@ -111,9 +111,9 @@ pub fn approve(
             source.backup.name
         )]
     } else {
-        plan::of_server(&survey::contents(source), &source.index.nodes, occupied, &config.data_dir, options)
+        plan::of_server(&survey::contents(source), &source.index.nodes, occupied, &config.data_dir, request)
     };
-    if options.force && !resumes {
+    if request.replaces_cluster() && !resumes {
         steps.push(format!(
             "lose every namespace and object of that cluster that the backup lacks; their volumes' files stay on the \
              nodes. For a way back, first start that cluster and run: {}",
@@ -122,7 +122,7 @@ pub fn approve(
     }
 
     let rule = if occupied.is_empty() { WithoutTerminal::Proceed } else { WithoutTerminal::Refuse };
-    options.consent.approve(&machine.name(), &Steps::new("Restore the cluster?", steps).with_rule(rule))
+    request.consent.approve(&machine.name(), &Steps::new("Restore the cluster?", steps).with_rule(rule))
 }
 
 /// This machine's pods start with its server, before a plan can tell its node to hold them back.
@@ -162,10 +162,10 @@ pub fn restore_server(
     config: &Config,
     machine: &dyn Machine,
     source: &Source<'_>,
-    options: &Options,
+    request: &Request,
     mut occupied_paths: Vec<String>,
 ) -> Result<()> {
-    machine.check_restorable(options.force)?;
+    machine.check_restorable(request.replaces_cluster())?;
     // The holds of an abandoned restore must end with this one.
     occupied_paths.extend(unfinished(config)?.into_iter().flat_map(|earlier| earlier.occupied_paths));
     // Whether CSI and NFS volumes still have their files shows only once they are mounted.
@@ -177,7 +177,7 @@ pub fn restore_server(
     let state_dir = config.server().state_dir()?;
     let unpacked = state_dir.join("unpacked");
     let _ = fs::remove_dir_all(&unpacked);
-    let outcome = fetch(machine, source, options, &unpacked).and_then(|saved| {
+    let outcome = fetch(machine, source, request, &unpacked).and_then(|saved| {
         if unpacked.join(RESTORED_IMAGES).exists() {
             let _ = fs::remove_file(config.data_dir.join(RESTORED_IMAGES));
         }
@@ -191,10 +191,10 @@ pub fn restore_server(
 
         let authority = || fs::read(config.data_dir.join("pki/ca.crt")).ok();
         let earlier_authority = authority();
-        machine.restore_snapshot(&unpacked.join(SNAPSHOT), options.force)?;
+        machine.restore_snapshot(&unpacked.join(SNAPSHOT), request.replaces_cluster())?;
         let marker = Unfinished {
             backup: source.backup.name.clone(),
-            kept_nodes: options.keep_node.clone(),
+            kept_nodes: request.keep_node.clone(),
             keeps_all_nodes: authority() == earlier_authority,
             occupied_paths,
         };
@@ -213,7 +213,7 @@ pub fn restore_server(
 }
 
 /// Unpacks the server's files, and checks that the volumes are readable and fit. Returns the saved settings.
-fn fetch(machine: &dyn Machine, source: &Source<'_>, options: &Options, unpacked: &Path) -> Result<Settings> {
+fn fetch(machine: &dyn Machine, source: &Source<'_>, request: &Request, unpacked: &Path) -> Result<Settings> {
     let Source { restic, backup, index, .. } = source;
     make_private_directory(&unpacked.join("images"))?;
     cluster_archive::unpack(restic.read(backup.snapshot(CLUSTER_FILE)?)?, unpacked)
@@ -229,28 +229,28 @@ fn fetch(machine: &dyn Machine, source: &Source<'_>, options: &Options, unpacked
     let images = unpacked.join(RESTORED_IMAGES);
     let _ = fs::remove_file(&images);
     if let Some(bytes) = index.images_bytes
-        && options.tolerate(backup.copy(restic, IMAGES_FILE, bytes, &mut File::create(&images)?))?.is_none()
+        && request.tolerate(backup.copy(restic, IMAGES_FILE, bytes, &mut File::create(&images)?))?.is_none()
     {
         fs::remove_file(&images)?;
     }
 
     for (backup, images) in source.images.iter().filter(|(_, images)| images.file != IMAGES_FILE) {
-        options.tolerate(backup.copy(restic, &images.file, images.bytes, &mut std::io::sink()))?;
+        request.tolerate(backup.copy(restic, &images.file, images.bytes, &mut std::io::sink()))?;
     }
 
     let volumes_dir = machine.volumes_dir(&saved);
     let needed = source.copies.iter().filter(|copy| {
         let volume = &copy.saved.volume;
-        !options.keep_node.iter().any(|node| node == volume.node())
+        !request.keep_node.iter().any(|node| node == volume.node())
             && !volume.needs_mount()
             && !volumes_dir.join(volume.directory()).exists()
     });
-    if options.to.is_none() {
-        options
+    if request.to.is_none() {
+        request
             .tolerate(check_space(&volumes_dir, needed.clone().map(|copy| copy.saved.content.bytes).sum()))?;
     }
     for copy in needed {
-        source.verify(copy, options)?;
+        source.verify(copy, request)?;
     }
     Ok(saved)
 }
@@ -294,7 +294,7 @@ pub fn start_and_finish(
     config: &Config,
     machine: &dyn Machine,
     source: &Source<'_>,
-    options: &Options,
+    request: &Request,
 ) -> Result<()> {
     let node_name = machine.start().context(UNFINISHED)?.unwrap_or_else(|| config.node_name.clone());
     let config = &Config { node_name, ..config.clone() };
@@ -306,9 +306,9 @@ pub fn start_and_finish(
     );
     Lock::remove_restored(api)?;
 
-    Check::around_blocking(api, options.promise(), options.wait_timeout, |check| {
+    Check::around_blocking(api, request.promise(), request.wait_timeout, |check| {
         let lock = &Lock::take(api, config.server())?;
-        source.conclude(restore_files(&Restore { config, api, lock, check, source, options }, machine))
+        source.conclude(restore_files(&Restore { config, api, lock, check, source, request }, machine))
     })
 }
 
@@ -372,25 +372,25 @@ fn advise_on_kept_volumes<'a>(
 
 /// The user has agreed to the restore, and is asked again only before a node is given up or files are moved aside.
 fn plan_volumes(restore: &Restore<'_>, cluster: &str) -> Result<Plan> {
-    let Restore { config, api, source, options, .. } = *restore;
-    let (lost, kept_nodes) = sort_nodes(config, api, options)?;
+    let Restore { config, api, source, request, .. } = *restore;
+    let (lost, kept_nodes) = sort_nodes(config, api, request)?;
 
     let contents = survey::contents(source);
     let facts = plan::Facts { kept_nodes, ..survey::facts(restore, &contents, None, lost)? };
-    let plan = plan::decide(&contents, &facts, None, options)?;
+    let plan = plan::decide(&contents, &facts, None, request)?;
 
     if plan.removed_nodes.is_empty() && plan.displaced.is_empty() {
         // Each place gets a line when it is restored.
         plan.notes.iter().for_each(|note| say!("note: {note}"));
         plan.warnings.iter().for_each(|warning| say!("warning: {warning}"));
     } else {
-        execute::approve(options.consent, cluster, &plan)?;
+        execute::approve(request.consent, cluster, &plan)?;
     }
     Ok(plan)
 }
 
 fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
-    let Restore { config, api, source, options, .. } = *restore;
+    let Restore { config, api, source, request, .. } = *restore;
     let mut before = hooks::Before::read(api)?;
     let own = api.node(&config.node_name)?.unwrap_or_default();
     for lost in &plan.removed_nodes {
@@ -410,7 +410,7 @@ fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
 
     let nodes = api.list_all::<Node>().wait()?;
     let is_stranded = |pod: &Pod| pod.node().is_some() && !nodes.iter().any(|node| pod.is_on(node.name()));
-    let target = options.to.as_ref().unwrap_or(&config.node_name);
+    let target = request.to.as_ref().unwrap_or(&config.node_name);
     if nodes.iter().any(|node| node.name() == target) {
         images::restore(restore, target, source.workloads()?.iter().map(|workload| &workload.pod));
     }
@@ -427,7 +427,7 @@ fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
     let mut restored = execute::mend_volumes(restore, plan, &pods)?;
     let due = hooks::due(&pods, &restored, returns);
     let stranded = pods.iter().filter(|pod| is_stranded(pod)).cloned().map(rebind::unassigned);
-    options.tolerate(rebind::recreate(api, stranded)).inspect_err(|_| hooks::warn_of_skipped(&due))?;
+    request.tolerate(rebind::recreate(api, stranded)).inspect_err(|_| hooks::warn_of_skipped(&due))?;
     execute::finish(restore, plan, postponed)?;
     mounted::restore(restore, cluster, &plan.mounted, &pods, &mut restored, &mut before)?;
     hooks::run_post(restore, &hooks::due(&pods, &restored, returns), &restored, &before);
@@ -459,11 +459,11 @@ fn shares_address(node: &Node, other: &Node) -> bool {
 }
 
 /// The names of the machines that are gone, and of the others, whose files are newer than the backup.
-fn sort_nodes(config: &Config, api: &Connection, options: &Options) -> Result<(Vec<String>, Vec<String>)> {
+fn sort_nodes(config: &Config, api: &Connection, request: &Request) -> Result<(Vec<String>, Vec<String>)> {
     let own = api.node(&config.node_name)?.unwrap_or_default();
 
     let mut marker = unfinished(config)?.context("another command has finished the restore")?;
-    marker.kept_nodes.extend(options.keep_node.iter().cloned());
+    marker.kept_nodes.extend(request.keep_node.iter().cloned());
     marker.save(config)?;
 
     let mut others = api.list_all::<Node>().wait()?;

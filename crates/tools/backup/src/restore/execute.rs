@@ -78,14 +78,14 @@ pub fn copy_for<'a>(restore: &Restore<'a>, transfer: &Transfer) -> Option<&'a Vo
 /// their host paths, and writes those.
 /// Returns the paths that an agent accepts only once one of its pods names them.
 pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> {
-    let Restore { api, source, options, .. } = *restore;
+    let Restore { api, source, request, .. } = *restore;
     restore.lock.check()?;
 
     let copies =
         plan.new_volumes.iter().chain(&plan.lost_volumes).filter_map(|transfer| copy_for(restore, transfer));
     // If the first to be written is damaged, its volume does not appear.
     for copy in copies.skip(usize::from(plan.paths.is_empty())) {
-        source.verify(copy, options)?;
+        source.verify(copy, request)?;
     }
 
     let mut targets = Vec::new();
@@ -96,7 +96,7 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
             root: Root::Host(host.clone()),
             occupant: plan.displaced.get(host).cloned(),
         };
-        target.verify(&Selection::default(), options)?;
+        target.verify(&Selection::default(), request)?;
 
         target.root.admit_if_local(restore.config.server())?;
         if host.node == restore.config.node_name {
@@ -138,7 +138,7 @@ pub fn begin<'a>(restore: &Restore<'a>, plan: &Plan) -> Result<Vec<Target<'a>>> 
 
 fn missing_folders(restore: &Restore<'_>, plan: &Plan) -> MissingFolders {
     let is_allowed =
-        |file: &&Path| file.parent().is_some_and(|folder| restore.options.allows(&folder.to_string_lossy()));
+        |file: &&Path| file.parent().is_some_and(|folder| restore.request.allows(&folder.to_string_lossy()));
     let compose_files: Vec<&Path> = plan.compose_files.iter().map(Path::new).filter(is_allowed).collect();
 
     let local = plan.paths.iter().filter(|(_, host)| host.node == restore.config.node_name);
@@ -207,7 +207,7 @@ pub fn finish(restore: &Restore<'_>, plan: &Plan, mut postponed: Vec<Target<'_>>
 
 /// Fails unless all files are back. With `--partial`, returns whether they are.
 pub fn check_files(restore: &Restore<'_>, plan: &Plan) -> Result<bool> {
-    let Restore { api, source, options, .. } = *restore;
+    let Restore { api, source, request, .. } = *restore;
     let mut gaps = plan.gaps();
     gaps.extend(source.unwritten_mounts.take());
 
@@ -243,7 +243,7 @@ pub fn check_files(restore: &Restore<'_>, plan: &Plan) -> Result<bool> {
         ));
     }
 
-    ensure!(gaps.is_empty() || options.partial, "some volumes were not restored:\n  {}", gaps.join("\n  "));
+    ensure!(gaps.is_empty() || request.partial, "some volumes were not restored:\n  {}", gaps.join("\n  "));
     gaps.iter().for_each(|gap| say!("warning: not restored: {gap}"));
 
     for pod in &plan.stale_pods {

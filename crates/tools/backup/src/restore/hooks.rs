@@ -153,7 +153,7 @@ pub fn run_init(restore: &Restore<'_>, node: &str, pods: &[&Pod]) {
             inherit_labels(&mut pod, stored, &owner);
             run_to_end(restore.api, &pod, init_timeout(stored))
         });
-        report(restore, &what, ended, !restore.options.partial);
+        report(restore, &what, ended, !restore.request.partial);
     }
 }
 
@@ -239,7 +239,7 @@ pub fn run_post(restore: &Restore<'_>, pods: &[&Pod], restored: &[Volume], befor
             say!("warning: {sentence}");
 
             // In a new installation, those files are probably a blank database.
-            if !restore.options.partial && before.recreated.iter().any(|volume| volume.is_used_by(stored)) {
+            if !restore.request.partial && before.recreated.iter().any(|volume| volume.is_used_by(stored)) {
                 restore.source.failed_hooks.borrow_mut().push(format!("{sentence}: {command:?}"));
             }
             continue;

@@ -29,7 +29,7 @@ pub fn restore<'a>(restore: &Restore<'_>, node: &str, workloads: impl IntoIterat
 /// Serves the pods that wait on any node: those without volumes go wherever the scheduler puts them.
 pub fn restore_for_pending(context: &Restore<'_>) -> Result<()> {
     let mut pods = context.api.list_all::<Pod>().wait()?;
-    pods.retain(|pod| pod.phase() == "Pending" && context.options.covers(pod.namespace()));
+    pods.retain(|pod| pod.phase() == "Pending" && context.request.covers(pod.namespace()));
 
     for node in context.api.list_all::<Node>().wait()?.iter().filter(|node| node.is_ready()).map(Node::name) {
         restore(context, node, pods.iter().filter(|pod| pod.is_on(node)));

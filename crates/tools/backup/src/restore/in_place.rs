@@ -23,8 +23,8 @@ use volume_copy::{aside, client};
 
 use super::keeping::Displaced;
 use super::occupied;
-use super::options::Options;
 use super::plan::occupant::{path_receipt, volume_receipt};
+use super::request::Request;
 use super::source::{RESTORED_FROM, Restore};
 use crate::files::{Changes, Destination, Files, Keeping, Selection};
 
@@ -51,7 +51,7 @@ impl Target<'_> {
         let Root::Host(host) = &self.root else { return Ok(()) };
         let real = super::survey::find(restore.api, host)?.real_path.to_string_lossy().into_owned();
         ensure!(
-            real == host.path || restore.options.allows(&real),
+            real == host.path || restore.request.allows(&real),
             "{host} leads to {real:?}. If that is right, name it in --host-paths"
         );
         Ok(())
@@ -65,7 +65,7 @@ impl Target<'_> {
         keeping: Keeping,
         place: &mut Place,
     ) -> Result<()> {
-        let Restore { lock, source, options, .. } = *restore;
+        let Restore { lock, source, request, .. } = *restore;
         lock.check()?;
         self.check_links(restore)?;
 
@@ -83,7 +83,7 @@ impl Target<'_> {
 
         source.damaged.set(source.damaged.get() + changes.damaged.count);
         let label = self.root.to_string();
-        report(&label, &label, &self.files, &changes, options)?;
+        report(&label, &label, &self.files, &changes, request)?;
         self.advise_compose(restore)
     }
 
@@ -91,7 +91,7 @@ impl Target<'_> {
     fn advise_compose(&self, restore: &Restore<'_>) -> Result<()> {
         let Root::Host(host) = &self.root else { return Ok(()) };
         // A whole cluster returns with the objects that were made from those files.
-        if restore.options.is_whole_cluster {
+        if restore.request.is_whole_cluster() {
             return Ok(());
         }
 
@@ -171,8 +171,8 @@ impl Target<'_> {
     }
 
     /// Reads the selected files, unless the restore would go on without the damaged ones anyway.
-    pub fn verify(&self, selection: &Selection, options: &Options) -> Result<()> {
-        if !options.partial {
+    pub fn verify(&self, selection: &Selection, request: &Request) -> Result<()> {
+        if !request.partial {
             let damaged = self.files.check_selected(selection)?;
             ensure!(
                 damaged.count == 0,
@@ -192,7 +192,7 @@ pub fn work<'a>(
     stop: Stop,
 ) -> Work<'a> {
     let command = ["backup".to_owned(), "restore".to_owned()];
-    let command = command.into_iter().chain(restore.options.arguments(&restore.source.backup.name)).collect();
+    let command = command.into_iter().chain(restore.request.arguments(&restore.source.backup.name)).collect();
     let roots = targets.iter().map(|target| &target.root).collect();
 
     let mut work = Work::new(Kind::Restore, command, roots, stop);
@@ -213,7 +213,7 @@ pub fn write(restore: &Restore<'_>, targets: &[Target<'_>], selection: &Selectio
     let mut work = work(restore, targets, selection, if moves_aside { Stop::AllPods } else { stop });
     work.job.has_changed = true;
     work.job.places.iter_mut().for_each(|place| place.was_empty = was_empty);
-    if was_empty && !moves_aside || restore.options.is_whole_cluster {
+    if was_empty && !moves_aside || restore.request.is_whole_cluster() {
         work.job.kind = Kind::Step;
     }
     run(restore, work, targets, selection, &|| Ok(()))
@@ -236,13 +236,14 @@ pub fn run(
         && targets.iter().all(|target| target.root.mounted().is_some())
         && work.stop != Stop::NoPods;
     let keeping =
-        Cell::new(if restore.options.overwrite || fills_mounts { Keeping::Nowhere } else { Keeping::OnNode });
+        Cell::new(if restore.request.overwrite || fills_mounts { Keeping::Nowhere } else { Keeping::OnNode });
 
     let save = |job: &mut Job, found| {
         if let Some(displaced) = displaced {
             keeping.set(displaced.save(job, found)?);
             job.keeps_on_nodes = keeping.get() == Keeping::OnNode;
         }
+        job.keeps_on_nodes |= targets.iter().any(|target| target.occupant.is_some());
         Ok(())
     };
     let write = |job: &mut Job| {
@@ -259,10 +260,10 @@ pub fn report(
     label: &str,
     files: &Files<'_>,
     changes: &Changes,
-    options: &Options,
+    request: &Request,
 ) -> Result<()> {
     if changes.damaged.count > 0 {
-        options.tolerate::<()>(Err(anyhow::anyhow!(
+        request.tolerate::<()>(Err(anyhow::anyhow!(
             "the backup of {origin} has damaged files: {}",
             changes.damaged
         )))?;

@@ -9,6 +9,7 @@ use recovery::executor::Found;
 use recovery::say;
 
 use super::in_place::Target;
+use super::request::Subject;
 use super::source::Restore;
 use crate::create::ReplacedFiles;
 use crate::files::{Keeping, Selection};
@@ -17,7 +18,7 @@ use crate::status::Status;
 impl Restore<'_> {
     /// Where the replaced files are meant to go. The way back needs the repository that the servers use.
     pub fn keeping(&self) -> Result<Keeping> {
-        if self.options.overwrite {
+        if self.request.overwrite {
             return Ok(Keeping::Nowhere);
         }
 
@@ -25,7 +26,7 @@ impl Restore<'_> {
         let is_usable = status.usual_repository.is_some()
             && status.is_usual(&self.source.restic.location())
             && status.damaged_repository().is_none();
-        Ok(if is_usable && self.options.scope().is_some() { Keeping::InBackup } else { Keeping::OnNode })
+        Ok(if is_usable && self.request.scope().is_some() { Keeping::InBackup } else { Keeping::OnNode })
     }
 }
 
@@ -44,15 +45,19 @@ impl<'a> Displaced<'a> {
         targets: &'a [Target<'a>],
         selection: &'a Selection,
     ) -> Result<Displaced<'a>> {
-        let Restore { config, api, source, options, .. } = *restore;
+        let Restore { config, api, source, request, .. } = *restore;
         let mut displaced = Displaced { restore, targets, selection, backup: None };
         if restore.keeping()? != Keeping::InBackup {
             return Ok(displaced);
         }
 
+        let application = match &request.subject {
+            Subject::Files(files) => files.application.as_deref(),
+            _ => None,
+        };
         let first = targets.first().map(|target| target.root.to_string()).unwrap_or_default();
-        let name = options.application.as_deref().or(first.rsplit('/').next()).unwrap_or_default();
-        match ReplacedFiles::begin(config, api, source.restic, options.scope().unwrap_or_default(), name) {
+        let name = application.or(first.rsplit('/').next()).unwrap_or_default();
+        match ReplacedFiles::begin(config, api, source.restic, request.scope().unwrap_or_default(), name) {
             Ok(backup) => displaced.backup = Some(backup),
             Err(error) => displaced.fall_back(&error).context("nothing was changed")?,
         }
@@ -61,11 +66,11 @@ impl<'a> Displaced<'a> {
 
     /// Runs once the pods have stopped. Returns what is left for the nodes to do.
     pub fn save(mut self, job: &mut Job, found: Found) -> Result<Keeping> {
-        let Restore { source, options, .. } = *self.restore;
+        let Restore { source, request, .. } = *self.restore;
         // A node that has begun to keep the files goes on, so that one command takes back both attempts.
         let is_on_node = found == Found::OwnAttempt && job.keeps_on_nodes;
         let Some(backup) = self.backup.take().filter(|_| !is_on_node) else {
-            return Ok(if options.overwrite { Keeping::Nowhere } else { Keeping::OnNode });
+            return Ok(if request.overwrite { Keeping::Nowhere } else { Keeping::OnNode });
         };
 
         let mut roots = Vec::new();
@@ -79,9 +84,9 @@ impl<'a> Displaced<'a> {
             Ok(None) => {}
             Ok(Some((name, bytes))) if found == Found::Untouched => {
                 say!("saved the present files as backup {name}");
-                let namespace = options.scope().unwrap_or_default().to_owned();
+                let namespace = request.scope().unwrap_or_default().to_owned();
                 job.backup =
-                    Some(ReplacedBackup { name, namespace, bytes, host_paths: options.host_paths.clone() });
+                    Some(ReplacedBackup { name, namespace, bytes, host_paths: request.host_paths.clone() });
             }
             // Somebody may have edited them, but they are no state to go back to.
             Ok(Some((name, _))) => {

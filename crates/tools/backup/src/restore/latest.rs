@@ -6,57 +6,55 @@ use recovery::object::Id;
 use recovery::rebind::find_claim;
 use recovery::typed::Claim;
 
-use super::options::{Options, Request};
+use super::request::{Request, Subject};
 use super::rollback;
 use super::source::Source;
 use crate::catalog::{Backup, Catalog, LATEST};
 use crate::lineage::Lineage;
 use crate::restic::Restic;
 
-/// Opens the backup that `options` name. If none `has_all`, that is the newest of the whole cluster, and the restore
+/// Opens the backup that the request names. If none `has_all`, that is the newest of the whole cluster, and the restore
 /// says what it lacks.
 pub fn open<'a>(
     restic: &'a Restic,
     catalog: &'a Catalog,
     own: Option<&Lineage>,
-    options: &Options,
+    request: &Request,
     has_all: impl Fn(&Source<'a>) -> Result<bool>,
 ) -> Result<Source<'a>> {
-    if let Some(namespace) = options.namespace.as_deref().filter(|_| options.backup == LATEST) {
+    if let Some(namespace) = request.namespace.as_deref().filter(|_| request.backup == LATEST) {
         for backup in catalog.candidates(own, namespace) {
             let source = Source::read(restic, catalog, backup)?;
             if has_all(&source)? {
-                return source.announce(options);
+                return source.announce(request);
             }
         }
     }
-    Source::open(restic, catalog, catalog.select(&options.backup, own)?, options)
+    Source::open(restic, catalog, catalog.select(&request.backup, own)?, request)
 }
 
-/// Whether a backup has what a restore without an application's name asks for. `api` is `None` without a cluster.
-pub fn has_requested(source: &Source<'_>, api: Option<&Connection>, options: &Options) -> Result<bool> {
-    let scope = options.namespace.as_deref().unwrap_or_default();
-    match (options.request(), api) {
-        (Request::Extract(_) | Request::Files, _) => rollback::has_selected_files(source, options),
-        (Request::Values, _) => {
+/// Whether a backup has what a restore without an application's name asks for.
+pub fn has_requested(source: &Source<'_>, api: &Connection, request: &Request) -> Result<bool> {
+    let scope = request.namespace.as_deref().unwrap_or_default();
+    match &request.subject {
+        Subject::Files(files) => rollback::has_selected_files(source, request, files),
+        Subject::Values(wanted) => {
             let saved: Vec<String> =
                 source.objects_of(scope)?.iter().map(|object| Id::of(object).to_string()).collect();
-            Ok(options.values_of.iter().all(|wanted| saved.contains(wanted)))
+            Ok(wanted.iter().all(|name| saved.contains(name)))
         }
-        (_, Some(api)) if !source.backup.is_of_whole_cluster() => {
-            has_missing_files(source, api, options, scope)
-        }
-        _ => Ok(source.backup.is_of_whole_cluster() && !source.objects_of(scope)?.is_empty()),
+        _ if !source.backup.is_of_whole_cluster() => has_missing_files(source, api, request, scope),
+        _ => Ok(!source.objects_of(scope)?.is_empty()),
     }
 }
 
 /// An application's backup has all objects of its namespace, but can restore that only if no other files are needed.
-fn has_missing_files(source: &Source<'_>, api: &Connection, options: &Options, scope: &str) -> Result<bool> {
+fn has_missing_files(source: &Source<'_>, api: &Connection, request: &Request, scope: &str) -> Result<bool> {
     let objects = source.objects_of(scope)?;
     let saved = source.backup.claims_in(scope);
     for claim in Claim::among(&objects)?.iter().filter(|claim| !saved.contains_key(claim.name())) {
         let live = find_claim(api, claim.key())?;
-        if options.is_copy() || live.is_none_or(|live| live.uid() != claim.uid()) {
+        if request.is_copy() || live.is_none_or(|live| live.uid() != claim.uid()) {
             return Ok(false);
         }
     }

@@ -18,13 +18,13 @@ use super::source::Restore;
 use super::{execute, hooks, images, mounted, survey};
 
 pub fn restore_all(restore: &Restore<'_>, cluster: &str) -> Result<()> {
-    let Restore { api, source, options, .. } = *restore;
+    let Restore { api, source, request, .. } = *restore;
     let contents = survey::contents(source);
     let mut plan =
-        plan::decide(&contents, &survey::facts(restore, &contents, None, Vec::new())?, None, options)?;
+        plan::decide(&contents, &survey::facts(restore, &contents, None, Vec::new())?, None, request)?;
     mounted::check(restore, &plan.mounted)?;
     plan.warnings.extend(restore.backup_warning());
-    if !execute::approve(options.consent, cluster, &plan)? {
+    if !execute::approve(request.consent, cluster, &plan)? {
         return Ok(());
     }
 

@@ -1,6 +1,6 @@
 //! `isopod backup restore`.
 //!
-//! `survey` gathers facts, `plan` decides, and `execute` shows the plan, asks, acts and checks. A node creates a volume
+//! The `flags` become a `request`, whose subject chooses the planner. `survey` gathers facts, `plan` decides, and `execute` shows the plan, asks, acts and checks. A node creates a volume
 //! only if it has none of that name, and only when all of its files have arrived. `volume_copy::occupant` decides
 //! whether the files in a place stay. `in_place` replaces them, once `keeping` has saved them for the [`WayBack`]. Each
 //! restore does whatever is still to be done, so that it can be repeated.
@@ -8,6 +8,7 @@
 mod application;
 mod cluster;
 mod execute;
+mod flags;
 mod hooks;
 mod images;
 mod in_place;
@@ -18,21 +19,22 @@ mod lost_volumes;
 mod mounted;
 mod namespace;
 mod occupied;
-mod options;
 mod own_storage;
 mod plan;
 mod project_folders;
+mod request;
 mod rollback;
 mod source;
 mod survey;
+mod versions;
 mod way_back;
 
 use ::application::advice;
 use ::application::check::Check;
 use anyhow::{Result, ensure};
 pub use cluster::Machine;
-pub use options::Options;
-use options::Request;
+pub use flags::Flags;
+use request::{ChosenFiles, Request, Subject};
 pub use rollback::Handover;
 use rollback::Purpose;
 pub(crate) use source::RESTORED_FROM;
@@ -55,79 +57,126 @@ use source::Source;
 
 /// Without a running server, restores the whole cluster and starts it. In a running cluster, restores a namespace or the
 /// volumes that are lost.
-pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<()> {
-    if let Some(name) = &options.application {
-        return application::run(config, &machine.connect()?, &machine.name(), options, name, None);
-    }
+pub fn run(config: &Config, machine: &dyn Machine, flags: Flags) -> Result<()> {
+    let is_stopped = || Ok(!machine.is_running() || cluster::unfinished(config)?.is_some());
+    let request = &flags.into_request(is_stopped)?.with_data_dirs(config)?;
+    let cluster = &machine.name();
 
+    match &request.subject {
+        Subject::Files(files @ ChosenFiles { application: Some(name), .. }) => {
+            application::run(config, &machine.connect()?, cluster, request, name, files, None)
+        }
+        Subject::Files(files @ ChosenFiles { to_dir: Some(directory), .. }) => {
+            with_catalog(config, |restic, catalog| {
+                let own_cluster = machine.connect().and_then(|api| Lineage::load(&api)).ok();
+                let has_all = |source: &Source<'_>| rollback::has_selected_files(source, request, files);
+                let source = latest::open(restic, catalog, own_cluster.as_ref(), request, has_all)?;
+                rollback::extract(&source, cluster, directory, request, files)
+            })
+        }
+        Subject::Files(files) => into_running_cluster(config, machine, request, |restore| {
+            rollback::run(restore, cluster, files, Purpose::Restore)
+        }),
+        Subject::Values(_) | Subject::Namespace => {
+            into_running_cluster(config, machine, request, |restore| namespace::restore(restore, cluster))
+        }
+        Subject::LostVolumes => into_running_cluster(config, machine, request, |restore| {
+            lost_volumes::restore_all(restore, cluster)
+        }),
+        Subject::WholeCluster { .. } => {
+            with_catalog(config, |restic, catalog| whole_cluster(config, machine, restic, catalog, request))
+        }
+    }
+}
+
+/// No backup is deleted during the `work`.
+fn with_catalog(config: &Config, work: impl FnOnce(&Restic, &Catalog) -> Result<()>) -> Result<()> {
     let restic = Restic::new(config)?;
     let _reading = RepositoryUse::read(config)?;
-    let catalog = Catalog::read(&restic)?;
-    if let Request::Extract(directory) = options.request() {
-        let own_cluster = machine.connect().and_then(|api| Lineage::load(&api)).ok();
-        let has_all = |source: &Source<'_>| latest::has_requested(source, None, options);
-        let source = latest::open(&restic, &catalog, own_cluster.as_ref(), options, has_all)?;
-        return rollback::extract(&source, &machine.name(), directory, options);
+    work(&restic, &Catalog::read(&restic)?)
+}
+
+fn whole_cluster(
+    config: &Config,
+    machine: &dyn Machine,
+    restic: &Restic,
+    catalog: &Catalog,
+    request: &Request,
+) -> Result<()> {
+    let force = request.replaces_cluster();
+    let starts_anew = force && !machine.is_running();
+    let unfinished =
+        cluster::unfinished(config)?.map(|unfinished| unfinished.backup).filter(|_| !starts_anew);
+    let name = unfinished.as_deref().unwrap_or(&request.backup);
+    ensure!(
+        request.backup == LATEST || catalog.select(name, None)?.is_called(&request.backup),
+        "the restore of backup {name} is unfinished. Repeat it, or run {} and add --force",
+        advice::isopod("down")
+    );
+
+    let source = Source::open(restic, catalog, catalog.select(name, None)?, request)?;
+    cluster::check_kept_nodes(&source.index, request)?;
+    let occupied = match unfinished {
+        Some(_) => occupied::Paths::default(),
+        None => {
+            machine.check_restorable(force)?;
+            occupied::on_this_machine(&source, config, request)?
+        }
+    };
+    if !cluster::approve(config, machine, &source, request, &occupied.movable, unfinished.is_some())? {
+        return Ok(());
     }
 
-    let options = &options.clone().with_data_dirs(config)?;
-    let unfinished = cluster::unfinished(config)?.map(|unfinished| unfinished.backup);
+    if unfinished.is_none() {
+        cluster::restore_server(config, machine, &source, request, occupied.all)?;
+    }
+    cluster::start_and_finish(config, machine, &source, request)
+}
 
-    if options.request() == Request::Cluster && (!machine.is_running() || unfinished.is_some()) {
-        let options = &Options { is_whole_cluster: true, ..options.clone() };
-        let starts_anew = options.force && !machine.is_running();
-        let unfinished = unfinished.filter(|_| !starts_anew);
-        let name = unfinished.as_deref().unwrap_or(&options.backup);
+/// Chooses the backup for a restore that names no application.
+fn into_running_cluster(
+    config: &Config,
+    machine: &dyn Machine,
+    request: &Request,
+    act: impl FnOnce(&source::Restore<'_>) -> Result<()>,
+) -> Result<()> {
+    with_catalog(config, |restic, catalog| {
+        let api = machine.connect()?;
+        let own_cluster = Lineage::load(&api)?;
+        let has_all = |source: &Source<'_>| latest::has_requested(source, &api, request);
+        let source = latest::open(restic, catalog, Some(&own_cluster), request, has_all)?;
+        let backup = source.backup;
         ensure!(
-            options.backup == LATEST || catalog.select(name, None)?.is_called(&options.backup),
-            "the restore of backup {name} is unfinished. Repeat it, or run {} and add --force",
+            request.namespace.is_some() || backup.lineage.root() == own_cluster.root(),
+            "backup {} is of another cluster than the one that runs here. Restore a part of it with --namespace, or replace \
+             this cluster: {}, then repeat the command with --force",
+            backup.name,
             advice::isopod("down")
         );
-        let source = Source::open(&restic, &catalog, catalog.select(name, None)?, options)?;
-        cluster::check_kept_nodes(&source.index, options)?;
-        let occupied = match unfinished {
-            Some(_) => occupied::Paths::default(),
-            None => {
-                machine.check_restorable(options.force)?;
-                occupied::on_this_machine(&source, config, options)?
-            }
-        };
-        if !cluster::approve(config, machine, &source, options, &occupied.movable, unfinished.is_some())? {
-            return Ok(());
-        }
 
-        if unfinished.is_none() {
-            cluster::restore_server(config, machine, &source, options, occupied.all)?;
-        }
-        return cluster::start_and_finish(config, machine, &source, options);
-    }
-
-    ensure!(
-        !options.force,
-        "the server is running. To replace its cluster, stop it first: {}",
-        advice::isopod("down")
-    );
-    let api = machine.connect()?;
-    let own_cluster = Lineage::load(&api)?;
-    let has_all = |source: &Source<'_>| latest::has_requested(source, Some(&api), options);
-    let source = latest::open(&restic, &catalog, Some(&own_cluster), options, has_all)?;
-    let backup = source.backup;
-    ensure!(
-        options.namespace.is_some() || backup.lineage.root() == own_cluster.root(),
-        "backup {} is of another cluster than the one that runs here. Restore a part of it with --namespace, or replace \
-         this cluster: {}, then repeat the command with --force",
-        backup.name,
-        advice::isopod("down")
-    );
-
-    let cluster = &machine.name();
-    Check::around_blocking(&api, options.promise(), options.wait_timeout, |check| {
-        in_running_cluster(config, &api, check, source, options, |restore| match options.request() {
-            Request::Extract(_) | Request::Files => rollback::run(restore, cluster, Purpose::Restore),
-            Request::Values | Request::Namespace => namespace::restore(restore, cluster),
-            Request::Cluster => lost_volumes::restore_all(restore, cluster),
-        })
+        checked(config, &api, source, request, None, act)
     })
+}
+
+/// Ends a restore through the check of the applications. The one that is `required` must answer, even if no pod stops.
+fn checked(
+    config: &Config,
+    api: &Connection,
+    source: Source<'_>,
+    request: &Request,
+    required: Option<&str>,
+    act: impl FnOnce(&source::Restore<'_>) -> Result<()>,
+) -> Result<()> {
+    let versions = versions::Versions::read(&source, request)?;
+    let outcome = Check::around_blocking(api, request.promise(), request.wait_timeout, |check| {
+        if let Some((namespace, name)) = request.scope().zip(required) {
+            check.require(namespace, name);
+        }
+        in_running_cluster(config, api, check, source, request, act)
+    });
+
+    versions.report(api, request);
+    outcome
 }
 
 /// The name of the newest backup with the files of all these claims.
@@ -147,17 +196,17 @@ fn in_running_cluster(
     api: &Connection,
     check: &Check,
     mut source: Source<'_>,
-    options: &Options,
+    request: &Request,
     act: impl FnOnce(&source::Restore<'_>) -> Result<()>,
 ) -> Result<()> {
     let lock = Lock::reserve(api, config.server())?;
-    if !options.consent.dry_run {
-        if let Some(namespace) = options.scope() {
+    if !request.consent.dry_run {
+        if let Some(namespace) = request.scope() {
             check.cover(namespace).wait()?;
         }
         executor::clean_up(api, &lock)?;
     }
-    if options.is_copy() {
+    if request.is_copy() {
         source.add_paths_as_volumes();
     }
     source.add_origins(
@@ -165,10 +214,10 @@ fn in_running_cluster(
         api.list_all::<PersistentVolume>().wait()?.iter().filter_map(Volume::of).collect(),
     )?;
 
-    let outcome = act(&source::Restore { config, api, lock: &lock, check, source: &source, options });
+    let outcome = act(&source::Restore { config, api, lock: &lock, check, source: &source, request });
 
     if lock.is_taken()
-        && !options.consent.dry_run
+        && !request.consent.dry_run
         && let Err(error) = Status::record_restore(api)
     {
         terminal::note!("warning: failed to postpone a backup that may be due: {error:#}");

@@ -45,7 +45,7 @@ pub fn check(restore: &Restore<'_>, claims: &[MountedClaim]) -> Result<()> {
         if claim.is_replaced {
             outcome?;
         } else {
-            restore.options.tolerate(outcome)?;
+            restore.request.tolerate(outcome)?;
         }
     }
     Ok(())
@@ -88,7 +88,7 @@ pub fn restore(
     restored: &mut Vec<Volume>,
     before: &mut hooks::Before,
 ) -> Result<()> {
-    let Restore { api, source, options, .. } = *restore;
+    let Restore { api, source, request, .. } = *restore;
     let fail = |claim: &MountedClaim, error: anyhow::Error| {
         source.unwritten_mounts.borrow_mut().push(format!("{}: {error:#}", claim.label()));
     };
@@ -109,7 +109,7 @@ pub fn restore(
         }
     }
 
-    let deadline = Instant::now() + MOUNT_TIMEOUT.max(options.wait_timeout.unwrap_or_default());
+    let deadline = Instant::now() + MOUNT_TIMEOUT.max(request.wait_timeout.unwrap_or_default());
     let mut pending = Vec::new();
     for (claim, holder) in holders {
         match examine(restore, claim, holder, deadline, &journal) {
@@ -306,9 +306,9 @@ fn displace(
     stored_pods: &[Pod],
     restored: &[Volume],
 ) -> Result<Vec<Volume>> {
-    let options = restore.options;
+    let request = restore.request;
     let selection = &in_place::everything();
-    let fate = if options.overwrite { "are erased" } else { "go to the trash" };
+    let fate = if request.overwrite { "are erased" } else { "go to the trash" };
 
     let mut steps = Vec::new();
     for Work { claim, target, .. } in works {
@@ -333,7 +333,7 @@ fn displace(
         }
     }
     if works.is_empty()
-        || !options
+        || !request
             .consent
             .approve(cluster, &Steps::new("Go ahead?", steps).with_rule(WithoutTerminal::Refuse))?
     {
@@ -341,7 +341,7 @@ fn displace(
     }
 
     let targets = Vec::from_iter(works.iter().map(|work| work.target.clone()));
-    targets.iter().try_for_each(|target| target.verify(selection, options))?;
+    targets.iter().try_for_each(|target| target.verify(selection, request))?;
     let volumes = Vec::from_iter(targets.iter().filter_map(|target| target.root.volume().cloned()));
     run_init_hooks(restore, &volumes, stored_pods, restored);
 

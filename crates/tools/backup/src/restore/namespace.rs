@@ -20,37 +20,38 @@ use serde_json::{Value, json};
 
 use super::in_place::{self, Target};
 use super::plan::{self, Plan, Stored, Transfer};
+use super::request::Subject;
 use super::source::{Restore, Source};
 use super::{execute, hooks, images, isolation, mounted, survey};
 use crate::files::Selection;
 
 pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
-    let Restore { source, options, .. } = *restore;
-    let from = options.namespace.as_deref().unwrap_or_default();
+    let Restore { source, request, .. } = *restore;
+    let from = request.namespace.as_deref().unwrap_or_default();
     let objects = source.objects_of(from)?;
     if objects.is_empty() {
         return Err(explain_absence(source, from));
     }
 
     let mut contents = survey::contents(source);
-    contents.narrow(from, &objects, options)?;
+    contents.narrow(from, &objects, request)?;
 
-    if !options.consent.dry_run {
+    if !request.consent.dry_run {
         restore.recall(&objects);
     }
-    let mut stored = Stored::new(objects, from, &contents, options)?;
-    if options.is_isolated() {
+    let mut stored = Stored::new(objects, from, &contents, request)?;
+    if request.is_isolated() {
         isolation::limit_own_node(&mut stored.objects, api_port(restore.api)?);
     }
 
     let live = Live::read(restore.api, [stored.name.as_str()].into()).wait()?;
-    if !options.values_of.is_empty() {
-        return restore_values(restore, cluster, &Plan::of_values(&stored.objects, &live, options)?);
+    if let Subject::Values(wanted) = &request.subject {
+        return restore_values(restore, cluster, &Plan::of_values(&stored.objects, &live, wanted)?, wanted);
     }
     let releases = recovery::helm::omit_installed_releases(&mut stored.objects, &live.objects);
 
     let facts = survey::facts(restore, &contents, Some(&stored), Vec::new())?;
-    let mut plan = plan::decide(&contents, &facts, Some(&stored), options)?;
+    let mut plan = plan::decide(&contents, &facts, Some(&stored), request)?;
     ensure!(
         source.backup.is_of_whole_cluster() || plan.unresolved.is_empty(),
         "nothing was changed, because backup {} has only one application's files, and the namespace needs more:\n  {}",
@@ -58,12 +59,12 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
         plan.unresolved.join("\n  ")
     );
     plan.notes.extend(releases);
-    plan.add_values(&stored.pods, &live, &contents.backup, options);
+    plan.add_values(&stored.pods, &live, &contents.backup, request);
 
     let refills = refills(restore, &plan)?;
     mounted::check(restore, &plan.mounted)?;
     plan.warnings.extend(restore.backup_warning());
-    if !execute::approve(options.consent, cluster, &plan)? {
+    if !execute::approve(request.consent, cluster, &plan)? {
         return Ok(());
     }
 
@@ -103,8 +104,8 @@ fn explain_absence(source: &Source<'_>, scope: &str) -> anyhow::Error {
     }
 }
 
-fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
-    if !execute::approve(restore.options.consent, cluster, plan)? {
+fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan, names: &[String]) -> Result<()> {
+    if !execute::approve(restore.request.consent, cluster, plan)? {
         return Ok(());
     }
     if plan.values.is_empty() {
@@ -121,7 +122,7 @@ fn restore_values(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<(
     plan.values.offer_ways_back(restore.check);
     plan.values.restart(restore.api, restore.check).wait()?;
     execute::check_files(restore, plan)?;
-    say!("restored the values of {}", restore.options.values_of.join(", "));
+    say!("restored the values of {}", names.join(", "));
     Ok(())
 }
 
@@ -185,7 +186,7 @@ fn carry_out(
     pods: &[Pod],
 ) -> Result<(usize, usize)> {
     let api = restore.api;
-    refills.iter().try_for_each(|target| target.verify(&in_place::everything(), restore.options))?;
+    refills.iter().try_for_each(|target| target.verify(&in_place::everything(), restore.request))?;
     let postponed = execute::begin(restore, plan)?;
 
     let refilled: Vec<Volume> = plan.refills.iter().map(|(_, volume)| volume.clone()).collect();
@@ -259,7 +260,7 @@ fn restore_values_of_mounts(
     let live = Live::read(api, claims.iter().map(|(scope, _)| *scope).collect()).wait()?;
 
     let addition = plan.for_values_of_claims(&claims, pods, &live);
-    if addition.values.replaced() == 0 || !execute::approve(restore.options.consent, cluster, &addition)? {
+    if addition.values.replaced() == 0 || !execute::approve(restore.request.consent, cluster, &addition)? {
         return Ok(0);
     }
 

@@ -9,9 +9,9 @@ use recovery::roots::{HostPath, Root};
 use serde_json::json;
 use volume_copy::{HostPathState, Reserve, aside, awaited, client, host_paths};
 
-use super::options::Options;
 use super::plan::occupant::{self, Occupant, Verdict};
 use super::plan::{Contents, Facts};
+use super::request::Request;
 use super::source::{PathCopy, Restore, Source};
 use super::survey;
 use crate::config::Config;
@@ -33,14 +33,15 @@ pub fn record(api: &Connection, copy: &PathCopy<'_>, host: &HostPath) -> Result<
 
 /// Completes `facts`, which must have the states of the paths already.
 pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) -> Result<()> {
-    let Restore { api, source, options, .. } = *restore;
+    let Restore { api, source, request, .. } = *restore;
     facts.receipts =
         recovery::records::load(api, RECEIPTS)?.and_then(|record| record.data).unwrap_or_default();
     facts.unfinished = Journal::load(api)?.unfinished_places().map(|place| place.key.clone()).collect();
-    facts.mends_own_cluster = !options.is_whole_cluster && api.cluster_id()? == source.backup.lineage.root();
+    facts.mends_own_cluster =
+        !request.is_whole_cluster() && api.cluster_id()? == source.backup.lineage.root();
 
-    let requested: Vec<_> = match &options.namespace {
-        _ if options.is_copy() => Vec::new(),
+    let requested: Vec<_> = match &request.namespace {
+        _ if request.is_copy() => Vec::new(),
         Some(namespace) => contents.paths_in(namespace).collect(),
         None => contents.paths.iter().collect(),
     };
@@ -49,7 +50,7 @@ pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) ->
         for (host, found) in facts.paths.iter().filter(|(host, _)| host.path == saved.place.path) {
             let has_own_copy =
                 *host != saved.place && contents.paths.iter().any(|other| other.place == *host);
-            let is_kept = options.keeps(host) && !found.is_held;
+            let is_kept = request.keeps(host) && !found.is_held;
             if has_own_copy || is_kept || facts.verdict(saved, host, found) != Verdict::Foreign {
                 continue;
             }
@@ -64,7 +65,7 @@ pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) ->
                 continue;
             }
 
-            let movable = check_dispensable(source, found, options).and_then(|()| {
+            let movable = check_dispensable(source, found, request).and_then(|()| {
                 Ok(client::check_move_aside(api.connect(&host.node)?, host.path.as_ref(), saved.bytes)?)
             });
             facts.immovable.extend(movable.err().map(|error| (host.clone(), format!("{error:#}"))));
@@ -88,7 +89,7 @@ fn predecessor<'a>(nodes: &'a [String], own_node: &str) -> Option<&'a String> {
 
 /// Looks ahead for a whole cluster's restore, and needs no server. The paths of other nodes are judged later, when it is
 /// known whether those nodes are lost.
-pub fn on_this_machine(source: &Source<'_>, config: &Config, options: &Options) -> Result<Paths> {
+pub fn on_this_machine(source: &Source<'_>, config: &Config, request: &Request) -> Result<Paths> {
     let own_node = config.node_name.as_str();
     let records = aside::Records::beside(&config.data_dir.join(awaited::RECORDS));
     let contents = survey::contents(source);
@@ -98,7 +99,7 @@ pub fn on_this_machine(source: &Source<'_>, config: &Config, options: &Options) 
     for wanted in contents.paths.iter().filter(|saved| Some(&saved.place.node) == node) {
         let path = &wanted.place.path;
         let here = HostPath { node: own_node.to_owned(), path: path.clone() };
-        if !options.allows(path) || options.keeps(&wanted.place) {
+        if !request.allows(path) || request.keeps(&wanted.place) {
             continue;
         }
 
@@ -125,15 +126,15 @@ pub fn on_this_machine(source: &Source<'_>, config: &Config, options: &Options) 
         }
 
         let check_movable = || -> Result<()> {
-            if let Some(inner) = options.kept_within(path) {
+            if let Some(inner) = request.kept_within(path) {
                 bail!("it contains {inner}, which stays");
             }
-            check_dispensable(source, found, options)?;
+            check_dispensable(source, found, request)?;
             Ok(aside::check(&found.real_path, wanted.bytes, |_, _| Reserve::default())?)
         };
         let movable = check_movable()
             .map_err(|error| anyhow::anyhow!(super::plan::immovable(&here, &format!("{error:#}"))));
-        occupied.movable.extend(options.tolerate(movable)?.map(|()| path.clone()));
+        occupied.movable.extend(request.tolerate(movable)?.map(|()| path.clone()));
         occupied.all.push(path.clone());
     }
     Ok(occupied)
@@ -150,10 +151,10 @@ fn has_saved_content(source: &Source<'_>, copy: &PathCopy<'_>, destination: &Des
 }
 
 /// Fails if the machine or the restore itself may need the path while it is away.
-fn check_dispensable(source: &Source<'_>, found: &HostPathState, options: &Options) -> Result<()> {
+fn check_dispensable(source: &Source<'_>, found: &HostPathState, request: &Request) -> Result<()> {
     let path = found.real_path.to_string_lossy();
     ensure!(
-        !recovery::system_paths::is_system(&path) && !options.controls_machine(&path),
+        !recovery::system_paths::is_system(&path) && !request.controls_machine(&path),
         "the machine may depend on it"
     );
     ensure!(

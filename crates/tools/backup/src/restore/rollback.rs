@@ -25,12 +25,15 @@ use serde_json::Value;
 use terminal::{WithoutTerminal, command, shell_word};
 
 use super::in_place::{self, Target};
-use super::options::Options;
+use super::request::{ChosenFiles, Request};
 use super::source::{Restore, Source};
 use super::{own_storage, survey, way_back};
 use crate::files::{Changes, Destination, Files, Keeping, Selection};
 use crate::inventory::{Inventory, Objects};
 use crate::status::Status;
+
+const UPDATED_FILES: &str = "those files are as the update's images left them. If the update has migrated them, they \
+    work only after isopod update has installed it again, with --retry";
 
 #[derive(Default, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -241,12 +244,18 @@ impl terminal::Plan for Plan {
 }
 
 /// `--to-dir`, which needs no cluster.
-pub fn extract(source: &Source<'_>, cluster: &str, directory: &Path, options: &Options) -> Result<()> {
+pub fn extract(
+    source: &Source<'_>,
+    cluster: &str,
+    directory: &Path,
+    request: &Request,
+    chosen: &ChosenFiles,
+) -> Result<()> {
     let mut path = std::path::absolute(directory)?;
-    let (origin, files) = match (&options.claim[..], &options.bind_mount[..]) {
-        ([claim], []) => (format!("the claim {claim}"), files_of_claim(source, options, claim)?),
+    let (origin, files) = match (&chosen.claims[..], &chosen.bind_mounts[..]) {
+        ([claim], []) => (format!("the claim {claim}"), files_of_claim(source, request, claim)?),
         ([], [written]) => {
-            let (host, files) = files_of_mount(source, options, written)?;
+            let (host, files) = files_of_mount(source, request, chosen, written)?;
             path.extend(Path::new(&host.path).file_name().filter(|_| files.is_single_file()));
             (host.to_string(), files)
         }
@@ -254,24 +263,24 @@ pub fn extract(source: &Source<'_>, cluster: &str, directory: &Path, options: &O
     };
     let label = path.display().to_string();
     let destination =
-        if options.overwrite { Destination::Local(&path) } else { Destination::LocalKeeping(&path) };
-    let selection = Selection { paths: options.path.clone(), remove_extra: false };
+        if request.overwrite { Destination::Local(&path) } else { Destination::LocalKeeping(&path) };
+    let selection = Selection { paths: chosen.paths.clone(), remove_extra: false };
 
     let plan = Plan {
         places: vec![PlaceChanges::read(source, label.clone(), &files, &destination, &selection)?],
-        keeps_replaced_files: !options.overwrite,
+        keeps_replaced_files: !request.overwrite,
         is_extraction: true,
         ..Plan::default()
     };
-    if !options.consent.approve(cluster, &plan)? {
+    if !request.consent.approve(cluster, &plan)? {
         return Ok(());
     }
 
     // Damage must stop the restore before it replaces anything.
-    if plan.destroys() && !options.partial {
-        options.tolerate(files.refuse_damage(&files.check_selected(&selection)?))?;
+    if plan.destroys() && !request.partial {
+        request.tolerate(files.refuse_damage(&files.check_selected(&selection)?))?;
     }
-    in_place::report(&origin, &label, &files, &files.restore(&destination, &selection)?, options)
+    in_place::report(&origin, &label, &files, &files.restore(&destination, &selection)?, request)
 }
 
 /// Lets a caller exchange an application's programs together with its files.
@@ -295,9 +304,9 @@ pub enum Purpose<'a> {
     WayBack(&'a Job),
 }
 
-pub fn run(restore: &Restore<'_>, cluster: &str, purpose: Purpose<'_>) -> Result<()> {
-    let Restore { api, options, .. } = *restore;
-    let mut targets = targets(restore, purpose)?;
+pub fn run(restore: &Restore<'_>, cluster: &str, chosen: &ChosenFiles, purpose: Purpose<'_>) -> Result<()> {
+    let Restore { api, request, .. } = *restore;
+    let mut targets = targets(restore, chosen, purpose)?;
     let mut holders = Vec::new();
     for Target { root, .. } in &mut targets {
         let Some(volume) = root.mounted() else { continue };
@@ -305,7 +314,7 @@ pub fn run(restore: &Restore<'_>, cluster: &str, purpose: Purpose<'_>) -> Result
             .with_context(|| format!("cannot restore {volume}"))?;
         *root = Root::Volume(mount.volume);
     }
-    let selection = &selection(options, purpose, &targets)?;
+    let selection = &selection(chosen, purpose, &targets)?;
 
     let mut plan = Plan::of_files(restore, &targets, selection, purpose)?;
     if let Purpose::Handover(handover) = purpose {
@@ -318,11 +327,11 @@ pub fn run(restore: &Restore<'_>, cluster: &str, purpose: Purpose<'_>) -> Result
 
     let values = match purpose {
         Purpose::WayBack(job) => way_back::values_before(api, job)?,
-        _ if selection.paths.is_empty() => changed_values(restore, &targets)?,
+        _ if selection.paths.is_empty() => changed_values(restore, chosen, &targets)?,
         _ => Values::default(),
     };
     plan.add_effects(restore, &targets, &values)?;
-    if !options.consent.approve(cluster, &plan)? {
+    if !request.consent.approve(cluster, &plan)? {
         restore.advise_on_values(&values);
         return Ok(());
     }
@@ -330,10 +339,10 @@ pub fn run(restore: &Restore<'_>, cluster: &str, purpose: Purpose<'_>) -> Result
     restore.lock.check()?;
     let stop = if plan.stops_pods() { Stop::AllPods } else { Stop::NoPods };
     if stop == Stop::AllPods {
-        targets.iter().try_for_each(|target| target.verify(selection, options))?;
+        targets.iter().try_for_each(|target| target.verify(selection, request))?;
     }
 
-    let mut work = work(restore, &targets, selection, stop, purpose);
+    let mut work = work(restore, chosen, &targets, selection, stop, purpose);
     work.job.values = values.in_journal();
     let while_stopped = || {
         restore.write_values(&values)?;
@@ -351,6 +360,7 @@ pub fn run(restore: &Restore<'_>, cluster: &str, purpose: Purpose<'_>) -> Result
 
 fn work<'a>(
     restore: &Restore<'_>,
+    chosen: &ChosenFiles,
     targets: &'a [Target<'_>],
     selection: &Selection,
     stop: Stop,
@@ -358,8 +368,8 @@ fn work<'a>(
 ) -> Work<'a> {
     let mut work = in_place::work(restore, targets, selection, stop);
     // The targets of the claims come first.
-    for (place, claim) in work.job.places.iter_mut().zip(&restore.options.claim) {
-        let label = format!("{}/{claim}", restore.options.scope().unwrap_or_default());
+    for (place, claim) in work.job.places.iter_mut().zip(&chosen.claims) {
+        let label = format!("{}/{claim}", restore.request.scope().unwrap_or_default());
         place.static_claim = place.claim.is_none().then_some(label);
     }
 
@@ -368,6 +378,7 @@ fn work<'a>(
         Purpose::Handover(handover) => {
             work.job.kind = Kind::Step;
             work.job.command.clone_from(&handover.command);
+            work.job.caveat = Some(UPDATED_FILES.to_owned());
         }
         Purpose::WayBack(job) => {
             work.job.kind = Kind::WayBack;
@@ -383,9 +394,9 @@ fn work<'a>(
 }
 
 /// The way back also removes what the restore has added within the selected directories.
-fn selection(options: &Options, purpose: Purpose<'_>, targets: &[Target<'_>]) -> Result<Selection> {
+fn selection(chosen: &ChosenFiles, purpose: Purpose<'_>, targets: &[Target<'_>]) -> Result<Selection> {
     let Purpose::WayBack(job) = purpose else {
-        return Ok(Selection { paths: options.path.clone(), remove_extra: options.path.is_empty() });
+        return Ok(Selection { paths: chosen.paths.clone(), remove_extra: chosen.paths.is_empty() });
     };
 
     let restored = job.places.first().map_or(&[][..], |place| &place.paths);
@@ -406,25 +417,25 @@ fn selection(options: &Options, purpose: Purpose<'_>, targets: &[Target<'_>]) ->
 }
 
 /// Decides about the Secrets and ConfigMaps that may not match the earlier files.
-fn changed_values(restore: &Restore<'_>, targets: &[Target<'_>]) -> Result<Values> {
-    let Restore { api, source, options, .. } = *restore;
-    let from = options.namespace.as_deref().unwrap_or_default();
-    let scope = options.into.as_deref().unwrap_or(from);
+fn changed_values(restore: &Restore<'_>, chosen: &ChosenFiles, targets: &[Target<'_>]) -> Result<Values> {
+    let Restore { api, source, request, .. } = *restore;
+    let from = request.namespace.as_deref().unwrap_or_default();
+    let scope = request.into.as_deref().unwrap_or(from);
     let mut saved = source.objects_of(from)?;
     recovery::recreate::move_to_namespace(&mut saved, from, scope);
 
     let live = Live::read(api, [scope].into()).wait()?;
     let files = Returning {
-        claims: options
-            .claim
+        claims: chosen
+            .claims
             .iter()
             .map(|claim| Id::new(("", "PersistentVolumeClaim"), scope, claim))
             .collect(),
         host_paths: targets.iter().map(|target| target.root.path().to_owned()).collect(),
     };
     let remedy =
-        |object: &Value| options.restore_of_values(&source.backup.name, &[Id::of(object).to_string()]);
-    Ok(compare_values(&saved, &live, &files, &options.own_secrets, remedy))
+        |object: &Value| request.restore_of_values(&source.backup.name, &[Id::of(object).to_string()]);
+    Ok(compare_values(&saved, &live, &files, &chosen.own_secrets, remedy))
 }
 
 /// Only the `own_secrets` can return with the files, because the others may belong to other applications.
@@ -469,16 +480,16 @@ fn is_unfinished(
 }
 
 /// The saved files, each with the place where the application has them now.
-fn targets<'a>(restore: &Restore<'a>, purpose: Purpose<'_>) -> Result<Vec<Target<'a>>> {
-    let Restore { api, source, options, .. } = *restore;
+fn targets<'a>(restore: &Restore<'a>, chosen: &ChosenFiles, purpose: Purpose<'_>) -> Result<Vec<Target<'a>>> {
+    let Restore { api, source, request, .. } = *restore;
     let mut objects = Objects::read(api)?;
     objects.try_templates(api);
     let inventory = Inventory::of(&objects, &Status::load(api)?.inventory);
-    let scope = options.scope().unwrap_or_default();
+    let scope = request.scope().unwrap_or_default();
 
     let mut targets = Vec::new();
-    for claim in &options.claim {
-        let files = files_of_claim(source, options, claim)?;
+    for claim in &chosen.claims {
+        let files = files_of_claim(source, request, claim)?;
         let live = find_claim(api, (scope, claim))?.with_context(|| {
             format!("there is no claim {scope}/{claim}. Bring it back with isopod undo, or leave out --claim, or add --to-dir")
         })?;
@@ -508,15 +519,15 @@ fn targets<'a>(restore: &Restore<'a>, purpose: Purpose<'_>) -> Result<Vec<Target
         let root =
             root.with_context(|| format!("the claim {scope}/{claim} is bound neither to a directory of a node, nor to a CSI or NFS file system"))?;
         ensure!(
-            matches!(root, Root::Volume(_)) || options.allows(root.path()),
+            matches!(root, Root::Volume(_)) || request.allows(root.path()),
             "the claim {scope}/{claim} is the host path {root}. To write there, add --host-paths={}",
             shell_word(root.path())
         );
         targets.push(Target { files, root, occupant: None });
     }
 
-    for written in &options.bind_mount {
-        let (host, files) = files_of_mount(source, options, written)?;
+    for written in &chosen.bind_mounts {
+        let (host, files) = files_of_mount(source, request, chosen, written)?;
         let own = inventory.0.iter().filter(|place| place.namespaces.contains(scope));
         let present: Vec<&Root> =
             own.filter_map(|place| place.root.as_ref()).filter(|root| root.path() == host.path).collect();
@@ -545,31 +556,32 @@ fn targets<'a>(restore: &Restore<'a>, purpose: Purpose<'_>) -> Result<Vec<Target
 }
 
 /// Whether the backup has all that `--claim`, `--bind-mount` and `--path` select.
-pub fn has_selected_files(source: &Source<'_>, options: &Options) -> Result<bool> {
+pub fn has_selected_files(source: &Source<'_>, request: &Request, chosen: &ChosenFiles) -> Result<bool> {
     // Damage must not pass for absence, and so lead to an older backup.
-    source.objects_of(options.namespace.as_deref().unwrap_or_default())?;
+    source.objects_of(request.namespace.as_deref().unwrap_or_default())?;
 
-    let claims = options.claim.iter().map(|claim| files_of_claim(source, options, claim));
-    let mounts = options.bind_mount.iter().map(|written| Ok(files_of_mount(source, options, written)?.1));
-    let selection = Selection { paths: options.path.clone(), remove_extra: false };
+    let claims = chosen.claims.iter().map(|claim| files_of_claim(source, request, claim));
+    let mounts =
+        chosen.bind_mounts.iter().map(|written| Ok(files_of_mount(source, request, chosen, written)?.1));
+    let selection = Selection { paths: chosen.paths.clone(), remove_extra: false };
     for files in claims.chain(mounts) {
         let Ok(files) = files else { return Ok(false) };
-        if !options.path.is_empty() && selection.narrow(&files.listing()?).is_err() {
+        if !chosen.paths.is_empty() && selection.narrow(&files.listing()?).is_err() {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
-fn files_of_claim<'a>(source: &'a Source<'a>, options: &Options, claim: &str) -> Result<Files<'a>> {
-    let scope = options.namespace.as_deref().unwrap_or_default();
+fn files_of_claim<'a>(source: &'a Source<'a>, request: &Request, claim: &str) -> Result<Files<'a>> {
+    let scope = request.namespace.as_deref().unwrap_or_default();
     let objects = source.objects_of(scope)?;
     let mut contents = survey::contents(source);
-    contents.narrow(scope, &objects, options)?;
+    contents.narrow(scope, &objects, request)?;
 
     let stored = Claim::among(&objects)?.into_iter().find(|stored| stored.name() == claim);
     let mut volume = stored.as_ref().map_or("", Claim::volume_name);
-    if stored.is_none() && options.is_copy() {
+    if stored.is_none() && request.is_copy() {
         let mut borrowed =
             own_storage::borrowed_volumes(&Pod::among(&objects)?, scope, &contents).into_iter();
         volume = borrowed
@@ -582,7 +594,7 @@ fn files_of_claim<'a>(source: &'a Source<'a>, options: &Options, claim: &str) ->
         .and_then(|saved| source.paths.iter().find(|copy| copy.saved.host == saved.place));
     let mut converted = source.paths.iter().filter(|copy| {
         let host = &copy.saved.host;
-        options.is_copy()
+        request.is_copy()
             && own_storage::claim_name(&host.path) == claim
             && contents.paths_in(scope).any(|saved| saved.place == *host)
     });
@@ -617,10 +629,11 @@ fn in_project(project: &Project, written: &str) -> Option<String> {
 /// `written` is `PATH` or `NODE:PATH`. A relative path begins at the namespace's Compose project.
 fn files_of_mount<'a>(
     source: &'a Source<'a>,
-    options: &Options,
+    request: &Request,
+    chosen: &ChosenFiles,
     written: &str,
 ) -> Result<(&'a HostPath, Files<'a>)> {
-    let scope = options.namespace.as_deref().unwrap_or_default();
+    let scope = request.namespace.as_deref().unwrap_or_default();
     let written = normalized(written);
     let mut contents = survey::contents(source);
     let objects = source.objects_of(scope)?;
@@ -628,8 +641,8 @@ fn files_of_mount<'a>(
     let written = project.and_then(|project| in_project(&project, &written)).unwrap_or(written);
 
     // An administrator's directory may get what the namespace may not.
-    if options.to_dir.is_none() {
-        contents.narrow(scope, &objects, options)?;
+    if chosen.to_dir.is_none() {
+        contents.narrow(scope, &objects, request)?;
         ensure!(
             !contents.denied.contains_key(&written),
             "no pod of the namespace {scope} had mounted {written} at the backup. To get its files, add --to-dir"

@@ -21,7 +21,7 @@ use serde_json::Value;
 use terminal::{command, size};
 use volume_copy::client::Upload;
 
-use super::options::Options;
+use super::request::Request;
 use crate::catalog::{Backup, Catalog};
 use crate::cluster_archive;
 use crate::config::Config;
@@ -90,9 +90,9 @@ impl<'a> Source<'a> {
         restic: &'a Restic,
         catalog: &'a Catalog,
         backup: &'a Backup,
-        options: &Options,
+        request: &Request,
     ) -> Result<Source<'a>> {
-        Source::read(restic, catalog, backup)?.announce(options)
+        Source::read(restic, catalog, backup)?.announce(request)
     }
 
     /// For each volume that the backup missed, takes the newest earlier copy: after a node has died, every backup misses
@@ -145,13 +145,13 @@ impl<'a> Source<'a> {
     }
 
     /// Says that this is the backup to restore. Fails if the flags do not fit it.
-    pub fn announce(self, options: &Options) -> Result<Source<'a>> {
+    pub fn announce(self, request: &Request) -> Result<Source<'a>> {
         let Source { backup, index, copies, paths, .. } = &self;
         if let Some((namespace, name)) = backup.application.as_deref().and_then(|label| label.split_once('/'))
         {
             let command = command!("backup restore", backup.name, "-n", namespace, name);
             ensure!(
-                options.namespace.as_deref() == Some(namespace),
+                request.namespace.as_deref() == Some(namespace),
                 "backup {} holds only the data of one application. To restore that, run: {}",
                 backup.name,
                 application::advice::isopod(command)
@@ -159,20 +159,20 @@ impl<'a> Source<'a> {
         }
 
         let report =
-            |line: String| if options.consent.is_json() { terminal::note!("{line}") } else { say!("{line}") };
+            |line: String| if request.consent.is_json() { terminal::note!("{line}") } else { say!("{line}") };
         report(format!("restoring from backup {} of {}", backup.name, backup.began.strftime("%F %R UTC")));
         index.failures.iter().for_each(|why| report(format!("warning: the backup is partial: {why}")));
 
-        for kept in &options.keep_path {
+        for kept in &request.keep_path {
             let is_known = paths.iter().any(|copy| Path::new(&copy.saved.host.path).starts_with(kept));
             ensure!(is_known, "--keep-path {}: the backup has no such host path", kept.display());
         }
 
-        for claim in &options.new_volume {
+        for claim in &request.new_volume {
             let mut volumes = copies
                 .iter()
                 .map(|copy| &copy.saved.volume)
-                .filter(|volume| options.covers(volume.claim().0));
+                .filter(|volume| request.covers(volume.claim().0));
             ensure!(
                 volumes.any(|volume| volume.to_string() == *claim
                     && volume.needs_mount()
@@ -288,11 +288,11 @@ impl<'a> Source<'a> {
     }
 
     /// Reads a copy once, unless the restore would go on without it anyway.
-    pub fn verify(&self, copy: &VolumeCopy<'_>, options: &Options) -> Result<()> {
-        if !options.partial && !copy.is_verified.replace(true) {
+    pub fn verify(&self, copy: &VolumeCopy<'_>, request: &Request) -> Result<()> {
+        if !request.partial && !copy.is_verified.replace(true) {
             let files = copy.files(self.restic);
             let checked = files.check().and_then(|damaged| files.refuse_damage(&damaged));
-            options.tolerate(checked.with_context(|| format!("cannot restore {}", copy.saved.volume)))?;
+            request.tolerate(checked.with_context(|| format!("cannot restore {}", copy.saved.volume)))?;
         }
         Ok(())
     }
@@ -366,7 +366,7 @@ pub struct Restore<'a> {
     pub lock: &'a Lock,
     pub check: &'a Check,
     pub source: &'a Source<'a>,
-    pub options: &'a Options,
+    pub request: &'a Request,
 }
 
 impl Restore<'_> {
@@ -374,7 +374,7 @@ impl Restore<'_> {
     pub fn recall<'v>(&self, saved: impl IntoIterator<Item = &'v Value>) {
         for mut workload in saved.into_iter().filter_map(|object| application::Workload::decode(object).ok())
         {
-            if let Some(copy) = &self.options.into {
+            if let Some(copy) = &self.request.into {
                 workload.object.namespace.clone_from(copy);
             }
             self.check.recall(&workload.object, workload.readiness < application::Readiness::Ready);
@@ -396,14 +396,14 @@ impl Restore<'_> {
         if !differing.is_empty() {
             self.check.advise(format!(
                 "The files may need the passwords or settings that were saved with them. To restore those too, run this, less any that must stay new: {}",
-                self.options.restore_of_values(&self.source.backup.name, &differing)
+                self.request.restore_of_values(&self.source.backup.name, &differing)
             ));
         }
     }
 
     /// For the plan: a backup that runs now may be meant to save the very files that the restore replaces.
     pub fn backup_warning(&self) -> Option<String> {
-        let loss = if self.options.overwrite { ". What --overwrite erases is then in no backup" } else { "" };
+        let loss = if self.request.overwrite { ". What --overwrite erases is then in no backup" } else { "" };
         TransferLock::is_in_use(self.api).then(|| {
             format!("a backup is running. If it is still saving these files or the whole cluster, this restore ends it{loss}")
         })
@@ -425,9 +425,9 @@ impl Restore<'_> {
             capacity: volume.capacity(),
         };
         let connect = || self.api.connect(node.name());
-        let sent = copy.files(self.source.restic).create_volume(&connect, &upload, self.options.partial);
+        let sent = copy.files(self.source.restic).create_volume(&connect, &upload, self.request.partial);
         let sent = sent.with_context(|| format!("cannot restore {volume} on {}", node.name()));
-        let Some((placed, damaged)) = self.options.tolerate(sent)? else { return Ok(None) };
+        let Some((placed, damaged)) = self.request.tolerate(sent)? else { return Ok(None) };
 
         if placed.existed {
             say!("{volume} gets the directory {}, which {} has already", placed.path.display(), node.name());

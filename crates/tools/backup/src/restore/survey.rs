@@ -66,11 +66,11 @@ pub fn facts(
     stored: Option<&Stored>,
     removed_nodes: Vec<String>,
 ) -> Result<Facts> {
-    let Restore { config, api, options, .. } = *restore;
+    let Restore { config, api, request, .. } = *restore;
     let mut live = Objects::read(api)?;
     live.nodes.retain(|node| !removed_nodes.iter().any(|removed| removed == node.name()));
     let volumes: Vec<Volume> = live.volumes.iter().filter_map(Volume::of).collect();
-    let wanted: Vec<&Volume> = volumes.iter().filter(|volume| options.covers(volume.claim().0)).collect();
+    let wanted: Vec<&Volume> = volumes.iter().filter(|volume| request.covers(volume.claim().0)).collect();
     let mut facts = Facts { own_node: config.node_name.clone(), removed_nodes, ..Facts::default() };
 
     let mut paths = host_paths::expected(contents, &live, stored);

@@ -14,13 +14,10 @@ use recovery::values::{Live, Values};
 use recovery::wait::Wait;
 use terminal::{Consent, Steps, WithoutTerminal};
 
-use super::options::Options;
+use super::request::{ChosenFiles, Request};
 use super::rollback::{self, Purpose};
 use super::source::Source;
-use crate::catalog::Catalog;
 use crate::config::Config;
-use crate::repository_use::RepositoryUse;
-use crate::restic::Restic;
 
 /// The request to take back a job.
 pub struct WayBack<'a> {
@@ -41,6 +38,7 @@ impl WayBack<'_> {
                 executor::cover(self.api, check, job)?;
             }
 
+            job.caveat.iter().for_each(|caveat| terminal::note!("warning: {caveat}"));
             match &job.backup {
                 _ if job.can_be_cancelled() => self.cancel(check),
                 Some(backup) => self.restore_backup(check, job, backup),
@@ -63,46 +61,52 @@ impl WayBack<'_> {
         let config = self.config.with_context(|| {
             format!("the replaced files are in backup {name}, which only root on a server can restore. Repeat this there")
         })?;
-        let options = Options {
+        let request = Request {
             backup: name.clone(),
             namespace: Some(saved.namespace.clone()),
             host_paths: saved.host_paths.clone(),
             consent: self.consent,
-            ..Options::default()
+            ..Request::default()
         };
-        let mut options = options.with_data_dirs(config)?;
+        let request = request.with_data_dirs(config)?;
 
-        let restic = Restic::new(config)?;
-        let _reading = RepositoryUse::read(config)?;
-        let catalog = Catalog::read(&restic)?;
-        let backup = catalog
-            .select(name, None)
-            .context("cannot find the replaced files. Is the same disk connected?")?;
-        ensure!(
-            backup.has_replaced_files,
-            "backup {name} does not have the files that a restore has replaced"
-        );
+        super::with_catalog(config, |restic, catalog| {
+            let backup = catalog
+                .select(name, None)
+                .context("cannot find the replaced files. Is the same disk connected?")?;
+            ensure!(
+                backup.has_replaced_files,
+                "backup {name} does not have the files that a restore has replaced"
+            );
 
-        let source = Source::open(&restic, &catalog, backup, &options)?;
-        options.claim = source.copies.iter().map(|copy| copy.saved.volume.claim().1.to_owned()).collect();
-        super::in_running_cluster(config, self.api, check, source, &options, |restore| {
-            rollback::run(restore, self.cluster, Purpose::WayBack(job))
+            let source = Source::open(restic, catalog, backup, &request)?;
+            let claims = source.copies.iter().map(|copy| copy.saved.volume.claim().1.to_owned()).collect();
+            let label = backup.application.as_deref().and_then(|label| label.split_once('/'));
+            let application = label.map(|(_, name)| name.to_owned());
+            let files = &ChosenFiles { application, claims, ..ChosenFiles::default() };
+            super::in_running_cluster(
+                config,
+                self.api,
+                check,
+                source,
+                &request.with_files(files),
+                |restore| rollback::run(restore, self.cluster, files, Purpose::WayBack(job)),
+            )
         })
     }
 
-    fn bring_back_from_nodes(&self, check: &Check, job: &Job) -> Result<()> {
+    fn bring_back_from_nodes(&self, check: &Check, recorded: &Job) -> Result<()> {
         let api = self.api;
         ensure!(
-            job.is_finished(),
-            "nothing was changed: the last restore is unfinished, and no backup has the files that it replaces. {}\n\
-             Or bring back what its node has kept so far. See {}",
-            Unfinished::Job(Box::new(job.clone())).advice(),
-            advice::isopod("trash list")
+            recorded.is_finished() || recorded.is_taken_back_by_id(),
+            "nothing was changed: the last restore is unfinished, and keeps no earlier files. {}",
+            Unfinished::Job(Box::new(recorded.clone())).advice()
         );
 
+        let job = &bring_back::with_kept_files(api, recorded)?;
         let returns = Return::of_job(api, job)?;
         ensure!(
-            !returns.is_empty() || job.places.is_empty(),
+            !returns.is_empty() || job.places.is_empty() || !job.is_finished(),
             "nothing was changed: the last change was a restore that has kept no earlier files, or they have left the \
              trash. To take back an earlier change, pass --to with a time from: {}",
             advice::isopod("history")
@@ -110,6 +114,7 @@ impl WayBack<'_> {
 
         let values = values_before(api, job)?;
         let mut steps = bring_back::steps(api, &returns)?;
+        steps.extend((!job.is_finished()).then(|| "End the interrupted restore, and start its pods.".into()));
         steps.extend(values.steps().iter().map(|(verb, rest)| format!("Also {verb} {rest}.")));
         values.warnings.iter().for_each(|warning| terminal::note!("warning: {warning}"));
         let plan = Steps::new("Take the restore back?", steps).with_rule(WithoutTerminal::Refuse);
@@ -117,6 +122,9 @@ impl WayBack<'_> {
             return Ok(());
         }
 
+        if job != recorded {
+            bring_back::record_kept_files(api, recorded, job)?;
+        }
         values.write(api).wait()?;
         if returns.is_empty() {
             let work = Work::new(Kind::WayBack, Vec::new(), Vec::new(), Stop::NoPods);

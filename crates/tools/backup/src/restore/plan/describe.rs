@@ -7,7 +7,7 @@ use terminal::{command, shell_word, size};
 
 use super::{Contents, Origin, Plan, Saved, Transfer};
 use crate::inventory::Entry;
-use crate::restore::options::Options;
+use crate::restore::request::Request;
 
 /// A plan names so many objects or places of one kind. It counts more than that, unless the user asks for details.
 const NAMED_MAX: usize = 8;
@@ -53,9 +53,9 @@ impl Plan {
         for (saved, host) in &self.paths {
             steps.push(match self.displaced.contains_key(host) {
                 true => format!(
-                    "write {host}: {}. First stop its pods, and {}",
-                    saved.describe(),
-                    move_aside(&host.path)
+                    "write {host}: {}. First stop its pods, and move aside the other files that it has now; \
+                     --keep-path keeps them in place",
+                    saved.describe()
                 ),
                 false => format!("write {host}: {}", saved.describe()),
             });
@@ -145,11 +145,13 @@ pub fn of_server(
     nodes: &[String],
     occupied: &[String],
     data_dir: &Path,
-    options: &Options,
+    request: &Request,
 ) -> Vec<String> {
-    let is_kept = |node: &str| options.keep_node.iter().any(|kept| kept == node);
+    let is_kept = |node: &str| request.keep_node.iter().any(|kept| kept == node);
     let mut steps = Vec::from_iter(
-        options.force.then(|| format!("move aside the cluster that is in {}", data_dir.display())),
+        request
+            .replaces_cluster()
+            .then(|| format!("move aside the cluster that is in {}", data_dir.display())),
     );
     steps.push(format!(
         "restore all objects, keys and settings of backup {} in {}",
@@ -165,18 +167,18 @@ pub fn of_server(
     let mut places = Vec::new();
     for saved in &contents.volumes {
         let condition = match saved.place.needs_mount() {
-            true if options.new_volume.contains(&saved.place.to_string()) => "into a new volume",
+            true if request.new_volume.contains(&saved.place.to_string()) => "into a new volume",
             true => "unless its volume still has its files",
             false => "if no node has it",
         };
         places.push(format!("restore {} {condition}: {}", saved.place, saved.describe()));
     }
     let (allowed, others): (Vec<_>, Vec<_>) =
-        contents.paths.iter().partition(|saved| options.allows(&saved.place.path));
+        contents.paths.iter().partition(|saved| request.allows(&saved.place.path));
     for saved in allowed.into_iter().filter(|saved| !occupied.contains(&saved.place.path)) {
         places.push(format!("write {} unless its files are still there: {}", saved.place, saved.describe()));
     }
-    steps.extend(named_or_counted(places, options.consent.dry_run || options.consent.is_json(), |count| {
+    steps.extend(named_or_counted(places, request.consent.dry_run || request.consent.is_json(), |count| {
         format!("restore {count} volumes and host paths, unless their files are still there")
     }));
 

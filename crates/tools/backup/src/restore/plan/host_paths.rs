@@ -53,7 +53,7 @@ pub fn hold_for(contents: &Contents, path: &str, found: &HostPathState) -> Optio
 
 impl Planner<'_> {
     pub(super) fn add_host_paths(&mut self, stored: Option<&Stored>) -> Result<()> {
-        let Planner { contents, facts, options, .. } = *self;
+        let Planner { contents, facts, request, .. } = *self;
         let expected = expected(contents, &facts.live, stored);
 
         let returning = stored.iter().flat_map(|stored| &stored.namespaces);
@@ -63,7 +63,7 @@ impl Planner<'_> {
             .live
             .namespaces
             .iter()
-            .filter(|scope| options.covers(scope.name()))
+            .filter(|scope| request.covers(scope.name()))
             .chain(returning)
             .collect();
 
@@ -72,7 +72,7 @@ impl Planner<'_> {
             let pinned = self.add_project(scope)?;
             for saved in contents
                 .paths_in(scope.name())
-                .filter(|saved| !options.is_copy() && seen.insert(&saved.place))
+                .filter(|saved| !request.is_copy() && seen.insert(&saved.place))
             {
                 self.add_saved_path(saved, pinned.as_deref(), expected.contains(&saved.place.path))?;
             }
@@ -84,7 +84,7 @@ impl Planner<'_> {
 
         for live in contents.static_volumes.iter().filter_map(|volume| facts.volume(volume.name())) {
             let volume = Volume::stored(live);
-            if options.covers(volume.claim().0) {
+            if request.covers(volume.claim().0) {
                 let moved = self.relocated(&volume)?;
                 self.plan.moved_volumes.extend(moved);
             }
@@ -101,17 +101,17 @@ impl Planner<'_> {
 
     /// The restore does not write such a path, so it is a gap unless its files are still there.
     fn add_denied_path(&mut self, path: &str, owner: &str) {
-        let Planner { contents, facts, options, .. } = *self;
+        let Planner { contents, facts, request, .. } = *self;
         let has_files = |saved: &Saved<HostPath>| {
             let mut states = facts.paths.iter().filter(|(host, found)| host.path == path && !found.is_held);
             states.any(|(host, found)| match facts.verdict(saved, host, found) {
                 Verdict::Vacant => false,
-                Verdict::Foreign => options.keeps(host),
+                Verdict::Foreign => request.keeps(host),
                 Verdict::Same | Verdict::Edited | Verdict::Equivalent => true,
             })
         };
 
-        if !options.is_copy() && contents.paths.iter().filter(|saved| saved.place.path == path).all(has_files)
+        if !request.is_copy() && contents.paths.iter().filter(|saved| saved.place.path == path).all(has_files)
         {
             self.plan.notes.push(format!("{path} exists, and keeps the files that it has"));
         } else {
@@ -168,7 +168,7 @@ impl Planner<'_> {
         pinned: Option<&str>,
         is_needed: bool,
     ) -> Result<()> {
-        let Planner { contents, facts, options, .. } = *self;
+        let Planner { contents, facts, request, .. } = *self;
         let HostPath { node: former, path } = &saved.place;
         let present = facts.node(former).map(Node::name);
         // The files that no pod mounts do not move with their project.
@@ -199,8 +199,8 @@ impl Planner<'_> {
         let stays = match verdict {
             Verdict::Vacant => false,
             Verdict::Same | Verdict::Edited => !is_unfinished,
-            Verdict::Equivalent => !is_unfinished || options.keeps(&target),
-            Verdict::Foreign => options.keeps(&target),
+            Verdict::Equivalent => !is_unfinished || request.keeps(&target),
+            Verdict::Foreign => request.keeps(&target),
         };
         tracing::debug!(%target, ?verdict, is_unfinished, stays, "judged the files in a host path");
 
@@ -210,7 +210,7 @@ impl Planner<'_> {
             self.plan.kept.push((target, verdict));
         } else if verdict == Verdict::Foreign {
             self.displace(saved, target, found, is_needed);
-        } else if options.allows(path) {
+        } else if request.allows(path) {
             self.plan.paths.push((saved.clone(), target));
         } else if is_needed {
             self.plan.withheld.push(path.clone());
@@ -230,7 +230,7 @@ impl Planner<'_> {
         is_needed: bool,
     ) {
         let path = &target.path;
-        let is_allowed = self.options.allows(path);
+        let is_allowed = self.request.allows(path);
         let problems = if is_needed || is_allowed { &mut self.plan.unresolved } else { &mut self.plan.notes };
 
         if let Some(why) = self.facts.immovable.get(&target) {
@@ -250,7 +250,7 @@ impl Planner<'_> {
 
     /// Records that a path is left with other files. A restored cluster must not start its applications on those.
     fn block(&mut self, host: HostPath) {
-        if self.options.is_whole_cluster && self.options.allows(&host.path) {
+        if self.request.is_whole_cluster() && self.request.allows(&host.path) {
             self.plan.holds.push((host.clone(), Hold::UntilReleased));
         }
         self.plan.blocked.insert(host);
@@ -264,7 +264,7 @@ impl Planner<'_> {
             let original =
                 plan.kept.iter().find(|(host, verdict)| is_inner(host) && *verdict == Verdict::Same);
             let staying =
-                original.map(|(host, _)| host.path.as_str()).or(self.options.kept_within(&outer.path));
+                original.map(|(host, _)| host.path.as_str()).or(self.request.kept_within(&outer.path));
 
             if let Some(inner) = staying {
                 plan.unresolved.push(immovable(&outer, &format!("it contains {inner}, which stays")));

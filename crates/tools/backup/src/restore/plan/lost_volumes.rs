@@ -16,7 +16,7 @@ impl Planner<'_> {
     pub(super) fn add_lost_volumes(&mut self) -> Result<()> {
         let volumes = self.facts.live.volumes.iter().filter(|volume| !is_being_reclaimed(volume));
 
-        for volume in volumes.filter_map(Volume::of).filter(|volume| self.options.covers(volume.claim().0)) {
+        for volume in volumes.filter_map(Volume::of).filter(|volume| self.request.covers(volume.claim().0)) {
             if self.facts.lost.contains(&volume) {
                 self.add_lost_volume(volume)?;
             } else if self.facts.silent.contains_key(volume.node()) {
@@ -40,7 +40,7 @@ impl Planner<'_> {
     }
 
     fn add_lost_volume(&mut self, volume: Volume) -> Result<()> {
-        let Planner { contents, facts, options, .. } = *self;
+        let Planner { contents, facts, request, .. } = *self;
         // On a node that runs, it stays beside the other volumes of its pods.
         let usual = facts.node(volume.node()).map_or_else(|| self.target(volume.node()), Ok);
 
@@ -49,7 +49,7 @@ impl Planner<'_> {
         let newer = facts.newer.get(volume.name()).map_or(&[][..], Vec::as_slice);
         // Any node can make a directory of that name, and would get the claim's pods with their Secrets.
         let is_trusted = |node: &str| {
-            options.keep_node.iter().any(|kept| kept == node)
+            request.keep_node.iter().any(|kept| kept == node)
                 || usual.as_ref().is_ok_and(|usual| usual.name() == node)
         };
         if let [only] = newer
@@ -86,7 +86,7 @@ impl Planner<'_> {
         };
 
         // In a cluster that has just been restored, pods still have the status that they had in the backup.
-        if !options.is_whole_cluster
+        if !request.is_whole_cluster()
             && facts.node(volume.node()).is_some()
             && !matches!(origin, Origin::Trash)
         {

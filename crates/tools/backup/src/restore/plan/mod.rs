@@ -23,7 +23,7 @@ use terminal::command;
 use volume_copy::HostPathState;
 use volume_copy::awaited::Hold;
 
-use super::options::Options;
+use super::request::Request;
 use crate::inventory::{Entry, Objects};
 pub use describe::{immovable, of_server};
 pub use lost_volumes::directory_for;
@@ -246,7 +246,7 @@ pub struct Plan {
 struct Planner<'a> {
     contents: &'a Contents,
     facts: &'a Facts,
-    options: &'a Options,
+    request: &'a Request,
     plan: Plan,
 }
 
@@ -255,12 +255,12 @@ pub fn decide(
     contents: &Contents,
     facts: &Facts,
     stored: Option<&Stored>,
-    options: &Options,
+    request: &Request,
 ) -> Result<Plan> {
     let plan =
-        Plan { removed_nodes: facts.removed_nodes.clone(), overwrites: options.overwrite, ..Plan::default() };
-    let mut planner = Planner { contents, facts, options, plan };
-    for node in options.keep_node.iter().chain(&options.to) {
+        Plan { removed_nodes: facts.removed_nodes.clone(), overwrites: request.overwrite, ..Plan::default() };
+    let mut planner = Planner { contents, facts, request, plan };
+    for node in request.keep_node.iter().chain(&request.to) {
         ensure!(facts.node(node).is_some() || facts.kept_nodes.contains(node), "there is no node {node}");
     }
 
@@ -285,7 +285,7 @@ impl<'a> Planner<'a> {
     fn target(&self, former: &str) -> Result<&'a Node> {
         let is_usable = self.facts.node(former).is_some_and(|node| node.is_ready() && !node.is_cordoned());
         let chosen =
-            self.options.to.as_deref().unwrap_or(if is_usable { former } else { &self.facts.own_node });
+            self.request.to.as_deref().unwrap_or(if is_usable { former } else { &self.facts.own_node });
 
         let node = self
             .facts

@@ -153,7 +153,7 @@ impl Planner<'_> {
         let has_local_class = class.is_some_and(|class| class.provisioner == recovery::typed::LOCAL_PATH);
         match saved.is_provisioned() {
             true => has_local_class,
-            false => self.options.is_copy() || has_local_class && live.is_some(),
+            false => self.request.is_copy() || has_local_class && live.is_some(),
         }
     }
 
@@ -178,7 +178,7 @@ impl Planner<'_> {
         saved: &Saved<Volume>,
     ) -> Result<()> {
         let label = format!("{}/{}", claim.namespace(), claim.name());
-        let wants_new = self.options.is_copy() || self.options.new_volume.contains(&label);
+        let wants_new = self.request.is_copy() || self.request.new_volume.contains(&label);
         let present = self.facts.volume(saved.place.name());
         let is_own = present.is_some_and(|volume| volume.claim() == claim.key());
         let survives =
@@ -229,14 +229,14 @@ impl Planner<'_> {
 
     /// For the restore of a whole cluster, or of its lost volumes.
     pub(super) fn add_mounted_volumes(&mut self) {
-        let Planner { contents, facts, options, .. } = *self;
+        let Planner { contents, facts, request, .. } = *self;
         for saved in contents.volumes.iter().filter(|saved| saved.place.needs_mount()) {
             let volume = &saved.place;
-            let is_named = options.new_volume.contains(&volume.to_string());
+            let is_named = request.new_volume.contains(&volume.to_string());
             let claim = facts.live.claim(volume.claim());
             let node = best_user(volume.claim(), &facts.live.pods).and_then(Pod::node);
             let is_kept =
-                |node: &&str| facts.kept_nodes.iter().chain(&options.keep_node).any(|kept| kept == node);
+                |node: &&str| facts.kept_nodes.iter().chain(&request.keep_node).any(|kept| kept == node);
 
             match (claim, node.filter(is_kept)) {
                 (None, _) if is_named => {
@@ -245,9 +245,9 @@ impl Planner<'_> {
                 (Some(claim), _) if is_named || is_restoring(claim) => self.add_mounted(claim, saved, false),
                 (Some(_), Some(node)) => self.plan.notes.push(format!("node {node} keeps {volume}")),
                 (Some(claim), None) if claim.volume_name() == volume.name() => {
-                    self.add_mounted(claim, saved, options.is_whole_cluster);
+                    self.add_mounted(claim, saved, request.is_whole_cluster());
                 }
-                (Some(claim), None) if options.is_whole_cluster => self.add_mounted(claim, saved, false),
+                (Some(claim), None) if request.is_whole_cluster() => self.add_mounted(claim, saved, false),
                 _ => {}
             }
         }
@@ -257,7 +257,7 @@ impl Planner<'_> {
         let label = format!("{}/{}", claim.namespace(), claim.name());
         // A repeated command must keep the volume that the first has made.
         let is_replaced =
-            self.options.new_volume.contains(&label) && claim.volume_name() == saved.place.name();
+            self.request.new_volume.contains(&label) && claim.volume_name() == saved.place.name();
         let is_held = must_wait || is_replaced || is_restoring(claim);
         if !is_held {
             self.plan.notes.push(format!(
@@ -281,7 +281,7 @@ mod tests {
 
     use super::super::{Contents, Facts, Plan, Stored};
     use super::*;
-    use crate::restore::options::Options;
+    use crate::restore::request::Request;
     use recovery::testing::typed;
 
     fn mount(handle: &str, file_system: &str, is_empty: bool) -> Mount {
@@ -387,8 +387,8 @@ mod tests {
             .annotate("pv.kubernetes.io/provisioned-by", is_provisioned.then_some("driver"));
         let objects = vec![json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim",
             "metadata": {"namespace": scope, "name": "db"}, "spec": {"volumeName": "pv", "storageClassName": "csi"}})];
-        let options =
-            Options { namespace: Some(scope.into()), into: into.map(String::from), ..Options::default() };
+        let request =
+            Request { namespace: Some(scope.into()), into: into.map(String::from), ..Request::default() };
         let mut facts =
             Facts { classes: vec![typed(json!({"metadata": {"name": "csi"}}))], ..Facts::default() };
         facts
@@ -396,9 +396,9 @@ mod tests {
             .nodes
             .push(typed(json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}})));
 
-        contents.narrow(scope, &objects, &options).unwrap();
-        let stored = Stored::new(objects, scope, &contents, &options).unwrap();
-        super::super::decide(&contents, &facts, Some(&stored), &options).unwrap()
+        contents.narrow(scope, &objects, &request).unwrap();
+        let stored = Stored::new(objects, scope, &contents, &request).unwrap();
+        super::super::decide(&contents, &facts, Some(&stored), &request).unwrap()
     }
 
     #[test]

@@ -15,7 +15,7 @@ use volume_copy::aside::VOLUME_PREFIX;
 
 use super::occupant::{Occupant, Verdict, judge, volume_receipt};
 use super::{Contents, Origin, Planner, Saved, Transfer};
-use crate::restore::options::Options;
+use crate::restore::request::Request;
 use crate::restore::source::RESTORED_FROM;
 use crate::restore::{isolation, own_storage};
 
@@ -38,18 +38,18 @@ impl Stored {
         mut objects: Vec<Value>,
         from: &str,
         contents: &Contents,
-        options: &Options,
+        request: &Request,
     ) -> Result<Stored> {
-        let into = options.into.as_deref().unwrap_or(from);
+        let into = request.into.as_deref().unwrap_or(from);
         recovery::recreate::move_to_namespace(&mut objects, from, into);
 
         let mut notes = Vec::new();
-        if options.is_copy() {
-            notes = own_storage::separate(&mut objects, from, contents, options.is_isolated())?;
+        if request.is_copy() {
+            notes = own_storage::separate(&mut objects, from, contents, request.is_isolated())?;
         }
         let mut pods = Pod::among(&objects)?;
         let mut objects = recovery::recreate::select(objects).objects;
-        if options.is_isolated() {
+        if request.is_isolated() {
             notes.extend(isolation::isolate(&mut objects, into));
             pods.retain(|pod| isolation::reason_to_omit(pod.json()).is_none());
         }
@@ -75,14 +75,14 @@ impl Planner<'_> {
         );
         // The isolation covers a whole namespace, and must not cut off an application that runs there already.
         ensure!(
-            !self.options.is_isolated()
+            !self.request.is_isolated()
                 || facts.existing.contains(&Id::new(isolation::NETWORK_POLICY, into, isolation::POLICY))
                 || !facts.live.pods.iter().any(|pod| pod.namespace() == into),
             "the namespace {into} has pods, which would be isolated with the copy. Choose a new namespace, or add \
              --no-isolation"
         );
 
-        let live = facts.live.namespaces.iter().find(|live| live.name() == into && !self.options.is_copy());
+        let live = facts.live.namespaces.iter().find(|live| live.name() == into && !self.request.is_copy());
         let scopes = stored.namespaces.first().zip(live);
         let settings = scopes.and_then(|(stored, live)| recovery::projects::forgotten_settings(stored, live));
         self.plan.project_settings = settings.map(|settings| (into.clone(), settings.to_owned()));
@@ -253,7 +253,7 @@ impl Planner<'_> {
             self.plan.claims.push(claim.clone());
         } else {
             ensure!(
-                self.options.partial || !self.contents.missing.contains(&original),
+                self.request.partial || !self.contents.missing.contains(&original),
                 "no backup has the files of {label}. To restore the rest, add --partial"
             );
             self.plan.unresolved.push(format!(

@@ -12,21 +12,21 @@ use serde_json::Value;
 
 use super::Contents;
 use super::host_paths::used_by;
-use crate::restore::options::Options;
 use crate::restore::own_storage::borrowed_volumes;
+use crate::restore::request::Request;
 
 const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
 
 impl Contents {
     /// Leaves only the volumes and host paths of a namespace. `objects` are all that the backup has of that namespace.
-    pub fn narrow(&mut self, namespace: &str, objects: &[Value], options: &Options) -> Result<()> {
+    pub fn narrow(&mut self, namespace: &str, objects: &[Value], request: &Request) -> Result<()> {
         let pods = Pod::among(objects)?;
         let scope = Namespace::among(objects)?.pop().unwrap_or_default();
         self.static_volumes.retain(|volume| volume.claim().0 == namespace);
-        self.narrow_inventory(namespace, &scope, &pods, &Workload::among(objects)?, options);
+        self.narrow_inventory(namespace, &scope, &pods, &Workload::among(objects)?, request);
 
         let mut mounted: Vec<String> = Vec::new();
-        if options.is_copy() {
+        if request.is_copy() {
             mounted.extend(self.paths_in(namespace).map(|saved| saved.place.key()));
             let borrowed = borrowed_volumes(&pods, namespace, self);
             mounted.extend(borrowed.values().map(|volume| volume.name().to_owned()));
@@ -36,7 +36,7 @@ impl Contents {
         self.volumes.retain(|saved| {
             let (owner, _) = saved.place.claim();
             owner == namespace
-                || options.into.as_deref() == Some(owner)
+                || request.into.as_deref() == Some(owner)
                 || mounted.iter().any(|name| name == saved.place.name())
         });
         Ok(())
@@ -49,7 +49,7 @@ impl Contents {
         scope: &Namespace,
         pods: &[Pod],
         workloads: &[Workload],
-        options: &Options,
+        request: &Request,
     ) {
         let project = Project::of(&scope.metadata).unwrap_or_default();
 
@@ -61,7 +61,7 @@ impl Contents {
 
         // Admission control still guards a path that returns to its place, but not the claim that a copy gets for it.
         let needs_proof =
-            options.is_copy() || matches!(scope.label(POD_SECURITY), Some("baseline" | "restricted"));
+            request.is_copy() || matches!(scope.label(POD_SECURITY), Some("baseline" | "restricted"));
 
         let users =
             workloads.iter().filter_map(Workload::pod_with_files).filter(|pod| !used_by([*pod]).is_empty());

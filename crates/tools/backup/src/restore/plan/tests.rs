@@ -5,6 +5,9 @@ use serde_json::json;
 
 use super::*;
 use crate::inventory::State;
+use crate::restore::request::Subject;
+
+const WHOLE_CLUSTER: Subject = Subject::WholeCluster { force: false };
 
 fn saved<T>(place: T) -> Saved<T> {
     Saved {
@@ -80,7 +83,7 @@ fn a_needed_path_that_is_absent_and_unsaved_is_a_gap_unless_it_was_excluded() {
         facts.live.pods.push(typed(pod("/srv", false)));
         facts.paths.insert(host("a", "/srv"), HostPathState::default());
 
-        assert_eq!(decide(&contents, &facts, None, &Options::default()).unwrap().gaps().len(), gaps);
+        assert_eq!(decide(&contents, &facts, None, &Request::default()).unwrap().gaps().len(), gaps);
     }
 }
 
@@ -88,8 +91,8 @@ fn a_needed_path_that_is_absent_and_unsaved_is_a_gap_unless_it_was_excluded() {
 fn whatever_a_node_has_of_a_lost_volume_comes_before_the_backup() {
     let (contents, mut facts) = with_lost_volume();
     let steps =
-        |facts: &Facts, options: &Options| decide(&contents, facts, None, options).unwrap().steps().concat();
-    let plain = Options::default();
+        |facts: &Facts, request: &Request| decide(&contents, facts, None, request).unwrap().steps().concat();
+    let plain = Request::default();
     assert!(steps(&facts, &plain).starts_with("restore shop/data on a"));
 
     facts.listings.insert("a".into(), typed(json!({"trash": [{"name": "pvc-1_shop_data"}]})));
@@ -99,7 +102,7 @@ fn whatever_a_node_has_of_a_lost_volume_comes_before_the_backup() {
     assert_eq!(steps(&facts, &plain), "");
     assert!(decide(&contents, &facts, None, &plain).unwrap().gaps()[0].contains("b:/v/moved"));
     assert!(
-        steps(&facts, &Options { keep_node: vec!["b".into()], ..plain }).contains("the files in b:/v/moved")
+        steps(&facts, &Request { keep_node: vec!["b".into()], ..plain }).contains("the files in b:/v/moved")
     );
 }
 
@@ -111,7 +114,7 @@ fn a_silent_node_keeps_its_volumes_which_is_a_gap_unless_it_was_to_be_kept() {
 
     for (kept, gaps) in [("b", 1), ("a", 0)] {
         facts.kept_nodes = vec![kept.into()];
-        let plan = decide(&contents, &facts, None, &Options::default()).unwrap();
+        let plan = decide(&contents, &facts, None, &Request::default()).unwrap();
         assert_eq!((plan.steps().len(), plan.gaps().len()), (0, gaps));
     }
 }
@@ -119,7 +122,7 @@ fn a_silent_node_keeps_its_volumes_which_is_a_gap_unless_it_was_to_be_kept() {
 #[test]
 fn only_an_excluded_claim_gets_an_empty_directory() {
     let (_, mut facts) = with_lost_volume();
-    let plan = |facts: &Facts| decide(&Contents::default(), facts, None, &Options::default()).unwrap();
+    let plan = |facts: &Facts| decide(&Contents::default(), facts, None, &Request::default()).unwrap();
     assert!(plan(&facts).steps().is_empty() && plan(&facts).gaps().len() == 1);
 
     facts.live.claims[0].annotate("isopod.io/backup", Some("false"));
@@ -144,13 +147,13 @@ fn a_host_path_is_written_only_if_the_user_allows_it() {
         let mut facts = cluster();
         facts.live.pods.push(typed(pod(path, false)));
         facts.paths.insert(host("a", path), HostPathState { exists, is_empty, ..HostPathState::default() });
-        let options = Options {
+        let request = Request {
             host_paths: vec![allowed.into()],
             data_dirs: vec!["/srv/isopod".into()],
-            ..Options::default()
+            ..Request::default()
         };
 
-        let plan = decide(&with_path(host("gone", path)), &facts, None, &options).unwrap();
+        let plan = decide(&with_path(host("gone", path)), &facts, None, &request).unwrap();
         assert_eq!(
             [plan.paths.len(), plan.holds.len(), plan.withheld.len()],
             written_held_withheld,
@@ -162,19 +165,19 @@ fn a_host_path_is_written_only_if_the_user_allows_it() {
 #[test]
 fn a_whole_cluster_gets_the_host_paths_of_its_applications_by_default() {
     let whole =
-        Options { is_whole_cluster: true, data_dirs: vec!["/srv/isopod".into()], ..Options::default() };
-    let limited = Options { host_paths: vec!["/mnt".into()], ..whole.clone() };
-    let written = |path: &str, exists: bool, options: &Options| {
+        Request { subject: WHOLE_CLUSTER, data_dirs: vec!["/srv/isopod".into()], ..Request::default() };
+    let limited = Request { host_paths: vec!["/mnt".into()], ..whole.clone() };
+    let written = |path: &str, exists: bool, request: &Request| {
         let mut facts = cluster();
         facts.paths.insert(host("a", path), HostPathState { exists, ..filled("saved") });
-        decide(&with_path(host("gone", path)), &facts, None, options).unwrap().paths.len()
+        decide(&with_path(host("gone", path)), &facts, None, request).unwrap().paths.len()
     };
 
     for path in ["/srv/data", "/root/notes/data", "/home/ann/notes/.env"] {
         assert_eq!(written(path, false, &whole), 1, "{path}");
         assert_eq!(written(path, true, &whole), 0, "{path}");
         assert_eq!(written(path, false, &limited), 0, "{path}");
-        assert_eq!(written(path, false, &Options::default()), 0, "{path}");
+        assert_eq!(written(path, false, &Request::default()), 0, "{path}");
     }
     for path in [
         "/etc/cron.d",
@@ -205,12 +208,12 @@ fn a_released_volume_returns_only_to_its_own_claim() {
         let spec = json!({"persistentVolumeReclaimPolicy": "Retain", "claimRef": {"namespace": "shop", "name": holder, "uid": "1"}});
         let mut facts = cluster();
         facts.live.volumes.push(typed(object("PersistentVolume", "static", spec)));
-        let options =
-            Options { namespace: Some("shop".into()), into: into.map(Into::into), ..Options::default() };
+        let request =
+            Request { namespace: Some("shop".into()), into: into.map(Into::into), ..Request::default() };
         let claim = object("PersistentVolumeClaim", "data", json!({"volumeName": "static"}));
 
-        let stored = Stored::new(vec![claim], "shop", &Contents::default(), &options).unwrap();
-        let plan = decide(&Contents::default(), &facts, Some(&stored), &options).unwrap();
+        let stored = Stored::new(vec![claim], "shop", &Contents::default(), &request).unwrap();
+        let plan = decide(&Contents::default(), &facts, Some(&stored), &request).unwrap();
         assert_eq!((plan.reservations.len(), plan.gaps().len()), (reservations, 1 - reservations));
     }
 }
@@ -226,15 +229,15 @@ fn a_copy_gets_a_volume_for_a_saved_directory_and_no_other_host_path() {
         ("/other", true, false, [0, 0]),
         ("/other", true, true, [1, 0]),
     ] {
-        let options = Options {
+        let request = Request {
             namespace: Some("shop".into()),
             into: Some("copy".into()),
             no_isolation,
-            ..Options::default()
+            ..Request::default()
         };
-        let stored = Stored::new(vec![pod(path, is_read_only)], "shop", &contents, &options).unwrap();
+        let stored = Stored::new(vec![pod(path, is_read_only)], "shop", &contents, &request).unwrap();
 
-        let plan = decide(&contents, &cluster(), Some(&stored), &options).unwrap();
+        let plan = decide(&contents, &cluster(), Some(&stored), &request).unwrap();
         assert_eq!([stored.pods.len(), plan.new_volumes.len()], pods_and_volumes);
         assert!(plan.paths.is_empty() && !used_by(&plan.objects).contains("/saved"));
     }
@@ -248,7 +251,7 @@ fn an_absent_path_that_pods_only_read_is_no_gap_once_it_is_excluded() {
 
     for (excluded, gaps) in [("/other", 1), ("/films", 0)] {
         facts.live.namespaces[0].annotate("isopod.io/backup-exclude", Some(excluded));
-        let plan = decide(&Contents::default(), &facts, None, &Options::default()).unwrap();
+        let plan = decide(&Contents::default(), &facts, None, &Request::default()).unwrap();
         assert_eq!((plan.gaps().len(), plan.holds.len()), (gaps, 1));
     }
 }
@@ -261,9 +264,9 @@ fn a_pod_is_suspected_of_using_a_lost_directory_unless_its_status_is_from_the_ba
     user["status"]["phase"] = "Running".into();
     facts.live.pods.push(typed(user));
 
-    for (is_whole_cluster, suspects) in [(false, 1), (true, 0)] {
-        let options = Options { is_whole_cluster, ..Options::default() };
-        assert_eq!(decide(&contents, &facts, None, &options).unwrap().stale_pods.len(), suspects);
+    for (subject, suspects) in [(Subject::LostVolumes, 1), (WHOLE_CLUSTER, 0)] {
+        let request = Request { subject, ..Request::default() };
+        assert_eq!(decide(&contents, &facts, None, &request).unwrap().stale_pods.len(), suspects);
     }
 }
 
@@ -271,13 +274,13 @@ fn a_pod_is_suspected_of_using_a_lost_directory_unless_its_status_is_from_the_ba
 fn a_copy_gets_its_own_volume_for_another_projects_but_only_if_a_pod_had_it() {
     let (mut contents, _) = with_lost_volume();
     contents.volumes[0].place.0.reserve_for(("wiki", "data"));
-    let options = Options { namespace: Some("shop".into()), into: Some("copy".into()), ..Options::default() };
+    let request = Request { namespace: Some("shop".into()), into: Some("copy".into()), ..Request::default() };
     let borrower = pod(&compose_pod::claim_path("wiki", "data"), false);
     let template = object("Deployment", "app", json!({"template": borrower}));
 
     for (workload, copies) in [(borrower, 1), (template, 0)] {
-        let stored = Stored::new(vec![workload], "shop", &contents, &options).unwrap();
-        let plan = decide(&contents, &cluster(), Some(&stored), &options).unwrap();
+        let stored = Stored::new(vec![workload], "shop", &contents, &request).unwrap();
+        let plan = decide(&contents, &cluster(), Some(&stored), &request).unwrap();
 
         assert_eq!([stored.pods.len(), plan.new_volumes.len()], [copies; 2]);
         assert!(plan.new_volumes.iter().all(|new| new.volume.claim().0 == "copy"));
@@ -286,8 +289,8 @@ fn a_copy_gets_its_own_volume_for_another_projects_but_only_if_a_pod_had_it() {
 }
 
 fn plan_namespace(objects: Vec<Value>, contents: &Contents, facts: &Facts) -> Result<Plan> {
-    let options = Options { namespace: Some("shop".into()), ..Options::default() };
-    decide(contents, facts, Some(&Stored::new(objects, "shop", contents, &options)?), &options)
+    let request = Request { namespace: Some("shop".into()), ..Request::default() };
+    decide(contents, facts, Some(&Stored::new(objects, "shop", contents, &request)?), &request)
 }
 
 #[test]
@@ -347,15 +350,15 @@ fn the_directory_of_an_equally_named_claim_is_not_the_lost_volume() {
 #[test]
 fn files_in_a_host_path_stay_only_with_proof_or_on_request_and_are_never_overwritten() {
     let data = host("a", "/srv/data");
-    let written_displaced_gaps = |found: HostPathState, change: &dyn Fn(&mut Facts, &mut Options)| {
+    let written_displaced_gaps = |found: HostPathState, change: &dyn Fn(&mut Facts, &mut Request)| {
         let mut facts = cluster();
         facts.live.pods.push(typed(pod(&data.path, false)));
         facts.paths.insert(data.clone(), found);
         facts.receipts = [(data.key(), "restored from saved".into())].into();
-        let mut options = Options { is_whole_cluster: true, ..Options::default() };
-        change(&mut facts, &mut options);
+        let mut request = Request { subject: WHOLE_CLUSTER, ..Request::default() };
+        change(&mut facts, &mut request);
 
-        let plan = decide(&with_path(data.clone()), &facts, None, &options).unwrap();
+        let plan = decide(&with_path(data.clone()), &facts, None, &request).unwrap();
         assert!(plan.adopted.iter().eq(&facts.equal));
         [plan.paths.len(), plan.displaced.len(), plan.gaps().len()]
     };
@@ -375,11 +378,11 @@ fn files_in_a_host_path_stay_only_with_proof_or_on_request_and_are_never_overwri
         assert_eq!(outcome, expected, "{identity} {is_held} {is_unfinished}");
     }
 
-    let cloned = |change: &dyn Fn(&mut Facts, &mut Options)| written_displaced_gaps(filled("cloned"), change);
-    assert_eq!(cloned(&|_, options| options.keep_path.push("/srv".into())), [0, 0, 0]);
-    assert_eq!(cloned(&|_, options| options.keep_node.push("a".into())), [0, 0, 0]);
+    let cloned = |change: &dyn Fn(&mut Facts, &mut Request)| written_displaced_gaps(filled("cloned"), change);
+    assert_eq!(cloned(&|_, request| request.keep_path.push("/srv".into())), [0, 0, 0]);
+    assert_eq!(cloned(&|_, request| request.keep_node.push("a".into())), [0, 0, 0]);
     assert_eq!(cloned(&|facts, _| facts.equal = [(data.clone(), data.clone())].into()), [0, 0, 0]);
-    assert_eq!(cloned(&|_, options| options.is_whole_cluster = false), [0, 0, 1]);
+    assert_eq!(cloned(&|_, request| request.subject = Subject::LostVolumes), [0, 0, 1]);
     assert_eq!(cloned(&|facts, _| facts.immovable = [(data.clone(), "full".into())].into()), [0, 0, 1]);
 }
 
@@ -389,30 +392,30 @@ fn a_directory_is_moved_aside_as_a_whole_but_not_with_one_that_must_stay() {
     let inner = with_path(host("a", "/srv/app/data"));
     contents.paths.extend(inner.paths);
     contents.inventory.extend(inner.inventory);
-    let options = Options { is_whole_cluster: true, ..Options::default() };
+    let request = Request { subject: WHOLE_CLUSTER, ..Request::default() };
 
     for (identity, written_displaced_gaps) in [("cloned", [2, 1, 0]), ("saved", [0, 0, 1])] {
         let mut facts = cluster();
         facts.paths.insert(host("a", "/srv/app"), filled("cloned"));
         facts.paths.insert(host("a", "/srv/app/data"), filled(identity));
 
-        let plan = decide(&contents, &facts, None, &options).unwrap();
+        let plan = decide(&contents, &facts, None, &request).unwrap();
         assert_eq!([plan.paths.len(), plan.displaced.len(), plan.gaps().len()], written_displaced_gaps);
 
         facts.immovable.insert(host("a", "/srv/app"), "full".into());
-        assert!(decide(&contents, &facts, None, &options).unwrap().paths.is_empty());
+        assert!(decide(&contents, &facts, None, &request).unwrap().paths.is_empty());
     }
 }
 
 /// How many volumes the namespace `shop` or its copy gets, if the backup has only this object of it.
 fn volumes_for(object: Value, mut contents: Contents, into: Option<&str>) -> usize {
-    let options =
-        Options { namespace: Some("shop".into()), into: into.map(Into::into), ..Options::default() };
+    let request =
+        Request { namespace: Some("shop".into()), into: into.map(Into::into), ..Request::default() };
     let objects = vec![object];
-    contents.narrow("shop", &objects, &options).unwrap();
+    contents.narrow("shop", &objects, &request).unwrap();
 
-    let stored = Stored::new(objects, "shop", &contents, &options).unwrap();
-    decide(&contents, &cluster(), Some(&stored), &options).unwrap().new_volumes.len()
+    let stored = Stored::new(objects, "shop", &contents, &request).unwrap();
+    decide(&contents, &cluster(), Some(&stored), &request).unwrap().new_volumes.len()
 }
 
 #[test]
@@ -465,28 +468,28 @@ fn a_saved_path_that_a_namespace_needs_and_does_not_get_is_a_gap() {
         ("hr", true, None, HostPathState { is_empty: true, ..filled("new") }, 1),
         ("hr", true, None, filled("cloned"), 0),
     ] {
-        let options = Options {
+        let request = Request {
             namespace: Some("shop".into()),
             into: into.map(Into::into),
             host_paths: vec!["/".into()],
-            ..Options::default()
+            ..Request::default()
         };
         let workload = object("Deployment", "app", json!({"template": pod(&data.path, is_read_only)}));
         let objects = vec![scope.clone(), workload];
         let mut contents = with_path(data.clone());
         contents.inventory[0].namespaces = [owner.to_owned()].into();
-        contents.narrow("shop", &objects, &options).unwrap();
+        contents.narrow("shop", &objects, &request).unwrap();
         let facts = Facts { paths: [(data.clone(), found.clone())].into(), ..cluster() };
 
-        let stored = Stored::new(objects, "shop", &contents, &options).unwrap();
-        let plan = decide(&contents, &facts, Some(&stored), &options).unwrap();
+        let stored = Stored::new(objects, "shop", &contents, &request).unwrap();
+        let plan = decide(&contents, &facts, Some(&stored), &request).unwrap();
         assert_eq!([plan.paths.len(), plan.gaps().len()], [0, gaps], "{owner} {into:?} {found:?}");
     }
 }
 
 #[test]
 fn mending_a_running_cluster_keeps_the_single_files_that_were_edited() {
-    let options = Options { host_paths: vec!["/".into()], ..Options::default() };
+    let request = Request { host_paths: vec!["/".into()], ..Request::default() };
     for (node, is_file, mends_own_cluster, stays) in [
         ("a", true, true, true),
         ("a", true, false, false),
@@ -498,7 +501,7 @@ fn mending_a_running_cluster_keeps_the_single_files_that_were_edited() {
         let mut facts = Facts { mends_own_cluster, ..cluster() };
         facts.paths.insert(host("a", "/srv/config"), HostPathState { is_file, ..filled("edited") });
 
-        let plan = decide(&contents, &facts, None, &options).unwrap();
+        let plan = decide(&contents, &facts, None, &request).unwrap();
         assert!(plan.gaps().is_empty());
         assert_eq!([plan.steps().is_empty(), plan.notes.concat().contains("stays as it is")], [stays; 2]);
     }
@@ -513,8 +516,8 @@ fn pods_wait_for_files_that_cannot_be_moved_aside_until_the_user_keeps_them() {
     facts.unfinished.insert(data.key());
 
     for (keep_path, blocked_held_released) in [(vec![], [1, 1, 0]), (vec!["/srv/data".into()], [0, 0, 1])] {
-        let options = Options { is_whole_cluster: true, keep_path, ..Options::default() };
-        let plan = decide(&with_path(data.clone()), &facts, None, &options).unwrap();
+        let request = Request { subject: WHOLE_CLUSTER, keep_path, ..Request::default() };
+        let plan = decide(&with_path(data.clone()), &facts, None, &request).unwrap();
         assert_eq!([plan.blocked.len(), plan.holds.len(), plan.released.len()], blocked_held_released);
     }
 }
@@ -523,10 +526,10 @@ fn pods_wait_for_files_that_cannot_be_moved_aside_until_the_user_keeps_them() {
 fn a_directory_is_not_moved_aside_with_a_path_that_the_user_keeps() {
     let app = host("a", "/srv/app");
     let facts = Facts { paths: [(app.clone(), filled("cloned"))].into(), ..cluster() };
-    let options =
-        Options { is_whole_cluster: true, keep_path: vec!["/srv/app/data".into()], ..Options::default() };
+    let request =
+        Request { subject: WHOLE_CLUSTER, keep_path: vec!["/srv/app/data".into()], ..Request::default() };
 
-    let plan = decide(&with_path(app), &facts, None, &options).unwrap();
+    let plan = decide(&with_path(app), &facts, None, &request).unwrap();
     assert!(plan.paths.is_empty() && plan.displaced.is_empty());
     assert!(plan.gaps()[0].contains("it contains /srv/app/data"));
 }
@@ -535,13 +538,13 @@ fn a_directory_is_not_moved_aside_with_a_path_that_the_user_keeps() {
 fn a_workload_that_stays_is_named_if_it_differs_from_the_saved_one() {
     let workload = object("ReplicationController", "app", json!({}));
     let id = Id::of(&workload);
-    let (contents, options) = (Contents::default(), Options::default());
-    let stored = Stored::new(vec![workload], "shop", &contents, &options).unwrap();
+    let (contents, request) = (Contents::default(), Request::default());
+    let stored = Stored::new(vec![workload], "shop", &contents, &request).unwrap();
 
     for (changed, warnings) in [(vec![], 0), (vec![id.clone()], 1)] {
         let facts =
             Facts { existing: [id.clone()].into(), changed: changed.into_iter().collect(), ..cluster() };
-        let plan = decide(&contents, &facts, Some(&stored), &options).unwrap();
+        let plan = decide(&contents, &facts, Some(&stored), &request).unwrap();
         assert_eq!(plan.warnings.iter().filter(|text| text.contains("other containers")).count(), warnings);
     }
 }

@@ -10,7 +10,7 @@ use terminal::{CommandLine, command};
 
 use super::Plan;
 use super::occupant::Verdict;
-use crate::restore::options::Options;
+use crate::restore::request::Request;
 
 fn claim_id((scope, name): (&str, &str)) -> Id {
     Id::new(("", "PersistentVolumeClaim"), scope, name)
@@ -18,9 +18,9 @@ fn claim_id((scope, name): (&str, &str)) -> Id {
 
 impl Plan {
     /// The plan for `--values-of`, which restores nothing else.
-    pub fn of_values(saved: &[Value], live: &Live, options: &Options) -> Result<Plan> {
+    pub fn of_values(saved: &[Value], live: &Live, names: &[String]) -> Result<Plan> {
         let mut plan = Plan::default();
-        for wanted in &options.values_of {
+        for wanted in names {
             let object =
                 saved.iter().find(|object| has_values(object) && Id::of(object).to_string() == *wanted);
             let object = object.with_context(|| {
@@ -38,11 +38,11 @@ impl Plan {
     }
 
     /// `pods` are the saved ones, which also show what an operator's workloads read.
-    pub fn add_values(&mut self, pods: &[Pod], live: &Live, backup: &str, options: &Options) {
+    pub fn add_values(&mut self, pods: &[Pod], live: &Live, backup: &str, request: &Request) {
         let saved = Vec::from_iter(self.objects.iter().chain(pods.iter().map(Pod::json)).cloned());
         let files = self.returning();
         self.values.compare(&saved, live, &files, |object| {
-            options.restore_of_values(backup, &[Id::of(object).to_string()])
+            request.restore_of_values(backup, &[Id::of(object).to_string()])
         });
 
         for object in self.objects.iter().filter(|object| self.created.contains(&Id::of(object))) {
@@ -51,18 +51,18 @@ impl Plan {
         self.warnings.append(&mut self.values.warnings);
 
         if self.values.replaces_those_of_a_project() {
-            self.next_step = self.advise_on_project_files(backup, options);
+            self.next_step = self.advise_on_project_files(backup, request);
         }
     }
 
     /// Names the command for those files of a project that stay, and may have other values than the saved ones.
-    fn advise_on_project_files(&self, backup: &str, options: &Options) -> Option<String> {
+    fn advise_on_project_files(&self, backup: &str, request: &Request) -> Option<String> {
         let kept = self.kept.iter().filter(|(_, verdict)| *verdict != Verdict::Equivalent);
         let staying = kept.map(|(host, _)| host).chain(&self.blocked);
         let paths = staying.map(|host| &host.path).filter(|path| self.project_files.contains(*path));
         let flags = CommandLine::flags("--bind-mount", paths);
 
-        let scope = options.namespace.as_deref().filter(|_| !flags.is_empty())?;
+        let scope = request.namespace.as_deref().filter(|_| !flags.is_empty())?;
         let command = advice::isopod(command!("backup restore", backup, "-n", scope, ..flags));
         Some(format!(
             "the backup has the project's files with the earlier values. To get them, run: {command}"
@@ -119,8 +119,8 @@ mod tests {
             ..Plan::default()
         };
 
-        let options = Options { namespace: Some("blog".into()), ..Options::default() };
-        let advice = plan.advise_on_project_files("7", &options).unwrap();
+        let request = Request { namespace: Some("blog".into()), ..Request::default() };
+        let advice = plan.advise_on_project_files("7", &request).unwrap();
         assert!(
             advice.ends_with("restore 7 -n blog --bind-mount /b/.env --bind-mount /b/db.env"),
             "{advice}"

@@ -1,0 +1,201 @@
+//! The command line of a restore.
+
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::ensure;
+use application::advice;
+
+use super::request::{ChosenFiles, Request, Subject};
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("files").multiple(true).requires("scope").conflicts_with_all(["no_isolation", "to", "keep_node", "keep_path", "force"]))]
+#[command(group = clap::ArgGroup::new("scope").multiple(true).args(["namespace", "application"]))]
+pub struct Flags {
+    /// A name from isopod backup list, or latest
+    backup: String,
+    /// Roll back only the volumes and bind mounts of this application
+    #[arg(conflicts_with_all = ["into", "to", "keep_node", "keep_path", "force", "values_of", "new_volume"])]
+    application: Option<String>,
+    /// Restore only what this namespace lacks, into the running cluster
+    #[arg(short, long, value_parser = namespace)]
+    namespace: Option<String>,
+    /// Restore only the files of this claim, in place of those that it has; may be repeated
+    #[arg(long, group = "files", value_name = "NAME", value_parser = claim)]
+    claim: Vec<String>,
+    /// Like --claim, for a host path that the namespace's pods mount
+    #[arg(long, group = "files", conflicts_with = "into", value_name = "[NODE:]PATH")]
+    bind_mount: Vec<String>,
+    /// Restore only this file or directory within it, and a database's logs with it; may be repeated
+    #[arg(long, requires = "files", value_name = "PATH", value_parser = inner_path)]
+    path: Vec<PathBuf>,
+    /// Write those files to this directory on this machine instead
+    #[arg(long, requires = "files", conflicts_with_all = ["host_paths", "into"], value_name = "DIR")]
+    to_dir: Option<PathBuf>,
+    /// Erase the files that are replaced in a claim, --bind-mount or --to-dir, instead of keeping them
+    #[arg(long, requires = "scope")]
+    overwrite: bool,
+    /// Restore only the values of this secret/NAME or configmap/NAME, and keep a copy of the present ones; may be repeated
+    #[arg(long, requires = "namespace", value_name = "KIND/NAME")]
+    #[arg(conflicts_with_all = ["files", "overwrite", "host_paths", "to", "keep_node", "keep_path", "new_volume"])]
+    values_of: Vec<String>,
+    /// Allow writing to host paths: all except system directories, or those in these directories [default: those of
+    /// applications when restoring a whole cluster, otherwise none]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "/", value_delimiter = ',')]
+    #[arg(conflicts_with = "into", value_name = "DIR", value_parser = absolute_path)]
+    host_paths: Vec<PathBuf>,
+    /// Restore that namespace under this name, with volumes of its own
+    #[arg(long, requires = "namespace", value_name = "NAMESPACE", value_parser = namespace)]
+    into: Option<String>,
+    /// Let that copy connect to other namespaces and hosts, and keep its Ingresses, host ports and schedules
+    #[arg(long, requires = "into")]
+    no_isolation: bool,
+    /// The node that gets the volumes [default: each volume's own node, or this server's if that is gone]
+    #[arg(long, value_name = "NODE")]
+    to: Option<String>,
+    /// Nodes whose files come before the backup's, even if they do not answer now
+    #[arg(long, value_delimiter = ',', value_name = "NODE")]
+    keep_node: Vec<String>,
+    /// Keep the files in this host path and in those within it, even if they are not the backup's; may be repeated
+    #[arg(long, conflicts_with = "into", value_name = "PATH", value_parser = absolute_path)]
+    keep_path: Vec<PathBuf>,
+    /// Give these claims, whose CSI or NFS storage is lost, new volumes of their classes; the old ones are retained
+    #[arg(long, value_delimiter = ',', conflicts_with_all = ["files", "into"], value_name = "NAMESPACE/CLAIM")]
+    new_volume: Vec<String>,
+    /// Go on without the files, volumes and images that cannot be read or do not fit
+    #[arg(long)]
+    partial: bool,
+    /// Move the state of a stopped cluster on this machine aside; its volumes stay
+    #[arg(long, conflicts_with = "namespace")]
+    force: bool,
+    /// How long to wait for the applications to answer; 0 skips that check [default: 5m]
+    #[arg(long, value_name = "DURATION", value_parser = terminal::duration::parse)]
+    wait_timeout: Option<Duration>,
+    #[command(flatten)]
+    consent: terminal::Consent,
+}
+
+impl Flags {
+    /// `is_stopped` is true if this machine has no running cluster, or only one whose restore is unfinished.
+    pub(super) fn into_request(
+        self,
+        is_stopped: impl FnOnce() -> anyhow::Result<bool>,
+    ) -> anyhow::Result<Request> {
+        let files = ChosenFiles {
+            application: self.application,
+            claims: self.claim,
+            bind_mounts: self.bind_mount,
+            paths: self.path,
+            to_dir: self.to_dir,
+            own_secrets: Vec::new(),
+        };
+
+        let subject = if files.application.is_some() || files.has_places() {
+            Subject::Files(files)
+        } else if !self.values_of.is_empty() {
+            Subject::Values(self.values_of)
+        } else if self.namespace.is_some() {
+            Subject::Namespace
+        } else if is_stopped()? {
+            Subject::WholeCluster { force: self.force }
+        } else {
+            let down = advice::isopod("down");
+            ensure!(!self.force, "the server is running. To replace its cluster, stop it first: {down}");
+            Subject::LostVolumes
+        };
+
+        Ok(Request {
+            backup: self.backup,
+            subject,
+            namespace: self.namespace,
+            into: self.into,
+            no_isolation: self.no_isolation,
+            to: self.to,
+            keep_node: self.keep_node,
+            keep_path: self.keep_path,
+            new_volume: self.new_volume,
+            host_paths: self.host_paths,
+            data_dirs: Vec::new(),
+            overwrite: self.overwrite,
+            partial: self.partial,
+            wait_timeout: self.wait_timeout,
+            consent: self.consent,
+        })
+    }
+}
+
+fn inner_path(text: &str) -> Result<PathBuf, &'static str> {
+    let path: PathBuf = Path::new(text).components().filter(|part| *part != Component::CurDir).collect();
+    let is_valid =
+        path.file_name().is_some() && path.components().all(|part| matches!(part, Component::Normal(_)));
+    is_valid.then_some(path).ok_or("expected a path within the volume, such as 2024/a.jpg")
+}
+
+fn claim(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(claim_name(text))
+}
+
+/// Also takes a volume's name in a Compose file, such as `db_data`.
+pub(super) fn claim_name(text: &str) -> String {
+    text.to_lowercase().replace('_', "-")
+}
+
+fn absolute_path(text: &str) -> Result<PathBuf, &'static str> {
+    text.starts_with('/').then(|| text.into()).ok_or("expected an absolute path")
+}
+
+fn namespace(text: &str) -> Result<String, &'static str> {
+    let is_valid = apimachinery::validation::is_dns1123_label(text);
+    is_valid.then(|| text.to_owned()).ok_or("expected at most 63 lower case letters, digits and '-'")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args as _, FromArgMatches as _};
+
+    use super::*;
+
+    #[test]
+    fn an_interrupted_restore_is_repeated_with_its_flags_and_the_name_of_its_backup() {
+        for flags in [
+            "blog -n home --bind-mount /srv/blog --path a.jpg --overwrite",
+            "-n shop --into copy --no-isolation",
+            "-n shop --values-of secret/db",
+            "--to two --keep-node one --keep-path /srv --new-volume shop/db --host-paths=/mnt --partial",
+        ] {
+            let words = ["restore", "latest", "--yes"].into_iter().chain(flags.split(' '));
+            let matches = Flags::augment_args(clap::Command::new("restore")).get_matches_from(words);
+            let request = Flags::from_arg_matches(&matches).unwrap().into_request(|| Ok(false)).unwrap();
+
+            assert_eq!(request.arguments("7").join(" "), format!("7 {flags}"));
+        }
+    }
+
+    #[test]
+    fn only_a_cluster_that_is_stopped_is_replaced() {
+        let subject = |flags: &str, is_stopped| {
+            let words = ["restore", "latest"].into_iter().chain(flags.split_whitespace());
+            let matches = Flags::augment_args(clap::Command::new("restore")).get_matches_from(words);
+            let request = Flags::from_arg_matches(&matches).unwrap().into_request(|| Ok(is_stopped));
+            request.ok().map(|request| request.subject)
+        };
+
+        assert_eq!(subject("--force", true), Some(Subject::WholeCluster { force: true }));
+        assert_eq!(subject("--force", false), None);
+        assert_eq!(subject("", false), Some(Subject::LostVolumes));
+        assert_eq!(subject("-n shop", true), Some(Subject::Namespace));
+    }
+
+    #[test]
+    fn a_copy_can_get_newer_files_for_its_claims_but_never_writes_to_host_paths() {
+        let accepts = |flags: &str| {
+            let words = "restore latest -n shop --into copy".split(' ').chain(flags.split(' '));
+            Flags::augment_args(clap::Command::new("restore")).try_get_matches_from(words).is_ok()
+        };
+
+        assert!(accepts("--claim data"));
+        for flags in ["--bind-mount /srv", "--claim data --host-paths", "--claim data --to-dir out"] {
+            assert!(!accepts(flags), "{flags}");
+        }
+    }
+}
