@@ -55,9 +55,10 @@ fn cron_job_of(facts: &Facts, object: &Object) -> Option<Object> {
 impl Overview {
     /// Sorts the problems, and derives the verdict.
     pub fn new(mut problems: Vec<Problem>, unread: Vec<String>) -> Overview {
-        // One that names nothing as affected is of a machine or of the whole cluster.
-        problems.order_by_key(|problem| {
-            Reverse((problem.step.verdict, problem.affected.is_empty(), problem.affected.len()))
+        // One that names nothing as affected is of a machine or of the whole cluster. Unfinished work explains why its
+        // pods wait.
+        problems.order_by_key(|Problem { step, affected }| {
+            Reverse((step.verdict, affected.is_empty(), step.is_unfinished_work(), affected.len()))
         });
 
         let least = if unread.is_empty() { Verdict::Ok } else { Verdict::Unknown };

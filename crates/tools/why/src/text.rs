@@ -43,9 +43,11 @@ impl Display for Step {
             writeln!(f, "      It comes from {name}. {advice}")?;
         }
         if let Some(command) = &self.way_back {
-            let is_unfinished = self.cause == Some(crate::UNFINISHED_RESTORE);
-            let occasion =
-                if is_unfinished { "To take it back instead" } else { "If its last change broke it" };
+            let occasion = if self.is_unfinished_work() {
+                "To take it back instead"
+            } else {
+                "If its last change broke it"
+            };
             writeln!(f, "      {occasion}: {command}")?;
         }
         Ok(())

@@ -17,7 +17,7 @@ pub struct Broken {
     causes: Vec<Cause>,
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct Cause {
     certain: bool,
     text: String,
@@ -25,6 +25,9 @@ struct Cause {
     /// Such as `the Compose project blog`.
     #[serde(skip_serializing_if = "Option::is_none")]
     deployer: Option<String>,
+    /// For unfinished work: how to continue it, and how to take it back.
+    #[serde(skip)]
+    advice: Vec<String>,
 }
 
 impl Broken {
@@ -34,6 +37,7 @@ impl Broken {
             text: problem.step.text.clone(),
             affects: if problem.affected.is_empty() { String::new() } else { problem.affected_text() },
             deployer: problem.step.deployer.as_ref().map(|deployer| deployer.name.clone()),
+            advice: advice(&problem.step),
         }));
 
         let scope = if report.overview.unread.is_empty() { "" } else { " in what you may read" };
@@ -51,7 +55,7 @@ impl Broken {
 
     pub fn print(&self) {
         print_line!("{}", self.verdict);
-        for Cause { certain, text, affects, deployer } in self.causes.iter().take(CAUSES_SHOWN) {
+        for Cause { certain, text, affects, deployer, advice } in self.causes.iter().take(CAUSES_SHOWN) {
             let mark = if *certain { "FAIL" } else { "?" };
             print_line!("  {mark:<6}{text}");
             if !affects.is_empty() {
@@ -59,11 +63,21 @@ impl Broken {
                     deployer.as_ref().map(|name| format!(" The cause is in {name}.")).unwrap_or_default();
                 print_line!("        Affects {affects}.{origin}");
             }
+            advice.iter().for_each(|line| print_line!("        {line}"));
         }
         if self.causes.len() > CAUSES_SHOWN {
             print_line!("  and {} more", self.causes.len() - CAUSES_SHOWN);
         }
     }
+}
+
+fn advice(step: &why::Step) -> Vec<String> {
+    if !step.is_unfinished_work() {
+        return Vec::new();
+    }
+
+    let way_back = step.way_back.iter().map(|command| format!("To take it back instead: {command}"));
+    step.fix.iter().cloned().chain(way_back).collect()
 }
 
 /// `is_local` is true if only the checks on this machine see the problems, so that `isopod why` would not.
@@ -85,7 +99,7 @@ mod tests {
 
     #[test]
     fn the_verdict_tells_health_from_doubt_and_from_faults() {
-        let cause = |certain| Cause { certain, text: String::new(), affects: String::new(), deployer: None };
+        let cause = |certain| Cause { certain, ..Cause::default() };
 
         assert_eq!(verdict(&[], "", true), "The cluster is healthy.");
         assert_eq!(verdict(&[cause(false)], "", true), "The cluster may have 1 problem.");

@@ -108,6 +108,7 @@ impl Report {
                 }
                 failed.push(&*entry);
             } else if entry.verdict.faults.is_empty() {
+                entry.closed_port().iter().for_each(|warning| note!("warning: {warning}"));
                 print_line!("{}", entry.describe());
             } else {
                 note!("warning: {}. {}", entry.describe(), entry.next_step());
@@ -149,6 +150,15 @@ impl Entry {
         faults.dedup();
         let past = if self.failed_before { ". It failed before this command too" } else { "" };
         format!("{title} ({}){past}", faults.join("; "))
+    }
+
+    /// An application that is deaf on all its ports has no fault unless they worked before, but may well be down.
+    fn closed_port(&self) -> Option<String> {
+        let ports = &self.verdict.ports;
+        let closed = ports.iter().find(|port| port.is_published && port.reply == Reply::Closed)?;
+        ports.iter().all(|port| port.reply == Reply::Closed).then(|| {
+            format!("{} does not listen on its published port {} yet", closed.workload, closed.number)
+        })
     }
 
     fn next_step(&self) -> String {

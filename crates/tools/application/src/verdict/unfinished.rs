@@ -81,7 +81,10 @@ impl Unfinished {
     pub fn way_back(&self) -> Option<String> {
         match self {
             Unfinished::Job(job) if job.kind != Kind::Step => job.way_back(),
-            _ => None,
+            Unfinished::Job(_) => None,
+            Unfinished::Update { namespace, application } => {
+                Some(advice::isopod(command!("undo -n", namespace, application)))
+            }
         }
     }
 }

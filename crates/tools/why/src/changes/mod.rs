@@ -12,7 +12,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use crate::answer::{Object, Step, Verdict};
-use crate::checks::{pod, service, verdicts};
+use crate::checks::{pod, service};
 use crate::facts::{Facts, Flow, Optional, Stop};
 use crate::fetch;
 use crate::inputs::{self, data_key};
@@ -94,7 +94,7 @@ fn fields(cause: &str) -> &'static [&'static str] {
 
 /// Gives the findings their line. Without a history, or the right to read it, they have none.
 pub async fn add(client: &kube::Client, facts: &mut Facts, mut steps: Vec<&mut Step>) {
-    let unfinished = steps.iter().filter(|step| verdicts::is_unfinished(step));
+    let unfinished = steps.iter().filter(|step| step.is_unfinished_work());
     let busy_namespaces: Vec<_> = unfinished.map(|step| step.object.namespace.clone()).collect();
     steps.retain(|step| step.cause.is_some() && step.verdict >= Verdict::Stopped);
     steps.truncate(STEPS_MAX);
@@ -128,12 +128,17 @@ fn advise(facts: &Facts, step: &mut Step) -> Flow {
         return offer_undo(facts, step);
     };
 
+    // This comes first, because it may have to wait for facts, and the whole function then runs again.
+    if rollback::backup_of(&update).is_none() {
+        offer_undo(facts, step).optional()?;
+    }
+
     let remark = line(&rollback::remark(step, &update, facts.now));
     step.evidence.push(remark);
     if let Some(deployer) = step.deployer.as_deref_mut() {
         deployer.advice = None;
     }
-    if rollback::backup_of(&update).is_none() { offer_undo(facts, step) } else { Ok(()) }
+    Ok(())
 }
 
 /// The update whose reversal is the last change before the failure.

@@ -82,7 +82,8 @@ pub fn remark(step: &Step, update: &Entry, now: Timestamp) -> String {
     if !log.any(|line| says(line, &SIGNS_OF_MIGRATION)) {
         return format!(
             "Its image was taken back, but not its files. Its log does not say whether the update of {age} ago \
-             has migrated them."
+             has migrated them. If it has, look for a backup from before it: {}",
+            application::advice::isopod("backup list")
         );
     }
 
@@ -148,7 +149,7 @@ mod tests {
         let with_backup = entry(1, "metadata.annotations[isopod.io/update-backup]", "", "b7");
 
         for (log, update, expected) in [
-            ("| ERROR: access denied", &with_backup, None),
+            ("| ERROR: access denied", &with_backup, Some("backup list")),
             ("| FATAL: the schema is newer", &by_hand, Some("backup list")),
             ("| Downgrading is not supported", &with_backup, Some("backup restore b7 -n shop web")),
         ] {

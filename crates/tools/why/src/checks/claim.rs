@@ -1,6 +1,7 @@
 //! Claims and their volumes, by the binder's rules.
 
 use apimachinery::object::typed;
+use application::jobs;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube_controller_manager::decisions::{binding_error, find_volume, volume_mismatch};
 use kube_scheduler::storage::SELECTED_NODE;
@@ -11,7 +12,7 @@ use crate::answer::Object;
 use crate::chain::{Chain, broken, doubt, if_broken, waiting};
 use crate::facts::{Facts, Flow, Optional};
 use crate::json::{Json, Read};
-use crate::kinds::{CLAIM, POD, STORAGE_CLASS, VOLUME, WORKLOADS};
+use crate::kinds::{CLAIM, CONFIG_MAP, POD, STORAGE_CLASS, VOLUME, WORKLOADS};
 use crate::words::list;
 
 pub fn check(chain: &mut Chain<'_>, claim: &Value) -> Flow {
@@ -103,6 +104,15 @@ pub fn for_pod(chain: &mut Chain<'_>, pod: &Value, name: &str, claim: Option<&Va
     Ok(())
 }
 
+/// A move deletes the PersistentVolume, and then creates it again.
+fn is_being_moved(facts: &Facts, volume: &str) -> Flow<bool> {
+    let journal = facts.get(CONFIG_MAP, "kube-system", jobs::CONFIG_MAP).optional()?.flatten();
+    let jobs = jobs::stored_in(&journal.and_then(|stored| client::view(stored).ok()).unwrap_or_default());
+
+    let mut moves = jobs.iter().filter(|job| job.kind == jobs::Kind::Move);
+    Ok(moves.any(|job| job.unfinished_places().any(|place| place.key == volume)))
+}
+
 /// Whether the claim waits for its first pod, or else is bound. Ends the chain otherwise.
 fn waits_for_pod(facts: &Facts, claim: &Value) -> Flow<bool> {
     let (id, volume) = (claim.id(), claim.text("spec.volumeName"));
@@ -115,6 +125,9 @@ fn waits_for_pod(facts: &Facts, claim: &Value) -> Flow<bool> {
         let found = facts.get(VOLUME, "", volume)?.and_then(|volume| typed::<PersistentVolume>(volume).ok());
         let volume_id = Object::new(VOLUME.name, None, volume);
         return match (binding_error(&decoded, found.as_ref()), found) {
+            (Some(("ClaimLost", _)), _) if is_being_moved(facts, volume)? => {
+                waiting(id.clone(), format!("{id} is being moved to another node.")).end()
+            }
             (Some(("ClaimLost", message)), _) => {
                 broken("volume-lost", volume_id, format!("{id} has lost its volume {volume}."))
                     .with([message])

@@ -24,8 +24,10 @@ impl From<&ObjectRef> for Object {
     }
 }
 
-pub fn is_unfinished(step: &Step) -> bool {
-    matches!(step.cause, Some(UNFINISHED_UPDATE | UNFINISHED_RESTORE))
+impl Step {
+    pub fn is_unfinished_work(&self) -> bool {
+        matches!(self.cause, Some(UNFINISHED_UPDATE | UNFINISHED_RESTORE))
+    }
 }
 
 /// Whether the step is a proxy's report of earlier errors, and the page has just been requested again.
