@@ -99,7 +99,24 @@ impl terminal::Plan for Proposal<'_> {
     }
 }
 
+/// The request to take back an application's last change.
+pub struct OfApplication<'a> {
+    pub namespace: Option<&'a str>,
+    pub name: &'a str,
+    pub consent: Consent,
+    pub wait_timeout: Option<Duration>,
+}
+
 impl Arguments {
+    /// `None` if the command names an object or a time.
+    pub fn of_application(&self) -> Option<OfApplication<'_>> {
+        let Arguments { consent, wait_timeout, .. } = *self;
+        let is_bare = !self.object.contains('/') && self.name.is_none() && self.values_from.is_none();
+        let request =
+            OfApplication { namespace: self.namespace.as_deref(), name: &self.object, consent, wait_timeout };
+        (is_bare && self.to.is_none()).then_some(request)
+    }
+
     async fn target(&self, kube: &kube::Client) -> Result<Target, Error> {
         let namespace = self.namespace.as_deref().unwrap_or(kube.default_namespace());
         let target = match (self.object.split_once('/'), &self.name) {

@@ -24,7 +24,7 @@ mod survey;
 mod target;
 mod timeline;
 
-pub use command::Arguments;
+pub use command::{Arguments, OfApplication};
 pub use error::Error;
 pub use timeline::COMMAND_DURATION;
 

@@ -78,7 +78,12 @@ fn refuse_release(application: &Application) -> Result<(), Error> {
         }
         DeployerKind::Helm => {
             let home = release.namespace.as_ref().unwrap_or(namespace);
-            format!("To take back its last upgrade, run: {}", command!("helm rollback -n", home, name))
+            let claims = application.parts.iter().filter(|part| part.kind == CLAIM.1).map(|claim| {
+                let undo = advice::isopod(command!("undo -n", namespace, format!("pvc/{}", claim.name)));
+                format!("\nIf it was installed anew, this brings back its earlier files: {undo}")
+            });
+            let rollback = command!("helm rollback -n", home, name);
+            format!("To take back its last upgrade, run: {rollback}{}", String::from_iter(claims))
         }
         DeployerKind::HelmChart => {
             let home = release.namespace.as_ref().unwrap_or(namespace);
@@ -205,10 +210,38 @@ impl Survey<'_> {
         let is_foreign = |object: &Value| !includes(application, object) && !is_made_by(application, object);
         let deleted = self.deleted_in_namespace_since(namespace, self.moment, is_foreign).await?;
         self.check_reach(target)?;
+        self.note_deleted_together(application).await?;
 
         self.facts.title =
             format!("Bring back {name} in the namespace {namespace}, as it was at {}:", local(self.moment));
         Ok(deleted)
+    }
+
+    /// Names the workloads that the same command has deleted, such as a database that the application needs.
+    async fn note_deleted_together(&mut self, application: &Application) -> Result<(), Error> {
+        let Some(first) = self.first_deletion.clone() else { return Ok(()) };
+        let since = Some(first.time - COMMAND_DURATION);
+        let around = history::Query { since, ..query(Category::Deletions, "", &application.namespace, "") };
+
+        let mut named = BTreeSet::new();
+        for entry in self.records.read_permitted(around).await? {
+            let is_same_command = entry.time <= first.time + COMMAND_DURATION
+                && (&entry.user, &entry.client) == (&first.user, &first.client);
+            let Some(object) = entry.before.as_ref().filter(|_| is_same_command) else { continue };
+
+            if is_workload(object)
+                && !includes(application, object)
+                && named.insert(entry.uid.clone())
+                && self.get(object).await?.is_none()
+            {
+                let undo = advice::isopod(command!("undo -n", entry.namespace, entry.name));
+                self.facts.warnings.push(format!(
+                    "{} was deleted at the same time, but is no part of this application. To bring it back, run: {undo}",
+                    timeline::id(&entry)
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Also returns the writes of the namespace's other objects of the same kinds.
