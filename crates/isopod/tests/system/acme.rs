@@ -43,7 +43,11 @@ pub fn start_pebble(m: &Machines, valid_seconds: u32, resolver: &str) -> Running
         std::fs::write(m.directory.join("d").join(name), text).expect("write the CA's files");
     }
 
-    let settings = "PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0";
+    // Pebble has hiccups of its own, which take no seed.
+    let settings = match std::env::var_os("ISOPOD_HICCUPS") {
+        Some(_) => "PEBBLE_VA_SLEEPTIME=3 PEBBLE_WFE_NONCEREJECT=10",
+        None => "PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0",
+    };
     let running =
         Running::new(m, &format!("env {settings} pebble -config pebble.json -dnsserver {resolver}"));
     until("the CA", || {

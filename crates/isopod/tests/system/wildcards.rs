@@ -101,7 +101,7 @@ impl Lab<'_> {
         self.kubectl(&format!(
             "create secret generic isopod-acme-dns -n kube-system --from-literal=provider=rfc2136 --from-literal=server=$D \
              --from-literal=key-name=isopod --from-literal=key=$'{key}\\n' --from-literal=resolvers={} \
-             --dry-run=client -o yaml | kubectl apply -f -",
+             --from-literal=wait-seconds=3 --dry-run=client -o yaml | kubectl apply -f -",
             self.cluster.machine.address
         ));
     }

@@ -1,19 +1,22 @@
 //! The providers that a Secret can name, and the calls of `dns-update` that change their records.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use dns_update::{DnsRecord, DnsRecordType, DnsUpdater, TsigAlgorithm};
 use futures::future::BoxFuture;
-use reqwest::Transport;
+use reqwest::{Sending, Transport};
 
 use crate::credentials::Entries;
 
 const NAMES: &str = "cloudflare, desec, digitalocean, duckdns, gandi, hetzner, porkbun or rfc2136";
 /// The longest that one change may take, with all its requests.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
+/// For how long one of those requests is repeated.
+const PATIENCE: Duration = Duration::from_secs(20);
 const TTL_SECONDS: u32 = 60;
 const DNS_PORT: u16 = 53;
 
@@ -132,10 +135,21 @@ impl Provider {
         };
 
         Box::pin(async move {
-            let work = Box::pin(reqwest::with_transport(transport, Box::pin(work)));
+            let work = Box::pin(reqwest::with_transport(with_retries(transport), Box::pin(work)));
             tokio::time::timeout(CHANGE_TIMEOUT, work).await.context("no answer in time")?
         })
     }
+}
+
+/// The library repeats only some requests, and only after the statuses 429 and 503.
+///
+/// If the provider has acted on a failed request, the repetition fails too or adds the value a second time. The
+/// record's removal cleans up after both.
+fn with_retries(transport: Transport) -> Transport {
+    Arc::new(move |request| -> Sending {
+        let transport = transport.clone();
+        Box::pin(retry::send(PATIENCE, |_| true, move || transport(request.clone())))
+    })
 }
 
 /// A DNS server cannot sign its refusal of a key. The library takes the empty signature for a feature that it lacks, and

@@ -34,6 +34,9 @@ impl Server {
 
         for _ in 0..ATTEMPTS {
             match tokio::time::timeout(ATTEMPT_TIMEOUT, exchange(address, &question)).await {
+                Ok(Ok(response)) if response.metadata.response_code == ResponseCode::ServFail => {
+                    tracing::debug!(%address, %name, %kind, "a DNS server reported a failure");
+                }
                 Ok(Ok(response)) => {
                     let code = response.metadata.response_code;
                     return matches!(code, ResponseCode::NoError | ResponseCode::NXDomain)
@@ -76,4 +79,27 @@ async fn exchange_over_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Me
     let mut response = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut response).await?;
     Message::from_vec(&response).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_server_that_reports_a_failure_is_asked_again() {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let server = Server::Authority(socket.local_addr().unwrap());
+        tokio::spawn(async move {
+            for code in [ResponseCode::ServFail, ResponseCode::NoError] {
+                let mut buffer = [0; 1500];
+                let (length, client) = socket.recv_from(&mut buffer).await.unwrap();
+                let id = Message::from_vec(&buffer[..length]).unwrap().metadata.id;
+                let mut response = Message::new(id, MessageType::Response, OpCode::Query);
+                response.metadata.response_code = code;
+                socket.send_to(&response.to_vec().unwrap(), client).await.unwrap();
+            }
+        });
+
+        assert!(server.ask(&Name::root(), RecordType::SOA).await.is_some());
+    }
 }

@@ -16,6 +16,11 @@ use crate::provider::{Change, Provider, socket_address};
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The value of the record that shows whether the credentials work.
 const TRIAL_VALUE: &str = "isopod-trial";
+/// The CA looks from several places, where other sites of an anycast address may lag behind the ones that answer here.
+/// Its resolvers may also keep a replaced value for a minute.
+const SPREADING_TIME: Duration = Duration::from_secs(90);
+/// An order has to end in time, even if it waits twice.
+const SPREADING_SECONDS_MAX: u64 = 300;
 
 /// How providers and DNS servers are reached.
 #[derive(Clone)]
@@ -56,6 +61,8 @@ pub struct Solver {
     secrets: Secrets,
     /// `None` for those of the machine.
     resolvers: Option<Vec<SocketAddr>>,
+    /// How long a record must have been served here before the CA is asked.
+    pub(crate) spreading_time: Duration,
 }
 
 fn machine_resolvers() -> Vec<SocketAddr> {
@@ -74,7 +81,17 @@ impl Solver {
             let addresses: Option<Vec<_>> = list.split(',').map(|text| socket_address(text.trim())).collect();
             addresses.context("the entry resolvers is not a list of IP addresses, separated by commas")
         });
-        Ok(Solver { config, provider, resolvers: resolvers.transpose()?, secrets: entries.finish()? })
+        let resolvers = resolvers.transpose()?;
+
+        let spreading_time = entries.optional("wait-seconds").map(|text| {
+            let seconds = text.parse().ok().filter(|seconds| *seconds <= SPREADING_SECONDS_MAX);
+            seconds.with_context(|| {
+                format!("the entry wait-seconds is not a number from 0 to {SPREADING_SECONDS_MAX}")
+            })
+        });
+        let spreading_time = spreading_time.transpose()?.map_or(SPREADING_TIME, Duration::from_secs);
+
+        Ok(Solver { config, provider, resolvers, spreading_time, secrets: entries.finish()? })
     }
 
     /// Whether each record replaces the one before, so that challenges must be answered one after the other.
@@ -156,13 +173,14 @@ impl Solver {
         !served.is_empty() && !has_value(&served, &record.value)
     }
 
-    /// Waits until every server of the zone that answers has all `values`.
+    /// Waits until every server of the zone that answers has all `values`, and then until they have spread to the
+    /// sites that cannot be seen from here.
     ///
     /// After an error the CA may still find them, since this network can have another view of the DNS than the CA.
     pub async fn until_served(&self, place: &Place, values: &[String]) -> Result<()> {
         let Config { propagation_timeout, poll_interval, .. } = self.config;
         if place.servers.is_empty() {
-            sleep(propagation_timeout / 2).await;
+            sleep(self.spreading_time.max(propagation_timeout / 2)).await;
             bail!("the authoritative servers of {} cannot be reached from here", place.zone);
         }
 
@@ -172,9 +190,8 @@ impl Solver {
             let lagging = served.iter().filter(|(_, has)| !values.iter().all(|value| has.contains(value)));
             let lagging = Vec::from_iter(lagging.map(|(server, _)| server.ip().to_string()));
 
-            // This also gives the other sites of an anycast address a moment.
-            sleep(poll_interval).await;
             if !served.is_empty() && lagging.is_empty() {
+                sleep(self.spreading_time).await;
                 return Ok(());
             }
 
@@ -182,6 +199,7 @@ impl Solver {
                 ensure!(!served.is_empty(), "no authoritative server of {} answers", place.zone);
                 bail!("the TXT record of {} has not reached {}", place.name, lagging.join(", "));
             }
+            sleep(poll_interval).await;
         }
     }
 

@@ -37,7 +37,8 @@ fn read(transport: Transport, port: u16, entries: &str) -> anyhow::Result<Solver
 
 /// With the home resolver, and values that end in a newline as if they came from files.
 fn solver(servers: &Servers, transport: Transport, provider: &str, token: &str) -> Solver {
-    let entries = format!("provider={provider}\n;token={token}\n;resolvers={}\n", servers.address(1));
+    let entries =
+        format!("provider={provider}\n;token={token}\n;resolvers={}\n;wait-seconds=0\n", servers.address(1));
     read(transport, servers.port, &entries).unwrap()
 }
 
@@ -109,6 +110,21 @@ async fn a_record_counts_as_served_only_once_the_secondary_has_all_values() {
 }
 
 #[tokio::test]
+async fn a_served_record_gets_90_seconds_to_spread_unless_the_secret_says_otherwise() {
+    let servers = internet().await;
+    let entries = format!("provider=desec;token={TOKEN};resolvers={}", servers.address(1));
+    let with =
+        |more: &str| read(providers::unreachable(), servers.port, &format!("{entries};{more}")).unwrap();
+    assert_eq!(with("").spreading_time, Duration::from_secs(90));
+
+    let solver = with("wait-seconds=1");
+    let place = solver.locate("example.test").await.unwrap();
+    let began = std::time::Instant::now();
+    solver.until_served(&place, &[]).await.unwrap();
+    assert!(began.elapsed() >= Duration::from_secs(1));
+}
+
+#[tokio::test]
 async fn cloudflare_and_desec_hold_two_values_and_keep_those_of_others() {
     let servers = internet().await;
     let mocks: [(&str, fn(Values) -> Transport); 2] =
@@ -166,6 +182,16 @@ async fn duckdns_gets_back_the_value_that_ours_displaced_and_keeps_a_newer_one()
 }
 
 #[tokio::test]
+async fn one_failed_request_does_not_fail_a_change() {
+    let servers = internet().await;
+    let transport = providers::failing_once(providers::duckdns(|_| {}));
+    let solver = solver(&servers, transport, "duckdns", TOKEN);
+
+    let place = solver.locate("lab.duckdns.org").await.unwrap();
+    solver.add(&solver.record(&place, "apex")).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_failure_says_why_and_repeats_no_token() {
     let servers = internet().await;
     for (provider, transport, domain, want) in [
@@ -196,6 +222,8 @@ fn a_faulty_secret_is_explained_without_quoting_a_value() {
         ("provider=cloudflare;token=Bearer SECRET", "token has a space"),
         ("provider=cloudflare;token=SECRET;email=SECRET", "takes no entry email"),
         ("provider=desec;token=SECRET;resolvers=SECRET", "not a list of IP addresses"),
+        ("provider=desec;token=SECRET;wait-seconds=SECRET", "not a number from 0 to 300"),
+        ("provider=desec;token=SECRET;wait-seconds=301", "not a number from 0 to 300"),
         ("provider=porkbun;token=SECRET", "secret is missing"),
         ("provider=rfc2136;server=ns;key-name=k;key=SECRET!", "key is not base64"),
         ("provider=rfc2136;server=ns;key-name=k;key=a2V5;algorithm=SECRET", "is not hmac-sha256"),

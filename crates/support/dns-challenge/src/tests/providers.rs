@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use fixtures::{Failure, Hiccups};
 use http::{Request, Response};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -15,15 +16,36 @@ pub const TOKEN: &str = "0123456789-right";
 pub type Values = Arc<Mutex<Vec<String>>>;
 
 fn transport(answer: impl Fn(&Request<Bytes>) -> (u16, String) + Send + Sync + 'static) -> Transport {
+    let answer = Arc::new(answer);
+    let hiccups = Hiccups::from_environment();
+
     Arc::new(move |request| -> Sending {
-        let (status, body) = answer(&request);
-        Box::pin(async move { Ok(Response::builder().status(status).body(body.into()).unwrap()) })
+        let answer = answer.clone();
+        let hiccups = hiccups.clone();
+        Box::pin(async move {
+            if let Some(failure) = hiccups.before(&format!("{} {}", request.method(), request.uri())).await {
+                return failure.outcome();
+            }
+            let (status, body) = answer(&request);
+            Ok(Response::builder().status(status).body(body.into()).unwrap())
+        })
     })
 }
 
 /// For tests that change no record, or that are to meet a dead network.
 pub fn unreachable() -> Transport {
     Arc::new(|request| -> Sending { Box::pin(async move { Err(format!("{}: no route", request.uri())) }) })
+}
+
+/// Answers the first request with 502, and passes the others on.
+pub fn failing_once(provider: Transport) -> Transport {
+    let failure = Mutex::new(Some(Failure::Status(502)));
+    Arc::new(move |request| -> Sending {
+        match failure.lock().take() {
+            Some(failure) => Box::pin(std::future::ready(failure.outcome())),
+            None => provider(request),
+        }
+    })
 }
 
 fn refusal(request: &Request<Bytes>, scheme: &str) -> Option<(u16, String)> {

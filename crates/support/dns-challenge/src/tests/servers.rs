@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use fixtures::{Failure, Hiccups};
 use hickory_proto::op::{Message, MessageType, OpCode, ResponseCode};
 use hickory_proto::rr::rdata::{A, CNAME, NS, SOA, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
@@ -54,7 +55,7 @@ impl Servers {
         for (socket, text) in sockets.into_iter().zip(texts) {
             let records = Arc::new(Mutex::new(text.split(';').map(record).collect()));
             all.push(Arc::clone(&records));
-            tasks.spawn(serve(socket, records));
+            tasks.spawn(serve(socket, records, Hiccups::from_environment()));
         }
         Servers { port, records: all, _tasks: tasks }
     }
@@ -83,12 +84,25 @@ async fn bind_all(count: usize) -> Option<Vec<UdpSocket>> {
     Some(sockets)
 }
 
-async fn serve(socket: UdpSocket, records: Records) {
+async fn serve(socket: UdpSocket, records: Records, hiccups: Hiccups) {
     let mut buffer = [0; 1500];
     while let Ok((length, client)) = socket.recv_from(&mut buffer).await {
-        let response = respond(&Message::from_vec(&buffer[..length]).unwrap(), &records.lock());
+        let question = Message::from_vec(&buffer[..length]).unwrap();
+        // Only the ID tells a repetition from the same question of another lookup.
+        let request = format!("{} {}", question.metadata.id, question.queries[0]);
+        let response = match hiccups.before(&request).await {
+            None => respond(&question, &records.lock()),
+            Some(Failure::Status(_)) => server_failure(&question),
+            Some(Failure::NoAnswer) => continue,
+        };
         socket.send_to(&response.to_vec().unwrap(), client).await.unwrap();
     }
+}
+
+fn server_failure(question: &Message) -> Message {
+    let mut response = Message::new(question.metadata.id, MessageType::Response, OpCode::Query);
+    response.metadata.response_code = ResponseCode::ServFail;
+    response
 }
 
 /// Answers with authority within the zones that have an SOA record, and otherwise like a resolver.

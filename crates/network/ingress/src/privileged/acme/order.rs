@@ -16,7 +16,6 @@ use instant_acme::{
 };
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
-use k8s_openapi::jiff::fmt::rfc2822::DateTimeParser;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -31,6 +30,8 @@ const POLLING: RetryPolicy = RetryPolicy::new()
     .timeout(Duration::from_secs(90));
 /// The pause after a rate limit for which the CA gives no number of seconds.
 const RATE_LIMITED_SECONDS: i64 = 3600;
+/// For how long one request of an order is repeated.
+const PATIENCE: Duration = Duration::from_secs(30);
 
 pub type Sending = Pin<Box<dyn Future<Output = Result<Response<Bytes>>> + Send>>;
 
@@ -47,6 +48,13 @@ pub struct Config {
 }
 
 impl Config {
+    /// Sends a request, and repeats it within `patience` if it fails.
+    ///
+    /// The CA refuses a nonce that it has seen, and the ACME library then signs the request anew.
+    pub(super) async fn ask(&self, request: Request<Bytes>, patience: Duration) -> Result<Response<Bytes>> {
+        retry::send(patience, |_| true, || (self.send)(request.clone())).await
+    }
+
     /// Names what is stored for the account, so that another CA or address starts afresh.
     pub(super) fn key(&self) -> String {
         let hash =
@@ -57,8 +65,8 @@ impl Config {
 
 /// The seconds that a response's `Retry-After` asks to wait, which it gives as a number or as a date.
 pub fn retry_after(response: &Response<Bytes>, now: i64) -> Option<i64> {
-    let text = response.headers().get(http::header::RETRY_AFTER)?.to_str().ok()?;
-    text.parse().ok().or_else(|| Some(DateTimeParser::new().parse_timestamp(text).ok()?.as_second() - now))
+    let pause = retry::requested_pause(response, Timestamp::from_second(now).ok()?)?;
+    Some(pause.as_secs().cast_signed())
 }
 
 #[derive(Clone)]
@@ -77,7 +85,7 @@ impl HttpClient for Transport {
         Box::pin(async move {
             let (head, body) = request.into_parts();
             let Ok(body) = body.collect().await;
-            let response = (config.send)(Request::from_parts(head, body.to_bytes())).await;
+            let response = config.ask(Request::from_parts(head, body.to_bytes()), PATIENCE).await;
             let response =
                 response.map_err(|error| instant_acme::Error::Other(format!("{error:#}").into()))?;
             let seconds = retry_after(&response, Timestamp::now().as_second());
@@ -216,4 +224,33 @@ async fn explain_failure(order: &mut Order) -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use fixtures::Failure::{self, NoAnswer, Status};
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    /// The status that an order sees from a CA which first fails like this, and the seconds until the next order.
+    async fn outcome_after(failures: &'static [Failure]) -> (u16, i64) {
+        let failures = Mutex::new(failures.iter());
+        let send = move |_| -> Sending {
+            let outcome = failures.lock().next().map_or_else(|| Ok(Response::default()), |it| it.outcome());
+            Box::pin(std::future::ready(outcome.map_err(anyhow::Error::msg)))
+        };
+        let dns = dns_challenge::Config::new(Arc::new(|_| unreachable!("no record is changed")));
+        let config = Config { email: None, directory: String::new(), send: Arc::new(send), dns };
+        let transport = Transport { config, wait: Arc::default() };
+
+        let response = transport.request(Request::default()).await.unwrap();
+        (response.parts.status.as_u16(), transport.wait.load(Ordering::Relaxed))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_lasting_refusal_ends_an_order_and_delays_the_next() {
+        assert_eq!(outcome_after(&[Status(429), NoAnswer, Status(503)]).await, (200, 0));
+        assert_eq!(outcome_after(&[Status(429); 5]).await, (429, RATE_LIMITED_SECONDS));
+    }
 }

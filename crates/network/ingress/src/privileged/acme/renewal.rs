@@ -156,7 +156,7 @@ impl Renewals {
     /// Fails if the CA is in trouble, but not if it only refuses this request.
     async fn get(&mut self, config: &Config, url: &str, now: i64) -> Result<Response<Bytes>> {
         let request = Request::get(url).header(http::header::USER_AGENT, "isopod").body(Bytes::new())?;
-        let response = tokio::time::timeout(ANSWER_WITHIN, (config.send)(request)).await;
+        let response = tokio::time::timeout(ANSWER_WITHIN, config.ask(request, ANSWER_WITHIN / 2)).await;
         let response = response.context("no answer in time")??;
 
         let status = response.status();
@@ -172,6 +172,7 @@ impl Renewals {
 mod tests {
     use std::sync::Arc;
 
+    use fixtures::Hiccups;
     use k8s_openapi::jiff::Timestamp;
     use parking_lot::Mutex;
     use serde_json::json;
@@ -193,7 +194,7 @@ mod tests {
     fn ca(window: (i64, i64)) -> (Config, Arc<Mutex<Ca>>) {
         let ca = Arc::new(Mutex::new(Ca { has_ari: true, status: 200, window, ..Ca::default() }));
         let state = ca.clone();
-        let send = move |request: Request<Bytes>| -> Sending {
+        let answer = Arc::new(move |request: Request<Bytes>| {
             let mut ca = state.lock();
             let time = |seconds| Timestamp::from_second(seconds).unwrap().to_string();
             let (status, body) = match request.uri().path() {
@@ -207,8 +208,19 @@ mod tests {
                 }
             };
             let head = Response::builder().status(status).header("retry-after", ca.retry_after);
-            let response = head.body(Bytes::from(body.to_string())).unwrap();
-            Box::pin(async move { Ok(response) })
+            head.body(Bytes::from(body.to_string())).unwrap()
+        });
+
+        let hiccups = Hiccups::from_environment();
+        let send = move |request: Request<Bytes>| -> Sending {
+            let answer = answer.clone();
+            let hiccups = hiccups.clone();
+            Box::pin(async move {
+                match hiccups.before(request.uri().path()).await {
+                    Some(failure) => failure.outcome().map_err(anyhow::Error::msg),
+                    None => Ok(answer(request)),
+                }
+            })
         };
 
         let dns = dns_challenge::Config::new(Arc::new(|_| unreachable!("no record is changed")));
@@ -227,7 +239,7 @@ mod tests {
         Renewable::read(chain.as_bytes()).unwrap()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn every_server_renews_at_the_same_moment_of_the_window() {
         let (config, ca) = ca((40 * DAY, 42 * DAY));
         let time = async |serial: &[u8]| Renewals::default().time(&config, &certificate(serial), 0).await;
@@ -248,7 +260,7 @@ mod tests {
         assert_eq!(time(&[1]).await, None);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_ca_is_asked_again_when_it_says_within_a_minute_and_a_day() {
         let certificate = certificate(&[1]);
         for (retry_after, wait) in [
@@ -270,19 +282,20 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_failing_ca_is_left_alone_and_its_last_advice_holds() {
         let (config, ca) = ca((60 * DAY, 60 * DAY + 1));
         let (mut renewals, first, second) = (Renewals::default(), certificate(&[1]), certificate(&[2]));
         renewals.time(&config, &first, 0).await;
 
         ca.lock().status = 503;
+        ca.lock().retry_after = "60";
         assert_eq!(renewals.time(&config, &first, ASK_AGAIN).await, Some(60 * DAY));
         assert_eq!(renewals.time(&config, &second, ASK_AGAIN + PAUSE - 1).await, None);
         assert_eq!(ca.lock().asked.len(), 2);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn made_up_certificates_cause_few_questions() {
         let (config, ca) = ca((1, 2));
         let mut renewals = Renewals::default();

@@ -9,8 +9,6 @@ use instant_acme::{AuthorizationStatus, ChallengeType, Order};
 use super::journal::Journal;
 use crate::privileged::acme::order::Proof;
 
-/// How long the CA's resolvers may keep a value that has been replaced.
-const CACHED_FOR: Duration = Duration::from_secs(60);
 const VALIDATION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The proof for a domain, for its wildcard, or for both. These share one name, and need a value each.
@@ -44,7 +42,7 @@ impl<'a> Dns01<'a> {
 }
 
 impl Proof for Dns01<'_> {
-    const ORDER_WITHIN: Duration = Duration::from_secs(20 * 60);
+    const ORDER_WITHIN: Duration = Duration::from_secs(30 * 60);
 
     async fn provide(&mut self, order: &mut Order) -> Result<()> {
         let values = pending_values(order, &[]).await?;
@@ -62,9 +60,6 @@ impl Proof for Dns01<'_> {
                 break;
             }
             self.publish(value).await?;
-            if number > 0 {
-                tokio::time::sleep(CACHED_FOR).await;
-            }
             pending_values(order, value).await?;
         }
         Ok(())
