@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 
+pub const ONLY_ADMINISTRATORS: &str = "only an administrator can update";
 /// The repetition of a command that was killed waits this long.
 const DURATION: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,8 +28,7 @@ impl Lock {
         let holder = format!("{}-{}", std::process::id(), jiff::Timestamp::now().as_nanosecond());
         let path = format!("/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/{name}");
         let read_other = async || {
-            let lease: Option<Lease> =
-                api.find_as(&path).await.context("only an administrator can update")?;
+            let lease: Option<Lease> = api.find_as(&path).await.context(ONLY_ADMINISTRATORS)?;
             let spec = lease.and_then(|lease| lease.spec).unwrap_or_default();
             let is_other = spec.holder_identity.is_some_and(|name| !name.is_empty() && name != holder);
             anyhow::Ok(spec.renew_time.filter(|_| is_other))

@@ -4,14 +4,16 @@
 //! exist, and nothing of the images runs. As long as the pod is there, its node does not collect them as unused.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use application::Workload;
 use client::{JsonApi, Resource};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
+use crate::UserLogins;
 use crate::journal::{Change, Journal};
 use crate::reference::without_digest;
 use crate::survey::{Survey, find_container, statuses};
@@ -22,6 +24,10 @@ const LABEL: &str = "isopod.io/update";
 const PULL_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
 /// For the scheduler and the kubelet to take the pod.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// For how long a pull that fails is repeated. The kubelet does that after 10 and after 30 seconds.
+const RETRIED_FOR: Duration = Duration::from_secs(60);
+/// The pause between two pulls with the user's login.
+const RETRY_PAUSE: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, PartialEq)]
@@ -73,11 +79,44 @@ pub async fn provide(api: &JsonApi, survey: &Survey, journal: &Journal, wanted: 
 
     let began = Instant::now();
     for name in created {
-        while !has_pulled(&api.get_as(&format!("{pods}/{name}")).await?, began.elapsed())? {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let path = format!("{pods}/{name}");
+        until_pulled(POLL_INTERVAL, async || progress(&api.get_as(&path).await?, began.elapsed())).await?;
     }
     Ok(())
+}
+
+/// Pulls with the user's own login, which no pod has.
+pub async fn as_user(user: &impl UserLogins, node: &str, image: &str) -> Result<()> {
+    let pull = async || match user.pull(node, image).await {
+        Ok(()) => Ok(Progress::Pulled),
+        Err(error) => Ok(Progress::Failing(format!("pull {image}: {error:#}"))),
+    };
+    until_pulled(RETRY_PAUSE, pull).await
+}
+
+#[derive(Debug, PartialEq)]
+enum Progress {
+    Pulled,
+    UnderWay,
+    /// The latest attempt has failed with this message, and another follows.
+    Failing(String),
+}
+
+/// Looks again after each `pause`, and gives up on a pull that still fails a minute after its first failure.
+async fn until_pulled(pause: Duration, mut look: impl AsyncFnMut() -> Result<Progress>) -> Result<()> {
+    let mut first_failure: Option<Instant> = None;
+    loop {
+        match (look().await?, first_failure) {
+            (Progress::Pulled, _) => return Ok(()),
+            (Progress::UnderWay, _) => {}
+            (Progress::Failing(message), None) => {
+                terminal::note!("trying again for up to {} s: {message}", RETRIED_FOR.as_secs());
+                first_failure = Some(Instant::now());
+            }
+            (Progress::Failing(message), Some(first)) => ensure!(first.elapsed() < RETRIED_FOR, message),
+        }
+        sleep(pause).await;
+    }
 }
 
 /// Deletes the pods that hold the images.
@@ -137,29 +176,33 @@ fn puller(
 }
 
 /// Fails if one of the pod's images will not arrive.
-fn has_pulled(pod: &Pod, waited: Duration) -> Result<bool> {
+fn progress(pod: &Pod, waited: Duration) -> Result<Progress> {
     let spec = pod.spec.clone().unwrap_or_default();
     let node = spec.node_name.as_deref().unwrap_or("any node");
     let status = pod.status.clone().unwrap_or_default();
 
     let mut pulled = 0;
+    let mut failure = None;
     for container in statuses(pod) {
         let Some(waiting) = container.state.as_ref().and_then(|state| state.waiting.as_ref()) else {
             pulled += usize::from(!container.image_id.is_empty());
             continue;
         };
-        match waiting.reason.as_deref().unwrap_or_default() {
+        let reason = waiting.reason.as_deref().unwrap_or_default();
+        let message = format!(
+            "cannot get {} onto {node}: {}",
+            container.image,
+            waiting.message.as_deref().unwrap_or(reason)
+        );
+        match reason {
             "" | "ContainerCreating" | "PodInitializing" => {}
             "RunContainerError" => pulled += 1,
-            reason => bail!(
-                "cannot get {} onto {node}: {}",
-                container.image,
-                waiting.message.as_deref().unwrap_or(reason)
-            ),
+            "ErrImagePull" | "ImagePullBackOff" | "RegistryUnavailable" => failure = Some(message),
+            _ => bail!(message),
         }
     }
     if pulled >= spec.containers.len() {
-        return Ok(true);
+        return Ok(Progress::Pulled);
     }
 
     ensure!(
@@ -169,7 +212,7 @@ fn has_pulled(pod: &Pod, waited: Duration) -> Result<bool> {
     );
     let limit = if statuses(pod).next().is_some() { PULL_TIMEOUT } else { START_TIMEOUT };
     ensure!(waited < limit, "the pull on {node} has not ended within {} min", limit.as_secs() / 60);
-    Ok(false)
+    Ok(failure.map_or(Progress::UnderWay, Progress::Failing))
 }
 
 #[cfg(test)]
@@ -177,21 +220,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_that_cannot_start_has_its_image_and_one_that_cannot_pull_fails() {
+    fn a_container_that_cannot_start_has_its_image_and_only_a_failed_pull_is_repeated() {
+        let failing =
+            |reason: &str| Some(Progress::Failing(format!("cannot get app onto any node: {reason}")));
         for (state, image_id, expected) in [
-            (json!({"terminated": {"exitCode": 128}}), "app@sha256:a", Some(true)),
-            (json!({"terminated": {"exitCode": 137}}), "", Some(false)),
-            (json!({"waiting": {"reason": "ContainerCreating"}}), "", Some(false)),
-            (json!({"waiting": {"reason": "ErrImagePull"}}), "", None),
+            (json!({"terminated": {"exitCode": 128}}), "app@sha256:a", Some(Progress::Pulled)),
+            (json!({"terminated": {"exitCode": 137}}), "", Some(Progress::UnderWay)),
+            (json!({"waiting": {"reason": "ContainerCreating"}}), "", Some(Progress::UnderWay)),
+            (json!({"waiting": {"reason": "ErrImagePull"}}), "", failing("ErrImagePull")),
+            (json!({"waiting": {"reason": "ImagePullBackOff"}}), "", failing("ImagePullBackOff")),
+            (json!({"waiting": {"reason": "InvalidImageName"}}), "", None),
         ] {
             let status = json!({"name": "a", "image": "app", "imageID": image_id, "ready": false, "restartCount": 0, "state": state});
             let pod =
                 json!({"spec": {"containers": [{"name": "a"}]}, "status": {"containerStatuses": [status]}});
             assert_eq!(
-                has_pulled(&apimachinery::object::typed(&pod).unwrap(), Duration::ZERO).ok(),
+                progress(&apimachinery::object::typed(&pod).unwrap(), Duration::ZERO).ok(),
                 expected,
                 "{state}"
             );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pull_may_fail_for_a_minute_however_late_its_first_failure_is() {
+        for (failing_seconds, succeeds) in [(0..1, true), (600..659, true), (0..62, false)] {
+            let began = Instant::now();
+            let look = async || match began.elapsed().as_secs() {
+                second if second < failing_seconds.start => Ok(Progress::UnderWay),
+                second if second < failing_seconds.end => Ok(Progress::Failing("refused".into())),
+                _ => Ok(Progress::Pulled),
+            };
+
+            assert_eq!(until_pulled(POLL_INTERVAL, look).await.is_ok(), succeeds, "{failing_seconds:?}");
         }
     }
 }

@@ -1,14 +1,12 @@
 //! Requests for the manifests of one repository at one endpoint: logins, redirects and rate limits.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::prelude::*;
 use bytes::Bytes;
-use http::header::{
-    ACCEPT, AUTHORIZATION, CONTENT_TYPE, LOCATION, RETRY_AFTER, USER_AGENT, WWW_AUTHENTICATE,
-};
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, LOCATION, USER_AGENT, WWW_AUTHENTICATE};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use jiff::Timestamp;
@@ -16,7 +14,7 @@ use outbound::{Body, Client};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::Instant;
-use url::Url;
+use url::{Origin, Url};
 
 use super::Login;
 use super::endpoints::Endpoint;
@@ -27,39 +25,46 @@ const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const BODY_BYTES_MAX: usize = 4 << 20;
-/// Redirects and repetitions of one request.
-const ATTEMPTS_MAX: usize = 6;
-/// If a registry asks for a longer pause, or names none, its other images stay unchecked.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const REDIRECTS_MAX: usize = 5;
+/// For how long a request is repeated. If a registry asks for a longer pause, its other images stay unchecked.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// The least time for which a registry is left alone after it has limited every repetition of a request.
+const LIMITED_FOR: Duration = Duration::from_secs(60);
 
-/// For each host that has answered 429, when it may be asked again. `None` if it has not said.
+/// For each host whose rate limit is reached, when it may be asked again.
 #[derive(Default)]
-pub struct RateLimits(Mutex<BTreeMap<String, Option<Instant>>>);
+pub struct RateLimits(Mutex<BTreeMap<String, Instant>>);
 
 impl RateLimits {
-    async fn wait_for(&self, host: &str) -> Result<()> {
-        let limit = self.0.lock().get(host).copied();
-        let Some(limit) = limit else { return Ok(()) };
-        let until = limit.context("its rate limit is reached; try again later")?;
-
-        let pause = until.saturating_duration_since(Instant::now());
+    fn check(&self, host: &str) -> Result<()> {
+        let until = self.0.lock().get(host).copied();
+        let pause = until.map(|until| until.saturating_duration_since(Instant::now())).unwrap_or_default();
         ensure!(
-            pause <= PAUSE_MAX,
+            pause.is_zero(),
             "its rate limit is reached; try again in {} min",
-            pause.as_secs().div_ceil(60)
+            pause.as_secs().div_ceil(60).max(1)
         );
-        tokio::time::sleep_until(until).await;
         Ok(())
+    }
+
+    fn record(&self, host: &str, refusal: &Response<Bytes>) {
+        let pause = retry::requested_pause(refusal, Timestamp::now()).unwrap_or_default().max(LIMITED_FOR);
+        self.0.lock().insert(host.to_owned(), Instant::now() + pause);
     }
 }
 
-/// `Retry-After` has seconds or a date.
-fn parse_pause(text: &str, now: Timestamp) -> Option<Duration> {
-    let until_date = || {
-        let date = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text).ok()?;
-        Some(date.duration_since(now).try_into().unwrap_or_default())
-    };
-    text.parse::<u32>().ok().map(|seconds| Duration::from_secs(seconds.into())).or_else(until_date)
+/// The header `Authorization` for each origin that has asked for one. No other origin gets it.
+type Authorizations = HashMap<Origin, String>;
+
+/// The response at the end of a request's redirects.
+struct Reply {
+    origin: Origin,
+    response: Response<Bytes>,
+}
+
+/// A registry that cannot be reached at all is not asked again, since a mirror or another scheme may be next in line.
+fn is_broken_connection(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(outbound::Error::Http(error)) if !error.is_parse())
 }
 
 pub fn header<'a>(response: &'a Response<Bytes>, name: &str) -> &'a str {
@@ -71,32 +76,56 @@ pub struct Session<'a> {
     tag: &'a Tag,
     clients: Vec<Client>,
     limits: &'a RateLimits,
-    authorization: Option<String>,
+    authorizations: Authorizations,
 }
 
 impl<'a> Session<'a> {
     pub fn new(endpoint: Endpoint, tag: &'a Tag, limits: &'a RateLimits) -> Result<Session<'a>> {
-        Ok(Session { clients: endpoint.clients()?, endpoint, tag, limits, authorization: None })
+        // Making the clients takes a while, and would be in vain.
+        limits.check(&endpoint.host)?;
+        Ok(Session {
+            clients: endpoint.clients()?,
+            endpoint,
+            tag,
+            limits,
+            authorizations: Authorizations::new(),
+        })
     }
 
-    /// Asks for the head of the tag's manifest. If the endpoint demands a login, tries each, and then none.
+    /// Asks for the head of the tag's manifest, and answers the challenge of each host on the way.
+    ///
+    /// The endpoint gets each login, and then none. The logins are not meant for a host to which it redirects.
     pub async fn open(&mut self, logins: &[Login]) -> Result<Response<Bytes>> {
-        let mut response = self.manifest(Method::HEAD, &self.tag.tag).await?;
-        if response.status() == StatusCode::UNAUTHORIZED {
-            let challenge = header(&response, WWW_AUTHENTICATE.as_str()).to_owned();
-            for login in logins.iter().map(Some).chain([None]) {
-                self.authorization = self.answer(&challenge, login).await?;
-                if self.authorization.is_some() {
-                    response = self.manifest(Method::HEAD, &self.tag.tag).await?;
-                }
-                if response.status().is_success() {
+        let url = self.manifest_url(&self.tag.tag)?;
+        let own = url.origin();
+        let mut reply = self.send(Method::HEAD, url.clone(), &self.authorizations, "").await?;
+
+        let mut challengers = HashSet::new();
+        while reply.response.status() == StatusCode::UNAUTHORIZED
+            && challengers.len() <= REDIRECTS_MAX
+            && challengers.insert(reply.origin.clone())
+        {
+            let challenger = reply.origin.clone();
+            let challenge = header(&reply.response, WWW_AUTHENTICATE.as_str()).to_owned();
+            let offered = if challenger == own { logins } else { &[] };
+
+            for login in offered.iter().map(Some).chain([None]) {
+                let Some(authorization) = self.answer(&challenge, login).await? else { continue };
+                self.authorizations.insert(challenger.clone(), authorization);
+                reply = self.send(Method::HEAD, url.clone(), &self.authorizations, "").await?;
+                if reply.response.status().is_success() || reply.origin != challenger {
                     break;
                 }
             }
         }
 
+        let Reply { origin, response } = reply;
         match response.status().as_u16() {
             200 => Ok(response),
+            401 | 403 if origin != own => bail!(
+                "it redirects to {}, which demands a login, or has no such repository",
+                origin.ascii_serialization()
+            ),
             401 | 403 if logins.is_empty() => bail!("it demands a login, or has no such repository"),
             401 | 403 => bail!("it refuses the login, or has no such repository"),
             404 => bail!("it has no such tag"),
@@ -106,13 +135,17 @@ impl<'a> Session<'a> {
 
     /// `reference` is a tag or a digest.
     pub async fn manifest(&self, method: Method, reference: &str) -> Result<Response<Bytes>> {
+        Ok(self.send(method, self.manifest_url(reference)?, &self.authorizations, "").await?.response)
+    }
+
+    fn manifest_url(&self, reference: &str) -> Result<Url> {
         let Tag { registry, repository, .. } = self.tag;
         let mut url = Url::parse(&format!("{}/{repository}/manifests/{reference}", self.endpoint.api))?;
         // A mirror of several registries learns from this which one is meant.
         if self.endpoint.host.trim_start_matches("registry-1.") != registry {
             url.query_pairs_mut().append_pair("ns", registry);
         }
-        self.send(method, url, self.authorization.as_deref(), "").await
+        Ok(url)
     }
 
     /// The header `Authorization` for a challenge. `None` if this login does not get one.
@@ -134,15 +167,17 @@ impl<'a> Session<'a> {
         let mut fields = vec![("scope", parameters.get("scope").unwrap_or(&scope).as_str())];
         fields.extend(parameters.get("service").map(|service| ("service", service.as_str())));
 
-        let response = if let Some(login) = login.filter(|login| !login.identity_token.is_empty()) {
-            fields.extend([("grant_type", "refresh_token"), ("client_id", "isopod")]);
-            fields.push(("refresh_token", login.identity_token.as_str()));
-            let form = url::form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish();
-            self.send(Method::POST, realm, None, &form).await?
-        } else {
-            realm.query_pairs_mut().extend_pairs(fields);
-            self.send(Method::GET, realm, basic.as_deref(), "").await?
-        };
+        let Reply { response, .. } =
+            if let Some(login) = login.filter(|login| !login.identity_token.is_empty()) {
+                fields.extend([("grant_type", "refresh_token"), ("client_id", "isopod")]);
+                fields.push(("refresh_token", login.identity_token.as_str()));
+                let form = url::form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish();
+                self.send(Method::POST, realm, &Authorizations::new(), &form).await?
+            } else {
+                realm.query_pairs_mut().extend_pairs(fields);
+                let login = basic.map(|basic| (realm.origin(), basic)).into_iter().collect();
+                self.send(Method::GET, realm, &login, "").await?
+            };
         if response.status().is_client_error() {
             return Ok(None);
         }
@@ -159,35 +194,36 @@ impl<'a> Session<'a> {
         Ok(Some(format!("Bearer {token}")))
     }
 
-    /// Follows redirects. Credentials go only to the origin of `first`.
+    /// Follows redirects, and repeats a request whose failure may pass.
     async fn send(
         &self,
         method: Method,
-        first: Url,
-        authorization: Option<&str>,
+        mut url: Url,
+        authorizations: &Authorizations,
         form: &str,
-    ) -> Result<Response<Bytes>> {
-        let mut url = first.clone();
-        for _ in 0..ATTEMPTS_MAX {
-            self.limits.wait_for(&self.endpoint.host).await?;
-            let authorization = authorization.filter(|_| url.origin() == first.origin());
-            let exchange = self.exchange(&method, &url, authorization, form);
-            let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.ok();
-            let response = response.context("it does not answer")??;
+    ) -> Result<Reply> {
+        let host = &self.endpoint.host;
+        for _ in 0..=REDIRECTS_MAX {
+            let origin = url.origin();
+            let authorization = authorizations.get(&origin).map(String::as_str);
+            let attempt = || async {
+                self.limits.check(host)?;
+                let exchange = self.exchange(&method, &url, authorization, form);
+                tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.ok().context("it does not answer")?
+            };
+            let response = retry::send(PATIENCE, is_broken_connection, attempt).await?;
             tracing::debug!(%method, host = url.host_str(), path = url.path(), status = %response.status(), "asked a registry");
 
             if response.status() == StatusCode::TOO_MANY_REQUESTS {
-                let pause = parse_pause(header(&response, RETRY_AFTER.as_str()), Timestamp::now());
-                let until =
-                    pause.and_then(|pause| Instant::now().checked_add(pause.max(Duration::from_secs(1))));
-                self.limits.0.lock().insert(self.endpoint.host.clone(), until);
-            } else if response.status().is_redirection() && form.is_empty() {
-                url = url.join(header(&response, LOCATION.as_str()))?;
-            } else {
-                return Ok(response);
+                self.limits.record(host, &response);
+                self.limits.check(host)?;
             }
+            if !response.status().is_redirection() || !form.is_empty() {
+                return Ok(Reply { origin, response });
+            }
+            url = url.join(header(&response, LOCATION.as_str()))?;
         }
-        bail!("it keeps redirecting or limiting the request")
+        bail!("it keeps redirecting the request")
     }
 
     async fn exchange(
@@ -248,13 +284,5 @@ mod tests {
 
         assert_eq!(scheme, "bearer");
         assert!(parameters.values().eq(["https://a.test/t?x=1", "repository:a:pull,push", "hub"]));
-    }
-
-    #[test]
-    fn a_pause_is_given_in_seconds_or_as_a_date() {
-        let now = "2026-01-01T00:00:00Z".parse().unwrap();
-        for (text, seconds) in [("7", Some(7)), ("Thu, 01 Jan 2026 00:01:00 GMT", Some(60)), ("", None)] {
-            assert_eq!(parse_pause(text, now).map(|pause| pause.as_secs()), seconds);
-        }
     }
 }

@@ -1,59 +1,69 @@
 //! A registry on the loopback interface, whose answers each test chooses.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
 use std::sync::Arc;
 
+use fixtures::{Answer as Reply, Service};
 use parking_lot::Mutex;
 use serde_json::json;
 
 use super::*;
 
-const INDEX: &str = "Content-Type: application/vnd.oci.image.index.v1+json";
+const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 
 fn digest(digit: char) -> String {
     format!("sha256:{}", String::from(digit).repeat(64))
 }
 
-fn response(status: u16, headers: &[&str], body: &str) -> String {
-    let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
-    format!(
-        "HTTP/1.1 {status} X\r\n{headers}Connection: close\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    )
+fn response(code: u16, headers: &[(&'static str, &str)], body: &str) -> Reply {
+    let headers = headers.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
+    Reply { code, headers, body: body.into() }
 }
 
-fn found(digit: char) -> String {
-    response(200, &[&format!("Docker-Content-Digest: {}", digest(digit))], "")
+fn found(digit: char) -> Reply {
+    response(200, &[("docker-content-digest", &digest(digit))], "")
+}
+
+fn challenge(host: &str) -> Reply {
+    response(401, &[("www-authenticate", &format!(r#"Bearer realm="http://{host}/token""#))], "")
+}
+
+fn login(password: &str) -> Login {
+    Login { username: "ada".into(), password: password.into(), ..Login::default() }
 }
 
 struct Registry {
     host: String,
+    /// The method, the path and the header `Authorization` of each.
     requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl Registry {
-    /// `answer` gets the head of the request, and the registry's host.
-    fn start(mut answer: impl FnMut(&str, &str) -> String + Send + 'static) -> Registry {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let registry =
-            Registry { host: listener.local_addr().unwrap().to_string(), requests: Arc::default() };
-        let (host, requests) = (registry.host.clone(), registry.requests.clone());
+    /// `answer` gets the request as it is recorded, and the registry's host.
+    fn start(answer: impl FnMut(&str, &str) -> Reply + Send + 'static) -> Registry {
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let recorded = requests.clone();
+        let answer = Mutex::new(answer);
 
-        std::thread::spawn(move || {
-            for mut stream in listener.incoming().flatten() {
-                let mut reader = BufReader::new(&stream);
-                let is_http =
-                    reader.fill_buf().is_ok_and(|start| start.first().is_some_and(u8::is_ascii_uppercase));
-                if is_http {
-                    let lines = reader.lines().map_while(Result::ok).take_while(|line| !line.is_empty());
-                    let head = Vec::from_iter(lines).join("\n");
-                    requests.lock().push(head.clone());
-                    let _ = stream.write_all(answer(&head, &host).as_bytes());
-                }
-            }
+        let service = Service::outside(move |request| {
+            let header = |name: &str| request.headers.get(name).map_or("", |value| value.to_str().unwrap());
+            let line = format!("{} {} {}", request.method, request.path, header("authorization"));
+            recorded.lock().push(line.clone());
+            answer.lock()(&line, header("host"))
         });
-        registry
+        Registry { host: service.address.to_string(), requests }
+    }
+
+    /// Answers with `then` to those who have its `token`, which it gives to everybody.
+    fn with_token(token: &'static str, then: impl Fn(&str) -> Reply + Send + 'static) -> Registry {
+        Registry::start(move |request, host| match request.split(' ').collect::<Vec<_>>()[..] {
+            [_, path, ..] if path.starts_with("/token") => Reply::json(&json!({"token": token})),
+            [_, path, "Bearer", given] if given == token => then(path),
+            _ => challenge(host),
+        })
+    }
+
+    fn has_seen(&self, text: &str) -> bool {
+        self.requests.lock().iter().any(|request| request.contains(text))
     }
 
     /// For each of so many tags, whether the running image is outdated.
@@ -95,7 +105,7 @@ async fn only_another_image_for_the_nodes_platform_is_an_update() {
         let entry =
             |digit, name| json!({"digest": digest(digit), "platform": {"os": "linux", "architecture": name}});
         let body = json!({"manifests": [entry(amd64, "amd64"), entry(arm64, "arm64")]}).to_string();
-        response(200, &[INDEX, &format!("Docker-Content-Digest: {}", digest(index))], &body)
+        response(200, &[("content-type", INDEX), ("docker-content-digest", &digest(index))], &body)
     });
 
     for (running, is_outdated) in [('1', false), ('b', false), ('c', true), ('d', true)] {
@@ -109,13 +119,9 @@ async fn each_login_is_tried_at_the_token_service() {
         Registry::start(|request, host| match request.starts_with("GET /token?scope=repository") {
             true if request.contains("Basic YWRhOnJpZ2h0") => response(200, &[], r#"{"token": "granted"}"#),
             false if request.contains("Bearer granted") => found('a'),
-            _ => response(401, &[&format!(r#"WWW-Authenticate: Bearer realm="http://{host}/token""#)], ""),
+            _ => challenge(host),
         });
-    let logins = ["wrong", "right"].map(|password| Login {
-        username: "ada".into(),
-        password: password.into(),
-        ..Login::default()
-    });
+    let logins = ["wrong", "right"].map(login);
 
     assert_eq!(registry.ask(1, 'a', &logins).await, [Ok(false)]);
     assert!(registry.ask(1, 'a', &logins[..1]).await.remove(0).unwrap_err().contains("refuses the login"));
@@ -123,15 +129,49 @@ async fn each_login_is_tried_at_the_token_service() {
 
 #[tokio::test]
 async fn a_short_pause_is_kept_and_a_long_one_ends_the_requests() {
-    let mut answers = [response(429, &["Retry-After: 1"], ""), found('a')].into_iter();
+    let mut answers = [response(429, &[("retry-after", "1")], ""), found('a')].into_iter();
     let patient = Registry::start(move |_, _| answers.next().unwrap());
     let began = std::time::Instant::now();
     assert_eq!(patient.ask(1, 'a', &[]).await, [Ok(false)]);
     assert!(began.elapsed().as_secs() >= 1);
 
-    let exhausted = Registry::start(|_, _| response(429, &["Retry-After: 3600"], ""));
+    let exhausted = Registry::start(|_, _| response(429, &[("retry-after", "3600")], ""));
     for answer in exhausted.ask(20, 'a', &[]).await {
-        assert!(answer.unwrap_err().contains("try again in 60 min"));
+        let error = answer.unwrap_err();
+        assert!(error.contains("try again in 60 min"), "{error}");
     }
     assert!(exhausted.requests.lock().len() <= TAGS_AT_ONCE);
+}
+
+#[tokio::test]
+async fn one_refusal_without_a_pause_leaves_no_image_unchecked() {
+    let mut refusal = Some(response(429, &[], ""));
+    let registry = Registry::start(move |_, _| refusal.take().unwrap_or_else(|| found('a')));
+
+    let tags = TAGS_AT_ONCE + 1;
+    assert_eq!(registry.ask(tags, 'a', &[]).await, vec![Ok(false); tags]);
+}
+
+#[tokio::test]
+async fn each_host_of_a_redirect_gets_only_its_own_token_and_only_the_first_a_login() {
+    let target = Registry::with_token("of-target", |_| found('a'));
+    let host = target.host.clone();
+    let vanity = Registry::with_token("of-vanity", move |path| {
+        response(307, &[("location", &format!("http://{host}{path}"))], "")
+    });
+
+    assert_eq!(vanity.ask(1, 'b', &[login("right")]).await, [Ok(true)]);
+    assert!(vanity.has_seen("Basic") && !vanity.has_seen("of-target"));
+    assert!(!target.has_seen("Basic") && !target.has_seen("of-vanity"));
+}
+
+#[tokio::test]
+async fn a_redirect_to_a_host_that_demands_a_login_is_named() {
+    let target = Registry::start(|_, host| challenge(host));
+    let location = format!("http://{}/v2/app/manifests/0", target.host);
+    let vanity = Registry::start(move |_, _| response(307, &[("location", &location)], ""));
+
+    let error = vanity.ask(1, 'a', &[login("right")]).await.remove(0).unwrap_err();
+    assert!(error.contains(&format!("redirects to http://{}", target.host)), "{error}");
+    assert!(!target.has_seen("Basic"));
 }
