@@ -13,6 +13,12 @@ pub struct Flags {
 
 pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
     let kube = installation.client().await?;
+    if let Some(request) = flags.arguments.of_application()
+        && Box::pin(update::take_back(&super::update::config(installation).await?, &request)).await?
+    {
+        return Ok(());
+    }
+
     let config = undo::Config {
         kube: installation.kube_config().await?,
         cluster: installation.name_for_plan(),

@@ -18,13 +18,18 @@ pub struct Flags {
 }
 
 pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
-    let config = update::Config {
+    let config = update::Config { registries: local_registries(installation), ..config(installation).await? };
+    Box::pin(flags.arguments.run(&config, &DockerLogins(Cluster(Ok(installation.clone()))))).await
+}
+
+/// Enough to take an update back, which asks no registry.
+pub async fn config(installation: &Installation) -> Result<update::Config> {
+    Ok(update::Config {
         kube: installation.kube_config().await?,
         cluster: installation.name_for_plan(),
         backups: local_backups(installation),
-        registries: local_registries(installation),
-    };
-    Box::pin(flags.arguments.run(&config, &DockerLogins(Cluster(Ok(installation.clone()))))).await
+        registries: NodeSettings::default(),
+    })
 }
 
 fn local_registries(installation: &Installation) -> NodeSettings {
@@ -67,5 +72,11 @@ impl update::UserLogins for DockerLogins {
     async fn image_id(&self, node: &str, image: &str) -> Result<Option<String>> {
         let Some(runtime) = self.0.runtime(node) else { return Ok(None) };
         runtime.id(image).await
+    }
+
+    async fn tag(&self, node: &str, image: &str, name: &str) -> Result<()> {
+        let Some(runtime) = self.0.runtime(node) else { return Ok(()) };
+        let id = runtime.id(image).await?.ok_or_else(|| anyhow::anyhow!("the node lacks {image}"))?;
+        runtime.tag(&id, name).await
     }
 }

@@ -25,6 +25,13 @@ impl Lab<'_> {
         self.push(tag, version, start, if start == MIGRATES { ERROR_PAGE } else { PAGE });
     }
 
+    fn undo(&self, namespace: &str, name: &str) {
+        let mut undo = self.cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        undo.env("KUBECONFIG", self.cluster.kubeconfig()).env("ISOPOD_RUN_DIR", self.cluster.run_dir());
+        undo.env("ISOPOD_DATA_DIR", self.cluster.data_dir());
+        try_output(undo.args(["undo", name, "-n", namespace, "--yes"])).unwrap();
+    }
+
     /// Returns all that a failed command has printed.
     fn update(&self, arguments: &str) -> Result<String, String> {
         let outcome = try_output(&mut self.isopod(&format!("update {arguments} --yes --watch 3s")));
@@ -50,7 +57,7 @@ pub fn nightly_ones_post_their_outcomes(cluster: &Cluster) {
     let handle = runtime.handle().clone();
     let receiver = cluster.machine.run(move || {
         let _entered = handle.enter();
-        Service::http(move |request| {
+        Service::outside(move |request| {
             let _ = sender.send(request.json()["text"].to_string());
             Answer::code(200)
         })
@@ -165,9 +172,7 @@ fn of_a_project_with_a_migration(lab: &Lab<'_>) {
     // An undo takes back the Job together with the service, so the next up runs the old migration.
     release("three", 0);
     lab.update("shop").unwrap();
-    let mut undo = lab.cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
-    undo.env("KUBECONFIG", lab.cluster.kubeconfig()).env("ISOPOD_RUN_DIR", lab.cluster.run_dir());
-    try_output(undo.args(["undo", "shop", "-n", "shop", "--yes"])).unwrap();
+    lab.undo("shop", "shop");
     until_true("the old page", || lab.page(8082) == "two one two three schema");
     assert!(compose(&["up"]).contains("web: unchanged"));
     assert_eq!(lab.cluster.kubectl("logs -n shop job/migrate").trim(), "migrated to two");
@@ -205,13 +210,16 @@ fn of_manifests(lab: &Lab<'_>) {
     until_true("the first page", || lab.page(30080) == "first 1 posts schema");
 
     lab.release("wiki", "bad", MIGRATES);
-    let mut killed = lab.isopod("update wiki --yes").spawn().unwrap();
-    until_true("the migration", || {
-        ask(&format!("-i http://{}:30080/", lab.cluster.machine.address)).contains(" 500 ")
-    });
-    assert!(lab.update("wiki").unwrap_err().contains("another update is running"));
-    killed.kill().unwrap();
-    killed.wait().unwrap();
+    let kill_after_migration = |line: &str| {
+        let mut killed = lab.isopod(line).spawn().unwrap();
+        until_true("the migration", || {
+            ask(&format!("-i http://{}:30080/", lab.cluster.machine.address)).contains(" 500 ")
+        });
+        assert!(lab.update("wiki").unwrap_err().contains("another update is running"));
+        killed.kill().unwrap();
+        killed.wait().unwrap();
+    };
+    kill_after_migration("update wiki --yes");
 
     let failure = lab.update("wiki --wait-timeout 30s").unwrap_err();
     assert!(
@@ -219,6 +227,12 @@ fn of_manifests(lab: &Lab<'_>) {
             && failure.contains("wiki answers on the old images")
     );
     assert_eq!(lab.page(30080), "first 1 posts schema");
+
+    // An undo ends the update too, so that no advice can install its image again.
+    kill_after_migration("update wiki --retry --yes");
+    lab.undo("default", "wiki");
+    assert_eq!(lab.page(30080), "first 1 posts schema");
+    assert!(!lab.cluster.kubectl("-n kube-system get configmaps -o name").contains("isopod-update-"));
     until_true("the end of the pods that pulled", || {
         lab.cluster.kubectl("get pods -A -l isopod.io/update -o name").is_empty()
     });

@@ -14,12 +14,12 @@ use tokio::task::block_in_place;
 
 use crate::execute::Update;
 use crate::journal::{Journal, Phase};
-use crate::lock::Lock;
+use crate::lock::{Lock, ONLY_ADMINISTRATORS};
 use crate::plan::{Backups, Choice, Plan, is_deployed_by_other};
 use crate::registry::Answers;
 use crate::survey::Survey;
 use crate::watch::Patience;
-use crate::{Config, UserLogins, helm, listing, logins, notices, registry};
+use crate::{Config, UserLogins, helm, listing, logins, notices, registry, workloads};
 
 // The arguments of `isopod update`. Clap would take a doc comment for the command's own.
 #[derive(Debug, clap::Args)]
@@ -62,6 +62,10 @@ struct Context<'a, U> {
     config: &'a Config,
     user: &'a U,
     api: JsonApi,
+}
+
+fn is_forbidden(error: &anyhow::Error) -> bool {
+    error.downcast_ref().and_then(ApiError::code) == Some(403)
 }
 
 impl Arguments {
@@ -151,7 +155,6 @@ impl Arguments {
     }
 
     async fn list(&self, context: &Context<'_, impl UserLogins>) -> Result<()> {
-        let is_forbidden = |error: &anyhow::Error| error.downcast_ref().and_then(ApiError::code) == Some(403);
         let survey = match context.survey(self.namespace.as_deref()).await {
             Err(error) if self.namespace.is_none() && is_forbidden(&error) => {
                 let own = &context.config.kube.default_namespace;
@@ -190,7 +193,10 @@ impl Arguments {
     ) -> Result<()> {
         let Context { config, user, ref api } = *context;
         // Applications of other namespaces may share its data and its tags.
-        let survey = context.survey(None).await?.complete()?;
+        let survey = match context.survey(None).await {
+            Err(error) if is_forbidden(&error) => return Err(error.context(ONLY_ADMINISTRATORS)),
+            survey => survey?.complete()?,
+        };
         let application = backup::find_application(&survey.listing, Some(namespace), name)?;
         let members = Members::read(api, &survey.listing, application, &self.with).await?;
 
@@ -212,7 +218,16 @@ impl Arguments {
         let Some(lock) = lock.filter(|_| is_approved) else { return Ok(()) };
 
         let Arguments { consent, patience, keep_data, .. } = *self;
-        let update = Update { config, api, lock, consent, patience, keeps_data: keep_data, outdated_backup };
+        let update = Update {
+            config,
+            api,
+            lock,
+            consent,
+            patience,
+            keeps_data: keep_data,
+            outdated_backup,
+            is_given_up: false,
+        };
         let prepared = match interrupted {
             Some(journal) => Ok(journal),
             None => update.prepare(user, &survey, &members.all, plan).await,
@@ -223,6 +238,13 @@ impl Arguments {
 
         let mut journal = prepared?;
         let result = update.finish(&mut journal).await;
+        if result.is_ok()
+            && application.project.is_some()
+            && let Err(error) = workloads::move_tags(api, user, &journal).await
+        {
+            terminal::note!("warning: a service that is created anew would get the old image: {error:#}");
+        }
+
         let outcome = match (&result, Journal::load(api, application).await) {
             (Ok(_), _) => "is updated",
             (_, Ok(None)) if journal.phase == Phase::Updating => "has failed its update",

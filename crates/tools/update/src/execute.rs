@@ -31,11 +31,15 @@ pub struct Update<'a> {
     pub keeps_data: bool,
     /// See [`Journal::outdated_backup`]. Neither `--yes` nor an earlier answer covers the return of such data.
     pub outdated_backup: Option<String>,
+    /// Whether the user wants the old images back, whatever the new ones do.
+    pub is_given_up: bool,
 }
 
 /// How an update has ended. After any error instead, its journal is still there.
 enum Ended {
     Updated,
+    /// The application is no worse than before the update.
+    TakenBack(String),
     Failed(String),
 }
 
@@ -84,7 +88,7 @@ impl Update<'_> {
         let is_project = application.deployer.is_some();
         for change in journal.changes.iter().filter(|_| is_project) {
             for node in &change.nodes {
-                user.pull(node, &change.new).await.with_context(|| format!("pull {}", change.new))?;
+                pull::as_user(user, node, &change.new).await?;
             }
         }
 
@@ -111,7 +115,11 @@ impl Update<'_> {
         self.release_images(journal).await;
         match ended {
             Ended::Updated => Ok(()),
-            Ended::Failed(message) => bail!(message),
+            Ended::TakenBack(message) if self.is_given_up => {
+                print_line!("{message}");
+                Ok(())
+            }
+            Ended::TakenBack(message) | Ended::Failed(message) => bail!(message),
         }
     }
 
@@ -122,6 +130,7 @@ impl Update<'_> {
             match self.try_new_images(journal).await? {
                 Outcome::Holds(_) => return self.conclude(check, journal).await,
                 Outcome::Superseded(workload) => return Ok(superseded(journal, &workload)),
+                Outcome::Fails(_) if self.is_given_up => {}
                 Outcome::Fails(problems) => {
                     report("The application does not answer on the new images:", &problems)
                 }
@@ -158,6 +167,9 @@ impl Update<'_> {
         if let Some(change) = journal.changes.iter().find(|change| workloads::is_superseded(&survey, change))
         {
             return Ok(Outcome::Superseded(change.workload()));
+        }
+        if self.is_given_up {
+            return Ok(Outcome::Fails(Vec::new()));
         }
 
         print_line!("starting the new images. If this command is interrupted, repeat it");
@@ -201,11 +213,12 @@ impl Update<'_> {
         if !is_project(&survey, journal) {
             print_line!("Write these images into your manifests, because applying those replaces them.");
         }
+
+        let undo = advice::isopod(command!("undo -n", journal.namespace, journal.application));
+        print_line!("To take the update back, run: {undo}");
         if let Some(command) = restore_command(journal) {
             print_line!("The data from before the update returns with: {command}");
         }
-
-        let undo = advice::isopod(command!("undo -n", journal.namespace, journal.application));
         check.offer_way_back(format!("To bring back the old images, run: {undo}"));
         Ok(Ended::Updated)
     }
@@ -264,12 +277,12 @@ impl Update<'_> {
 
         let name = &journal.application;
         Ok(match watch::watch(self.api, journal, Version::Old, self.patience).await? {
-            Outcome::Holds(faults) if !faults.is_empty() => Ended::Failed(format!(
+            Outcome::Holds(faults) if !faults.is_empty() => Ended::TakenBack(format!(
                 "the update was taken back. As before it, {}. {name} has the old images{data}",
                 faults.join(", and ")
             )),
             Outcome::Holds(_) => {
-                Ended::Failed(format!("the update was taken back. {name} answers on the old images{data}"))
+                Ended::TakenBack(format!("the update was taken back. {name} answers on the old images{data}"))
             }
             Outcome::Superseded(workload) => superseded(journal, &workload),
             Outcome::Fails(problems) => {

@@ -26,6 +26,7 @@ mod reference;
 mod registry;
 mod services;
 mod survey;
+mod take_back;
 #[cfg(test)]
 mod testing;
 mod watch;
@@ -33,6 +34,7 @@ mod workloads;
 
 pub use command::Arguments;
 pub use registry::{Login, NodeSettings};
+pub use take_back::take_back;
 
 /// The cluster, and what this machine has of it.
 pub struct Config {
@@ -55,4 +57,7 @@ pub trait UserLogins {
 
     /// The ID of the image that has this name on the node. `None` without one, or if the node is another machine.
     async fn image_id(&self, node: &str, image: &str) -> anyhow::Result<Option<String>>;
+
+    /// Gives an image of the node a further name. Does nothing if the node is another machine.
+    async fn tag(&self, node: &str, image: &str, name: &str) -> anyhow::Result<()>;
 }

@@ -45,6 +45,9 @@ pub struct Plan {
     pub data: ApplicationData,
     /// Where an interrupted update has stopped.
     interrupted: Option<Phase>,
+    /// Whether that update is to be taken back instead.
+    #[serde(skip)]
+    is_given_up: bool,
     /// The backup of that update.
     backup: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -227,15 +230,28 @@ impl Plan {
         }
     }
 
+    pub fn taking_back(journal: &Journal, age: Option<&str>) -> Plan {
+        Plan { is_given_up: true, ..Plan::continuing(journal, age) }
+    }
+
     fn steps(&self) -> Vec<String> {
         let places = self.data.places();
         let backup = self.backup.as_deref().map(|name| format!(" from backup {name}")).unwrap_or_default();
+
+        let data = if self.data.is_empty() {
+            String::new()
+        } else {
+            format!(", and with your consent the data{backup}")
+        };
 
         let mut steps = Vec::new();
         match self.interrupted {
             None => {
                 steps.push("Pull the new images, and keep the old ones on the nodes.".to_owned());
                 steps.extend((!self.data.is_empty()).then(|| format!("Back up {places}.")));
+            }
+            Some(Phase::Updating) if self.is_given_up => {
+                return vec![format!("Bring back the old images{data}.")];
             }
             Some(Phase::Updating) => {}
             Some(Phase::ReturningImages) => {
@@ -248,11 +264,6 @@ impl Plan {
             }
         }
 
-        let data = if self.data.is_empty() {
-            String::new()
-        } else {
-            format!(", and with your consent the data{backup}")
-        };
         let jobs = BTreeSet::from_iter(
             self.changes.iter().filter(|change| change.is_of_job()).map(Change::workload),
         );
@@ -268,7 +279,11 @@ impl Plan {
 impl terminal::Plan for Plan {
     fn lines(&self) -> Vec<String> {
         let Plan { namespace, application, .. } = self;
-        let verb = if self.interrupted.is_some() { "Continue the interrupted update" } else { "Update" };
+        let verb = match self.interrupted {
+            Some(_) if self.is_given_up => "Take back the interrupted update",
+            Some(_) => "Continue the interrupted update",
+            None => "Update",
+        };
         let mut lines = Vec::from_iter(
             (!self.changes.is_empty()).then(|| format!("{verb} of {namespace}/{application}:")),
         );

@@ -15,7 +15,7 @@ use undo::images::{REPLACED_IMAGES, UPDATE_BACKUP};
 
 use crate::UserLogins;
 use crate::journal::{Change, Journal, MANAGER};
-use crate::reference::without_digest;
+use crate::reference::{Reference, without_digest};
 use crate::survey::{Survey, find_container, pull_policy};
 
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -70,6 +70,32 @@ pub async fn record_tags(
         }
     }
     Ok(())
+}
+
+/// Lets a project's tags mean the new images, as after a pull. Otherwise a service that `up` creates anew would run the
+/// old image on the new one's data.
+pub async fn move_tags(api: &JsonApi, user: &impl UserLogins, journal: &Journal) -> Result<()> {
+    let survey = Survey::read(api, None).await?.complete()?;
+    let is_updated = |workload: &Workload| {
+        workload.object.namespace == journal.namespace
+            && journal.changes.iter().any(|change| change.is_of(workload))
+    };
+    let (updated, others): (Vec<&Workload>, Vec<&Workload>) =
+        survey.workloads().partition(|workload| is_updated(workload));
+
+    // Another service with that tag would get the new image at its next `up`, without a backup.
+    let tag = |image: &str| Reference::parse(without_digest(image));
+    let mut changes = journal.changes.clone();
+    changes.retain(|change| {
+        others.iter().flat_map(|other| &other.images).all(|theirs| tag(&theirs.image) != tag(&change.new))
+    });
+
+    for change in &changes {
+        for node in &change.nodes {
+            user.tag(node, &change.new, without_digest(&change.new)).await?;
+        }
+    }
+    record_tags(api, user, &Vec::from_iter(updated.into_iter().cloned()), &changes).await
 }
 
 /// Leaves Jobs and the superseded containers alone. `survey` is that of the journal's namespace.
