@@ -306,10 +306,14 @@ pub fn start_and_finish(
     );
     Lock::remove_restored(api)?;
 
-    Check::around_blocking(api, request.promise(), request.wait_timeout, |check| {
+    let versions = super::versions::Versions::of(&source.pods().context(UNFINISHED)?);
+    let outcome = Check::around_blocking(api, request.promise(), request.wait_timeout, |check| {
         let lock = &Lock::take(api, config.server())?;
         source.conclude(restore_files(&Restore { config, api, lock, check, source, request }, machine))
-    })
+    });
+
+    versions.report(api, request);
+    outcome
 }
 
 fn restore_files(restore: &Restore<'_>, machine: &dyn Machine) -> Result<()> {

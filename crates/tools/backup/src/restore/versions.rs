@@ -11,7 +11,7 @@ use recovery::wait::Wait;
 use super::request::Request;
 use super::source::Source;
 
-/// The images that a namespace's pods ran at a backup.
+/// The images that pods ran at a backup.
 pub struct Versions {
     /// By a container's name and its image without the digest.
     digests: BTreeMap<(String, String), BTreeSet<String>>,
@@ -40,7 +40,7 @@ impl Versions {
         Ok(Versions::of(&Pod::among(&objects.unwrap_or_default())?))
     }
 
-    fn of(saved: &[Pod]) -> Versions {
+    pub fn of(saved: &[Pod]) -> Versions {
         let mut digests: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for (container, digest) in saved.iter().flat_map(digests_of) {
             digests.entry(container).or_default().insert(digest);
@@ -50,14 +50,18 @@ impl Versions {
 
     /// The restore's outcome does not depend on this, so it says nothing if the pods cannot be listed.
     pub fn report(&self, api: &Connection, request: &Request) {
-        let Some(scope) = request.scope().filter(|_| !self.digests.is_empty()) else { return };
-        let mut pods = api.list_in::<Pod>(scope).wait().unwrap_or_default();
-        pods.retain(|pod| {
-            pod.metadata
-                .creation_timestamp
-                .as_ref()
-                .is_some_and(|time| time.0.as_second() >= self.began.as_second())
-        });
+        let mut pods = match request.scope() {
+            _ if self.digests.is_empty() => return,
+            Some(scope) => api.list_in::<Pod>(scope).wait().unwrap_or_default(),
+            None => api.list_all::<Pod>().wait().unwrap_or_default(),
+        };
+
+        // A whole cluster returns with its pods, whose containers are new.
+        let is_new = |pod: &Pod| {
+            let created = pod.metadata.creation_timestamp.as_ref();
+            created.is_some_and(|time| time.0.as_second() >= self.began.as_second())
+        };
+        pods.retain(|pod| request.is_whole_cluster() || is_new(pod));
 
         for earlier in self.replaced_in(&pods) {
             terminal::note!(
