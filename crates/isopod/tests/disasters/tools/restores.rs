@@ -217,6 +217,11 @@ impl Home {
         if self.perform(Request::new(line)).has_succeeded {
             assert_eq!(self.database_node(), to, "rule 1: the database's node after the move");
         }
+
+        // A project moves with its volumes, and pulls only on its own node. The owner works on the first one.
+        if self.deployer == Deployer::Compose && self.database_node() != NODES[0] {
+            self.move_volume();
+        }
     }
 
     fn database_node(&self) -> String {
