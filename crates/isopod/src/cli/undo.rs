@@ -14,7 +14,7 @@ pub struct Flags {
 pub async fn run(installation: &Installation, flags: &Flags) -> Result<()> {
     let kube = installation.client().await?;
     if let Some(request) = flags.arguments.of_application()
-        && Box::pin(update::take_back(&super::update::config(installation).await?, &request)).await?
+        && Box::pin(update::take_back::run(&super::update::config(installation).await?, &request)).await?
     {
         return Ok(());
     }

@@ -26,7 +26,7 @@ mod reference;
 mod registry;
 mod services;
 mod survey;
-mod take_back;
+pub mod take_back;
 #[cfg(test)]
 mod testing;
 mod watch;
@@ -34,7 +34,6 @@ mod workloads;
 
 pub use command::Arguments;
 pub use registry::{Login, NodeSettings};
-pub use take_back::take_back;
 
 /// The cluster, and what this machine has of it.
 pub struct Config {

@@ -18,7 +18,7 @@ use crate::watch::Patience;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns false, and changes nothing, unless the application has an unfinished update.
-pub async fn take_back(config: &Config, request: &undo::OfApplication<'_>) -> Result<bool> {
+pub async fn run(config: &Config, request: &undo::OfApplication<'_>) -> Result<bool> {
     let api = &JsonApi::new(client::connect(config.kube.clone())?);
     let has_its_name = |work: &Unfinished| matches!(work, Unfinished::Update { application, .. } if application == request.name);
     if !Unfinished::read(api).await.context("look for an interrupted update")?.iter().any(has_its_name) {
