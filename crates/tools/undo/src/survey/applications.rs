@@ -65,7 +65,8 @@ fn is_made_by(application: &Application, object: &Value) -> bool {
 }
 
 /// Helm keeps revisions of its own, and its next upgrade would start from the one that undo has taken back.
-fn refuse_release(application: &Application) -> Result<(), Error> {
+/// `deletions` are those of its claims.
+fn refuse_release(application: &Application, deletions: &[Entry]) -> Result<(), Error> {
     let Application { name, namespace, .. } = application;
     let Some(release) = application.deployer.as_ref() else { return Ok(()) };
 
@@ -78,12 +79,15 @@ fn refuse_release(application: &Application) -> Result<(), Error> {
         }
         DeployerKind::Helm => {
             let home = release.namespace.as_ref().unwrap_or(namespace);
-            let claims = application.parts.iter().filter(|part| part.kind == CLAIM.1).map(|claim| {
+            let claims = deletions.iter().map(|claim| {
                 let undo = advice::isopod(command!("undo -n", namespace, format!("pvc/{}", claim.name)));
-                format!("\nIf it was installed anew, this brings back its earlier files: {undo}")
+                format!(
+                    "Its claim was deleted at {}. To bring back those files, run: {undo}\n",
+                    local(claim.time)
+                )
             });
             let rollback = command!("helm rollback -n", home, name);
-            format!("To take back its last upgrade, run: {rollback}{}", String::from_iter(claims))
+            format!("{}To take back its last upgrade, run: {rollback}", String::from_iter(claims))
         }
         DeployerKind::HelmChart => {
             let home = release.namespace.as_ref().unwrap_or(namespace);
@@ -120,7 +124,7 @@ impl Survey<'_> {
         application: &Application,
         to: Option<Timestamp>,
     ) -> Result<Vec<Value>, Error> {
-        refuse_release(application)?;
+        refuse_release(application, &self.deletions_of_released_claims(application).await?)?;
         let (story, others) = self.read_story(application).await?;
         let Application { name, namespace, .. } = application;
         let what = match &application.deployer {
@@ -198,6 +202,19 @@ impl Survey<'_> {
         self.facts.removals = steps.removals;
         self.facts.application = Some(steps.outcome);
         Ok(steps.creations)
+    }
+
+    /// The last deletion of each claim of a Helm release, as when that was uninstalled and installed again.
+    async fn deletions_of_released_claims(&mut self, application: &Application) -> Result<Vec<Entry>, Error> {
+        let is_release =
+            application.deployer.as_ref().is_some_and(|deployer| deployer.kind == DeployerKind::Helm);
+
+        let mut deletions = Vec::new();
+        for claim in application.parts.iter().filter(|part| is_release && part.kind == CLAIM.1) {
+            let wanted = query(Category::Deletions, CLAIM.1, &claim.namespace, &claim.name);
+            deletions.extend(self.records.read_permitted(wanted).await?.pop());
+        }
+        Ok(deletions)
     }
 
     /// Returns what was deleted of an application that has no workload left, since the target's time.
