@@ -19,6 +19,7 @@ pub mod advice;
 pub mod check;
 pub mod compose;
 mod data;
+pub mod dependencies;
 mod deployer;
 mod derive;
 mod gateway_api;

@@ -1,17 +1,15 @@
 //! The applications whose data is saved and returns together. With plain manifests, a database is an application of its
 //! own, and only the settings of its client show the connection.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
-use application::{Application, Listing, ObjectRef};
+use application::dependencies::{Settings, settings_among, uses};
+use application::{Application, Listing};
 use client::JsonApi;
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use recovery::object::core;
 
 use crate::application_data::{find_application, is_among};
-
-/// The values of each ConfigMap and Secret.
-type Settings<'a> = BTreeMap<&'a ObjectRef, Vec<String>>;
 
 /// An application, with those that the user has named and those that only they use.
 pub struct Members<'a> {
@@ -40,7 +38,11 @@ impl<'a> Members<'a> {
         Ok(Members::find(listing, named, &settings))
     }
 
-    fn find(listing: &'a Listing, mut all: Vec<&'a Application>, settings: &Settings<'_>) -> Members<'a> {
+    pub(crate) fn alone(application: &'a Application) -> Members<'a> {
+        Members { all: vec![application], named: 1, shared: Vec::new() }
+    }
+
+    fn find(listing: &'a Listing, mut all: Vec<&'a Application>, settings: &Settings) -> Members<'a> {
         let named = all.len();
         loop {
             let is_used = |server: &&Application| all.iter().any(|member| uses(member, server, settings));
@@ -97,73 +99,16 @@ pub(crate) fn neighbours<'a>(
     listing.applications.iter().filter(is_neighbour)
 }
 
-async fn read_settings<'a>(api: &JsonApi, listing: &'a Listing) -> Result<Settings<'a>> {
-    let mut settings = Settings::new();
-    for part in BTreeSet::from_iter(listing.applications.iter().flat_map(|application| &application.parts)) {
-        let (namespace, name) = (Some(part.namespace.as_str()), part.name.as_str());
+async fn read_settings(api: &JsonApi, listing: &Listing) -> Result<Settings> {
+    let parts = BTreeSet::from_iter(listing.applications.iter().flat_map(|application| &application.parts));
+
+    let mut objects = Vec::new();
+    for part in parts.into_iter().filter(|part| matches!(part.kind.as_str(), "ConfigMap" | "Secret")) {
         let failed =
             || format!("read {part} in {}, to find the databases of the application", part.namespace);
-
-        let values = match part.kind.as_str() {
-            "ConfigMap" => {
-                let found = api.find_object::<ConfigMap>(namespace, name).await.with_context(failed)?;
-                found.and_then(|found| found.data).unwrap_or_default().into_values().collect()
-            }
-            "Secret" => {
-                let found = api.find_object::<Secret>(namespace, name).await.with_context(failed)?;
-                let values = found.and_then(|found| found.data).unwrap_or_default().into_values();
-                values.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned()).collect()
-            }
-            _ => continue,
-        };
-        settings.insert(part, values);
+        objects.extend(api.live(&core(&part.kind, &part.namespace, &part.name)).await.with_context(failed)?);
     }
-    Ok(settings)
-}
-
-/// Whether the variables, arguments or configuration of `client` name a Service of `server`.
-fn uses(client: &Application, server: &Application, settings: &Settings<'_>) -> bool {
-    let specs = client.workloads.iter().filter_map(|workload| workload.template.spec.as_ref());
-    let containers =
-        specs.flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
-    let written = containers.flat_map(|container| {
-        let values = container.env.iter().flatten().filter_map(|variable| variable.value.as_ref());
-        values.chain(container.command.iter().chain(&container.args).flatten())
-    });
-    let mut texts = written.chain(client.parts.iter().filter_map(|part| settings.get(part)).flatten());
-
-    let services = server.parts.iter().filter(|part| part.kind == "Service" && !client.parts.contains(*part));
-    texts.any(|text| {
-        hosts_in(text).any(|host| services.clone().any(|service| leads_to(host, &client.namespace, service)))
-    })
-}
-
-/// The words that may be host names: not the parts of a path, nor the scheme of a URL.
-fn hosts_in(text: &str) -> impl Iterator<Item = &str> {
-    let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"-._".contains(letter);
-    let mut position = 0;
-
-    text.split_inclusive(is_separator).filter_map(move |piece| {
-        let word = piece.trim_end_matches(is_separator);
-        let (before, after) = (&text[..position], &text[position + word.len()..]);
-        position += piece.len();
-
-        let is_in_path = before.ends_with('/') && !before.ends_with("//");
-        (!word.is_empty() && !is_in_path && !after.starts_with("://")).then_some(word)
-    })
-}
-
-/// Whether a pod in `namespace` reaches the Service by this name, or one of the pods of a StatefulSet behind it.
-fn leads_to(host: &str, namespace: &str, service: &ObjectRef) -> bool {
-    let is_service = |labels: &[&str]| match *labels {
-        [name] => name == service.name && namespace == service.namespace,
-        [name, scope] | [name, scope, "svc", ..] => name == service.name && scope == service.namespace,
-        _ => false,
-    };
-
-    let labels: Vec<&str> = host.trim_end_matches('.').split('.').collect();
-    is_service(&labels)
-        || labels[0].ends_with(|letter: char| letter.is_ascii_digit()) && is_service(&labels[1..])
+    Ok(settings_among(&objects))
 }
 
 #[cfg(test)]
@@ -204,8 +149,8 @@ mod tests {
                 application("wiki", of_wiki, None),
             ];
             let listing = application::derive(&application::Objects::from_values(objects.as_flattened()));
-            let secret = ObjectRef::new("Secret", "home", "web");
-            let settings = [(&secret, vec![in_secret.to_owned()])].into();
+            let secret = application::ObjectRef::new("Secret", "home", "web");
+            let settings = [(secret, vec![in_secret.to_owned()])].into();
 
             let members = Members::find(&listing, vec![listing.find("web").unwrap()], &settings);
             assert_eq!(

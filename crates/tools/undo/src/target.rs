@@ -1,7 +1,8 @@
 //! What the user's words mean: one object, or an application.
 
 use application::advice;
-use application::{Application, Deployer, DeployerKind, FindError, ObjectRef, Objects};
+use application::dependencies::{Settings, settings_among, uses};
+use application::{Application, Deployer, DeployerKind, FindError, Listing, ObjectRef, Objects};
 use client::{ApiError, JsonApi};
 use erased::Sort;
 use history::{Category, Entry, Query};
@@ -29,10 +30,18 @@ pub struct Target {
     pub namespace: String,
     pub name: String,
     pub application: Option<Application>,
-    /// Whether the application's workloads are gone, so that only the history knows it.
-    pub is_deleted: bool,
+    /// Set if the application's workloads are gone, so that only the history knows it.
+    pub deletion: Option<Deletion>,
     pub to: Option<Timestamp>,
     pub values_from: Option<String>,
+}
+
+/// The other applications that were deleted by the same command, and are still missing.
+#[derive(Default)]
+pub struct Deletion {
+    /// Those that the application uses, such as its database. They return with it.
+    pub needed: Vec<Application>,
+    pub others: Vec<Application>,
 }
 
 /// The Compose project of a namespace. Its objects are found by their labels.
@@ -129,7 +138,8 @@ impl Target {
         };
 
         // The name may be that of one workload in a larger application.
-        let Some((application, began)) = deleted_application(name, last, &entries) else {
+        let live = application::list(api, Some(scope)).await.unwrap_or_default();
+        let Some((application, deletion, began)) = deleted_application(name, last, &entries, &live) else {
             return Ok(workload);
         };
         let to = Some(began - SignedDuration::from_millis(1));
@@ -154,7 +164,7 @@ impl Target {
                  deletion of a HelmChart or an owner. Undo that instead. To find it, run: {history}"
             )));
         }
-        Ok(Target { is_deleted: true, to, ..Target::application(application) })
+        Ok(Target { deletion: Some(deletion), to, ..Target::application(application) })
     }
 }
 
@@ -218,15 +228,33 @@ async fn last_deleted_workload(
 }
 
 /// The application `name` as the `deletions` of its namespace show it, and when the command began that made `last`.
-fn deleted_application(name: &str, last: &Entry, deletions: &[Entry]) -> Option<(Application, Timestamp)> {
+fn deleted_application(
+    name: &str,
+    last: &Entry,
+    deletions: &[Entry],
+    live: &Listing,
+) -> Option<(Application, Deletion, Timestamp)> {
     let firsts = deletions.iter().filter(|entry| timeline::deletion(deletions, &entry.uid) == Some(*entry));
-    let listing =
-        application::derive(&Objects::from_values(firsts.filter_map(|entry| entry.before.as_ref())));
+    let objects = firsts.clone().filter_map(|entry| entry.before.as_ref());
+    let listing = application::derive(&Objects::from_values(objects.clone()));
     let workload = ObjectRef::new(&last.kind, &last.namespace, &last.name);
     let application = listing.named(name).into_iter().find(|application| application.contains(&workload))?;
 
+    let same_command = firsts.filter(|entry| {
+        (&entry.user, &entry.client) == (&last.user, &last.client)
+            && WORKLOAD_KINDS.contains(&entry.kind.as_str())
+            && entry.time.duration_since(last.time).abs() <= COMMAND_DURATION
+    });
+    let is_missing = |other: &&Application| {
+        !other.contains(&workload)
+            && same_command.clone().any(|entry| is_of(other, entry))
+            && !live.named(&other.name).into_iter().any(is_intact)
+    };
+    let missing = listing.applications.iter().filter(is_missing).cloned().collect();
+    let deletion = Deletion::new(application, missing, &settings_among(objects));
+
     let is_own = |entry: &&Entry| {
-        entry.user == last.user && entry.before.as_ref().is_some_and(|object| includes(application, object))
+        entry.user == last.user && deletion.needed.iter().chain([application]).any(|own| is_of(own, entry))
     };
     let mut began = last.time;
     for entry in deletions.iter().rev().filter(is_own) {
@@ -234,7 +262,23 @@ fn deleted_application(name: &str, last: &Entry, deletions: &[Entry]) -> Option<
             began = entry.time;
         }
     }
-    Some((application.clone(), began))
+    Some((application.clone(), deletion, began))
+}
+
+fn is_of(application: &Application, entry: &Entry) -> bool {
+    entry.before.as_ref().is_some_and(|object| includes(application, object))
+}
+
+impl Deletion {
+    fn new(application: &Application, mut others: Vec<Application>, settings: &Settings) -> Deletion {
+        let mut needed = Vec::new();
+        while let Some(position) = others.iter().position(|server| {
+            needed.iter().chain([application]).any(|client| uses(client, server, settings))
+        }) {
+            needed.push(others.remove(position));
+        }
+        Deletion { needed, others }
+    }
 }
 
 #[cfg(test)]
@@ -244,6 +288,50 @@ mod tests {
 
     use super::*;
     use recovery::testing::object;
+
+    fn deletion((second, object): (i64, Value)) -> Entry {
+        let id = recovery::object::Id::of(&object);
+        Entry {
+            action: Action::Deleted,
+            time: Timestamp::from_second(second).unwrap(),
+            uid: id.to_string(),
+            kind: id.kind,
+            namespace: id.namespace,
+            name: id.name,
+            before: Some(object),
+            ..Entry::default()
+        }
+    }
+
+    #[test]
+    fn a_deleted_application_returns_with_what_it_uses_if_the_same_command_has_deleted_that() {
+        let workload = |name: &str| {
+            let container = json!({"envFrom": [{"configMapRef": {"name": name}}]});
+            let template =
+                json!({"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]}});
+            object(&format!("apps/v1 Deployment {name}"), json!({"spec": {"template": template}}))
+        };
+        let names = |list: &[Application]| String::from_iter(list.iter().map(|own| own.name.as_str()));
+
+        for (host, second, is_back, expected) in [
+            ("db", 55, false, ("db", "", 55)),
+            ("elsewhere", 55, false, ("", "db", 60)),
+            ("db", 20, false, ("", "", 60)),
+            ("db", 55, true, ("", "", 60)),
+        ] {
+            let deletions = [
+                (second, object("v1 Service db", json!({"spec": {"selector": {"app": "db"}}}))),
+                (second, workload("db")),
+                (60, object("v1 ConfigMap web", json!({"data": {"HOST": host}}))),
+                (60, workload("web")),
+            ]
+            .map(deletion);
+            let live = application::derive(&Objects::from_values(&is_back.then(|| workload("db"))));
+
+            let (_, found, began) = deleted_application("web", &deletions[3], &deletions, &live).unwrap();
+            assert_eq!((&*names(&found.needed), &*names(&found.others), began.as_second()), expected);
+        }
+    }
 
     #[test]
     fn a_deleted_application_has_its_own_parts_and_begins_with_the_command_that_deleted_it() {
@@ -256,24 +344,13 @@ mod tests {
             (59, object("v1 Service front", json!({"spec": {"selector": labels}}))),
             (60, object("apps/v1 Deployment web", json!({"spec": {"template": template}}))),
         ]
-        .map(|(second, object)| {
-            let id = recovery::object::Id::of(&object);
-            Entry {
-                action: Action::Deleted,
-                time: Timestamp::from_second(second).unwrap(),
-                uid: id.name.clone(),
-                kind: id.kind,
-                namespace: id.namespace,
-                name: id.name,
-                before: Some(object),
-                ..Entry::default()
-            }
-        });
+        .map(deletion);
 
-        let (application, began) = deleted_application("web", &deletions[3], &deletions).unwrap();
+        let live = Listing::default();
+        let (application, _, began) = deleted_application("web", &deletions[3], &deletions, &live).unwrap();
         let members =
             deletions.each_ref().map(|entry| includes(&application, entry.before.as_ref().unwrap()));
         assert_eq!((members, began.as_second()), ([true, false, true, true], 59));
-        assert!(deleted_application("other", &deletions[3], &deletions).is_none());
+        assert!(deleted_application("other", &deletions[3], &deletions, &live).is_none());
     }
 }

@@ -107,8 +107,9 @@ impl Report {
                     entry.verdict.faults.push(fault.clone());
                 }
                 failed.push(&*entry);
+            } else if let Some(closed) = entry.closed_port().filter(|_| entry.verdict.faults.is_empty()) {
+                note!("warning: {}, but {closed}. {}", entry.describe(), entry.next_step());
             } else if entry.verdict.faults.is_empty() {
-                entry.closed_port().iter().for_each(|warning| note!("warning: {warning}"));
                 print_line!("{}", entry.describe());
             } else {
                 note!("warning: {}. {}", entry.describe(), entry.next_step());
@@ -126,7 +127,8 @@ impl Report {
             bail!("the command has run, but {} {verb} not answer\n{}", names.join(" and "), lines.join("\n"));
         }
 
-        self.entries.retain(|entry| entry.is_touched && !entry.verdict.faults.is_empty());
+        let is_down = |entry: &Entry| !entry.verdict.faults.is_empty() || entry.closed_port().is_some();
+        self.entries.retain(|entry| entry.is_touched && is_down(entry));
         if !self.entries.is_empty() {
             remedies.iter().for_each(|remedy| note!("{remedy}"));
         }

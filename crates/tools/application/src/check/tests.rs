@@ -93,6 +93,13 @@ fn a_new_published_port_is_awaited_unless_it_was_closed_before() {
 }
 
 #[test]
+fn an_application_that_listens_on_none_of_its_ports_does_not_count_as_answering() {
+    let closed = Site::replying(Reply::Closed).unrouted();
+
+    assert!(!end(Promise::Answers, &baseline(&absent()), &closed, true).unwrap());
+}
+
+#[test]
 fn a_fault_that_is_not_the_commands_only_warns() {
     let inner =
         |site: Site| site.unrouted().with(|site| site.service["spec"]["ports"] = json!([{"port": 80}]));

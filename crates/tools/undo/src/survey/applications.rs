@@ -19,7 +19,7 @@ use super::{Survey, Target, query};
 use crate::error::{Error, cannot};
 use crate::plan::still_terminating;
 use crate::story::{Story, additions, project};
-use crate::target::includes;
+use crate::target::{Deletion, includes};
 use crate::timeline::{self, COMMAND_DURATION, local};
 
 /// The `apiVersion` and kind of the objects that return together.
@@ -221,44 +221,27 @@ impl Survey<'_> {
     pub(super) async fn read_deleted_application(
         &mut self,
         application: &Application,
+        deletion: &Deletion,
         target: &Target,
     ) -> Result<Vec<Value>, Error> {
-        let Application { name, namespace, .. } = application;
-        let is_foreign = |object: &Value| !includes(application, object) && !is_made_by(application, object);
+        let namespace = &application.namespace;
+        let returning = Vec::from_iter([application].into_iter().chain(&deletion.needed));
+        let is_foreign =
+            |object: &Value| !returning.iter().any(|own| includes(own, object) || is_made_by(own, object));
         let deleted = self.deleted_in_namespace_since(namespace, self.moment, is_foreign).await?;
         self.check_reach(target)?;
-        self.note_deleted_together(application).await?;
 
-        self.facts.title =
-            format!("Bring back {name} in the namespace {namespace}, as it was at {}:", local(self.moment));
-        Ok(deleted)
-    }
-
-    /// Names the workloads that the same command has deleted, such as a database that the application needs.
-    async fn note_deleted_together(&mut self, application: &Application) -> Result<(), Error> {
-        let Some(first) = self.first_deletion.clone() else { return Ok(()) };
-        let since = Some(first.time - COMMAND_DURATION);
-        let around = history::Query { since, ..query(Category::Deletions, "", &application.namespace, "") };
-
-        let mut named = BTreeSet::new();
-        for entry in self.records.read_permitted(around).await? {
-            let is_same_command = entry.time <= first.time + COMMAND_DURATION
-                && (&entry.user, &entry.client) == (&first.user, &first.client);
-            let Some(object) = entry.before.as_ref().filter(|_| is_same_command) else { continue };
-
-            if is_workload(object)
-                && !includes(application, object)
-                && named.insert(entry.uid.clone())
-                && self.get(object).await?.is_none()
-            {
-                let undo = advice::isopod(command!("undo -n", entry.namespace, entry.name));
-                self.facts.warnings.push(format!(
-                    "{} was deleted at the same time, but is no part of this application. To bring it back, run: {undo}",
-                    timeline::id(&entry)
-                ));
-            }
+        for Application { name, .. } in &deletion.others {
+            let undo = advice::isopod(command!("undo -n", namespace, name));
+            self.facts.warnings.push(format!(
+                "{name} was deleted at the same time, but is no part of this application. To bring it back, run: {undo}"
+            ));
         }
-        Ok(())
+
+        let names = Vec::from_iter(returning.iter().map(|own| own.name.as_str())).join(" with ");
+        self.facts.title =
+            format!("Bring back {names} in the namespace {namespace}, as it was at {}:", local(self.moment));
+        Ok(deleted)
     }
 
     /// Also returns the writes of the namespace's other objects of the same kinds.

@@ -73,12 +73,12 @@ pub async fn survey(api: &JsonApi, records: Records, target: &Target) -> Result<
         return Ok(survey.facts);
     }
 
-    let mut deleted = match &target.application {
-        Some(application) if target.is_deleted => {
-            survey.read_deleted_application(application, target).await?
+    let mut deleted = match (&target.application, &target.deletion) {
+        (Some(application), Some(deletion)) => {
+            survey.read_deleted_application(application, deletion, target).await?
         }
-        Some(application) => survey.read_application(application, target.to).await?,
-        None => survey.read_past(target).await?,
+        (Some(application), None) => survey.read_application(application, target.to).await?,
+        (None, _) => survey.read_past(target).await?,
     };
     survey.add_companions(&mut deleted).await?;
     survey.rewind_releases(&mut deleted).await?;

@@ -1,0 +1,75 @@
+//! Which applications use each other, as a site does its database. Only the client's settings show that. Pure.
+
+use std::collections::BTreeMap;
+
+use apimachinery::object::typed;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use serde_json::Value;
+
+use crate::model::Application;
+use crate::object_ref::ObjectRef;
+
+/// The values of each ConfigMap and Secret.
+pub type Settings = BTreeMap<ObjectRef, Vec<String>>;
+
+/// Skips objects of other kinds, and Secrets whose values are withheld.
+pub fn settings_among<'a>(objects: impl IntoIterator<Item = &'a Value>) -> Settings {
+    let entry = |object: &Value| match object["kind"].as_str()? {
+        "ConfigMap" => {
+            let ConfigMap { metadata, data, .. } = typed(object).ok()?;
+            Some((ObjectRef::of("ConfigMap", &metadata), data?.into_values().collect()))
+        }
+        "Secret" => {
+            let Secret { metadata, data, .. } = typed(object).ok()?;
+            let values = data?.into_values().map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned());
+            Some((ObjectRef::of("Secret", &metadata), values.collect()))
+        }
+        _ => None,
+    };
+    objects.into_iter().filter_map(entry).collect()
+}
+
+/// Whether the variables, arguments or configuration of `client` name a Service of `server`.
+pub fn uses(client: &Application, server: &Application, settings: &Settings) -> bool {
+    let specs = client.workloads.iter().filter_map(|workload| workload.template.spec.as_ref());
+    let containers =
+        specs.flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+    let written = containers.flat_map(|container| {
+        let values = container.env.iter().flatten().filter_map(|variable| variable.value.as_ref());
+        values.chain(container.command.iter().chain(&container.args).flatten())
+    });
+    let mut texts = written.chain(client.parts.iter().filter_map(|part| settings.get(part)).flatten());
+
+    let services = server.parts.iter().filter(|part| part.kind == "Service" && !client.parts.contains(*part));
+    texts.any(|text| {
+        hosts_in(text).any(|host| services.clone().any(|service| leads_to(host, &client.namespace, service)))
+    })
+}
+
+/// The words that may be host names: not the parts of a path, nor the scheme of a URL.
+fn hosts_in(text: &str) -> impl Iterator<Item = &str> {
+    let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"-._".contains(letter);
+    let mut position = 0;
+
+    text.split_inclusive(is_separator).filter_map(move |piece| {
+        let word = piece.trim_end_matches(is_separator);
+        let (before, after) = (&text[..position], &text[position + word.len()..]);
+        position += piece.len();
+
+        let is_in_path = before.ends_with('/') && !before.ends_with("//");
+        (!word.is_empty() && !is_in_path && !after.starts_with("://")).then_some(word)
+    })
+}
+
+/// Whether a pod in `namespace` reaches the Service by this name, or one of the pods of a StatefulSet behind it.
+fn leads_to(host: &str, namespace: &str, service: &ObjectRef) -> bool {
+    let is_service = |labels: &[&str]| match *labels {
+        [name] => name == service.name && namespace == service.namespace,
+        [name, scope] | [name, scope, "svc", ..] => name == service.name && scope == service.namespace,
+        _ => false,
+    };
+
+    let labels: Vec<&str> = host.trim_end_matches('.').split('.').collect();
+    is_service(&labels)
+        || labels[0].ends_with(|letter: char| letter.is_ascii_digit()) && is_service(&labels[1..])
+}
