@@ -41,8 +41,14 @@ pub(super) fn run(
     let application = find_application(&listing, request.namespace.as_deref(), name)
         .map_err(|error| explain_absence(error, config, api, request, name))?;
 
+    let found = match written.has_places() {
+        true => Members::alone(application),
+        false => Members::read(api, &listing, application, &[]).wait()?,
+    };
+
     let select = |source: &Source<'_>| {
-        let members = saved_together(source, &listing, application);
+        let members = saved_together(source, &listing, &found);
+        found.inclusions().for_each(|line| terminal::note!("note: {line}"));
         let (data, left_out) = ApplicationData::own(&listing, &members);
         for line in left_out {
             terminal::note!("warning: not restored, unless you name it with --claim or --bind-mount: {line}");
@@ -56,11 +62,7 @@ pub(super) fn run(
             );
         }
         warn_of_missing_files(config, application, &request.backup);
-        warn_of_dependencies(
-            &Members::read(api, &listing, application, &[]).wait()?,
-            &members,
-            source.backup,
-        );
+        warn_of_dependencies(&found, &members, source.backup);
 
         let secrets = members.iter().flat_map(|member| &member.parts).filter(|part| part.kind == "Secret");
         let own_secrets = secrets.map(|secret| secret.name.clone()).collect();
@@ -68,7 +70,7 @@ pub(super) fn run(
         Ok(ChosenFiles { own_secrets, ..select_saved(source, &data)? })
     };
 
-    let (data, _) = ApplicationData::own(&listing, &[application]);
+    let (data, _) = ApplicationData::own(&listing, &found.all);
     let rollback = Rollback { config, api, cluster, data: &data, handover };
     rollback.run(request, &with_stored_names(written, application), select)
 }
@@ -91,18 +93,18 @@ pub fn roll_back_application(
     run(config, api, cluster, &request, &application.name, &ChosenFiles::default(), Some(handover))
 }
 
-/// The application, and the others whose data its own backup was made to include.
+/// The members that were `found`, and the others whose data the application's own backup was made to include.
 fn saved_together<'a>(
     source: &Source<'_>,
     listing: &'a Listing,
-    application: &'a Application,
+    found: &Members<'a>,
 ) -> Vec<&'a Application> {
-    let own = ApplicationData::all(&[application]);
-    let mut members = vec![application];
+    let own = ApplicationData::all(&found.all);
+    let mut members = found.all.clone();
     if source.backup.application == Some(own.label()) {
         let is_saved =
             |other: &&Application| has_further_data(&source.index, &own, &ApplicationData::all(&[*other]));
-        members.extend(neighbours(listing, &[application]).filter(is_saved));
+        members.extend(neighbours(listing, &found.all).filter(is_saved));
     }
     members
 }
