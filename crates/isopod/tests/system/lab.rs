@@ -25,14 +25,18 @@ impl Lab<'_> {
         output(Command::new("ip").args(["address", "add", "192.0.2.1/32", "dev", "lo"]));
         let lab = Lab { cluster, registry: Registry::start(&cluster.directory.join("registry")) };
 
-        let directory = cluster.directory.display();
         std::fs::write(cluster.directory.join("registries.yaml"), Registry::settings()).unwrap();
         std::fs::write(cluster.directory.join("password"), "secret").unwrap();
-        output(&mut lab.isopod(&format!(
-            "up --private-registry {directory}/registries.yaml --backup-repository {directory}/backups \
-             --backup-password-file {directory}/password --backup-schedule-cron none"
-        )));
+        output(&mut lab.isopod(&format!("up {}", lab.server_flags())));
         lab
+    }
+
+    pub fn server_flags(&self) -> String {
+        let directory = self.cluster.directory.display();
+        format!(
+            "--private-registry {directory}/registries.yaml --backup-repository {directory}/backups \
+             --backup-password-file {directory}/password --backup-schedule-cron none"
+        )
     }
 
     /// Pushes `registry.test/busybox:TAG` with the file `/version`, and the scripts `/start` and of the front page.

@@ -66,6 +66,7 @@ mod storage_migration;
 mod undo;
 mod updates;
 mod volumes;
+mod ways_back;
 mod why;
 mod wildcards;
 mod workloads;
@@ -145,6 +146,10 @@ const WITHOUT_SERVER: &[Scenario] = &[
     (
         "backups_restore_files_in_place_and_databases_as_a_copy",
         backups::restore_files_in_place_and_databases_as_a_copy,
+    ),
+    (
+        "backups_return_a_site_with_its_database_and_their_images",
+        ways_back::a_site_returns_with_its_database_and_their_images,
     ),
     ("backups_take_restores_back_with_and_without_the_repository", backups::restores_are_taken_back),
     ("a_laptop_manages_the_cluster_without_root", remote::a_laptop_manages_the_cluster_without_root),

@@ -8,7 +8,7 @@
 //! PersistentVolumes, and [`lock`] keeps commands from harming each other.
 //!
 //! Objects are read through [`typed`], which keeps them whole. [`recreate`] creates deleted ones again, and [`values`]
-//! gives Secrets and ConfigMaps earlier values.
+//! gives Secrets and ConfigMaps earlier values. [`pull`] gets images onto nodes.
 
 #![forbid(unsafe_code)]
 
@@ -20,6 +20,7 @@ pub mod executor;
 pub mod helm;
 pub mod holds;
 pub mod identity;
+pub mod image_names;
 pub mod journal;
 pub mod local_volumes;
 pub mod lock;
@@ -27,6 +28,7 @@ pub mod mounts;
 pub mod object;
 pub mod pods;
 pub mod projects;
+pub mod pull;
 pub mod rebind;
 pub mod records;
 pub mod recreate;

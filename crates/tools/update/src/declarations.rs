@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail};
 use client::JsonApi;
+use recovery::image_names::without_digest;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::journal::Change;
-use crate::reference::without_digest;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]

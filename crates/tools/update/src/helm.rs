@@ -7,12 +7,13 @@ use application::{Application, DeployerKind};
 use base64::prelude::*;
 use client::{JsonApi, Selection};
 use k8s_openapi::api::core::v1::Secret;
+use recovery::image_names::{digest_in, without_digest};
 use serde::Deserialize;
 use serde_json::Value;
 use terminal::{CommandLine, command};
 
 use crate::journal::Change;
-use crate::reference::{Reference, digest_in, without_digest};
+use crate::reference::Reference;
 
 /// Whoever may write to the namespace can forge a record.
 const RECORD_BYTES_MAX: u64 = 32 << 20;

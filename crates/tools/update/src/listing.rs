@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use application::{Application, Deployer};
+use recovery::image_names::{short, without_digest};
 use serde::Serialize;
 
 use crate::plan::is_deployed_by_other;
-use crate::reference::{short, without_digest};
 use crate::registry::Answers;
 use crate::survey::{State, Survey};
 

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use application::Application;
 use client::JsonApi;
+use recovery::image_names::{digest_in, short, without_digest};
 use serde_json::Value;
 
 use crate::journal::Change;
-use crate::reference::{digest_in, short, without_digest};
 
 const VERSION_LABELS: [&str; 2] = ["org.opencontainers.image.version", "org.label-schema.version"];
 

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use application::advice;
 use application::{Application, DeployerKind, Readiness, Workload};
 use backup::{ApplicationData, Members};
+use recovery::image_names::{digest_in, pinned, short, without_digest};
 use serde::Serialize;
 use terminal::{WithoutTerminal, command};
 
 use crate::journal::{Change, Journal, Phase};
-use crate::reference::{Reference, digest_in, pinned, short, without_digest};
+use crate::reference::Reference;
 use crate::registry::Answers;
 use crate::services;
 use crate::survey::{ImageUse, State, Survey, has_ended, pull_policy};

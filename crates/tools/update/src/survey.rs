@@ -8,10 +8,11 @@ use application::{Application, ContainerImage, Listing, ObjectRef, Objects, Read
 use client::JsonApi;
 use erased::Sort;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodSpec};
+use recovery::image_names::digest_in;
 use recovery::typed::annotation;
 use serde::Serialize;
 
-use crate::reference::{Reference, Tag, digest_in};
+use crate::reference::{Reference, Tag};
 use crate::registry::{Answers, Running};
 use crate::services;
 

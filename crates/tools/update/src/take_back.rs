@@ -57,6 +57,7 @@ async fn roll_back(
         consent.approve(&config.cluster, &Plan::taking_back(&journal, outdated_backup.as_deref()))?;
     let Some(lock) = lock.filter(|_| is_approved) else { return Ok(()) };
 
+    // A rollback starts its pods in their order, so it waits even if the user wants no check.
     let wait_timeout = request.wait_timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(WAIT_TIMEOUT);
     let cannot_ask = consent.yes || !StandardStreams.is_interactive();
     let update = Update {

@@ -9,9 +9,9 @@ use application::verdict::{Depth, Fault, Observation, Scope, State};
 use application::{Application, Readiness, Workload};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::Pod;
+use recovery::image_names::digest_in;
 
 use crate::journal::{Baseline, Change, Journal};
-use crate::reference::digest_in;
 use crate::services;
 use crate::survey::{Survey, find_container, has_ended};
 use crate::workloads::{Version, present_image};

@@ -8,6 +8,7 @@ use application::compose::{FAILED_IMAGES, TAGGED_IMAGE};
 use application::{ObjectRef, Workload};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::PodSpec;
+use recovery::image_names::without_digest;
 use recovery::object::Id;
 use recovery::typed::annotation;
 use serde_json::json;
@@ -15,7 +16,7 @@ use undo::images::{REPLACED_IMAGES, UPDATE_BACKUP};
 
 use crate::UserLogins;
 use crate::journal::{Change, Journal, MANAGER};
-use crate::reference::{Reference, without_digest};
+use crate::reference::Reference;
 use crate::survey::{Survey, find_container, pull_policy};
 
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(600);

@@ -27,9 +27,11 @@ use terminal::{Steps, WithoutTerminal};
 use volume_copy::mounted::awaited_path;
 use volume_copy::{HostPathState, awaited};
 
+use super::pins::Pins;
 use super::plan::{self, Plan, host_paths};
 use super::request::Request;
 use super::source::{Restore, Source};
+use super::versions::Versions;
 use super::{execute, hooks, images, mounted, survey};
 use crate::cluster_archive::{self, FILES, SETTINGS, SNAPSHOT, USER_DIRECTORIES};
 use crate::config::Config;
@@ -306,7 +308,7 @@ pub fn start_and_finish(
     );
     Lock::remove_restored(api)?;
 
-    let versions = super::versions::Versions::of(&source.pods().context(UNFINISHED)?);
+    let versions = Versions::of(&source.pods().context(UNFINISHED)?);
     let outcome = Check::around_blocking(api, request.promise(), request.wait_timeout, |check| {
         let lock = &Lock::take(api, config.server())?;
         source.conclude(restore_files(&Restore { config, api, lock, check, source, request }, machine))
@@ -405,6 +407,7 @@ fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
         );
     }
 
+    let pins = pin_images(restore, plan)?;
     let postponed = execute::begin(restore, plan)?;
     release_occupied_paths(config, api, plan)?;
     for lost in &plan.removed_nodes {
@@ -431,11 +434,33 @@ fn carry_out(restore: &Restore<'_>, cluster: &str, plan: &Plan) -> Result<()> {
     let mut restored = execute::mend_volumes(restore, plan, &pods)?;
     let due = hooks::due(&pods, &restored, returns);
     let stranded = pods.iter().filter(|pod| is_stranded(pod)).cloned().map(rebind::unassigned);
+    let mut stranded = Vec::from_iter(stranded.map(serde_json::Value::from));
+    pins.apply(&mut stranded, &[]);
     request.tolerate(rebind::recreate(api, stranded)).inspect_err(|_| hooks::warn_of_skipped(&due))?;
     execute::finish(restore, plan, postponed)?;
     mounted::restore(restore, cluster, &plan.mounted, &pods, &mut restored, &mut before)?;
     hooks::run_post(restore, &hooks::due(&pods, &restored, returns), &restored, &before);
     Ok(())
+}
+
+/// Keeps the namespaces that get the backup's files on its images. Their pods are still waiting for those files.
+fn pin_images(restore: &Restore<'_>, plan: &Plan) -> Result<Pins> {
+    let contents = survey::contents(restore.source);
+    let gets_files = |scope: &str| {
+        plan.lost_volumes
+            .iter()
+            .any(|transfer| transfer.saved().is_some() && transfer.volume.claim().0 == scope)
+            || contents
+                .paths_in(scope)
+                .any(|own| plan.paths.iter().any(|(saved, _)| saved.place == own.place))
+    };
+    let mut workloads = restore.source.workloads()?.to_vec();
+    workloads.retain(|workload| gets_files(workload.pod.namespace()));
+
+    let pins = Pins::find(restore, &restore.source.pods()?, &workloads, &plan.removed_nodes)?;
+    let target = restore.request.to.as_ref().unwrap_or(&restore.config.node_name);
+    pins.apply_to_live(restore.api, &workloads, target).wait()?;
+    Ok(pins)
 }
 
 /// Gives the cluster its identity and its status, and lets backups run again.

@@ -20,6 +20,7 @@ mod mounted;
 mod namespace;
 mod occupied;
 mod own_storage;
+mod pins;
 mod plan;
 mod project_folders;
 mod request;

@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use recovery::connection::Connection;
 use recovery::executor::Stop;
 use recovery::journal::Journal;
-use recovery::object::kind;
+use recovery::object::{CLAIM, Id, kind};
 use recovery::rebind;
 use recovery::rebind::patch_claim;
 use recovery::roots::Root;
@@ -19,6 +19,7 @@ use recovery::workloads::Workload;
 use serde_json::{Value, json};
 
 use super::in_place::{self, Target};
+use super::pins::Pins;
 use super::plan::{self, Plan, Stored, Transfer};
 use super::request::Subject;
 use super::source::{Restore, Source};
@@ -231,11 +232,13 @@ fn carry_out(
     let mut returning = hooks::due(pods, &restored, returns);
     returning.retain(|pod| !restarting.contains(pod));
     prepare_workloads(restore, &objects, &returning, &plan.new_volumes)?;
+    let credentials = pin_images(restore, plan, &mut objects, pods)?;
     restored.extend(refilled);
     restored.extend(execute::mend_volumes(restore, plan, pods)?);
 
     let due = hooks::due(pods, &restored, returns);
-    let created = rebind::recreate(api, objects).inspect_err(|_| hooks::warn_of_skipped(&due))?;
+    let created =
+        credentials + rebind::recreate(api, objects).inspect_err(|_| hooks::warn_of_skipped(&due))?;
     execute::finish(restore, plan, postponed)?;
     images::restore_for_pending(restore)?;
     mounted::restore(restore, cluster, &plan.mounted, pods, &mut restored, &mut before)?;
@@ -300,14 +303,36 @@ fn prepare_workloads(
     }
 
     if returning.iter().any(|pod| hooks::init_pod(pod).is_some()) {
-        let kinds = ["Namespace", "ServiceAccount", "Role", "RoleBinding", "Secret", "NetworkPolicy"];
-        let needed = objects
-            .iter()
-            .filter(|object| kinds.contains(&kind(object).1) && recovery::object::owners(object).is_empty());
-        rebind::recreate(restore.api, needed.cloned())?;
+        create_credentials(restore, objects)?;
         hooks::run_init(restore, nodes.first().unwrap_or(&restore.config.node_name), returning);
     }
     Ok(())
+}
+
+/// Keeps the workloads that return with the backup's files on its images. Returns how many objects it has created.
+fn pin_images(restore: &Restore<'_>, plan: &Plan, objects: &mut [Value], pods: &[Pod]) -> Result<usize> {
+    // A repeated restore has sent the files already, and still has to create their claims.
+    let has_files = plan.restores_storage()
+        || !plan.mounted.is_empty()
+        || plan.created.iter().any(|id| id.kind == CLAIM.1);
+    let mut workloads = Workload::among(objects)?;
+    workloads.retain(|workload| has_files && plan.created.contains(&Id::of(&workload.object)));
+    if !Pins::are_possible(pods, &workloads) {
+        return Ok(0);
+    }
+
+    let created = create_credentials(restore, objects)?;
+    Pins::find(restore, pods, &workloads, &[])?.apply(objects, &workloads);
+    Ok(created)
+}
+
+/// Creates what a pod needs that runs before the workloads do. Returns how many objects that were.
+fn create_credentials(restore: &Restore<'_>, objects: &[Value]) -> Result<usize> {
+    let kinds = ["Namespace", "ServiceAccount", "Role", "RoleBinding", "Secret", "NetworkPolicy"];
+    let needed = objects
+        .iter()
+        .filter(|object| kinds.contains(&kind(object).1) && recovery::object::owners(object).is_empty());
+    rebind::recreate(restore.api, needed.cloned())
 }
 
 #[cfg(test)]

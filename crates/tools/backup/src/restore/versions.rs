@@ -1,60 +1,86 @@
-//! Reports the restored data that now meets another image than the one that wrote it, as after its tag has moved.
+//! Which images ran at a backup, and whether the restored data meets others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Container;
 use recovery::connection::Connection;
+use recovery::image_names::{digest_in, without_digest};
 use recovery::typed::Pod;
 use recovery::wait::Wait;
 
-use super::request::Request;
+use super::request::{Request, Subject};
 use super::source::Source;
+
+/// A container's namespace, its name, and its image without the digest.
+pub(super) type Key = (String, String, String);
+
+pub(super) fn key(namespace: &str, container: &str, image: &str) -> Key {
+    (namespace.to_owned(), container.to_owned(), without_digest(image).to_owned())
+}
+
+/// The containers of a pod that run an image from a registry, each with its digest.
+pub(super) fn digests_of(pod: &Pod) -> impl Iterator<Item = (Key, &Container, &str)> {
+    pod.containers().filter_map(|container| {
+        let status = pod.statuses().find(|status| status.name == container.name)?;
+        let key = key(pod.namespace(), &container.name, container.image.as_deref()?);
+        Some((key, container, digest_in(&status.image_id)?))
+    })
+}
 
 /// The images that pods ran at a backup.
 pub struct Versions {
-    /// By a container's name and its image without the digest.
-    digests: BTreeMap<(String, String), BTreeSet<String>>,
+    digests: BTreeMap<Key, BTreeSet<String>>,
     began: Timestamp,
-}
-
-/// Each container of the pod that has data and a pulled image, with the digest of that.
-fn digests_of(pod: &Pod) -> impl Iterator<Item = ((String, String), String)> {
-    let has_data = pod
-        .volumes()
-        .iter()
-        .any(|volume| volume.persistent_volume_claim.is_some() || volume.host_path.is_some());
-
-    pod.containers().filter(move |_| has_data).filter_map(|container| {
-        let status = pod.statuses().find(|status| status.name == container.name)?;
-        let tag = container.image.as_deref()?.split('@').next()?;
-        Some(((container.name.clone(), tag.to_owned()), status.image_id.split_once('@')?.1.to_owned()))
-    })
 }
 
 impl Versions {
     /// Must precede the restore, because only the pods that start later are compared.
     pub fn read(source: &Source<'_>, request: &Request) -> Result<Versions> {
-        let objects =
-            request.namespace.as_deref().map(|namespace| source.objects_of(namespace)).transpose()?;
-        Ok(Versions::of(&Pod::among(&objects.unwrap_or_default())?))
+        let from = request.namespace.as_deref().filter(|_| !matches!(request.subject, Subject::Values(_)));
+        let mut pods =
+            Pod::among(&from.map(|from| source.objects_of(from)).transpose()?.unwrap_or_default())?;
+        for pod in &mut pods {
+            pod.edit(|pod| pod.metadata.namespace = request.scope().map(str::to_owned));
+        }
+        Ok(Versions::of(&pods))
     }
 
+    /// Takes all pods of the namespaces that have data, because a site without files may migrate its database.
     pub fn of(saved: &[Pod]) -> Versions {
+        let has_data = |pod: &&Pod| {
+            let mut volumes = pod.volumes().iter();
+            !pod.is_controlled_by("DaemonSet")
+                && volumes
+                    .any(|volume| volume.persistent_volume_claim.is_some() || volume.host_path.is_some())
+        };
+        let namespaces: BTreeSet<&str> = saved.iter().filter(has_data).map(Pod::namespace).collect();
+
         let mut digests: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        for (container, digest) in saved.iter().flat_map(digests_of) {
-            digests.entry(container).or_default().insert(digest);
+        let relevant = saved.iter().filter(|pod| namespaces.contains(pod.namespace()) && !pod.has_ended());
+        for (key, _, digest) in relevant.flat_map(digests_of) {
+            digests.entry(key).or_default().insert(digest.to_owned());
         }
         Versions { digests, began: Timestamp::now() }
     }
 
-    /// The restore's outcome does not depend on this, so it says nothing if the pods cannot be listed.
+    /// False if the container's replicas ran different images.
+    pub(super) fn is_unanimous(&self, key: &Key) -> bool {
+        self.digests.get(key).is_some_and(|all| all.len() == 1)
+    }
+
+    /// Warns of the pods that have started on another image, as after an update or under an operator.
     pub fn report(&self, api: &Connection, request: &Request) {
-        let mut pods = match request.scope() {
+        let listed = match request.scope() {
             _ if self.digests.is_empty() => return,
-            Some(scope) => api.list_in::<Pod>(scope).wait().unwrap_or_default(),
-            None => api.list_all::<Pod>().wait().unwrap_or_default(),
+            Some(scope) => api.list_in::<Pod>(scope).wait(),
+            None => api.list_all::<Pod>().wait(),
         };
+        let mut pods = listed.unwrap_or_else(|error| {
+            terminal::note!("warning: cannot compare the pods' images with those of the backup: {error}");
+            Vec::new()
+        });
 
         // A whole cluster returns with its pods, whose containers are new.
         let is_new = |pod: &Pod| {
@@ -63,48 +89,55 @@ impl Versions {
         };
         pods.retain(|pod| request.is_whole_cluster() || is_new(pod));
 
-        for earlier in self.replaced_in(&pods) {
+        for (namespace, earlier) in self.replaced_in(&pods) {
             terminal::note!(
-                "warning: the data was saved with the image {earlier}, but that tag runs another one now, which may \
-                 have migrated it. To have both as they were, set that image, and restore the data again"
+                "warning: the data in {namespace} was saved with the image {earlier}, but another one runs now, which \
+                 may have migrated it. To have both as they were, set that image, and restore the data again"
             );
         }
     }
 
-    fn replaced_in(&self, live: &[Pod]) -> BTreeSet<String> {
-        let differing = live.iter().flat_map(digests_of).filter_map(|(container, digest)| {
-            let saved = self.digests.get(&container).filter(|saved| !saved.contains(&digest))?;
-            Some(format!("{}@{}", container.1, saved.first()?))
+    fn replaced_in(&self, live: &[Pod]) -> BTreeSet<(String, String)> {
+        let differing = live.iter().flat_map(digests_of).filter_map(|(key, container, digest)| {
+            // The runtime may know an image by several digests.
+            let written = container.image.as_deref().and_then(digest_in);
+            let saved = self.digests.get(&key)?;
+            let is_same = saved.contains(digest) || written.is_some_and(|written| saved.contains(written));
+            Some((key.0, format!("{}@{}", key.2, saved.first()?))).filter(|_| !is_same)
         });
         differing.collect()
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use recovery::testing::typed;
     use serde_json::json;
 
     use super::*;
 
+    pub fn pod(namespace: &str, image: &str, id: &str) -> Pod {
+        typed(json!({"metadata": {"namespace": namespace},
+            "spec": {"containers": [{"name": "web", "image": image}], "volumes": [{"hostPath": {}}]},
+            "status": {"containerStatuses": [{"name": "web", "imageID": id}]}}))
+    }
+
     #[test]
     fn a_tag_that_has_moved_since_the_backup_is_named_with_its_earlier_digest() {
-        let pod = |image: &str, id: &str| -> Pod {
-            typed(
-                json!({"spec": {"containers": [{"name": "web", "image": image}], "volumes": [{"hostPath": {}}]},
-                "status": {"containerStatuses": [{"name": "web", "imageID": id}]}}),
-            )
-        };
-        let versions = Versions::of(&[pod("shop:1", "shop@sha256:a")]);
+        let versions = Versions::of(&[pod("home", "shop:1", "shop@sha256:a")]);
 
-        for (image, id, expected) in [
-            ("shop:1", "shop@sha256:a", ""),
-            ("shop:1", "shop@sha256:b", "shop:1@sha256:a"),
-            ("shop:1@sha256:b", "shop@sha256:b", "shop:1@sha256:a"),
-            ("shop:1", "", ""),
-            ("other:1", "other@sha256:b", ""),
+        for (namespace, image, id, expected) in [
+            ("home", "shop:1", "shop@sha256:a", ""),
+            ("home", "shop:1", "shop@sha256:b", "shop:1@sha256:a"),
+            ("home", "shop:1@sha256:b", "shop@sha256:b", "shop:1@sha256:a"),
+            ("home", "shop:1@sha256:a", "mirror@sha256:b", ""),
+            ("home", "shop:1", "", ""),
+            ("home", "other:1", "other@sha256:b", ""),
+            ("work", "shop:1", "shop@sha256:b", ""),
         ] {
-            assert_eq!(String::from_iter(versions.replaced_in(&[pod(image, id)])), expected, "{image} {id}");
+            let named =
+                versions.replaced_in(&[pod(namespace, image, id)]).into_iter().map(|(_, image)| image);
+            assert_eq!(String::from_iter(named), expected, "{namespace} {image} {id}");
         }
     }
 }

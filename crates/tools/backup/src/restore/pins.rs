@@ -1,0 +1,284 @@
+//! Starts restored workloads on the images that wrote their data. A tag may lead to a newer version by now, which would
+//! migrate that data. Only then does the workload get a pin: the tag with its earlier digest.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, Result};
+use application::{ObjectRef, advice};
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::Container;
+use recovery::connection::Connection;
+use recovery::image_names::{digest_in, pinned, short};
+use recovery::object::{Id, controller, is_custom, kind, namespace};
+use recovery::pull::{self, Image, Puller};
+use recovery::recreate::{MANAGER, managers};
+use recovery::typed::{Node, Pod};
+use recovery::wait::Wait;
+use recovery::workloads::{POD_SPECS, Workload};
+use recovery::{rollout, say, writes};
+use serde_json::Value;
+
+use super::source::Restore;
+use super::versions::{Key, Versions, digests_of, key};
+
+const PULLER_ID: &str = "restore";
+/// Each takes the place of a pod on its node.
+const PULLS_AT_ONCE: usize = 16;
+
+/// A saved container whose image is only a tag.
+struct Candidate<'a> {
+    pod: &'a Pod,
+    container: &'a Container,
+    /// The tag with the digest that it meant.
+    pinned: String,
+}
+
+/// The containers that need a digest to run the image of the backup.
+#[derive(Default)]
+pub struct Pins(BTreeMap<Key, String>);
+
+/// Those that are in the `workloads`. Replicas that ran different images leave the choice to the user.
+fn candidates<'a>(saved: &'a [Pod], workloads: &[Workload]) -> BTreeMap<Key, Candidate<'a>> {
+    let mut wanted = BTreeSet::new();
+    for Workload { pod, .. } in workloads.iter().filter(|workload| is_users(&workload.object, workloads)) {
+        let images = pod.containers().filter_map(|own| Some((&own.name, own.image.as_deref()?)));
+        let tags = images.filter(|(_, image)| !image.contains('@'));
+        wanted.extend(tags.map(|(name, image)| key(pod.namespace(), name, image)));
+    }
+
+    let versions = Versions::of(saved);
+    let mut found = BTreeMap::new();
+    for pod in saved.iter().filter(|pod| !pod.has_ended()) {
+        for (key, container, digest) in digests_of(pod) {
+            if wanted.contains(&key) && versions.is_unanimous(&key) {
+                let pinned = pinned(&key.2, digest, pod.label(compose_pod::PROJECT_LABEL).is_some());
+                found.insert(key, Candidate { pod, container, pinned });
+            }
+        }
+    }
+    found
+}
+
+/// Whether a user's object defines the pods. An operator would overwrite a pin, and a Job cannot take one.
+fn is_users(object: &Value, all: &[Workload]) -> bool {
+    let Some(owner) = controller(object) else { return !is_custom(object) && kind(object).1 != "Job" };
+
+    // A Deployment recognizes its present revision by the template.
+    let is_its_deployment =
+        |other: &Workload| owner["uid"] == other.uid() && controller(&other.object).is_none();
+    kind(object).1 == "ReplicaSet" && kind(owner).1 == "Deployment" && all.iter().any(is_its_deployment)
+}
+
+impl Pins {
+    pub fn are_possible(saved: &[Pod], workloads: &[Workload]) -> bool {
+        !candidates(saved, workloads).is_empty()
+    }
+
+    /// Lets the nodes pull the tags of the `workloads`, whose namespaces and credentials must exist. Only a node knows
+    /// what it would run, with its mirrors and the images that it has.
+    pub fn find(
+        restore: &Restore<'_>,
+        saved: &[Pod],
+        workloads: &[Workload],
+        lost_nodes: &[String],
+    ) -> Result<Pins> {
+        let Restore { api, config, request, .. } = *restore;
+        let candidates = candidates(saved, workloads);
+        if candidates.is_empty() {
+            return Ok(Pins::default());
+        }
+        say!("pulling the images, to compare them with those of the backup");
+
+        // A pod follows its volumes.
+        let mut nodes = api.list_all::<Node>().wait()?;
+        nodes.retain(|node| node.is_ready() && !lost_nodes.iter().any(|lost| lost == node.name()));
+        let node_for = |pod: &Pod| {
+            let own = nodes.iter().find(|node| pod.is_on(node.name())).map(Node::name);
+            request.to.as_deref().or(own).unwrap_or(&config.node_name)
+        };
+
+        let decide = async |(key, candidate): (&Key, &Candidate<'_>)| {
+            let is_needed = candidate.needs_pin(restore, key, node_for(candidate.pod)).await;
+            is_needed.then(|| (key.clone(), candidate.pinned.clone()))
+        };
+        let decisions = futures::stream::iter(&candidates).map(decide).buffer_unordered(PULLS_AT_ONCE);
+        let pins: BTreeMap<Key, String> =
+            decisions.collect::<Vec<_>>().wait().into_iter().flatten().collect();
+
+        for namespace in BTreeSet::from_iter(candidates.keys().map(|key| &key.0)) {
+            pull::release(api, namespace, PULLER_ID).wait()?;
+        }
+        if !pins.is_empty() {
+            say!(
+                "note: deploying a pinned workload again installs the newer image without a backup. For updates that \
+                 can be taken back, run: {}",
+                advice::isopod("update")
+            );
+        }
+        Ok(Pins(pins))
+    }
+
+    /// For objects that are about to be created.
+    pub fn apply(&self, objects: &mut [Value], workloads: &[Workload]) {
+        objects.iter_mut().filter(|object| is_users(object, workloads)).for_each(|object| self.write(object));
+    }
+
+    fn write(&self, object: &mut Value) {
+        let scope = namespace(object).to_owned();
+        for spec in POD_SPECS {
+            for list in ["containers", "initContainers"] {
+                let containers = object.pointer_mut(&format!("{spec}/{list}")).and_then(Value::as_array_mut);
+                for container in containers.into_iter().flatten() {
+                    let [name, image] =
+                        ["name", "image"].map(|field| container[field].as_str().unwrap_or_default());
+                    if let Some(pinned) = self.of(&scope, name, image) {
+                        container["image"] = pinned.into();
+                    }
+                }
+            }
+        }
+    }
+
+    fn of(&self, namespace: &str, container: &str, image: &str) -> Option<&str> {
+        self.0.get(&key(namespace, container, image)).filter(|_| !image.contains('@')).map(String::as_str)
+    }
+
+    /// For workloads that exist. Returns once no pod with a bare tag can start on the `node` that gets the files. Those
+    /// on other nodes are left to the rollout, because a lost node would never end them.
+    pub async fn apply_to_live(&self, api: &Connection, workloads: &[Workload], node: &str) -> Result<()> {
+        for Workload { object, .. } in workloads {
+            let mut pinned = object.clone();
+            self.write(&mut pinned);
+            if pinned == *object || controller(object).is_some() || !is_users(object, workloads) {
+                continue;
+            }
+
+            let id = Id::of(object);
+            self.update(api, object).await.with_context(|| format!("give {id} the images of the backup"))?;
+            if id.group == "apps" {
+                let workload = ObjectRef::new(&id.kind, &id.namespace, &id.name);
+                rollout::end_pods(api, &[workload], |_, spec| {
+                    let mut containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+                    spec.node_name.as_deref().is_none_or(|own| own == node)
+                        && containers.any(|own| {
+                            self.of(&id.namespace, &own.name, own.image.as_deref().unwrap_or_default())
+                                .is_some()
+                        })
+                })
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The image stays a field of its manager, so that Helm's next upgrade has no conflict.
+    async fn update(&self, api: &Connection, saved: &Value) -> Result<()> {
+        let Some(live) = api.live(saved).await? else { return Ok(()) };
+        let pin = |live: &mut Value| {
+            self.write(live);
+            Ok(())
+        };
+        let written = writes::update(api, live, "", MANAGER, pin).await?;
+
+        let release = |live: &mut Value| {
+            managers::hand_back(saved, live, MANAGER);
+            Ok(())
+        };
+        writes::update(api, written, "", MANAGER, release).await?;
+        Ok(())
+    }
+}
+
+impl Candidate<'_> {
+    /// In doubt, the data's safety counts more than an unchanged object.
+    async fn needs_pin(&self, restore: &Restore<'_>, (scope, _, tag): &Key, node: &str) -> bool {
+        let pinned = &self.pinned;
+        let reason = match self.pull(restore, tag, node).await {
+            Ok(present) if digest_in(&present) == digest_in(pinned) => return false,
+            Ok(present) => match self.pull(restore, pinned, node).await {
+                Ok(saved) if saved == present => return false,
+                Ok(_) => format!("its tag has moved to {}", short(digest_in(&present).unwrap_or(&present))),
+                Err(error) if error.is::<tokio::time::error::Elapsed>() => "its tag has moved".to_owned(),
+                Err(error) => {
+                    say!("warning: {tag} has moved, and the image of the backup is not available: {error:#}");
+                    return false;
+                }
+            },
+            Err(error) => format!("its tag could not be checked ({error:#})"),
+        };
+
+        let digest = short(digest_in(pinned).unwrap_or_default());
+        say!("{tag} in {scope} is pinned to the image of the backup, {digest}, because {reason}");
+        true
+    }
+
+    async fn pull(&self, restore: &Restore<'_>, name: &str, node: &str) -> Result<String> {
+        let Candidate { pod, container, .. } = self;
+        let policy = container.image_pull_policy.as_deref().unwrap_or("IfNotPresent");
+        let images = &[Image { name, policy, resources: container.resources.as_ref() }];
+
+        // The saved pod may be tied to a node that is lost.
+        let mut spec = pod.spec().clone();
+        (spec.node_selector, spec.affinity) = (None, None);
+
+        let puller =
+            Puller { namespace: pod.namespace(), id: PULLER_ID, spec: &spec, node: Some(node), images };
+        let created = puller.create(restore.api).await?;
+        let pulled =
+            tokio::time::timeout(restore.check.timeout(), pull::image_id(restore.api, &created)).await;
+        pulled.context("the pull takes too long")?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use recovery::testing::object;
+    use serde_json::json;
+
+    use super::*;
+    use crate::restore::versions::tests::pod;
+
+    fn workload(title: &str, image: &str, owner: Option<(&str, &str)>) -> Value {
+        let template = json!({"spec": {"containers": [{"name": "web", "image": image}]}});
+        let mut workload = object(title, json!({"spec": {"template": template}}));
+        let owners = owner.map(|(kind, uid)| json!([{"kind": kind, "uid": uid, "controller": true}]));
+        workload["metadata"] =
+            json!({"namespace": "home", "uid": workload["metadata"]["name"], "ownerReferences": owners});
+        workload
+    }
+
+    #[test]
+    fn only_a_tag_that_meant_one_pulled_image_can_be_pinned() {
+        for (image, ids, expected) in [
+            ("shop:1", &["shop@sha256:a", "shop@sha256:a"][..], "shop:1@sha256:a"),
+            ("shop", &["shop@sha256:a"], "shop:latest@sha256:a"),
+            ("shop:1", &["shop@sha256:a", "shop@sha256:b"], ""),
+            ("shop:1", &["sha256:imported"], ""),
+            ("shop:1@sha256:a", &["shop@sha256:a"], ""),
+        ] {
+            let saved = Vec::from_iter(ids.iter().map(|id| pod("home", image, id)));
+            let workloads = Workload::among(&[workload("apps/v1 Deployment web", image, None)]).unwrap();
+
+            let found = candidates(&saved, &workloads).into_values().map(|candidate| candidate.pinned);
+            assert_eq!(String::from_iter(found), expected, "{image} {ids:?}");
+        }
+    }
+
+    #[test]
+    fn a_deployment_is_pinned_with_its_revisions_unless_an_operator_owns_it() {
+        let mut objects = [
+            workload("apps/v1 Deployment own", "shop:1", None),
+            workload("apps/v1 ReplicaSet own-1", "shop:1", Some(("Deployment", "own"))),
+            workload("apps/v1 ReplicaSet own-0", "shop:0", Some(("Deployment", "own"))),
+            workload("apps/v1 Deployment managed", "shop:1", Some(("Shop", "resource"))),
+            workload("apps/v1 ReplicaSet managed-1", "shop:1", Some(("Deployment", "managed"))),
+        ];
+        let workloads = Workload::among(&objects).unwrap();
+
+        Pins([(key("home", "web", "shop:1"), "pinned".into())].into()).apply(&mut objects, &workloads);
+
+        let images =
+            objects.map(|mut object| object["spec"]["template"]["spec"]["containers"][0]["image"].take());
+        assert_eq!(images, ["pinned", "pinned", "shop:0", "shop:1", "shop:1"]);
+    }
+}
