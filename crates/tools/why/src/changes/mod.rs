@@ -217,7 +217,12 @@ fn users_changes(facts: &Facts, application: &Application) -> Flow<Vec<Entry>> {
     let histories = Vec::from_iter(objects.map(|object| facts.history(&object.into(), &[Category::Changes])));
 
     let mut entries = histories.into_iter().collect::<Flow<Vec<_>>>()?.concat();
-    entries.retain(|entry| entry.action != Action::Created && !entry.is_automatic());
+    // What a restore writes to the objects that it brings back is nothing that an undo takes back.
+    entries.retain(|entry| {
+        entry.action != Action::Created
+            && !entry.is_automatic()
+            && entry.client != recovery::recreate::MANAGER
+    });
     entries.order_by_key(|entry| std::cmp::Reverse(entry.time));
     Ok(entries)
 }
