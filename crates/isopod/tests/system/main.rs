@@ -47,6 +47,7 @@ mod own_faults;
 mod pods;
 mod pods_api;
 mod private_ca;
+mod programs;
 mod projected_certificates;
 mod recovery;
 mod remote;
@@ -99,6 +100,10 @@ const WITHOUT_SERVER: &[Scenario] = &[
     ("outside_programs_tools_work_with_compose", forms::with_compose),
     ("outside_programs_tools_work_with_helm", forms::with_helm),
     ("outside_programs_tools_work_with_argo_cd", forms::with_argo_cd),
+    ("outside_programs_real_patroni_fails_over_with_every_row", programs::patroni::fails_over_with_every_row),
+    ("outside_programs_real_vault_admits_only_the_right_pod", programs::vault::admits_only_the_right_pod),
+    ("outside_programs_real_jupyterhub_keeps_a_users_file", programs::jupyterhub::keeps_a_users_file),
+    ("outside_programs_real_prometheus_discovers_the_cluster", programs::prometheus::discovers_the_cluster),
     (
         "outside_programs_a_small_machine_kills_only_the_hungry_pod",
         small_machine::a_hungry_pod_is_killed_and_a_larger_application_is_not,
@@ -320,11 +325,15 @@ fn main() -> ExitCode {
 }
 
 fn downloads(scenario: &str) -> fn() {
-    match scenario.split('_').next() {
-        Some("backups") => backups::build_image,
-        Some("console") => console::install_tools,
-        _ => || (),
-    }
+    let by_prefix: &[(&str, fn())] = &[
+        ("backups_", backups::build_image),
+        ("console_", console::install_tools),
+        ("outside_programs_real_patroni_", || programs::images::PATRONI.build()),
+        ("outside_programs_real_vault_", || programs::images::VAULT.build()),
+        ("outside_programs_real_jupyterhub_", || programs::images::JUPYTERHUB.build()),
+        ("outside_programs_real_prometheus_", || programs::images::PROMETHEUS.build()),
+    ];
+    by_prefix.iter().find(|(prefix, _)| scenario.starts_with(prefix)).map_or(|| (), |(_, download)| *download)
 }
 
 fn passes(sandbox: &Sandbox, set_up: fn(&Cluster), scenario: fn(&Cluster)) -> bool {

@@ -46,12 +46,17 @@ impl Registry {
     /// The content of a file `version` also becomes the image's version label.
     pub fn push(&self, name: &str, tag: &str, files: &[(&str, &str)]) {
         let (mut config, base) = read_image(&sandbox::images().join(format!("{name}.tar")));
-        let layers = [base, archive(files)].map(|layer| self.push_blob(name, "layer.v1.tar", &layer));
-        config["rootfs"]["diff_ids"] = layers.iter().map(|layer| layer["digest"].clone()).collect();
-        config["history"] = json!([]);
         if let Some((_, version)) = files.iter().find(|(path, _)| *path == "version") {
             config["config"]["Labels"] = json!({"org.opencontainers.image.version": version.trim()});
         }
+        self.push_layers(name, tag, config, [base, archive(files)]);
+    }
+
+    /// Pushes `name:tag` with an image's configuration and these uncompressed layers, the lower one first.
+    pub fn push_layers(&self, name: &str, tag: &str, mut config: Value, layers: [Vec<u8>; 2]) {
+        let layers = layers.map(|layer| self.push_blob(name, "layer.v1.tar", &layer));
+        config["rootfs"]["diff_ids"] = layers.iter().map(|layer| layer["digest"].clone()).collect();
+        config["history"] = json!([]);
         let config = self.push_blob(name, "config.v1+json", config.to_string().as_bytes());
 
         let kind = format!("{OCI}.manifest.v1+json");
@@ -96,7 +101,7 @@ impl Drop for Registry {
 }
 
 /// The configuration and the only layer of an image archive.
-fn read_image(path: &Path) -> (Value, Vec<u8>) {
+pub fn read_image(path: &Path) -> (Value, Vec<u8>) {
     let mut archive = tar::Archive::new(File::open(path).expect("open an image"));
     let mut contents = archive.entries().expect("read an image").map(|entry| {
         let mut bytes = Vec::new();

@@ -165,7 +165,7 @@ impl Drop for ArgoCd {
 
 fn git(owner: &Owner<'_>, arguments: &str) {
     let identity = "-c user.name=owner -c user.email=owner@example.org";
-    owner.program("git", &format!("-C repository {identity} {arguments}")).unwrap();
+    owner.lab.program("git", &format!("-C repository {identity} {arguments}")).unwrap();
 }
 
 fn commit(owner: &Owner<'_>) {

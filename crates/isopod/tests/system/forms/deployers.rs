@@ -10,11 +10,11 @@ impl Form for Manifests {
     fn deploy(&self, owner: &Owner<'_>, settings: Settings<'_>) {
         owner.lab.cluster.apply("---\n{apiVersion: v1, kind: Namespace, metadata: {name: blog}}");
         owner.write("site.yaml", &settings.manifests());
-        owner.program("kubectl", "apply -n blog -f site.yaml").unwrap();
+        owner.lab.program("kubectl", "apply -n blog -f site.yaml").unwrap();
     }
 
     fn delete(&self, owner: &Owner<'_>) {
-        owner.program("kubectl", "delete -n blog -f site.yaml").unwrap();
+        owner.lab.program("kubectl", "delete -n blog -f site.yaml").unwrap();
     }
 }
 
@@ -55,15 +55,15 @@ impl Form for Helm {
         let upgrade = format!(
             "upgrade --install --create-namespace -n blog blog ./chart --set image={image},theme={theme}"
         );
-        owner.program("helm", &upgrade).unwrap();
+        owner.lab.program("helm", &upgrade).unwrap();
     }
 
     fn undo(&self, owner: &Owner<'_>) {
         let refusal = owner.isopod("undo blog --yes").unwrap_err();
-        owner.program("helm", advised(&refusal, "run: helm ")).unwrap();
+        owner.lab.program("helm", advised(&refusal, "run: helm ")).unwrap();
     }
 
     fn delete(&self, owner: &Owner<'_>) {
-        owner.program("helm", "uninstall -n blog blog").unwrap();
+        owner.lab.program("helm", "uninstall -n blog blog").unwrap();
     }
 }

@@ -4,14 +4,11 @@
 mod argo_cd;
 mod deployers;
 
-use std::process::Command;
-
 use self::argo_cd::ArgoCd;
 use self::deployers::{Compose, Helm, Manifests};
 use crate::cluster::{Cluster, until};
 use crate::lab::{Lab, ask, until_true};
 use crate::machine::output;
-use crate::sandbox::{TEST_TOOLS, path_with};
 
 const PORT: u16 = 8081;
 const TAG: &str = "stable";
@@ -80,31 +77,8 @@ impl Owner<'_> {
         owner
     }
 
-    /// Returns all that the command has printed, also if it has failed.
-    fn run(&self, mut command: Command, line: &str) -> Result<String, String> {
-        let cluster = self.lab.cluster;
-        command.env("PATH", path_with(&[TEST_TOOLS]));
-        let ended = command.current_dir(&cluster.directory).output().unwrap();
-
-        let printed = String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned();
-        println!("$ {line}\n{printed}");
-        if ended.status.success() { Ok(printed) } else { Err(printed) }
-    }
-
-    /// Runs a program on the node, with the administrator's kubeconfig.
-    fn program(&self, program: &str, arguments: &str) -> Result<String, String> {
-        let cluster = self.lab.cluster;
-        let mut command = cluster.machine.command(program);
-        command.env("KUBECONFIG", cluster.kubeconfig()).env("ISOPOD_RUN_DIR", cluster.run_dir());
-        command
-            .env("ISOPOD_DATA_DIR", cluster.data_dir())
-            .env("ISOPOD_WRITE_KUBECONFIG", cluster.kubeconfig());
-        command.args(arguments.split_whitespace());
-        self.run(command, &format!("{program} {arguments}"))
-    }
-
     fn isopod(&self, arguments: &str) -> Result<String, String> {
-        self.program(env!("CARGO_BIN_EXE_isopod"), arguments)
+        self.lab.program(env!("CARGO_BIN_EXE_isopod"), arguments)
     }
 
     fn write(&self, path: &str, text: &str) {
