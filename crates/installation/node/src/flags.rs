@@ -58,6 +58,7 @@ const KUBELET: ReservedFlags = &[
     ("cluster-domain", "--cluster-domain"),
     ("pod-manifest-path", "--pod-manifest-path"),
     ("cgroup-root", "--cgroup-root"),
+    ("pod-infra-container-image", "--pod-infra-container-image"),
 ];
 const KUBE_PROXY: ReservedFlags = &[
     ("kubeconfig", ""),
@@ -224,6 +225,7 @@ mod tests {
             "--kubelet-arg hostname-override: use --node-name instead"
         );
         assert_eq!(kubelet("kubeconfig=x"), "--kubelet-arg kubeconfig: this flag is managed by isopod");
+        assert!(kubelet("pod-infra-container-image=x").ends_with("use --pod-infra-container-image instead"));
         assert_eq!(kubelet("node_ip=::1"), "--kubelet-arg node-ip: use --node-ip instead");
         assert_eq!(kubelet("config max-pods=1"), "--kubelet-arg config: expected FLAG=VALUE");
         assert_eq!(kubelet("no-such=1"), "--kubelet-arg: unexpected argument '--no-such' found");

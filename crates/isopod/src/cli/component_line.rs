@@ -83,6 +83,7 @@ mod tests {
                 "kubelet --register-with-taints a:NoSchedule --register-with-taints b:NoSchedule",
                 "kubelet --register-with-taints=a:NoSchedule --register-with-taints=b:NoSchedule",
             ),
+            ("kubelet --pod-infra-container-image=pause", "kubelet --pod-infra-container-image=pause"),
             ("kubelet --resolv-conf= --eviction-hard=", "kubelet --resolv-conf= --eviction-hard="),
             ("kube-proxy --cluster-cidr= --masquerade_all=F", "kube-proxy --masquerade-all=F"),
             ("isopod kubectl --a_b -v2", "kubectl --a_b -v2"),

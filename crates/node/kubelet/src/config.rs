@@ -504,6 +504,8 @@ accepted_flags! {
     "application-metrics-count-limit", "exit-on-lock-contention", "experimental-allocatable-ignore-eviction",
     "experimental-mounter-path", "lock-file", "maximum-dead-containers", "maximum-dead-containers-per-container",
     "minimum-container-ttl-duration", "runonce",
+    // kubeadm passes this up to v1.34. The sandbox image is the runtime's choice.
+    "pod-infra-container-image",
 }
 
 impl Flags {
