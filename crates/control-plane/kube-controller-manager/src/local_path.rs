@@ -249,6 +249,16 @@ fn end(volume: &PersistentVolume) -> End {
     }
 }
 
+/// Why a kubelet has made no directory. Upstream's lacks the endpoint, and gives Go's answer for an unknown path.
+fn kubelets_refusal(error: &kube::Error) -> String {
+    match message(error) {
+        text if text.trim() == "404 page not found" => {
+            "the class needs Isopod's kubelet, and this node runs another".to_owned()
+        }
+        text => text,
+    }
+}
+
 impl Provisioner {
     async fn sync_claim(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(claim) = self.claims.get_key_typed(key) else { return Ok(None) };
@@ -285,7 +295,7 @@ impl Provisioner {
         let path = match self.directory("PUT", node, &directory_name(&claim), &query).await {
             Ok(path) => path,
             Err(error) => {
-                let why = format!("make its directory on node {node:?}: {}", message(&error));
+                let why = format!("make its directory on node {node:?}: {}", kubelets_refusal(&error));
                 self.failed(&claim, &why);
                 return Err(error.into());
             }
@@ -556,6 +566,26 @@ mod tests {
         let want = "Warning ParametersIgnored ignoring unsupported parameters of StorageClass \"local-path\": \
             nodePath, pathPattern";
         assert_eq!(events, [want]);
+    }
+
+    #[tokio::test]
+    async fn a_claim_on_a_node_with_upstreams_kubelet_says_what_it_needs() {
+        let api = provision(class(), json!({})).await;
+        api.expect("GET /api/v1/nodes/a").await.answer(200, &json!({"metadata": {"name": "a"}})).await;
+
+        let mut event = String::new();
+        while !event.starts_with("Warning") {
+            let request = api.request().await;
+            if request.line.contains("/localVolumes/") {
+                request.answer(404, &json!({"code": 404, "message": "404 page not found\n"})).await;
+            } else if request.line.ends_with("/events") {
+                event = request.accept_event().await;
+            } else {
+                request.answer(200, &json!({"metadata": {"name": "a"}})).await;
+            }
+        }
+
+        assert!(event.ends_with("the class needs Isopod's kubelet, and this node runs another"), "{event}");
     }
 
     #[tokio::test]
