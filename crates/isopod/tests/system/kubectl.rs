@@ -27,20 +27,20 @@ spec:
 ";
 
 /// A command whose lines are read while it runs; killed when dropped.
-struct Running {
+pub struct Running {
     child: Child,
     lines: std::io::Lines<BufReader<ChildStdout>>,
 }
 
 impl Running {
-    fn new(command: &mut Command) -> Running {
+    pub fn new(command: &mut Command) -> Running {
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("start it");
         let lines = BufReader::new(child.stdout.take().expect("its output")).lines();
         Running { child, lines }
     }
 
     /// Reads up to a line with `text`.
-    fn until_line(&mut self, text: &str) -> String {
+    pub fn until_line(&mut self, text: &str) -> String {
         for line in self.lines.by_ref() {
             let line = line.expect("read a line");
             if line.contains(text) {

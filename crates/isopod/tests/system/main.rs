@@ -40,6 +40,7 @@ mod lifecycle;
 mod load_balancers;
 mod machine;
 mod members;
+mod mixed;
 mod moving_in;
 mod network;
 mod nodes;
@@ -305,8 +306,9 @@ const WITH_EXAMPLE: &[Scenario] = &[
 ];
 
 fn main() -> ExitCode {
-    let groups: [(&[Scenario], fn(&Cluster)); 5] = [
+    let groups: [(&[Scenario], fn(&Cluster)); 6] = [
         (WITHOUT_SERVER, |_| ()),
+        (mixed::SCENARIOS, |_| ()),
         (WITH_SERVER, |cluster| cluster.start(&[])),
         (WITH_BUSYBOX, |cluster| cluster.start(&["busybox.tar"])),
         (WITH_NGINX, |cluster| cluster.start(&["busybox.tar", "nginx.tar"])),
