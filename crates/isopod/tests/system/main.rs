@@ -65,6 +65,7 @@ mod small_machine;
 mod snapshots;
 mod stopping;
 mod storage_migration;
+mod tutorial;
 mod undo;
 mod updates;
 mod volumes;
@@ -296,6 +297,7 @@ const WITH_NGINX: &[Scenario] = &[
 /// The node runs examples/two-services.
 const WITH_EXAMPLE: &[Scenario] = &[
     ("example_is_reached_by_name_address_and_port", example::is_reached_by_name_address_and_port),
+    ("outside_programs_tutorial_works_as_printed", tutorial::works_as_printed),
     ("killed_server_leaves_pods_and_traffic_alone", lifecycle::killed_server_leaves_pods_and_traffic_alone),
     (
         "up_restart_applies_flags_and_leaves_pods_alone",
