@@ -497,6 +497,12 @@ fn keeps_containers(errors: &mut Errors, new: &Value, old: &Value, path: &Path<'
     keeps
 }
 
+/// A kubelet that can resize containers reports the resources of those that run. Until one runs, that is assumed.
+fn node_can_resize(pod: &Value) -> bool {
+    let running = pod.list("status.containerStatuses").iter().find(|status| status.has("state.running"));
+    running.is_none_or(|status| status.has("resources"))
+}
+
 fn resize(new: &Value, old: &Value) -> Errors {
     let mut errors = metadata_and_spec(new);
     let path = Path::new("spec");
@@ -519,6 +525,9 @@ fn resize(new: &Value, old: &Value) -> Errors {
     if !was.is_empty() && class != was && class != super::qos_class(old) {
         let why = "Pod QOS Class may not change as a result of resizing";
         errors.invalid(&path, new.text("status.qosClass"), why);
+    }
+    if !node_can_resize(old) {
+        errors.forbidden(&path, "Pod running on node without support for resize");
     }
     if !keeps_containers(&mut errors, new.at("spec"), old.at("spec"), &path) {
         return errors;
@@ -593,6 +602,27 @@ mod tests {
             let mut errors = Errors::new();
             let keeps = keeps_containers(&mut errors, &new, &spec("a", "b", "i"), &Path::ROOT);
             assert_eq!((keeps, errors.len()), (want == 0, want), "{new}");
+        }
+    }
+
+    #[test]
+    fn a_resize_is_refused_if_the_kubelet_reports_no_resources_of_a_running_container() {
+        let waiting = json!({"state": {"waiting": {}}});
+        let running = json!({"state": {"running": {}}});
+        let reported = json!({"state": {"running": {}}, "resources": {}});
+
+        for (statuses, is_refused) in [
+            (json!([]), false),
+            (json!([waiting]), false),
+            (json!([waiting, reported]), false),
+            (json!([waiting, running]), true),
+        ] {
+            let pod =
+                json!({"spec": {"containers": [{"name": "a"}]}, "status": {"containerStatuses": statuses}});
+
+            let errors = format!("{:?}", resize(&pod, &pod));
+
+            assert_eq!(errors.contains("without support for resize"), is_refused, "{statuses}");
         }
     }
 
