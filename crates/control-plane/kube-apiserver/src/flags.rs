@@ -211,7 +211,7 @@ impl EncryptionFlags {
             );
             return Ok(None);
         };
-        let text = read_file(path)?;
+        let text = read_file("--encryption-provider-config", path)?;
         encryption::check(&text).with_context(|| format!("error while parsing file {}", path.display()))?;
         Ok(Some(encryption::Config { text, follow: reload.then(|| path.clone()) }))
     }
@@ -301,19 +301,21 @@ fn duration(text: &str) -> Result<Duration, String> {
     apimachinery::duration::parse(text).ok_or_else(|| format!("time: invalid duration {text:?}"))
 }
 
-fn read_file(path: &Path) -> anyhow::Result<Vec<u8>> {
-    std::fs::read(path).with_context(|| format!("read {}", path.display()))
+/// Reads the file that a flag names. An error names both.
+fn read_file(flag: &str, path: &Path) -> anyhow::Result<Vec<u8>> {
+    std::fs::read(path).with_context(|| format!("read {flag} {}", path.display()))
 }
 
 /// Reads a text file in any encoding that common editors and spreadsheets write.
-fn read_text(path: &Path) -> anyhow::Result<String> {
-    let bytes = read_file(path)?;
-    let text = apimachinery::text::decode(&bytes).with_context(|| format!("read {}", path.display()))?;
+fn read_text(flag: &str, path: &Path) -> anyhow::Result<String> {
+    let bytes = read_file(flag, path)?;
+    let text =
+        apimachinery::text::decode(&bytes).with_context(|| format!("read {flag} {}", path.display()))?;
     Ok(text.into_owned())
 }
 
-fn read(path: &Option<PathBuf>) -> anyhow::Result<Option<Vec<u8>>> {
-    path.as_deref().map(read_file).transpose()
+fn read(flag: &str, path: &Option<PathBuf>) -> anyhow::Result<Option<Vec<u8>>> {
+    path.as_deref().map(|path| read_file(flag, path)).transpose()
 }
 
 fn runtime_config(flags: &[String]) -> anyhow::Result<Vec<(String, bool)>> {

@@ -27,7 +27,7 @@ pub enum Error {
     Missing,
     #[error("the key is protected by a passphrase; `openssl pkey` removes that")]
     Encrypted,
-    #[error("the key is damaged, or not one of RSA (2048 to 4096 bits), P-256, P-384 and Ed25519")]
+    #[error("the key is damaged, or not one of RSA (2048, 3072 or 4096 bits), P-256, P-384 and Ed25519")]
     Unusable,
 }
 

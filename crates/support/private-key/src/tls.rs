@@ -10,8 +10,13 @@ use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SigningKey};
+use x509_parser::public_key::PublicKey;
+use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::p521_key::P521Key;
+
+/// The sizes of the RSA keys with which the library ring signs.
+const RSA_BITS: [usize; 3] = [2048, 3072, 4096];
 
 /// Why a certificate and its key cannot be used. It never quotes their text.
 #[derive(Debug, thiserror::Error)]
@@ -20,6 +25,8 @@ pub enum Error {
     Unreadable { name: String, error: std::io::Error },
     #[error("{name}: {flaw}")]
     Unusable { name: String, flaw: &'static str },
+    #[error("{name}: its RSA key has {bits} bits, but only 2048, 3072 and 4096 bits are supported")]
+    RsaSize { name: String, bits: usize },
     #[error("{key} is not the key of {certificate}")]
     Mismatch { certificate: String, key: String },
 }
@@ -64,17 +71,27 @@ pub fn load(certificate: &Pem, key: &Pem) -> Result<Arc<CertifiedKey>, Error> {
     let public = parsed.public_key();
 
     let der = PrivateKeyDer::from_pem_slice(key.text()).map_err(|error| key.unusable(describe(&error)))?;
-    let signing = signing_key(der.secret_der(), &public.subject_public_key.data).ok_or_else(|| {
-        key.unusable(
-            "the key is damaged, belongs to another certificate, or is not one of RSA (2048 to 4096 bits), P-256, \
-             P-384, P-521 and Ed25519",
-        )
-    })?;
+    let Some(signing) = signing_key(der.secret_der(), &public.subject_public_key.data) else {
+        return Err(match rsa_bits(public).filter(|bits| !RSA_BITS.contains(bits)) {
+            Some(bits) => Error::RsaSize { name: certificate.name.clone(), bits },
+            None => key.unusable(
+                "the key is damaged, belongs to another certificate, or is not one of RSA (2048, 3072 or 4096 \
+                 bits), P-256, P-384, P-521 and Ed25519",
+            ),
+        });
+    };
     if signing.public_key().is_some_and(|own| own.as_ref() != public.raw) {
         return Err(Error::Mismatch { certificate: certificate.name.clone(), key: key.name.clone() });
     }
 
     Ok(Arc::new(CertifiedKey::new(chain, signing)))
+}
+
+/// The size of an RSA key. `None` for other keys.
+fn rsa_bits(public: &SubjectPublicKeyInfo<'_>) -> Option<usize> {
+    let Ok(PublicKey::RSA(key)) = public.parsed() else { return None };
+    let first = key.modulus.iter().position(|byte| *byte != 0)?;
+    Some((key.modulus.len() - first) * 8 - key.modulus[first].leading_zeros() as usize)
 }
 
 fn signing_key(der: &[u8], public: &[u8]) -> Option<Arc<dyn SigningKey>> {
@@ -139,6 +156,18 @@ mod tests {
                 assert_eq!(load_texts(certificate, key), Ok(()), "{command}");
             }
         }
+    }
+
+    #[test]
+    fn the_refusal_of_an_rsa_key_names_its_size() {
+        if !prerequisites::program("openssl") {
+            return;
+        }
+        let key = shell("openssl genrsa 1024", "");
+
+        let error = load_texts(&shell(CERTIFY, &key), &key).unwrap_err();
+
+        assert_eq!(error, "crt: its RSA key has 1024 bits, but only 2048, 3072 and 4096 bits are supported");
     }
 
     #[test]

@@ -38,7 +38,7 @@ const SETTINGS: &[(&str, Set)] = settings! {
     secure_port => |f, c| c.secure_port = f.secure_port,
     tls_min_version => |f, c| c.tls_min_version = f.tls_min_version,
     tls_cipher_suites => |f, c| c.tls_cipher_suites = f.tls_cipher_suites.clone(),
-    client_ca_file => |f, c| c.security.client_ca = read(&f.client_ca_file)?,
+    client_ca_file => |f, c| c.security.client_ca = read("--client-ca-file", &f.client_ca_file)?,
     service_cluster_ip_range => |f, c| c.security.service_cidrs = f.service_cluster_ip_range.clone(),
     service_node_port_range => |f, c| c.security.node_ports = port_range(&f.service_node_port_range)?,
     kubernetes_service_node_port => |f, c| c.security.kubernetes_service_node_port = f.kubernetes_service_node_port,
@@ -48,9 +48,10 @@ const SETTINGS: &[(&str, Set)] = settings! {
     goaway_chance => |f, c| c.goaway_chance = f.connections.goaway_chance()?,
     service_account_issuer => |f, c| c.security.service_account_issuers = f.service_account_issuer.clone(),
     service_account_key_file => |f, c| c.security.service_account_keys =
-        f.service_account_key_file.iter().map(|path| read_file(path)).collect::<Result<_, _>>()?,
+        f.service_account_key_file.iter().map(|path| read_file("--service-account-key-file", path))
+            .collect::<Result<_, _>>()?,
     service_account_signing_key_file => |f, c| c.security.service_account_signing_key =
-        read(&f.service_account_signing_key_file)?,
+        read("--service-account-signing-key-file", &f.service_account_signing_key_file)?,
     service_account_jwks_uri => |f, c| c.security.service_account_jwks_uri = f.service_account_jwks_uri.clone(),
     service_account_max_token_expiration => |f, c| c.security.service_account_max_token_expiration_seconds =
         token_lifetime(f.service_account_max_token_expiration)?,
@@ -61,8 +62,10 @@ const SETTINGS: &[(&str, Set)] = settings! {
         f.default_not_ready_toleration_seconds,
     default_unreachable_toleration_seconds => |f, c| c.security.toleration_seconds.unreachable =
         f.default_unreachable_toleration_seconds,
-    token_auth_file => |f, c| c.security.tokens = f.token_auth_file.as_deref().map(read_text).transpose()?,
-    requestheader_client_ca_file => |f, c| c.security.request_header_ca = read(&f.requestheader_client_ca_file)?,
+    token_auth_file => |f, c| c.security.tokens =
+        f.token_auth_file.as_deref().map(|path| read_text("--token-auth-file", path)).transpose()?,
+    requestheader_client_ca_file => |f, c| c.security.request_header_ca =
+        read("--requestheader-client-ca-file", &f.requestheader_client_ca_file)?,
     requestheader_allowed_names => |f, c| c.security.request_header.allowed_names =
         f.requestheader_allowed_names.clone(),
     requestheader_username_headers => |f, c|
@@ -73,11 +76,15 @@ const SETTINGS: &[(&str, Set)] = settings! {
         c.security.request_header.group_headers = f.requestheader_group_headers.clone(),
     requestheader_extra_headers_prefix => |f, c|
         c.security.request_header.extra_header_prefixes = f.requestheader_extra_headers_prefix.clone(),
-    proxy_client_cert_file => |f, c| c.security.proxy_client_certificate = read(&f.proxy_client_cert_file)?,
-    proxy_client_key_file => |f, c| c.security.proxy_client_key = read(&f.proxy_client_key_file)?,
-    kubelet_client_certificate => |f, c| c.kubelet.certificate = read(&f.kubelet_client_certificate)?,
-    kubelet_client_key => |f, c| c.kubelet.key = read(&f.kubelet_client_key)?,
-    kubelet_certificate_authority => |f, c| c.kubelet.ca = read(&f.kubelet_certificate_authority)?,
+    proxy_client_cert_file => |f, c| c.security.proxy_client_certificate =
+        read("--proxy-client-cert-file", &f.proxy_client_cert_file)?,
+    proxy_client_key_file => |f, c| c.security.proxy_client_key =
+        read("--proxy-client-key-file", &f.proxy_client_key_file)?,
+    kubelet_client_certificate => |f, c| c.kubelet.certificate =
+        read("--kubelet-client-certificate", &f.kubelet_client_certificate)?,
+    kubelet_client_key => |f, c| c.kubelet.key = read("--kubelet-client-key", &f.kubelet_client_key)?,
+    kubelet_certificate_authority => |f, c| c.kubelet.ca =
+        read("--kubelet-certificate-authority", &f.kubelet_certificate_authority)?,
     kubelet_preferred_address_types => |f, c| c.kubelet.address_types = f.kubelet_preferred_address_types.clone(),
     runtime_config => |f, c| c.runtime_config = runtime_config(&f.runtime_config)?,
     enable_bootstrap_token_auth => |f, c| c.security.bootstrap_tokens = f.enable_bootstrap_token_auth,
@@ -231,7 +238,10 @@ impl Flags {
     pub fn apply_given(matches: &ArgMatches, config: &mut Config) -> anyhow::Result<()> {
         let flags = Flags::from_arg_matches(matches)?;
         flags.check_given()?;
-        match (read(&flags.tls_cert_file)?, read(&flags.tls_private_key_file)?) {
+        match (
+            read("--tls-cert-file", &flags.tls_cert_file)?,
+            read("--tls-private-key-file", &flags.tls_private_key_file)?,
+        ) {
             (Some(certificate), Some(key)) => (config.tls_certificate, config.tls_key) = (certificate, key),
             (None, None) => {}
             _ => bail!("--tls-cert-file and --tls-private-key-file must be set together"),
@@ -367,6 +377,26 @@ mod tests {
             let error = changed(|config| Flags::apply_given(&matches, config)).err().unwrap();
 
             assert_eq!(error.to_string(), format!("{key} is not the key of {certificate}"));
+        }
+    }
+
+    #[test]
+    fn a_missing_file_is_named_with_its_flag() {
+        for flag in [
+            "--tls-cert-file",
+            "--tls-private-key-file",
+            "--kubelet-client-certificate",
+            "--kubelet-client-key",
+            "--proxy-client-cert-file",
+            "--proxy-client-key-file",
+            "--client-ca-file",
+            "--token-auth-file",
+        ] {
+            let matches = parse(&format!("{flag} /does/not/exist"));
+
+            let error = changed(|config| Flags::apply_given(&matches, config)).err().unwrap();
+
+            assert_eq!(error.to_string(), format!("read {flag} /does/not/exist"));
         }
     }
 

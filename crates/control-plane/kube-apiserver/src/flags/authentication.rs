@@ -93,7 +93,7 @@ impl AuthenticationFlags {
         let mut jwt = JwtAuthenticator::default();
         jwt.issuer.url = url.clone();
         jwt.issuer.audiences = vec![client.clone()];
-        if let Some(authority) = read(&self.oidc_ca_file)? {
+        if let Some(authority) = read("--oidc-ca-file", &self.oidc_ca_file)? {
             jwt.issuer.certificate_authority = String::from_utf8(authority).context("--oidc-ca-file")?;
         }
         let claim = self.oidc_username_claim.clone().unwrap_or_else(|| "sub".to_owned());
@@ -138,7 +138,7 @@ impl AuthenticationFlags {
         security.authentication = match &self.authentication_config {
             None => self.oidc()?,
             Some(path) => {
-                let text = read_file(path)?;
+                let text = read_file("--authentication-config", path)?;
                 let config = AuthenticationConfiguration::parse(&text).with_context(|| {
                     format!(
                         "failed to load authentication configuration from file {:?}",

@@ -77,7 +77,7 @@ impl AuthorizationFlags {
             || self.authorization_webhook_cache_authorized_ttl.is_some()
             || self.authorization_webhook_cache_unauthorized_ttl.is_some();
         if let Some(path) = &self.authorization_policy_file {
-            let text = read_text(path)?;
+            let text = read_text("--authorization-policy-file", path)?;
             security.abac_policies = Some((path.display().to_string(), text));
         }
         if let Some(path) = &self.authorization_config {
@@ -86,7 +86,7 @@ impl AuthorizationFlags {
                 "--authorization-config can not be specified when --authorization-mode or --authorization-webhook-* \
                  flags are defined"
             );
-            let text = read_file(path)?;
+            let text = read_file("--authorization-config", path)?;
             let config = AuthorizationConfiguration::parse(&text);
             security.authorization = config.with_context(|| path.display().to_string())?;
             security.authorization_file = Some((path.clone(), text));

@@ -84,7 +84,7 @@ impl ConnectionFlags {
             };
             let (certificate, key) =
                 files.split_once(',').context("expected comma separated certificate and key file paths")?;
-            let file = |path: &str| read_file(&PathBuf::from(path.trim()));
+            let file = |path: &str| read_file("the file", &PathBuf::from(path.trim()));
             let names = names.map(|names| names.split(',').map(|name| name.trim().to_lowercase()).collect());
             ensure!(
                 names.as_ref().is_none_or(|names: &Vec<String>| !names.contains(&String::new())),

@@ -29,7 +29,9 @@ pub async fn run(flags: &Flags, flag_values: FlagValues, shutdown: CancellationT
             .context("find an address to advertise; set it with --advertise-address")?,
     };
     let (certificate, key) = match (&flags.tls_cert_file, &flags.tls_private_key_file) {
-        (Some(certificate), Some(key)) => (file(certificate)?, file(key)?),
+        (Some(certificate), Some(key)) => {
+            key_pair(Pem::read("--tls-cert-file", certificate)?, Pem::read("--tls-private-key-file", key)?)?
+        }
         (None, None) => self_signed(flags, advertised)?,
         _ => bail!("--tls-cert-file and --tls-private-key-file must be set together"),
     };
@@ -44,21 +46,41 @@ pub async fn run(flags: &Flags, flag_values: FlagValues, shutdown: CancellationT
 }
 
 fn store_options(flags: &Flags) -> Result<remote::Options> {
-    let certificate =
-        flags.etcd_certfile.as_ref().map(|path| Pem::read("--etcd-certfile", path)).transpose()?;
-    let key = flags.etcd_keyfile.as_ref().map(|path| Pem::read("--etcd-keyfile", path)).transpose()?;
-    // The store loads them too, but does not know their flags and files.
-    if let (Some(certificate), Some(key)) = (&certificate, &key) {
-        private_key::tls::load(certificate, key)?;
-    }
+    let files = StoreFiles {
+        flag_prefix: "--etcd",
+        ca: flags.etcd_cafile.as_deref(),
+        certificate: flags.etcd_certfile.as_deref(),
+        key: flags.etcd_keyfile.as_deref(),
+    };
+    files.into_options(flags.etcd_servers.clone(), Some(flags.etcd_prefix.clone()))
+}
 
-    Ok(remote::Options {
-        endpoints: flags.etcd_servers.clone(),
-        ca: read(flags.etcd_cafile.as_deref())?,
-        certificate: certificate.map(|pem| pem.text().to_vec()),
-        key: key.map(|pem| pem.text().to_vec()),
-        prefix: Some(flags.etcd_prefix.clone()),
-    })
+/// The files with which a server connects to an external etcd.
+pub struct StoreFiles<'a> {
+    /// What their flags begin with, such as `--etcd` for `--etcd-cafile`.
+    pub flag_prefix: &'a str,
+    pub ca: Option<&'a Path>,
+    pub certificate: Option<&'a Path>,
+    pub key: Option<&'a Path>,
+}
+
+impl StoreFiles<'_> {
+    /// Reads the files. An error names the flag and the file, which the store does not know.
+    pub fn into_options(self, endpoints: Vec<String>, prefix: Option<String>) -> Result<remote::Options> {
+        let read = |suffix: &str, path: Option<&Path>| {
+            path.map(|path| Pem::read(&format!("{}-{suffix}", self.flag_prefix), path)).transpose()
+        };
+        let ca = read("cafile", self.ca)?;
+        let certificate = read("certfile", self.certificate)?;
+        let key = read("keyfile", self.key)?;
+
+        if let (Some(certificate), Some(key)) = (&certificate, &key) {
+            private_key::tls::load(certificate, key)?;
+        }
+
+        let [ca, certificate, key] = [ca, certificate, key].map(|pem| pem.map(|pem| pem.text().to_vec()));
+        Ok(remote::Options { endpoints, ca, certificate, key, prefix })
+    }
 }
 
 /// The advertise address, if the flags specify one. Host-local addresses are ignored.
@@ -90,15 +112,13 @@ fn self_signed(flags: &Flags, advertised: IpAddr) -> Result<(Vec<u8>, Vec<u8>)> 
         pki::write_private(&certificate, &pair.certificate)?;
         tracing::info!(certificate = %certificate.display(), "generated a self-signed serving certificate");
     }
-    Ok((file(&certificate)?, file(&key)?))
+    key_pair(Pem::read("--cert-dir", certificate)?, Pem::read("--cert-dir", key)?)
 }
 
-pub fn read(path: Option<&Path>) -> Result<Option<Vec<u8>>> {
-    path.map(file).transpose()
-}
-
-fn file(path: &Path) -> Result<Vec<u8>> {
-    std::fs::read(path).with_context(|| format!("read {}", path.display()))
+/// The texts of a certificate and its key, if they can be used together.
+fn key_pair(certificate: Pem, key: Pem) -> Result<(Vec<u8>, Vec<u8>)> {
+    private_key::tls::load(&certificate, &key)?;
+    Ok((certificate.text().to_vec(), key.text().to_vec()))
 }
 
 #[cfg(test)]

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use kube_apiserver::{Certificate, Flags, Handle};
+use private_key::tls::Pem;
 use tokio_util::sync::CancellationToken;
 
-use super::file;
+use super::key_pair;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -45,7 +46,11 @@ impl Renewals {
             let (Some(chain), Some(key)) = (chain.clone(), key.clone()) else { continue };
             followed.push(Followed::new(
                 vec![chain.clone(), key.clone()],
-                Box::new(move |server| server.renew(certificate, &file(&chain)?, &file(&key)?)),
+                Box::new(move |server| {
+                    let (chain, key) =
+                        key_pair(Pem::read("the certificate", &chain)?, Pem::read("the key", &key)?)?;
+                    server.renew(certificate, &chain, &key)
+                }),
             ));
         }
 
