@@ -58,6 +58,10 @@ pub struct Config {
     pub node: node::Config,
     /// False with `--disable-agent`.
     pub has_node: bool,
+    /// False with `--disable-controller-manager`.
+    pub has_controller_manager: bool,
+    /// Whether to wait until the nodes are Ready, or only until they have registered.
+    pub awaits_ready: bool,
     pub kubeconfig: PathBuf,
     pub api_port: u16,
     pub publish: Vec<settings::publish::PortOrNone>,
@@ -262,6 +266,19 @@ fn common_flags(given: &Flags) -> Flags {
     given.clone().into_iter().filter(|(flag, _)| !OWN_FLAGS.contains(&flag.as_str())).collect()
 }
 
+/// Refuses new agents if the server has no controller manager, which signs the cluster's information and their
+/// certificates. The first node is the server's own.
+fn check_joins(has_controller_manager: bool, existing: Option<u8>, wanted: Option<u8>) -> Result<()> {
+    let adds_agents = wanted.is_some_and(|wanted| wanted > existing.unwrap_or(1));
+    if adds_agents && !has_controller_manager {
+        bail!(
+            "new nodes need the controller manager to join. Start them with --disable-controller-manager=false, \
+             and disable it afterwards"
+        );
+    }
+    Ok(())
+}
+
 /// Starts the cluster and waits until all nodes are Ready. `plan` is that of an earlier start. Returns a
 /// description of the pods that do not run, if there are any.
 pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Option<String>> {
@@ -274,6 +291,7 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Op
     if node.components.flannel_iface.is_some() || !node.components.node_external_ip.is_empty() {
         bail!("--nodes gives each node its own network: omit --flannel-iface and --node-external-ip");
     }
+    check_joins(config.has_controller_manager, plan.as_ref().map(|plan| plan.nodes), config.nodes)?;
     let ports = published_ports::wanted(&config.publish)?;
     for program in ["ip", "nft"] {
         if process::find_program(program).is_none() {
@@ -340,7 +358,7 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Op
         start_agents(&plan, config, &program, &token)?;
     }
     server.await?.with_context(|| format!("start {}", plan.name(1)))?;
-    let word = if node.has(Part::Flannel) { "Ready" } else { "there" };
+    let word = if config.awaits_ready { "Ready" } else { "there" };
     progress(&format!("node {} is {word}", plan.name(1)));
     // When readiness is not awaited, the node may register before the token exists.
     while plan.nodes > 1 && !token.exists() && started.elapsed() < READY_WITHIN {
@@ -392,15 +410,13 @@ async fn wait_ready(plan: &Plan, config: &Config, progress: &impl Fn(&str)) -> R
     let nodes: kube::Api<Node> = kube::Api::all(super::up::client_of(&config.kubeconfig).await?);
     let started = Instant::now();
     let mut waiting: Vec<u8> = plan.numbers().skip(1).collect();
-    let has_flannel = config.node.has(Part::Flannel);
-    let word = if has_flannel { "Ready" } else { "there" };
+    let word = if config.awaits_ready { "Ready" } else { "there" };
     while !waiting.is_empty() {
         if let Ok(list) = nodes.list(&Default::default()).await {
             waiting.retain(|number| {
                 let name = plan.name(*number);
                 let node = list.items.iter().find(|n| n.metadata.name.as_ref() == Some(&name));
-                // Without flannel, nodes become Ready only after the user installs a network plugin.
-                let ready = node.is_some_and(|node| status::is_ready(node) || !has_flannel);
+                let ready = node.is_some_and(|node| status::is_ready(node) || !config.awaits_ready);
                 if ready {
                     progress(&format!("node {name} is {word}"));
                 }
@@ -640,6 +656,20 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: crate::cli::down::Opt
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_new_agents_need_the_controller_manager() {
+        for (existing, wanted, is_refused) in [
+            (None, Some(1), false),
+            (None, Some(2), true),
+            (Some(2), None, false),
+            (Some(2), Some(2), false),
+            (Some(2), Some(3), true),
+        ] {
+            assert_eq!(check_joins(false, existing, wanted).is_err(), is_refused, "{existing:?} {wanted:?}");
+            assert!(check_joins(true, existing, wanted).is_ok());
+        }
+    }
 
     #[test]
     fn machines_get_flags_of_their_own() {

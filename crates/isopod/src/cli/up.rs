@@ -54,6 +54,8 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
             nodes: flags.nodes,
             node: flags.node_config(),
             has_node: !flags.disable_agent,
+            has_controller_manager: !flags.control_plane.disable_controller_manager,
+            awaits_ready: nodes_become_ready(flags),
             kubeconfig: flags.write_kubeconfig.clone(),
             api_port: flags.https_listen_port,
             publish: flags.publish.clone(),
@@ -334,11 +336,17 @@ pub async fn client_of(kubeconfig: &Path) -> Result<kube::Client> {
     Ok(client::connect(client::kubeconfig::config(client::kubeconfig::read(kubeconfig)?).await?)?)
 }
 
+/// False if new nodes are not Ready until the user has started a network plugin, or a controller manager that gives
+/// them their pod CIDRs.
+fn nodes_become_ready(flags: &ServerFlags) -> bool {
+    flags.has(Part::Flannel) && !flags.control_plane.disable_controller_manager
+}
+
 /// Describes what is not ready yet, if anything.
 async fn ready(flags: &ServerFlags) -> Result<Option<String>> {
     let client = client_of(&flags.write_kubeconfig).await?;
     client.apiserver_version().await?;
-    if flags.disable_agent || !flags.has(Part::Flannel) || flags.control_plane.disable_controller_manager {
+    if flags.disable_agent || !nodes_become_ready(flags) {
         return Ok(None);
     }
     let name = flags.node_name()?;
@@ -504,5 +512,17 @@ mod tests {
         let damage = storage::Error::Corrupt("a value does not match its checksum".into());
         assert!(super::not_ready(&format!("relisting error={damage}")).contains("isopod server rejoin"));
         assert!(!super::not_ready("waiting for a quorum").contains("rejoin"));
+    }
+
+    #[test]
+    fn ready_nodes_are_awaited_unless_they_depend_on_a_program_of_the_user() {
+        for (line, is_awaited) in [
+            ("--nodes 2", true),
+            ("--nodes 2 --disable-scheduler", true),
+            ("--nodes 2 --disable-controller-manager", false),
+            ("--nodes 2 --disable flannel", false),
+        ] {
+            assert_eq!(super::nodes_become_ready(&crate::settings::flags_of(line)), is_awaited, "{line}");
+        }
     }
 }
