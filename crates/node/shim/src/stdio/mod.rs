@@ -166,6 +166,8 @@ impl Streams {
 
             let chunk = chunk?;
             if chunk.is_empty() {
+                // containerd cuts off the input when an output ends, and `sh -c 'cat >FILE'` closes its output at once.
+                executor::until(|| self.hung_up.get() || self.paths.stdin.is_empty()).await;
                 return Ok(());
             }
             executor::write_all(sink, &chunk).await?;
@@ -340,6 +342,23 @@ mod tests {
             executor::write_all(&containerd, &vec![0; 1 << 20]).await
         }));
         assert!(matches!(written, Some(Ok(()))), "{written:?}");
+    }
+
+    #[test]
+    fn the_closed_output_of_a_process_with_input_ends_only_at_its_exit() {
+        let [pipe, process] = connection();
+        let [sink, _containerd] = connection();
+        let streams = Streams::new("exec", TaskIo { stdin: "input".into(), ..TaskIo::default() });
+        drop(process);
+
+        executor::block_on(async {
+            let mut copying = std::pin::pin!(streams.copy_output(pipe, &sink));
+            assert!(executor::timeout(Duration::from_millis(20), copying.as_mut()).await.is_none());
+
+            streams.hang_up();
+            let copied = executor::timeout(Duration::from_secs(60), copying).await;
+            assert!(matches!(copied, Some(Ok(()))), "{copied:?}");
+        });
     }
 
     #[test]
