@@ -31,25 +31,34 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// The least time for which a registry is left alone after it has limited every repetition of a request.
 const LIMITED_FOR: Duration = Duration::from_secs(60);
 
-/// For each host whose rate limit is reached, when it may be asked again.
+/// The hosts whose rate limit is reached.
 #[derive(Default)]
-pub struct RateLimits(Mutex<BTreeMap<String, Instant>>);
+pub struct RateLimits(Mutex<BTreeMap<String, Limit>>);
+
+#[derive(Clone, Copy)]
+struct Limit {
+    /// When the host may be asked again.
+    until: Instant,
+    /// False if the host has named no time, so that `until` is only a guess.
+    has_named_a_time: bool,
+}
 
 impl RateLimits {
     fn check(&self, host: &str) -> Result<()> {
-        let until = self.0.lock().get(host).copied();
-        let pause = until.map(|until| until.saturating_duration_since(Instant::now())).unwrap_or_default();
-        ensure!(
-            pause.is_zero(),
-            "its rate limit is reached; try again in {} min",
-            pause.as_secs().div_ceil(60).max(1)
-        );
-        Ok(())
+        let Some(limit) = self.0.lock().get(host).copied() else { return Ok(()) };
+        let pause = limit.until.saturating_duration_since(Instant::now());
+        if pause.is_zero() {
+            return Ok(());
+        }
+
+        ensure!(limit.has_named_a_time, "its rate limit is reached, and it does not say for how long");
+        bail!("its rate limit is reached; try again in {} min", pause.as_secs().div_ceil(60).max(1))
     }
 
     fn record(&self, host: &str, refusal: &Response<Bytes>) {
-        let pause = retry::requested_pause(refusal, Timestamp::now()).unwrap_or_default().max(LIMITED_FOR);
-        self.0.lock().insert(host.to_owned(), Instant::now() + pause);
+        let requested = retry::requested_pause(refusal, Timestamp::now());
+        let until = Instant::now() + requested.unwrap_or_default().max(LIMITED_FOR);
+        self.0.lock().insert(host.to_owned(), Limit { until, has_named_a_time: requested.is_some() });
     }
 }
 
@@ -275,6 +284,16 @@ fn parse_challenge(text: &str) -> (String, BTreeMap<String, String>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_time_is_advised_for_a_registry_that_names_none() {
+        let limits = RateLimits::default();
+
+        limits.record("a.test", &Response::new(Bytes::new()));
+
+        let error = limits.check("a.test").unwrap_err().to_string();
+        assert_eq!(error, "its rate limit is reached, and it does not say for how long");
+    }
 
     #[test]
     fn a_quoted_parameter_of_a_challenge_may_have_commas() {
