@@ -12,6 +12,7 @@ mod adoption;
 mod backups;
 mod certificates;
 mod claims;
+mod clients;
 mod cluster;
 mod commands;
 mod components;
@@ -216,6 +217,9 @@ const WITH_SERVER: &[Scenario] = &[
 /// The node has the image of BusyBox.
 const WITH_BUSYBOX: &[Scenario] = &[
     ("kubectl_reaches_into_containers", kubectl::reaches_into_containers),
+    ("outside_programs_clients_java_lists_watches_and_streams", clients::java_works),
+    ("outside_programs_clients_python_lists_watches_and_streams", clients::python_works),
+    ("outside_programs_clients_javascript_lists_watches_and_streams", clients::javascript_works),
     ("pods_get_their_volumes_and_environment", pods::get_their_volumes_and_environment),
     ("pods_run_init_containers_and_restart", pods::run_init_containers_and_restart),
     (
