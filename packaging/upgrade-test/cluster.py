@@ -203,7 +203,9 @@ class Cluster:
             request_page(server)
         for machine in self.machines:
             # An agent may not read enough for --check.
-            status = machine.run("isopod status" if machine.is_agent else "isopod status --check")
+            # Releases differ in what their text leaves out.
+            check = "" if machine.is_agent else "--check"
+            status = machine.run(f"isopod status -o json {check}")
             expect("a pod starts" in status, f"{machine.name} starts no pod:\n{status}")
 
 

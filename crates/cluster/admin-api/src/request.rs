@@ -11,7 +11,7 @@ const QUERY_BYTES_MAX: usize = 16 << 10;
 /// No field may name a file, repository, bucket or program: those are the server's choice alone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    Status { json: bool, check: bool },
+    Status { json: bool, check: bool, verbose: bool },
     Logs { follow: bool, tail: Option<u64> },
     CreateBackup { init: bool },
     BackUpApplication { name: String, namespace: Option<String> },
@@ -37,9 +37,10 @@ impl Request {
     pub fn to_uri(&self) -> String {
         let switch = |is_on: &bool| is_on.then(|| "true".to_owned());
         let (path, parameters) = match self {
-            Request::Status { json, check } => {
-                ("status", vec![("json", switch(json)), ("check", switch(check))])
-            }
+            Request::Status { json, check, verbose } => (
+                "status",
+                vec![("json", switch(json)), ("check", switch(check)), ("verbose", switch(verbose))],
+            ),
             Request::Logs { follow, tail } => {
                 ("logs", vec![("follow", switch(follow)), ("tail", tail.map(|lines| lines.to_string()))])
             }
@@ -86,7 +87,11 @@ impl Request {
 
         let mut query = Query(form_urlencoded::parse(query.as_bytes()).into_owned().collect());
         let request = match path.strip_prefix(ROOT).unwrap_or_default() {
-            "/status" => Request::Status { json: query.switch("json")?, check: query.switch("check")? },
+            "/status" => Request::Status {
+                json: query.switch("json")?,
+                check: query.switch("check")?,
+                verbose: query.switch("verbose")?,
+            },
             "/logs" => Request::Logs { follow: query.switch("follow")?, tail: query.optional("tail")? },
             "/backup/create" => match query.optional("application")? {
                 Some(name) => Request::BackUpApplication { name, namespace: query.optional("namespace")? },

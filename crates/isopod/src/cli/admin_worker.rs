@@ -18,11 +18,11 @@ pub async fn run(installation: &Installation, uri: &str) -> Result<()> {
     let output = |is_json| Output { output: if is_json { Format::Json } else { Format::Text } };
 
     match Request::from_uri(uri).map_err(|status| anyhow!("{uri} is no valid request: {}", status.message))? {
-        Request::Status { json, check } => {
+        Request::Status { json, check, verbose } => {
             // The permission to ask for the status is none to read logs.
             status::print(
                 installation,
-                status::Flags { check, without_logs: true, output: output(json) },
+                status::Flags { check, verbose, without_logs: true, output: output(json) },
                 None,
             )
             .await

@@ -87,7 +87,7 @@ fn add_own_commands(config: &mut Config, local: &Local, config_file: Option<&Pat
 
     config.sources.extend([
         ("version.txt".to_owned(), Source::Command(line("version", &[]))),
-        ("status.txt".to_owned(), Source::Command(line("status --without-logs", &paths))),
+        ("status.txt".to_owned(), Source::Command(line("status --verbose --without-logs", &paths))),
         ("log-level.txt".to_owned(), Source::Command(line("log-level", &paths))),
         ("why.json".to_owned(), Source::JsonCommand(why)),
     ]);

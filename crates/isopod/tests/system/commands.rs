@@ -58,7 +58,7 @@ pub fn reach_the_runtime_and_the_cluster(cluster: &Cluster) {
     assert_eq!(own_namespace.lines().next(), images.lines().next());
     assert!(isopod(&["kubectl", &run_dir, "get", "nodes", "-o", "name"]).contains("node/node-1"));
     assert!(isopod(&["logs", &run_dir, "--tail", "1"]).lines().count() == 1);
-    let status = isopod(&["status", &run_dir]);
+    let status = isopod(&["status", "--verbose", &run_dir]);
     assert!(status.contains(&format!("at https://{}:6443", cluster.machine.address)), "{status}");
 
     // Output that is lost fails the command.

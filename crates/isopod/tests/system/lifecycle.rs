@@ -27,7 +27,13 @@ pub fn up_leaves_a_ready_node_and_a_private_kubeconfig(cluster: &Cluster) {
         status.starts_with("The cluster is healthy.") && status.contains("\nbroken      nothing"),
         "{status}"
     );
-    assert!(status.contains("readyz      ok") && status.contains("node        node-1 Ready"), "{status}");
+    for label in ["applications", "backups", "free space", "certificates", "version", "readyz      ok"] {
+        assert!(status.contains(&format!("\n{label}")), "{status}");
+    }
+    assert!(!status.contains("API server") && !status.contains("a pod starts"), "{status}");
+
+    let status = output(cluster.isopod("status", &[]).arg("--verbose"));
+    assert!(status.contains("node-1 Ready"), "{status}");
     for said in [again, status] {
         assert!(said.contains("a pod starts, and reaches the Service"), "{said}");
     }

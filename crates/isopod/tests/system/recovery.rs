@@ -97,14 +97,14 @@ impl Machines {
     }
 
     fn await_end(&self, name: &str) {
-        let runs = "isopod status 2>&1 | grep -q '^server  *running'";
+        let runs = "isopod status --verbose 2>&1 | grep -q '^server  *running'";
         until("the end of the server", || try_output(&mut self.shell(name, runs)).err());
     }
 
     /// Asserts that exactly these servers are healthy members, and that each has exactly these config maps.
     pub fn assert_cluster(&self, names: [&str; 3], config_maps: &str) {
         until("three healthy servers", || {
-            let status = try_output(&mut self.shell(names[0], "isopod status")).ok()?;
+            let status = try_output(&mut self.shell(names[0], "isopod status --verbose")).ok()?;
             let works = |line: &&str| line.ends_with(": follows") || line.ends_with(": leads the store");
             let members: Vec<&str> = status.lines().filter(|line| line.starts_with("member ")).collect();
             let is_there =

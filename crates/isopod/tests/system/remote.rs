@@ -217,7 +217,7 @@ fn move_and_erase_a_volume(site: &Site<'_>) {
 fn read_the_status(site: &Site<'_>) {
     let status = site.json("status");
     assert!(status["server"]["name"] == "a" && status["nodes"][1]["ready"] == true, "{status}");
-    assert!(site.on_laptop("isopod status").contains("a pod starts"));
+    assert!(site.on_laptop("isopod status --verbose").contains("a pod starts"));
     assert_eq!(site.on_laptop("isopod logs --tail 3").lines().count(), 3);
 }
 

@@ -6,7 +6,7 @@ use crate::recovery::Machines;
 pub fn reach_a_new_server_but_no_restored_copy(cluster: &Cluster) {
     let m = Machines::new(cluster, "settings");
     let shows = |name: &str, text: &str| {
-        until(text, || m.run(name, "isopod status || true").contains(text).then_some(()))
+        until(text, || m.run(name, "isopod status --verbose || true").contains(text).then_some(()))
     };
 
     m.run(

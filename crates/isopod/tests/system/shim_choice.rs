@@ -126,7 +126,7 @@ fn read_pid(file: &Path) -> Pid {
 }
 
 fn assert_status(cluster: &Cluster, phrases: &[&str]) {
-    let status = output(&mut cluster.isopod("status", &[]));
+    let status = output(cluster.isopod("status", &[]).arg("--verbose"));
     assert!(phrases.iter().all(|phrase| status.contains(phrase)), "{phrases:?} in {status}");
 }
 

@@ -23,7 +23,10 @@ const SERVICES: [(&str, &str, u16); 2] = [("kube-system", "kube-dns", 53), ("def
 #[derive(Clone, Debug, PartialEq, serde::Serialize)]
 #[serde(tag = "level", content = "text", rename_all = "camelCase")]
 pub enum Finding {
-    /// What works, or why it was not tried.
+    /// What works. JSON has one level for this and for a note.
+    #[serde(rename = "note")]
+    Works(String),
+    /// What was not tried, and why.
     Note(String),
     /// Something did not answer, which may be harmless.
     Unknown(String),
@@ -31,10 +34,17 @@ pub enum Finding {
     Problem(String),
 }
 
+impl Finding {
+    /// Whether the check was made, and has passed.
+    pub fn has_passed(&self) -> bool {
+        matches!(self, Finding::Works(_))
+    }
+}
+
 impl std::fmt::Display for Finding {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Finding::Note(text) => write!(formatter, "{text}"),
+            Finding::Works(text) | Finding::Note(text) => write!(formatter, "{text}"),
             Finding::Unknown(text) => write!(formatter, "NOT KNOWN: {text}"),
             Finding::Problem(text) => write!(formatter, "PROBLEM: {text}"),
         }
@@ -117,9 +127,9 @@ pub async fn try_pod(
         Ok(Some((_, Some(Finding::Problem(problem))))) => Err(anyhow!(problem)),
         Ok(Some((_, Some(finding)))) => Ok(Some(finding)),
         Ok(Some((service, None))) => {
-            Ok(Some(Finding::Note(format!("a pod starts, and reaches the Service at {service}"))))
+            Ok(Some(Finding::Works(format!("a pod starts, and reaches the Service at {service}"))))
         }
-        Ok(None) => Ok(Some(Finding::Note("a pod starts".into()))),
+        Ok(None) => Ok(Some(Finding::Works("a pod starts".into()))),
         Err(error @ trial::Error::Unreachable { .. }) => Err(anyhow!(
             "{error}. Look for errors of kube-proxy in isopod logs, and let the host's firewall accept traffic from the interface cni0"
         )),

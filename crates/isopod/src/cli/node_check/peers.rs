@@ -46,10 +46,11 @@ fn probe(pid: i32, own: &str, nodes: &[Node]) -> Result<Survey> {
 
 fn findings(own: &str, Survey { reached, faults, undecided, skipped_nodes }: Survey) -> Vec<Finding> {
     let total = reached + faults.len() + undecided;
+    let works = (total > 0).then(|| {
+        Finding::Works(format!("node {own} reaches {reached} of {total} pod ranges of other nodes"))
+    });
+
     let mut notes = Vec::new();
-    if total > 0 {
-        notes.push(format!("node {own} reaches {reached} of {total} pod ranges of other nodes"));
-    }
     if undecided > 0 {
         notes.push(format!("no time was left to try {undecided} of them"));
     }
@@ -59,5 +60,9 @@ fn findings(own: &str, Survey { reached, faults, undecided, skipped_nodes }: Sur
         ));
     }
 
-    notes.into_iter().map(Finding::Note).chain(faults.into_iter().map(Finding::Problem)).collect()
+    works
+        .into_iter()
+        .chain(notes.into_iter().map(Finding::Note))
+        .chain(faults.into_iter().map(Finding::Problem))
+        .collect()
 }

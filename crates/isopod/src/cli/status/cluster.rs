@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::redundancy::Redundancy;
 use super::releases::{self, Release};
-use super::{is_ready, print_details, print_section};
+use super::{is_ready, print_details, print_section, summary};
 use crate::cli::installation::Local;
 use crate::cli::node_check::{self, Finding};
 use crate::cli::{backup, secrets_encrypt, volume};
@@ -24,12 +24,15 @@ const CAUSES_OF_FAILED_TRIALS: [&str; 5] =
 
 #[derive(Serialize)]
 pub struct Cluster {
+    #[serde(skip)]
+    pub applications: Option<String>,
     nodes: Vec<NodeStatus>,
     pods: PodCounts,
+    /// What runs the containers, followed by any warnings.
     runtime: Vec<String>,
     network: Vec<Finding>,
     trash: Option<String>,
-    backups: Vec<String>,
+    pub backups: Vec<String>,
     pub redundancy: Option<Redundancy>,
     releases: Vec<Release>,
     #[serde(skip)]
@@ -91,8 +94,12 @@ impl Cluster {
         };
 
         // Each of these may wait for a dead machine.
-        let (mut trial, network, trash) =
-            tokio::join!(trying_pod, trying_peers, volume::trash::summary(&client));
+        let (mut trial, network, trash, applications) = tokio::join!(
+            trying_pod,
+            trying_peers,
+            volume::trash::summary(&client),
+            Box::pin(summary::applications(&client))
+        );
         let tried = trial.iter().chain(&network).cloned().collect();
         let runtime = record.and_then(|record| node_check::runtime_report(record, &own_node.run_dir));
 
@@ -100,6 +107,7 @@ impl Cluster {
         let is_running =
             |pod: &&Pod| pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Running");
         Ok(Cluster {
+            applications,
             nodes: nodes.iter().map(describe).collect(),
             pods: PodCounts { total: pods.len(), running: pods.iter().filter(is_running).count() },
             runtime: runtime
@@ -128,21 +136,50 @@ impl Cluster {
         if causes.any(|cause| CAUSES_OF_FAILED_TRIALS.contains(&cause)) { &[] } else { &self.tried }
     }
 
-    pub fn print(&self) {
+    pub fn node_names(&self) -> Vec<&str> {
+        self.nodes.iter().map(|node| node.name.as_str()).collect()
+    }
+
+    pub fn print(&self, is_verbose: bool) {
         for NodeStatus { name, ready, findings } in &self.nodes {
-            print_section("node", [format!("{name} {}", if *ready { "Ready" } else { "NotReady" })]);
-            print_details(findings);
+            if is_verbose || !ready || !findings.iter().all(Finding::has_passed) {
+                print_section("node", [format!("{name} {}", if *ready { "Ready" } else { "NotReady" })]);
+                print_details(findings);
+            }
+        }
+        print_section("releases", releases::lines(&self.releases));
+
+        if is_verbose {
+            print_section("pods", [format!("{} ({} running)", self.pods.total, self.pods.running)]);
+        }
+        if is_verbose || self.runtime.len() > 1 {
+            print_section("runtime", &self.runtime);
+        }
+        if is_verbose || !self.network.iter().all(Finding::has_passed) {
+            print_section("network", &self.network);
         }
 
-        print_section("releases", releases::lines(&self.releases));
-        print_section("pods", [format!("{} ({} running)", self.pods.total, self.pods.running)]);
-        print_section("runtime", &self.runtime);
-        print_section("network", &self.network);
-        print_section("trash", &self.trash);
-        print_section("backups", &self.backups);
+        print_section(
+            "trash",
+            self.trash.iter().filter(|line| is_verbose || *line != volume::trash::NOTHING),
+        );
         print_section("redundancy", self.redundancy.iter().flat_map(Redundancy::lines));
-        print_section("secrets", &self.secrets);
+        print_section(
+            "secrets",
+            self.secrets.iter().filter(|line| is_verbose || !is_encryption_settled(line)),
+        );
     }
+}
+
+/// True if the server's line says that encryption is off, or that all secrets have the current key.
+fn is_encryption_settled(line: &str) -> bool {
+    let mut parts = line.split("; ");
+    let expected = match parts.next() {
+        Some(state) if state.starts_with("encryption is off") => "not encrypted",
+        Some(state) if state.starts_with("encryption ") => "encrypted",
+        _ => return false,
+    };
+    parts.all(|count| count.split_once(' ').is_some_and(|(_, how)| how == expected))
 }
 
 impl NodeStatus {
@@ -174,5 +211,21 @@ async fn readable_pods(client: &kube::Client, own: Option<&str>) -> Result<Vec<P
             Ok(pods.list(&ListParams::default().fields(&format!("spec.nodeName={own}"))).await?.items)
         }
         (listed, _) => Ok(listed?.items),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encryption_needs_attention_unless_all_secrets_are_as_configured() {
+        assert!(is_encryption_settled("encryption is off (isopod secrets-encrypt enable); 3 not encrypted"));
+        assert!(is_encryption_settled("encryption with the key a; 3 encrypted"));
+
+        assert!(!is_encryption_settled("encryption with the key a; 3 encrypted; 1 not encrypted"));
+        assert!(!is_encryption_settled("encryption with the key a; 1 encrypted with an older key"));
+        assert!(!is_encryption_settled("encryption is off; 1 that this server CANNOT DECRYPT"));
+        assert!(!is_encryption_settled("a rotation is unfinished (isopod secrets-encrypt rotate-keys)"));
     }
 }

@@ -30,12 +30,21 @@ impl ControlPlane {
         })
     }
 
-    pub fn print(&self) {
-        let is_ready = self.readyz == "ok";
-        let state = if is_ready { "ready" } else { "not ready" };
-        print_section("API server", [format!("{state}, {} at {}", self.version, self.url)]);
-        if !is_ready || super::is_read_by_script() {
+    pub fn is_ready(&self) -> bool {
+        self.readyz == "ok"
+    }
+
+    pub fn print(&self, is_verbose: bool) {
+        if !self.is_ready() {
+            print_section("API server", [format!("not ready, {} at {}", self.version, self.url)]);
             print_section("readyz", [&self.readyz]);
+        } else if is_verbose {
+            print_section("API server", [format!("ready, {} at {}", self.version, self.url)]);
+        }
+
+        let has_leader = self.members.iter().any(|server| server.leads);
+        if !is_verbose && has_leader && self.members.iter().all(is_well) {
+            return;
         }
 
         // Leaders and followers mean nothing to the owner of one server.
@@ -46,7 +55,6 @@ impl ControlPlane {
             return print_section("store", health(only));
         }
 
-        let has_leader = self.members.iter().any(|server| server.leads);
         for server in &self.members {
             let state = match (server.answers, server.leads, server.votes) {
                 (false, ..) => "does not answer",
@@ -60,6 +68,11 @@ impl ControlPlane {
             print_details(health(server));
         }
     }
+}
+
+fn is_well(server: &Server) -> bool {
+    let has_problem = !server.problems.is_empty() || server.about.snapshot_failure.is_some();
+    server.answers && server.votes && server.about.version.is_some() && !has_problem
 }
 
 /// `ok`, or the checks that fail and why.

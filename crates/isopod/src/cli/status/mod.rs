@@ -1,10 +1,14 @@
 //! `isopod status`: reports what is running, from the run directory and the API.
+//!
+//! The text has the verdict, a summary for the owner, and details. Without `--verbose`, a section of the details is
+//! printed only if it has a problem, a warning or advice.
 
 mod broken;
 mod cluster;
 mod control_plane;
 mod redundancy;
 mod releases;
+mod summary;
 mod tasks;
 mod this_machine;
 
@@ -44,6 +48,9 @@ pub struct Flags {
     /// Exit with 1 if the cluster has any problem, or if something could not be checked
     #[arg(long)]
     pub check: bool,
+    /// Also show the parts that work: the server, its store, the nodes, the runtime and the background tasks
+    #[arg(short, long)]
+    pub verbose: bool,
     /// Leave out all text from the containers' logs, for output that others will read
     #[arg(long, hide = true)]
     pub without_logs: bool,
@@ -67,7 +74,8 @@ struct Status {
 
 pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
     let kubeconfig = installation.kubeconfig_path();
-    let request = Request::Status { json: flags.output.is_json(), check: flags.check };
+    let json = flags.output.is_json();
+    let request = Request::Status { json, check: flags.check, verbose: flags.verbose && !json };
     match remote::ask_unless_local(installation, &request).await {
         Ok(Some(_)) => installation.warn_of_own_expiry().await,
         Ok(None) => print(installation, flags, Some(&kubeconfig)).await?,
@@ -78,7 +86,7 @@ pub async fn run(installation: &Installation, flags: Flags) -> Result<()> {
         }
     }
 
-    if !flags.output.is_json() {
+    if flags.verbose && !json {
         print_section("kubeconfig", [kubeconfig.display()]);
     }
     Ok(())
@@ -94,11 +102,6 @@ pub async fn print(installation: &Installation, flags: Flags, kubeconfig: Option
     report.extend(status.local_problems(&report, outcome.as_ref().err().filter(|_| report.is_healthy())));
     installation.add_own_expiry(&mut report).await;
     status.finish(installation.local().ok(), report, outcome, flags)
-}
-
-/// Scripts search for the lines `readyz` and `broken`, which for a person only repeat the verdict.
-fn is_read_by_script() -> bool {
-    !std::io::stdout().is_terminal()
 }
 
 /// Nothing is printed before the verdict, and a check may take long to fail.
@@ -161,7 +164,7 @@ impl Status {
         }
         for finding in self.cluster.iter().flat_map(|cluster| cluster.findings_beyond(report)) {
             match finding {
-                Finding::Note(_) => {}
+                Finding::Works(_) | Finding::Note(_) => {}
                 Finding::Unknown(text) => steps.push(step(Verdict::Unknown, text)),
                 Finding::Problem(text) => steps.push(step(Verdict::Broken, text)),
             }
@@ -185,20 +188,16 @@ impl Status {
             return outcome;
         }
 
-        let broken = self.broken.insert(Broken::of(&report));
+        let broken = Broken::of(&report);
         if !flags.output.is_json() {
             broken.print();
             print_line!("");
-            if let Some((machine, local)) = self.server.as_ref().zip(local) {
-                machine.print(local);
-            }
-            self.api_server.iter().for_each(ControlPlane::print);
-            self.cluster.iter().for_each(Cluster::print);
-            tasks::print(&report.tasks);
-            if is_read_by_script() {
-                print_section("broken", [&broken.summary]);
-            }
+            self.print_summary(local);
+            self.print_details(local, flags.verbose);
+            tasks::print(&report.tasks, flags.verbose);
+            self.print_lines_for_scripts(&broken);
         }
+        self.broken = Some(broken);
 
         let problems = report.problems().count();
         let unread = report.overview.unread.join(", ");
@@ -215,6 +214,55 @@ impl Status {
             );
         }
         Ok(())
+    }
+
+    fn print_summary(&self, local: Option<&Local>) {
+        let Some(((control_plane, cluster), local)) =
+            self.api_server.as_ref().zip(self.cluster.as_ref()).zip(local)
+        else {
+            return;
+        };
+
+        print_section("applications", &cluster.applications);
+        match &cluster.backups[..] {
+            // An agent may not read the backups' status.
+            [] if !local.is_worker() => {
+                print_section("backups", ["off (turn them on with --backup-repository)"])
+            }
+            lines => print_section("backups", lines),
+        }
+        print_section("free space", [summary::free_space(&local.first().data_dir)]);
+        print_section("certificates", summary::certificates(&control_plane.members));
+        print_section("version", [summary::version(&control_plane.version)]);
+
+        let servers: Vec<_> = control_plane.members.iter().map(|server| server.name.as_str()).collect();
+        print_section("servers", summary::names(&servers).filter(|_| servers.len() > 1));
+        print_section("nodes", summary::names(&cluster.node_names()));
+    }
+
+    fn print_details(&self, local: Option<&Local>, is_verbose: bool) {
+        if let Some((machine, local)) = self.server.as_ref().zip(local) {
+            machine.print(local, is_verbose);
+        }
+        if let Some(control_plane) = &self.api_server {
+            control_plane.print(is_verbose);
+        }
+        if let Some(cluster) = &self.cluster {
+            cluster.print(is_verbose);
+        }
+    }
+
+    /// Scripts search for exactly these lines, which for a person only repeat the verdict.
+    fn print_lines_for_scripts(&self, broken: &Broken) {
+        if std::io::stdout().is_terminal() {
+            return;
+        }
+
+        print_line!("");
+        if self.api_server.as_ref().is_some_and(ControlPlane::is_ready) {
+            print_line!("readyz      ok");
+        }
+        print_line!("broken      {}", broken.summary);
     }
 
     /// Keeps each part as soon as it is known, because the next one may fail.
@@ -268,11 +316,11 @@ pub fn is_ready(node: &Node) -> bool {
 fn print_section(label: &str, lines: impl IntoIterator<Item = impl Display>) {
     let mut lines = lines.into_iter();
     if let Some(first) = lines.next() {
-        print_line!("{label:<12}{}", printable(&first.to_string()));
+        print_line!("{label:<14}{}", printable(&first.to_string()));
     }
     print_details(lines);
 }
 
 fn print_details(lines: impl IntoIterator<Item = impl Display>) {
-    lines.into_iter().for_each(|line| print_line!("              {}", printable(&line.to_string())));
+    lines.into_iter().for_each(|line| print_line!("                {}", printable(&line.to_string())));
 }

@@ -4,8 +4,8 @@ use membership::tasks::Task;
 
 use super::print_section;
 
-pub fn print(tasks: &[Task]) {
-    print_section("tasks", tasks.iter().map(describe));
+pub fn print(tasks: &[Task], is_verbose: bool) {
+    print_section("tasks", tasks.iter().filter(|task| is_verbose || task.error.is_some()).map(describe));
 }
 
 fn describe(task: &Task) -> String {

@@ -17,6 +17,8 @@ pub struct ThisMachine {
     /// The latest step of a start that is under way.
     starting: Option<String>,
     address: Option<String>,
+    #[serde(skip)]
+    is_address_unknown: bool,
     /// Where the machine no longer fits what the server or agent assumes of it.
     pub problems: Vec<String>,
     pub rehearsal: bool,
@@ -34,7 +36,9 @@ impl ThisMachine {
         });
 
         let file = host.record.as_ref().map(|record| record.data_dir.join(data_dir::MACHINE));
-        let (address, problems) = match file.map(|file| machine::Assumptions::load(&file)) {
+        let assumptions = file.map(|file| machine::Assumptions::load(&file));
+        let is_address_unknown = matches!(assumptions, Some(Err(_)));
+        let (address, problems) = match assumptions {
             Some(Ok(Some(assumed))) => (
                 Some(assumed.describe_addresses()),
                 assumed.problems().map(|problem| problem.to_string()).collect(),
@@ -50,24 +54,31 @@ impl ThisMachine {
             anonymous_memory_bytes: process.and_then(anonymous_bytes),
             starting,
             address,
+            is_address_unknown,
             problems,
             rehearsal: rehearsal::is_marked(&host.data_dir),
             settings: process.map(|_| cluster_settings::Report::read(&host.data_dir)).unwrap_or_default(),
         }
     }
 
-    pub fn print(&self, local: &Local) {
+    pub fn print(&self, local: &Local, is_verbose: bool) {
         let megabytes = self.anonymous_memory_bytes.unwrap_or_default() >> 20;
         let state = match self.process {
             Some(pid) => format!("running (process {pid}, {megabytes} MB of memory)"),
             None => format!("not running (start it with {})", local.command("up")),
         };
 
-        print_section("server", [state]);
+        if is_verbose || !self.running {
+            print_section("server", [state]);
+        }
         print_section("starting", &self.starting);
-        print_section("address", &self.address);
-        print_details(self.problems.iter().map(|problem| format!("PROBLEM: {problem}")));
-        print_section("settings", self.settings.lines());
+        if is_verbose || self.is_address_unknown || !self.problems.is_empty() {
+            print_section("address", &self.address);
+            print_details(self.problems.iter().map(|problem| format!("PROBLEM: {problem}")));
+        }
+        if is_verbose || self.settings.is_pending || !self.settings.warnings.is_empty() {
+            print_section("settings", self.settings.lines());
+        }
         print_section("rehearsal", self.rehearsal.then_some(rehearsal::DESCRIPTION));
     }
 }

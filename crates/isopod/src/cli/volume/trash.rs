@@ -40,10 +40,10 @@ pub struct Flags {
 #[derive(Debug, clap::Subcommand)]
 enum Command {
     /// List the deleted volumes, with their sizes and when they expire
-    #[command(visible_alias = "ls")]
+    #[command(alias = "ls")]
     List(Output),
     /// Erase deleted volumes for good
-    #[command(visible_alias = "empty", aliases = ["rm", "remove"])]
+    #[command(aliases = ["empty", "rm", "remove"])]
     Delete {
         /// Volumes as `isopod trash list` names them [default: all]
         #[arg(value_name = "VOLUME")]
@@ -278,6 +278,9 @@ async fn take_back_restores(
     Ok(())
 }
 
+/// The [`summary`] of a trash without volumes.
+pub const NOTHING: &str = "empty";
+
 /// The line of `isopod status`; none for a caller who may not ask the nodes.
 pub async fn summary(client: &kube::Client) -> Option<String> {
     let is_forbidden = |error: &ApiError| error.code() == Some(403);
@@ -300,7 +303,7 @@ pub async fn summary(client: &kube::Client) -> Option<String> {
         let nodes: Vec<&str> = failures.iter().map(|(node, _)| node.as_str()).collect();
         parts.push(format!("not known for {}", nodes.join(", ")));
     }
-    Some(if parts.is_empty() { "empty".to_owned() } else { parts.join("; ") })
+    Some(if parts.is_empty() { NOTHING.to_owned() } else { parts.join("; ") })
 }
 
 async fn read(api: &JsonApi, only: Option<&str>, timeout: Duration) -> Result<Contents> {
