@@ -161,7 +161,7 @@ agent_flags() { # FLAG...
     given="$given${flag%%=*} "
   done
 
-  for name in $("$isopod" agent -h | sed -n 's/^ \{1,6\}--\([a-z0-9-]*\).*/\1/p'); do
+  for name in $("$isopod" agent --help | sed -n 's/^ \{1,6\}--\([a-z0-9-]*\).*/\1/p'); do
     case $given in *" $name "*) continue ;; esac
     if value=$(printenv "ISOPOD_$(echo "$name" | tr a-z- A-Z_)"); then printf '%s=%s\n' "$name" "$value"; fi
   done

@@ -22,10 +22,10 @@ use crate::settings::{CONFIG, ClusterPaths, configuration, runtime_flags, secret
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// Back up the cluster and its applications' files now, or the files of one application
-    #[command(visible_alias = "save")]
+    #[command(alias = "save")]
     Create(CreateOptions),
     /// List the backups in the repository, or the volumes in one of them
-    #[command(visible_alias = "ls")]
+    #[command(alias = "ls")]
     List(ListOptions),
     /// Read and check all data in the repository, or that of one backup
     Verify {
@@ -35,7 +35,7 @@ pub enum Command {
     /// Restore and start a whole cluster; in a running cluster, restore files, an application's data, a namespace or the volumes that are lost
     Restore(Box<backup::restore::Flags>),
     /// Delete backups from the repository
-    #[command(visible_aliases = ["rm", "remove"])]
+    #[command(aliases = ["rm", "remove"])]
     Delete(backup::DeleteOptions),
 }
 

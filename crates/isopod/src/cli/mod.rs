@@ -70,9 +70,6 @@ use crate::settings::{
 };
 
 /// Kubernetes in one small binary.
-///
-/// `isopod up` starts a cluster on this machine and returns when its node is Ready; `isopod down` ends it again.
-/// Everything in between is kubectl with the kubeconfig that `up` names.
 #[derive(Debug, Parser)]
 #[command(name = "isopod", version, max_term_width = 110)]
 pub struct Cli {
@@ -104,7 +101,7 @@ pub enum Command {
     /// Checks everything, prints a plan and asks. One machine at a time tries the release, which is installed once all have
     /// passed. Otherwise they go back. Pods keep running. After an interruption, run it again.
     Upgrade(Box<::upgrade::Arguments>),
-    /// Show the status of the cluster
+    /// Show whether the cluster is healthy, with its applications, backups and disk
     Status(status::Flags),
     /// Explain why an object, a URL or a connection does not work
     ///
@@ -158,7 +155,7 @@ pub enum Command {
         #[command(subcommand)]
         command: backup::Command,
     },
-    /// List volumes, move them between nodes, and manage the deleted ones
+    /// List volumes, or move them between nodes
     Volume {
         #[command(subcommand)]
         command: volume::Command,
@@ -193,17 +190,19 @@ pub enum Command {
     /// Run the installed crictl on this node's runtime
     Crictl(Tool),
     /// List the applications with their deployers, addresses and data
-    #[command(visible_alias = "apps")]
+    #[command(alias = "apps")]
     Applications(applications::Flags),
-    /// Open a read-only page with the applications, a map of the cluster, its problems, history, logs and usage
+    /// Open a read-only page with the applications, their problems, logs and usage
     Console(console::Flags),
-    /// List who changed what and when, with events, restarts and node conditions; or print an object as it was
+    /// List who changed what and when, or print an object as it was
+    ///
+    /// The list also has events, restarts and node conditions.
     History(Box<history::Flags>),
     /// List, erase or restore the deleted volumes that the nodes still keep
     Trash(volume::trash::Flags),
-    /// Take back the last change of an application or object, or bring back a deleted one with its files
+    /// Take back the last change or the deletion of an application or object
     Undo(Box<undo::Flags>),
-    /// List the applications that have newer images, or update one so that it can be taken back
+    /// List newer images, or update an application so that it can be taken back
     ///
     /// With a name, pulls the images, backs up the application's data, starts the images and watches that it answers. If
     /// it does not, the old images return, and with your consent the data. After an interruption, run it again.
@@ -319,12 +318,19 @@ pub fn definition() -> clap::Command {
     help::lay_out(definition).args_override_self(true)
 }
 
+/// `definition` must be built. The error may be the help that the command line asks for.
+fn match_line(definition: &mut clap::Command, line: Vec<OsString>) -> Result<clap::ArgMatches, clap::Error> {
+    let line = component_line::normalize(definition, line);
+    definition
+        .try_get_matches_from_mut(&line)
+        .map_err(|answer| arguments::with_counterpart(help::shorten(definition.clone(), &line, answer)))
+}
+
 /// Parses this process's command line. A mistake in it, or a request for help, is an error of clap.
 pub fn parse() -> anyhow::Result<Invocation> {
     let mut definition = definition();
     definition.build();
-    let line = component_line::normalize(&definition, std::env::args_os().collect());
-    let matches = definition.try_get_matches_from_mut(line).map_err(arguments::with_counterpart)?;
+    let matches = match_line(&mut definition, std::env::args_os().collect())?;
     if component_version::handle_flag(&matches)? {
         std::process::exit(0);
     }

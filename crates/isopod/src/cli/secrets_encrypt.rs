@@ -20,7 +20,7 @@ pub enum Command {
     /// Encrypt all secrets, on all servers
     Enable(Consent),
     /// Encrypt all secrets with a new key, and forget the old one
-    #[command(visible_alias = "rotate")]
+    #[command(alias = "rotate")]
     RotateKeys(Consent),
 }
 

@@ -12,7 +12,7 @@ use crate::cli::installation::Installation;
 #[derive(Debug, clap::Subcommand)]
 pub enum ServerCommand {
     /// Remove a server, such as a failed one, from a multi-server cluster
-    #[command(name = "delete", visible_alias = "remove", alias = "rm")]
+    #[command(name = "delete", aliases = ["remove", "rm"])]
     Remove {
         /// Name of the server, as listed by isopod status
         #[arg(value_name = "SERVER")]

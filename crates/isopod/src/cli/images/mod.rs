@@ -34,7 +34,7 @@ pub enum Command {
     #[command(alias = "ls")]
     List(Output),
     /// Delete images from all nodes
-    #[command(name = "delete", visible_alias = "rm", alias = "remove")]
+    #[command(name = "delete", aliases = ["rm", "remove"])]
     Rm {
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,

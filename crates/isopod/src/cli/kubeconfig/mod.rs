@@ -25,25 +25,25 @@ pub struct Flags {
     #[command(subcommand)]
     command: Option<Command>,
     /// The same as the command merge
-    #[arg(long)]
+    #[arg(long, hide = true)]
     merge: bool,
     /// As the command create, with the server's own address and the context isopod
-    #[arg(long, value_name = "NAME", requires = "role")]
+    #[arg(long, value_name = "NAME", requires = "role", hide = true)]
     user: Option<String>,
     /// The role of --user
-    #[arg(long, requires = "user")]
+    #[arg(long, requires = "user", hide = true)]
     role: Option<String>,
     /// The namespace of --user [default: the whole cluster]
-    #[arg(short, long, requires = "user")]
+    #[arg(short, long, requires = "user", hide = true)]
     namespace: Option<String>,
     /// Lifetime of the kubeconfig of --user [default: 90d]
-    #[arg(long, requires = "user", value_parser = terminal::duration::parse)]
+    #[arg(long, requires = "user", value_parser = terminal::duration::parse, hide = true)]
     ttl: Option<Duration>,
     /// The same as the command list
-    #[arg(long)]
+    #[arg(long, hide = true)]
     list: bool,
     /// The same as the command revoke
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", hide = true)]
     revoke: Option<String>,
 }
 
@@ -76,7 +76,7 @@ enum Command {
         options: export::Options,
     },
     /// List the exported and merged kubeconfigs, and those of colleagues
-    #[command(visible_alias = "ls")]
+    #[command(alias = "ls")]
     List(Output),
     /// Revoke all kubeconfigs of a colleague, or an exported one
     Revoke {

@@ -19,14 +19,14 @@ use crate::cli::server::ServerParts;
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// Save a snapshot of the running server
-    #[command(name = "create", visible_alias = "save")]
+    #[command(name = "create", alias = "save")]
     Save {
         /// Prefix of the file name
         #[arg(default_value = "on-demand")]
         prefix: String,
     },
     /// List the snapshots on the server and in its bucket
-    #[command(visible_alias = "ls")]
+    #[command(alias = "ls")]
     List(Output),
     /// Check that a snapshot can be restored
     Verify {

@@ -19,7 +19,7 @@ use crate::cli::remote;
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// List the persistent volumes, with their nodes and how much they hold
-    #[command(visible_alias = "ls")]
+    #[command(alias = "ls")]
     List {
         /// Only the volumes on this node [default: all]
         #[arg(long)]
@@ -30,6 +30,7 @@ pub enum Command {
     /// Move local-path volumes to another node; their pods are stopped meanwhile
     Move(MoveOptions),
     /// List, erase or restore deleted volumes; the same as isopod trash
+    #[command(hide = true)]
     Trash(trash::Flags),
 }
 

@@ -250,12 +250,10 @@ fn deletions() -> Vec<Row> {
             .pods(Pods::Stop)
             .then("! $KUBECTL get pv | grep shop"),
         row(Api, Lists, "trash list", "", "shop"),
-        row(Api, Lists, "volume trash list", "", "shop"),
         row(Api, Plans, "trash restore", trashed, "restored"),
-        row(Api, Plans, "volume trash restore", "absent", "").fails("no volume absent"),
+        row(Api, Plans, "trash restore", "absent", "").fails("no volume absent"),
         row(Api, Plans, "trash delete", "absent", "").fails("no volume absent"),
-        row(Api, Plans, "volume trash delete", "", "erased")
-            .then("! isopod trash list $SELECTOR | grep shop"),
+        row(Api, Plans, "trash delete", "", "erased").then("! isopod trash list $SELECTOR | grep shop"),
     ]
 }
 
