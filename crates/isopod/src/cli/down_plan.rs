@@ -100,7 +100,9 @@ impl terminal::Plan for Teardown {
         }));
 
         let mut lines = Vec::from_iter(steps.iter().map(|step| format!("  - {step}")));
-        if let Some(impact) = &self.impact {
+        // That the only machine has the only copy of a volume matters only if the volume is deleted.
+        let is_purge = !self.data_dirs.is_empty();
+        if let Some(impact) = self.impact.as_ref().filter(|impact| is_purge || !impact.is_only_machine) {
             let losses = impact.lines(jiff::Timestamp::now());
             lines.extend((!losses.is_empty()).then(|| format!("When {} stops:", impact.machine)));
             lines.extend(losses.iter().map(|line| format!("  {line}")));
@@ -118,5 +120,35 @@ impl terminal::Plan for Teardown {
         }
         let volumes = terminal::count(self.volumes.len(), "volume");
         format!("Delete the cluster's state and {volumes}? This cannot be undone.")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use health::impact::ApiImpact;
+    use terminal::Plan as _;
+
+    use super::*;
+
+    #[test]
+    fn the_only_machine_lists_its_volumes_only_before_a_purge() {
+        let backup = backup::status::VolumeBackup { time: None, remark: None };
+        let volume = backup::NodeVolume { node: "a".into(), name: "shop/db".into(), host_path: None, backup };
+        let impact = Impact {
+            machine: "a".into(),
+            is_only_machine: true,
+            api: ApiImpact::LosesOnlyServer,
+            sites: Vec::new(),
+            addresses: Default::default(),
+            pods: Default::default(),
+            volumes: vec![volume],
+            unknown: Vec::new(),
+        };
+
+        let mut teardown = Teardown { impact: Some(impact), ..Teardown::default() };
+        assert!(!teardown.lines().concat().contains("shop/db"));
+
+        teardown.data_dirs.push("/data".into());
+        assert!(teardown.lines().concat().contains("shop/db (no current backup)"));
     }
 }

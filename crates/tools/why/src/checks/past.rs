@@ -34,7 +34,7 @@ pub fn add(chain: &mut Chain<'_>, subject: &Value, flow: Flow) -> Flow {
     let facts = chain.facts;
     let kept = kept(facts, subject)?;
     let created = subject.time("metadata.creationTimestamp").unwrap_or_default();
-    let mut lines = kept.usage_summary(|quarter| time_of_peak(quarter, created, facts.now));
+    let mut lines = usage_trend(&kept, created, facts.now);
     lines.extend(quote(facts, subject, &kept.failures)?);
 
     if !lines.is_empty() {
@@ -42,6 +42,14 @@ pub fn add(chain: &mut Chain<'_>, subject: &Value, flow: Flow) -> Flow {
         chain.steps.push(step(Verdict::Ok, subject.id(), text).with(lines).with(gaps(&kept)));
     }
     flow
+}
+
+/// Empty for a single measurement, which shows no trend.
+fn usage_trend(kept: &Evidence, created: Timestamp, now: Timestamp) -> Vec<String> {
+    if kept.usage.len() < 2 {
+        return Vec::new();
+    }
+    kept.usage_summary(|quarter| time_of_peak(quarter, created, now))
 }
 
 fn kept(facts: &Facts, workload: &Value) -> Flow<Evidence> {
@@ -114,5 +122,16 @@ mod tests {
 
         assert_eq!(time_of_peak(at(0), at(780), at(800)), format!("within the last {}", words(20)));
         assert_eq!(time_of_peak(at(900), at(780), at(8100)), format!("about {} ago", words(7200)));
+    }
+
+    #[test]
+    fn a_single_measurement_is_not_shown_as_the_past_week() {
+        let lines = |points| {
+            let kept = Evidence { usage: vec![evidence::Point::default(); points], ..Evidence::default() };
+            usage_trend(&kept, Timestamp::UNIX_EPOCH, Timestamp::UNIX_EPOCH)
+        };
+
+        assert!(lines(1).is_empty());
+        assert!(lines(2)[0].starts_with("CPU: first"));
     }
 }
