@@ -77,7 +77,8 @@ pub fn nightly_ones_post_their_outcomes(cluster: &Cluster) {
     cluster.kubectl("rollout status deployment/wiki");
 
     lab.release("1", "1.1", sleeps);
-    lab.update("--all").unwrap();
+    let said = lab.update("--all").unwrap();
+    assert!(said.contains("from 1.0 (") && said.contains("to 1.1 ("), "{said}");
     expect_notice(&["default/wiki is updated", "from 1.0 (", "to 1.1 ("]);
 
     lab.release("1", "1.2", CRASHES);

@@ -19,7 +19,7 @@ use crate::pull::{self, Wanted};
 use crate::survey::Survey;
 use crate::watch::{self, Outcome, Patience};
 use crate::workloads::{self, Ending, Version};
-use crate::{Config, UserLogins, declarations, jobs};
+use crate::{Config, UserLogins, declarations, jobs, notices};
 
 pub struct Update<'a> {
     pub config: &'a Config,
@@ -205,12 +205,16 @@ impl Update<'_> {
         let is_running = changed.into_iter().any(|workload| workload.desired_pods > 0);
         let caveat = if is_running { "" } else { ", but no pod has tried the new images" };
         print_line!("{} is updated{caveat}:", journal.application);
+        let has_manifests = !is_project(&survey, journal);
         for change in journal.changes.iter().filter(|change| !change.is_internal()) {
-            print_line!("  {}, container {}: {}", change.workload(), change.container, change.new);
-            print_line!("    before: {}", change.old);
+            let versions = notices::describe(self.api, change).await;
+            print_line!("  {}, container {}: {versions}", change.workload(), change.container);
+            if has_manifests {
+                print_line!("    image: {}", change.new);
+            }
         }
 
-        if !is_project(&survey, journal) {
+        if has_manifests {
             print_line!("Write these images into your manifests, because applying those replaces them.");
         }
 

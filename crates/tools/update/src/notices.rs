@@ -15,9 +15,7 @@ const VERSION_LABELS: [&str; 2] = ["org.opencontainers.image.version", "org.labe
 pub async fn post_outcome(api: &JsonApi, application: &Application, outcome: &str, changes: &[Change]) {
     let mut lines = BTreeSet::new();
     for change in changes.iter().filter(|change| !change.is_internal()) {
-        let old = version(api, change, &change.old).await;
-        let new = version(api, change, &change.new).await;
-        lines.insert(format!("{} from {old} to {new}\n", without_digest(&change.new)));
+        lines.insert(describe(api, change).await + "\n");
     }
 
     let subject = format!("{}/{} {outcome}", application.namespace, application.name);
@@ -28,6 +26,13 @@ pub async fn post(api: &JsonApi, subject: &str, text: &str) {
     if let Err(error) = notify::announce(api, subject, text).await {
         terminal::note!("warning: no notification will be sent: {error:#}");
     }
+}
+
+/// Such as `ghost:6 from 6.7.0 (90be51c2aa07) to 6.7.1 (3f1c09a27e44)`.
+pub async fn describe(api: &JsonApi, change: &Change) -> String {
+    let old = version(api, change, &change.old).await;
+    let new = version(api, change, &change.new).await;
+    format!("{} from {old} to {new}", without_digest(&change.new))
 }
 
 /// Such as `6.7.1 (3f1c09a27e44)`. Only the digest if the image has no label, or could not be pulled.
