@@ -72,6 +72,19 @@ async function aPhoneShowsApplicationsAndWorkloadsWithoutScrollingSideways(page)
   await page.setViewportSize(desktop);
 }
 
+async function aPhoneShowsTheCauseFirst(page) {
+  const desktop = page.viewportSize();
+  await page.setViewportSize({ width: 390, height: 844 });
+
+  const isNextToTheTabs = () => {
+    const cause = document.querySelector("#panel .chain .broken").getBoundingClientRect();
+    return cause.top - document.querySelector("#panel .tabs").getBoundingClientRect().bottom < 30 && cause.top < 744;
+  };
+  assert.ok(await page.evaluate(isNextToTheTabs));
+  await picture(page, "phone-why");
+  await page.setViewportSize(desktop);
+}
+
 async function brokenLinksAreRedUntilTheyAreRepaired(page) {
   await box(page, `Deployment/${SHOP}/web`, ".ok").waitFor();
   await box(page, `Service/${SHOP}/absent`, ".missing").waitFor();
@@ -80,6 +93,7 @@ async function brokenLinksAreRedUntilTheyAreRepaired(page) {
   await box(page, `Service/${SHOP}/web`, ".broken").click();
   await page.locator("#panel .chain .broken", { hasText: "wbe" }).waitFor();
   await picture(page, "why");
+  await aPhoneShowsTheCauseFirst(page);
   kubectl("set", "selector", "service/web", "app=web");
   await box(page, `Service/${SHOP}/web`, ".ok").waitFor();
 }

@@ -16,6 +16,11 @@ export function versionOf({ images }) {
   return name.match(/:([^:/]+)$/)?.[1] ?? digest?.split(":")[1]?.slice(0, 7) ?? "latest";
 }
 
+/** An image's name, with only the beginning of its digest. @param {string} name */
+function shortName(name) {
+  return name.replace(/@sha256:([0-9a-f]{12})[0-9a-f]*$/, " · $1");
+}
+
 /** The images that the pods run, which differ during a rollout, and the template's. @param {Item} item @param {Item[]} pods */
 function imagesOf(item, pods) {
   /** @type {Map<string, Set<Item>>} */
@@ -23,13 +28,13 @@ function imagesOf(item, pods) {
   const unused = new Set(item.images?.map((image) => image.name));
   for (const pod of pods) {
     for (const { name, digest } of pod.images ?? []) {
-      const text = digest && !name.includes("@") ? `${name} · ${digest}` : name;
+      const text = digest && !name.includes("@") ? `${name} · ${digest}` : shortName(name);
       users.set(text, (users.get(text) ?? new Set()).add(pod));
       unused.delete(name);
     }
   }
   const used = [...users].map(([text, { size }]) => (size < pods.length ? `${text} (${plural(size, "pod")})` : text));
-  return [...unused, ...used.sort()];
+  return [...unused].map(shortName).concat(used.sort());
 }
 
 /** @param {string} title @param {HTMLElement[]} values */
