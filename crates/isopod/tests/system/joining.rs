@@ -123,7 +123,7 @@ pub fn a_machine_joins_with_a_token(cluster: &Cluster) {
     assert_eq!(n.kubectl("logs there").trim(), "here");
 
     // The node's own rights are enough for its status.
-    let status = output(&mut joiner.isopod("status --verbose"));
+    let status = output(joiner.isopod("status").arg("--verbose"));
     assert!(status.contains(&format!("{NAME} Ready")), "{status}");
     assert!(!status.contains("list the nodes"), "{status}");
 

@@ -84,7 +84,7 @@ impl<'a> Server<'a> {
 
     /// The servers as `isopod status` lists them: name and state.
     fn members(&self) -> Vec<(String, String)> {
-        let text = try_output(&mut self.isopod("status --verbose")).unwrap_or_default();
+        let text = try_output(self.isopod("status").arg("--verbose")).unwrap_or_default();
         let members = text.lines().filter_map(|line| line.strip_prefix("member")?.split_once(" at "));
         members
             .filter_map(|(name, rest)| Some((name.trim().to_owned(), rest.split_once(": ")?.1.to_owned())))
