@@ -229,11 +229,19 @@ pub fn current_exclusions(api: &Connection, root: &Root) -> Result<Exclusions> {
     Ok(place.map(|place| exclusions::within(&place, &objects)).unwrap_or_default())
 }
 
-/// Divides places into the groups that are copied as of one instant: those of one pod, and of pods that share a place.
+/// Divides places into the groups that are copied as of one instant: those of one pod, of pods that share a place, and
+/// of a workload's replicas on one node. A standby that is saved after its primary would be ahead of it.
 pub fn groups(places: Vec<&Place>, pods: &[Pod]) -> Vec<Vec<Root>> {
     let mut groups: Vec<Vec<&Place>> = places.into_iter().map(|place| vec![place]).collect();
-    for pod in pods {
-        let is_mounted = |group: &mut Vec<&Place>| group.iter().any(|place| place.is_used_by(pod));
+    let mut replicas: BTreeMap<_, Vec<&Pod>> = BTreeMap::new();
+    for (number, pod) in pods.iter().enumerate() {
+        let owner = pod.controller().map(|owner| owner.uid.as_str()).ok_or(number);
+        replicas.entry((owner, pod.node())).or_default().push(pod);
+    }
+
+    for pods in replicas.values() {
+        let is_mounted =
+            |group: &mut Vec<&Place>| group.iter().any(|place| pods.iter().any(|pod| place.is_used_by(pod)));
         let joined: Vec<&Place> = groups.extract_if(.., is_mounted).flatten().collect();
         groups.extend((!joined.is_empty()).then_some(joined));
     }

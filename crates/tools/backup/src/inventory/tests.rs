@@ -240,6 +240,29 @@ fn places_that_pods_connect_are_copied_together() {
 }
 
 #[test]
+fn the_replicas_of_a_workload_are_copied_together() {
+    let replica = |(claim, owner): (&str, &str)| {
+        let mut pod = pod(&[], Value::Null);
+        let volume = typed(json!({"persistentVolumeClaim": {"claimName": claim}}));
+        let owner = typed(json!({"kind": "StatefulSet", "uid": owner, "controller": true}));
+        pod.edit(|pod| {
+            pod.spec.get_or_insert_default().volumes = Some(vec![volume]);
+            pod.metadata.owner_references = Some(vec![owner]);
+        });
+        pod
+    };
+    let objects = Objects {
+        volumes: ["a", "b", "c"].map(volume).into(),
+        pods: [("a", "database"), ("b", "other"), ("c", "database")].map(replica).into(),
+        ..Objects::default()
+    };
+
+    let inventory = Inventory::of(&objects, &[]);
+    let groups = groups(inventory.0.iter().collect(), &objects.pods);
+    assert!(groups.iter().map(Vec::len).eq([2, 1]));
+}
+
+#[test]
 fn a_released_volume_does_not_pass_for_the_claim_that_has_its_name_now() {
     let mut released = volume("db");
     released.edit(|volume| {
