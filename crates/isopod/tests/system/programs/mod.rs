@@ -23,7 +23,7 @@ const PATIENTLY: Wait = Wait::at_most(TIMEOUT.saturating_mul(2)).pausing_millis(
 
 /// A program as its users see it. It keeps words, in the original's namespace or in that of a copy.
 trait Program {
-    /// Does what the program's owner must do by hand after each start. Fails until the program is up.
+    /// Does what the program's owner must do by hand after a restore. Fails until the program is up.
     fn open(&self, _namespace: &Namespace<'_>) -> Result<(), String> {
         Ok(())
     }
@@ -46,6 +46,8 @@ fn install<'a>(cluster: &'a Cluster, recipe: &Recipe, manifests: &str) -> Option
     }
 
     let lab = Lab::start(cluster);
+    // The sandbox reaches no resolver, which the lookup of a deleted Service would bring to light.
+    cluster.kubectl("annotate node node-1 isopod.io/why-ignore=resolvers-unresponsive");
     lab.push_on_busybox(recipe.name, &recipe.archive());
 
     let namespace = cluster.namespace(recipe.name);

@@ -21,7 +21,6 @@ pub fn fails_over_with_every_row(cluster: &Cluster) {
 
     patroni.no_acknowledged_row_is_lost_with_the_primary(&namespace);
     tools::work_with(&patroni, &lab, &namespace);
-    await_standby(&namespace);
 }
 
 struct Patroni<'a> {
@@ -71,6 +70,27 @@ impl Patroni<'_> {
 }
 
 impl Program for Patroni<'_> {
+    /// Rebuilds the standby, as docs/guides/add-ons.md advises. A backup saves the pods one after another, so a restored
+    /// standby can be ahead of its primary, and then never follows it.
+    fn open(&self, namespace: &Namespace<'_>) -> Result<(), String> {
+        self.query(namespace, "select 1")?;
+        let primary = leader(namespace);
+        let standby = if primary == "patroni-0" { "patroni-1" } else { "patroni-0" };
+
+        let mut reinit = namespace.kubectl_command(&["exec", &primary, "--", "patronictl"]);
+        reinit.args(["-c", "/config/patroni.yaml", "reinit", "patroni", standby, "--force", "--wait"]);
+        let printed = try_output(&mut reinit)?;
+        if !printed.contains("Reinitialize is completed") {
+            return Err(printed);
+        }
+
+        PATIENTLY.block_until("the rebuilt standby", || {
+            let states = self.query(namespace, "select state, sync_state from pg_stat_replication")?;
+            if states.trim() == "streaming|sync" { Ok(()) } else { Err(states) }
+        });
+        Ok(())
+    }
+
     fn write(&self, namespace: &Namespace<'_>, word: &str) -> Result<(), String> {
         self.query(namespace, &format!("insert into words values ('{word}') on conflict do nothing"))
             .map(drop)
