@@ -38,7 +38,7 @@ pub fn check_replaceable(path: &Path) -> Result<()> {
     if !own {
         bail!(
             "--write-kubeconfig would overwrite {}, which holds more than Isopod's own cluster. Choose another file; \
-             isopod kubeconfig --merge adds the cluster to yours",
+             isopod kubeconfig merge adds the cluster to yours",
             path.display()
         );
     }

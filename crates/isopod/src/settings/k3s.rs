@@ -20,7 +20,7 @@ const COUNTERPARTS: &[(&[&str], &str)] = &[
     (&["image-credential-provider-bin-dir"], "use --kubelet-arg image-credential-provider-bin-dir=DIRECTORY"),
     (&["agent-token", "agent-token-file"], "make tokens for agents with isopod token create"),
     (&["cluster-reset-restore-path"], "use isopod snapshot restore FILE"),
-    (&["write-kubeconfig-group"], "give a user a kubeconfig with isopod kubeconfig --merge or --user"),
+    (&["write-kubeconfig-group"], "give a user a kubeconfig with isopod kubeconfig merge or create"),
     (
         &["flannel-external-ip"],
         "label nodes behind a router with isopod.io/site=NAME, or annotate each node with flannel.alpha.coreos.com/public-ip-overwrite",

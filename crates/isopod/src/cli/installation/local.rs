@@ -162,7 +162,7 @@ impl Local {
         recorded.filter(|path| may_exist(path)).unwrap_or(&self.kubeconfig).clone()
     }
 
-    /// The name that `isopod kubeconfig --merge` gives to the cluster's context.
+    /// The name that `isopod kubeconfig merge` gives to the cluster's context.
     pub fn merged_context(&self) -> String {
         self.name.as_ref().map_or_else(|| "isopod".to_owned(), |name| format!("isopod-{name}"))
     }
