@@ -57,7 +57,6 @@ pub const COMPONENTS: Table = &[
             "component",
             "compose",
             "compose_init",
-            "compose_pod",
             "console",
             "data_dir",
             "erased",

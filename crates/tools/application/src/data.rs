@@ -197,7 +197,7 @@ fn storage_of(namespace: &str, volume: &Volume) -> Option<Storage> {
     }
 
     let path = &volume.host_path.as_ref()?.path;
-    match compose_pod::claim_at(path) {
+    match pod_options::claim_at(path) {
         Some((lender, name)) => Some(Storage::Claim { namespace: lender.to_owned(), name: name.to_owned() }),
         None => (!is_machine_interface(path)).then(|| Storage::HostPath { path: path.clone() }),
     }

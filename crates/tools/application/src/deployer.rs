@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::fmt;
 
 use apimachinery::validation::{is_dns1123_label, is_dns1123_subdomain};
-use compose_pod::PROJECT_LABEL;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pod_options::GROUP_LABEL;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -290,7 +290,7 @@ fn helm(metadata: &ObjectMeta) -> Option<Deployer> {
 }
 
 fn compose(metadata: &ObjectMeta) -> Option<Deployer> {
-    let project = label(metadata, PROJECT_LABEL)?;
+    let project = label(metadata, GROUP_LABEL)?;
     Deployer::marked(DeployerKind::Compose, Some(project), project)
 }
 

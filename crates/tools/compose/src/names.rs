@@ -5,7 +5,7 @@ use sha2::{Digest, Sha256};
 pub use application::compose::{
     LAST_COMMAND, ONE_OFF, REVISION, REVISION_IMAGE, SETTINGS, SITE, STOPPED, TAGGED_IMAGE, VOLUME_NAME,
 };
-pub use compose_pod::{PROJECT_LABEL, SERVICE_LABEL};
+pub use pod_options::{GROUP_LABEL as PROJECT_LABEL, MEMBER_LABEL as SERVICE_LABEL};
 
 pub const NETWORK_LABEL_PREFIX: &str = "network.compose.isopod.io/";
 /// On a workload: the workloads that it depends on, separated by commas.

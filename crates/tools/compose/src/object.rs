@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 use application::{ObjectRef, Workload};
-use compose_pod::{EXTRAS, Extras};
 use k8s_openapi::api::core::v1::{self, ContainerPort, Node, PersistentVolumeClaim, Pod, PodSpec, Secret};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use pod_options::{EARLIER_ANNOTATION, Options};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -167,10 +167,11 @@ pub fn revision(workload: &Workload) -> &str {
 }
 
 /// The options of a workload's pods. No pod starts if they cannot be read.
-pub fn extras(workload: &Workload) -> Result<Extras> {
-    match pod_annotation(workload, EXTRAS) {
-        "" => Ok(Extras::default()),
-        text => serde_json::from_str(text).with_context(|| format!("{}: annotation {EXTRAS}", workload.id())),
+pub fn extras(workload: &Workload) -> Result<Options> {
+    match pod_annotation(workload, EARLIER_ANNOTATION) {
+        "" => Ok(Options::default()),
+        text => serde_json::from_str(text)
+            .with_context(|| format!("{}: annotation {EARLIER_ANNOTATION}", workload.id())),
     }
 }
 

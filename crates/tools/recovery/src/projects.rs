@@ -7,8 +7,8 @@ use anyhow::{Context, Result, bail, ensure};
 pub use application::compose::Settings as Project;
 use application::compose::{LAST_COMMAND, SETTINGS};
 use client::{Resource, unless_absent};
-use compose_pod::PROJECT_LABEL;
 use k8s_openapi::api::core::v1::{NodeAffinity, NodeSelector, NodeSelectorTerm};
+use pod_options::GROUP_LABEL;
 use serde_json::{Value, json};
 use volume_copy::host_paths;
 
@@ -22,7 +22,7 @@ use crate::workloads::Workload;
 
 /// Whether a pod or its template is that of a Compose service.
 pub fn is_service(pod: &Pod) -> bool {
-    pod.label(PROJECT_LABEL).is_some()
+    pod.label(GROUP_LABEL).is_some()
 }
 
 /// Says why a project's settings cannot be read. It leaves out the error's text, which can quote the annotation.
@@ -61,7 +61,7 @@ pub fn jobs(api: &Connection) -> Result<Vec<Job>> {
         let project = job
             .spec
             .as_ref()
-            .and_then(|spec| crate::typed::label(spec.template.metadata.as_ref()?, PROJECT_LABEL));
+            .and_then(|spec| crate::typed::label(spec.template.metadata.as_ref()?, GROUP_LABEL));
         project.is_some() && !job.is_terminating()
     });
     Ok(jobs)
@@ -98,7 +98,7 @@ pub fn following(
         }
 
         let exists_only_on_its_node =
-            |path: &str| !is_interface(path) || compose_pod::claim_at(path).is_some();
+            |path: &str| !is_interface(path) || pod_options::claim_at(path).is_some();
         if let Some(mount) =
             host_mounts(&workload.pod).iter().find(|mount| exists_only_on_its_node(&mount.path))
         {
@@ -182,7 +182,7 @@ mod tests {
             ("/run/isopod-compose/claims/media/films", 2, None),
             ("/srv", 0, Some(0)),
         ] {
-            let service = json!({"metadata": {"namespace": "shop", "labels": {PROJECT_LABEL: "shop"}},
+            let service = json!({"metadata": {"namespace": "shop", "labels": {GROUP_LABEL: "shop"}},
                 "spec": {"containers": [], "volumes": [{"hostPath": {"path": path}}]}});
             let projects =
                 following(&Workload::among(&[service]).unwrap(), &volumes[..moving], &volumes, "target");

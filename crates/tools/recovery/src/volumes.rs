@@ -217,7 +217,7 @@ pub fn claims_of(pod: &Pod) -> impl Iterator<Item = (&str, &str)> {
     let volumes = pod.volumes().iter().filter(|_| !pod.has_ended());
     volumes.filter_map(|volume| match &volume.persistent_volume_claim {
         Some(source) => Some((pod.namespace(), source.claim_name.as_str())),
-        None => compose_pod::claim_at(&volume.host_path.as_ref()?.path),
+        None => pod_options::claim_at(&volume.host_path.as_ref()?.path),
     })
 }
 
@@ -279,7 +279,7 @@ pub fn writable_on_network(pod: &Pod) -> impl Iterator<Item = (&'static str, &st
     pod.volumes().iter().filter(|volume| is_written(pod, volume)).filter_map(|volume| {
         let (kind, path, read_only) = match (&volume.flex_volume, &volume.nfs, &volume.iscsi) {
             (Some(mount), _, _)
-                if mount.driver == compose_pod::MOUNT_DRIVER && mount.fs_type.as_deref() != Some("tmpfs") =>
+                if mount.driver == pod_options::MOUNT_DRIVER && mount.fs_type.as_deref() != Some("tmpfs") =>
             {
                 let device =
                     mount.options.as_ref().and_then(|options| options.get("device")?.rsplit(':').next());

@@ -234,7 +234,7 @@ fn is_compose_environment(facts: &Facts, pod: &Value, name: &str) -> Flow<bool> 
     }
 
     let secret = facts.get(SECRET, pod.namespace(), name).optional()?.flatten();
-    Ok(secret.is_some_and(|secret| !secret.label(compose_pod::PROJECT_LABEL).is_empty()))
+    Ok(secret.is_some_and(|secret| !secret.label(pod_options::GROUP_LABEL).is_empty()))
 }
 
 /// The files of a volume, if all of them are known.

@@ -112,7 +112,7 @@ impl Baseline {
     /// Whether it is a new Job or bare pod. Other programs create those at any time.
     pub fn may_be_foreign(&self, workload: &Workload) -> bool {
         matches!(workload.object.kind.as_str(), "Job" | "Pod")
-            && label(&workload.metadata, compose_pod::PROJECT_LABEL).is_none()
+            && label(&workload.metadata, pod_options::GROUP_LABEL).is_none()
             && !self.workloads.contains_key(&workload.object)
     }
 

@@ -30,7 +30,7 @@ pub(super) fn find(
 
     // `compose down` keeps the Ingress of a service that it removes.
     let ingresses = objects.ingresses.iter().map(|ingress| &ingress.metadata);
-    let of_projects = ingresses.filter(|metadata| label(metadata, compose_pod::PROJECT_LABEL).is_some());
+    let of_projects = ingresses.filter(|metadata| label(metadata, pod_options::GROUP_LABEL).is_some());
     let of_projects: HashSet<ObjectRef> =
         of_projects.map(|metadata| ObjectRef::of("Ingress", metadata)).collect();
 

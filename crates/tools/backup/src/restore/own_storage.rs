@@ -95,7 +95,7 @@ pub fn borrowed_volumes<'a>(
     pods.iter()
         .flat_map(host_mounts)
         .filter_map(|mount| {
-            let claim = compose_pod::claim_at(&mount.path).filter(|(owner, _)| *owner != original)?;
+            let claim = pod_options::claim_at(&mount.path).filter(|(owner, _)| *owner != original)?;
             let mut volumes = contents.volumes.iter().map(|saved| &saved.place);
             let volume = volumes.find(|volume| volume.claim() == claim && volume.phase() != "Released")?;
             Some((mount.path, volume))

@@ -51,7 +51,7 @@ fn candidates<'a>(saved: &'a [Pod], workloads: &[Workload]) -> BTreeMap<Key, Can
     for pod in saved.iter().filter(|pod| !pod.has_ended()) {
         for (key, container, digest) in digests_of(pod) {
             if wanted.contains(&key) && versions.is_unanimous(&key) {
-                let pinned = pinned(&key.2, digest, pod.label(compose_pod::PROJECT_LABEL).is_some());
+                let pinned = pinned(&key.2, digest, pod.label(pod_options::GROUP_LABEL).is_some());
                 found.insert(key, Candidate { pod, container, pinned });
             }
         }

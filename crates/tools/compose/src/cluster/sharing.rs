@@ -6,8 +6,8 @@ use anyhow::Result;
 use application::Workload;
 use client::{Resource, Selection};
 use cluster_dns::names::ALIASES_ANNOTATION;
-use compose_pod::Extras;
 use k8s_openapi::api::core::v1::{self, PersistentVolumeClaim, Pod, PodSpec};
+use pod_options::Options;
 use terminal::command;
 
 use super::project::{Namespace, all_projects, list_workloads};
@@ -62,7 +62,7 @@ pub async fn survey(namespace: &Namespace, facts: &mut Facts) -> Result<()> {
 
 /// The claims of other projects that a pod mounts, each after its namespace.
 fn borrowed_claims(spec: &Option<PodSpec>) -> impl Iterator<Item = (&str, &str)> {
-    volumes_in(spec).filter_map(|volume| compose_pod::claim_at(&volume.host_path.as_ref()?.path))
+    volumes_in(spec).filter_map(|volume| pod_options::claim_at(&volume.host_path.as_ref()?.path))
 }
 
 /// The project's claims that other projects' services mount, running or stopped, each with one of those projects.
@@ -117,7 +117,7 @@ pub fn problems(plan: &Plan, facts: &Facts) -> Result<Vec<String>> {
             own.addresses.iter().flat_map(|(network, all)| all.iter().map(move |one| (network, one)))
         {
             let has_it =
-                |other: Extras| other.addresses.get(network).is_some_and(|all| all.contains(address));
+                |other: Options| other.addresses.get(network).is_some_and(|all| all.contains(address));
             if let Some(other) = others.iter().find(|other| extras(other).is_ok_and(has_it)) {
                 let holder = format!("{} of the project {}", other.name(), other.namespace());
                 problems.push(format!("service {}: networks: {address} is taken by {holder}", unit.service));

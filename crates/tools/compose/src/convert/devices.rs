@@ -1,7 +1,7 @@
 //! A service's devices and GPUs.
 
 use api::value::Read;
-use compose_pod::{Device, DeviceRule};
+use pod_options::{Device, DeviceRule};
 use serde_json::json;
 
 use super::draft::{Draft, push};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::value::Read;
-use compose_pod::Extras;
+use pod_options::Options;
 use serde_json::{Value, json};
 
 use crate::file::{Project, Service};
@@ -36,7 +36,7 @@ pub struct Draft<'a> {
     pub has_health_check: bool,
     /// When Docker would call a container unhealthy whose check has never passed.
     pub health_timeout: Duration,
-    pub extras: Extras,
+    pub extras: Options,
     /// For something other than the `extras`.
     pub needs_host_access: bool,
     /// It shares the network of a service that is on the host's.
@@ -102,7 +102,7 @@ impl<'a> Draft<'a> {
             writes_data: false,
             has_health_check: false,
             health_timeout: Duration::ZERO,
-            extras: Extras::default(),
+            extras: Options::default(),
             needs_host_access: false,
             shares_host_network: false,
             has_site: false,

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use apimachinery::validation::{is_dns1123_label, is_dns1123_subdomain};
 use cluster_dns::names::ALIASES_ANNOTATION;
-use compose_pod::{NETWORKS, Networks};
-use pod_options::{NAMESERVERS, Nameserver};
+use pod_options::{NAMESERVERS, NETWORKS, Nameserver, Networks};
 use serde_json::{Value, json};
 
 use super::draft::{Draft, push};

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use compose_pod::{NetworkOwner, Vpn};
 use ipnet::IpNet;
+use pod_options::{NetworkOwner, Vpn};
 
 use super::draft::Draft;
 use crate::file::{Project, Service};

@@ -97,7 +97,7 @@ fn temporary_mounts(draft: &mut Draft<'_>) -> Vec<(String, Mount)> {
 /// Mounts a source into the service's container, and returns the name of its volume.
 fn attach(draft: &mut Draft<'_>, source: Value, target: &str, mount: &Mount) -> String {
     // A pod may list a claim only once.
-    let borrowed = source.at("hostPath.path").as_str().filter(|path| compose_pod::claim_at(path).is_some());
+    let borrowed = source.at("hostPath.path").as_str().filter(|path| pod_options::claim_at(path).is_some());
     let claim = source.at("persistentVolumeClaim.claimName").as_str().or(borrowed);
     let name = format!(
         "volume-{}",

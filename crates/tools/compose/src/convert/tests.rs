@@ -108,8 +108,9 @@ fn what_cannot_be_honoured_is_named_with_its_service() {
 }
 
 fn extras(plan: &Plan) -> Value {
-    let text =
-        plan.units[0].manifest.body.at("spec.template.metadata.annotations")[compose_pod::EXTRAS].as_str();
+    let text = plan.units[0].manifest.body.at("spec.template.metadata.annotations")
+        [pod_options::EARLIER_ANNOTATION]
+        .as_str();
     serde_json::from_str(text.unwrap_or("null")).unwrap()
 }
 
@@ -162,7 +163,7 @@ fn host_gateway_does_not_depend_on_the_machines_address() {
 
 #[test]
 fn a_volume_of_another_project_is_shared_unless_this_one_has_its_own() {
-    let shared = |claim| Some(compose_pod::claim_path("wiki", claim));
+    let shared = |claim| Some(pod_options::claim_path("wiki", claim));
     let own = || Some(String::new());
     for (key, claims, want) in [
         ("media", vec![("wiki", "media", Some("media"))], shared("media")),
@@ -211,7 +212,7 @@ fn devices_need_a_host_path_but_no_privilege() {
     ] {
         let plan = plan(json!({"a": service}));
         assert_eq!(extras(&plan), want);
-        assert_eq!(pod(&plan)["volumes"][0].text("hostPath.path"), compose_pod::HOST_ACCESS);
+        assert_eq!(pod(&plan)["volumes"][0].text("hostPath.path"), pod_options::HOST_ACCESS);
         assert!(!pod(&plan).to_string().contains("privileged"));
     }
 
@@ -323,7 +324,7 @@ fn every_name_resolves_and_no_object_is_shared() {
     let named = plan(json!({"My_DB": {"container_name": "sql"}, "web": {"links": ["My_DB:db.lan"]}}));
     let annotations = json!(find(&named, "service/my-db").metadata.annotations);
     assert_eq!(annotations["isopod.io/dns-aliases"], "db.lan,my_db,shop-my_db-1");
-    assert_eq!(annotations[compose_pod::NETWORKS], r#"{"shop_default":["my_db","shop-my_db-1","sql"]}"#);
+    assert_eq!(annotations[pod_options::NETWORKS], r#"{"shop_default":["my_db","shop-my_db-1","sql"]}"#);
     assert_eq!(find(&named, "service/sql").body["spec"], find(&named, "service/my-db").body["spec"]);
 
     assert!(refusals(&plan(json!({"a_b": {}, "a-b": {}}))).contains(&"service/a-b: name".into()));

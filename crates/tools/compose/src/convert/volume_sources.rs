@@ -28,7 +28,7 @@ pub fn of(draft: &mut Draft<'_>, key: &str, definition: &Volume, owner: &str, ta
         draft.note("volumes", format!("each replica's files in {target} last only as long as its pod"));
         json!({"emptyDir": {}})
     } else if let Some(other) = lender(draft, definition) {
-        json!({"hostPath": {"path": compose_pod::claim_path(&other.namespace, &other.claim), "type": "Directory"}})
+        json!({"hostPath": {"path": pod_options::claim_path(&other.namespace, &other.claim), "type": "Directory"}})
     } else {
         json!({"persistentVolumeClaim": {"claimName": add_claim(draft, definition, owner, target)}})
     }
@@ -77,7 +77,7 @@ fn mounted(draft: &mut Draft<'_>, key: &str, definition: &Volume) -> Value {
     let secret = draft.object("v1", "Secret", &name, json!({"stringData": {"options": options}}));
     draft.add_secret(secret);
     draft.needs_host_access = true;
-    json!({"flexVolume": {"driver": compose_pod::MOUNT_DRIVER, "fsType": kind, "options": {"device": device},
+    json!({"flexVolume": {"driver": pod_options::MOUNT_DRIVER, "fsType": kind, "options": {"device": device},
         "secretRef": {"name": name}}})
 }
 

@@ -2,7 +2,7 @@
 
 use api::value::Read;
 use apimachinery::validation::qualified_name;
-use compose_pod::{EXTRAS, Extras, HOST_ACCESS};
+use pod_options::{EARLIER_ANNOTATION, HOST_ACCESS, Options};
 use serde_json::{Value, json};
 
 use super::draft::{Draft, push};
@@ -198,8 +198,9 @@ fn template(draft: &mut Draft<'_>) -> Value {
     annotations[SERVICE_LABEL] = json!(draft.name);
     annotations["kubectl.kubernetes.io/default-container"] = json!(object_name(draft.name));
 
-    if draft.extras != Extras::default() {
-        annotations[EXTRAS] = json!(json!(draft.extras).to_string());
+    // Compose keeps the annotation's first spelling, because a changed template would restart the service.
+    if draft.extras != Options::default() {
+        annotations[EARLIER_ANNOTATION] = json!(json!(draft.extras).to_string());
     }
     if draft.needs_host_access || draft.extras.need_host_access() {
         let name = "isopod-host-access";

@@ -538,7 +538,7 @@ mod tests {
             let entry = Entry { time, action: Action::Changed, changes, ..Entry::default() };
             let page = json!(history::Page { entries: vec![entry], ..Default::default() });
             let service = |name| {
-                let labels = json!({compose_pod::PROJECT_LABEL: "blog"});
+                let labels = json!({pod_options::GROUP_LABEL: "blog"});
                 let metadata = json!({"namespace": "blog", "name": name, "labels": labels});
                 serde_json::from_value(json!({"metadata": metadata, "spec": {}})).unwrap()
             };

@@ -2,7 +2,7 @@
 
 use application::compose::Settings;
 use application::{CONTROLLER_KINDS, Deployer, DeployerKind, ObjectRef};
-use compose_pod::SERVICE_LABEL;
+use pod_options::MEMBER_LABEL;
 use serde_json::Value;
 use terminal::command;
 
@@ -164,8 +164,8 @@ fn listed_deployers<'a>(facts: &'a Facts, object: &Value) -> Flow<Vec<&'a Deploy
 
 /// Ends the chain at an Ingress that `compose down` has kept for a service that it has removed.
 pub fn is_service_up(facts: &Facts, ingress: &Value) -> Flow {
-    let service = ingress.label(SERVICE_LABEL);
-    if service.is_empty() || ingress.label(compose_pod::PROJECT_LABEL) != ingress.namespace() {
+    let service = ingress.label(MEMBER_LABEL);
+    if service.is_empty() || ingress.label(pod_options::GROUP_LABEL) != ingress.namespace() {
         return Ok(());
     }
 
@@ -193,7 +193,7 @@ fn start_command(facts: &Facts, workload: &Value) -> Flow<String> {
     let namespace = facts.get(NAMESPACE, "", workload.namespace()).optional()?.flatten();
     let project = namespace.and_then(Settings::of_object).map(|settings| settings.project);
     let project = project.as_deref().unwrap_or(workload.namespace());
-    let service = workload.at("spec.template.metadata.annotations")[SERVICE_LABEL].as_str();
+    let service = workload.at("spec.template.metadata.annotations")[MEMBER_LABEL].as_str();
     let service = service.unwrap_or(workload.name());
 
     Ok(line(&application::advice::isopod(command!("compose -p", project, "start", service))))

@@ -275,7 +275,7 @@ fn a_copy_gets_its_own_volume_for_another_projects_but_only_if_a_pod_had_it() {
     let (mut contents, _) = with_lost_volume();
     contents.volumes[0].place.0.reserve_for(("wiki", "data"));
     let request = Request { namespace: Some("shop".into()), into: Some("copy".into()), ..Request::default() };
-    let borrower = pod(&compose_pod::claim_path("wiki", "data"), false);
+    let borrower = pod(&pod_options::claim_path("wiki", "data"), false);
     let template = object("Deployment", "app", json!({"template": borrower}));
 
     for (workload, copies) in [(borrower, 1), (template, 0)] {
