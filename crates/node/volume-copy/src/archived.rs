@@ -1,11 +1,11 @@
-//! Converts between a tar archive and a listing with its contents.
+//! Reads a tar archive as a listing with its contents.
 
 use std::collections::VecDeque;
-use std::io::{self, BufRead, Write};
+use std::io::{self, BufRead};
 
 use crate::archive::{self, Entry, Kind, Layout, damaged};
 use crate::content::{Contents, Hasher, Outcome, Piece, Sink, pass_on};
-use crate::listing::{Listing, Record, check_path, shown};
+use crate::listing::{Listing, Record, check_path};
 
 /// Reads a whole archive, and lists its files with their checksums. A file's identity is its number in the archive.
 pub fn list(mut input: impl BufRead) -> io::Result<Listing> {
@@ -88,29 +88,4 @@ impl<R: BufRead> Contents for ArchivedContents<'_, R> {
         self.input = Some((input, wanted + 1));
         Ok(Outcome::Intact)
     }
-}
-
-/// Writes an archive for a node that takes nothing else. It has no holes, and cannot leave out a damaged file.
-pub fn write(listing: &Listing, contents: &mut dyn Contents, mut out: &mut dyn Write) -> io::Result<()> {
-    let first_names = listing.first_names();
-    let files = listing.files().map(|(position, _)| position);
-    contents.announce(files.filter(|position| !first_names.contains_key(position)).collect())?;
-
-    for (position, record) in listing.records.iter().enumerate() {
-        if let Some(first) = first_names.get(&position) {
-            let kind = Kind::HardLink(listing.records[*first].path().to_vec());
-            archive::write_header(&mut out, &Entry { kind, ..record.entry.clone() }, &Layout::default())?;
-            continue;
-        }
-
-        let layout = Layout { length: record.length, extents: std::iter::once(0..record.length).collect() };
-        archive::write_header(&mut out, &record.entry, &layout)?;
-        if record.is_file()
-            && contents.copy_next(&mut |piece| piece.expand(|bytes| out.write_all(bytes)))? != Outcome::Intact
-        {
-            return Err(io::Error::other(format!("{} is damaged", shown(record.path()))));
-        }
-        archive::write_padding(&mut out, record.length)?;
-    }
-    archive::write_end(&mut out)
 }

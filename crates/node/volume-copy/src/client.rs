@@ -2,16 +2,14 @@
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use crate::aside::{BringBack, Replaced};
 use crate::exclusions::Exclusions;
 pub use crate::protocol::ArchiveReader;
-use crate::protocol::{
-    Connection, HostPathState, Images, Message, Place, Placed, UnknownRequest, is_caused_by, unexpected,
-};
+use crate::protocol::{Connection, HostPathState, Images, Message, Place, Placed, unexpected};
 
 /// A node that works says so every second.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
@@ -27,12 +25,9 @@ fn request(stream: UnixStream, message: &Message) -> io::Result<Connection> {
     Ok(connection)
 }
 
-/// `None` if the node's release does not know the request.
-pub(crate) fn unless_unknown(answer: io::Result<Message>) -> io::Result<Option<Message>> {
-    match answer {
-        Err(error) if is_caused_by::<UnknownRequest>(&error) => Ok(None),
-        answer => answer.map(Some),
-    }
+/// Makes a request whose answer says only that it has succeeded.
+fn command(stream: UnixStream, message: &Message) -> io::Result<()> {
+    request(stream, message)?.receive_end().map(drop)
 }
 
 /// A connection for several requests, between which the server may be busy for hours.
@@ -71,29 +66,17 @@ impl Drop for Conversation {
 
 /// Keeps pods from starting on a volume's or host path, or lets them again.
 pub fn hold(stream: UnixStream, path: &Path, hold: crate::awaited::Hold) -> io::Result<()> {
-    match unless_unknown(request(stream, &Message::Hold { path: path.to_owned(), hold })?.receive())? {
-        Some(Message::End(_)) => Ok(()),
-        Some(_) => Err(unexpected()),
-        None => Err(too_old("hold back pods for a restore")),
-    }
+    command(stream, &Message::Hold { path: path.to_owned(), hold })
 }
 
 /// Sets whether the node's pods wait for a path whenever it is missing.
 pub fn guard(stream: UnixStream, path: &Path, is_guarded: bool) -> io::Result<()> {
-    match unless_unknown(request(stream, &Message::Guard { path: path.into(), is_guarded })?.receive())? {
-        Some(Message::End(_)) => Ok(()),
-        Some(_) => Err(unexpected()),
-        None => Err(too_old("keep pods off a lost path")),
-    }
+    command(stream, &Message::Guard { path: path.into(), is_guarded })
 }
 
 /// Fails if [`move_aside`] would. It changes nothing.
 pub fn check_move_aside(stream: UnixStream, path: &Path, bytes: u64) -> io::Result<()> {
-    match unless_unknown(request(stream, &Message::CheckMoveAside { path: path.into(), bytes })?.receive())? {
-        Some(Message::End(_)) => Ok(()),
-        Some(_) => Err(unexpected()),
-        None => Err(too_old("move files aside")),
-    }
+    command(stream, &Message::CheckMoveAside { path: path.into(), bytes })
 }
 
 /// Renames the host path with this identity, so that `bytes` of other files can take its place.
@@ -106,10 +89,9 @@ pub fn move_aside(stream: UnixStream, path: &Path, identity: &str, bytes: u64) -
 }
 
 fn ask_for_replaced(stream: UnixStream, message: &Message) -> io::Result<Vec<Replaced>> {
-    match unless_unknown(request(stream, message)?.receive())? {
-        Some(Message::Replaced(replaced)) => Ok(replaced),
-        Some(_) => Err(unexpected()),
-        None => Err(too_old("keep replaced files")),
+    match request(stream, message)?.receive()? {
+        Message::Replaced(replaced) => Ok(replaced),
+        _ => Err(unexpected()),
     }
 }
 
@@ -133,31 +115,25 @@ pub fn erase_replaced(stream: UnixStream, name: &str) -> io::Result<()> {
     ask_for_replaced(stream, &Message::EraseReplaced { name: name.into() }).map(drop)
 }
 
-/// Records where a place has got its files. Returns false if the node's release keeps no receipts.
-pub fn set_receipt(stream: UnixStream, place: Place, receipt: &str) -> io::Result<bool> {
-    let message = Message::SetReceipt { place, receipt: receipt.into() };
-    Ok(unless_unknown(request(stream, &message)?.receive())?.is_some())
+/// Records where a place has got its files.
+pub fn set_receipt(stream: UnixStream, place: Place, receipt: &str) -> io::Result<()> {
+    command(stream, &Message::SetReceipt { place, receipt: receipt.into() })
 }
 
-pub(crate) fn too_old(task: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::Unsupported, format!("the node cannot {task}; upgrade Isopod there"))
+fn ask_for_state(stream: UnixStream, message: &Message) -> io::Result<HostPathState> {
+    match request(stream, message)?.receive()? {
+        Message::HostPath(state) => Ok(state),
+        _ => Err(unexpected()),
+    }
 }
 
 pub fn find_host_path(stream: UnixStream, path: &Path) -> io::Result<HostPathState> {
-    match unless_unknown(request(stream, &Message::FindHostPath { path: path.to_owned() })?.receive())? {
-        Some(Message::HostPath(state)) => Ok(state),
-        Some(_) => Err(unexpected()),
-        None => Err(too_old("copy host paths")),
-    }
+    ask_for_state(stream, &Message::FindHostPath { path: path.to_owned() })
 }
 
 /// Examines a pod's mount of the PersistentVolume of this name.
 pub fn find_mounted(stream: UnixStream, volume: &str) -> io::Result<HostPathState> {
-    match unless_unknown(request(stream, &Message::FindMounted { volume: volume.into() })?.receive())? {
-        Some(Message::HostPath(state)) => Ok(state),
-        Some(_) => Err(unexpected()),
-        None => Err(too_old("copy CSI and NFS volumes")),
-    }
+    ask_for_state(stream, &Message::FindMounted { volume: volume.into() })
 }
 
 /// Whether the node has the directory of the volume with this path.
@@ -168,12 +144,11 @@ pub fn exists(stream: UnixStream, path: &Path) -> io::Result<bool> {
     }
 }
 
-/// `None` if the node's release cannot copy images.
-pub fn images(stream: UnixStream) -> io::Result<Option<Images>> {
-    match unless_unknown(request(stream, &Message::ListImages)?.receive())? {
-        Some(Message::Images(images)) => Ok(Some(images)),
-        Some(_) => Err(unexpected()),
-        None => Ok(None),
+/// The images that the node's runtime has.
+pub fn images(stream: UnixStream) -> io::Result<Images> {
+    match request(stream, &Message::ListImages)?.receive()? {
+        Message::Images(images) => Ok(images),
+        _ => Err(unexpected()),
     }
 }
 
@@ -200,23 +175,14 @@ pub struct Archive<'a> {
 }
 
 impl Download {
-    /// An archive for each volume, as of one instant. `known` are the fingerprints of archives that the caller has.
-    pub fn volumes(stream: UnixStream, paths: Vec<PathBuf>, known: Vec<u64>) -> io::Result<Download> {
-        request(stream, &Message::Read { paths, known, excluded: Vec::new() }).map(Download)
-    }
-
-    /// Like [`Download::volumes`]. Only host paths need a node of this release.
+    /// An archive for each place, as of one instant. `known` are the fingerprints of archives that the caller has.
     pub fn places(
         stream: UnixStream,
         places: Vec<Place>,
         known: Vec<u64>,
         excluded: Vec<Exclusions>,
     ) -> io::Result<Download> {
-        let volume = |place: &Place| if let Place::Volume(path) = place { Some(path.clone()) } else { None };
-        match places.iter().map(volume).collect() {
-            Some(paths) => request(stream, &Message::Read { paths, known, excluded }).map(Download),
-            None => request(stream, &Message::ReadPlaces { places, known, excluded }).map(Download),
-        }
+        request(stream, &Message::ReadPlaces { places, known, excluded }).map(Download)
     }
 
     /// One OCI archive with imported images.
@@ -248,18 +214,9 @@ pub struct Upload<'a> {
 impl Upload<'_> {
     /// Creates the volume from an archive, unless it exists. It appears whole, or on any error not at all.
     pub fn send(&self, stream: UnixStream, archive: &mut dyn Read) -> io::Result<Placed> {
-        self.send_with(stream, |out| copy(archive, out).map(drop))
-    }
-
-    /// Like [`Upload::send`], with the archive that `write` produces.
-    pub fn send_with(
-        &self,
-        stream: UnixStream,
-        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-    ) -> io::Result<Placed> {
         let message =
             Message::Write { name: self.name.to_owned(), bytes: self.bytes, capacity: self.capacity };
-        match upload(stream, &message, write)? {
+        match upload(stream, &message, |out| copy(archive, out).map(drop))? {
             // The path goes into a PersistentVolume, so a node must not name just any directory.
             Message::Placed(placed) if placed.path.ends_with(self.name) => Ok(placed),
             _ => Err(unexpected()),

@@ -156,11 +156,6 @@ impl Exclusions {
         let groups = groups.filter(|(_, patterns)| !patterns.is_empty());
         groups.map(|(words, patterns)| format!("{words}{:.500}", Exclusions(patterns).to_string())).collect()
     }
-
-    /// Whether the node that has sent these notes has applied them. Older releases send all files.
-    pub fn are_confirmed_by(&self, notes: &[String]) -> bool {
-        self.is_empty() || notes.iter().any(|note| note.starts_with(APPLIED) || note.starts_with(UNMATCHED))
-    }
 }
 
 impl fmt::Display for Exclusions {

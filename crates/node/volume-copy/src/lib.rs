@@ -11,7 +11,7 @@
 //! the `listing`, which `capture` brings to one instant under the `freezer`, while `watch` finds the changes and
 //! `staging` copies them. Two files of the same version have the same content, within the limits that `stamp`
 //! explains. A target writes by a `plan` (pure).
-//! Older releases exchange tar archives. `awaited` shows the kubelet which paths wait for a restore.
+//! A server without FUSE saves tar archives. `awaited` shows the kubelet which paths wait for a restore.
 //! `occupant` decides whether the files in a place may stay, and `aside` keeps those that may not.
 //! [`background`] makes workers and other programs yield their memory to applications.
 

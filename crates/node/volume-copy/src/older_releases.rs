@@ -1,5 +1,5 @@
-//! Recognizes the refusals of nodes that do not state their protocol version. Nothing else reads the text of a decoder's
-//! error.
+//! Recognizes the refusals of nodes up to 0.4.0, which do not state their protocol version, so that the user is told to
+//! upgrade them. Nothing else reads the text of a decoder's error.
 
 /// The version of those nodes.
 pub const VERSION: u32 = 1;

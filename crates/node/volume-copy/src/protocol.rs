@@ -47,7 +47,7 @@ pub enum Message {
     Find {
         path: PathBuf,
     },
-    /// Asks for volumes as of one instant. For each, the answer is `Begin`, an archive and `End`.
+    /// Like `ReadPlaces`, for volumes only. Servers up to 0.5.0 send it.
     Read {
         paths: Vec<PathBuf>,
         /// The fingerprints of archives that the server has. Such an archive is left out between `Begin` and `End`.
@@ -110,7 +110,7 @@ pub enum Message {
         place: Place,
         receipt: String,
     },
-    /// Like `Read`, but also for host paths.
+    /// Asks for volumes and host paths as of one instant. For each, the answer is `Begin`, an archive and `End`.
     ReadPlaces {
         places: Vec<Place>,
         known: Vec<u64>,
@@ -125,7 +125,7 @@ pub enum Message {
         /// Whether the node is to read at normal priority.
         #[serde(default)]
         is_urgent: bool,
-        /// For each place, or empty. Older releases ignore it.
+        /// For each place, or empty.
         #[serde(default)]
         excluded: Vec<Exclusions>,
     },
@@ -146,7 +146,7 @@ pub enum Message {
     Opened {
         in_use: bool,
         has_hooks: bool,
-        /// Whether the node's release knows `FetchChecksums`.
+        /// Always true. Without it, a server of 0.5.0 does not send `FetchChecksums`.
         #[serde(default)]
         has_checksums: bool,
     },
@@ -184,7 +184,7 @@ pub enum Message {
     Writable {
         /// The name of a single file.
         file: Option<Vec<u8>>,
-        /// Whether the node's release knows `MeasureKeeping`, `FindDatabase` and `ApplyKeeping`.
+        /// Whether the node knows `MeasureKeeping`, `FindDatabase` and `ApplyKeeping`, as it does since 0.5.0.
         #[serde(default)]
         can_keep: bool,
     },
@@ -228,7 +228,11 @@ pub enum Message {
 #[error(
     "the node speaks version {0} of the protocol for copies, and does not know this request; upgrade the node"
 )]
-pub(crate) struct UnknownRequest(u32);
+struct UnknownRequest(u32);
+
+fn unknown_request(version: u32) -> io::Error {
+    io::Error::new(io::ErrorKind::Unsupported, UnknownRequest(version))
+}
 
 /// The peer has sent a message that this release cannot decode.
 #[derive(Debug, thiserror::Error)]
@@ -236,7 +240,7 @@ pub(crate) struct UnknownRequest(u32);
 struct Unreadable(serde_json::Error);
 
 /// Whether an error was made from an `E`.
-pub(crate) fn is_caused_by<E: std::error::Error + 'static>(error: &io::Error) -> bool {
+fn is_caused_by<E: std::error::Error + 'static>(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<E>())
 }
 
@@ -519,9 +523,9 @@ impl Connection {
             self.read_exact(&mut payload)?;
             match decode(&payload)? {
                 Message::Working => self.note_progress(),
-                Message::UnknownRequest { version } => return Err(io::Error::other(UnknownRequest(version))),
+                Message::UnknownRequest { version } => return Err(unknown_request(version)),
                 Message::Failed(why) if older_releases::is_unknown_request(&why) => {
-                    return Err(io::Error::other(UnknownRequest(older_releases::VERSION)));
+                    return Err(unknown_request(older_releases::VERSION));
                 }
                 Message::Failed(why) => return Err(io::Error::other(printable(&why))),
                 Message::End(mut report) => {

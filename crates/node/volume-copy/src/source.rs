@@ -9,7 +9,7 @@ use std::io::{self, BufRead, BufReader};
 use std::os::unix::net::UnixStream;
 
 use crate::checksums;
-use crate::client::{Conversation, unless_unknown};
+use crate::client::Conversation;
 use crate::content::{self, Checksum, Contents, Outcome, Piece, Sink};
 use crate::exclusions::Exclusions;
 use crate::listing::{Change, Listing, Record, shown};
@@ -24,14 +24,13 @@ pub struct Source {
     /// Whether pods ran on the files when they were first listed.
     pub in_use: bool,
     pub has_hooks: bool,
-    has_checksums: bool,
 }
 
 impl Source {
-    /// Also returns a listing for each place. `None` if the node's release can only send archives.
+    /// Also returns a listing for each place.
     ///
     /// The node works at a low priority if the caller does.
-    pub fn open(stream: UnixStream, places: Vec<Place>) -> io::Result<Option<(Source, Vec<Listing>)>> {
+    pub fn open(stream: UnixStream, places: Vec<Place>) -> io::Result<(Source, Vec<Listing>)> {
         Source::open_without(stream, places, Vec::new())
     }
 
@@ -40,15 +39,16 @@ impl Source {
         stream: UnixStream,
         places: Vec<Place>,
         excluded: Vec<Exclusions>,
-    ) -> io::Result<Option<(Source, Vec<Listing>)>> {
+    ) -> io::Result<(Source, Vec<Listing>)> {
         let mut listings = vec![Listing::default(); places.len()];
         let is_urgent = !crate::priority::is_low();
         let conversation = Conversation::begin(stream, &Message::Open { places, is_urgent, excluded })?;
-        let Some(answer) = unless_unknown(conversation.receive())? else { return Ok(None) };
-        let Message::Opened { in_use, has_hooks, has_checksums } = answer else { return Err(unexpected()) };
+        let Message::Opened { in_use, has_hooks, .. } = conversation.receive()? else {
+            return Err(unexpected());
+        };
 
         receive_changes(&conversation, &mut listings)?;
-        Ok(Some((Source { conversation, in_use, has_hooks, has_checksums }, listings)))
+        Ok((Source { conversation, in_use, has_hooks }, listings))
     }
 
     /// Brings the listings up to date while the pods run.
@@ -83,17 +83,13 @@ impl Source {
         Ok(released.inconsistent)
     }
 
-    /// Has the node read these files. One that has changed since it was listed gets no checksum, and neither does any
-    /// file of a node with an older release.
+    /// Has the node read these files. One that has changed since it was listed gets no checksum.
     pub fn checksums(
         &self,
         root: usize,
         listing: &Listing,
         positions: &[usize],
     ) -> io::Result<Vec<Option<Checksum>>> {
-        if !self.has_checksums {
-            return Ok(vec![None; positions.len()]);
-        }
         checksums::ask(&self.conversation, &Message::FetchChecksums { root }, listing, positions)
     }
 

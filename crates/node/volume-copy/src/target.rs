@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use crate::aside::{Records, Replaced, Site};
 use crate::checksums;
-use crate::client::{Conversation, Upload, send_and_await, too_old, unless_unknown};
+use crate::client::{Conversation, Upload, send_and_await};
 use crate::content::{self, Contents, Outcome};
 use crate::listing::{Listing, ROOT, check_path, join};
 use crate::plan::{Keeping, Plan, Step};
@@ -27,7 +27,6 @@ pub struct Target {
     pub single_file: Option<Vec<u8>>,
     /// The name that a new volume's directory must have.
     name: Option<String>,
-    can_keep: bool,
     /// Does a node's part for a path on this machine.
     local: Option<JoinHandle<io::Result<()>>>,
     /// Where it records the replaced files, of which no node knows.
@@ -37,8 +36,16 @@ pub struct Target {
 pub enum NewVolume {
     Empty(Target),
     Exists(Placed),
-    /// The node's release takes only archives.
-    Unsupported,
+}
+
+/// Receives the node's first answer. Refuses a node of 0.4.0, which would fail only after files have changed.
+fn first_answer(conversation: &Conversation) -> io::Result<Message> {
+    match conversation.receive()? {
+        Message::Writable { can_keep: false, .. } => {
+            Err(io::Error::other("the node cannot keep replaced files; upgrade Isopod there"))
+        }
+        answer => Ok(answer),
+    }
 }
 
 impl Target {
@@ -46,34 +53,27 @@ impl Target {
         let name = volume.name.to_owned();
         let request = Message::Create { name: name.clone(), bytes: volume.bytes, capacity: volume.capacity };
         let conversation = Conversation::begin(stream, &request)?;
-        match unless_unknown(conversation.receive())? {
-            None => Ok(NewVolume::Unsupported),
-            Some(Message::Placed(placed)) if placed.path.ends_with(&name) => Ok(NewVolume::Exists(placed)),
-            Some(Message::Writable { can_keep, .. }) => Ok(NewVolume::Empty(Target {
+        match first_answer(&conversation)? {
+            Message::Placed(placed) if placed.path.ends_with(&name) => Ok(NewVolume::Exists(placed)),
+            Message::Writable { .. } => Ok(NewVolume::Empty(Target {
                 conversation,
                 single_file: None,
                 name: Some(name),
-                can_keep,
                 local: None,
                 records: None,
             })),
-            Some(_) => Err(unexpected()),
+            _ => Err(unexpected()),
         }
     }
 
     pub fn on_node(stream: UnixStream, place: Place, is_file: bool) -> io::Result<Target> {
         let conversation = Conversation::begin(stream, &Message::Update { place, is_file })?;
-        let (single_file, can_keep) = match unless_unknown(conversation.receive())? {
-            Some(Message::Writable { file, can_keep }) if file.is_some() == is_file => {
-                (file.map(|name| join(ROOT, &name)), can_keep)
-            }
-            Some(_) => return Err(unexpected()),
-            None => {
-                return Err(too_old("restore single files"));
-            }
+        let single_file = match first_answer(&conversation)? {
+            Message::Writable { file, .. } if file.is_some() == is_file => file.map(|name| join(ROOT, &name)),
+            _ => return Err(unexpected()),
         };
         single_file.as_deref().map(check_path).transpose()?;
-        Ok(Target { conversation, single_file, name: None, can_keep, local: None, records: None })
+        Ok(Target { conversation, single_file, name: None, local: None, records: None })
     }
 
     pub fn local(path: &Path, is_file: bool) -> io::Result<Target> {
@@ -150,10 +150,6 @@ impl Target {
 
     /// Whether the first bytes of these files allow that they are a SQLite database and its log.
     pub fn may_be_sqlite(&self, paths: [&[u8]; 2]) -> io::Result<bool> {
-        if !self.can_keep {
-            return Ok(true);
-        }
-
         self.conversation.send(&Message::FindDatabase { paths: paths.map(<[u8]>::to_vec).into() })?;
         let Message::Found { exists } = self.conversation.receive()? else { return Err(unexpected()) };
         Ok(exists)
@@ -172,22 +168,15 @@ impl Target {
             return Ok(crowded);
         };
 
-        let obstacle = if self.can_keep {
-            let copied_bytes = keeping.staying.as_ref().map_or(0, |(_, bytes)| *bytes);
-            match (keeping.bytes + copied_bytes)
-                .max(1)
-                .saturating_sub(self.measure(&Message::MeasureKeeping)?)
-            {
-                0 => return Ok(Vec::new()),
-                lacking => format!(
-                    "not enough space to keep the replaced files: at least {} MB more must be free",
-                    lacking.div_ceil(1_000_000)
-                ),
-            }
-        } else {
-            too_old("keep the replaced files").to_string()
-        };
-        Err(io::Error::other(format!("{obstacle}. To erase them instead, add --overwrite")))
+        let copied_bytes = keeping.staying.as_ref().map_or(0, |(_, bytes)| *bytes);
+        match (keeping.bytes + copied_bytes).max(1).saturating_sub(self.measure(&Message::MeasureKeeping)?) {
+            0 => Ok(Vec::new()),
+            lacking => Err(io::Error::other(format!(
+                "not enough space to keep the replaced files: at least {} MB more must be free. To erase them \
+                 instead, add --overwrite",
+                lacking.div_ceil(1_000_000)
+            ))),
+        }
     }
 
     /// Carries out a plan, and waits until that is on the disk. Returns the positions of the files that `contents` did
@@ -225,7 +214,7 @@ impl Target {
         contents
             .announce(created.filter(|at| wanted.records[*at].is_file() && !failed.contains(at)).collect())?;
 
-        let keeping = plan.keeping.as_ref().filter(|_| self.can_keep);
+        let keeping = plan.keeping.as_ref();
         let copies = keeping.and_then(|keeping| keeping.staying.as_ref()).map(|(paths, _)| &paths[..]);
         self.conversation.send(&match keeping {
             Some(&Keeping { displaces, is_whole, .. }) => Message::ApplyKeeping { displaces, is_whole },

@@ -5,7 +5,7 @@
 
 use std::io::{self, Read, Write};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use recovery::connection::Connection;
 use recovery::say;
 use recovery::typed::{Node, Pod};
@@ -58,8 +58,7 @@ pub fn is_used_by(image: &str, pod: &Pod) -> bool {
 /// Those of the images that a node lacks.
 pub fn lacking(api: &Connection, node: &str, mut names: Vec<String>) -> Result<Vec<String>> {
     if !names.is_empty() {
-        let present = client::images(api.connect(node)?)?
-            .context("the node cannot take images; upgrade Isopod there")?;
+        let present = client::images(api.connect(node)?)?;
         names.retain(|name| !present.imported.contains(name) && !present.others.contains(name));
     }
     Ok(names)

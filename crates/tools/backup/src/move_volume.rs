@@ -22,7 +22,7 @@ use recovery::wait::Wait;
 use recovery::workloads::Workload;
 use serde_json::Value;
 use terminal::{CommandLine, Consent, Progress, Steps, command};
-use volume_copy::client::{self, Archive, Download, Upload, exists};
+use volume_copy::client::{self, Download, Upload, exists};
 use volume_copy::listing::Listing;
 use volume_copy::mirror::Mirror;
 use volume_copy::source::Source;
@@ -131,7 +131,7 @@ fn carry_out(config: &Config, api: &Connection, check: &Check, options: &MoveOpt
     let suffix = format!("-{}", &short_hash(&[&jiff::Timestamp::now().to_string()])[..6]);
     let step = Move { api, lock: &lock, check, volumes: &volumes, target: &target, suffix };
     let nodes: BTreeSet<&str> = volumes.iter().map(Volume::node).collect();
-    let begun: Result<Vec<_>> = nodes.into_iter().filter_map(|node| step.begin(node).transpose()).collect();
+    let begun: Result<Vec<_>> = nodes.into_iter().map(|node| step.begin(node)).collect();
     let begun = begun.context("the move failed before any pod was stopped")?;
 
     // Its claims take no pods while they have no PersistentVolumes, so no path has to be held.
@@ -227,8 +227,7 @@ fn moving_projects(api: &Connection, volumes: &[Volume], target: &str) -> Result
 fn copy_images(api: &Connection, volume: &Volume, target: &str) -> Result<()> {
     let mut pods = api.list_all::<Pod>().wait()?;
     pods.retain(|pod| volume.is_used_by(pod) || is_service(pod) && pod.namespace() == volume.claim().0);
-    let present = client::images(api.connect(volume.node())?)?;
-    let mut names = present.with_context(|| format!("upgrade Isopod on {}", volume.node()))?.imported;
+    let mut names = client::images(api.connect(volume.node())?)?.imported;
     names.retain(|image| pods.iter().any(|pod| images::is_used_by(image, pod)));
 
     let names = images::lacking(api, target, names)?;
@@ -297,13 +296,12 @@ fn check_unused(volume: &Volume, report: &Report) -> Result<()> {
 }
 
 impl Move<'_> {
-    /// Copies the volumes of one node while their pods run. `None` if either node's release knows only archives.
-    fn begin(&self, node: &str) -> Result<Option<Transfer<'_>>> {
+    /// Copies the volumes of one node while their pods run.
+    fn begin(&self, node: &str) -> Result<Transfer<'_>> {
         let volumes: Vec<&Volume> = self.volumes.iter().filter(|volume| volume.node() == node).collect();
         let places = volumes.iter().map(|volume| Place::Volume(volume.path().into())).collect();
-        let opened = Source::open(self.api.connect(node)?, places)
+        let (source, listings) = Source::open(self.api.connect(node)?, places)
             .with_context(|| format!("cannot read {}", volumes[0]))?;
-        let Some((source, listings)) = opened else { return Ok(None) };
 
         let mut mirrors = Vec::new();
         for (volume, listing) in volumes.iter().zip(&listings) {
@@ -313,7 +311,6 @@ impl Move<'_> {
             match created.with_context(|| format!("cannot copy {volume} to {}", self.target.name()))? {
                 NewVolume::Empty(target) => mirrors.push(Mirror::new(target)),
                 NewVolume::Exists(placed) => bail!("{} exists already", placed.path.display()),
-                NewVolume::Unsupported => return Ok(None),
             }
         }
 
@@ -322,7 +319,7 @@ impl Move<'_> {
         // The first copy may have taken hours.
         transfer.source.catch_up(&mut transfer.listings)?;
         transfer.send_changes()?;
-        Ok(Some(transfer))
+        Ok(transfer)
     }
 
     fn directory(&self, volume: &Volume) -> String {
@@ -349,10 +346,8 @@ impl Move<'_> {
             moved.extend(transfer.finish(self.target)?);
         }
         for volume in &mut journal.volumes {
-            *volume = match moved.iter().find(|moved| moved.name() == volume.name()) {
-                Some(moved) => moved.clone(),
-                None => self.copy_as_archive(volume)?,
-            };
+            let found = moved.iter().find(|moved| moved.name() == volume.name());
+            *volume = found.with_context(|| format!("{volume} was not copied"))?.clone();
         }
         for (old, new) in self.volumes.iter().zip(&journal.volumes) {
             if let Err(error) = self.copy_receipt(old, new) {
@@ -379,26 +374,7 @@ impl Move<'_> {
             return Ok(());
         };
 
-        let is_kept =
-            client::set_receipt(self.api.connect(new.node())?, Place::Volume(new.path().into()), receipt)?;
-        ensure!(is_kept, "node {} runs an earlier release", new.node());
-        Ok(())
-    }
-
-    fn copy_as_archive(&self, volume: &Volume) -> Result<Volume> {
-        let mut download =
-            Download::volumes(self.api.connect(volume.node())?, vec![volume.path().into()], Vec::new())?;
-        let Archive { bytes, content: mut archive, .. } =
-            download.next_archive().with_context(|| format!("cannot read {volume}"))?;
-        let progress = Progress::bytes(&volume.to_string(), Some(bytes));
-        let upload = Upload { name: &self.directory(volume), bytes, capacity: volume.capacity() };
-        let placed = upload.send(self.api.connect(self.target.name())?, &mut progress.reader(&mut archive));
-        let placed = placed.with_context(|| format!("cannot copy {volume} to {}", self.target.name()))?;
-
-        let report = archive.report().with_context(|| format!("{} exists already", placed.path.display()))?;
-        check_unused(volume, report)?;
-        report.notes.iter().for_each(|note| say!("warning: {volume}: {note}"));
-        Ok(volume.placed(self.target, &placed.path))
+        Ok(client::set_receipt(self.api.connect(new.node())?, Place::Volume(new.path().into()), receipt)?)
     }
 
     /// A second PersistentVolume for the directory, as if its claim had been deleted.

@@ -14,7 +14,7 @@ fn list(script: &str, later: &str, excluded: &[&str]) -> Listing {
     let node = TestNode::with(script);
     node.ask(|stream| {
         let opened = Source::open_without(stream, vec![Place::Volume("v".into())], vec![patterns(excluded)]);
-        let (source, mut listings) = opened.unwrap().unwrap();
+        let (source, mut listings) = opened.unwrap();
         node.shell(later);
         source.capture(&mut listings, false).unwrap();
         listings.remove(0)
@@ -33,7 +33,6 @@ fn no_pass_lists_excluded_files_and_a_pattern_without_a_match_is_reported() {
     assert_eq!(paths(&listing), ["a", "a/b", "e"]);
     let notes = Vec::from_iter(listing.notes);
     assert_eq!(notes, ["excluded: **/*.tmp, thumbs", "nothing matches the exclusion typo"]);
-    assert!(patterns(&excluded).are_confirmed_by(&notes) && !patterns(&excluded).are_confirmed_by(&[]));
 }
 
 #[test]

@@ -133,7 +133,7 @@ impl TestNode {
 
     fn read<const N: usize>(&self, names: [&str; N]) -> [(Vec<u8>, Report); N] {
         self.ask(|stream| {
-            let mut download = Download::volumes(stream, names.map(PathBuf::from).into(), vec![]).unwrap();
+            let mut download = download_volumes(stream, &names, vec![]).unwrap();
             names.map(|_| {
                 let mut archive = Vec::new();
                 let mut reader = download.next_archive().unwrap().content;
@@ -186,6 +186,11 @@ impl Drop for Workload {
 }
 
 const WAIT: fixtures::Wait = fixtures::Wait::seconds(30).pausing_millis(5, 5);
+
+fn download_volumes(stream: UnixStream, names: &[&str], known: Vec<u64>) -> io::Result<Download> {
+    let places = names.iter().map(|name| crate::Place::Volume(name.into())).collect();
+    Download::places(stream, places, known, Vec::new())
+}
 
 #[test]
 fn owners_modes_links_attributes_and_holes_survive_here_and_in_gnu_tar() {
@@ -369,9 +374,7 @@ fn a_worker_that_dies_leaves_no_pod_frozen_and_no_post_hook_owed() {
         users.set_frozen(true)
     };
 
-    node.ask(|stream| {
-        assert!(Download::volumes(stream, vec!["v".into()], vec![]).unwrap().next_archive().is_err())
-    });
+    node.ask(|stream| assert!(download_volumes(stream, &["v"], vec![]).unwrap().next_archive().is_err()));
     assert_eq!(*node.calls.lock(), ["pre", "freeze", "thaw", "post"]);
 }
 
@@ -380,7 +383,7 @@ fn a_known_archive_is_left_out_until_a_file_changes() {
     let mut node = TestNode::with("echo first >file");
     let read = |node: &TestNode, known: Option<u64>| {
         node.ask(|stream| {
-            let mut download = Download::volumes(stream, vec!["v".into()], Vec::from_iter(known)).unwrap();
+            let mut download = download_volumes(stream, &["v"], Vec::from_iter(known)).unwrap();
             let archive = download.next_archive().unwrap();
             (archive.fingerprint, io::read_to_string(archive.content).unwrap())
         })
@@ -485,16 +488,16 @@ fn the_answers_of_the_first_release_are_understood() {
         message(RELEASED_END),
     ];
     answered(&frames, |stream| {
-        let mut download = Download::volumes(stream, vec!["v".into()], vec![1]).unwrap();
+        let mut download = download_volumes(stream, &["v"], vec![1]).unwrap();
         let archive = download.next_archive().unwrap();
         assert_eq!((archive.bytes, archive.fingerprint), (7, None));
         assert_eq!(io::read_to_string(archive.content).unwrap(), "tar");
     });
 
     let refusal = message(r#"{"failed":"unknown variant `listImages`, expected one of `find`"}"#);
-    assert_eq!(answered(&[refusal], crate::client::images).unwrap(), None);
+    assert_eq!(answered(&[refusal], crate::client::images).unwrap_err().kind(), io::ErrorKind::Unsupported);
     let refusal = message(r#"{"unknownRequest":{"version":2}}"#);
-    assert_eq!(answered(&[refusal], crate::client::images).unwrap(), None);
+    assert_eq!(answered(&[refusal], crate::client::images).unwrap_err().kind(), io::ErrorKind::Unsupported);
 }
 
 #[test]

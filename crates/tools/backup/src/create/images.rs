@@ -39,12 +39,7 @@ impl Run<'_> {
         let node = object.name();
         let is_own = node == self.config.node_name;
         ensure!(is_own || object.is_ready(), "the node is not Ready");
-        let Some(present) = client::images(self.api.connect(node)?)? else {
-            for image in self.unsaved(images::reported(object)) {
-                self.index.not_covered.push(format!("the image {image:?} on {node}: upgrade Isopod there"));
-            }
-            return Ok(());
-        };
+        let present = client::images(self.api.connect(node)?)?;
         let names = images::not_among(&present, &self.own_images);
         for image in names.iter().filter(|image| self.own_images.ids.contains_key(*image)) {
             say!(

@@ -450,9 +450,6 @@ fn describe(content: &mut Content, shape: &Shape, excluded: Exclusions) {
     }
 
     let notes = &mut content.report.notes;
-    if !content.excluded.are_confirmed_by(notes) {
-        notes.push("the excluded files are saved too, until you upgrade Isopod on its node".into());
-    }
     if let Shape::Mount { identity, is_used_elsewhere } = shape {
         content.identity = Some(identity.clone());
         notes.extend(

@@ -202,15 +202,10 @@ impl Files<'_> {
 
         let target = match Target::new_volume(connect()?, volume)? {
             NewVolume::Exists(placed) => return Ok((placed, Tally::default())),
-            NewVolume::Empty(target) => Some(target),
-            NewVolume::Unsupported => None,
+            NewVolume::Empty(target) => target,
         };
         let wanted = &self.listing()?;
         let mut contents = self.contents(wanted, wanted)?;
-        let Some(target) = target else {
-            let placed = volume.send_with(connect()?, |out| archived::write(wanted, &mut *contents, out))?;
-            return Ok((placed, Tally::default()));
-        };
 
         let present = &Listing::default();
         let plan =

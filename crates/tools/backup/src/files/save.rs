@@ -81,35 +81,23 @@ impl Group<'_> {
     }
 
     fn save_trees_or_archives(&self) -> Result<Vec<Content>> {
-        let why = match Mount::probe(&self.restic.trees_dir()) {
-            Err(error) => {
-                self.admit_archives()?;
-                format!("this server cannot use FUSE ({error:#})")
-            }
-            Ok(()) => match self.save_trees()? {
-                Some(contents) => return Ok(contents),
-                None => "its node runs an older release of Isopod".to_owned(),
-            },
-        };
+        let Err(error) = Mount::probe(&self.restic.trees_dir()) else { return self.save_trees() };
+
+        let (_, listings) = Source::open_without((self.connect)()?, self.places(), self.excluded.to_vec())?;
+        (self.admit)(listings.iter().map(Listing::room).collect())?;
 
         let mut contents = self.save_archives()?;
         for content in &mut contents {
-            content.report.notes.push(format!("{ARCHIVE_NOTE}{why}"));
+            content.report.notes.push(format!("{ARCHIVE_NOTE}this server cannot use FUSE ({error:#})"));
         }
         Ok(contents)
-    }
-
-    fn admit_archives(&self) -> Result<()> {
-        let opened = Source::open_without((self.connect)()?, self.places(), self.excluded.to_vec())?;
-        opened.map_or(Ok(()), |(_, listings)| (self.admit)(listings.iter().map(Listing::room).collect()))
     }
 
     fn places(&self) -> Vec<Place> {
         self.roots.iter().map(Root::place).collect()
     }
 
-    /// `None` if the node can only send archives.
-    fn save_trees(&self) -> Result<Option<Vec<Content>>> {
+    fn save_trees(&self) -> Result<Vec<Content>> {
         let Group { restic, backup, earlier, .. } = *self;
         match self.save_trees_after(|root| earlier.parent(restic, &backup.lineage, root)) {
             Err(error) if error.is::<UnusableParent>() => {
@@ -120,7 +108,7 @@ impl Group<'_> {
         }
     }
 
-    fn save_trees_after(&self, parent: impl Fn(&Root) -> Parent + Sync) -> Result<Option<Vec<Content>>> {
+    fn save_trees_after(&self, parent: impl Fn(&Root) -> Parent + Sync) -> Result<Vec<Content>> {
         let connection = (self.connect)()?;
         let roots = self.roots;
         let begin = |root| Saved { parent: parent(root), ..Saved::default() };
@@ -131,7 +119,7 @@ impl Group<'_> {
             let opened = Source::open_without(connection, self.places(), self.excluded.to_vec());
             (opened, saved.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         });
-        let Some((source, listings)) = opened? else { return Ok(None) };
+        let (source, listings) = opened?;
         let mut transfer = Transfer { group: self, source, listings, saved };
         (self.admit)((0..roots.len()).map(|root| transfer.lacking_bytes(root)).collect())?;
 
@@ -141,7 +129,7 @@ impl Group<'_> {
 
         let replaced = transfer.saved.iter().flat_map(|saved| saved.snapshots.iter().rev().skip(1));
         self.restic.forget_unless_busy(&replaced.map(String::as_str).collect::<Vec<_>>());
-        Ok(Some(contents))
+        Ok(contents)
     }
 
     pub(super) fn save_archives(&self) -> Result<Vec<Content>> {

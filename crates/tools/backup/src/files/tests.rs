@@ -1,7 +1,7 @@
 //! The whole data path with real restic and FUSE. The node runs in threads of the test.
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::Read;
 use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::sync::Arc;
@@ -190,16 +190,6 @@ impl Setup {
         Ok(ours)
     }
 
-    /// The first connection refuses its request as an older release would.
-    fn older_node(&self) -> impl Fn() -> Result<UnixStream> {
-        let (ours, mut theirs) = UnixStream::pair().unwrap();
-        let refusal = br#"{"failed":"unknown variant"}"#;
-        theirs.write_all(&[b"m\0\0\0", &[refusal.len() as u8][..], refusal].concat()).unwrap();
-        std::thread::spawn(move || theirs.read_to_end(&mut Vec::new()));
-        let first = Mutex::new(Some(ours));
-        move || first.lock().take().map_or_else(|| self.connect(), Ok)
-    }
-
     fn save(&self) -> Saved {
         self.save_through(&|| self.connect()).unwrap()
     }
@@ -309,11 +299,9 @@ fn owners_links_holes_attributes_and_odd_names_survive_here_and_in_stock_restic(
 
     setup.create(&saved, "volume", false).unwrap();
     setup.restore(&saved, "local", &[], false).unwrap();
-    let upload = Upload { name: "older", bytes: 0, capacity: 0 };
-    setup.files(&saved).create_volume(&setup.older_node(), &upload, false).unwrap();
     setup.shell("restic restore latest --tag claim=test/data --target out; mv out/test_data_* stock");
 
-    for copy in ["volume", "local", "older", "stock"] {
+    for copy in ["volume", "local", "stock"] {
         assert_eq!(setup.describe(copy), setup.describe("v"), "{copy}");
         let mut value = [9; 3];
         rustix::fs::getxattr(setup.path(copy).join("sparse"), attribute, &mut value[..]).unwrap();
@@ -645,17 +633,16 @@ fn a_backup_waits_while_another_process_has_locked_the_repository() {
 }
 
 #[test]
-fn an_older_node_and_a_server_without_fuse_save_archives() {
+fn a_server_without_fuse_saves_archives() {
     let Some(setup) = Setup::with(ODD_FILES) else { return };
-    let older = setup.save_through(&setup.older_node()).unwrap();
     enter_mount_namespace();
     setup.shell("mount --bind /dev/null /dev/fuse");
 
-    for (saved, why) in [(older, "older"), (setup.save(), "FUSE")] {
-        assert!(saved.1.tree.is_none() && saved.1.report.notes[0].contains(why));
-        setup.restore(&saved, why, &[], false).unwrap();
-        assert_eq!(setup.describe(why), setup.describe("v"));
-    }
+    let saved = setup.save();
+
+    assert!(saved.1.tree.is_none() && saved.1.report.notes[0].contains("FUSE"));
+    setup.restore(&saved, "restored", &[], false).unwrap();
+    assert_eq!(setup.describe("restored"), setup.describe("v"));
 }
 
 #[test]

@@ -12,12 +12,10 @@ use recovery::executor::{Executor, Stop, Work};
 use recovery::journal::Journal;
 use recovery::mounts::{self, Mount};
 use recovery::projects::Project;
-use recovery::rebind::patch_volume;
 use recovery::roots::{HostPath, Root};
 use recovery::typed::Namespace;
 use recovery::wait::Wait;
 use recovery::{holds, say};
-use serde_json::json;
 use volume_copy::awaited::Hold;
 use volume_copy::{aside, client};
 
@@ -25,7 +23,7 @@ use super::keeping::Displaced;
 use super::occupied;
 use super::plan::occupant::{path_receipt, volume_receipt};
 use super::request::Request;
-use super::source::{RESTORED_FROM, Restore};
+use super::source::Restore;
 use crate::files::{Changes, Destination, Files, Keeping, Selection};
 
 #[derive(Clone)]
@@ -116,13 +114,8 @@ impl Target<'_> {
 
     fn finish_keeping(&self, restore: &Restore<'_>, place: &mut Place) -> Result<()> {
         let root = &self.root;
-        let kept = match client::finish_keeping(restore.api.connect(root.node())?, root.place()) {
-            // Such a node has refused to replace files, unless `--overwrite` was given.
-            Err(error) if error.kind() == std::io::ErrorKind::Unsupported => Vec::new(),
-            kept => {
-                kept.with_context(|| format!("cannot put the replaced files of {root} into the trash"))?
-            }
-        };
+        let kept = client::finish_keeping(restore.api.connect(root.node())?, root.place())
+            .with_context(|| format!("cannot put the replaced files of {root} into the trash"))?;
 
         note_displaced(place, &kept);
         Ok(())
@@ -158,14 +151,7 @@ impl Target<'_> {
         }
         if let Some(copy) = source.copies.iter().find(|copy| copy.saved.content.file == *file) {
             let receipt = volume_receipt(&source.backup.name, copy.saved.volume.name());
-            let is_recorded =
-                client::set_receipt(api.connect(self.root.node())?, self.root.place(), &receipt)?;
-
-            // An older node keeps no receipts, and without one a repeated restore would overwrite the files again.
-            if !is_recorded && let Root::Volume(volume) = &self.root {
-                let patch = json!({"metadata": {"annotations": {RESTORED_FROM: receipt}}});
-                patch_volume(api, volume.name(), patch)?;
-            }
+            client::set_receipt(api.connect(self.root.node())?, self.root.place(), &receipt)?;
         }
         Ok(())
     }

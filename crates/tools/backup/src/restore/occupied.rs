@@ -6,7 +6,6 @@ use anyhow::{Context, Result, bail, ensure};
 use recovery::connection::Connection;
 use recovery::journal::Journal;
 use recovery::roots::{HostPath, Root};
-use serde_json::json;
 use volume_copy::{HostPathState, Reserve, aside, awaited, client, host_paths};
 
 use super::plan::occupant::{self, Occupant, Verdict};
@@ -17,16 +16,14 @@ use super::survey;
 use crate::config::Config;
 use crate::files::{Destination, Keeping, Selection};
 
-/// The ConfigMap in `kube-system` with the receipts of the nodes whose release keeps none, by the paths' keys.
+/// The ConfigMap in `kube-system` in which 0.5.0 stored the receipts of nodes of 0.4.0, by the paths' keys.
 const RECEIPTS: &str = "isopod-restored-paths";
 
 /// Lets later restores recognize what is at `host` now as the successor of the saved directory.
 pub fn record(api: &Connection, copy: &PathCopy<'_>, host: &HostPath) -> Result<()> {
     if let Some(present) = survey::find(api, host)?.identity {
         let receipt = occupant::path_receipt(copy.identity.as_deref(), &present);
-        if !client::set_receipt(api.connect(&host.node)?, Root::Host(host.clone()).place(), &receipt)? {
-            recovery::records::store(api, RECEIPTS, json!({host.key(): receipt}))?;
-        }
+        client::set_receipt(api.connect(&host.node)?, Root::Host(host.clone()).place(), &receipt)?;
     }
     Ok(())
 }
