@@ -59,15 +59,9 @@ pub async fn run(config: &Config) -> Result<Vec<(String, String)>> {
 /// A server that would admit this one, from `--server` and those `known`. Changes nothing.
 pub async fn find_willing(config: &Config, known: &[String]) -> Result<String> {
     let servers = candidates(config, known)?;
-    // Servers of earlier releases refuse this form after they have accepted the token, and do not take it for a join.
     let tokens = tokens(config)?;
     let body = &json!({ "check": joining(config) });
-    let asked = first_of(&servers, &tokens, |server, token| async move {
-        match request::<Value>(config, server, token, body).await {
-            Err(error) if !error.is::<UnknownRequest>() => Err(error),
-            _ => Ok(()),
-        }
-    });
+    let asked = first_of(&servers, &tokens, |server, token| request::<Value>(config, server, token, body));
     Ok(asked.await?.0.to_owned())
 }
 
@@ -135,7 +129,6 @@ fn joining(config: &Config) -> Joining {
 fn is_final(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
         cause.is::<Refused>()
-            || cause.is::<UnknownRequest>()
             || matches!(cause.downcast_ref(), Some(kube::Error::Api(status)) if (400..500).contains(&status.code) && status.code != 429)
     })
 }
@@ -143,11 +136,6 @@ fn is_final(error: &anyhow::Error) -> bool {
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Refused(String);
-
-/// The server's release is too old for the request.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct UnknownRequest(String);
 
 /// The cluster cannot take a new member at present.
 #[derive(Debug, thiserror::Error)]
@@ -182,9 +170,6 @@ async fn request<T: DeserializeOwned>(
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => bail!(Refused(format!(
             "{server} is a single-server cluster. Restart it with --cluster-init to let others join"
         ))),
-        Err(kube::Error::Api(status)) if protocol::is_unknown_request(&status.reason, &status.message) => {
-            bail!(UnknownRequest(status.message))
-        }
         Err(kube::Error::Api(status)) if matches!(status.code, 400 | 409) => bail!(Refused(status.message)),
         Err(kube::Error::Api(status)) if status.code == 503 => bail!(Deferred(status.message)),
         joined => joined.with_context(|| format!("request membership from {server}")),

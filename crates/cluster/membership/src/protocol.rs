@@ -9,15 +9,13 @@ use serde_json::Value;
 const VERSION: u32 = 1;
 /// The reason in the refusal of a request of a later version.
 const UNKNOWN_REQUEST: &str = "UnknownRequest";
-/// How releases that know no versions begin that refusal.
-const OLDER_REFUSALS: [&str; 2] = ["invalid request: ", "the request is not understood: "];
 
 #[derive(Deserialize)]
 struct Stated {
     protocol: u32,
 }
 
-/// Adds this release's version to a request. Older releases ignore it.
+/// Adds this release's version to a request.
 pub fn stating_version(mut request: Value) -> Value {
     request["protocol"] = VERSION.into();
     request
@@ -35,11 +33,6 @@ pub fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
         }
         _ => Status::bad_request(format!("invalid request: {error}")),
     })
-}
-
-/// Whether a refusal with this reason and message says that the server is too old for the request.
-pub fn is_unknown_request(reason: &str, message: &str) -> bool {
-    reason == UNKNOWN_REQUEST || OLDER_REFUSALS.iter().any(|refusal| message.starts_with(refusal))
 }
 
 #[cfg(test)]
@@ -61,15 +54,9 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_is_too_old_for_a_request_is_told_from_one_that_objects() {
+    fn a_server_that_is_too_old_for_a_request_states_its_version() {
         let refusal = read::<Joining>(br#"{"protocol": 99, "future": {}}"#).unwrap_err();
         assert!(refusal.message.contains(&format!("speaks version {VERSION}")));
-        assert!(is_unknown_request(&refusal.reason, &refusal.message));
-
-        assert!(is_unknown_request(
-            "BadRequest",
-            "invalid request: missing field `name` at line 1 column 90"
-        ));
-        assert!(!is_unknown_request("BadRequest", "--cluster-cidr differs. All servers need the same"));
+        assert_eq!((refusal.code, &*refusal.reason), (400, UNKNOWN_REQUEST));
     }
 }

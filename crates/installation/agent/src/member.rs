@@ -8,7 +8,6 @@ use anyhow::{Result, bail};
 use client::{Client, Informers, RemoteSource, Selection};
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use membership::discovery;
 use membership::join_token::Token;
 use node::Clients;
 use node::edge::Access;
@@ -80,14 +79,10 @@ impl Member {
         end: &CancellationToken,
         shutdown: CancellationToken,
     ) -> Result<()> {
-        let selection = Selection::namespace("kube-public").with_fields("metadata.name=cluster-info");
-        let info = node.informer_selected::<ConfigMap>(selection);
         let selection = Selection::namespace("kube-system").with_fields(format!("metadata.name={SETTINGS}"));
         let settings = node.informer_selected::<ConfigMap>(selection);
         let slices = reader.informer::<EndpointSlice>();
         let changed = Arc::new(Notify::new());
-        let notify = changed.clone();
-        info.subscribe(move |_| notify.notify_one());
         let notify = changed.clone();
         settings.subscribe(move |_| notify.notify_one());
         let notify = changed.clone();
@@ -112,10 +107,7 @@ impl Member {
                     return Ok(());
                 }
             }
-            let authorities = announced(
-                settings.get_typed("kube-system", SETTINGS),
-                info.get_typed("kube-public", "cluster-info"),
-            );
+            let authorities = settings.get_typed("kube-system", SETTINGS).and_then(announced);
             let new_authorities = match authorities {
                 Some(bundle) => certificates::write_authorities(&self.certificates.directory, &bundle)?,
                 None => false,
@@ -191,10 +183,9 @@ impl Member {
     }
 }
 
-/// The cluster's CAs. Only where a server of an earlier release leads are they taken from the public `info`.
-fn announced(settings: Option<ConfigMap>, info: Option<ConfigMap>) -> Option<String> {
-    let own = settings?.metadata.annotations.unwrap_or_default().remove(AUTHORITIES_ANNOTATION);
-    own.or_else(|| discovery::authorities_of(info?.data?.get("kubeconfig")?).ok())
+/// The cluster's CAs. The public `cluster-info` has them too, but whoever may write it must not choose a node's CAs.
+fn announced(settings: ConfigMap) -> Option<String> {
+    settings.metadata.annotations?.remove(AUTHORITIES_ANNOTATION)
 }
 
 /// URLs of the API servers behind the `kubernetes` Service. The configured server comes first: a load balancer or DNS
@@ -229,17 +220,5 @@ mod tests {
         assert_eq!(servers(&slice, two, &[]), [two, one]);
         assert_eq!(servers(&slice, two, &["https://down".into(), one.into()]), [two, one, "https://down"]);
         assert_eq!(servers(&slice, "https://api:6443", &[]), ["https://api:6443", one, two]);
-    }
-
-    #[test]
-    fn whoever_writes_the_public_cluster_info_does_not_choose_a_nodes_cas() {
-        let map = |object: serde_json::Value| Some(serde_json::from_value::<ConfigMap>(object).unwrap());
-        let pair = pki::Pair { certificate: "c".into(), key: "k".into() };
-        let kubeconfig = pki::kubeconfig("https://192.0.2.1", "public", "user", &pair);
-        let info = || map(json!({"metadata": {}, "data": {"kubeconfig": kubeconfig}}));
-        let settings = map(json!({"metadata": {"annotations": {AUTHORITIES_ANNOTATION: "own"}}}));
-        assert_eq!(announced(settings, info()).as_deref(), Some("own"));
-        assert_eq!(announced(None, info()), None);
-        assert_eq!(announced(map(json!({"metadata": {}})), info()).as_deref(), Some("public"));
     }
 }

@@ -21,8 +21,6 @@ use tokio_util::sync::CancellationToken;
 use super::{Operator, Request};
 
 const SOCKET: &str = "control.sock";
-/// Answers are only text, and those of earlier releases begin with the same words.
-const UNKNOWN_REQUEST: &str = "the server does not know this request";
 const REQUEST_MAX: u64 = 64 << 10;
 const REQUEST_WITHIN: Duration = Duration::from_secs(10);
 
@@ -54,15 +52,7 @@ pub async fn send(data_dir: &Path, request: &Request) -> Result<String> {
 
 /// Fails if the server would refuse the request.
 pub async fn check(data_dir: &Path, request: Request) -> Result<()> {
-    match send(data_dir, &Request::Check(Box::new(request))).await {
-        Err(error) if error.to_string().starts_with(UNKNOWN_REQUEST) => {
-            terminal::note!(
-                "isopod: the running server is of an earlier release, and cannot check the plan in advance"
-            );
-            Ok(())
-        }
-        answer => answer.map(drop),
-    }
+    send(data_dir, &Request::Check(Box::new(request))).await.map(drop)
 }
 
 /// The answer of the running server; `None` if none runs.
@@ -132,7 +122,9 @@ async fn answer(mut stream: UnixStream, operator: &Operator) -> Result<()> {
     tokio::time::timeout(REQUEST_WITHIN, (&mut stream).take(REQUEST_MAX).read_to_end(&mut text)).await??;
     let answer = match serde_json::from_slice(&text) {
         Ok(request) => operator.perform(&request).await.map_err(|error| format!("{error:#}")),
-        Err(error) => Err(format!("{UNKNOWN_REQUEST}; is it of an earlier release? ({error})")),
+        Err(error) => {
+            Err(format!("the server does not know this request; is it of an earlier release? ({error})"))
+        }
     };
     Ok(stream.write_all(&serde_json::to_vec(&answer)?).await?)
 }
