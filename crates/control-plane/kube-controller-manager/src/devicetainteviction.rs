@@ -19,7 +19,6 @@ use k8s_openapi::api::resource::v1::{
     ResourceSlice,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
-use kube::api::{DeleteParams, Preconditions};
 use parking_lot::Mutex;
 use pod_rules::{claims, device_taints};
 use serde_json::json;
@@ -27,8 +26,8 @@ use serde_json::json;
 use crate::Context;
 use crate::support::errors::IgnoreNotFound;
 use crate::support::evictions::Evictions;
-use crate::support::pods;
 use crate::support::workers::run_workers;
+use crate::support::{deletion, pods};
 use rule_status::Counts;
 use taints::{Eviction, results};
 
@@ -248,10 +247,7 @@ impl Controller {
             "Device Taint manager: deleting due to NoExecute taint",
         );
         pods::patch_condition(&self.ctx, object, json!({}), condition).await?;
-        let delete = DeleteParams {
-            preconditions: Some(Preconditions { uid: Some(object.uid().to_owned()), resource_version: None }),
-            ..DeleteParams::default()
-        };
+        let delete = deletion::of_uid(Some(object.uid()));
         let api = self.ctx.client.namespaced::<Pod>(object.namespace());
         if api.delete(object.name(), &delete).await.ignore_not_found()?.is_some() {
             let delay = self.ctx.clock.now().duration_since(at);

@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Delta, EventRecorder, Informer, Selection, WorkQueue, reference};
-use k8s_openapi::api::core::v1::{
-    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service,
-};
+use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 
@@ -16,7 +14,7 @@ use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
 use crate::support::expectations::{OwnWrites, revision};
 use crate::support::pacing;
-use crate::support::pod_view::{PodView, views};
+use crate::support::pod_view::{PodView, Ports, views};
 use crate::support::services::{ServiceSelectors, find_service, has_address, selector};
 use crate::support::workers::run_workers;
 use crate::support::{decoding, deletion};
@@ -191,9 +189,6 @@ fn plan(service: &Service, pods: &[Arc<PodView>], present: Option<&Endpoints>) -
     Some(wanted)
 }
 
-/// Ports in an order that can be compared.
-type Ports = Vec<(String, String, i32, Option<String>)>;
-
 /// Pods with the same ports make one subset.
 fn subsets(service: &Service, pods: &[Arc<PodView>]) -> Vec<EndpointSubset> {
     let spec = service.spec.as_ref().map(Cow::Borrowed).unwrap_or_default();
@@ -203,30 +198,17 @@ fn subsets(service: &Service, pods: &[Arc<PodView>]) -> Vec<EndpointSubset> {
     let mut by_ports: BTreeMap<Ports, (Vec<EndpointAddress>, Vec<EndpointAddress>)> = BTreeMap::new();
     for pod in pods.iter().filter(|p| p.is_endpoint(publish_unready)) {
         let Some(ip) = pod.addresses().find(|ip| ip.contains(':') == ipv6) else { continue };
-        let mut ports: Ports = service_ports
-            .iter()
-            .filter_map(|p| {
-                let protocol = p.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
-                Some((p.name.clone().unwrap_or_default(), protocol, pod.port(p)?, p.app_protocol.clone()))
-            })
-            .collect();
+        let mut ports = pod.ports(service_ports);
         if ports.is_empty() && (!service_ports.is_empty() || has_address(&spec)) {
             continue;
         }
-        ports.sort();
         ports.dedup();
         let name = service.metadata.name.as_deref().unwrap_or_default();
         let address = EndpointAddress {
             ip: ip.to_owned(),
             hostname: pod.hostname_for(name).map(str::to_owned),
             node_name: Some(pod.spec.node_name.clone()).filter(|n| !n.is_empty()),
-            target_ref: Some(ObjectReference {
-                kind: Some("Pod".to_owned()),
-                namespace: Some(pod.metadata.namespace.clone()),
-                name: Some(pod.metadata.name.clone()),
-                uid: Some(pod.metadata.uid.clone()),
-                ..ObjectReference::default()
-            }),
+            target_ref: Some(pod.reference()),
         };
         let subset = by_ports.entry(ports).or_default();
         match publish_unready || pod.is_ready() {

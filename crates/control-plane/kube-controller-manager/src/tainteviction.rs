@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use client::{Delta, EventRecorder, Informer, WorkQueue, reference};
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
-use kube::api::{DeleteParams, Preconditions};
 use parking_lot::Mutex;
 use pod_rules::placement::tolerates;
 use serde_json::json;
@@ -16,8 +15,8 @@ use crate::Context;
 use crate::nodelifecycle::evicting_taints;
 use crate::support::errors::IgnoreNotFound;
 use crate::support::evictions::Evictions;
-use crate::support::pods;
 use crate::support::workers::run_workers;
+use crate::support::{deletion, pods};
 
 struct Controller {
     ctx: Context,
@@ -162,10 +161,7 @@ impl Controller {
             "Taint manager: deleting due to NoExecute taint",
         );
         pods::patch_condition(&self.ctx, &object, json!({}), condition).await?;
-        let delete = DeleteParams {
-            preconditions: Some(Preconditions { uid: Some(object.uid().to_owned()), resource_version: None }),
-            ..DeleteParams::default()
-        };
+        let delete = deletion::of_uid(Some(object.uid()));
         let api = self.ctx.client.namespaced::<Pod>(object.namespace());
         if api.delete(object.name(), &delete).await.ignore_not_found()?.is_some() {
             self.evictions.deleted(since.elapsed().saturating_sub(delay));

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ObjectReference, Service, ServiceSpec};
+use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
 };
@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 
 use super::topology::{self, Shares, Unbalanced};
 use super::{MANAGED_BY, MANAGER, SERVICE_NAME};
-use crate::support::pod_view::PodView;
+use crate::support::pod_view::{PodView, Ports};
 use crate::support::services::has_address;
 
 const HEADLESS: &str = "service.kubernetes.io/headless";
@@ -26,9 +26,6 @@ pub(super) struct Plan {
     /// Why the hints that the service asks for are missing.
     pub(super) unbalanced: Vec<String>,
 }
-
-/// Ports in an order that can be compared: (name, protocol, port, application protocol).
-type Ports = Vec<(String, String, i32, Option<String>)>;
 
 fn key_of(ports: Option<&Vec<EndpointPort>>) -> Ports {
     let mut key: Ports = ports
@@ -133,14 +130,7 @@ fn families(spec: &ServiceSpec) -> Vec<&'static str> {
 /// The pod's ports for the Service; `None` if it has none of them and is therefore not an endpoint.
 fn ports(spec: &ServiceSpec, pod: &PodView) -> Option<Ports> {
     let service_ports = spec.ports.as_deref().unwrap_or_default();
-    let mut ports: Ports = service_ports
-        .iter()
-        .filter_map(|p| {
-            let protocol = p.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
-            Some((p.name.clone().unwrap_or_default(), protocol, pod.port(p)?, p.app_protocol.clone()))
-        })
-        .collect();
-    ports.sort();
+    let ports = pod.ports(service_ports);
     // Headless services need no ports.
     (!ports.is_empty() || service_ports.is_empty() || !has_address(spec)).then_some(ports)
 }
@@ -184,13 +174,7 @@ fn endpoint(
         node_name: node,
         zone,
         hints,
-        target_ref: Some(ObjectReference {
-            kind: Some("Pod".to_owned()),
-            namespace: Some(pod.metadata.namespace.clone()),
-            name: Some(pod.metadata.name.clone()),
-            uid: Some(pod.metadata.uid.clone()),
-            ..ObjectReference::default()
-        }),
+        target_ref: Some(pod.reference()),
         deprecated_topology: None,
     })
 }

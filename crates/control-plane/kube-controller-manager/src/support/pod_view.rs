@@ -7,12 +7,15 @@ use std::time::Duration;
 use apimachinery::object::Encoded;
 use client::RawInformer;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{NodeSelector, ServicePort};
+use k8s_openapi::api::core::v1::{NodeSelector, ObjectReference, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 
 use crate::support::pods;
+
+/// The name, protocol, number and application protocol of each port of an endpoint.
+pub(crate) type Ports = Vec<(String, String, i32, Option<String>)>;
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -285,6 +288,30 @@ impl PodView {
     pub(crate) fn hostname_for(&self, service: &str) -> Option<&str> {
         let spec = &self.spec;
         (!spec.hostname.is_empty() && &*spec.subdomain == service).then_some(&*spec.hostname)
+    }
+
+    /// How an endpoint names this pod.
+    pub(crate) fn reference(&self) -> ObjectReference {
+        ObjectReference {
+            kind: Some("Pod".to_owned()),
+            namespace: Some(self.metadata.namespace.clone()),
+            name: Some(self.metadata.name.clone()),
+            uid: Some(self.metadata.uid.clone()),
+            ..ObjectReference::default()
+        }
+    }
+
+    /// Those of a Service's ports that this pod has, sorted.
+    pub(crate) fn ports(&self, service_ports: &[ServicePort]) -> Ports {
+        let mut ports: Ports = service_ports
+            .iter()
+            .filter_map(|p| {
+                let protocol = p.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
+                Some((p.name.clone().unwrap_or_default(), protocol, self.port(p)?, p.app_protocol.clone()))
+            })
+            .collect();
+        ports.sort();
+        ports
     }
 
     /// Resolves a service port's target port on this pod.
