@@ -7,6 +7,7 @@ use apimachinery::object::Encoded;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+pub use nftables::Family;
 
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// The endpoint slice controller puts it on slices of services without a cluster IP.
@@ -18,41 +19,6 @@ const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 const ALL_PORTS: &str = "isopod.io/all-ports";
 /// The older form of `loadBalancerSourceRanges`, which counts if the field is empty.
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Family {
-    V4,
-    V6,
-}
-
-impl Family {
-    pub fn of(ip: IpAddr) -> Family {
-        if ip.is_ipv4() { Family::V4 } else { Family::V6 }
-    }
-
-    /// The nftables family and the prefix of its expressions.
-    pub fn name(self) -> &'static str {
-        match self {
-            Family::V4 => "ip",
-            Family::V6 => "ip6",
-        }
-    }
-
-    pub fn address_type(self) -> &'static str {
-        match self {
-            Family::V4 => "ipv4_addr",
-            Family::V6 => "ipv6_addr",
-        }
-    }
-
-    /// Upstream's name, in metrics.
-    pub fn label(self) -> &'static str {
-        match self {
-            Family::V4 => "IPv4",
-            Family::V6 => "IPv6",
-        }
-    }
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Protocol {

@@ -1,48 +1,13 @@
 //! Turns a policy's rule into nftables conditions, and declares the sets that they name. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use ipnet::IpNet;
-use nftables::{Name, Part};
+use nftables::{Family, Name, Part};
 
 use crate::model::{Direction, PodPeer, Port, Protocol, Rule, short_hash};
 
 pub const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Family {
-    V4,
-    V6,
-}
-
-impl Family {
-    pub fn of(ip: IpAddr) -> Family {
-        if ip.is_ipv4() { Family::V4 } else { Family::V6 }
-    }
-
-    /// The family's prefix in nftables expressions.
-    pub fn ip(self) -> &'static str {
-        match self {
-            Family::V4 => "ip",
-            Family::V6 => "ip6",
-        }
-    }
-
-    pub fn digit(self) -> char {
-        match self {
-            Family::V4 => '4',
-            Family::V6 => '6',
-        }
-    }
-
-    pub fn address_type(self) -> &'static str {
-        match self {
-            Family::V4 => "ipv4_addr",
-            Family::V6 => "ipv6_addr",
-        }
-    }
-}
 
 pub fn pods_set(family: Family, peer: &PodPeer) -> String {
     format!("pods{}-{}", family.digit(), peer.id)
@@ -96,7 +61,7 @@ pub fn conditions(rule: &Rule, direction: Direction, sets: &mut Constants) -> Ve
         peers.push((None, String::new()));
     }
     for family in FAMILIES {
-        let ip = family.ip();
+        let ip = family.name();
         for peer in &rule.pods {
             peers.push((Some(family), format!("{ip} {side} @{} ", pods_set(family, peer))));
         }
@@ -149,7 +114,7 @@ fn port_conditions(ports: &[Port], sets: &mut Constants) -> Vec<Condition> {
             .collect();
         for port in names {
             for family in FAMILIES {
-                let (ip, set) = (family.ip(), port_set(family, port));
+                let (ip, set) = (family.name(), port_set(family, port));
                 let text = format!("meta l4proto {name} {ip} daddr . meta l4proto . th dport @{set} ");
                 out.push((Some(family), text));
             }

@@ -11,9 +11,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use netwatch::pod_ports::{self, PREFIX};
-use nftables::Part;
+use nftables::{Family, Part};
 
-use crate::conditions::{FAMILIES, Family, ranges_set};
+use crate::conditions::{FAMILIES, ranges_set};
 use crate::model::Direction;
 
 pub const TABLE: &str = "bridge isopod-pod-ports";

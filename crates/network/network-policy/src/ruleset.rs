@@ -14,12 +14,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use nftables::{Name, Part, Rules};
+use nftables::{Family, Name, Part, Rules};
 
 use crate::cluster_policy::{ClusterPolicy, Stage, Tier};
-use crate::conditions::{
-    FAMILIES, Family, conditions, declare_sets, pods_set, port_names, port_set, ranges_set,
-};
+use crate::conditions::{FAMILIES, conditions, declare_sets, pods_set, port_names, port_set, ranges_set};
 use crate::model::{Direction, Labels, Pod, PodPeer, Policy, Rule, Scope, short_hash};
 use crate::tiers::Tiers;
 use crate::tunnels::{Tunnel, admitting};
@@ -37,7 +35,7 @@ pub fn base(dns: &[IpAddr], ranges: &[IpNet]) -> String {
     out.push_str("set node-guarded { type nf_proto; }\n");
     for family in FAMILIES {
         out.push_str(&ranges_set(family, ranges));
-        let (ip, digit, kind) = (family.ip(), family.digit(), family.address_type());
+        let (ip, digit, kind) = (family.name(), family.digit(), family.address_type());
         let dns: Vec<String> =
             dns.iter().filter(|ip| Family::of(**ip) == family).map(ToString::to_string).collect();
         let dns = match dns.is_empty() {

@@ -7,10 +7,12 @@
 
 mod command;
 mod driver;
+mod family;
 mod table;
 mod watch;
 
 pub use command::{apply, exists, list};
 pub use driver::{Applied, Driver};
+pub use family::Family;
 pub use table::{ElementKey, Name, Part, Rules, Table};
 pub use watch::Watch;
