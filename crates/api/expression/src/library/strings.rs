@@ -40,21 +40,11 @@ pub fn call<'a>(
         }
         ("charAt", 2) => char_at(first, int(1)?),
         ("indexOf", 2) => Ok(Value::Int(index_of(first, text(1)?, 0))),
-        ("indexOf", 3) => {
-            let (needle, from) = (text(1)?, int(2)?);
-            if needle.is_empty() {
-                return Some(Ok(Value::Int(from)));
-            }
-            if from < 0 || from > first.chars().count() as i64 {
-                return Some(fail(format!("index out of range: {from}")));
-            }
-            Ok(Value::Int(index_of(first, needle, from as usize)))
-        }
         ("lastIndexOf", 2) => {
             let length = first.chars().count();
             Ok(Value::Int(last_index_of(first, text(1)?, length)))
         }
-        ("lastIndexOf", 3) => {
+        ("indexOf" | "lastIndexOf", 3) => {
             let (needle, from) = (text(1)?, int(2)?);
             if needle.is_empty() {
                 return Some(Ok(Value::Int(from)));
@@ -62,7 +52,8 @@ pub fn call<'a>(
             if from < 0 || from > first.chars().count() as i64 {
                 return Some(fail(format!("index out of range: {from}")));
             }
-            Ok(Value::Int(last_index_of(first, needle, from as usize)))
+            let search = if function == "indexOf" { index_of } else { last_index_of };
+            Ok(Value::Int(search(first, needle, from as usize)))
         }
         ("lowerAscii", 1) => Ok(first.to_ascii_lowercase().into()),
         ("upperAscii", 1) => Ok(first.to_ascii_uppercase().into()),
