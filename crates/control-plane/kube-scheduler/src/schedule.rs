@@ -253,7 +253,7 @@ pub fn schedule(pod: &Pod, snapshot: &Snapshot, tie: u64) -> Decision {
     decide(&Profile::default(), &pod, snapshot, &mut Memory::default(), tie)
 }
 
-/// Schedules one pod. `tie` breaks ties between equally good nodes.
+/// Chooses a node for one pod, or says why none fits. `tie` breaks ties between equally good nodes.
 pub fn decide(
     profile: &Profile,
     pod: &Arc<Pod>,
@@ -261,12 +261,16 @@ pub fn decide(
     memory: &mut Memory,
     tie: u64,
 ) -> Decision {
+    // A node on which room was made for this pod comes first.
     if let Some(node) = nominated(profile, pod, snapshot, memory) {
         return Decision::Node(node);
     }
+
+    // The results for earlier pods with the same needs often spare a visit to every node.
     if let Some(slot) = choose_from_caches(profile, pod, snapshot, memory, tie) {
         return Decision::Node(snapshot.nodes[slot].name.clone());
     }
+
     let feasible = feasible(profile, pod, snapshot, memory);
     tracing::debug!(
         nodes = feasible.refused.nodes,

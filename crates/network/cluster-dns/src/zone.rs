@@ -76,14 +76,19 @@ impl Zone {
         Some(Record::from_rdata(self.origin.clone(), TTL_S, RData::SOA(soa)))
     }
 
-    /// Looks up `name`. `serial` is for the SOA, `turn` rotates multi-record answers.
+    /// Answers a query for a name in the cluster's domain, or for the reverse name of an address.
+    ///
+    /// `serial` is the number in the SOA record. `turn` rotates the records of an answer, so that clients spread.
     pub fn lookup(&self, index: &Index, name: &Name, kind: RecordType, serial: u32, turn: usize) -> Lookup {
         if !self.contains(name) {
             return self.reverse(index, name, kind, Endpoints::Named);
         }
+
+        // `web.shop.svc.cluster.local` becomes `["svc", "shop", "web"]`.
         let lower = name.to_lowercase().to_ascii();
         let below = lower.trim_end_matches('.').strip_suffix(&self.text).unwrap_or_default();
         let labels: Vec<&str> = below.trim_end_matches('.').rsplit('.').filter(|l| !l.is_empty()).collect();
+
         match labels.as_slice() {
             [] => self.apex(name, kind, serial),
             ["dns-version"] => match kind {

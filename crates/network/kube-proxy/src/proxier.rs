@@ -261,9 +261,11 @@ impl Proxier {
         }
     }
 
-    /// Syncs the kernel with the informer caches. Returns `false` if a retry is needed.
+    /// Sends the rules of the changed Services to the kernel. Returns `false` if a retry is needed.
     async fn sync(&mut self) -> bool {
         let begin = Instant::now();
+
+        // A change of this node, or of the set of dead nodes, can affect every Service.
         let node_changed = self.dirty.node.swap(false, Ordering::AcqRel) && self.sync_node();
         let mut keys = std::mem::take(&mut *self.dirty.keys.lock());
         let avoided_before = std::mem::replace(&mut self.avoided, self.silent.current());
@@ -271,10 +273,12 @@ impl Proxier {
             keys.extend(self.services.list(None).iter().map(|s| s.key()));
         }
         self.health.behind();
+
         let mut pending = FAMILIES.map(|_| Pending::default());
         let bases = FAMILIES.map(|family| self.base(family));
         let keys: Vec<String> = keys.into_iter().collect();
-        // Run once even without changed services: the base may have changed.
+
+        // The empty first portion updates the rules that belong to no Service.
         let portions = std::iter::once(&[][..]).chain(keys.chunks(DECODE_BATCH));
         for keys in portions {
             let changes = self.decode(keys);
@@ -283,6 +287,8 @@ impl Proxier {
                 self.stage_changes(base, &changes, begin, pending);
             }
         }
+
+        // Apply the changes of each IP family together.
         let mut fine = true;
         for (family, pending) in FAMILIES.into_iter().zip(pending) {
             fine &= self.apply(family, pending, begin).await;
@@ -291,6 +297,7 @@ impl Proxier {
             self.health.updated();
             self.config.attempts.succeeded();
         }
+
         self.report().await;
         fine
     }

@@ -113,12 +113,13 @@ pub struct UdpService {
     pub endpoints: BTreeSet<(IpAddr, u16)>,
 }
 
-/// The rules for one service.
+/// The nftables rules that send the connections for one Service to its endpoints, in one IP family.
 pub fn service_rules(service: &Service, slices: &[Slice], family: Family, context: &Context) -> ServiceRules {
     let mut rules = ServiceRules::default();
     let Some(cluster_ip) = service.cluster_ips.iter().copied().find(|ip| Family::of(*ip) == family) else {
         return rules;
     };
+
     let mut local = BTreeSet::new();
     for port in &service.ports {
         let endpoints = endpoints_of(slices, family, port);
@@ -126,6 +127,7 @@ pub fn service_rules(service: &Service, slices: &[Slice], family: Family, contex
         let choice = categorize(&endpoints, service, port, &context.place);
         Port { service, port, cluster_ip, family, context, choice, rules: &mut rules }.write();
     }
+
     rules.local_ready = local.len();
     rules.health_check_port = service.health_check_port;
     rules

@@ -85,6 +85,8 @@ impl Driver {
         if was_in_sync && difference.is_empty() {
             return Ok(Applied::Nothing);
         }
+
+        // The table counts as unknown while it is written, in case this future is dropped.
         self.invalidate(family);
         let outcome = if was_in_sync && self.update(family, difference).await {
             Ok(Applied::Difference)
@@ -93,6 +95,7 @@ impl Driver {
         };
         self.in_sync.insert(family, outcome.is_ok());
         self.skip_own_events();
+
         if outcome.is_err() {
             self.failures += 1;
             self.due.get_or_insert_with(|| Instant::now() + self.retry.next_delay());

@@ -378,7 +378,9 @@ impl Log {
         }
     }
 
-    /// Logs and applies a batch; returns false on a fatal log error.
+    /// Appends a batch of writes to the log with one sync, applies it to the state, and answers the writers.
+    ///
+    /// Returns false if the log has failed for good.
     fn commit(&mut self, batch: &mut Vec<Proposal>) -> bool {
         self.encode(batch);
         let logged = if self.buffer.len() > self.shared.options.frame_bytes_max.min(frame::PAYLOAD_MAX) {
@@ -386,6 +388,7 @@ impl Log {
         } else {
             self.append()
         };
+
         match logged {
             Ok(()) => {
                 self.apply(batch);

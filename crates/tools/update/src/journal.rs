@@ -22,7 +22,7 @@ pub const MANAGER: &str = "isopod-update";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 const KEY: &str = "journal";
 const FORMAT: u32 = 1;
-/// Earlier releases cannot continue an update that has `jobs`.
+/// The format of a journal that has `jobs`. Version 0.5.0 has written both formats.
 const FORMAT_WITH_JOBS: u32 = 2;
 /// For so long after the backup, the consent to an update includes the return of its data.
 const FRESH_MINUTES: i64 = 30;
@@ -105,7 +105,7 @@ impl Change {
         self.kind == "Job"
     }
 
-    /// Whether it is that of the init container with which Compose fills a service's volumes.
+    /// True if this change updates Compose's `isopod-seed` container, which fills a service's volumes.
     pub fn is_internal(&self) -> bool {
         self.container == "isopod-seed"
     }

@@ -334,10 +334,12 @@ impl ResourceCache {
         state.closed = true;
     }
 
-    /// Applies changes of the store, and notifies watchers of all of them at once, unless those are still busy: then at the
-    /// time returned, by [`ResourceCache::notify`].
+    /// Applies changes of the store to the cached objects, and notifies the watchers once for all of them.
+    ///
+    /// If the watchers are still busy, it returns the time at which the caller must call [`ResourceCache::notify`].
     pub(super) fn apply(&self, changes: impl IntoIterator<Item = Incoming>) -> Option<Instant> {
         let ready: Vec<_> = changes.into_iter().filter_map(|change| self.ready(change)).collect();
+
         let mut state = self.state.write();
         let mut events = Vec::with_capacity(ready.len());
         let (mut newest, mut gap) = (0, None);
@@ -350,6 +352,7 @@ impl ResourceCache {
                     state.changed_early.insert(key.clone(), revision);
                 }
             }
+
             let was_unreadable = state.unreadable.remove(&key);
             if was_unreadable || matches!(put, Change::Unreadable) {
                 gap = Some(revision);
@@ -365,14 +368,17 @@ impl ResourceCache {
                     continue;
                 }
             };
+
             let previous = match &put {
                 Some(object) => state.objects.insert(key, object.clone()),
                 None => state.objects.remove(&key),
             };
-            // The ring still holds it, but no list asks for it any more.
+
+            // The ring of recent events keeps the previous revision, but no list needs its protobuf message any more.
             previous.iter().for_each(|previous| previous.message.forget());
             state.revision = state.revision.max(revision);
             newest = revision;
+
             events.push(match (put, previous) {
                 (Some(object), previous) => {
                     let kind = if previous.is_some() { EventKind::Modified } else { EventKind::Added };
@@ -385,12 +391,14 @@ impl ResourceCache {
                 (None, None) => continue,
             });
         }
+
         if let Some(revision) = gap {
-            // No event can tell of such a change, so watchers must list again.
+            // No event can report that an object became unreadable or readable, so watchers must list again.
             state.notify();
             state.subscribers.clear();
             state.ring.start_after(revision);
         }
+
         let later = state.publish(events);
         drop(state);
         if newest > 0 {

@@ -259,6 +259,8 @@ fn warning_value(text: &str) -> String {
     out
 }
 
+/// Takes a request through authentication, audit, impersonation, flow control and authorization, in that order, and
+/// then to its handler. A caller in this process is known already, and skips impersonation and flow control.
 async fn answer(
     server: &Arc<Server>,
     call: &mut Call,
@@ -268,6 +270,8 @@ async fn answer(
     let (received, started) = (Timestamp::now(), Instant::now());
     let trusted = matches!(caller, Caller::Known(_));
     let policy = server.registry.policy()?;
+
+    // Find out who calls. A failure is returned only after the request has its audit record.
     let identified = async {
         let limit = time_limit(call, server.request_timeout)?;
         wait_until_loaded(server, &call.info).await?;
@@ -278,6 +282,7 @@ async fn answer(
         Ok::<_, Status>(limit)
     };
     let identified = identified.await;
+
     // The audit policy applies to the caller, who must not escape it by impersonating somebody.
     if let Some(audit) = &server.audit {
         let id = audit_id.to_str().unwrap_or_default();
@@ -286,15 +291,19 @@ async fn answer(
             .map(Box::new);
     }
     let limit = identified?;
+
     if let Some(record) = &mut call.record
         && Box::pin(record.begin()).await.is_err()
     {
         return Ok(broken(call, "failed to store audit event"));
     }
-    // Before impersonation, by which an administrator becomes anybody.
+
+    // Reserved routes are checked before impersonation, by which an administrator becomes anybody.
     if call.method == Method::POST && !call.info.is_resource {
         check_reserved(server, &policy, call)?;
     }
+
+    // From here on, `call.user` is the impersonated user, and no credential is left in the headers.
     let mut impersonation = None;
     if !trusted && let Some(other) = policy.reviews.impersonate(&call.user, &call.headers, &call.info).await?
     {
@@ -309,6 +318,8 @@ async fn answer(
         call.impersonator = std::mem::replace(&mut call.user, other.user).name;
     }
     policy.authenticator.remove_credentials(&mut call.headers);
+
+    // Flow control. Watches and other long requests take no slot, because they would never give it back.
     let long = is_long(&call.info);
     let (mut _slot, mut _permit) = (None, None);
     if !long && !trusted {
@@ -328,7 +339,8 @@ async fn answer(
         let reads = matches!(call.info.verb.as_str(), "get" | "list" | "watch" | "head");
         server.metrics.at_work(reads)
     });
-    // Probes must work before the roles that allow them exist.
+
+    // Authorization. Health probes must work before the roles that allow them exist.
     let open = is_health(&call.info.path) && !server.registry.is_started();
     let began = Instant::now();
     let decision = match &mut call.record {
@@ -346,6 +358,8 @@ async fn answer(
         Decision::Deny(reason) => return Err(failure::access_denied(&call.user, &call.info, &reason)),
         Decision::Failed(why) => return Ok(broken(call, &why)),
     }
+
+    // Only short requests have a time limit.
     if long {
         return dispatch(server, call, impersonation).await;
     }
@@ -434,6 +448,7 @@ fn broken(call: &Call, why: &str) -> Response<Body> {
     respond::text(http::StatusCode::INTERNAL_SERVER_ERROR, text)
 }
 
+/// Hands an authorized request to the part of the server that serves its path.
 async fn dispatch(
     server: &Arc<Server>,
     call: &mut Call,
@@ -447,6 +462,7 @@ async fn dispatch(
     {
         return answer;
     }
+
     if call.info.path == tunnel::PATH
         && let Some(tunnels) = server.kubelets.tunnels.get()
     {
@@ -457,6 +473,8 @@ async fn dispatch(
             call,
         );
     }
+
+    // The routes that the embedding program has added, such as `/isopod/servers`.
     let extension = match call.info.is_resource {
         true => None,
         false => server.extensions.read().get(call.info.path.as_str()).cloned(),
@@ -483,6 +501,7 @@ async fn dispatch(
     if let Some(handler) = server.streaming_handler(&call.info) {
         return Box::pin(streaming::answer(&handler, call, server.registry.ending.clone())).await;
     }
+
     if call.info.is_resource {
         Box::pin(handler::serve(server, call)).await
     } else {

@@ -87,6 +87,7 @@ fn not_served(server: &Server, info: &RequestInfo) -> Result<Response<Body>, Sta
     Err(Status::no_such_resource())
 }
 
+/// Checks that the resource has the request's verb, and calls the function for that verb.
 async fn serve_entry(
     server: &Arc<Server>,
     entry: &Arc<Entry>,
@@ -98,13 +99,16 @@ async fn serve_entry(
     let collection = matches!(info.verb.as_str(), "list" | "watch" | "deletecollection");
     check_path(entry, info)?;
     call.routed = true;
+
     if !info.subresource.is_empty() {
         return Box::pin(subresource::serve(server, entry, call)).await;
     }
+
     if info.verb == "watch" && call.method != Method::GET {
         return Err(Status::no_such_method());
     }
-    // A collection takes no name, and a change needs one.
+
+    // An object is created at its collection's path, and is changed at its own.
     let misplaced = match info.verb.as_str() {
         "create" => !info.name.is_empty(),
         "update" | "patch" => info.name.is_empty(),
@@ -115,14 +119,18 @@ async fn serve_entry(
         return Err(Status::no_such_method());
     }
     call.check_route(entry)?;
+
     if !deprecated.is_empty() {
         call.notes.warnings.push(deprecated.to_owned());
         call.deprecated = true;
         call.notes.annotations.insert("k8s.io/deprecated".to_owned(), "true".to_owned());
     }
+
+    // Resources such as TokenReview are answered, but never stored.
     if entry.cache.is_none() {
         return Box::pin(subresource::serve_unstored(server, entry, call)).await;
     }
+
     let namespace = if entry.namespaced { info.namespace.as_str() } else { "" };
     if collection {
         let (labels, fields) = request_info::selectors(info, &call.query)?;
@@ -147,6 +155,7 @@ async fn serve_entry(
             _ => Box::pin(verbs::delete_collection(registry, entry, call, &selection)).await,
         };
     }
+
     match info.verb.as_str() {
         "get" => verbs::get(registry, entry, call).await,
         "create" => Box::pin(verbs::create(registry, entry, call)).await,

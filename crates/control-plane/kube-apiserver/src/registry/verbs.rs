@@ -199,6 +199,7 @@ pub fn check_name(info: &RequestInfo, object: &Value) -> Result<(), Status> {
     }
 }
 
+/// Answers a POST to a collection: decodes the body, stores the object, and returns it as stored.
 pub async fn create(
     registry: &Registry,
     entry: &Arc<Entry>,
@@ -208,6 +209,7 @@ pub async fn create(
     let mut object = call.decode(entry.shape()).await?;
     check_identity(entry, &call.info, &mut object)?;
     entry.strategy.read_request(&mut object);
+
     let mut write = call.write(registry, entry, &call.user, "")?;
     let written = Box::pin(write.create(&call.info.namespace, object)).await;
     call.notes.append(&mut write.notes);

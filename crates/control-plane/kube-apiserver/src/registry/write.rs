@@ -301,8 +301,9 @@ impl Write<'_> {
         meta::wipe_system_fields(meta::metadata(&mut object));
         self.drop_duplicate_owners(&mut object, "");
         entry.strategy.defaults(&mut object);
+
+        // Record who owns which field. Webhooks for admission or conversion need that record inside the object.
         let shown = self.has_external_admission(Operation::Create);
-        // Webhooks that convert want whole objects.
         let managed = match shown || entry.strategy.is_unstructured() {
             true => Err(Unusual),
             // Nobody looks at the managed fields before they are stored: they need not become values.
@@ -312,11 +313,14 @@ impl Write<'_> {
             ownership::created(&self.owner(), &mut object);
             None
         });
+
         self.finish_create(namespace, object, managed, shown).await
     }
 
-    /// As [`Write::create`] where the managed fields are settled: in the object or, as JSON, beside it. `shown` says that others
-    /// than this server's own plugins may change the object, and need not leave it complete.
+    /// Runs mutating admission on a new object, gives it a UID and a name, and stores it.
+    ///
+    /// `managed` has the managed fields as JSON, unless they are in the object. `shown` is true if a webhook or policy may
+    /// change the object, which then needs its defaults again.
     async fn finish_create(
         &mut self,
         namespace: &str,
@@ -328,6 +332,7 @@ impl Write<'_> {
         if entry.namespaced {
             meta::set(&mut object, "namespace", namespace);
         }
+
         let name = meta::text(&object, "name").to_owned();
         let namespace_seen = entry.namespace_of(namespace, &name).to_owned();
         self.admit(Operation::Create, &namespace_seen, &name, &mut object, None, Phase::Mutating).await?;
@@ -335,6 +340,7 @@ impl Write<'_> {
             self.drop_duplicate_owners(&mut object, AFTER_ADMISSION);
             entry.strategy.defaults(&mut object);
         }
+
         let metadata = meta::metadata(&mut object);
         metadata.insert("uid".to_owned(), apimachinery::names::uid().into());
         metadata.insert("creationTimestamp".to_owned(), registry.clock.now_rfc3339().into());
@@ -343,11 +349,13 @@ impl Write<'_> {
         } else {
             metadata.remove("namespace");
         }
+
         let base = meta::text(&object, "generateName").to_owned();
         let managed = managed.as_deref();
         if !meta::text(&object, "name").is_empty() || base.is_empty() {
             return self.insert(namespace, &namespace_seen, object, managed).await;
         }
+
         // Each name is prepared, validated and admitted anew: some kinds repeat it in labels, and policies may judge it.
         let mut unnamed = Vec::with_capacity(1024);
         write_json(&mut unnamed, &object);
@@ -381,12 +389,14 @@ impl Write<'_> {
         if entry.rules.named_by_uid && meta::text(&object, "name").is_empty() {
             meta::set(&mut object, "name", apimachinery::names::uid());
         }
+
         let name = meta::text(&object, "name").to_owned();
         let mut errors = entry.strategy.validate(&object);
         self.check_expressions(&object, None, &mut errors);
         self.invalid(&name, errors)?;
         self.notes.warnings.extend(entry.strategy.warnings("", &object, None));
 
+        // A Service gets its addresses and ports here. They are released unless the write reaches the store.
         let mut allocation = self.allocate(&mut object, None).await?;
         let written =
             self.admit_and_insert(namespace, namespace_seen, object, managed, &mut allocation).await;
@@ -408,11 +418,12 @@ impl Write<'_> {
         let name = meta::text(&object, "name").to_owned();
         self.admit(Operation::Create, namespace_seen, &name, &mut object, None, Phase::Validating).await?;
 
-        // What is no number counts as none, and a rehearsal does not come as far as this.
+        // A resourceVersion that is not a number counts as none. A dry run accepts any.
         let given = meta::text(&object, "resourceVersion").parse::<u64>().unwrap_or(0);
         if given != 0 && !self.dry_run {
             return Err(Status::unknown("resourceVersion should not be set on objects to be created"));
         }
+
         entry.strategy.to_stored(&mut object)?;
         let mut encoded = encode_with(entry, &mut object, managed);
         check_limits(&encoded, &object, None)?;
@@ -420,7 +431,7 @@ impl Write<'_> {
         if self.dry_run {
             return match cache.get(&entry.key(namespace, &name)) {
                 Some(there) => Err(self.taken(&name, Some(&there))),
-                // A rehearsal shows the version that was sent.
+                // A dry run returns the resourceVersion that was sent.
                 None if given != 0 => {
                     let object = Arc::new(Encoded { resource_version: given, ..encoded });
                     Ok(Written { object, created: true })
@@ -428,6 +439,7 @@ impl Write<'_> {
                 None => Ok(Written { object: without_revision(encoded), created: true }),
             };
         }
+
         let is_apply = object["metadata"]["managedFields"][0]["operation"] == "Apply";
         // A decoded object is ten times the size of its JSON, so it is not kept during the wait for the disk.
         drop(object);

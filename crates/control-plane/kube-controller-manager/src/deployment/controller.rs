@@ -132,14 +132,20 @@ impl Controller {
         }
     }
 
+    /// Takes one Deployment a step towards its spec, by creating, scaling and deleting its ReplicaSets.
+    ///
+    /// Returns how soon to look again, even if nothing changes.
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(object) = self.deployments.get_key(key) else { return Ok(None) };
-        // Writes from such a cache would be refused. The informers' events queue the Deployment again.
+
+        // If the caches lack this controller's last writes, the next ones would be refused as conflicts. The informers'
+        // events queue the Deployment again.
         if self.statuses.is_after(object.uid(), object.resource_version)
             || self.set_writes.is_after(object.uid(), self.sets.revision())
         {
             return Ok(Some(RECHECK));
         }
+
         let Some(mut deployment) = self.deployments.decode_without_managed_fields(&object) else {
             return Ok(None);
         };
@@ -152,6 +158,8 @@ impl Controller {
             );
             return Ok(None);
         }
+
+        // Adopt the ReplicaSets that match. The new one is the ReplicaSet with the Deployment's template.
         let owner = Owner::of(&deployment);
         let owned = ownership::claim::<Deployment, ReplicaSet>(
             &self.ctx,
@@ -167,6 +175,7 @@ impl Controller {
         if owner.deleting {
             return self.write_status(deployment, &sets).await;
         }
+
         self.record_pause(&mut deployment).await?;
         let paused = deployment.spec.paused.unwrap_or(false);
         let targets = Targets::of(&deployment);
@@ -176,6 +185,7 @@ impl Controller {
             .any(|s| replicas(s) > 0 && desired_annotation(s).is_some_and(|d| d != targets.replicas));
         // Only a rolling update shares pods among several ReplicaSets. Recreating ends the old ones, whatever their size.
         let scales = targets.rolling || sets.all().iter().filter(|s| replicas(s) > 0).count() <= 1;
+
         if paused || (scaling && scales) {
             tracing::debug!(
                 paused,
@@ -191,6 +201,7 @@ impl Controller {
             }
             return self.write_counts(deployment, &sets).await;
         }
+
         match targets.rolling {
             true => self.roll(&mut deployment, &mut sets).await?,
             false => self.recreate(&mut deployment, &mut sets).await?,

@@ -123,6 +123,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
 }
 
 impl Controller {
+    /// Makes the EndpointSlices of one Service list the pods that it selects, with their addresses and readiness.
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(service) = find_service(&self.services, key) else { return Ok(None) };
         let Some(selector) = service.spec.as_ref().and_then(selector) else { return Ok(None) };
@@ -133,12 +134,14 @@ impl Controller {
             // Informer events requeue the key; the timer only covers writes whose events never arrive.
             return Ok(Some(Duration::from_secs(5)));
         }
+
         let mut pods = views(&self.pods, &self.pods.select(namespace, &selector));
         // The pods of a deleted node stay ready until they are collected.
         if service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses) != Some(true) {
             pods.retain(|pod| !pod.is_scheduled() || self.nodes.get("", &pod.spec.node_name).is_some());
         }
         self.queue.rest(key.to_owned(), pacing::pause(pods.len()));
+
         let zone = |node: &str| {
             let node = self.nodes.get("", node)?;
             node.attributes.label(ZONE).filter(|z| !z.is_empty()).map(str::to_owned)
@@ -151,7 +154,8 @@ impl Controller {
         } else {
             self.balanced.lock().remove(key);
         }
-        // Those that a finalizer keeps can be neither reused nor deleted again.
+
+        // A slice that a finalizer keeps can be neither reused nor deleted again.
         slices.retain(|slice| !slice.attributes.deleting);
         let slices: Vec<EndpointSlice> =
             slices.iter().filter_map(|slice| self.slices.decode_without_managed_fields(slice)).collect();
@@ -169,6 +173,8 @@ impl Controller {
         for why in &plan.unbalanced {
             self.recorder.warning(&reference(&*service), "TopologyAwareHintsDisabled", why);
         }
+
+        // New slices are written before old ones are deleted, so that the Service keeps its endpoints meanwhile.
         let api: Api<EndpointSlice> = self.ctx.client.namespaced(namespace);
         for slice in &plan.create {
             match decoding::save(&self.ctx.client.kube(), slice).await {

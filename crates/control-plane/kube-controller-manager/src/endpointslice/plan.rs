@@ -51,7 +51,7 @@ fn slice_ports(key: &Ports) -> Vec<EndpointPort> {
         .collect()
 }
 
-/// `max` is how many endpoints a slice may have.
+/// Decides which of a Service's slices to create, update and delete. `max` is how many endpoints a slice may have.
 pub(super) fn plan(
     service: &Service,
     pods: &[Arc<PodView>],
@@ -63,6 +63,7 @@ pub(super) fn plan(
     let spec = service.spec.as_ref().map(Cow::Borrowed).unwrap_or_default();
     let families = families(&spec);
     let mut plan = Plan::default();
+
     // A slice of an earlier service of this name is about to be collected.
     let (present, useless): (Vec<&EndpointSlice>, Vec<_>) = present.iter().partition(|slice| {
         let mut owners = slice.metadata.owner_references.iter().flatten();
@@ -70,6 +71,7 @@ pub(super) fn plan(
             && owners.any(|o| Some(&o.uid) == service.metadata.uid.as_ref())
     });
     plan.delete.extend(useless.iter().filter_map(|slice| slice.metadata.name.clone()));
+
     for family in families {
         let mut wanted: BTreeMap<Ports, Vec<Endpoint>> = BTreeMap::new();
         for pod in pods.iter().filter(|p| p.is_endpoint(true)) {
@@ -78,16 +80,20 @@ pub(super) fn plan(
                 wanted.entry(ports).or_default().push(endpoint);
             }
         }
+
         if topology::is_requested(service)
             && let Err(Unbalanced(why)) = topology::hint(wanted.values_mut().flatten(), shares)
         {
             plan.unbalanced.push(format!("{why}, addressType: {family}"));
         }
+
         let here: Vec<&EndpointSlice> =
             present.iter().copied().filter(|s| s.address_type == family).collect();
         plan_family(service, &spec, family, wanted, &here, max, &mut plan);
     }
+
     reuse(&mut plan, &present);
+
     // The garbage collector may be waiting for the last slice to go.
     if service.metadata.deletion_timestamp.is_some() {
         plan.create.clear();

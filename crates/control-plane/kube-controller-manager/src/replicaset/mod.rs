@@ -119,6 +119,9 @@ impl<K: Replicated> Controller<K> {
         }
     }
 
+    /// Creates or deletes pods until one ReplicaSet or ReplicationController has enough, and writes its status.
+    ///
+    /// Returns how soon to look again, even if nothing changes.
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(set) = self.sets.get_key(key).and_then(|set| self.sets.decode_without_managed_fields(&set))
         else {
@@ -127,10 +130,14 @@ impl<K: Replicated> Controller<K> {
             self.statuses.forget(key);
             return Ok(None);
         };
-        // Its status would be refused. The informer's event queues the set again.
+
+        // If the cache lacks the last status, the next would be refused as a conflict. The informer's event queues
+        // the set again.
         if self.statuses.lags(&self.ctx, key, &set).await? {
             return Ok(Some(RECHECK));
         }
+
+        // Adopt the pods that match. `settled` is false until the cache shows the pods that were last created or deleted.
         let owner = Owner::of(&set);
         let settled = self.expectations.satisfied(key, self.pods.revision());
         let terms = Terms { active_only: true, ..Terms::default() };
@@ -139,6 +146,7 @@ impl<K: Replicated> Controller<K> {
         let pods = plan::Pods::of(&set, &self.pods, &owned);
         let active = &pods.active;
 
+        // Act only on a settled cache, or the same pods would be created twice.
         let lacks_spares = pods.spares.missing().next().is_some();
         let lacks_pods = active.len() < usize::try_from(set.replicas()).unwrap_or_default() || lacks_spares;
         let pause = self.rejections.remaining(key, set.meta().generation).filter(|_| lacks_pods);
@@ -146,6 +154,8 @@ impl<K: Replicated> Controller<K> {
             true => self.manage(key, &set, &owner, &pods, &owned).await.err(),
             false => None,
         };
+
+        // The status is written even after a failure, which it reports as a condition.
         let now = self.ctx.clock.now();
         let failure_text = failure.as_ref().map(message);
         let status = plan::status(&set, &pods, failure_text.as_deref(), now);
@@ -170,6 +180,7 @@ impl<K: Replicated> Controller<K> {
         if let Some(error) = failure {
             return Err(error.into());
         }
+
         // Ready pods become available after `minReadySeconds` without any event.
         let waits = active.iter().filter_map(|p| p.available_in(min_ready_seconds, now));
         let retry = lacks_spares.then_some(spares::RETRY_EVERY);
@@ -178,7 +189,7 @@ impl<K: Replicated> Controller<K> {
         Ok(soon.chain((!self.expectations.satisfied(key, self.pods.revision())).then_some(RECHECK)).min())
     }
 
-    /// `pods` is what the plan reads of the objects in `owned`.
+    /// Creates or deletes the pods that `plan::replicas` asks for. `pods` is what the plan reads of the objects in `owned`.
     async fn manage(
         &self,
         key: &str,

@@ -106,7 +106,9 @@ impl Placement {
 }
 
 impl Reporter {
-    /// The task is as large as its largest step, so the steps are boxed.
+    /// Binds the pod to its chosen node, once its volumes and devices are ready. A failure gives up the reservation.
+    ///
+    /// The steps are boxed, because a task is as large as its largest step.
     pub(super) async fn bind(self, placement: Placement, began: Instant, permit: OwnedSemaphorePermit) {
         let pod = &placement.pod;
         let (attempts, flushed) = {

@@ -251,6 +251,8 @@ fn configure_pod(request: &Request, ns: &File, success: &Success, up: bool) -> R
     })
 }
 
+/// Connects a new pod to the node's bridge, and gives it addresses and routes. A failure leaves neither a link nor an
+/// address behind.
 pub fn add(request: &Request) -> Result<Success, Error> {
     let conf = read(request)?;
     let layer3 = request.config["ipam"]["type"].as_str().is_some_and(|t| !t.is_empty());
@@ -259,10 +261,13 @@ pub fn add(request: &Request) -> Result<Success, Error> {
     }
     let ns = netns::open(&request.netns)?
         .ok_or_else(|| Error::generic(format!("failed to open netns {:?}: no such file", request.netns)))?;
+
+    // Reserve the addresses. Without an IPAM plugin, the pod gets only a link.
     let mut success = match layer3 {
         true => ipam(Command::Add, request)?.unwrap_or_default(),
         false => Success::default(),
     };
+
     let attached = (|| {
         if layer3 && success.ips.is_empty() {
             return Err(Error::generic("IPAM plugin returned missing IP config"));
@@ -270,6 +275,7 @@ pub fn add(request: &Request) -> Result<Success, Error> {
         complete(&conf, &mut success);
         attach(request, &conf, &ns, success.clone())
     })();
+
     if attached.is_err() {
         if layer3 {
             let _ = ipam(Command::Del, request);

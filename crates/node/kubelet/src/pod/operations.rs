@@ -162,7 +162,9 @@ impl PodContext {
         Err(SandboxError::Other(text))
     }
 
-    /// Sets up volumes, directories and the cgroup, then creates the sandbox.
+    /// Sets up the pod's directories, cgroup, devices and volumes, and has the runtime create its sandbox.
+    ///
+    /// The sandbox holds the namespaces that the containers share. The runtime calls the CNI plugins for its network.
     pub async fn create_sandbox(&self, attempt: u32, observed: &Observed) -> Result<(), SandboxError> {
         self.check_network().await?;
         self.stop_forgotten(observed).await.map_err(|e| SandboxError::Other(e.to_string()))?;
@@ -172,11 +174,14 @@ impl PodContext {
             let text = "Pod sandbox changed, it will be killed and re-created.";
             self.deps.events.normal(&pod_reference(&self.pod), "SandboxChanged", text);
         }
+
         if let Some(refusal) =
             crate::model::sysctls::refusal(&self.pod, &self.deps.config.allowed_unsafe_sysctls)
         {
             return Err(SandboxError::Other(refusal));
         }
+
+        // Prepare the machine.
         let dir = sandbox::log_dir(&self.deps.config, &self.pod);
         let (root, uid) = (self.deps.config.root_dir.clone(), self.handle.uid.clone());
         blocking(move || pod_logs::create(&root, &uid, &dir).map_err(at(&dir)))
@@ -192,12 +197,15 @@ impl PodContext {
             self.warn("FailedPrepareDynamicResources", text.clone());
             SandboxError::Other(text)
         })?;
+
         // A volume that cannot be refreshed, as after its ConfigMap was deleted, serves with what it has.
         if let Err(error) = self.sync_volumes(observed).await
             && !self.volumes.lock().await.are_usable(&self.deps.volumes, &self.pod)
         {
             return Err(error);
         }
+
+        // Check that the runtime can run this pod.
         let fail = |text: String| {
             let text = format!("Failed to create pod sandbox: {text}");
             self.warn("FailedCreatePodSandBox", text.clone());
@@ -212,6 +220,7 @@ impl PodContext {
             user_namespace::check(&self.pod, &handler, &status.runtime_handlers)
                 .map_err(|e| fail(e.to_string()))?;
         }
+
         let own = &self.deps;
         let users = user_namespace::allocate(&self.pod, &own.config.root_dir, "/etc".as_ref())
             .map_err(|e| fail(e.to_string()))?;
@@ -221,6 +230,7 @@ impl PodContext {
         }
         let config =
             sandbox::config(&self.pod, attempt, users, Some(dns), &own.config, &own.resources.cgroups);
+
         let cri = own.cri.clone();
         let _waiting = self.handle.progress.begin(Work::Runtime("create the sandbox".into()));
         let created = self.starts.run(async move { cri.run_sandbox(config, handler).await }).await;
@@ -527,6 +537,7 @@ impl PodContext {
         };
         let (container, pod_ips) = (&spec_container, self.pod_ips(observed));
         let reference = container_reference(&self.pod, kind, name);
+
         self.stop_forgotten(observed).await.map_err(|e| error("RunContainerError", e.to_string()))?;
         if let Some(service) = self.awaited_network(name) {
             let message = format!("waiting for the service {service}, whose network this container shares");
@@ -536,6 +547,8 @@ impl PodContext {
                 retry_at: now + SHARED_NETWORK_RETRY,
             });
         }
+
+        // Pull the image if needed, and create the container. Its OCI spec can still be edited until it starts.
         let Some(id) = self.create(kind, container, restarts, observed, &reference).await? else {
             return Ok(());
         };
@@ -550,6 +563,7 @@ impl PodContext {
                 ..error("CreateContainerError", failure)
             });
         }
+
         // The container may be restarting for a resize, and its limits cannot exceed the pod cgroup's. If the pod
         // shrinks, its cgroup is updated afterwards.
         let may_differ = restarts > 0 || self.handle.resized().is_some();
@@ -557,6 +571,7 @@ impl PodContext {
         if let Some(limits) = &deps.resources.memory_limits {
             limits.before_start().await;
         }
+
         let (own, started) = (deps.clone(), id.clone());
         let start = async move { own.cri.start_container(&started).await };
         let starting = self.handle.progress.begin(Work::Runtime(format!("start container {name}")));
@@ -574,6 +589,7 @@ impl PodContext {
         deps.events.normal(&reference, "Started", "Container started");
         self.warn_of_denied_signals(container, &id, &reference);
         deps.resources.alignment.started();
+
         let logs = &deps.config.pod_logs_dir;
         let log = sandbox::log_dir(&deps.config, &self.pod).join(container::log_name(name, restarts));
         if let Err(error) = log_links::add(logs, &self.pod, name, &id, &log) {
@@ -583,6 +599,7 @@ impl PodContext {
                 "failed to create the container's log symlink; log collectors may miss its log"
             );
         }
+
         if let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.post_start.as_ref()) {
             tracing::debug!(container = name, "running the postStart hook");
             self.handle.observe_again();
@@ -602,6 +619,7 @@ impl PodContext {
                 return Err(error("PostStartHookError", text));
             }
         }
+
         if container.stdin_once == Some(true) {
             tokio::time::sleep(BEFORE_ATTACH).await;
         }

@@ -142,26 +142,32 @@ fn next_restarts(pod: &Pod, observed: &Observed, name: &str) -> u32 {
     }
 }
 
-/// The next steps of a pod that ought to run.
+/// Decides the next steps of a pod that ought to run: first its sandbox, then its init containers, then the others.
+///
+/// `observed` is what the runtime has, and `know` is what only the kubelet knows, such as the results of probes.
 pub fn plan(pod: &Pod, observed: &Observed, know: &Knowledge<'_>) -> Plan {
     let mut plan = Plan::default();
     if know.sandbox_busy {
         return plan;
     }
+
     let Some(sandbox) = observed.current() else {
         plan_sandbox(pod, observed, know, &mut plan);
         return plan;
     };
+
     let reset = last_reset(pod, observed);
     collect_garbage(pod, observed, know, reset, &mut plan);
     let context = Context { pod, observed, know, sandbox: &sandbox.id, reset };
     if context.stop_for_reset(&mut plan) {
         return plan;
     }
-    // The runtime has lost track of these, and they must not run beside their successors.
+
+    // A container whose state the runtime has lost must not run beside its successor.
     for run in observed.instances.iter().filter(|run| run.state == ContainerState::Unknown) {
         context.kill(run, format!("Container {} is in an unknown state", run.name), None, &mut plan);
     }
+
     for e in spec::ephemeral_containers(pod) {
         // Ephemeral containers run once.
         let has_run = observed.newest(&e.name).is_some_and(|run| run.was_started());
@@ -169,6 +175,8 @@ pub fn plan(pod: &Pod, observed: &Observed, know: &Knowledge<'_>) -> Plan {
             context.start(Kind::Ephemeral, &e.name, &mut plan);
         }
     }
+
+    // The pod is over if an init container has failed for good, or no container runs or will run again.
     let is_over = match context.init_containers(&mut plan) {
         Init::Pending => false,
         Init::Failed => true,

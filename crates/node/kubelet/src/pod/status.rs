@@ -50,6 +50,7 @@ pub struct Inputs<'a> {
     pub verdict: Option<&'a Verdict>,
 }
 
+/// Computes a pod's status from its containers in the runtime: its phase, conditions, addresses and resources.
 pub fn generate(i: &Inputs<'_>) -> PodStatus {
     let pod = i.pod;
     let has_init = !spec::init_containers(pod).is_empty();
@@ -68,6 +69,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     let running = |s: &ContainerStatus| s.state.as_ref().is_some_and(|s| s.running.is_some());
     let any_running = init.iter().chain(&main).any(running);
     let mut phase = phase(pod, &init, &main, i.terminating);
+
     let could_reset = spec::could_restart_all(pod);
     let reset = if could_reset { last_reset(pod, i.observed) } else { 0 };
     let containers = spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
@@ -85,6 +87,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
         // The exit codes of the main containers are from before the restart.
         phase = "Failed";
     }
+
     let is_restarted = |c: &Container| i.observed.newest(&c.name).is_some_and(|run| run.is_restarted(pod, c));
     if matches!(phase, "Failed" | "Succeeded")
         && !i.terminating
@@ -93,6 +96,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
         // One exited because it was interrupted.
         phase = "Running";
     }
+
     let (mut reason, mut message) = (None, None);
     if let Some(verdict) = i.verdict {
         phase = "Failed";
@@ -125,6 +129,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     conditions.put("PodReadyToStartContainers", obstacle.is_empty(), "", obstacle.to_owned());
     let (status, why, text) = initialized(pod, &init, &main, phase);
     conditions.put("Initialized", status, why, text);
+
     let ready = containers_ready(pod, &init, &main, phase);
     let gates = readiness_gates(pod, i.old);
     if !ready.0 || gates.is_empty() {
@@ -134,6 +139,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     }
     conditions.put("ContainersReady", ready.0, ready.1, ready.2);
     conditions.put("PodScheduled", true, "", String::new());
+
     if could_reset {
         let (why, text) = match (phase, resetting) {
             ("Succeeded", _) => ("PodCompleted", ""),
@@ -144,6 +150,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
         let running = why == "RestartAllContainersStarted";
         conditions.put("AllContainersRestarting", running, why, text.to_owned());
     }
+
     if i.verdict.is_some_and(|v| v.disruption) {
         let text = i.verdict.map(|v| v.message.clone()).unwrap_or_default();
         conditions.put("DisruptionTarget", true, "TerminationByKubelet", text);
@@ -161,6 +168,8 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     if let Some((kind, reason, message)) = i.resize {
         conditions.put(kind, true, reason, message.clone());
     }
+
+    // Keep the conditions that others have set, such as readiness gates.
     let mut list = conditions.list;
     for foreign in i.old.conditions.as_deref().unwrap_or_default() {
         let over = matches!(foreign.type_.as_str(), "PodResizePending" | "PodResizeInProgress");
@@ -176,6 +185,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     } else {
         i.observed.ips().to_vec()
     };
+
     let some = |v: Vec<ContainerStatus>| Some(v).filter(|v| !v.is_empty());
     let some_amounts = |amounts: BTreeMap<String, Quantity>| Some(amounts).filter(|a| !a.is_empty());
     let requests = Asks::of(pod, |r| r.requests.as_ref()).total().to_typed();
@@ -192,6 +202,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     };
     // The pod has its old resources until a resize is applied.
     let resources = i.resize.and_then(|_| i.old.resources.clone()).unwrap_or(allocated);
+
     PodStatus {
         phase: Some(phase.to_owned()),
         reason,

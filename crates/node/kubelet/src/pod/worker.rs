@@ -158,10 +158,12 @@ impl Worker {
         &self.context.handle
     }
 
-    /// Observes, acts and reports once. Returns when to do so again at the latest.
+    /// One round of a pod's worker: reads its containers from the runtime, acts on what differs from the spec, and
+    /// reports its status. Returns the latest time for the next round.
     async fn sync(&mut self) -> Option<Timestamp> {
         let update = self.handle().take();
         self.expected.extend(update.ended.iter().cloned());
+
         let observe_at = match self.observe().await {
             Ok(again_at) => again_at,
             // What was seen before may lack the effects of the operations that have ended since.
@@ -173,6 +175,7 @@ impl Worker {
             }
         };
         let Some(observed) = self.observed.clone() else { return observe_at };
+
         let desired = update.pod.decode::<Pod>().unwrap_or_else(|error| {
             tracing::error!(%error, "failed to decode the updated Pod object; using the previous version");
             Pod::clone(&self.context.pod)
@@ -183,6 +186,7 @@ impl Worker {
             None => self.take_over(&desired, &old, &observed, &update).await,
         };
 
+        // Gather all that the pure `step` decides from.
         let deps = self.context.deps.clone();
         let pod = self.resize.admit(&deps, &self.context.handle, &self.context.pod, desired);
         self.context.pod = pod.clone();
@@ -202,6 +206,7 @@ impl Worker {
             objects_changed: self.handle().volume_objects_changed.swap(false, Ordering::AcqRel),
         };
 
+        // Decide, and begin the operations. They run in tasks, whose end causes another round.
         let stage = state.stage;
         let cause = log::termination_cause(&view);
         let actions = step(&mut state, Event::Observed(view), clock::now());
@@ -222,6 +227,7 @@ impl Worker {
         self.probes
             .sync(&deps, &handle, &pod, &observed, terminating, &|container| state.is_settling(container));
 
+        // Report the status.
         let (object, patch) = self.status(&state, &observed, &update, &old);
         let computed = Event::Computed { pod: &pod, gone: update.gone, object, patch };
         let actions = step(&mut state, computed, clock::now());
