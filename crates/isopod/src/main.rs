@@ -26,6 +26,12 @@
 //! the kubelet and flannel, which write as the node. The approver records the key of each join
 //! (`server/node_holders.rs`), and the API server then refuses the node's earlier certificates
 //! (`authentication/node_holder.rs`). An expired certificate can only be renewed (`server/returning_nodes.rs`).
+//!
+//! # Invariants
+//!
+//! - `cli`, `server` and `settings` each import only the later ones.
+//! - A command declares no flag that chooses a cluster. It gets its paths and its client from the `Installation`.
+//! - No test in `tests/system` or `tests/disasters` depends on another, or on running alone.
 
 mod allocator;
 mod cli;

@@ -19,6 +19,10 @@
 //!
 //! The API server serves it without further code: discovery, OpenAPI, storage, watch, patches and server-side apply
 //! read the tables.
+//!
+//! # Invariants
+//!
+//! - A resource has no request handler of its own. It is a `Rules` value that lists what differs from `DEFAULT`.
 
 #![forbid(unsafe_code)]
 

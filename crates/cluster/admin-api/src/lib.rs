@@ -6,6 +6,10 @@
 //! The work is `isopod admin-worker`, which calls the same functions as the local commands. The binary's
 //! `cli/remote.rs` chooses between the two ways. A request is all in its URL, and a change does not depend on its
 //! caller.
+//!
+//! # Invariants
+//!
+//! - A request is one of a fixed set, and cannot name a file or a repository.
 
 mod call;
 mod event;

@@ -5,6 +5,13 @@
 //! [`records`] keeps the users of a namespace from steering Helm, and [`claims`] keeps an upgrade from deleting data.
 //!
 //! Helm runs unprivileged. Until the kind exists, the controller is one watch.
+//!
+//! # Invariants
+//!
+//! - Nothing is installed until the controller has seen that its admission policy reserves HelmCharts for
+//!   administrators.
+//! - Only a chart's deletion uninstalls a release.
+//! - An upgrade deletes a claim only if an annotation names that claim.
 
 mod chart;
 mod claims;

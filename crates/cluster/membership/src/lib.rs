@@ -8,6 +8,10 @@
 //! Each stage can be resumed. A join is a request to another server's API server, at a path that Isopod adds to it.
 //! `agreement` keeps the flags that all servers must share in the store, and `claims` the names and manifests of
 //! each. Through the store's peer connections, servers report their version and `health` to each other.
+//!
+//! # Invariants
+//!
+//! - A store is moved aside, never deleted.
 
 pub mod about;
 pub mod agreement;

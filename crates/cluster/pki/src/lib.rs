@@ -4,6 +4,10 @@
 //!
 //! `keyring` takes each change of the keys to all servers. It passes through the store only sealed to each server's
 //! own key.
+//!
+//! # Invariants
+//!
+//! - A missing or unreadable key is never replaced by a new one.
 
 pub mod authority;
 pub mod certificate;

@@ -5,6 +5,10 @@
 //!
 //! Retention spares old snapshots if `inventory` shows that the cluster was emptied. `s3` sends and retries the
 //! requests that `rusty-s3` signs.
+//!
+//! # Invariants
+//!
+//! - A restore replaces nothing before the snapshot is unpacked and checked.
 
 #![forbid(unsafe_code)]
 

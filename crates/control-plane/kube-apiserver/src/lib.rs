@@ -51,6 +51,13 @@
 //! | watch cache | the objects and last events of one resource, which answer lists and watches |
 //! | attributes | what the watch cache knows of an object without decoding it |
 //! | policy | a request's authentication, authorization and admission; the server's own writes have none |
+//!
+//! # Invariants
+//!
+//! - Only `http/request_info.rs` parses a request's path and selectors, so authorization and handlers cannot disagree
+//!   about them.
+//! - Handlers never see credentials.
+//! - An object that cannot be decoded is an error (`cache::Unreadable`), and is never treated as missing.
 
 #![forbid(unsafe_code)]
 

@@ -17,6 +17,12 @@
 //!    again; after `Ok` it is not.
 //! 4. Send only requests that upstream's role for it allows, as the API server's `bootstrap/rbac.txt` has it. Many
 //!    roles allow updates but no patches. A controller of Isopod's own gets a role of its own.
+//!
+//! # Invariants
+//!
+//! - A cache can be stale. So every deletion carries preconditions, and a deletion that can cost data is first
+//!   confirmed by a read from the API server.
+//! - No change of a pod makes a controller scan the pod's namespace.
 
 #![forbid(unsafe_code)]
 

@@ -16,6 +16,11 @@
 //! all of them, and required constraints are checked on the best nodes first.
 //!
 //! In `tests/integration`, `decisions` compares cached results with fresh ones, and `upstream` with upstream's.
+//!
+//! # Invariants
+//!
+//! - A cached result equals a fresh one, and upstream's.
+//! - After a wait for extenders, volumes or devices, the node is checked again.
 
 #![forbid(unsafe_code)]
 

@@ -6,6 +6,11 @@
 //! `desired` says what must hold in the end. `os` makes it all follow from the seed.
 //!
 //! It does not cover leader election, autoscaling, quotas or preemption. It counts Events, but does not store them.
+//!
+//! # Invariants
+//!
+//! - What the simulated components do depends on no other thread. Nor does it depend on the order of a `hashbrown` map,
+//!   which is seeded by addresses.
 
 mod api_servers;
 mod chance;

@@ -5,6 +5,11 @@
 //! the node also starts while no server is reachable.
 //!
 //! `published` is the format in which it gets the cluster's settings.
+//!
+//! # Invariants
+//!
+//! - An expired certificate is good for nothing but its own renewal in `returning`, by the rules in the API server's
+//!   `authentication::returning_node`.
 
 mod addresses;
 mod bootstrap;

@@ -2,6 +2,11 @@
 //!
 //! Each plugin is a module. `flannel` calls the others in its own process, `portmap` and `bandwidth` through
 //! `capabilities`. `leaks` frees the addresses of lost pods.
+//!
+//! # Invariants
+//!
+//! - The plugins run without a server.
+//! - A leaked address is freed only if both the runtime and the kernel have lost its pod.
 
 #![forbid(unsafe_code)]
 

@@ -4,6 +4,11 @@
 //! `wireguard` is the encrypted backend, and `sites` chooses the way to nodes behind NAT (pure). `launchers` and
 //! `conflist` install the plugins in directories that other programs share, which `usual_paths` in the crate `node`
 //! chooses. `forwarding` polls, because its sysctls have no events.
+//!
+//! # Invariants
+//!
+//! - Only `host_firewall` writes into other programs' firewall tables. It does so just before a chain's default action,
+//!   so the administrator's rules win.
 
 #![forbid(unsafe_code)]
 

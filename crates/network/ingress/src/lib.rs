@@ -29,6 +29,17 @@
 //! the one writer of `claims/record`, from which proxies, Gateway statuses, issuers and `explain` learn who owns a
 //! host. It also reports to service-lb whether sites need ports 80 and 443. `name_publisher` tells proxies and
 //! issuers the `server_names`.
+//!
+//! # Invariants
+//!
+//! - A rule whose access restriction cannot be enforced serves nothing.
+//! - A change of the configuration never closes a connection.
+//! - The keys of the cluster's wildcards and default certificate reach no other namespace.
+//! - No tenant may have a trusted site under the name of a server. Every server publishes those names in one ConfigMap,
+//!   which proxies and issuers read. While it is missing, every host counts as a server's name.
+//! - No site causes a write to DNS, and each DNS record of a challenge is stored before it is added.
+//! - The work of a request's variables and snippets is limited by its `Allowance`.
+//! - Only an administrator widens what the private CA issues for, and nodes trust that CA only for the listed domains.
 
 #![forbid(unsafe_code)]
 

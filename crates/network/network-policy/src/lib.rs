@@ -5,6 +5,10 @@
 //! policy allows which traffic. [`port_rules`] (pure) and [`port_filter`] tie addresses to the pods that have them.
 //!
 //! The CNI plugins name the pods' bridge ports by `netlink::pod_ports`.
+//!
+//! # Invariants
+//!
+//! - A pod that the node cannot identify yet is treated as if a policy selected it.
 
 #![forbid(unsafe_code)]
 

@@ -6,6 +6,11 @@
 //! Which node answers for an address is decided by [`claim`] from a [`survey`] (both pure), in the thread of [`responder`].
 //! [`other_controller`] tells which services MetalLB or the like provides for (pure).
 //! [`Floating`] uses the same announcements for an address that the machine serves itself.
+//!
+//! # Invariants
+//!
+//! - The nodes agree without the API on which of them holds an address.
+//! - Another controller's address is never replaced.
 
 mod announce;
 mod claim;

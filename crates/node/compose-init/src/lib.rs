@@ -14,6 +14,10 @@
 //! | `gate PRELOAD PROGRAM ARGUMENT…` | waits for one byte of input, and becomes the program, with that `LD_PRELOAD` |
 //!
 //! It is a part of the pod helper. A node imports its image when a pod first needs it.
+//!
+//! # Invariants
+//!
+//! - It deletes nothing but its own unfinished copy.
 
 #![forbid(unsafe_code)]
 

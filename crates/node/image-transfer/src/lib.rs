@@ -6,6 +6,10 @@
 //!
 //! Only administrators may write the catalog, and servers pass on only the blobs that it lists. Nodes check each blob
 //! against its digest, so they need not trust each other.
+//!
+//! # Invariants
+//!
+//! - Nothing watches or polls.
 
 #![forbid(unsafe_code)]
 

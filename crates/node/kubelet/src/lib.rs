@@ -38,6 +38,16 @@
 //! `host::bounded` makes the calls that a dead mount could block. `plugins::host_view` keeps the links that the
 //! host sees in `/var/lib/kubelet`. `runtime::anonymous_volumes` takes an image's `VOLUME` out of a container's OCI
 //! spec where it would hide a volume, and saves what older containers have there.
+//!
+//! # Invariants
+//!
+//! - Nothing polls the API, and only `server::route` parses a request.
+//! - A call that creates or starts something in the runtime is never cancelled. A worker observes the runtime again
+//!   before each plan.
+//! - The one recursive deletion, `mounts::remove_tree`, stops at mount points.
+//! - Every file is synced, discarded at the next boot, or rebuilt. So a power cut cannot keep a pod from starting or
+//!   ending.
+//! - `memory_limits` never sets a limit below what a pod requests or uses.
 
 pub mod config;
 mod host;

@@ -5,6 +5,10 @@
 //!
 //! The kubelet sends it through `pods/log`. `files` resolves every path inside the container, on a thread that
 //! `bounded` can leave behind.
+//!
+//! # Invariants
+//!
+//! - What was not observed is `None`, never empty.
 
 #![forbid(unsafe_code)]
 

@@ -15,6 +15,11 @@
 //! 0.12 (synchronous, unoptimized) has 20 threads and 0.49 MB of private memory. This one has one thread and 0.12
 //! MB, or 0.19 to 0.26 MB with a running pod. Its messages are declared by hand, so that the pod helper's build
 //! needs no code generator.
+//!
+//! # Invariants
+//!
+//! - A slow runtime call or mount blocks no other container.
+//! - An unknown exit code is never reported as 0.
 
 mod bootstrap;
 mod bundle;

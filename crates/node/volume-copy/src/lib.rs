@@ -14,6 +14,12 @@
 //! A server without FUSE saves tar archives. `awaited` shows the kubelet which paths wait for a restore.
 //! `occupant` decides whether the files in a place may stay, and `aside` keeps those that may not.
 //! [`background`] makes workers and other programs yield their memory to applications.
+//!
+//! # Invariants
+//!
+//! - A stream is complete only when its sender says so.
+//! - A file or a new volume appears by one rename.
+//! - A node refuses a request that it does not know, and states its protocol version.
 
 mod archive;
 pub mod archived;

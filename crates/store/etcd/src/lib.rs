@@ -40,6 +40,12 @@
 //!
 //! Raft is not taken from openraft, which owns its tasks and the shape of its storage. That would have meant a
 //! second log.
+//!
+//! # Invariants
+//!
+//! - The crate knows nothing of Kubernetes, and the engine knows nothing of etcd's API.
+//! - A write is synced before it is acknowledged.
+//! - Only the log's last file may have bytes after its last record.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,8 @@
 //! The delays between attempts at something that keeps failing: they grow exponentially up to a cap.
+//!
+//! # Invariants
+//!
+//! - The crate has no clock, and never sleeps.
 
 #![forbid(unsafe_code)]
 

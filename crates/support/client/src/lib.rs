@@ -11,6 +11,11 @@
 //!
 //! `run_workers` runs each reconciliation in a span and logs its writes, Events and retries, so a controller logs
 //! only its decisions.
+//!
+//! # Invariants
+//!
+//! - Names enter URLs only through `Api` or `path`.
+//! - No informer stores whole typed objects.
 
 #![forbid(unsafe_code)]
 

@@ -5,6 +5,11 @@
 //! library `dns-update`, so a further provider is one line there.
 //!
 //! The crate stores nothing, and knows neither ACME nor Kubernetes.
+//!
+//! # Invariants
+//!
+//! - The crate implements no provider's protocol.
+//! - No error repeats a credential.
 
 #![forbid(unsafe_code)]
 

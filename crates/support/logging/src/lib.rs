@@ -2,6 +2,10 @@
 //!
 //! `components` gives Rust's modules the names that users know, and a [`Filter`] gives each component a level. The
 //! filter can change while the process runs, through [`set`] or the socket of [`control`].
+//!
+//! # Invariants
+//!
+//! - Spans at info level are enabled under every filter, so a warning always names its object.
 
 mod api_errors;
 mod components;

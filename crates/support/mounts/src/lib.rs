@@ -2,6 +2,10 @@
 //! may never answer ([`bounded`]).
 //!
 //! All of it is synchronous, so that the pod helper can use it.
+//!
+//! # Invariants
+//!
+//! - An unreadable mount table is an error, never "not mounted".
 
 #![forbid(unsafe_code)]
 

@@ -10,6 +10,11 @@
 //!
 //! A child of another release is only asked for its sockets. A system call that is new to a child needs a line in
 //! `seccomp.rs`.
+//!
+//! # Invariants
+//!
+//! - The parent trusts nothing that the child says.
+//! - A child that only waits for a processor or a disk is not restarted.
 
 mod child;
 mod confine;

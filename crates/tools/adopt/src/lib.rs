@@ -2,6 +2,11 @@
 //!
 //! `old` reads the installation and translates its settings. `plan` checks them and lists the steps; neither changes
 //! anything. `journal` records which of the `steps` have run, so that a killed command can go on or back.
+//!
+//! # Invariants
+//!
+//! - Nothing changes before the plan is complete.
+//! - Each step can be repeated or undone.
 
 mod command;
 mod config;

@@ -10,6 +10,11 @@
 //!
 //! [`verdict`] says whether an application answers, and every command that stops or replaces pods ends through [`check`].
 //! [`jobs`] reads what restores and moves have recorded of their work.
+//!
+//! # Invariants
+//!
+//! - A deployer's mark that is not a valid name is ignored.
+//! - The server requests no application's page by itself.
 
 #![forbid(unsafe_code)]
 

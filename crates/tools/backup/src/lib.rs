@@ -12,6 +12,13 @@
 //!
 //! A restore gathers facts in `survey`, decides in `plan` (pure), and acts in `execute`. Files that pods use are changed
 //! through the crate `recovery`. If the command is killed, the next one or `interrupted` cleans up.
+//!
+//! # Invariants
+//!
+//! - A backup counts only once its `index` is written. That does not happen if a restore or an undo may have changed
+//!   its files meanwhile.
+//! - The server never unpacks a node's archive.
+//! - One application's backup never counts as the cluster's.
 
 mod application_data;
 pub mod application_status;

@@ -6,6 +6,14 @@
 //! `convert/keys.rs` reports the keys that have no effect, and `command/unsupported.rs` such commands and flags.
 //! `pins` names images by their content, so that only `up` changes them, and `cluster/collection.rs` removes
 //! replaced ones. `container` does on the node what the API cannot, such as `exec -u`.
+//!
+//! # Invariants
+//!
+//! - No key of a Compose file is silently ignored: it has a field in `file`, or is reported.
+//! - The same file gives the same revision in every release, so an upgrade restarts nothing.
+//! - Only objects with the project's label are deleted. Services' claims are deleted only by `down --volumes`, `rm -v`
+//!   and `up -V`.
+//! - A site's only record is its Ingress.
 
 #![forbid(unsafe_code)]
 

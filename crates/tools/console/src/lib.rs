@@ -6,6 +6,10 @@
 //! `applications`, `map`, `usage`, `storage`, `sites` and `manifest` answer the questions. The page is
 //! plain JavaScript with JSDoc types and no build step: `cluster` holds the objects, `layout` links and places them
 //! (pure), and the other files each draw one part. Only `dom.js` makes elements, and never from markup.
+//!
+//! # Invariants
+//!
+//! - The browser gets no Secret's values.
 
 #![forbid(unsafe_code)]
 

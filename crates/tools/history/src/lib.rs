@@ -5,6 +5,11 @@
 //! `search` answers a [`Query`] with what the caller may read. [`Client`] asks for that, and `command` prints it.
 //!
 //! The API server reports the writes in `registry/committed.rs`.
+//!
+//! # Invariants
+//!
+//! - The history is not in the store.
+//! - A request never waits for the history, and never fails because of it.
 
 #![forbid(unsafe_code)]
 

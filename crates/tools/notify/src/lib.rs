@@ -3,6 +3,11 @@
 //! One server posts the cluster's `problems`, and every server its `start`, `outages` and `heartbeat`. A `ledger` decides
 //! what is news, an `outbox` when to try, and the `channel` delivers the `message` to the `webhook`. Commands leave
 //! `announcements` for the server that posts the problems.
+//!
+//! # Invariants
+//!
+//! - A problem is not resolved merely because its check failed.
+//! - No error repeats a URL, which may hold a token.
 
 #![forbid(unsafe_code)]
 

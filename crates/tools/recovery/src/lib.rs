@@ -9,6 +9,11 @@
 //!
 //! Objects are read through [`typed`], which keeps them whole. [`recreate`] creates deleted ones again, and [`values`]
 //! gives Secrets and ConfigMaps earlier values. [`pull`] gets images onto nodes.
+//!
+//! # Invariants
+//!
+//! - A job is in the journal before its first hold. The journal says that files are changing before the first one does.
+//! - No node erases replaced files by itself, except those that 0.5.0 has set aside.
 
 #![forbid(unsafe_code)]
 

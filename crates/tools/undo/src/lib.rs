@@ -8,6 +8,13 @@
 //! `data` has the parts that change files, such as the way back from a restore.
 //!
 //! An unfinished object is marked by its field manager, so a repeated command needs no other state.
+//!
+//! # Invariants
+//!
+//! - It never deletes a claim, and replaces files only after they are saved.
+//! - It deletes another object only to restart pods, to replace what is immutable, or to remove what a Compose `up` has
+//!   added.
+//! - Data is in place before any workload that uses it.
 
 #![forbid(unsafe_code)]
 

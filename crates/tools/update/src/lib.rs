@@ -7,6 +7,11 @@
 //! version sees the other's data.
 //!
 //! Nothing in the application changes before the `journal` is stored, and each later step can be repeated.
+//!
+//! # Invariants
+//!
+//! - An old migration never runs again.
+//! - What could not be checked is unknown, never current.
 
 #![forbid(unsafe_code)]
 

@@ -14,6 +14,11 @@
 //! `checks/causes` holds the rules about a container's `inputs` and its node's `reports`. They name only confirmed
 //! causes, and a log never makes a problem. `changes` names the latest changes since the last healthy pod.
 //! `tests/cases.txt` is the table of broken clusters and their healthy twins.
+//!
+//! # Invariants
+//!
+//! - It changes nothing.
+//! - What it could not read is unknown, never absent.
 
 #![forbid(unsafe_code)]
 
