@@ -1,4 +1,5 @@
 # All tests with containers. CI runs only a few of them before a change lands.
+# The dependencies' security advisories are checked here too, because a new one must not block unrelated changes.
 name: Nightly
 
 on:
@@ -11,6 +12,17 @@ permissions:
   contents: read
 
 jobs:
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    container:
+      image: rust:1-bookworm
+    steps:
+      - uses: actions/checkout@v6
+      # Installs cargo-deny.
+      - uses: mamba-org/setup-micromamba@v2
+      - run: scripts/lint/deny advisories
+
   containers:
     runs-on: ubuntu-24.04
     timeout-minutes: 300

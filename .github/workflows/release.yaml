@@ -13,7 +13,8 @@ jobs:
   test:
     uses: ./.github/workflows/ci.yaml
 
-  containers:
+  # The tests with containers, and the check of security advisories.
+  nightly:
     uses: ./.github/workflows/nightly.yaml
 
   build:
@@ -42,7 +43,7 @@ jobs:
 
   draft:
     if: github.ref_type == 'tag'
-    needs: [test, containers, build]
+    needs: [test, nightly, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:
