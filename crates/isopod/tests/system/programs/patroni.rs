@@ -11,7 +11,7 @@ pub fn fails_over_with_every_row(cluster: &Cluster) {
     let Some((lab, namespace)) = install(cluster, &images::PATRONI, include_str!("patroni.yaml")) else {
         return;
     };
-    cluster.kubectl("run client --image registry.test/patroni:stable -- sleep infinity");
+    cluster.apply(include_str!("patroni-client.yaml"));
     let patroni = Patroni { cluster };
 
     let tables =
@@ -20,7 +20,16 @@ pub fn fails_over_with_every_row(cluster: &Cluster) {
     println!("{}", namespace.exec("patroni-0", "patroni --version && postgres --version"));
 
     patroni.no_acknowledged_row_is_lost_with_the_primary(&namespace);
+    // If a backup saved the pods one after another, this order would leave the standby ahead of its primary.
+    if leader(&namespace) != "patroni-0" {
+        patroni.no_acknowledged_row_is_lost_with_the_primary(&namespace);
+    }
+
     tools::work_with(&patroni, &lab, &namespace);
+    PATIENTLY.block_until("the restored standby", || {
+        let states = patroni.query(&namespace, "select state, sync_state from pg_stat_replication")?;
+        if states.trim() == "streaming|sync" { Ok(()) } else { Err(states) }
+    });
 }
 
 struct Patroni<'a> {
@@ -38,6 +47,7 @@ impl Patroni<'_> {
         let standby = await_standby(namespace);
         let primary = leader(namespace);
 
+        self.query(namespace, "delete from rows").unwrap();
         let mut attempts = 0;
         let mut acknowledged = BTreeSet::new();
         let mut insert = || {
@@ -70,27 +80,6 @@ impl Patroni<'_> {
 }
 
 impl Program for Patroni<'_> {
-    /// Rebuilds the standby, as docs/guides/add-ons.md advises. A backup saves the pods one after another, so a restored
-    /// standby can be ahead of its primary, and then never follows it.
-    fn open(&self, namespace: &Namespace<'_>) -> Result<(), String> {
-        self.query(namespace, "select 1")?;
-        let primary = leader(namespace);
-        let standby = if primary == "patroni-0" { "patroni-1" } else { "patroni-0" };
-
-        let mut reinit = namespace.kubectl_command(&["exec", &primary, "--", "patronictl"]);
-        reinit.args(["-c", "/config/patroni.yaml", "reinit", "patroni", standby, "--force", "--wait"]);
-        let printed = try_output(&mut reinit)?;
-        if !printed.contains("Reinitialize is completed") {
-            return Err(printed);
-        }
-
-        PATIENTLY.block_until("the rebuilt standby", || {
-            let states = self.query(namespace, "select state, sync_state from pg_stat_replication")?;
-            if states.trim() == "streaming|sync" { Ok(()) } else { Err(states) }
-        });
-        Ok(())
-    }
-
     fn write(&self, namespace: &Namespace<'_>, word: &str) -> Result<(), String> {
         self.query(namespace, &format!("insert into words values ('{word}') on conflict do nothing"))
             .map(drop)
