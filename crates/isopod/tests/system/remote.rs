@@ -1,4 +1,4 @@
-//! A user without root manages the server `a` and the agent `b` from the laptop `c`, as in docs/guides/remote.md.
+//! A user without root manages the server `a` and the agent `b` from the laptop `c`, as in docs/guides/commands.md.
 
 use std::process::Command;
 
