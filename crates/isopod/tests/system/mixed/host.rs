@@ -110,6 +110,11 @@ impl<'a> Host<'a> {
             for name in names {
                 let usual = format!("{parent}/{name}");
                 let private = self.path(&format!("root{usual}"));
+
+                // A node of Isopod on the real machine makes /var/lib/kubelet a link. The overlay only hides that.
+                if Path::new(&usual).is_symlink() {
+                    fs::remove_file(&usual).unwrap();
+                }
                 fs::create_dir_all(&usual).unwrap();
                 fs::create_dir_all(&private).unwrap();
                 bind(&private, &usual);
