@@ -78,12 +78,12 @@ pub fn nightly_ones_post_their_outcomes(cluster: &Cluster) {
 
     lab.release("1", "1.1", sleeps);
     let said = lab.update("--all").unwrap();
-    assert!(said.contains("from 1.0 (") && said.contains("to 1.1 ("), "{said}");
-    expect_notice(&["default/wiki is updated", "from 1.0 (", "to 1.1 ("]);
+    assert!(said.contains("from 1.0 to 1.1"), "{said}");
+    expect_notice(&["default/wiki is updated", "from 1.0 to 1.1"]);
 
     lab.release("1", "1.2", CRASHES);
     lab.update("--all --wait-timeout 30s").unwrap_err();
-    expect_notice(&["was taken back", "from 1.1 (", "to 1.2 ("]);
+    expect_notice(&["was taken back", "from 1.1 to 1.2"]);
 
     cluster.kubectl("scale deployment wiki --replicas 0");
     cluster.kubectl("wait --for delete pods -l app=wiki --timeout 90s");

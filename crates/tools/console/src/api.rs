@@ -106,7 +106,8 @@ async fn history(cluster: &kube::Client, query: &str) -> Result<Reply, Failure> 
     }
     let page = client.page(&query).await.map_err(failed)?;
     let show = |entry: &history::Entry| {
-        let diff = |change: &history::FieldChange| json!({"path": change.path, "lines": change.lines()});
+        let diff =
+            |change: &history::FieldChange| json!({"path": change.path, "lines": change.short_lines()});
         let mut shown = json!(entry);
         shown["author"] = entry.author().into();
         shown["summary"] = entry.summary().into();

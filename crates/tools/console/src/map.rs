@@ -4,6 +4,7 @@ use std::io;
 
 use api::value::Read as _;
 use apimachinery::object::Encoded;
+use application::image_version::versioned_name;
 use bytes::Bytes;
 use client::{RemoteSource, Resource, Selection, SourceEvent, WatchSource as _};
 use futures::{Stream, StreamExt as _, stream};
@@ -167,7 +168,8 @@ fn images(spec: &Value, status: &Value) -> Value {
             status.list("containerStatuses").iter().chain(status.list("initContainerStatuses"));
         let running = statuses.find(|status| status.text("name") == container.text("name"));
         let digest = running.and_then(|status| status.text("imageID").rsplit_once("sha256:")?.1.get(..12));
-        json!({"name": container.text("image"), "digest": digest})
+        let name = container.text("image");
+        json!({"name": name, "digest": digest, "hasVersion": versioned_name(name).is_some()})
     };
     spec.list("containers").iter().chain(spec.list("initContainers")).map(image).collect()
 }

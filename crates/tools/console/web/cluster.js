@@ -13,7 +13,7 @@ import { ask, explain, lines, repeat } from "./api.js";
  * @property {Labels | null} [labels] Of pods, and of a workload's template.
  * @property {string | null} [node]
  * @property {string[]} [containers]
- * @property {{name: string, digest: string | null}[]} [images] Of pods, and of a workload's template.
+ * @property {{name: string, digest: string | null, hasVersion: boolean}[]} [images] Of pods, and of a workload's template.
  * @property {string[]} [claims] The names of the claims that those mount.
  * @property {number} [restarts]
  * @property {{time: string, how: string} | null} [crash] What last restarted one of its containers.

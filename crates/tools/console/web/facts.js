@@ -6,6 +6,7 @@ import { diskText } from "./storage.js";
 
 /** @import {Item} from "./cluster.js" */
 /** @import {View} from "./main.js" */
+/** @typedef {NonNullable<Item["images"]>[number]} Image */
 
 const VALUES_MAX = 4;
 
@@ -16,25 +17,37 @@ export function versionOf({ images }) {
   return name.match(/:([^:/]+)$/)?.[1] ?? digest?.split(":")[1]?.slice(0, 7) ?? "latest";
 }
 
-/** An image's name, with only the beginning of its digest. @param {string} name */
-function shortName(name) {
-  return name.replace(/@sha256:([0-9a-f]{12})[0-9a-f]*$/, " · $1");
+/**
+ * An image's name. The beginning of its digest follows if the tag is no version, or is that of another image too.
+ * @param {Image} image @param {Image[]} all
+ */
+function shortName({ name, digest, hasVersion }, all) {
+  const [tagged, pinned] = name.split("@sha256:");
+  const namesakes = all.filter((other) => other.name.split("@sha256:")[0] === tagged);
+  const isAmbiguous = namesakes.some(
+    (other) => other.name !== name || (!pinned && other.digest && other.digest !== digest),
+  );
+
+  const digits = pinned?.slice(0, 12) ?? digest;
+  return digits && (!hasVersion || isAmbiguous) ? `${tagged} · ${digits}` : tagged;
 }
 
 /** The images that the pods run, which differ during a rollout, and the template's. @param {Item} item @param {Item[]} pods */
 function imagesOf(item, pods) {
   /** @type {Map<string, Set<Item>>} */
   const users = new Map();
-  const unused = new Set(item.images?.map((image) => image.name));
+  const unused = new Map(item.images?.map((image) => [image.name, image]));
+  const all = [item, ...pods].flatMap((user) => user.images ?? []);
+  const distinct = [...new Map(all.map((image) => [`${image.name} ${image.digest}`, image])).values()];
   for (const pod of pods) {
-    for (const { name, digest } of pod.images ?? []) {
-      const text = digest && !name.includes("@") ? `${name} · ${digest}` : shortName(name);
+    for (const image of pod.images ?? []) {
+      const text = shortName(image, distinct);
       users.set(text, (users.get(text) ?? new Set()).add(pod));
-      unused.delete(name);
+      unused.delete(image.name);
     }
   }
   const used = [...users].map(([text, { size }]) => (size < pods.length ? `${text} (${plural(size, "pod")})` : text));
-  return [...unused].map(shortName).concat(used.sort());
+  return [...unused.values()].map((image) => shortName(image, distinct)).concat(used.sort());
 }
 
 /** @param {string} title @param {HTMLElement[]} values */

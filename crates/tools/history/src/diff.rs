@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::time::Duration;
 
+use application::image_version::short_name;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use similar::TextDiff;
@@ -30,6 +31,21 @@ impl FieldChange {
     /// Whether the field is the image of a container.
     pub fn is_of_image(&self) -> bool {
         self.path.ends_with("].image")
+    }
+
+    /// The old and the new value of a container's image, as people read them. `None` for any other field.
+    fn short_images(&self) -> Option<[String; 2]> {
+        let (before, after) = (self.before.as_ref()?.as_str()?, self.after.as_ref()?.as_str()?);
+        let is_one_line = !before.contains('\n') && !after.contains('\n');
+        (self.is_of_image() && is_one_line).then(|| [short_name(before, after), short_name(after, before)])
+    }
+
+    /// Like [`FieldChange::lines`], but an image is shown by its version instead of its full reference.
+    pub fn short_lines(&self) -> Vec<String> {
+        match self.short_images() {
+            Some([before, after]) => vec![format!("- {before}"), format!("+ {after}")],
+            None => self.lines(),
+        }
     }
 
     /// The lines of a unified diff of the values, each beginning with `-`, `+` or a space; `...` stands for those left out.
@@ -65,21 +81,13 @@ fn short(value: &Value) -> Option<String> {
     (text.len() <= SHORT_MAX && !text.contains('\n')).then_some(text)
 }
 
-fn short_image(image: &str) -> String {
-    match image.split_once("@sha256:") {
-        Some((name, digest)) => format!("{name}@{digest:.12}"),
-        None => image.to_owned(),
-    }
-}
-
 /// `spec.replicas: 2 -> 3`, on one line.
 impl fmt::Display for FieldChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let path = &self.path;
-        let short = |value: &Value| match value.as_str().filter(|_| self.is_of_image()) {
-            Some(image) if !image.contains('\n') => Some(short_image(image)),
-            _ => short(value),
-        };
+        if let Some([before, after]) = self.short_images() {
+            return write!(f, "{path}: {before} -> {after}");
+        }
 
         match (self.before.as_ref().map(short), self.after.as_ref().map(short)) {
             (Some(Some(before)), Some(Some(after))) => write!(f, "{path}: {before} -> {after}"),
@@ -189,6 +197,16 @@ mod tests {
             let found: Vec<String> = between(before, after).iter().map(ToString::to_string).collect();
             assert_eq!(found.join("; "), want);
         }
+    }
+
+    #[test]
+    fn an_image_is_shown_by_its_version_except_in_the_full_diff() {
+        let image = |tag: &str| Some(Value::from(format!("app:{tag}@sha256:{}", tag.repeat(64))));
+        let change = FieldChange { path: "c[a].image".into(), before: image("1"), after: image("2") };
+
+        assert_eq!(change.to_string(), "c[a].image: app:1 -> app:2");
+        assert_eq!(change.short_lines(), ["- app:1", "+ app:2"]);
+        assert!(change.lines().concat().contains(&"2".repeat(64)));
     }
 
     #[test]

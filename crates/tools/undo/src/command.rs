@@ -61,7 +61,10 @@ pub struct Arguments {
 /// What the user sees of a plan. The plan itself holds the values of Secrets.
 #[derive(serde::Serialize)]
 struct Proposal<'a> {
+    /// Unlike `lines`, these have the full references of images.
     steps: Vec<String>,
+    #[serde(skip)]
+    lines: Vec<String>,
     losses: &'a [String],
     /// The command that restores the lost files from a backup, if there are any.
     #[serde(skip)]
@@ -74,7 +77,7 @@ struct Proposal<'a> {
 
 impl terminal::Plan for Proposal<'_> {
     fn lines(&self) -> Vec<String> {
-        self.steps.clone()
+        self.lines.clone()
     }
 
     fn is_empty(&self) -> bool {
@@ -160,7 +163,8 @@ impl Arguments {
         }));
 
         let proposal = Proposal {
-            steps: plan.lines(),
+            steps: plan.lines_with(history::FieldChange::lines),
+            lines: plan.lines(),
             losses: &plan.losses,
             restore: advise_on_lost_files(config, target.scope(), &plan).filter(|_| !self.partial),
             is_empty: plan.is_empty(),

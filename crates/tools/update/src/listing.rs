@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use application::image_version::short_name;
 use application::{Application, Deployer};
 use recovery::image_names::{short, without_digest};
 use serde::Serialize;
@@ -66,7 +67,9 @@ pub fn text(items: &[Item<'_>], advice: &[String]) -> String {
                 State::Current => continue,
             };
             let deployer = item.deployer.map_or("-", Deployer::title);
-            rows.push([item.namespace, item.name, deployer, image.image, &state].map(terminal::printable));
+            // A digest that the owner has chosen keeps its digits, as another row may have the same tag.
+            let name = short_name(image.image, image.image);
+            rows.push([item.namespace, item.name, deployer, &name, &state].map(terminal::printable));
         }
     }
 

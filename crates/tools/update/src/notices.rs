@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use application::Application;
+use application::image_version::digits;
 use client::JsonApi;
-use recovery::image_names::{digest_in, short, without_digest};
+use recovery::image_names::without_digest;
 use serde_json::Value;
 
 use crate::journal::Change;
@@ -28,21 +29,44 @@ pub async fn post(api: &JsonApi, subject: &str, text: &str) {
     }
 }
 
-/// Such as `ghost:6 from 6.7.0 (90be51c2aa07) to 6.7.1 (3f1c09a27e44)`.
+/// Such as `ghost:6 from 6.7.0 to 6.7.1`.
 pub async fn describe(api: &JsonApi, change: &Change) -> String {
-    let old = version(api, change, &change.old).await;
-    let new = version(api, change, &change.new).await;
+    let old_version = read_version(api, change, &change.old).await;
+    let new_version = read_version(api, change, &change.new).await;
+
+    let old = version_text(&change.old, old_version.as_deref(), new_version.as_deref());
+    let new = version_text(&change.new, new_version.as_deref(), old_version.as_deref());
     format!("{} from {old} to {new}", without_digest(&change.new))
 }
 
-/// Such as `6.7.1 (3f1c09a27e44)`. Only the digest if the image has no label, or could not be pulled.
-async fn version(api: &JsonApi, change: &Change, image: &str) -> String {
-    let digest = short(digest_in(image).unwrap_or_default());
-    let Some(node) = change.nodes.first() else { return digest };
+/// `None` if the image has no label, or could not be pulled.
+async fn read_version(api: &JsonApi, change: &Change, image: &str) -> Option<String> {
+    let node = change.nodes.first()?;
+    let configuration: Value = image_transfer::read_configuration(api, node, image).await.ok()?;
 
-    let configuration: Value = image_transfer::read_configuration(api, node, image).await.unwrap_or_default();
-    match VERSION_LABELS.iter().find_map(|label| configuration["config"]["Labels"][label].as_str()) {
-        Some(version) => format!("{:.40} ({digest})", version.escape_debug().to_string()),
-        None => digest,
+    let version =
+        VERSION_LABELS.iter().find_map(|label| configuration["config"]["Labels"][label].as_str())?;
+    (!version.is_empty()).then(|| version.escape_debug().take(40).collect())
+}
+
+/// Such as `6.7.1`, or `6.7.1 (3f1c09a27e44)` if the other image has that version too.
+fn version_text(image: &str, version: Option<&str>, other_version: Option<&str>) -> String {
+    match (version, digits(image, version, other_version)) {
+        (Some(version), Some(digits)) => format!("{version} ({digits})"),
+        (version, digits) => version.or(digits).unwrap_or_default().to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_version_has_digits_only_if_the_image_was_rebuilt() {
+        let image = "app:1@sha256:ab";
+
+        assert_eq!(version_text(image, Some("1.1"), Some("1.0")), "1.1");
+        assert_eq!(version_text(image, Some("1.1"), Some("1.1")), "1.1 (ab)");
+        assert_eq!(version_text(image, None, Some("1.0")), "ab");
     }
 }

@@ -10,6 +10,11 @@ use crate::story::project;
 
 impl Plan {
     pub fn lines(&self) -> Vec<String> {
+        self.lines_with(FieldChange::short_lines)
+    }
+
+    /// `diff` gives the lines for a field that is reverted.
+    pub fn lines_with(&self, diff: fn(&FieldChange) -> Vec<String>) -> Vec<String> {
         let mut lines = vec![self.title.clone()];
         let mut step = |verb: &str, what: String| lines.push(format!("  {verb:8} {what}"));
 
@@ -61,7 +66,7 @@ impl Plan {
             for change in revert.changes().into_iter().filter(is_shown) {
                 step("", change.path.clone());
                 if kind(&revert.live) != SECRET {
-                    change.lines().into_iter().for_each(|line| step("", format!("  {line}")));
+                    diff(&change).into_iter().for_each(|line| step("", format!("  {line}")));
                 }
             }
         }

@@ -4,6 +4,7 @@ mod healthy;
 mod rollback;
 mod way_back;
 
+use application::image_version::short_name;
 use application::jobs::{self, Job, Kind};
 use application::{Application, ObjectRef};
 use erased::Sort;
@@ -437,10 +438,10 @@ fn field(kind: &str, change: &FieldChange) -> String {
         return if change.after.is_some() { name.to_owned() } else { format!("{name} removed") };
     }
 
-    let text = |value: &Value| {
+    let text = |value: &Value, other: &Value| {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        if let Some((image, digest)) = text.split_once("@sha256:") {
-            format!("{image}@{digest:.12}")
+        if text.contains("@sha256:") {
+            short_name(&text, other.as_str().unwrap_or_default())
         } else if text.chars().count() > VALUE_MAX {
             text.chars().take(VALUE_MAX).chain("...".chars()).collect()
         } else {
@@ -448,8 +449,8 @@ fn field(kind: &str, change: &FieldChange) -> String {
         }
     };
     match (&change.before, &change.after) {
-        (Some(before), Some(after)) => format!("{name} {} -> {}", text(before), text(after)),
-        (None, Some(after)) => format!("{name} set to {}", text(after)),
+        (Some(before), Some(after)) => format!("{name} {} -> {}", text(before, after), text(after, before)),
+        (None, Some(after)) => format!("{name} set to {}", text(after, &Value::Null)),
         (_, None) => format!("{name} removed"),
     }
 }
@@ -508,7 +509,7 @@ mod tests {
         };
 
         let text = describe(&change("2", "1"), "", Timestamp::UNIX_EPOCH);
-        assert!(text.ends_with(": image app:2@222222222222 -> app:1@111111111111"), "{text}");
+        assert!(text.ends_with(": image app:2 -> app:1"), "{text}");
     }
 
     #[test]
