@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use recovery::connection::Connection;
 use recovery::executor::Stop;
 use recovery::journal::Journal;
-use recovery::object::{CLAIM, Id, kind};
+use recovery::object::{Id, kind};
 use recovery::rebind;
 use recovery::rebind::patch_claim;
 use recovery::roots::Root;
@@ -311,12 +311,8 @@ fn prepare_workloads(
 
 /// Keeps the workloads that return with the backup's files on its images. Returns how many objects it has created.
 fn pin_images(restore: &Restore<'_>, plan: &Plan, objects: &mut [Value], pods: &[Pod]) -> Result<usize> {
-    // A repeated restore has sent the files already, and still has to create their claims.
-    let has_files = plan.restores_storage()
-        || !plan.mounted.is_empty()
-        || plan.created.iter().any(|id| id.kind == CLAIM.1);
     let mut workloads = Workload::among(objects)?;
-    workloads.retain(|workload| has_files && plan.created.contains(&Id::of(&workload.object)));
+    workloads.retain(|workload| plan.needs_saved_images && plan.created.contains(&Id::of(&workload.object)));
     if !Pins::are_possible(pods, &workloads) {
         return Ok(0);
     }

@@ -108,6 +108,8 @@ pub struct Facts {
     pub receipts: BTreeMap<String, String>,
     /// The keys of the places that a restore has begun to write to.
     pub unfinished: BTreeSet<String>,
+    /// The keys of the places to which an earlier run has written this backup's files.
+    pub restored: BTreeSet<String>,
     /// Pairs of a saved path and a present one that has the same content.
     pub equal: BTreeSet<(HostPath, HostPath)>,
     /// Why the files in a path cannot be moved aside.
@@ -228,6 +230,8 @@ pub struct Plan {
     /// Those that exist stay as they are, except for `values`.
     pub objects: Vec<Value>,
     pub created: Vec<Id>,
+    /// Whether the workloads among `created` must start on the images of the backup.
+    pub needs_saved_images: bool,
     pub values: recovery::values::Values,
     /// The claims among `objects` that must be bound afterwards.
     pub claims: Vec<Claim>,
@@ -271,6 +275,7 @@ pub fn decide(
     }
     planner.add_lost_volumes()?;
     planner.add_host_paths(stored)?;
+    planner.plan.needs_saved_images = stored.is_some_and(|stored| planner.returns_with_files(&stored.name));
 
     // The first copy is not read in advance, so it should be the largest.
     let mut plan = planner.plan;

@@ -325,6 +325,35 @@ fn a_recreated_claim_gets_the_saved_files_unless_it_provably_has_them() {
 }
 
 #[test]
+fn a_repeated_restore_keeps_the_saved_images_if_the_first_has_written_a_host_path() {
+    let data = host("a", "/srv/data");
+    let contents = with_path(data.clone());
+    let mut facts = cluster();
+    facts.paths.insert(data.clone(), filled("saved"));
+    assert!(!plan_namespace(Vec::new(), &contents, &facts).unwrap().needs_saved_images);
+
+    facts.restored.insert(data.key());
+    let plan = plan_namespace(Vec::new(), &contents, &facts).unwrap();
+    assert!(plan.needs_saved_images && !plan.restores_storage());
+}
+
+#[test]
+fn a_repeated_restore_keeps_the_saved_images_if_the_first_has_created_a_claim() {
+    let (mut contents, mut facts) = with_lost_volume();
+    let claim = facts.live.claims[0].json().clone();
+    contents.backup = "b".into();
+    facts.lost.clear();
+    facts.existing.insert(Id::of(&claim));
+
+    for (origin, expected) in [(None, false), (Some("earlier/pvc-0"), false), (Some("b/pvc-1"), true)] {
+        facts.live.volumes[0].annotate(crate::restore::RESTORED_FROM, origin);
+
+        let plan = plan_namespace(vec![claim.clone()], &contents, &facts).unwrap();
+        assert_eq!((plan.needs_saved_images, plan.restores_storage()), (expected, false), "{origin:?}");
+    }
+}
+
+#[test]
 fn a_role_binding_returns_with_a_warning() {
     let mut binding = object("RoleBinding", "ann", Value::Null);
     binding["apiVersion"] = "rbac.authorization.k8s.io/v1".into();
