@@ -138,7 +138,7 @@ impl Target {
         };
 
         // The name may be that of one workload in a larger application.
-        let live = application::list(api, Some(scope)).await.unwrap_or_default();
+        let live = require_workloads(application::list(api, Some(scope)).await, scope)?;
         let Some((application, deletion, began)) = deleted_application(name, last, &entries, &live) else {
             return Ok(workload);
         };
@@ -166,6 +166,20 @@ impl Target {
         }
         Ok(Target { deletion: Some(deletion), to, ..Target::application(application) })
     }
+}
+
+/// Fails if a request for the workloads of `scope` has failed, because applications that run would count as deleted.
+/// A user need not have access to other kinds than Deployments.
+fn require_workloads(answer: Result<Listing, ApiError>, scope: &str) -> Result<Listing, Error> {
+    let listing = answer.map_err(cannot(format!("list the applications in {scope}")))?;
+
+    let resources = WORKLOAD_KINDS.map(|kind| format!("{}s", kind.to_lowercase()));
+    if let Some(gap) =
+        listing.unread.iter().find(|gap| !gap.is_forbidden && resources.contains(&gap.resource))
+    {
+        return Err(Error::Refused(format!("cannot list the {} in {scope}: {}", gap.resource, gap.reason)));
+    }
+    Ok(listing)
 }
 
 /// False if only its claims are left, or if an interrupted undo has begun to bring it back.
@@ -300,6 +314,26 @@ mod tests {
             name: id.name,
             before: Some(object),
             ..Entry::default()
+        }
+    }
+
+    #[test]
+    fn a_failed_listing_of_workloads_stops_the_undo_with_its_reason() {
+        let refusal = ApiError::Refused { code: 500, message: "no leader".into() };
+        let error = require_workloads(Err(refusal), "shop").unwrap_err();
+        assert_eq!(error.to_string(), "cannot list the applications in shop: no leader");
+
+        for (resource, is_forbidden, expected) in [
+            ("statefulsets", false, Some("cannot list the statefulsets in shop: no leader")),
+            ("statefulsets", true, None),
+            ("httproutes", false, None),
+        ] {
+            let gap =
+                application::Unread { resource: resource.into(), reason: "no leader".into(), is_forbidden };
+            let listing = Listing { unread: vec![gap], ..Listing::default() };
+
+            let error = require_workloads(Ok(listing), "shop").err().map(|error| error.to_string());
+            assert_eq!(error.as_deref(), expected, "{resource}");
         }
     }
 
