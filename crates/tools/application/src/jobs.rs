@@ -281,6 +281,15 @@ mod tests {
     }
 
     #[test]
+    fn a_stored_unfinished_job_keeps_its_optional_fields() {
+        let text = include_str!("../released/unfinished-journal-entry.json");
+        let [job] = &stored_in(&config_map("replaced-2e", text))[..] else { panic!("not one job") };
+
+        assert!(job.awaits_names() && job.kind == Kind::WayBack);
+        assert_eq!(serde_json::json!(job), serde_json::from_str::<serde_json::Value>(text).unwrap());
+    }
+
+    #[test]
     fn a_restore_concerns_those_who_write_its_files_or_have_them_all() {
         let data = |path: &str, is_read_only| Data {
             name: path.into(),

@@ -483,6 +483,18 @@ pub mod tests {
     }
 
     #[test]
+    fn a_stored_backup_of_replaced_files_is_found_and_keeps_its_tags() {
+        let snapshots: Vec<Snapshot> =
+            serde_json::from_str(include_str!("../released/replaced-snapshots.json")).unwrap();
+        let catalog = Catalog::of(snapshots);
+        let backup = catalog.select("20270102-095958-3c4d", None).unwrap();
+
+        assert!(backup.has_replaced_files && backup.state() == State::Complete);
+        assert_eq!(backup.claims_in("home"), BTreeMap::from([("posts", "pvc-1")]));
+        assert!(backup.tags().iter().all(|tag| backup.snapshots[0].tags.contains(tag)));
+    }
+
+    #[test]
     fn another_clusters_backups_are_candidates_only_without_a_whole_one_of_the_own() {
         let backups = [stored("b", 1, "", Some("")), of_application(2, ""), stored("b", 3, "", Some(""))];
         let catalog = Catalog::of(backups.concat());

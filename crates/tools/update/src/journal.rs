@@ -241,8 +241,8 @@ mod tests {
     #[test]
     fn the_verdict_recognizes_a_journal_and_its_ports_are_read_again() {
         let blog = Application { namespace: "home".into(), name: "blog".into(), ..Application::default() };
-        let mut stored = json!(Journal::new(&blog));
-        stored["baseline"]["ports"] = json!({"open": ["deployment/web:80"], "pages": ["deployment/web:80"]});
+        let stored: serde_json::Value =
+            serde_json::from_str(include_str!("../released/journal-with-ports.json")).unwrap();
 
         assert_eq!(json!(Journal::parse(&stored.to_string()).unwrap()), stored);
         let text = |key: &str| stored[key].as_str().unwrap().to_owned();

@@ -125,6 +125,14 @@ async fn a_served_record_gets_90_seconds_to_spread_unless_the_secret_says_otherw
 }
 
 #[tokio::test]
+async fn a_stored_secret_keeps_its_wait() {
+    let entries = include_str!("../../released/secret-entries.txt").replace('\n', ";");
+    let solver = read(providers::unreachable(), 53, &entries).unwrap();
+
+    assert_eq!(solver.spreading_time, Duration::from_secs(120));
+}
+
+#[tokio::test]
 async fn cloudflare_and_desec_hold_two_values_and_keep_those_of_others() {
     let servers = internet().await;
     let mocks: [(&str, fn(Values) -> Transport); 2] =
