@@ -69,6 +69,8 @@ async fn prepare(
         compare: COMPARE_EVERY,
         force_new,
         history_events_max: etcd::Options::default().history_events_max,
+        // Their renewals are nearly all that an idle cluster writes.
+        patient_prefix: Some("/registry/leases/"),
         ..Peering::default()
     };
 

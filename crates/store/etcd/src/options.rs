@@ -9,6 +9,8 @@ pub struct Options {
     pub sync: bool,
     /// How long small writes must have kept coming until the log is written into zero-filled space, where syncs cost less.
     pub zero_fill_after: Duration,
+    /// Writes of keys with this prefix may wait a few heartbeats at a quiet leader, to share a sync with others.
+    pub patient_prefix: Option<&'static str>,
     /// Commands waiting for the log thread.
     pub queue_max: usize,
     /// Commands in one frame.
@@ -51,6 +53,7 @@ impl Default for Options {
         Options {
             sync: true,
             zero_fill_after: Duration::from_secs(30),
+            patient_prefix: None,
             queue_max: 8192,
             batch_commands_max: 4096,
             batch_bytes_max: 8 << 20,

@@ -6,7 +6,6 @@
 //! has seen that it is no longer alone.
 
 use std::future::Future;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -16,7 +15,7 @@ use kube::api::PostParams;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::{Alone, Api, Client};
+use crate::{Alone, Api, Client, until_renewal};
 
 /// How long a leader that is alone holds its Lease. It renews the Lease when half of that has passed.
 const LONE_DURATION: Duration = Duration::from_secs(600);
@@ -112,7 +111,7 @@ impl LeaderElector {
     async fn renew(&mut self) {
         let mut renewed = Instant::now();
         loop {
-            tokio::time::sleep(until_next(self.election.retry_period)).await;
+            tokio::time::sleep(until_renewal(self.election.retry_period, Timestamp::now())).await;
             let deadline = renewed + self.election.renew_deadline;
             match tokio::time::timeout_at(deadline, self.try_acquire()).await {
                 Ok(true) => renewed = Instant::now(),
@@ -229,15 +228,6 @@ fn may_take(election: &LeaderElection, held: &LeaseSpec, unchanged: Duration) ->
 
 fn duration_of(held: &LeaseSpec) -> Duration {
     Duration::from_secs(held.lease_duration_seconds.unwrap_or(0).max(0) as u64)
-}
-
-/// The time until the next renewal, at most `period`. The leaders of one process renew together, so that the store can
-/// write their Leases with one sync.
-fn until_next(period: Duration) -> Duration {
-    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
-
-    let passed = FIRST.elapsed().as_nanos().checked_rem(period.as_nanos()).unwrap_or(0);
-    period.saturating_sub(Duration::from_nanos(passed as u64))
 }
 
 fn jittered(period: Duration) -> Duration {

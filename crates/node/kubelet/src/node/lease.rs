@@ -9,9 +9,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, OwnerReference};
 use kube::api::PostParams;
+use tokio::time::Instant;
 
 use super::{StatusDependencies, answered};
 use crate::config::Config;
+use crate::host::clock;
 use crate::model::api_error::RequestError;
 
 /// The number of renewals per lease duration.
@@ -21,12 +23,11 @@ const RENEWALS: u32 = 4;
 pub async fn keep(deps: Arc<StatusDependencies>) {
     let leases = deps.client.namespaced::<Lease>("kube-node-lease");
     let interval = Duration::from_secs(deps.config.node_lease_duration_seconds.max(1).into()) / RENEWALS;
-    let mut timer = tokio::time::interval(interval);
-    timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-
     let mut held: Option<Lease> = None;
     let mut age = Duration::ZERO;
-    while deps.tasks.shutdown.run_until_cancelled(timer.tick()).await.is_some() {
+    let mut next = Instant::now();
+    while deps.tasks.shutdown.run_until_cancelled(tokio::time::sleep_until(next)).await.is_some() {
+        next = Instant::now() + client::until_renewal(interval, clock::now());
         age += interval;
         let seconds = duration_seconds(&deps.config);
         if held.as_ref().is_some_and(|lease| is_fresh(lease, age, seconds)) {

@@ -43,6 +43,8 @@ pub struct Peering {
     pub compare: Duration,
     /// Events kept for watchers before the store compacts by itself; 0 leaves compaction to clients, as in etcd.
     pub history_events_max: usize,
+    /// See [`Options::patient_prefix`](crate::Options::patient_prefix).
+    pub patient_prefix: Option<&'static str>,
     /// Which clients are served.
     pub access: Access,
 }
@@ -62,6 +64,7 @@ impl Default for Peering {
             strict: true,
             compare: Duration::ZERO,
             history_events_max: 0,
+            patient_prefix: None,
             access: Access::default(),
         }
     }

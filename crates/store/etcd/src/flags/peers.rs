@@ -134,6 +134,7 @@ impl Flags {
             strict: flags.strict_reconfig_check,
             compare: flags.corrupt_check_time,
             history_events_max: 0,
+            patient_prefix: None,
             access: self.security.access(),
         })
     }

@@ -5,6 +5,7 @@
 //! write at once. A member whose disk is full stays silent until there is room, and so loses leadership.
 
 mod election;
+mod gathering;
 mod reset;
 
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::election::{Election, draw};
+use self::gathering::Gathering;
 use super::entries::Entries;
 use super::{Failure, Log, Message, Proposal, answer};
 use crate::checkpoint::{self, Mark, Position};
@@ -113,6 +115,7 @@ pub(super) struct Replica {
     last_contact: BTreeMap<u64, u64>,
     strict: bool,
     election: Election,
+    gathering: Gathering,
 }
 
 fn refuse(proposal: Proposal, why: Error) {
@@ -166,6 +169,7 @@ impl Replica {
             last_contact: BTreeMap::new(),
             strict: begin.strict,
             election: Election::new(config.election_tick as u64, random),
+            gathering: Gathering::default(),
         };
         replica.election.draw_timeout(&mut replica.node);
         if alone {
@@ -241,10 +245,13 @@ impl Replica {
         if entries.is_empty() {
             return;
         }
-        let mut message = RaftMessage { from: self.node.raft.id, ..RaftMessage::default() };
-        message.set_msg_type(MessageType::MsgPropose);
-        message.set_entries(entries.into());
-        if self.node.raft.step(message).is_err() {
+
+        let mut message = gathering::proposal(self.node.raft.id, entries);
+        let prefix = self.shared.options.patient_prefix;
+        if given.iter().all(|(_, proposal)| gathering::is_patient(&proposal.command, prefix)) {
+            message.context = gathering::PATIENT.into();
+        }
+        if self.gather(message).is_some_and(|message| self.node.raft.step(message).is_err()) {
             // Leadership is being transferred, or there is no leader.
             self.held.extend(given.into_iter().map(|(_, proposal)| (proposal, until)));
             return;
@@ -254,6 +261,15 @@ impl Replica {
             if let Some(reply) = proposal.reply {
                 self.waiting.insert(id, Waiting { reply, term, until });
             }
+        }
+    }
+
+    /// Returns what Raft is to get now for this message. A leader that is handing over keeps nothing back.
+    fn gather(&mut self, message: RaftMessage) -> Option<RaftMessage> {
+        if self.leads() && self.node.raft.lead_transferee.is_none() {
+            self.gathering.pass(message, self.ticks)
+        } else {
+            Some(message)
         }
     }
 
@@ -331,6 +347,9 @@ impl Replica {
     fn tick(&mut self) {
         self.ticks += 1;
         if self.blocked.is_none() {
+            if let Some(message) = self.gathering.due(self.node.raft.id, self.ticks) {
+                self.election.step(&mut self.node, message);
+            }
             self.election.tick(&mut self.node);
         }
         let timed_out = || Error::Unavailable(TIMED_OUT.into());
@@ -457,7 +476,9 @@ impl Log {
                         }
                         bytes += message.entries.iter().map(|e| e.data.len() as u64).sum::<u64>();
                         replica.last_contact.insert(message.from, replica.ticks);
-                        replica.election.step(&mut replica.node, message);
+                        if let Some(message) = replica.gather(message) {
+                            replica.election.step(&mut replica.node, message);
+                        }
                     }
                 }
                 Message::Tick => {

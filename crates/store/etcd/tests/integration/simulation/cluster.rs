@@ -21,6 +21,8 @@ const ELECTION_TICKS: usize = 10;
 const FIRST: [u64; 3] = [1, 2, 3];
 /// How long clients and changes of the members wait.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// One of the clients' keys.
+pub const PATIENT_PREFIX: &str = "/k0";
 
 /// An injected fault.
 #[derive(Clone, Copy, Debug)]
@@ -92,7 +94,8 @@ async fn succeeds(change: impl Future<Output = Result<(), Error>>) -> bool {
 
 fn options() -> Options {
     let lease_checkpoint_interval = Duration::from_secs(4);
-    Options { tasks: true, read_timeout: CALL_TIMEOUT, lease_checkpoint_interval, ..small() }
+    let patient_prefix = Some(PATIENT_PREFIX);
+    Options { tasks: true, read_timeout: CALL_TIMEOUT, lease_checkpoint_interval, patient_prefix, ..small() }
 }
 
 impl Cluster {
@@ -194,6 +197,11 @@ impl Cluster {
     /// A member's engine, unless it is down.
     pub fn engine(&self, id: u64) -> Option<Engine> {
         self.members.lock().get(&id)?.engine.clone()
+    }
+
+    /// How many appends, syncs and other changes a member's disk has got.
+    pub fn disk_steps(&self, id: u64) -> u64 {
+        self.members.lock()[&id].disk.0.lock().steps
     }
 
     pub fn dice(&self) -> &Dice {

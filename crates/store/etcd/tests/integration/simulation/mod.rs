@@ -14,6 +14,7 @@
 mod clients;
 mod cluster;
 mod failover;
+mod gathering;
 mod history;
 mod network;
 
