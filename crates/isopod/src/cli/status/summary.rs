@@ -32,12 +32,14 @@ fn count_states(states: impl Iterator<Item = State>) -> String {
     if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
 }
 
-/// The free space of the disk that has the data directory.
+/// The free space of the disk that has the data directory. As for the kubelet, root's reserve does not count.
 pub fn free_space(data_dir: &Path) -> String {
     match nix::sys::statvfs::statvfs(data_dir) {
         Ok(disk) => {
             let free = size(disk.blocks_available() * disk.fragment_size());
-            format!("{free} of {} at {}", size(disk.blocks() * disk.fragment_size()), data_dir.display())
+            let reserved = disk.blocks_free().saturating_sub(disk.blocks_available());
+            let usable = size((disk.blocks() - reserved) * disk.fragment_size());
+            format!("{free} of {usable} at {}", data_dir.display())
         }
         Err(error) => format!("not known for {}: {error}", data_dir.display()),
     }

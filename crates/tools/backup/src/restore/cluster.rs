@@ -261,7 +261,8 @@ fn check_space(directory: &Path, bytes: u64) -> Result<()> {
     let usage =
         nix::sys::statvfs::statvfs(directory.ancestors().find(|path| path.exists()).unwrap_or(directory))?;
     // By default, a node evicts pods below 5 %, and takes no volume that would leave it less than 7 %.
-    let room = usage.blocks_available().saturating_sub(usage.blocks() * 7 / 100) * usage.fragment_size();
+    let usable = usage.blocks() - usage.blocks_free().saturating_sub(usage.blocks_available());
+    let room = usage.blocks_available().saturating_sub(usable * 7 / 100) * usage.fragment_size();
     ensure!(
         bytes <= room,
         "not enough space in {}: the volumes need {}, and there is room for {}",
