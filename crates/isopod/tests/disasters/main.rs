@@ -24,7 +24,7 @@ mod waiting;
 mod workloads;
 mod writer;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use sandbox::Sandbox;
@@ -55,8 +55,7 @@ fn main() -> ExitCode {
 
 /// `run` gets the program to test, and returns whether it passed.
 fn test(name: &str, run: impl Fn(&Sandbox, &Path) -> bool + 'static) -> Test {
-    let tested = program("ISOPOD_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_isopod").into());
-    Test::new(name, move |sandbox| run(sandbox, &tested))
+    Test::new(name, move |sandbox| run(sandbox, Path::new(sandbox::isopod())))
 }
 
 /// A test for each seed of `ISOPOD_SEEDS`, or else of `default`.
@@ -64,12 +63,6 @@ fn seeded(name: &str, default: &str, run: fn(&Sandbox, &Path, u64) -> bool) -> V
     let of_seed =
         |seed| test(&format!("{name}::seed_{seed}"), move |sandbox, tested| run(sandbox, tested, seed));
     testkit::seeds::chosen(default).into_iter().map(of_seed).collect()
-}
-
-/// The program that a variable names.
-fn program(variable: &str) -> Option<PathBuf> {
-    let path = std::env::var_os(variable).filter(|path| !path.is_empty())?;
-    Some(std::fs::canonicalize(path).unwrap_or_else(|error| panic!("{variable}: {error}")))
 }
 
 /// The number in a variable.

@@ -13,7 +13,7 @@ use std::process::Command;
 use nix::mount::{MsFlags, mount};
 use nix::sys::signal::Signal;
 
-pub use programs::{TEST_TOOLS, curl, path_with};
+pub use programs::{TEST_TOOLS, curl, isopod, path_with};
 
 /// A sandbox's name is this and the ID of the process that made it.
 const PREFIX: &str = "isopod-box-";

@@ -19,7 +19,7 @@ struct Host(PathBuf);
 
 impl Host {
     fn isopod(&self, line: &str) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_isopod"));
+        let mut command = Command::new(crate::sandbox::isopod());
         command.env("PATH", path_with(&[self.0.join("bin")]));
         command.env("ISOPOD_DATA_DIR", self.0.join("data")).env("ISOPOD_RUN_DIR", self.0.join("run"));
         command.args(line.split(' '));

@@ -54,7 +54,7 @@ impl Cluster {
 
     /// The binary with the flags of this cluster.
     pub fn isopod(&self, command: &str, arguments: &[&std::ffi::OsStr]) -> Command {
-        let mut isopod = self.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut isopod = self.machine.command(crate::sandbox::isopod());
         isopod
             .arg(command)
             .arg("--data-dir")

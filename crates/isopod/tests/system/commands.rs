@@ -20,7 +20,7 @@ pub fn touch_only_what_is_theirs(cluster: &Cluster) {
     std::fs::create_dir_all(other.join("etcd")).expect("make a directory");
     std::fs::write(other.join("thesis.txt"), "years of work").expect("write a file");
     let down = |data: &Path, run: &Path| {
-        let mut down = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut down = cluster.machine.command(crate::sandbox::isopod());
         down.arg("down").arg("--data-dir").arg(data).arg("--run-dir").arg(run);
         down
     };
@@ -47,7 +47,7 @@ pub fn touch_only_what_is_theirs(cluster: &Cluster) {
 pub fn reach_the_runtime_and_the_cluster(cluster: &Cluster) {
     let run_dir = format!("--run-dir={}", cluster.run_dir().display());
     let isopod = |arguments: &[&str]| {
-        let mut isopod = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut isopod = cluster.machine.command(crate::sandbox::isopod());
         isopod.args(arguments);
         output(&mut isopod)
     };
@@ -63,7 +63,7 @@ pub fn reach_the_runtime_and_the_cluster(cluster: &Cluster) {
 
     // Output that is lost fails the command.
     let full_disk = std::fs::File::create("/dev/full").expect("open /dev/full");
-    let mut kubeconfig = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+    let mut kubeconfig = cluster.machine.command(crate::sandbox::isopod());
     let lost = kubeconfig.args(["kubeconfig", &run_dir]).stdout(full_disk).output().expect("run isopod");
     assert!(!lost.status.success());
 
@@ -78,10 +78,7 @@ pub fn reach_the_runtime_and_the_cluster(cluster: &Cluster) {
 
     // An image that arrives in the directory of archives.
     output(
-        cluster
-            .machine
-            .command(env!("CARGO_BIN_EXE_isopod"))
-            .args(["ctr", &run_dir, "images", "remove", name]),
+        cluster.machine.command(crate::sandbox::isopod()).args(["ctr", &run_dir, "images", "remove", name]),
     );
     std::fs::create_dir_all(cluster.data_dir().join("images")).expect("the directory of archives");
     let archive = cluster.data_dir().join("images/busybox.tar");
@@ -98,7 +95,7 @@ struct Alone {
 
 impl Alone {
     fn isopod(&self, line: &str) -> Command {
-        let mut isopod = self.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut isopod = self.machine.command(crate::sandbox::isopod());
         isopod.current_dir(&self.directory).args(line.split_whitespace()).env("HOME", &self.directory);
         isopod.env("ISOPOD_CONFIG_FILE", "config.yaml").env("ISOPOD_RUN_DIR", "run").stdin(Stdio::null());
         isopod
@@ -195,7 +192,7 @@ fn manifests(alone: &Alone) {
 }
 
 pub fn print_to_whom_listens(cluster: &Cluster) {
-    let isopod = env!("CARGO_BIN_EXE_isopod");
+    let isopod = crate::sandbox::isopod();
     let shell = |script: &str| {
         output(cluster.machine.command("bash").args(["-o", "pipefail", "-c", script]).env("ISOPOD", isopod))
     };
@@ -210,7 +207,7 @@ pub fn print_to_whom_listens(cluster: &Cluster) {
 }
 
 pub fn config_check_names_settings_without_effect(cluster: &Cluster) {
-    let mut check = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+    let mut check = cluster.machine.command(crate::sandbox::isopod());
     check.args(["config", "check", "--data-dir"]).arg(cluster.directory.join("unused"));
     check.arg("--run-dir").arg(cluster.directory.join("unused-run")).args([
         "--kube-apiserver-arg=tracing-config-file=/none",

@@ -39,7 +39,7 @@ pub fn a_project_answers_over_https_and_keeps_its_files(cluster: &Cluster) {
         command.env("KUBECONFIG", cluster.kubeconfig()).env("ISOPOD_RUN_DIR", cluster.run_dir());
         try_output(command.current_dir(&directory).args(line.split_whitespace()).stdin(Stdio::null()))
     };
-    let isopod = |line: &str| run(env!("CARGO_BIN_EXE_isopod"), line);
+    let isopod = |line: &str| run(crate::sandbox::isopod(), line);
     let await_runs = |runs: usize| {
         let line = "-fsS -m 10 --cacert ca.crt --resolve compose.lan:443:127.0.0.1 https://compose.lan/runs";
         until("the script's runs", || run("curl", line).ok().filter(|page| page.lines().count() == runs));

@@ -34,7 +34,7 @@ pub fn run(cluster: &Cluster, project: &Value, arguments: &[&str]) -> Result<Str
     std::fs::set_permissions(directory.join("docker"), std::fs::Permissions::from_mode(0o755)).unwrap();
 
     let services: Vec<&str> = project["services"].as_object().unwrap().keys().map(String::as_str).collect();
-    let mut command = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+    let mut command = cluster.machine.command(crate::sandbox::isopod());
     command.env("PATH", path_with(&[&directory]));
     command.env("KUBECONFIG", cluster.kubeconfig()).env("ISOPOD_RUN_DIR", cluster.run_dir());
     command.env("PROJECT", project.to_string()).env("SERVICES", services.join("\n"));

@@ -17,7 +17,7 @@ struct Console {
 
 impl Console {
     fn start(cluster: &Cluster, kubeconfig: &Path) -> Console {
-        let mut isopod = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut isopod = cluster.machine.command(crate::sandbox::isopod());
         isopod.args(["console", "--no-browser", "--kubeconfig"]).arg(kubeconfig).stdout(Stdio::piped());
         let mut console = Console { process: isopod.spawn().unwrap(), link: String::new() };
         let mut line = String::new();

@@ -22,7 +22,7 @@ impl Server {
     }
 
     pub fn try_isopod(&self, line: &str) -> Result<String, String> {
-        let mut isopod = self.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut isopod = self.machine.command(crate::sandbox::isopod());
         isopod.args(line.split(' ')).arg("--data-dir").arg(self.directory.join("data"));
         isopod.arg("--run-dir").arg(self.directory.join("run"));
         try_output(isopod.arg("--write-kubeconfig").arg(self.directory.join("kubeconfig")))
@@ -133,7 +133,7 @@ pub fn nothing_that_a_removed_server_held_stays_valid(cluster: &Cluster) {
     assert!(accepts_export(&second), "a second export leaves the first alone");
     assert_eq!(second.isopod("kubeconfig list").matches("isopod-admin:export").count(), 1);
 
-    let mut remove = first.machine.command(env!("CARGO_BIN_EXE_isopod"));
+    let mut remove = first.machine.command(crate::sandbox::isopod());
     remove.arg("server").arg("--write-kubeconfig").arg(first.directory.join("kubeconfig"));
     output(remove.args(["remove", &removed.name]));
     removed.isopod("down --purge");
@@ -199,7 +199,7 @@ pub fn kubelets_refuse_a_revoked_administrator(cluster: &Cluster) {
         output(curl.arg(format!("https://{}:10250/{path}", cluster.machine.address)))
     };
     assert_eq!(status(&leaked, "admin", "metrics"), "200");
-    let mut revoke = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+    let mut revoke = cluster.machine.command(crate::sandbox::isopod());
     output(revoke.args(["certificates", "revoke", "--admin", "--data-dir"]).arg(cluster.data_dir()));
     // The kubelet remembers its decisions, so these are requests that it has not seen.
     assert_eq!(status(&leaked, "admin", "pods"), "403");

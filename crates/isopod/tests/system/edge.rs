@@ -208,7 +208,7 @@ pub fn no_request_fails_when_the_server_is_killed_or_upgraded(cluster: &Cluster)
         ("DNS", Box::new(|| resolve(name).map(drop))),
     ];
     let upgraded = cluster.directory.join("isopod");
-    std::fs::copy(env!("CARGO_BIN_EXE_isopod"), &upgraded).expect("copy the program");
+    std::fs::copy(crate::sandbox::isopod(), &upgraded).expect("copy the program");
     under_load(cluster, requests, |further_requests| {
         let first = running(cluster, &[]);
         further_requests();

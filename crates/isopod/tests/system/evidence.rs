@@ -10,7 +10,7 @@ pub fn outlasts_pods_but_not_namespaces(cluster: &Cluster) {
     let member = limited_user(&shop, "erin");
     let stranger = limited_user(&cluster.namespace("evidence-other"), "frank");
     let isopod = |kubeconfig: &Path, line: &str| {
-        let mut isopod = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut isopod = cluster.machine.command(crate::sandbox::isopod());
         isopod.args(line.split(' ')).args(["-n", shop.name, "--kubeconfig"]).arg(kubeconfig);
         String::from_utf8(isopod.output().unwrap().stdout).unwrap()
     };

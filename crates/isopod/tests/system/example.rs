@@ -98,7 +98,7 @@ pub fn runs_with_real_mongodb(cluster: &Cluster) {
 
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/quickstart/example");
     let mut script = cluster.machine.command(path);
-    script.env("ISOPOD", env!("CARGO_BIN_EXE_isopod")).env("KUBECONFIG", cluster.kubeconfig());
+    script.env("ISOPOD", crate::sandbox::isopod()).env("KUBECONFIG", cluster.kubeconfig());
     let printed = output(script.env("CARGO_TARGET_DIR", &cluster.directory));
     assert!(printed.contains("(nginx and MongoDB)"), "{printed}");
 

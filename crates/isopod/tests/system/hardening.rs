@@ -60,7 +60,7 @@ fn files_are_private(server: &Server<'_>) {
         .collect();
     assert!(open.is_empty(), "{open:?}");
     // A position-independent executable has the ELF type of a shared object.
-    assert_eq!(std::fs::read(env!("CARGO_BIN_EXE_isopod")).unwrap()[16], 3);
+    assert_eq!(std::fs::read(crate::sandbox::isopod()).unwrap()[16], 3);
 }
 
 /// Anonymous access, profiling, ciphers and bind addresses.

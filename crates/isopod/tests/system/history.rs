@@ -14,14 +14,14 @@ const DEPUTY: &str = r#"---
   {nonResourceURLs: ["*"], verbs: ["impersonate-on:user-info:get"]}]}"#;
 
 fn history(machine: &Machine, kubeconfig: &Path, line: &str) -> Result<String, String> {
-    let mut isopod = machine.command(env!("CARGO_BIN_EXE_isopod"));
+    let mut isopod = machine.command(crate::sandbox::isopod());
     try_output(isopod.arg("history").arg("--kubeconfig").arg(kubeconfig).args(line.split_whitespace()))
 }
 
 /// The kubeconfig of a user who may edit this namespace and nothing else.
 pub fn limited_user(namespace: &Namespace<'_>, name: &str) -> PathBuf {
     let cluster = namespace.cluster;
-    let mut isopod = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+    let mut isopod = cluster.machine.command(crate::sandbox::isopod());
     isopod.args(["kubeconfig", "--user", name, "--role", "edit", "--namespace", namespace.name]);
     isopod.arg("--data-dir").arg(cluster.data_dir()).arg("--run-dir").arg(cluster.run_dir());
     let path = cluster.directory.join(format!("{name}.yaml"));

@@ -37,7 +37,7 @@ impl<'a> Joiner<'a> {
     }
 
     pub fn isopod(&self, command: &str) -> Command {
-        let mut isopod = self.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut isopod = self.machine.command(crate::sandbox::isopod());
         let cgroup_root = format!("{}/{}", self.cluster.cgroup_root, self.name);
         isopod.arg(command).arg("--data-dir").arg(self.directory.join("data"));
         isopod.arg("--run-dir").arg(self.directory.join("run")).args(["--cgroup-root", &cgroup_root]);
@@ -85,7 +85,7 @@ impl Drop for Joiner<'_> {
 }
 
 pub fn token(cluster: &Cluster, arguments: &[&str]) -> String {
-    let mut isopod = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+    let mut isopod = cluster.machine.command(crate::sandbox::isopod());
     isopod.arg("token").args(arguments).arg("--kubeconfig").arg(cluster.kubeconfig());
     output(&mut isopod).trim().to_owned()
 }
@@ -155,7 +155,7 @@ pub fn a_machine_joins_with_a_token(cluster: &Cluster) {
 
     // A kubelet that not even its tunnel reaches is reported.
     let why = || {
-        let mut why = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut why = cluster.machine.command(crate::sandbox::isopod());
         try_output(why.args(["why", &format!("node/{NAME}"), "--kubeconfig"]).arg(cluster.kubeconfig()))
     };
     until("the tunnel", || why().ok().filter(|answer| answer.contains("reaches its kubelet")));
@@ -197,7 +197,7 @@ pub fn machines_that_may_not_join_log_why(cluster: &Cluster) {
     let expired = token(cluster, &["create", "--ttl", "1s"]);
     // A server of a different cluster.
     let impostor = |command: &str| {
-        let mut isopod = joiner.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut isopod = joiner.machine.command(crate::sandbox::isopod());
         let directory = joiner.directory.join("impostor");
         isopod.args([command, "--disable-agent", "--data-dir"]).arg(directory.join("data"));
         isopod
@@ -233,7 +233,7 @@ fn refuse(joiner: &Joiner<'_>, cluster: &Cluster, expired: &str) {
         (&other, own, NAME, "the token is for a different cluster"),
     ] {
         let mut agent = joiner.machine.command("timeout");
-        agent.args(["60", env!("CARGO_BIN_EXE_isopod"), "agent", "--server", server, "--token", token]);
+        agent.args(["60", crate::sandbox::isopod(), "agent", "--server", server, "--token", token]);
         agent.args(["--node-name", name, "--data-dir"]).arg(joiner.directory.join("refused/data"));
         let run =
             agent.arg("--run-dir").arg(joiner.directory.join("refused/run")).output().expect("run the agent");

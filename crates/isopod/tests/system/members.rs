@@ -40,7 +40,7 @@ impl<'a> Member<'a> {
     }
 
     fn start(&mut self, initial: &str, state: &str) {
-        let mut etcd = self.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut etcd = self.machine.command(crate::sandbox::isopod());
         etcd.args(["etcd", "--name", &format!("m{}", self.number), "--data-dir"]).arg(self.data.join("etcd"));
         etcd.args(["--listen-client-urls", &self.url(), "--advertise-client-urls", &self.url()]);
         etcd.args(["--listen-peer-urls", &self.peer(), "--initial-advertise-peer-urls", &self.peer()]);

@@ -116,7 +116,7 @@ spec:
     // Probes come from the node, and the pod stays ready.
     n.wait("condition=Available", "deployment/web");
     let pod = n.field("pods", "{.items[?(@.metadata.labels.app=='web')].metadata.name}");
-    let mut explain = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+    let mut explain = cluster.machine.command(crate::sandbox::isopod());
     explain.args(["policy", "explain", &pod, "-n", "policies", "--kubeconfig"]).arg(cluster.kubeconfig());
     let text = output(&mut explain);
     for part in [

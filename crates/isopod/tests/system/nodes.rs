@@ -91,7 +91,7 @@ impl<'a> SecondNode<'a> {
 
     fn start(&mut self, component: &str, flags: &[(&str, &str)]) {
         let log = std::fs::File::create(self.path(&format!("{component}.log"))).expect("make its log");
-        let mut command = self.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut command = self.machine.command(crate::sandbox::isopod());
         command.arg(component).env("NODE_NAME", NAME).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         for (flag, value) in flags {
             command.arg(flag).arg(value);
@@ -144,7 +144,7 @@ impl<'a> SecondNode<'a> {
     }
 
     pub fn isopod(&self, command: &str) -> Command {
-        let mut isopod = self.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut isopod = self.machine.command(crate::sandbox::isopod());
         isopod.args([command, "--data-dir", &self.path("data"), "--run-dir", &self.path("run")]);
         isopod.args(["--node-name", NAME, "--cgroup-root", &self.cgroup_root()]);
         isopod

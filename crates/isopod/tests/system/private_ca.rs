@@ -18,7 +18,7 @@ struct Desktop<'a> {
 
 impl Desktop<'_> {
     fn shell(&self, line: &str) -> Command {
-        let programs = Path::new(env!("CARGO_BIN_EXE_isopod")).parent().unwrap();
+        let programs = Path::new(crate::sandbox::isopod()).parent().unwrap();
         let path = path_with(&[self.home, programs, Path::new(TEST_TOOLS)]);
         let mut shell = self.cluster.machine.command("sh");
         shell.env("PATH", path).env("HOME", self.home).env("KUBECONFIG", self.cluster.kubeconfig());

@@ -48,7 +48,7 @@ impl Machines {
         let machine =
             &self.machines[NAMES.iter().position(|known| *known == name).expect("a machine's name")];
         let home = self.directory.join(name);
-        let programs = std::path::Path::new(env!("CARGO_BIN_EXE_isopod")).parent().expect("its directory");
+        let programs = std::path::Path::new(crate::sandbox::isopod()).parent().expect("its directory");
         let mut shell = machine.command("bash");
         shell.args(["-euc", line]).current_dir(&home).env("HOME", &home);
         shell.env("PATH", path_with(&[&programs]));

@@ -69,7 +69,7 @@ pub fn down_ends_the_pods_in_a_runtime_that_was_there_before(cluster: &Cluster) 
     }
 
     let isopod = |command: &str| {
-        let mut isopod = host.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut isopod = host.command(crate::sandbox::isopod());
         isopod.arg(command).arg("--data-dir").arg(directory.join("data"));
         isopod
             .arg("--run-dir")

@@ -41,7 +41,7 @@ impl<'a> Server<'a> {
     }
 
     fn isopod(&self, command: &str) -> Command {
-        let mut isopod = self.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut isopod = self.machine.command(crate::sandbox::isopod());
         let cgroup_root = format!("{}/{}", self.cluster.cgroup_root, self.name);
         isopod.arg(command).arg("--data-dir").arg(self.directory.join("data"));
         isopod.arg("--run-dir").arg(self.directory.join("run")).args(["--cgroup-root", &cgroup_root]);

@@ -46,7 +46,7 @@ pub fn with_nodes(
 
 impl Several {
     pub fn isopod(&self, command: &str) -> Command {
-        let mut isopod = self.host.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut isopod = self.host.command(crate::sandbox::isopod());
         isopod.arg(command).arg("--data-dir").arg(self.directory.join("data"));
         isopod.arg("--run-dir").arg(self.directory.join("run")).args(["--cgroup-root", &self.cgroup_root]);
         isopod.arg("--write-kubeconfig").arg(self.directory.join("kubeconfig"));
@@ -55,7 +55,7 @@ impl Several {
 
     /// A command that needs only the cluster's kubeconfig.
     pub fn client(&self, command: &str) -> Command {
-        let mut isopod = self.host.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut isopod = self.host.command(crate::sandbox::isopod());
         isopod.arg(command).env("KUBECONFIG", self.directory.join("kubeconfig"));
         isopod
     }

@@ -14,7 +14,7 @@ struct Node {
 
 impl Node {
     fn isopod(&self, line: &str) -> Command {
-        let mut isopod = self.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut isopod = self.machine.command(crate::sandbox::isopod());
         isopod.args(line.split(' ')).env("HOME", &self.directory);
         // As on a hardened system.
         let strict_umask = || {

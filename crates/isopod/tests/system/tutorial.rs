@@ -23,7 +23,7 @@ pub fn works_as_printed(cluster: &Cluster) {
 
     let checkout = cluster.directory.join("checkout");
     std::fs::create_dir_all(checkout.join("target/release")).unwrap();
-    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_isopod"), checkout.join("target/release/isopod")).unwrap();
+    std::os::unix::fs::symlink(crate::sandbox::isopod(), checkout.join("target/release/isopod")).unwrap();
 
     let steps = steps();
     assert!(steps.iter().any(|step| step.shown.contains("FAIL")), "the page shows no diagnosis");

@@ -8,7 +8,7 @@ use crate::history::limited_user;
 use crate::machine::{Machine, try_output};
 
 pub fn undo(machine: &Machine, kubeconfig: &Path, line: &str) -> Result<String, String> {
-    let mut isopod = machine.command(env!("CARGO_BIN_EXE_isopod"));
+    let mut isopod = machine.command(crate::sandbox::isopod());
     isopod.arg("undo").arg("--kubeconfig").arg(kubeconfig).args(line.split_whitespace());
     try_output(isopod.stdin(Stdio::null()))
 }

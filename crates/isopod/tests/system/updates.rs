@@ -26,7 +26,7 @@ impl Lab<'_> {
     }
 
     fn undo(&self, namespace: &str, name: &str) {
-        let mut undo = self.cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut undo = self.cluster.machine.command(crate::sandbox::isopod());
         undo.env("KUBECONFIG", self.cluster.kubeconfig()).env("ISOPOD_RUN_DIR", self.cluster.run_dir());
         undo.env("ISOPOD_DATA_DIR", self.cluster.data_dir());
         try_output(undo.args(["undo", name, "-n", namespace, "--yes"])).unwrap();

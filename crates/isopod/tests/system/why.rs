@@ -159,7 +159,7 @@ pub fn why_probes_pods_and_reads_the_kubelets_messages(cluster: &Cluster) {
         n.kubectl(&format!("expose pod bare --name={name} --port={port}"));
     }
     let why = |question: &str| {
-        let mut why = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+        let mut why = cluster.machine.command(crate::sandbox::isopod());
         why.args(["why", "-n", "why", "--kubeconfig"])
             .arg(cluster.kubeconfig())
             .args(question.split_whitespace());

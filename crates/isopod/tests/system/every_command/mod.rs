@@ -20,7 +20,7 @@ use crate::machine::output;
 /// Clap writes a manual page for each of its commands.
 pub fn has_a_row(cluster: &Cluster) {
     let directory = cluster.directory.join("manual");
-    output(Command::new(env!("CARGO_BIN_EXE_isopod")).arg("manual").arg(&directory));
+    output(Command::new(crate::sandbox::isopod()).arg("manual").arg(&directory));
     let mut pages = BTreeMap::new();
     for entry in directory.read_dir().unwrap() {
         let path = entry.unwrap().path();

@@ -203,7 +203,7 @@ impl Setting<'_> {
 
 fn prepare_files(cluster: &Cluster) {
     let mut prepare = Command::new("sh");
-    prepare.env("ISOPOD", env!("CARGO_BIN_EXE_isopod")).env("DIRECTORY", &cluster.directory);
+    prepare.env("ISOPOD", crate::sandbox::isopod()).env("DIRECTORY", &cluster.directory);
     output(prepare.env("IMAGE", cluster.image("busybox.tar")).args(["-ec", PREPARE]));
 
     for (name, script) in [("docker", DOCKER), ("crictl", CRICTL)] {

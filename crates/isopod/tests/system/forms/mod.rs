@@ -78,7 +78,7 @@ impl Owner<'_> {
     }
 
     fn isopod(&self, arguments: &str) -> Result<String, String> {
-        self.lab.program(env!("CARGO_BIN_EXE_isopod"), arguments)
+        self.lab.program(crate::sandbox::isopod(), arguments)
     }
 
     fn write(&self, path: &str, text: &str) {

@@ -149,7 +149,7 @@ impl<'a> Host<'a> {
     /// Isopod's or upstream's program for `component`, without flags.
     pub fn command(&self, component: Component) -> Command {
         if self.has_isopods(component) {
-            let mut isopod = self.machine.command(env!("CARGO_BIN_EXE_isopod"));
+            let mut isopod = self.machine.command(crate::sandbox::isopod());
             isopod.arg(component.name());
             isopod
         } else if component == Component::Etcd {

@@ -80,5 +80,5 @@ impl<P: Program> Owner<'_, P> {
 
 /// Runs a command of Isopod that must succeed, and returns all that it has printed.
 fn run(lab: &Lab<'_>, line: &str) -> String {
-    lab.program(env!("CARGO_BIN_EXE_isopod"), line).unwrap_or_else(|_| panic!("isopod {line} has failed"))
+    lab.program(crate::sandbox::isopod(), line).unwrap_or_else(|_| panic!("isopod {line} has failed"))
 }
