@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-/// The usual period of leader elections. A node's period is a multiple of it, which still spreads many nodes.
+/// The usual period of leader elections. A node's period has several beats, over which many nodes spread.
 const BEAT: Duration = Duration::from_secs(2);
 
-/// How long to wait at `now` before the next renewal of a Lease that is renewed every `period`.
+/// How long to wait at `now` before renewing a Lease again: until the last beat within its `period`.
 pub fn until_renewal(period: Duration, now: Timestamp) -> Duration {
-    let beat = if period.as_nanos().is_multiple_of(BEAT.as_nanos()) { BEAT } else { period };
-    let since_beat = now.as_nanosecond().unsigned_abs().checked_rem(beat.as_nanos()).unwrap_or(0);
-    period.saturating_sub(Duration::from_nanos(since_beat as u64))
+    let latest = now.as_nanosecond().unsigned_abs() + period.as_nanos();
+    let past_beat = latest.checked_rem(period.min(BEAT).as_nanos()).unwrap_or(0);
+    period.saturating_sub(Duration::from_nanos(past_beat as u64))
 }
 
 #[cfg(test)]
@@ -30,7 +30,7 @@ mod tests {
             (1000, 101_150, 102_000),
             (10_000, 102_150, 112_000),
             (10_000, 105_000, 114_000),
-            (3000, 102_150, 105_000),
+            (5000, 102_150, 106_000),
             (0, 100_150, 100_150),
         ] {
             let wait =

@@ -264,12 +264,22 @@ impl Replica {
         }
     }
 
-    /// Returns what Raft is to get now for this message. A leader that is handing over keeps nothing back.
+    /// Returns what Raft is to get now for this message. Only a leader that stays, and has others to wait for, keeps any.
     fn gather(&mut self, message: RaftMessage) -> Option<RaftMessage> {
-        if self.leads() && self.node.raft.lead_transferee.is_none() {
+        let has_others = self.node.store().members.voters.len() > 1;
+        if self.leads() && has_others && self.node.raft.lead_transferee.is_none() {
             self.gathering.pass(message, self.ticks)
         } else {
             Some(message)
+        }
+    }
+
+    /// Proposes the gathered writes. While the disk is full they are dropped, like the proposals of other members.
+    fn end_gathering(&mut self) {
+        if let Some(message) = self.gathering.release(self.node.raft.id, self.ticks)
+            && self.blocked.is_none()
+        {
+            let _ = self.node.step(message);
         }
     }
 
@@ -346,10 +356,10 @@ impl Replica {
     /// Advances the clock and times out pending requests.
     fn tick(&mut self) {
         self.ticks += 1;
+        if self.gathering.is_due(self.ticks) {
+            self.end_gathering();
+        }
         if self.blocked.is_none() {
-            if let Some(message) = self.gathering.due(self.node.raft.id, self.ticks) {
-                self.election.step(&mut self.node, message);
-            }
             self.election.tick(&mut self.node);
         }
         let timed_out = || Error::Unavailable(TIMED_OUT.into());
@@ -486,7 +496,10 @@ impl Log {
                 }
                 Message::Read(reply) => replica.reads.arrived.push(reply),
                 Message::Reconfigure(change) => replica.reconfigure(change),
-                Message::Transfer(to) => replica.node.transfer_leader(to),
+                Message::Transfer(to) => {
+                    replica.end_gathering();
+                    replica.node.transfer_leader(to);
+                }
                 Message::Unreachable(member) => replica.node.report_unreachable(member),
                 Message::SnapshotSent(member, arrived) => replica.snapshots_sent.push((member, arrived)),
                 // Only one snapshot at a time.

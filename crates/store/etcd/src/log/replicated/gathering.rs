@@ -49,17 +49,21 @@ impl Gathering {
         if message.context == PATIENT && is_quiet && bytes <= BYTES_MAX {
             return None;
         }
-        Some(self.release(message.from, now))
+        self.release(message.from, now)
     }
 
-    /// The writes that have waited long enough, as a proposal of the member `own`.
-    pub fn due(&mut self, own: u64, now: u64) -> Option<RaftMessage> {
-        (!self.entries.is_empty() && now >= self.since + WAIT_TICKS).then(|| self.release(own, now))
+    pub fn is_due(&self, now: u64) -> bool {
+        now >= self.since + WAIT_TICKS
     }
 
-    fn release(&mut self, from: u64, now: u64) -> RaftMessage {
+    /// The waiting writes, if there are any, as a proposal of the member `from`.
+    pub fn release(&mut self, from: u64, now: u64) -> Option<RaftMessage> {
+        if self.entries.is_empty() {
+            return None;
+        }
+
         self.last_passed = now;
-        proposal(from, std::mem::take(&mut self.entries))
+        Some(proposal(from, std::mem::take(&mut self.entries)))
     }
 }
 
@@ -90,7 +94,10 @@ mod tests {
             let mut gathering = Gathering::default();
             let mut proposals = Vec::new();
             for now in 0..20 {
-                let mut passed = Vec::from_iter(gathering.due(1, now));
+                let mut passed = Vec::new();
+                if gathering.is_due(now) {
+                    passed.extend(gathering.release(1, now));
+                }
                 for (_, is_patient, size) in writes.iter().filter(|(at, ..)| *at == now) {
                     let mut message =
                         proposal(2, vec![Entry { data: vec![0; *size].into(), ..Entry::default() }]);

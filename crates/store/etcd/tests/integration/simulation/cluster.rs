@@ -199,9 +199,8 @@ impl Cluster {
         self.members.lock().get(&id)?.engine.clone()
     }
 
-    /// How many appends, syncs and other changes a member's disk has got.
-    pub fn disk_steps(&self, id: u64) -> u64 {
-        self.members.lock()[&id].disk.0.lock().steps
+    pub fn syncs(&self, id: u64) -> u64 {
+        self.members.lock()[&id].disk.0.lock().syncs
     }
 
     pub fn dice(&self) -> &Dice {

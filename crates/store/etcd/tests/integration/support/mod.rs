@@ -27,6 +27,8 @@ pub struct Files {
     /// Appends, syncs and other changes still allowed; each fails after that, as if the power had gone.
     pub steps_left: Option<u64>,
     pub steps: u64,
+    /// Of files, not of the directory.
+    pub syncs: u64,
 }
 
 #[derive(Clone, Default)]
@@ -216,6 +218,7 @@ impl AppendFile for FakeAppend {
     fn sync(&mut self) -> io::Result<()> {
         let mut files = self.disk.0.lock();
         files.step()?;
+        files.syncs += 1;
         let file = files.files.get_mut(&self.name).ok_or(io::ErrorKind::NotFound)?;
         file.synced_len = file.bytes.lock().len();
         file.synced = self.end.min(file.synced_len);
