@@ -59,8 +59,7 @@ spec:
     until("the last lines", || isopod(&member, "history job/dump").contains("| error 6789").then_some(()));
     let why = isopod(&member, "why job/dump");
     assert!(why.contains("| error 6789") && !why.contains("sesame"), "{why}");
-    until("a sample", || isopod(&member, "why pod/web").contains("Memory: ").then_some(()));
-    let point = raw(&member, "pod", "web").usage.remove(0);
+    let point = until("a sample", || raw(&member, "pod", "web").usage.pop());
     assert!(point.volumes["data"] < 1 << 20, "an empty volume has the usage of its disk: {point:?}");
 
     shop.kubectl("delete pod web");

@@ -119,7 +119,7 @@ fn of_a_compose_project(lab: &Lab<'_>) {
     lab.release("latest", "second", SERVES);
     lab.update("blog").unwrap();
 
-    for (start, symptom) in [(CRASHES, "pods ready"), (MIGRATES, "500")] {
+    for (start, symptom) in [(CRASHES, "exits with code 1"), (MIGRATES, "500")] {
         lab.release("latest", "bad", start);
         let failure = lab.update("blog --wait-timeout 30s").unwrap_err();
         assert!(
