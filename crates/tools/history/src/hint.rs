@@ -113,10 +113,9 @@ fn start_of_deletions<'a>(writes: &[&'a Entry]) -> Option<&'a Entry> {
     (count > 1).then(|| writes[count - 1])
 }
 
-/// `isopod compose down` waits for the pods of a workload before it goes on.
+/// `isopod compose down` waits for what it has deleted before it goes on, which takes long on a busy machine.
 fn is_same_command(earlier: &Entry, later: &Entry) -> bool {
-    let is_workload = matches!(&*earlier.kind, "Deployment" | "Job" | "StatefulSet");
-    let has_waited = is_workload && earlier.client == "isopod" && later.client == earlier.client;
+    let has_waited = earlier.client == "isopod" && later.client == earlier.client;
     later.time <= earlier.time + if has_waited { COMMAND_MAX } else { PAUSE_MAX }
 }
 
@@ -242,12 +241,12 @@ mod tests {
     }
 
     #[test]
-    fn the_hint_covers_the_workloads_for_which_compose_down_waited() {
+    fn the_hint_covers_all_of_a_slow_compose_down() {
         let mut entries = [
             ("StatefulSet", 1001),
             ("Namespace", 11_900),
             ("Service", 12_000),
-            ("PersistentVolumeClaim", 12_100),
+            ("PersistentVolumeClaim", 16_000),
         ]
         .map(|(kind, time)| Entry { client: "isopod".into(), ..deleted(kind, "a", time) });
         entries[1].action = Action::Changed;
