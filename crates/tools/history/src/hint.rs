@@ -1,6 +1,7 @@
 //! The command that undoes the last action in a listing of the history. Pure.
 
 use apimachinery::status::qualified;
+use application::compose::LAST_COMMAND;
 use jiff::{SignedDuration, Timestamp};
 use terminal::{CommandLine, command};
 
@@ -55,8 +56,9 @@ pub fn undo(last: &Entry, context: &[Entry], clock: impl Fn(Timestamp) -> String
         .iter()
         .filter(|entry| entry.revision <= last.revision && !entry.is_automatic())
         .filter(|entry| is_own(entry) || !is_controlled_pod(entry))
-        // `isopod compose down` notes the services' addresses there, between its deletions.
-        .filter(|entry| !(is_namespace(entry) && entry.action == Action::Changed && entry.client == "isopod"))
+        // Only the note with which a `compose down` begins separates two runs of deletions.
+        .filter(|entry| !is_compose_note(entry) || records_command(entry))
+        .skip_while(|entry| is_compose_note(entry))
         .skip_while(|entry| is_namespace(last) && !(is_namespace(entry) && entry.action == Action::Deleting))
         .collect();
     if let Some(&newest) = writes.first() {
@@ -117,6 +119,15 @@ fn start_of_deletions<'a>(writes: &[&'a Entry]) -> Option<&'a Entry> {
 fn is_same_command(earlier: &Entry, later: &Entry) -> bool {
     let has_waited = earlier.client == "isopod" && later.client == earlier.client;
     later.time <= earlier.time + if has_waited { COMMAND_MAX } else { PAUSE_MAX }
+}
+
+/// `isopod compose down` writes to the namespace when it begins, and notes the services' addresses there later.
+fn is_compose_note(entry: &Entry) -> bool {
+    is_namespace(entry) && entry.action == Action::Changed && entry.client == "isopod"
+}
+
+fn records_command(entry: &Entry) -> bool {
+    entry.changes.iter().any(|change| change.path.contains(LAST_COMMAND))
 }
 
 /// If the first of `writes` is part of a `helm uninstall`, the position of the write that began that.
@@ -238,6 +249,29 @@ mod tests {
             "isopod undo -n shop persistentvolumeclaim/a --to 1000"
         );
         assert_eq!(hint(&[claim, Entry { client: "isopod-backup".into(), ..pod }]), "");
+    }
+
+    #[test]
+    fn the_hint_covers_only_the_last_of_two_compose_downs() {
+        let by_compose = |kind, name, time| Entry { client: "isopod".into(), ..deleted(kind, name, time) };
+        let begins = |time| {
+            let path = format!("metadata.annotations[{LAST_COMMAND}]");
+            let changes = vec![FieldChange { path, before: None, after: Some("down".into()) }];
+            let note = by_compose("Namespace", "shop", time);
+            Entry { action: Action::Changed, namespace: String::new(), changes, ..note }
+        };
+        let entries = [
+            begins(900),
+            by_compose("StatefulSet", "db", 1001),
+            by_compose("Service", "db", 5000),
+            begins(60_000),
+            by_compose("Deployment", "web", 60_101),
+            by_compose("Service", "web", 65_000),
+        ];
+
+        assert_eq!(hint(&entries), "isopod undo namespace/shop --to 60100");
+        assert_eq!(hint(&entries[..5]), "isopod undo -n shop deployment/web --to 60100");
+        assert_eq!(hint(&entries[..4]), "isopod undo namespace/shop --to 1000");
     }
 
     #[test]
