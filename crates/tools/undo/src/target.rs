@@ -2,7 +2,7 @@
 
 use application::advice;
 use application::dependencies::{Settings, settings_among, uses};
-use application::{Application, Deployer, DeployerKind, FindError, Listing, ObjectRef, Objects};
+use application::{Application, Deployer, DeployerKind, FindError, Listing, ObjectRef, Objects, Unread};
 use client::{ApiError, JsonApi};
 use erased::Sort;
 use history::{Category, Entry, Query};
@@ -42,6 +42,8 @@ pub struct Deletion {
     /// Those that the application uses, such as its database. They return with it.
     pub needed: Vec<Application>,
     pub others: Vec<Application>,
+    /// The kinds of workloads that the user may not list, such as `statefulsets`. The history hides their deletions too.
+    pub unlisted: Vec<String>,
 }
 
 /// The Compose project of a namespace. Its objects are found by their labels.
@@ -173,13 +175,15 @@ impl Target {
 fn require_workloads(answer: Result<Listing, ApiError>, scope: &str) -> Result<Listing, Error> {
     let listing = answer.map_err(cannot(format!("list the applications in {scope}")))?;
 
-    let resources = WORKLOAD_KINDS.map(|kind| format!("{}s", kind.to_lowercase()));
-    if let Some(gap) =
-        listing.unread.iter().find(|gap| !gap.is_forbidden && resources.contains(&gap.resource))
-    {
+    if let Some(gap) = unread_workloads(&listing).find(|gap| !gap.is_forbidden) {
         return Err(Error::Refused(format!("cannot list the {} in {scope}: {}", gap.resource, gap.reason)));
     }
     Ok(listing)
+}
+
+fn unread_workloads(listing: &Listing) -> impl Iterator<Item = &Unread> {
+    let resources = WORKLOAD_KINDS.map(|kind| format!("{}s", kind.to_lowercase()));
+    listing.unread.iter().filter(move |gap| resources.contains(&gap.resource))
 }
 
 /// False if only its claims are left, or if an interrupted undo has begun to bring it back.
@@ -265,7 +269,7 @@ fn deleted_application(
             && !live.named(&other.name).into_iter().any(is_intact)
     };
     let missing = listing.applications.iter().filter(is_missing).cloned().collect();
-    let deletion = Deletion::new(application, missing, &settings_among(objects));
+    let deletion = Deletion::new(application, missing, &settings_among(objects), live);
 
     let is_own = |entry: &&Entry| {
         entry.user == last.user && deletion.needed.iter().chain([application]).any(|own| is_of(own, entry))
@@ -284,14 +288,21 @@ fn is_of(application: &Application, entry: &Entry) -> bool {
 }
 
 impl Deletion {
-    fn new(application: &Application, mut others: Vec<Application>, settings: &Settings) -> Deletion {
+    fn new(
+        application: &Application,
+        mut others: Vec<Application>,
+        settings: &Settings,
+        live: &Listing,
+    ) -> Deletion {
         let mut needed = Vec::new();
         while let Some(position) = others.iter().position(|server| {
             needed.iter().chain([application]).any(|client| uses(client, server, settings))
         }) {
             needed.push(others.remove(position));
         }
-        Deletion { needed, others }
+
+        let unlisted = unread_workloads(live).map(|gap| gap.resource.clone()).collect();
+        Deletion { needed, others, unlisted }
     }
 }
 
@@ -328,13 +339,28 @@ mod tests {
             ("statefulsets", true, None),
             ("httproutes", false, None),
         ] {
-            let gap =
-                application::Unread { resource: resource.into(), reason: "no leader".into(), is_forbidden };
+            let gap = Unread { resource: resource.into(), reason: "no leader".into(), is_forbidden };
             let listing = Listing { unread: vec![gap], ..Listing::default() };
 
             let error = require_workloads(Ok(listing), "shop").err().map(|error| error.to_string());
             assert_eq!(error.as_deref(), expected, "{resource}");
         }
+    }
+
+    #[test]
+    fn a_deleted_application_names_the_kinds_of_workloads_that_the_user_may_not_list() {
+        let template = json!({"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{}]}});
+        let deletions =
+            [deletion((60, object("apps/v1 Deployment web", json!({"spec": {"template": template}}))))];
+        let unread = ["statefulsets", "cronjobs", "httproutes"].map(|resource| Unread {
+            resource: resource.into(),
+            reason: "forbidden".into(),
+            is_forbidden: true,
+        });
+        let live = Listing { unread: unread.into(), ..Listing::default() };
+
+        let (_, found, _) = deleted_application("web", &deletions[0], &deletions, &live).unwrap();
+        assert_eq!(found.unlisted, ["statefulsets", "cronjobs"]);
     }
 
     #[test]

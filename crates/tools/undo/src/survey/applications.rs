@@ -238,6 +238,17 @@ impl Survey<'_> {
             ));
         }
 
+        // Nothing shows whether there was such a workload, so a refusal would stop every user with a narrow role.
+        if !deletion.unlisted.is_empty() {
+            self.facts.warnings.push(format!(
+                "you may not list {} in {namespace}, so this undo leaves out any that were deleted with {}, such as \
+                 its database. Ask a cluster administrator to check: {}",
+                deletion.unlisted.join(", "),
+                application.name,
+                advice::isopod(command!("history -n", namespace))
+            ));
+        }
+
         let names = Vec::from_iter(returning.iter().map(|own| own.name.as_str())).join(" with ");
         self.facts.title =
             format!("Bring back {names} in the namespace {namespace}, as it was at {}:", local(self.moment));
