@@ -7,7 +7,7 @@ use application::verdict::{Observation, Unfinished, pod_report};
 use client::path::{query_value, segment};
 use client::{ApiError, JsonApi, Resource};
 use erased::Sort;
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::AttachParams;
 use serde_json::Value;
@@ -72,7 +72,8 @@ async fn send(client: kube::Client, request: Request) -> Result<(Request, Reply)
                 Box::pin(application::list(&api, namespace.as_deref())).await.map(Reply::Applications)
             }
             Request::Verdicts(scope) => {
-                Ok(Reply::Verdicts(Box::pin(Observation::make(&api, scope)).await?.into()))
+                // Hiding its type keeps the proof that callers are `Send` within the compiler's recursion limit.
+                Ok(Reply::Verdicts(Observation::make(&api, scope).boxed().await?.into()))
             }
             Request::Unfinished => Unfinished::read(&api).await.map(Reply::Unfinished),
             Request::Log(pod, container, previous) => log(&api, pod, container, *previous).await,
