@@ -8,11 +8,13 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// How far one beat advances the pulse. So the delays of beats that are all late add up.
+const ADVANCE_MAX: Duration = Duration::from_millis(1250);
 const STARVED_AFTER: Duration = Duration::from_secs(5);
 /// A starved runtime still runs now and then.
 const RECOVERS_AFTER: Duration = Duration::from_secs(10);
 
-/// When the runtime last ran, or `None` while nobody needs to know. Clones share it.
+/// The time up to which the runtime has kept pace, or `None` while nobody needs to know. Clones share it.
 #[derive(Clone, Default)]
 pub struct Pulse(watch::Sender<Option<Instant>>);
 
@@ -28,13 +30,19 @@ impl Pulse {
             // The channel stays open, because this holds its sender.
             let _ = last.wait_for(Option::is_some).await;
             tokio::time::sleep(INTERVAL).await;
-            self.0.send_modify(|last| *last = last.map(|_| Instant::now()));
+            self.0.send_modify(|last| *last = last.map(|last| advance(last, Instant::now())));
         }
     }
 
     pub fn last(&self) -> Option<Instant> {
         *self.0.borrow()
     }
+}
+
+/// The pulse after a beat. Its lag is limited, so that a long pause is forgotten as soon as a short one.
+fn advance(last: Instant, now: Instant) -> Instant {
+    let lag = now.duration_since(last + ADVANCE_MAX);
+    now - lag.min(STARVED_AFTER - INTERVAL)
 }
 
 /// Judges a [`Pulse`]. Pure.
@@ -56,6 +64,31 @@ impl Starvation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn beats_that_are_all_late_are_starvation_too() {
+        // The times between beats in milliseconds, and whether the runtime counts as starved at the last beat.
+        for (gaps, expected) in [
+            (vec![1200; 100], false),
+            (vec![4900], false),
+            ([vec![4900], vec![1000; 20], vec![4900]].concat(), false),
+            ([vec![60_000], vec![1000; 12]].concat(), false),
+            (vec![2000; 6], true),
+            (vec![3000; 3], true),
+        ] {
+            let mut now = Instant::now();
+            let mut last = now;
+            let mut starvation = Starvation::default();
+            let mut is_starved = false;
+
+            for gap in &gaps {
+                now += Duration::from_millis(*gap);
+                is_starved = starvation.observe(Some(last), now);
+                last = advance(last, now);
+            }
+            assert_eq!(is_starved, expected, "{gaps:?}");
+        }
+    }
 
     #[test]
     fn a_long_gap_is_starvation_and_a_single_beat_does_not_end_it() {
