@@ -16,6 +16,7 @@ const SITE: &str =
 const PAGE: &str =
     "#!/bin/sh\necho Content-Type: text/plain; echo; echo $(cat /version; wget -qO- $DATABASE)\n";
 const FIRST_PAGE: &str = "site-1 schema-1";
+const MIGRATED_PAGE: &str = "site-2 schema-1 schema-2";
 
 impl Lab<'_> {
     fn release_shop(&self, version: u8) {
@@ -52,6 +53,8 @@ pub fn a_site_returns_with_its_database_and_their_images(cluster: &Cluster) {
 
     lab.release_shop(2);
     a_namespace_and_its_copy_ignore_moved_tags(&lab);
+    the_repeat_of_a_failed_restore_ignores_moved_tags(&lab);
+    files_that_a_newer_image_has_migrated_keep_that_image(&lab);
     a_whole_cluster_ignores_moved_tags(&lab);
 }
 
@@ -86,6 +89,34 @@ fn a_namespace_and_its_copy_ignore_moved_tags(lab: &Lab<'_>) {
     assert_eq!(lab.cluster.kubectl("get pods -A -l isopod.io/update -o name"), "");
 }
 
+fn the_repeat_of_a_failed_restore_ignores_moved_tags(lab: &Lab<'_>) {
+    lab.cluster.kubectl("delete namespace shop");
+    lab.cluster.kubectl("create namespace shop");
+    lab.cluster
+        .kubectl("-n shop create quota none --hard count/deployments.apps=0,count/statefulsets.apps=0");
+    lab.cluster.kubectl("-n shop wait quota none --for jsonpath={.status.used}");
+
+    let failure = try_output(&mut lab.isopod("backup restore latest -n shop --yes")).unwrap_err();
+    assert!(failure.contains("some objects were not created"), "{failure}");
+    let record = "-n kube-system get configmap isopod-awaited-workloads -o jsonpath={.data.shop}";
+    assert_ne!(lab.cluster.kubectl(record), "");
+
+    lab.cluster.kubectl("-n shop delete quota none");
+    lab.succeed("backup restore latest -n shop --yes");
+
+    assert_eq!(lab.page(PORT), FIRST_PAGE);
+}
+
+fn files_that_a_newer_image_has_migrated_keep_that_image(lab: &Lab<'_>) {
+    lab.cluster.kubectl_with("-n shop apply --server-side -f -", MANIFESTS);
+    until_true("the new version", || lab.page(PORT) == MIGRATED_PAGE);
+
+    lab.cluster.kubectl("-n shop delete deployment/web statefulset/db --cascade=foreground");
+    lab.succeed("backup restore latest -n shop --yes");
+
+    assert_eq!(lab.page(PORT), MIGRATED_PAGE);
+}
+
 fn a_whole_cluster_ignores_moved_tags(lab: &Lab<'_>) {
     let mut present = "node-1";
     for node in ["successor", "node-1"] {
@@ -99,5 +130,5 @@ fn a_whole_cluster_ignores_moved_tags(lab: &Lab<'_>) {
 
     // The pins are no obstacle to the owner's next deployment.
     lab.cluster.kubectl_with("-n shop apply --server-side -f -", MANIFESTS);
-    until_true("the new version", || lab.page(PORT) == "site-2 schema-1 schema-2");
+    until_true("the new version", || lab.page(PORT) == MIGRATED_PAGE);
 }

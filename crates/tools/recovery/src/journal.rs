@@ -1,7 +1,5 @@
 //! Writes the journal, whose entries [`application::jobs`] defines. Only the holder of the lock may.
 
-use std::collections::BTreeSet;
-
 use anyhow::{Context, Result};
 use application::jobs::{self, CONFIG_MAP, EARLIER_CONFIG_MAP, Job, KEPT_FOR, Place};
 use jiff::Timestamp;
@@ -38,21 +36,6 @@ impl Journal {
 
     pub fn unfinished_places(&self) -> impl Iterator<Item = &Place> {
         self.jobs.iter().flat_map(Job::unfinished_places)
-    }
-
-    /// The keys of the places that have got all their files from this backup, and no others since.
-    pub fn restored_from(&self, backup: &str) -> BTreeSet<String> {
-        let mut keys = BTreeSet::new();
-        for job in self.jobs.iter().filter(|job| job.has_changed) {
-            for place in job.places.iter().filter(|place| place.paths.is_empty()) {
-                if job.source.as_deref() == Some(backup) {
-                    keys.insert(place.key.clone());
-                } else {
-                    keys.remove(&place.key);
-                }
-            }
-        }
-        keys
     }
 
     /// Counts the chosen places as finished, without releasing them. Returns them as they were.
@@ -148,26 +131,6 @@ mod tests {
         let place = Place { key: id.into(), label: "x".repeat(1000), is_finished, ..Place::default() };
         let time = Timestamp::now() - SignedDuration::from_hours(24 * days_old);
         Job { id: id.into(), time, places: vec![place], ..Job::default() }
-    }
-
-    #[test]
-    fn a_place_has_the_files_of_the_last_backup_that_was_written_to_it_as_a_whole() {
-        let restore = |key: &str, backup: &str| Job {
-            source: Some(backup.into()),
-            has_changed: true,
-            ..job(key, true, 0)
-        };
-        let mut of_one_file = restore("one-file", "monday");
-        of_one_file.places[0].paths.push("index.html".into());
-        let jobs = vec![
-            restore("whole", "monday"),
-            restore("replaced", "monday"),
-            restore("replaced", "tuesday"),
-            of_one_file,
-            Job { has_changed: false, ..restore("untouched", "monday") },
-        ];
-
-        assert_eq!(Journal { jobs }.restored_from("monday"), BTreeSet::from(["whole".to_owned()]));
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! restore does whatever is still to be done, so that it can be repeated.
 
 mod application;
+mod awaited_workloads;
 mod cluster;
 mod execute;
 mod flags;

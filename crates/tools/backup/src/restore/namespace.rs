@@ -23,7 +23,7 @@ use super::pins::Pins;
 use super::plan::{self, Plan, Stored, Transfer};
 use super::request::Subject;
 use super::source::{Restore, Source};
-use super::{execute, hooks, images, isolation, mounted, survey};
+use super::{awaited_workloads, execute, hooks, images, isolation, mounted, survey};
 use crate::files::Selection;
 
 pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
@@ -69,7 +69,7 @@ pub fn restore(restore: &Restore<'_>, cluster: &str) -> Result<()> {
         return Ok(());
     }
 
-    let (created, replaced) = carry_out(restore, cluster, &plan, &refills, &stored.pods)?;
+    let (created, replaced) = carry_out(restore, cluster, &plan, &refills, &stored)?;
     let is_whole = execute::check_files(restore, &plan)?;
     let has_storage = plan.restores_storage() || source.has_written_mounts.get();
     if created == 0 && replaced == 0 && !has_storage {
@@ -184,10 +184,14 @@ fn carry_out(
     cluster: &str,
     plan: &Plan,
     refills: &[Target<'_>],
-    pods: &[Pod],
+    stored: &Stored,
 ) -> Result<(usize, usize)> {
     let api = restore.api;
+    let pods = &stored.pods;
     refills.iter().try_for_each(|target| target.verify(&in_place::everything(), restore.request))?;
+
+    let backup = plan.needs_saved_images.then_some(restore.source.backup.name.as_str());
+    awaited_workloads::set(api, &stored.name, backup)?;
     let postponed = execute::begin(restore, plan)?;
 
     let refilled: Vec<Volume> = plan.refills.iter().map(|(_, volume)| volume.clone()).collect();
@@ -239,6 +243,8 @@ fn carry_out(
     let due = hooks::due(pods, &restored, returns);
     let created =
         credentials + rebind::recreate(api, objects).inspect_err(|_| hooks::warn_of_skipped(&due))?;
+    awaited_workloads::set(api, &stored.name, None)?;
+
     execute::finish(restore, plan, postponed)?;
     images::restore_for_pending(restore)?;
     mounted::restore(restore, cluster, &plan.mounted, pods, &mut restored, &mut before)?;

@@ -33,9 +33,7 @@ pub fn examine(restore: &Restore<'_>, contents: &Contents, facts: &mut Facts) ->
     let Restore { api, source, request, .. } = *restore;
     facts.receipts =
         recovery::records::load(api, RECEIPTS)?.and_then(|record| record.data).unwrap_or_default();
-    let journal = Journal::load(api)?;
-    facts.unfinished = journal.unfinished_places().map(|place| place.key.clone()).collect();
-    facts.restored = journal.restored_from(&contents.backup);
+    facts.unfinished = Journal::load(api)?.unfinished_places().map(|place| place.key.clone()).collect();
     facts.mends_own_cluster =
         !request.is_whole_cluster() && api.cluster_id()? == source.backup.lineage.root();
 

@@ -108,8 +108,8 @@ pub struct Facts {
     pub receipts: BTreeMap<String, String>,
     /// The keys of the places that a restore has begun to write to.
     pub unfinished: BTreeSet<String>,
-    /// The keys of the places to which an earlier run has written this backup's files.
-    pub restored: BTreeSet<String>,
+    /// The backup of a restore of the namespace that was interrupted before it had created the workloads.
+    pub interrupted: Option<String>,
     /// Pairs of a saved path and a present one that has the same content.
     pub equal: BTreeSet<(HostPath, HostPath)>,
     /// Why the files in a path cannot be moved aside.
@@ -275,7 +275,7 @@ pub fn decide(
     }
     planner.add_lost_volumes()?;
     planner.add_host_paths(stored)?;
-    planner.plan.needs_saved_images = stored.is_some_and(|stored| planner.returns_with_files(&stored.name));
+    planner.plan.needs_saved_images = stored.is_some() && planner.returns_with_saved_files();
 
     // The first copy is not read in advance, so it should be the largest.
     let mut plan = planner.plan;

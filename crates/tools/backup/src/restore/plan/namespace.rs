@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use application::advice;
 use k8s_openapi::api::rbac::v1::RoleBinding;
 use recovery::holds;
-use recovery::object::{CLAIM, Id};
+use recovery::object::Id;
 use recovery::rebind;
 use recovery::typed::{Claim, Namespace, PersistentVolume, Pod, Whole};
 use recovery::volumes::{LEFT_BEHIND, Volume, has_opted_out, short_hash};
@@ -106,23 +106,14 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Whether the namespace gets its files back from this run, or has got them from an earlier run with the same
-    /// backup. Files that it has kept all along may need a newer image than the backup's.
-    pub(super) fn returns_with_files(&self, namespace: &str) -> bool {
-        let Planner { contents, facts, .. } = *self;
+    /// Files that the namespace has kept, or gets from anywhere but the backup, may need a newer image.
+    pub(super) fn returns_with_saved_files(&self) -> bool {
         let plan = &self.plan;
-        let gets_files = plan.restores_storage()
-            || !plan.mounted.is_empty()
-            || plan.created.iter().any(|id| id.kind == CLAIM.1);
+        let mut transfers = plan.new_volumes.iter().chain(&plan.lost_volumes);
 
-        let has_restored_path = plan.kept.iter().any(|(host, _)| facts.restored.contains(&host.key()));
-        let receipt_prefix = volume_receipt(&contents.backup, "");
-        let has_restored_volume = facts.live.volumes.iter().filter_map(Volume::of).any(|volume| {
-            volume.claim().0 == namespace
-                && facts.receipt(&volume).is_some_and(|receipt| receipt.starts_with(&receipt_prefix))
-        });
-
-        gets_files || has_restored_path || has_restored_volume
+        transfers.any(|transfer| transfer.saved().is_some())
+            || !(plan.paths.is_empty() && plan.refills.is_empty() && plan.mounted.is_empty())
+            || self.facts.interrupted.as_ref() == Some(&self.contents.backup)
     }
 
     /// Another release of an application may not read the saved files, and a drill would test the wrong one.

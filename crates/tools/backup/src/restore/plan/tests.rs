@@ -325,31 +325,20 @@ fn a_recreated_claim_gets_the_saved_files_unless_it_provably_has_them() {
 }
 
 #[test]
-fn a_repeated_restore_keeps_the_saved_images_if_the_first_has_written_a_host_path() {
-    let data = host("a", "/srv/data");
-    let contents = with_path(data.clone());
-    let mut facts = cluster();
-    facts.paths.insert(data.clone(), filled("saved"));
-    assert!(!plan_namespace(Vec::new(), &contents, &facts).unwrap().needs_saved_images);
-
-    facts.restored.insert(data.key());
-    let plan = plan_namespace(Vec::new(), &contents, &facts).unwrap();
-    assert!(plan.needs_saved_images && !plan.restores_storage());
-}
-
-#[test]
-fn a_repeated_restore_keeps_the_saved_images_if_the_first_has_created_a_claim() {
+fn files_that_are_in_place_need_the_saved_images_only_after_an_interrupted_restore_of_them() {
     let (mut contents, mut facts) = with_lost_volume();
     let claim = facts.live.claims[0].json().clone();
-    contents.backup = "b".into();
-    facts.lost.clear();
+    contents.backup = "monday".into();
     facts.existing.insert(Id::of(&claim));
+    assert!(plan_namespace(vec![claim.clone()], &contents, &facts).unwrap().needs_saved_images);
 
-    for (origin, expected) in [(None, false), (Some("earlier/pvc-0"), false), (Some("b/pvc-1"), true)] {
-        facts.live.volumes[0].annotate(crate::restore::RESTORED_FROM, origin);
+    facts.lost.clear();
+    facts.live.volumes[0].annotate(crate::restore::RESTORED_FROM, Some("monday/pvc-1"));
+    for (interrupted, expected) in [(None, false), (Some("sunday"), false), (Some("monday"), true)] {
+        facts.interrupted = interrupted.map(String::from);
 
         let plan = plan_namespace(vec![claim.clone()], &contents, &facts).unwrap();
-        assert_eq!((plan.needs_saved_images, plan.restores_storage()), (expected, false), "{origin:?}");
+        assert_eq!((plan.needs_saved_images, plan.restores_storage()), (expected, false), "{interrupted:?}");
     }
 }
 
