@@ -1,5 +1,7 @@
 //! Shows an image to people by its version. Commands and JSON have the full reference instead.
 
+use crate::image_names::without_digest;
+
 /// The first 12 digits of the image's digest, if a reader needs them: if its `version` is unknown, or is also the
 /// version of the image that is shown beside it.
 pub fn digits<'a>(image: &'a str, version: Option<&str>, other_version: Option<&str>) -> Option<&'a str> {
@@ -21,10 +23,6 @@ pub fn short_name(image: &str, other: &str) -> String {
         Some(digits) => format!("{name}@{digits}"),
         None => name.to_owned(),
     }
-}
-
-fn without_digest(image: &str) -> &str {
-    image.split_once("@sha256:").map_or(image, |(name, _)| name)
 }
 
 #[cfg(test)]

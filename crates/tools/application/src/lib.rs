@@ -28,6 +28,7 @@ pub mod dependencies;
 mod deployer;
 mod derive;
 mod gateway_api;
+pub mod image_names;
 pub mod image_version;
 pub mod jobs;
 mod listing;

@@ -25,7 +25,6 @@ pub mod executor;
 pub mod helm;
 pub mod holds;
 pub mod identity;
-pub mod image_names;
 pub mod journal;
 pub mod local_volumes;
 pub mod lock;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, bail};
+use application::image_names::without_digest;
 use client::JsonApi;
-use recovery::image_names::without_digest;
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
+use application::image_names::{digest_in, without_digest};
 use application::{Application, DeployerKind};
 use base64::prelude::*;
 use client::{JsonApi, Selection};
 use k8s_openapi::api::core::v1::Secret;
-use recovery::image_names::{digest_in, without_digest};
 use serde::Deserialize;
 use serde_json::Value;
 use terminal::{CommandLine, command};

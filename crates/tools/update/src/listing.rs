@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use application::image_names::{short, without_digest};
 use application::image_version::short_name;
 use application::{Application, Deployer};
-use recovery::image_names::{short, without_digest};
 use serde::Serialize;
 
 use crate::plan::is_deployed_by_other;

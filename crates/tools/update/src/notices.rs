@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use application::Application;
+use application::image_names::without_digest;
 use application::image_version::digits;
 use client::JsonApi;
-use recovery::image_names::without_digest;
 use serde_json::Value;
 
 use crate::journal::Change;

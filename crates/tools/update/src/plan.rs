@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use application::advice;
+use application::image_names::{digest_in, pinned, short, without_digest};
 use application::{Application, DeployerKind, Readiness, Workload};
 use backup::{ApplicationData, Members};
-use recovery::image_names::{digest_in, pinned, short, without_digest};
 use serde::Serialize;
 use terminal::{WithoutTerminal, command};
 

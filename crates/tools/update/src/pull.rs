@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use application::image_names::without_digest;
 use client::JsonApi;
-use recovery::image_names::without_digest;
 use recovery::pull::{self, Image, Progress, Puller, until_pulled};
 
 use crate::UserLogins;

@@ -2,7 +2,7 @@
 
 use application::Application;
 use application::compose::Settings;
-use recovery::image_names::{has_tag, without_digest};
+use application::image_names::{has_tag, without_digest};
 
 /// Compose's tags for images that no registry has, and Isopod's own images.
 const LOCAL_REGISTRY: &str = "isopod.local";
@@ -73,7 +73,7 @@ impl Reference {
 
 #[cfg(test)]
 mod tests {
-    use recovery::image_names::pinned;
+    use application::image_names::pinned;
 
     use super::*;
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use application::compose::{FAILED_IMAGES, FAILED_IMAGES_PREFIX};
+use application::image_names::digest_in;
 use application::{Application, ContainerImage, Listing, ObjectRef, Objects, Readiness, Workload};
 use client::JsonApi;
 use erased::Sort;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodSpec};
-use recovery::image_names::digest_in;
 use recovery::typed::annotation;
 use serde::Serialize;
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use application::check::{Sample, Watch};
+use application::image_names::digest_in;
 use application::verdict::{Depth, Fault, Observation, Scope, State};
 use application::{Application, Readiness, Workload};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::Pod;
-use recovery::image_names::digest_in;
 
 use crate::journal::{Baseline, Change, Journal};
 use crate::services;

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use application::compose::{FAILED_IMAGES, TAGGED_IMAGE};
+use application::image_names::without_digest;
 use application::{ObjectRef, Workload};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::PodSpec;
-use recovery::image_names::without_digest;
 use recovery::object::Id;
 use recovery::typed::annotation;
 use serde_json::json;

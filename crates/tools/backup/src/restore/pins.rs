@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result};
+use application::image_names::{digest_in, pinned, short};
 use application::{ObjectRef, advice};
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Container;
 use recovery::connection::Connection;
-use recovery::image_names::{digest_in, pinned, short};
 use recovery::object::{Id, controller, is_custom, kind, namespace};
 use recovery::pull::{self, Image, Puller};
 use recovery::recreate::{MANAGER, managers};

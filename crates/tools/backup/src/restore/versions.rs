@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
+use application::image_names::{digest_in, without_digest};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Container;
 use recovery::connection::Connection;
-use recovery::image_names::{digest_in, without_digest};
 use recovery::typed::Pod;
 use recovery::wait::Wait;
 
