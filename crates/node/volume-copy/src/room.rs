@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mounts::Space;
+
 /// What must stay free on a file system.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Reserve {
@@ -33,25 +35,23 @@ impl Room {
     /// `reserve` gets the total bytes and inodes of the directory's file system.
     pub fn of(directory: &Path, reserve: impl FnOnce(u64, u64) -> Reserve) -> io::Result<Room> {
         let directory = File::open(directory)?;
-        let usage = rustix::fs::fstatvfs(&directory)?;
-        Ok(Room { directory, reserve: reserve(usage.f_blocks * usage.f_frsize, usage.f_files) })
+        let disk = Space::of_open(&directory)?;
+        Ok(Room { directory, reserve: reserve(disk.bytes, disk.inodes) })
     }
 
     /// How many bytes fit now.
     pub fn available(&self) -> io::Result<u64> {
-        let usage = rustix::fs::fstatvfs(&self.directory)?;
-        Ok((usage.f_bavail * usage.f_frsize).saturating_sub(self.reserve.bytes))
+        Ok(Space::of_open(&self.directory)?.free_bytes.saturating_sub(self.reserve.bytes))
     }
 
     /// Fails with [`io::ErrorKind::StorageFull`] unless a file of this size fits now.
     pub fn require(&self, bytes: u64) -> io::Result<()> {
-        let usage = rustix::fs::fstatvfs(&self.directory)?;
-        let free = usage.f_bavail * usage.f_frsize;
-        let lack = if free < bytes.saturating_add(self.reserve.bytes) {
+        let disk = Space::of_open(&self.directory)?;
+        let lack = if disk.free_bytes < bytes.saturating_add(self.reserve.bytes) {
             let [needed, free, kept] =
-                [bytes, free, self.reserve.bytes].map(|bytes| bytes.div_ceil(1_000_000));
+                [bytes, disk.free_bytes, self.reserve.bytes].map(|bytes| bytes.div_ceil(1_000_000));
             format!("{needed} MB are needed, {free} MB are free, and {kept} MB must stay free")
-        } else if usage.f_files > 0 && usage.f_favail <= self.reserve.inodes {
+        } else if disk.inodes > 0 && disk.free_inodes <= self.reserve.inodes {
             "too few inodes are free".to_owned()
         } else {
             return Ok(());

@@ -1,5 +1,5 @@
-//! The machine's mounts: the [`MountTable`], a deletion that stops at them ([`remove_tree`]), and calls into those that
-//! may never answer ([`bounded`]).
+//! The machine's mounts: the [`MountTable`], their [`Space`], a deletion that stops at them ([`remove_tree`]), and calls
+//! into those that may never answer ([`bounded`]).
 //!
 //! All of it is synchronous, so that the pod helper can use it.
 //!
@@ -10,8 +10,10 @@
 #![forbid(unsafe_code)]
 
 pub mod bounded;
+mod space;
 mod table;
 mod tree;
 
+pub use space::Space;
 pub use table::{Mount, MountTable, as_mounted, is_mount_point, mount_points_below};
 pub use tree::{names, path_of, remove_tree};

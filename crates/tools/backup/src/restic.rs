@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
+use mounts::Space;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -172,8 +173,8 @@ impl Restic {
 
     /// The free space of the repository's disk. `None` if the repository is remote, or its file system reports none.
     pub fn free_bytes(&self) -> Option<u64> {
-        let usage = self.is_local().then(|| nix::sys::statvfs::statvfs(Path::new(&self.location)))?.ok()?;
-        (usage.blocks() > 0).then(|| usage.blocks_available() * usage.fragment_size())
+        let disk = self.is_local().then(|| Space::of(Path::new(&self.location)))?.ok()?;
+        (disk.bytes > 0).then_some(disk.free_bytes)
     }
 
     /// Fails like a write to a full repository if fewer bytes are free.

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
+use mounts::Space;
 use tempfile::TempDir;
 
 pub struct Scratch {
@@ -39,7 +40,6 @@ impl Scratch {
     }
 
     pub fn free_bytes(&self) -> io::Result<u64> {
-        let usage = nix::sys::statvfs::statvfs(self.path())?;
-        Ok(usage.blocks_available() * usage.fragment_size())
+        Ok(Space::of(self.path())?.free_bytes)
     }
 }

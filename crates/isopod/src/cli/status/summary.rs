@@ -6,6 +6,7 @@ use std::path::Path;
 use application::verdict::{Depth, Observation, Scope, State};
 use client::JsonApi;
 use membership::members::Server;
+use mounts::Space;
 use terminal::size;
 
 const NAMES_SHOWN: usize = 8;
@@ -32,15 +33,10 @@ fn count_states(states: impl Iterator<Item = State>) -> String {
     if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
 }
 
-/// The free space of the disk that has the data directory. As for the kubelet, root's reserve does not count.
+/// The free space of the disk that has the data directory.
 pub fn free_space(data_dir: &Path) -> String {
-    match nix::sys::statvfs::statvfs(data_dir) {
-        Ok(disk) => {
-            let free = size(disk.blocks_available() * disk.fragment_size());
-            let reserved = disk.blocks_free().saturating_sub(disk.blocks_available());
-            let usable = size((disk.blocks() - reserved) * disk.fragment_size());
-            format!("{free} of {usable} at {}", data_dir.display())
-        }
+    match Space::of(data_dir) {
+        Ok(disk) => format!("{} of {} at {}", size(disk.free_bytes), size(disk.bytes), data_dir.display()),
         Err(error) => format!("not known for {}: {error}", data_dir.display()),
     }
 }

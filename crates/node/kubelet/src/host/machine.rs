@@ -4,8 +4,6 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::path::Path;
 
-use nix::sys::statvfs::statvfs;
-
 /// The number of PIDs in use, and their limit.
 pub fn pids() -> Option<(u64, u64)> {
     pids_in(Path::new("/proc"))
@@ -81,15 +79,6 @@ pub fn memory_info(field: &str) -> Option<u64> {
     let line = text.lines().find(|l| l.split(':').next() == Some(field))?;
     let kb: u64 = line.split_whitespace().nth(1)?.parse().ok()?;
     Some(kb * 1024)
-}
-
-/// Free bytes, total bytes, free inodes and total inodes of the file system of `path`. Blocks reserved for root count
-/// toward neither, or a disk with a large reserve would never have enough free space.
-pub fn free_disk(path: &Path) -> Option<(u64, u64, u64, u64)> {
-    let s = statvfs(path).ok()?;
-    let size = s.fragment_size();
-    let set_aside = s.blocks_free().saturating_sub(s.blocks_available());
-    Some((s.blocks_available() * size, (s.blocks() - set_aside) * size, s.files_available(), s.files()))
 }
 
 /// The address of a node that was given none.

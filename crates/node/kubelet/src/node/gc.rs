@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use erased::Sort;
 use jiff::SignedDuration;
+use mounts::Space;
 use tokio::time::Instant;
 
 use super::{ReclaimDependencies, superseded_images};
 use crate::host::clock;
 use crate::host::files::blocking;
-use crate::host::machine::free_disk;
 use crate::model::observed::Instance;
 use crate::model::pods::PodHandle;
 use crate::runtime::cri::api::{Container, Image};
@@ -32,8 +32,8 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
             if deps.config.container_runtime_endpoint.is_none() {
                 crate::runtime::exits::sweep(&deps.cri).await;
             }
-            let used = free_disk(&deps.runtime.image_dir)
-                .map_or(0, |(free, total, ..)| 100 - free * 100 / total.max(1));
+            let used = Space::of(&deps.runtime.image_dir)
+                .map_or(0, |disk| 100 - disk.free_bytes * 100 / disk.bytes.max(1));
             if is_too_full(used, deps.config.image_gc_high_percent, deps.config.image_maximum_gc_age) {
                 let (wanted, freed) = (shortage(&deps), free_images(&deps, false).await);
                 if freed < wanted {
@@ -72,8 +72,8 @@ fn is_too_full(used: u64, high_percent: u8, maximum_age: Option<Duration>) -> bo
 
 /// The bytes that must be freed to reach the low threshold.
 fn shortage(deps: &ReclaimDependencies) -> u64 {
-    free_disk(&deps.runtime.image_dir).map_or(0, |(free, total, ..)| {
-        (total * u64::from(100 - deps.config.image_gc_low_percent) / 100).saturating_sub(free)
+    Space::of(&deps.runtime.image_dir).map_or(0, |disk| {
+        (disk.bytes * u64::from(100 - deps.config.image_gc_low_percent) / 100).saturating_sub(disk.free_bytes)
     })
 }
 

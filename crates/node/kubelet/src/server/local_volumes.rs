@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use http::{Response, StatusCode};
 use jiff::Timestamp;
+use mounts::Space;
 use serde_json::{Value, json};
 use volume_copy::Place;
 use volume_copy::aside::{Records, Replaced};
@@ -13,7 +14,6 @@ use volume_copy::aside::{Records, Replaced};
 use super::{Answer, Body, Dependencies, as_json, refuse};
 use crate::host::files::blocking;
 use crate::host::locks::Locks;
-use crate::host::machine::free_disk;
 use crate::host::{bounded, disk_faults};
 use crate::model::mounted::Mounted;
 use crate::volumes::local_path::{self, Error, Roots};
@@ -74,8 +74,9 @@ fn listing(roots: &Roots, records: &Records) -> io::Result<Value> {
         }
     }
 
-    let disk = free_disk(roots.default_dir())
-        .map(|(free, total, ..)| json!({"availableBytes": free, "capacityBytes": total}));
+    let disk = Space::of(roots.default_dir())
+        .ok()
+        .map(|disk| json!({"availableBytes": disk.free_bytes, "capacityBytes": disk.bytes}));
     let replaced =
         Vec::from_iter(records.list()?.iter().filter(|files| !files.is_in_trash()).map(describe_replaced));
     Ok(json!({"volumes": volumes, "trash": deleted, "replaced": replaced, "disk": disk}))

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use http::StatusCode;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use mounts::Space;
 use serde_json::{Value, json};
 
 use super::stats::{self, Interface, Outcome, Volume};
 use super::{Dependencies, cadvisor, text};
-use crate::host::machine::{free_disk, memory_info, pids};
+use crate::host::machine::{memory_info, pids};
 use crate::model::observed::timestamp;
 use crate::model::pods::PodHandle;
 use crate::model::spec;
@@ -186,12 +187,12 @@ impl Summary {
 
     /// The file system of `path`. `part` has the bytes and inodes to report as used, instead of all that are.
     fn disk(&self, path: &Path, part: Option<(u64, u64)>) -> Value {
-        let (free, total, inodes_free, inodes) = free_disk(path).unwrap_or_default();
+        let Space { free_bytes, bytes, free_inodes, inodes } = Space::of(path).unwrap_or_default();
         let (used, inodes_used) =
-            part.unwrap_or((total.saturating_sub(free), inodes.saturating_sub(inodes_free)));
+            part.unwrap_or((bytes.saturating_sub(free_bytes), inodes.saturating_sub(free_inodes)));
         json!({
-            "time": self.now, "availableBytes": free, "capacityBytes": total, "usedBytes": used,
-            "inodesFree": inodes_free, "inodes": inodes, "inodesUsed": inodes_used,
+            "time": self.now, "availableBytes": free_bytes, "capacityBytes": bytes, "usedBytes": used,
+            "inodesFree": free_inodes, "inodes": inodes, "inodesUsed": inodes_used,
         })
     }
 

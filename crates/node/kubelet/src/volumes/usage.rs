@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mounts::Space;
 use parking_lot::Mutex;
 
 use super::counts::Counts;
 use super::csi::{Csi, volumes as csi};
 pub use crate::host::files::disk_usage as files;
-use crate::host::machine::free_disk;
 use crate::model::mounted::{Measure, Mounted};
 
 /// How long a measurement is cached: files are counted one by one, and drivers may have to query a backend.
@@ -31,7 +31,8 @@ pub struct Usage {
 
 impl Usage {
     fn of_file_system(path: &Path) -> Option<Usage> {
-        let (available, capacity, inodes_free, inodes) = free_disk(path)?;
+        let Space { free_bytes: available, bytes: capacity, free_inodes: inodes_free, inodes } =
+            Space::of(path).ok()?;
         let (used, inodes_used) = (capacity.saturating_sub(available), inodes.saturating_sub(inodes_free));
         Some(Usage { available, capacity, used, inodes_free, inodes, inodes_used })
     }

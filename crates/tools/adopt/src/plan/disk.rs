@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use mounts::Space;
 
 use super::draft::Plan;
 use crate::files;
@@ -90,15 +91,13 @@ impl Plan<'_> {
     }
 
     fn check_space(&mut self, mount: &Path, bytes: u64) -> Result<()> {
-        let disk =
-            nix::sys::statvfs::statvfs(mount).with_context(|| format!("measure {}", mount.display()))?;
-        let free = disk.blocks_available() * disk.fragment_size();
-        let needed = bytes + disk.blocks() * disk.fragment_size() / 100 * RESERVE_PERCENT;
-        if free < needed {
+        let disk = Space::of(mount).with_context(|| format!("measure {}", mount.display()))?;
+        let needed = bytes + disk.bytes / 100 * RESERVE_PERCENT;
+        if disk.free_bytes < needed {
             let why = format!(
                 "{} has {} free, and needs about {}",
                 mount.display(),
-                terminal::size(free),
+                terminal::size(disk.free_bytes),
                 terminal::size(needed)
             );
             self.settings.refuse("disk-space", why);

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use application::advice;
 use application::check::Check;
 use data_dir::RESTORED_IMAGES;
+use mounts::Space;
 use recovery::connection::Connection;
 use recovery::executor;
 use recovery::journal::Journal;
@@ -258,11 +259,9 @@ fn fetch(machine: &dyn Machine, source: &Source<'_>, request: &Request, unpacked
 }
 
 fn check_space(directory: &Path, bytes: u64) -> Result<()> {
-    let usage =
-        nix::sys::statvfs::statvfs(directory.ancestors().find(|path| path.exists()).unwrap_or(directory))?;
+    let disk = Space::of(directory.ancestors().find(|path| path.exists()).unwrap_or(directory))?;
     // By default, a node evicts pods below 5 %, and takes no volume that would leave it less than 7 %.
-    let usable = usage.blocks() - usage.blocks_free().saturating_sub(usage.blocks_available());
-    let room = usage.blocks_available().saturating_sub(usable * 7 / 100) * usage.fragment_size();
+    let room = disk.free_bytes.saturating_sub(disk.bytes / 100 * 7);
     ensure!(
         bytes <= room,
         "not enough space in {}: the volumes need {}, and there is room for {}",

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
-use mounts::MountTable;
+use mounts::{MountTable, Space};
 
 use self::measure::Measure;
 use super::ReclaimDependencies;
 use crate::config::Config;
-use crate::host::machine::{free_disk, memory_info, pids};
+use crate::host::machine::{memory_info, pids};
 use crate::model::pods::PodHandle;
 use crate::model::pressure::Condition;
 use crate::model::spec;
@@ -82,11 +82,10 @@ fn observe_pods_memory(deps: &ReclaimDependencies) -> Option<Observation> {
 
 /// Measures the file system of `dir` as these two signals.
 fn observe_disk(dir: &Path, bytes: Signal, inodes: Signal) -> Vec<(Signal, Observation)> {
-    let Some((free, total, inodes_free, inodes_total)) = free_disk(dir) else { return Vec::new() };
-    let mut seen = vec![(bytes, Observation { available: free, capacity: total })];
-    // File systems that allocate inodes dynamically report a total of zero.
-    if inodes_total > 0 {
-        seen.push((inodes, Observation { available: inodes_free, capacity: inodes_total }));
+    let Ok(disk) = Space::of(dir) else { return Vec::new() };
+    let mut seen = vec![(bytes, Observation { available: disk.free_bytes, capacity: disk.bytes })];
+    if disk.inodes > 0 {
+        seen.push((inodes, Observation { available: disk.free_inodes, capacity: disk.inodes }));
     }
     seen
 }
@@ -306,7 +305,7 @@ fn may_evict(handle: &PodHandle, pod: &Pod) -> bool {
 
 /// Releases the reserve if the disk of the kubelet's directory is too full for the runtime to start or to record an exit.
 pub fn make_room(root: &std::path::Path) {
-    if free_disk(root).is_some_and(|(free, ..)| free < ROOM) && reserve::release(root) {
+    if Space::of(root).is_ok_and(|disk| disk.free_bytes < ROOM) && reserve::release(root) {
         tracing::warn!(path = %root.display(), "the disk is full; freed the space that the kubelet had set aside so that pods can terminate");
     }
 }

@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-use mounts::is_mount_point;
+use mounts::{Space, is_mount_point};
 
 use super::cover::Cover;
 use crate::host::beneath;
@@ -124,9 +124,9 @@ impl Cover {
 
         // The copy is tried again and again, and the cluster's store may be on the same disk.
         let (needed, _) = disk_usage(&self.source);
-        let disk = nix::sys::statvfs::statvfs(&top)?;
-        let free = disk.blocks_available().saturating_mul(disk.fragment_size());
-        if disk.blocks() > 0 && needed > free {
+        let disk = Space::of(&top)?;
+        let free = disk.free_bytes;
+        if disk.bytes > 0 && needed > free {
             let text = format!("they need {needed} bytes, and the volume has {free} bytes free");
             return Err(io::Error::new(ErrorKind::StorageFull, text));
         }
