@@ -70,7 +70,7 @@ pub fn explain_name(error: anyhow::Error, name: Option<&str>) -> anyhow::Error {
     match (error.downcast_ref::<Outage>(), name) {
         (Some(outage), Some(name)) if outage.cause == "no-cluster" => anyhow::anyhow!(
             "{outage}\n  Unlike in k3s, --name chooses a cluster; to name a snapshot, run: {}",
-            command!("isopod snapshot save", name)
+            command!("isopod snapshot create", name)
         ),
         _ => error,
     }
