@@ -65,7 +65,7 @@ fn undo_of_the_site_brings_back_the_database(lab: &Lab<'_>) {
         crate::undo::undo(&lab.cluster.machine, &lab.cluster.kubeconfig(), "-n shop web --yes").unwrap();
 
     assert!(printed.contains("Bring back web with db") && printed.ends_with("Done.\n"), "{printed}");
-    assert_eq!(lab.page(PORT), FIRST_PAGE);
+    assert_eq!(lab.page(PORT), FIRST_PAGE, "{printed}");
 }
 
 fn restore_of_the_site_rolls_back_the_database(lab: &Lab<'_>) {

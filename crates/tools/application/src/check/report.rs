@@ -10,7 +10,7 @@ use super::watch::Sample;
 use crate::advice;
 use crate::model::Application;
 use crate::object_ref::ObjectRef;
-use crate::verdict::{Observation, Reply, State, Verdict};
+use crate::verdict::{Observation, Port, Reply, State, Verdict};
 
 /// One observation of the covered namespaces, compared with their baselines.
 #[derive(Default)]
@@ -54,6 +54,8 @@ impl Report {
             for workload in application.workloads.iter().filter(|workload| before.is_touched(workload)) {
                 is_touched = true;
                 self.has_closed_page |= before.is_starting(workload, &verdict.ports);
+                self.sample.has_refusing_address |=
+                    verdict.ports.iter().any(|port| port.workload == workload.object && port.is_refused);
                 if !before.may_be_foreign(workload)
                     && verdict.faults.iter().all(|fault| fault.object != workload.object)
                 {
@@ -141,9 +143,8 @@ impl Entry {
     fn describe(&self) -> String {
         let title = format!("{}: {}", self.application.name, self.verdict.state);
         if self.verdict.faults.is_empty() {
-            let unknown = self.verdict.ports.iter().filter(|port| port.reply == Reply::Unknown);
-            return match unknown.filter_map(|port| port.url.as_ref()).next() {
-                Some(url) => format!("{title} ({url} could not be requested)"),
+            return match self.verdict.ports.iter().find_map(reservation) {
+                Some(reservation) => format!("{title} ({reservation})"),
                 None => title,
             };
         }
@@ -174,5 +175,15 @@ impl Entry {
                 format!("To find the cause, run: {}", advice::isopod(command!("why -n", namespace, name)))
             }
         }
+    }
+}
+
+/// Why a page that has no fault was not seen as a visitor sees it.
+fn reservation(port: &Port) -> Option<String> {
+    let url = port.url.as_ref()?;
+    if port.reply == Reply::Unknown {
+        Some(format!("{url} could not be requested"))
+    } else {
+        port.is_refused.then(|| format!("its pod listens, but {url} refuses connections from this machine"))
     }
 }

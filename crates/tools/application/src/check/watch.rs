@@ -11,6 +11,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Programs often crash while their database starts. After so long and so many restarts, that is no longer the reason.
 const CRASH_PATIENCE: Duration = Duration::from_secs(60);
 const CRASHES_MIN: i32 = 3;
+/// How much longer to wait for an address. The node's rules follow a new pod only after it is ready.
+const ADDRESS_PATIENCE: Duration = Duration::from_secs(10);
 
 /// For each workload, the restarts of each of its pods.
 type Restarts = BTreeMap<ObjectRef, BTreeMap<String, i32>>;
@@ -20,6 +22,8 @@ type Restarts = BTreeMap<ObjectRef, BTreeMap<String, i32>>;
 pub struct Sample {
     /// The faults that fail the command if they last.
     pub faults: Vec<Fault>,
+    /// Whether an address still refuses connections for a workload that the command has touched.
+    pub(super) has_refusing_address: bool,
     restarts: Restarts,
     crashing: BTreeSet<ObjectRef>,
 }
@@ -101,7 +105,8 @@ impl Watch {
         }
 
         let since = *self.good_since.get_or_insert(now);
-        (now - since >= self.steady_for).then(Vec::new)
+        let extra = if sample.has_refusing_address { ADDRESS_PATIENCE } else { Duration::ZERO };
+        (now - since >= self.steady_for + extra).then(Vec::new)
     }
 }
 
@@ -109,8 +114,8 @@ impl Watch {
 mod tests {
     use super::*;
 
-    /// Each character is an observation, ten seconds after the last: good, bad, crashing, failed, or good after a restart.
-    /// Returns the position of the last one that was needed, and whether the application answers.
+    /// Each character is an observation, ten seconds after the last: good, bad, crashing, failed, good after a restart,
+    /// or good except for its address. Returns the position of the last one that was needed, and whether the application answers.
     fn decide(observations: &str) -> Option<(usize, bool)> {
         let mut watch = Watch::new(Duration::from_secs(100), Duration::from_secs(30));
         let web = ObjectRef::new("Deployment", "shop", "web");
@@ -123,6 +128,7 @@ mod tests {
                 faults: Vec::from_iter(
                     "bcf".contains(letter).then(|| Fault::new(state, &web, String::new())),
                 ),
+                has_refusing_address: letter == 'a',
                 crashing: BTreeSet::from_iter((letter == 'c').then(|| web.clone())),
                 restarts: [(web.clone(), [("pod".to_owned(), restarts)].into())].into(),
             };
@@ -141,6 +147,8 @@ mod tests {
             ("bbbbbbbbbgggg", (12, true)),
             ("bbbbbbbbbbbb", (10, false)),
             ("cccccccccccc", (6, false)),
+            ("aaagg", (3, true)),
+            ("aaaaaaa", (4, true)),
             ("bfff", (1, false)),
             ("grgrgrgrgrgrgr", (11, false)),
         ] {

@@ -52,6 +52,9 @@ pub struct Port {
     /// The proxy or node to which a visitor of the URL connects.
     pub(super) entrance: Option<SocketAddr>,
     pub reply: Reply,
+    /// Whether its address refuses connections although the pod listens. That is no fault, because a firewall may do so
+    /// for this machine alone.
+    pub(crate) is_refused: bool,
 }
 
 impl Port {
@@ -201,6 +204,7 @@ impl<'a> Index<'a> {
             is_published: address.kind != AddressKind::Service,
             entrance: entrance.zip(u16::try_from(address.port).ok()).map(SocketAddr::from),
             reply: Reply::Unknown,
+            is_refused: false,
         })
     }
 }

@@ -3,6 +3,7 @@
 //! A page is requested twice. One request goes to the pod, through the API server's port forwarding: it works from any
 //! machine, and sees past a login in the proxy. The other goes to the address, as a visitor's does.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,6 +39,8 @@ pub(super) async fn examine(api: &JsonApi, port: &mut Port, had_page: bool) {
             let of_address =
                 async { if socket == Reply::Unknown { None } else { visit(port, url, limit).await } };
             let (of_pod, of_address) = tokio::join!(of_pod, of_address);
+            port.is_refused = of_address == Some(Reply::Closed) && of_pod != Reply::Closed;
+
             let has_prefix = url.parse::<http::Uri>().is_ok_and(|url| url.path() != "/");
             combine(of_pod, of_address, has_prefix)
         }
@@ -49,6 +52,7 @@ pub(super) async fn examine(api: &JsonApi, port: &mut Port, had_page: bool) {
 /// But the proxy may remove the prefix of a path, so that the pod was asked for the wrong page.
 fn combine(of_pod: Reply, of_address: Option<Reply>, has_prefix: bool) -> Reply {
     match (of_pod, of_address) {
+        (_, Some(Reply::Closed)) => of_pod,
         (Reply::Status(_), Some(page @ Reply::Status(..300))) if has_prefix || !of_pod.is_server_error() => {
             page
         }
@@ -137,7 +141,12 @@ async fn visit(port: &Port, url: &str, limit: Duration) -> Option<Reply> {
     let tls = Some(Arc::new(Trust::Anybody.tls_config().ok()?));
     let client = outbound::Client::new(outbound::Config { tls, reuse: Reuse::Never, ..Default::default() });
     let limit = if port.speaks_tls() { limit } else { OPTIONAL_TIMEOUT };
-    let response = timeout(limit, client.send(request)).await.ok()?.ok()?;
+    let response = match timeout(limit, client.send(request)).await.ok()? {
+        Err(outbound::Error::Dial { error, .. }) if error.kind() == ErrorKind::ConnectionRefused => {
+            return Some(Reply::Closed);
+        }
+        response => response.ok()?,
+    };
 
     // The proxy's own login says nothing about the application behind it.
     let reply = Reply::Status(response.status().as_u16());
@@ -167,6 +176,7 @@ mod tests {
             ("an error behind a cache", Status(500), Some(Status(200)), Status(500)),
             ("a pod that speaks TLS", Open, Some(Status(302)), Status(302)),
             ("a laptop in another network", Status(200), None, Status(200)),
+            ("a firewall that refuses this machine", Open, Some(Closed), Open),
         ] {
             assert_eq!(combine(of_pod, of_address, false), expected, "{case}");
         }

@@ -16,6 +16,7 @@ pub(crate) struct Site {
     pub service: Value,
     pub ingress: Value,
     pub reply: Reply,
+    pub is_refused: bool,
     pub unfinished: Vec<Unfinished>,
 }
 
@@ -41,6 +42,7 @@ impl Site {
             service: object("v1 Service home/web", service),
             ingress: object("networking.k8s.io/v1 Ingress home/web", ingress),
             reply,
+            is_refused: false,
             unfinished: Vec::new(),
         }
     }
@@ -57,7 +59,10 @@ impl Site {
     pub fn observe(&self, before: &WorkingPorts) -> Observation {
         let objects = Objects::from_values([&self.deployment, &self.pod, &self.service, &self.ingress]);
         let (listing, mut ports) = find_ports(&objects, &Scope::default());
-        ports.iter_mut().flatten().for_each(|port| port.reply = self.reply);
+        for port in ports.iter_mut().flatten() {
+            port.reply = self.reply;
+            port.is_refused = self.is_refused;
+        }
         Observation::judge(objects, listing, ports, &self.unfinished, before)
     }
 
