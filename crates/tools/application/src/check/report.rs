@@ -55,7 +55,7 @@ impl Report {
                 is_touched = true;
                 self.has_closed_page |= before.is_starting(workload, &verdict.ports);
                 self.sample.has_refusing_address |=
-                    verdict.ports.iter().any(|port| port.workload == workload.object && port.is_refused);
+                    verdict.ports.iter().any(|port| port.workload == workload.object && port.is_refused());
                 if !before.may_be_foreign(workload)
                     && verdict.faults.iter().all(|fault| fault.object != workload.object)
                 {
@@ -181,9 +181,36 @@ impl Entry {
 /// Why a page that has no fault was not seen as a visitor sees it.
 fn reservation(port: &Port) -> Option<String> {
     let url = port.url.as_ref()?;
-    if port.reply == Reply::Unknown {
-        Some(format!("{url} could not be requested"))
-    } else {
-        port.is_refused.then(|| format!("its pod listens, but {url} refuses connections from this machine"))
+    match (port.reply, port.reply_of_address) {
+        (Reply::Unknown, _) => Some(format!("{url} could not be requested")),
+        (Reply::Status(_), Reply::Closed | Reply::Silent) => {
+            Some(format!("at its pod, but this machine gets no answer from {url}"))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::verdict::WorkingPorts;
+    use crate::verdict::tests::Site;
+
+    #[test]
+    fn an_answer_that_only_the_pod_has_given_is_reported_as_such() {
+        let only_the_pod = Some("at its pod, but this machine gets no answer from http://blog.test/");
+
+        for (of_pod, of_address, expected) in [
+            (Reply::Status(200), Reply::Status(200), None),
+            (Reply::Status(200), Reply::Unknown, None),
+            (Reply::Status(200), Reply::Closed, only_the_pod),
+            (Reply::Status(200), Reply::Silent, only_the_pod),
+            (Reply::Open, Reply::Silent, None),
+        ] {
+            let site = Site::replying(of_pod).with(|site| site.reply_of_address = of_address);
+
+            let found = site.observe(&WorkingPorts::default()).ports().find_map(reservation);
+            assert_eq!(found.as_deref(), expected, "{of_pod:?} {of_address:?}");
+        }
     }
 }

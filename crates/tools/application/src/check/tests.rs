@@ -95,7 +95,7 @@ fn a_new_published_port_is_awaited_unless_it_was_closed_before() {
 #[test]
 fn a_refusing_address_is_awaited_only_for_a_new_pod_and_fails_no_command() {
     for (after, is_awaited) in [(restarted(200), true), (answering(200), false)] {
-        let after = after.with(|site| site.is_refused = true);
+        let after = after.with(|site| site.reply_of_address = Reply::Closed);
 
         let report = compare(Promise::Answers, &baseline(&answering(200)), &after, true);
         assert_eq!((report.sample.has_refusing_address, report.sample.faults.len()), (is_awaited, 0));

@@ -52,9 +52,8 @@ pub struct Port {
     /// The proxy or node to which a visitor of the URL connects.
     pub(super) entrance: Option<SocketAddr>,
     pub reply: Reply,
-    /// Whether its address refuses connections although the pod listens. That is no fault, because a firewall may do so
-    /// for this machine alone.
-    pub(crate) is_refused: bool,
+    /// What a request to its address got. No answer there is no fault, because only this machine may be kept out.
+    pub(crate) reply_of_address: Reply,
 }
 
 impl Port {
@@ -74,6 +73,11 @@ impl Port {
     /// The status code of its front page.
     pub fn status(&self) -> Option<u16> {
         if let Reply::Status(status) = self.reply { Some(status) } else { None }
+    }
+
+    /// Whether the pod listens, but its address refuses connections.
+    pub(crate) fn is_refused(&self) -> bool {
+        self.is_open() && self.reply_of_address == Reply::Closed
     }
 
     pub(crate) fn is_open(&self) -> bool {
@@ -204,7 +208,7 @@ impl<'a> Index<'a> {
             is_published: address.kind != AddressKind::Service,
             entrance: entrance.zip(u16::try_from(address.port).ok()).map(SocketAddr::from),
             reply: Reply::Unknown,
-            is_refused: false,
+            reply_of_address: Reply::Unknown,
         })
     }
 }

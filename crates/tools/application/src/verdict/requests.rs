@@ -37,9 +37,9 @@ pub(super) async fn examine(api: &JsonApi, port: &mut Port, had_page: bool) {
             };
             // Where not even the node reports on the pod, its address may belong to another machine by now.
             let of_address =
-                async { if socket == Reply::Unknown { None } else { visit(port, url, limit).await } };
+                async { if socket == Reply::Unknown { socket } else { visit(port, url, limit).await } };
             let (of_pod, of_address) = tokio::join!(of_pod, of_address);
-            port.is_refused = of_address == Some(Reply::Closed) && of_pod != Reply::Closed;
+            port.reply_of_address = of_address;
 
             let has_prefix = url.parse::<http::Uri>().is_ok_and(|url| url.path() != "/");
             combine(of_pod, of_address, has_prefix)
@@ -50,15 +50,13 @@ pub(super) async fn examine(api: &JsonApi, port: &mut Port, had_page: bool) {
 
 /// An error counts on either way. Any other answer at the address may be a login's or a cache's, and hide a failing pod.
 /// But the proxy may remove the prefix of a path, so that the pod was asked for the wrong page.
-fn combine(of_pod: Reply, of_address: Option<Reply>, has_prefix: bool) -> Reply {
+fn combine(of_pod: Reply, of_address: Reply, has_prefix: bool) -> Reply {
     match (of_pod, of_address) {
-        (_, Some(Reply::Closed)) => of_pod,
-        (Reply::Status(_), Some(page @ Reply::Status(..300))) if has_prefix || !of_pod.is_server_error() => {
-            page
-        }
+        (Reply::Status(_), page @ Reply::Status(..300)) if has_prefix || !of_pod.is_server_error() => page,
         (Reply::Closed | Reply::Silent, _) => of_pod,
-        (Reply::Status(_), Some(other)) if !other.is_server_error() => of_pod,
-        _ => of_address.unwrap_or(of_pod),
+        (Reply::Status(_), other) if !other.is_server_error() => of_pod,
+        (_, Reply::Status(_)) => of_address,
+        _ => of_pod,
     }
 }
 
@@ -130,27 +128,30 @@ async fn status_of(mut stream: impl AsyncRead + AsyncWrite + Unpin, url: &str) -
     str::from_utf8(&beginning).ok()?.strip_prefix("HTTP/")?.split(' ').nth(1)?.parse().ok()
 }
 
-/// The request has no credentials, so any certificate will do. `None` if this machine gets no answer.
-async fn visit(port: &Port, url: &str, limit: Duration) -> Option<Reply> {
+/// The request has no credentials, so any certificate will do.
+async fn visit(port: &Port, url: &str, limit: Duration) -> Reply {
+    let Some(entrance) = port.entrance else { return Reply::Unknown };
     let request = http::Request::get(url)
         .header(http::header::USER_AGENT, USER_AGENT)
-        .extension(Addresses::Known(vec![port.entrance?]))
-        .body(Body::empty())
-        .ok()?;
+        .extension(Addresses::Known(vec![entrance]))
+        .body(Body::empty());
+    let (Ok(request), Ok(tls)) = (request, Trust::Anybody.tls_config()) else { return Reply::Unknown };
 
-    let tls = Some(Arc::new(Trust::Anybody.tls_config().ok()?));
+    let tls = Some(Arc::new(tls));
     let client = outbound::Client::new(outbound::Config { tls, reuse: Reuse::Never, ..Default::default() });
     let limit = if port.speaks_tls() { limit } else { OPTIONAL_TIMEOUT };
-    let response = match timeout(limit, client.send(request)).await.ok()? {
-        Err(outbound::Error::Dial { error, .. }) if error.kind() == ErrorKind::ConnectionRefused => {
-            return Some(Reply::Closed);
+    let response = match timeout(limit, client.send(request)).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(outbound::Error::Dial { error, .. })) if error.kind() == ErrorKind::ConnectionRefused => {
+            return Reply::Closed;
         }
-        response => response.ok()?,
+        _ => return Reply::Silent,
     };
 
     // The proxy's own login says nothing about the application behind it.
     let reply = Reply::Status(response.status().as_u16());
-    (reply.is_server_error() || !response.headers().contains_key("proxy-status")).then_some(reply)
+    let is_login = !reply.is_server_error() && response.headers().contains_key("proxy-status");
+    if is_login { Reply::Unknown } else { reply }
 }
 
 /// Ends the forwarding when the request ends or is given up.
@@ -170,20 +171,16 @@ mod tests {
     #[test]
     fn a_login_hides_no_failing_pod_and_a_sound_pod_no_failing_proxy() {
         for (case, of_pod, of_address, expected) in [
-            ("an error behind a login", Status(500), Some(Status(401)), Status(500)),
-            ("a closed port behind a redirect", Closed, Some(Status(302)), Closed),
-            ("a rule that serves nothing", Status(200), Some(Status(503)), Status(503)),
-            ("an error behind a cache", Status(500), Some(Status(200)), Status(500)),
-            ("a pod that speaks TLS", Open, Some(Status(302)), Status(302)),
-            ("a laptop in another network", Status(200), None, Status(200)),
-            ("a firewall that refuses this machine", Open, Some(Closed), Open),
+            ("an error behind a login", Status(500), Status(401), Status(500)),
+            ("a closed port behind a redirect", Closed, Status(302), Closed),
+            ("a rule that serves nothing", Status(200), Status(503), Status(503)),
+            ("an error behind a cache", Status(500), Status(200), Status(500)),
+            ("a pod that speaks TLS", Open, Status(302), Status(302)),
+            ("a laptop in another network", Status(200), Silent, Status(200)),
+            ("a firewall that refuses this machine", Open, Closed, Open),
         ] {
             assert_eq!(combine(of_pod, of_address, false), expected, "{case}");
         }
-        assert_eq!(
-            combine(Status(500), Some(Status(200)), true),
-            Status(200),
-            "a path that the proxy rewrites"
-        );
+        assert_eq!(combine(Status(500), Status(200), true), Status(200), "a path that the proxy rewrites");
     }
 }

@@ -16,7 +16,7 @@ pub(crate) struct Site {
     pub service: Value,
     pub ingress: Value,
     pub reply: Reply,
-    pub is_refused: bool,
+    pub reply_of_address: Reply,
     pub unfinished: Vec<Unfinished>,
 }
 
@@ -42,7 +42,7 @@ impl Site {
             service: object("v1 Service home/web", service),
             ingress: object("networking.k8s.io/v1 Ingress home/web", ingress),
             reply,
-            is_refused: false,
+            reply_of_address: Unknown,
             unfinished: Vec::new(),
         }
     }
@@ -61,7 +61,7 @@ impl Site {
         let (listing, mut ports) = find_ports(&objects, &Scope::default());
         for port in ports.iter_mut().flatten() {
             port.reply = self.reply;
-            port.is_refused = self.is_refused;
+            port.reply_of_address = self.reply_of_address;
         }
         Observation::judge(objects, listing, ports, &self.unfinished, before)
     }
