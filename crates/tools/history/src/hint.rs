@@ -3,6 +3,7 @@
 use apimachinery::status::qualified;
 use application::compose::LAST_COMMAND;
 use jiff::{SignedDuration, Timestamp};
+use serde_json::Value;
 use terminal::{CommandLine, command};
 
 use crate::entry::{Action, Entry};
@@ -62,7 +63,10 @@ pub fn undo(last: &Entry, context: &[Entry], clock: impl Fn(Timestamp) -> String
         .skip_while(|entry| is_namespace(last) && !(is_namespace(entry) && entry.action == Action::Deleting))
         .collect();
     if let Some(&newest) = writes.first() {
-        writes.retain(|entry| entry.user == newest.user);
+        writes.retain(|entry| entry.user == newest.user && !continues_deletion(entry));
+        if continues_deletion(newest) && !writes.first()?.action.is_deletion() {
+            return None;
+        }
     }
     let start = start_of_deletions(&writes);
 
@@ -150,6 +154,12 @@ fn release(entry: &Entry) -> Option<(&str, &str)> {
         .rsplit_once(".v")
 }
 
+/// Tools edit the finalizers of what they are deleting. Only the deletion itself can be undone.
+fn continues_deletion(entry: &Entry) -> bool {
+    let is_terminating = |object: &Value| object["metadata"]["deletionTimestamp"].is_string();
+    entry.action == Action::Changed && entry.before.as_ref().is_some_and(is_terminating)
+}
+
 /// Such a pod needs no undo. Deleting it often just completes the deletion of its claim, which does.
 fn is_controlled_pod(entry: &Entry) -> bool {
     let owners = entry.before.as_ref().and_then(|pod| pod["metadata"]["ownerReferences"].as_array());
@@ -211,6 +221,19 @@ mod tests {
         assert_eq!(hint(&entries[..3]), "isopod undo namespace/shop --to 9000");
         assert_eq!(hint(&entries), "isopod undo namespace/shop --to 9000");
         assert_eq!(hint(&entries[3..]), "isopod undo namespace/shop");
+    }
+
+    #[test]
+    fn a_change_of_an_object_that_is_being_deleted_is_part_of_its_deletion() {
+        let before = Some(json!({"metadata": {"deletionTimestamp": "1970-01-01T00:00:01Z"}}));
+        let finalizers = Entry { action: Action::Changed, before, ..deleted("Service", "web", 1200) };
+        let service = deleted("Service", "web", 1001);
+        let claim = deleted("PersistentVolumeClaim", "data", 1100);
+        let unrelated = Entry { action: Action::Changed, ..deleted("Secret", "a", 1001) };
+
+        assert_eq!(hint(&[service.clone(), finalizers.clone()]), "isopod undo -n shop service/web --to 1000");
+        assert_eq!(hint(&[service, claim, finalizers.clone()]), "isopod undo namespace/shop --to 1000");
+        assert_eq!(hint(&[unrelated, finalizers]), "");
     }
 
     #[test]
