@@ -143,8 +143,7 @@ pub fn read_entry(path: &Path, name: &str) -> Option<String> {
 /// Unpacks an archive into a directory that has none of its files. Returns the path of the etcd-format snapshot.
 pub fn unpack(path: &Path, directory: &Path) -> Result<PathBuf> {
     let file = File::open(path).with_context(|| format!("read {}", path.display()))?;
-    let damaged =
-        || format!("{} is damaged, or not a snapshot created by isopod snapshot create", path.display());
+    let damaged = || format!("{} is damaged, or does not come from isopod snapshot create", path.display());
     let mut archive = Archive::new(GzDecoder::new(file));
     let mut store = None;
 

@@ -143,8 +143,8 @@ impl Entry {
     fn describe(&self) -> String {
         let title = format!("{}: {}", self.application.name, self.verdict.state);
         if self.verdict.faults.is_empty() {
-            return match self.verdict.ports.iter().find_map(reservation) {
-                Some(reservation) => format!("{title} ({reservation})"),
+            return match self.verdict.ports.iter().find_map(caveat) {
+                Some(caveat) => format!("{title} ({caveat})"),
                 None => title,
             };
         }
@@ -179,15 +179,16 @@ impl Entry {
 }
 
 /// Why a page that has no fault was not seen as a visitor sees it.
-fn reservation(port: &Port) -> Option<String> {
+fn caveat(port: &Port) -> Option<String> {
     let url = port.url.as_ref()?;
-    match (port.reply, port.reply_of_address) {
-        (Reply::Unknown, _) => Some(format!("{url} could not be requested")),
-        (Reply::Status(_), Reply::Closed | Reply::Silent) => {
-            Some(format!("at its pod, but this machine gets no answer from {url}"))
-        }
-        _ => None,
+    if port.reply == Reply::Unknown {
+        return Some(format!("{url} could not be requested"));
     }
+
+    // Silence proves nothing about a port that may not speak HTTP.
+    let is_silent = port.status().is_some() && port.reply_of_address == Reply::Silent;
+    (port.is_refused() || is_silent)
+        .then(|| format!("its pod listens, but this machine gets no answer from {url}"))
 }
 
 #[cfg(test)]
@@ -198,18 +199,19 @@ mod tests {
 
     #[test]
     fn an_answer_that_only_the_pod_has_given_is_reported_as_such() {
-        let only_the_pod = Some("at its pod, but this machine gets no answer from http://blog.test/");
+        let only_the_pod = Some("its pod listens, but this machine gets no answer from http://blog.test/");
 
         for (of_pod, of_address, expected) in [
             (Reply::Status(200), Reply::Status(200), None),
             (Reply::Status(200), Reply::Unknown, None),
             (Reply::Status(200), Reply::Closed, only_the_pod),
             (Reply::Status(200), Reply::Silent, only_the_pod),
+            (Reply::Open, Reply::Closed, only_the_pod),
             (Reply::Open, Reply::Silent, None),
         ] {
             let site = Site::replying(of_pod).with(|site| site.reply_of_address = of_address);
 
-            let found = site.observe(&WorkingPorts::default()).ports().find_map(reservation);
+            let found = site.observe(&WorkingPorts::default()).ports().find_map(caveat);
             assert_eq!(found.as_deref(), expected, "{of_pod:?} {of_address:?}");
         }
     }

@@ -115,7 +115,8 @@ mod tests {
     use super::*;
 
     /// Each character is an observation, ten seconds after the last: good, bad, crashing, failed, good after a restart,
-    /// or good except for its address. Returns the position of the last one that was needed, and whether the application answers.
+    /// or good except for its address.
+    /// Returns the position of the last one that was needed, and whether the application answers.
     fn decide(observations: &str) -> Option<(usize, bool)> {
         let mut watch = Watch::new(Duration::from_secs(100), Duration::from_secs(30));
         let web = ObjectRef::new("Deployment", "shop", "web");

@@ -52,7 +52,7 @@ pub struct Port {
     /// The proxy or node to which a visitor of the URL connects.
     pub(super) entrance: Option<SocketAddr>,
     pub reply: Reply,
-    /// What a request to its address got. No answer there is no fault, because only this machine may be kept out.
+    /// The reply at its address. A missing answer is no fault, because a firewall may block just this machine.
     pub(crate) reply_of_address: Reply,
 }
 
