@@ -16,7 +16,7 @@ const NOT_HTTP: [i32; 31] = [
 ];
 const HTTPS: [i32; 3] = [443, 8443, 9443];
 /// Most Services inside a cluster are no web sites, so only these ports and the name `http` count as one.
-const INNER_HTTP: [i32; 4] = [80, 3000, 8000, 8080];
+pub(crate) const WEB_PORTS: [i32; 4] = [80, 3000, 8000, 8080];
 
 /// What makes an address lead to the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -210,7 +210,7 @@ pub(crate) fn inside(service: &Service, workload: &Workload) -> Vec<Address> {
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
 
     let addresses = ports.map(|port| {
-        let is_web = port.name.as_deref() == Some("http") || INNER_HTTP.contains(&port.port);
+        let is_web = port.name.as_deref() == Some("http") || WEB_PORTS.contains(&port.port);
         let host = is_web.then_some(source.name.as_str());
         Address::published(
             AddressKind::Service,

@@ -14,6 +14,7 @@
 //! # Invariants
 //!
 //! - A deployer's mark that is not a valid name is ignored.
+//! - No redirect is followed beyond the application's own addresses.
 //! - The server requests no application's page by itself.
 
 #![forbid(unsafe_code)]
@@ -21,6 +22,7 @@
 pub mod additions;
 mod addresses;
 pub mod advice;
+pub mod browser;
 pub mod check;
 pub mod compose;
 mod data;

@@ -62,6 +62,7 @@ impl Baseline {
     pub fn includes(&self, port: &Port) -> bool {
         let recorded = if port.is_published { &self.addresses } else { &self.services };
         self.ports.open.contains(&port.key())
+            || self.ports.good_status(port).is_some()
             || !recorded.is_empty() && self.workloads.contains(&port.workload.to_string())
     }
 }

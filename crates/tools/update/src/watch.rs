@@ -1,12 +1,13 @@
 //! Decides whether an update stays, from the verdicts on its applications. Taking it back costs what was written since
 //! the backup, so only a fault in what it has changed, or in what worked before, counts.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use application::check::{Sample, Watch};
 use application::image_names::digest_in;
-use application::verdict::{Depth, Fault, Observation, Scope, State};
+use application::verdict::{Depth, Fault, Observation, Scope, State, WorkingPorts};
 use application::{Application, Readiness, Workload};
 use client::JsonApi;
 use k8s_openapi::api::core::v1::Pod;
@@ -57,7 +58,10 @@ pub async fn baseline(api: &JsonApi, members: &[&Application]) -> Result<Baselin
             .iter()
             .for_each(|fault| terminal::note!("note: already before the update, {}", fault.text));
     }
-    Ok(Baseline { ports: ports.into_iter().collect(), ..baseline })
+
+    // An image cannot break the way to its pod, and a proxy that is down must not cost the application its data.
+    let ports = WorkingPorts { reached: BTreeSet::new(), ..ports.into_iter().collect() };
+    Ok(Baseline { ports, ..baseline })
 }
 
 /// Waits until the application has answered on this version for long enough, or the patience has run out.

@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use application::browser::{self, Journey, Standing};
 use http::header::{ACCEPT, COOKIE, USER_AGENT};
 use http::{HeaderMap, StatusCode};
 use http_body_util::BodyExt;
@@ -67,17 +68,22 @@ impl Page {
         self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
-    pub fn location(&self) -> Option<&str> {
-        Some(self.header("location")).filter(|location| self.status.is_redirection() && !location.is_empty())
+    pub fn is_redirect(&self) -> bool {
+        Journey::is_redirect(self.status.as_u16(), &self.headers)
     }
 
     pub fn is_html(&self) -> bool {
         self.header("content-type").starts_with("text/html")
     }
 
+    /// What its status means for a visitor. The user has asked for this page, so it should exist.
+    pub fn standing(&self) -> Standing {
+        Standing::of(self.status.as_u16(), true)
+    }
+
     /// Whether a browser shows it, follows it, or asks for a password.
     pub fn is_good(&self) -> bool {
-        self.status.as_u16() < 400 || self.status == StatusCode::UNAUTHORIZED
+        self.standing() == Standing::Works
     }
 
     /// Whether it is an error that Isopod's proxy made, and not the application.
@@ -115,7 +121,7 @@ pub async fn get(visit: &Visit) -> Outcome {
 
     let mut request = http::Request::get(visit.url.as_str())
         .header(USER_AGENT, "isopod-why")
-        .header(ACCEPT, "text/html,*/*;q=0.8")
+        .header(ACCEPT, browser::ACCEPT)
         .extension(Addresses::Known(visit.addresses.clone()));
     if !visit.cookie.is_empty() {
         request = request.header(COOKIE, visit.cookie.as_str());

@@ -80,7 +80,8 @@ impl Baseline {
         workload: Option<&Workload>,
         is_named: bool,
     ) -> bool {
-        if promise == Promise::Warns || matches!(fault.state, State::Unfinished | State::DeployerFailed) {
+        // Unfinished work and a deployer's state are faults of the application as a whole.
+        if promise == Promise::Warns || fault.object.kind == "Application" {
             return false;
         }
 

@@ -8,6 +8,7 @@ use terminal::{command, note, print_line};
 use super::comparison::{Baseline, Promise};
 use super::watch::Sample;
 use crate::advice;
+use crate::browser::Standing;
 use crate::model::Application;
 use crate::object_ref::ObjectRef;
 use crate::verdict::{Observation, Port, Reply, State, Verdict};
@@ -155,13 +156,11 @@ impl Entry {
         format!("{title} ({}){past}", faults.join("; "))
     }
 
-    /// An application that is deaf on all its ports has no fault unless they worked before, but may well be down.
+    /// An application whose published ports are all closed has no fault unless they worked before, but may well be down.
     fn closed_port(&self) -> Option<String> {
-        let ports = &self.verdict.ports;
-        let closed = ports.iter().find(|port| port.is_published && port.reply == Reply::Closed)?;
-        ports.iter().all(|port| port.reply == Reply::Closed).then(|| {
-            format!("{} does not listen on its published port {} yet", closed.workload, closed.number)
-        })
+        let mut published = self.verdict.ports.iter().filter(|port| port.is_published);
+        let first = published.clone().next()?;
+        published.all(|port| port.reply == Reply::Closed).then(|| first.describe_closed())
     }
 
     fn next_step(&self) -> String {
@@ -183,6 +182,10 @@ fn caveat(port: &Port) -> Option<String> {
     let url = port.url.as_ref()?;
     if port.reply == Reply::Unknown {
         return Some(format!("{url} could not be requested"));
+    }
+
+    if port.is_published && port.standing() == Some(Standing::Rejected) {
+        return Some(format!("{url} rejects an ordinary request, perhaps for its host name"));
     }
 
     // Silence proves nothing about a port that may not speak HTTP.

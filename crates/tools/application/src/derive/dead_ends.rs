@@ -2,7 +2,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, ServicePort};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{Served, port_of};
 use crate::addresses;
@@ -10,6 +11,7 @@ use crate::gateway_api::Backend;
 use crate::object_ref::{ObjectRef, label, namespace_of};
 use crate::objects::Objects;
 use crate::routes::RoutedPath;
+use crate::workload::Workload;
 
 /// A sentence for each such Ingress, HTTPRoute and Service. An empty Service that nothing leads to is not among them.
 pub(super) fn find(
@@ -23,8 +25,11 @@ pub(super) fn find(
     }
 
     for (id, service) in served {
-        if !addresses::of_service(service.service, None).is_empty() && is_empty(service, &objects.pods) {
-            found.insert(id.clone(), format!("{id} is published, but selects no pod"));
+        let ports = service.service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+        if !addresses::of_service(service.service, None).is_empty()
+            && let Some(flaw) = flaw_behind(service, ports, &objects.pods)
+        {
+            found.insert(id.clone(), format!("{id} is published, but {flaw}"));
         }
     }
 
@@ -50,19 +55,46 @@ fn flaw_of(backend: &Backend, served: Option<&Served<'_>>, pods: &[Pod]) -> Opti
 
     if served.service.spec.as_ref()?.external_name.is_some() {
         None
-    } else if port_of(backend, served.service).is_none() {
-        Some("lacks that port")
+    } else if let Some(port) = port_of(backend, served.service) {
+        flaw_behind(served, [port], pods)
     } else {
-        is_empty(served, pods).then_some("selects no pod")
+        Some("lacks that port")
     }
 }
 
-/// The pods count too, because some databases add labels to their own pods.
-fn is_empty(Served { service, owners }: &Served<'_>, pods: &[Pod]) -> bool {
-    let Some(selector) = service.spec.as_ref().and_then(|spec| spec.selector.as_ref()) else { return false };
-    let is_selected = |pod: &Pod| {
-        namespace_of(&pod.metadata) == namespace_of(&service.metadata)
+/// Why none of these ports of a Service leads to a pod.
+fn flaw_behind<'a>(
+    served: &Served<'_>,
+    ports: impl IntoIterator<Item = &'a ServicePort>,
+    pods: &[Pod],
+) -> Option<&'static str> {
+    let selector = served.service.spec.as_ref()?.selector.as_ref()?;
+    let is_selected = |pod: &&Pod| {
+        namespace_of(&pod.metadata) == namespace_of(&served.service.metadata)
             && selector.iter().all(|(key, value)| label(&pod.metadata, key) == Some(value))
     };
-    owners.values().all(Option::is_none) && !pods.iter().any(is_selected)
+
+    // The pods count too, because some databases add labels to their own pods, and webhooks add containers.
+    let workloads: Vec<&Workload> = served.owners.values().flatten().copied().collect();
+    let is_in_template =
+        |port| workloads.iter().any(|workload| addresses::target_port(port, Some(workload)).is_some());
+    let is_in_pod = |port| pods.iter().filter(is_selected).any(|pod| has_target(pod, port));
+
+    if ports.into_iter().any(|port| is_in_template(port) || is_in_pod(port)) {
+        None
+    } else if workloads.is_empty() && !pods.iter().any(|pod| is_selected(&pod)) {
+        Some("selects no pod")
+    } else {
+        Some("names a target port that its pods lack")
+    }
+}
+
+/// Whether the pod has the target port. Only a port that the Service names must be declared.
+fn has_target(pod: &Pod, port: &ServicePort) -> bool {
+    let Some(IntOrString::String(name)) = &port.target_port else { return true };
+    let containers =
+        pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+    containers
+        .flat_map(|container| container.ports.iter().flatten())
+        .any(|own| own.name.as_ref() == Some(name))
 }

@@ -5,8 +5,11 @@
 //! cause to the crate `why`.
 
 mod observation;
+mod pages;
 mod ports;
+mod protocols;
 mod requests;
+mod sites;
 #[cfg(test)]
 pub(crate) mod tests;
 mod unfinished;
@@ -14,9 +17,11 @@ mod unfinished;
 use std::fmt;
 
 pub use self::observation::{Depth, Observation, Scope};
-pub use self::ports::{Port, Reply, WorkingPorts};
+pub use self::ports::{Detour, Port, Reply, WorkingPorts};
 pub use self::requests::pod_report;
 pub use self::unfinished::Unfinished;
+use crate::browser::Standing;
+use crate::deployer::DeployerKind;
 use crate::model::Application;
 use crate::object_ref::ObjectRef;
 use crate::workload::{Readiness, Workload};
@@ -40,14 +45,14 @@ pub enum State {
     /// A Job or pod has ended with an error.
     Failed,
     NotReady,
-    /// The pods are ready, and a page has this server error.
+    /// The pods are ready, and a page fails with this status.
     FailsWith(u16),
     NoAnswer,
     /// A port that worked before a command cannot be examined after it.
     Unchecked,
-    /// Has the highest status code of its pages.
+    /// Has the highest status code of the pages at its addresses.
     Answers(u16),
-    /// The pods are ready, and no page was seen.
+    /// The pods are ready, and no page was seen at any of its addresses.
     Running,
     Stopped,
     Completed,
@@ -123,7 +128,13 @@ pub fn judge(
         faults.push(Fault::new(State::Unfinished, &whole, work.to_string()));
     }
     if let Some(deployer) = application.deployer.as_ref().filter(|deployer| deployer.error().is_some()) {
-        faults.push(Fault::new(State::DeployerFailed, &whole, format!("{deployer} reports an error")));
+        // An operator's resource is not ready during every ordinary start and failover.
+        faults.push(match deployer.kind {
+            DeployerKind::Operator { .. } => {
+                Fault::new(State::NotReady, &whole, format!("{deployer} is not ready"))
+            }
+            _ => Fault::new(State::DeployerFailed, &whole, format!("{deployer} reports an error")),
+        });
     }
 
     faults.extend(application.workloads.iter().filter_map(workload_fault));
@@ -137,7 +148,10 @@ pub fn judge(
     let state = match (faults.first(), application.readiness()) {
         (Some(worst), _) => worst.state,
         (None, Readiness::Ready) => {
-            ports.iter().filter_map(Port::status).max().map_or(State::Running, State::Answers)
+            // A page inside the cluster proves nothing to a visitor, unless the application has no address for visitors.
+            let shown = ports.iter().filter(|port| port.is_published || application.addresses.is_empty());
+            let reachable = shown.filter(|port| !port.is_refused());
+            reachable.filter_map(Port::status).max().map_or(State::Running, State::Answers)
         }
         (None, Readiness::Stopped) => State::Stopped,
         (None, Readiness::Completed) => State::Completed,
@@ -167,29 +181,62 @@ pub fn workload_fault(workload: &Workload) -> Option<Fault> {
 /// be closed or silent, unless it has worked before.
 fn port_fault(port: &Port, all: &[Port], before: &WorkingPorts) -> Option<Fault> {
     let Port { workload, number, .. } = port;
-    let url = port.url.as_deref().unwrap_or_default();
-    let had_page = before.pages.contains(&port.key()) && port.url.is_some();
-    let was_open = before.open.contains(&port.key());
+    let was_open = before.open.contains(&port.key()) || before.good_status(port).is_some();
     // A program that has opened another port instead was probably told to, and its Service merely lists both.
     let is_successor =
         |other: &Port| other.workload == *workload && other.is_open() && !before.open.contains(&other.key());
     let has_moved = !port.is_published && all.iter().any(is_successor);
 
     let (state, text) = match port.reply {
-        Reply::Status(status) if port.reply.is_server_error() => {
-            (State::FailsWith(status), format!("{url} of {workload} fails with {status}"))
-        }
         Reply::Closed if port.is_routed || was_open && !has_moved => {
-            (State::NoAnswer, format!("{workload} does not listen on port {number} of its pod's address"))
+            (State::NoAnswer, port.describe_closed())
         }
-        Reply::Silent if port.is_routed || had_page => {
-            (State::NoAnswer, format!("{url} of {workload} gives no answer in time"))
-        }
-        Reply::Open if had_page => (State::NoAnswer, format!("{url} of {workload} gives no answer in HTTP")),
         Reply::Unknown if was_open => {
             (State::Unchecked, format!("port {number} of {workload} could not be checked"))
         }
-        _ => return None,
+        Reply::Closed | Reply::Unknown => return None,
+        _ => page_fault(port, before)?,
     };
     Some(Fault { port: Some(port.clone()), ..Fault::new(state, workload, text) })
+}
+
+/// Judges the page of an open port. A page that was below 400 must stay so.
+fn page_fault(port: &Port, before: &WorkingPorts) -> Option<(State, String)> {
+    let url = port.url.as_ref()?;
+    let page = match &port.redirected_to {
+        Some(last) => format!("{url} of {} redirects to {last}, which", port.workload),
+        None => format!("{url} of {}", port.workload),
+    };
+    let is_site = before.had_page(port) || port.redirected_to.is_some() && port.is_published;
+    // Behind a prefix, the pod alone may have been asked for a path that the proxy rewrites.
+    let good_status = before.good_status(port).filter(|_| !port.has_prefix() || port.is_visitors_reply());
+
+    let symptom = match (port.reply, good_status) {
+        (Reply::Status(status), _) if port.standing() == Some(Standing::Fails) => {
+            return Some((State::FailsWith(status), format!("{page} fails with {status}")));
+        }
+        (Reply::Status(status @ 400..), Some(earlier)) => {
+            let text = format!("{page} fails with {status}, but answered with {earlier} before");
+            return Some((State::FailsWith(status), text));
+        }
+        (Reply::Misdirected(Detour::Endless), _) if good_status.is_some() || port.is_visitors_reply() => {
+            "redirects in a loop"
+        }
+        // Without a route, the only visitors may be on the machine itself.
+        (Reply::Misdirected(Detour::Localhost), _)
+            if good_status.is_some() || port.is_routed && port.is_visitors_reply() =>
+        {
+            "redirects to localhost"
+        }
+        (Reply::Silent, _) if port.is_routed || is_site => "gives no answer in time",
+        (Reply::Open, _) if is_site => "gives no answer in HTTP",
+        _ if before.reached.contains(url)
+            && matches!(port.reply_of_address, Reply::Closed | Reply::Silent) =>
+        {
+            let text = format!("{url} no longer answers this machine, although {} does", port.workload);
+            return Some((State::NoAnswer, text));
+        }
+        _ => return None,
+    };
+    Some((State::NoAnswer, format!("{page} {symptom}")))
 }

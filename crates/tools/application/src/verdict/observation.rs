@@ -7,7 +7,9 @@ use client::{ApiError, JsonApi};
 use futures::{StreamExt as _, stream};
 
 use super::ports::{Index, Port, WorkingPorts};
-use super::{Unfinished, Verdict, judge, requests};
+use super::requests::Examiner;
+use super::sites::Sites;
+use super::{Unfinished, Verdict, judge};
 use crate::listing::Listing;
 use crate::model::Application;
 use crate::objects::Objects;
@@ -73,13 +75,15 @@ impl Observation {
     ) -> Result<Observation, ApiError> {
         let objects = Box::pin(Objects::read(api, scope.namespace.as_deref())).await?;
         let unfinished = Unfinished::read(api).await?;
-        let (listing, mut ports) = find_ports(&objects, scope);
+        let (listing, mut ports, sites) = find_ports(&objects, scope);
+        let applications: Vec<_> = listing.applications.iter().map(Application::object).collect();
 
         let mut examinations = Vec::new();
-        for port in ports.iter_mut().flatten() {
-            if scope.includes(port) {
-                let had_page = before.pages.contains(&port.key());
-                examinations.push(requests::examine(api, port, had_page));
+        for (application, ports) in applications.iter().zip(&mut ports) {
+            let examiner = Examiner { api, sites: &sites, application };
+            for port in ports.iter_mut().filter(|port| scope.includes(port)) {
+                let had_page = before.had_page(port);
+                examinations.push(examiner.examine(port, had_page));
             }
         }
         let replies = stream::iter(examinations).buffer_unordered(PARALLEL_REQUESTS);
@@ -111,12 +115,13 @@ impl Observation {
     }
 }
 
-/// The applications in the scope, and the ports of each.
-pub(super) fn find_ports(objects: &Objects, scope: &Scope) -> (Listing, Vec<Vec<Port>>) {
+/// The applications in the scope, the ports of each, and the addresses of all applications that were read.
+pub(super) fn find_ports(objects: &Objects, scope: &Scope) -> (Listing, Vec<Vec<Port>>, Sites) {
     let mut listing = crate::derive(objects);
-    listing.applications.retain(|found| scope.application.as_ref().is_none_or(|name| *name == found.name));
-
     let index = Index::new(objects);
+    let sites = Sites::new(&listing, &index);
+
+    listing.applications.retain(|found| scope.application.as_ref().is_none_or(|name| *name == found.name));
     let ports = listing.applications.iter().map(|application| index.ports_of(application)).collect();
-    (listing, ports)
+    (listing, ports, sites)
 }

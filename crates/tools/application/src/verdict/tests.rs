@@ -6,6 +6,7 @@ use super::Reply::*;
 use super::observation::find_ports;
 use super::*;
 use crate::Objects;
+use crate::browser::Url;
 use crate::tests::{helm, object, pod, workload};
 
 /// The objects of the Helm release `blog` in the namespace `home`. One that is null does not exist.
@@ -17,6 +18,8 @@ pub(crate) struct Site {
     pub ingress: Value,
     pub reply: Reply,
     pub reply_of_address: Reply,
+    /// Whether the front page redirects to the page that gives the reply.
+    pub redirects: bool,
     pub unfinished: Vec<Unfinished>,
 }
 
@@ -43,6 +46,7 @@ impl Site {
             ingress: object("networking.k8s.io/v1 Ingress home/web", ingress),
             reply,
             reply_of_address: Unknown,
+            redirects: false,
             unfinished: Vec::new(),
         }
     }
@@ -58,16 +62,21 @@ impl Site {
 
     pub fn observe(&self, before: &WorkingPorts) -> Observation {
         let objects = Objects::from_values([&self.deployment, &self.pod, &self.service, &self.ingress]);
-        let (listing, mut ports) = find_ports(&objects, &Scope::default());
+        let (listing, mut ports, _) = find_ports(&objects, &Scope::default());
         for port in ports.iter_mut().flatten() {
-            port.reply = self.reply;
+            port.reply = if port.url.is_none() && self.reply.is_http() { Open } else { self.reply };
             port.reply_of_address = self.reply_of_address;
+            port.redirected_to = Url::parse("http://blog.test/login").filter(|_| self.redirects);
         }
         Observation::judge(objects, listing, ports, &self.unfinished, before)
     }
 
     fn state_after(&self, before: &WorkingPorts) -> String {
         self.observe(before).verdicts().map(|(_, verdict)| verdict.state.to_string()).collect()
+    }
+
+    fn working_ports(&self) -> WorkingPorts {
+        self.observe(&WorkingPorts::default()).ports().collect()
     }
 
     fn state(&self) -> String {
@@ -99,12 +108,91 @@ fn a_port_must_work_as_well_as_it_did_before() {
         (Status(200), Open, "No answer"),
         (Status(200), Silent, "No answer"),
         (Status(200), Unknown, "Not checked"),
+        (Status(200), Status(302), "Answers"),
+        (Status(200), Status(404), "Fails with 404"),
+        (Status(302), Status(400), "Fails with 400"),
+        (Status(200), Status(401), "Fails with 401"),
+        (Status(200), Misdirected(Detour::Localhost), "No answer"),
+        (Status(404), Status(404), "Answers 404"),
+        (Status(401), Status(403), "Answers 403"),
         (Open, Closed, "No answer"),
         (Silent, Silent, "Running"),
         (Closed, Closed, "Running"),
     ] {
-        let working = Site::replying(before).unrouted().observe(&WorkingPorts::default()).ports().collect();
+        let working = Site::replying(before).unrouted().working_ports();
         assert_eq!(Site::replying(after).unrouted().state_after(&working), expected, "{before:?} {after:?}");
+    }
+}
+
+#[test]
+fn the_page_behind_a_redirect_must_exist_if_a_visitor_gets_there() {
+    for (reply, of_address, routed, published) in [
+        (Status(200), Status(200), "Answers", "Answers"),
+        (Status(500), Unknown, "Fails with 500", "Fails with 500"),
+        (Status(404), Status(404), "Fails with 404", "Fails with 404"),
+        (Status(404), Unknown, "Answers 404", "Fails with 404"),
+        (Status(401), Status(401), "Answers 401", "Answers 401"),
+        (Silent, Unknown, "No answer", "No answer"),
+        (Misdirected(Detour::Endless), Misdirected(Detour::Endless), "No answer", "No answer"),
+        (Misdirected(Detour::Localhost), Misdirected(Detour::Localhost), "No answer", "Running"),
+    ] {
+        let site = Site { redirects: true, reply_of_address: of_address, ..Site::replying(reply) };
+        assert_eq!([site.state(), site.unrouted().state()], [routed, published], "{reply:?} {of_address:?}");
+    }
+}
+
+#[test]
+fn a_published_page_must_still_work_behind_another_port() {
+    let working = Site::replying(Status(200)).unrouted().working_ports();
+    let retarget = |site: &mut Site| site.service["spec"]["ports"][0]["targetPort"] = 8080.into();
+
+    for (reply, expected) in
+        [(Status(200), "Answers"), (Status(404), "Fails with 404"), (Closed, "No answer")]
+    {
+        assert_eq!(Site::replying(reply).unrouted().with(retarget).state_after(&working), expected);
+    }
+}
+
+#[test]
+fn an_address_that_has_answered_this_machine_must_still_do_so() {
+    let reached = |reply| Site { reply_of_address: reply, ..Site::replying(Status(200)) };
+
+    for (before, after, expected) in [
+        (Status(200), Closed, "No answer"),
+        (Status(200), Silent, "No answer"),
+        (Status(200), Unknown, "Answers"),
+        (Silent, Silent, "Answers"),
+        (Closed, Closed, "Running"),
+    ] {
+        assert_eq!(
+            reached(after).state_after(&reached(before).working_ports()),
+            expected,
+            "{before:?} {after:?}"
+        );
+    }
+}
+
+#[test]
+fn a_page_inside_the_cluster_answers_only_for_an_application_without_an_address() {
+    let inner = json!({"port": 80});
+    let database = json!({"port": 5432, "nodePort": 30432});
+
+    for (ports, expected) in [(json!([inner]), "Answers"), (json!([inner, database]), "Running")] {
+        let site = Site::replying(Status(200)).unrouted().with(|site| site.service["spec"]["ports"] = ports);
+        assert_eq!(site.state(), expected);
+    }
+}
+
+#[test]
+fn the_stored_ports_of_every_version_are_read() {
+    let of_0_6 = json!({"open": ["deployment/web:80"], "pages": ["deployment/web:80"]});
+    let mut of_0_7 = of_0_6.clone();
+    of_0_7["statuses"] = json!({"deployment/web:80": 200, "http://192.0.2.2:30080/": 200});
+    assert_eq!(json!(Site::replying(Status(200)).unrouted().working_ports()), of_0_7);
+
+    for (stored, expected) in [(of_0_6, "Answers 404"), (of_0_7, "Fails with 404")] {
+        let before = serde_json::from_value(stored).unwrap();
+        assert_eq!(Site::replying(Status(404)).unrouted().state_after(&before), expected);
     }
 }
 
@@ -127,6 +215,11 @@ fn a_service_without_pods_is_a_fault_only_if_something_leads_to_it() {
         (
             "another port",
             sound.clone().with(|site| site.service["spec"]["ports"][0]["port"] = 81.into()),
+            "No answer",
+        ),
+        (
+            "a target port that the pods do not name",
+            sound.clone().with(|site| site.service["spec"]["ports"][0]["targetPort"] = "http".into()),
             "No answer",
         ),
         ("stopped", sound.with(|site| site.deployment["spec"]["replicas"] = 0.into()), "Stopped"),

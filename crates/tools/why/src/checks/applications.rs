@@ -37,7 +37,7 @@ pub fn check(chain: &mut Chain<'_>, application: &Application) -> Flow {
     let findings = verdicts::findings(&found, application, judgement, known)?;
     found.steps.splice(..0, findings);
     for port in judgement.ports.iter().filter(|port| judgement.fault_of(port).is_none()) {
-        verdicts::mention(&mut found, port);
+        verdicts::mention(&mut found, port)?;
     }
 
     let namespace = &application.namespace;

@@ -1,6 +1,7 @@
 //! Turns the verdict on an application into steps, for the faults that no check of a single object finds: a page that
 //! fails, a start that does not end, and unfinished work.
 
+use application::browser::Standing;
 use application::verdict::{Fault, PAGE_CAUSE, Port, Reply, Unfinished, Verdict as Judgement};
 use application::{Application, ObjectRef, Workload};
 use jiff::SignedDuration;
@@ -92,10 +93,14 @@ fn lasting_outage(facts: &Facts, workload: &Workload) -> Flow<Option<Step>> {
     Ok(None)
 }
 
+/// The step for a fault that a port's reply shows.
+pub fn explain(chain: &Chain<'_>, fault: &Fault, port: &Port) -> Flow<Step> {
+    let text = format!("The pods are ready, but {}.", fault.text);
+    with_cause(chain, broken(PAGE_CAUSE, (&fault.object).into(), text), port)
+}
+
 /// Adds the end of the pod's log, any cause that it confirms, and who deploys the workload.
-fn explain(chain: &Chain<'_>, fault: &Fault, port: &Port) -> Flow<Step> {
-    let symptom =
-        broken(PAGE_CAUSE, (&fault.object).into(), format!("The pods are ready, but {}.", fault.text));
+fn with_cause(chain: &Chain<'_>, symptom: Step, port: &Port) -> Flow<Step> {
     let Some(pod) = chain.facts.get(POD, &port.workload.namespace, &port.pod).optional()?.flatten() else {
         return Ok(symptom);
     };
@@ -108,19 +113,37 @@ fn explain(chain: &Chain<'_>, fault: &Fault, port: &Port) -> Flow<Step> {
     }
 }
 
-/// A step for a page without a fault.
-pub fn mention(chain: &mut Chain<'_>, port: &Port) {
-    let Some(url) = port.url.as_deref().filter(|_| chain.facts.options.probe) else { return };
+/// Adds a step for a page without a fault.
+pub fn mention(chain: &mut Chain<'_>, port: &Port) -> Flow {
+    let Some(url) = port.url.as_deref().filter(|_| chain.facts.options.probe) else { return Ok(()) };
     let id = Object::new("URL", None, url);
+    let Some((status, standing)) = port.status().zip(port.standing()) else {
+        chain.skip(id, format!("{url} was not seen to answer"));
+        return Ok(());
+    };
 
-    match port.status() {
-        // Many applications have no page there.
-        Some(status @ (403 | 404)) => {
-            chain.skip(id, format!("{url} answers with {status}; other paths were not tried"))
+    let answer = match &port.redirected_to {
+        Some(last) => format!("{url} redirects to {last}, which answers with {status}"),
+        None => format!("{url} answers with {status}"),
+    };
+    match standing {
+        Standing::Works => chain.ok(id, answer),
+        Standing::Rejected if port.is_published => {
+            let symptom = doubt(
+                PAGE_CAUSE,
+                (&port.workload).into(),
+                format!("The pods are ready, but {answer}."),
+            )
+            .fix(
+                "Unless it serves only WebSockets or TLS, add that host to the application's allowed hosts.",
+            );
+            let step = with_cause(chain, symptom, port)?;
+            chain.steps.push(step);
         }
-        Some(status) => chain.ok(id, format!("{url} answers with {status}")),
-        None => chain.skip(id, format!("{url} was not seen to answer")),
+        // Many applications have no page there.
+        _ => chain.skip(id, format!("{answer}; other paths were not tried")),
     }
+    Ok(())
 }
 
 /// For a question about one Service: the page on this port of one of its pods.
@@ -140,7 +163,7 @@ pub fn check_page(chain: &mut Chain<'_>, pod: Option<&Value>, number: u16) -> Fl
     for port in judgement.ports.iter().filter(is_meant) {
         match judgement.fault_of(port) {
             Some(fault) => return explain(chain, fault, port)?.end(),
-            None => mention(chain, port),
+            None => mention(chain, port)?,
         }
     }
     Ok(())

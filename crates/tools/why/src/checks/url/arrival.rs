@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use application::browser::Url;
 use x509_parser::extensions::ParsedExtension;
 
-use super::address::Url;
 use super::objects::Target;
 use crate::answer::{Step, Verdict};
 use crate::browser::{Failure, Lookup, Outcome, Page, Visit};
@@ -52,7 +52,7 @@ pub fn send<'a>(
             };
             return Ok(Arrival { outcome, visit: visit(tried), is_by_name, wrong_name: None });
         }
-        unknown(url.id(), format!("{} has no address to send a request to.", url.host)).end()
+        unknown(url.into(), format!("{} has no address to send a request to.", url.host)).end()
     };
     let host = &url.host;
     let entrances = list(&target.entrances);
@@ -64,13 +64,13 @@ pub fn send<'a>(
             let wrong_name = (matches!(failure, Lookup::NoSuchName) && !is_reserved).then(|| {
                 broken(
                     "no-dns-record",
-                    url.id(),
+                    url.into(),
                     format!("The cluster answers, but this machine's DNS has no address for {host}."),
                 )
                 .fix(format!("Add a DNS record, or a line in /etc/hosts, that leads to {entrances}."))
             });
             chain.skip(
-                url.id(),
+                url.into(),
                 format!("{host} does not resolve on this machine; the request goes to {entrances}"),
             );
             return Ok(Some(Arrival { wrong_name, ..send_to(&target.entrances, false)? }));
@@ -78,7 +78,7 @@ pub fn send<'a>(
     };
 
     if url.ip().is_none() {
-        chain.ok(url.id(), format!("{host} resolves to {}", list(resolved)));
+        chain.ok(url.into(), format!("{host} resolves to {}", list(resolved)));
     }
     if resolved.iter().any(|address| target.entrances.contains(address)) {
         return send_to(resolved, true).map(Some);
@@ -106,7 +106,7 @@ pub fn send<'a>(
         None => (format!("{host} leads to {tried}, which"), "Correct the DNS record"),
     };
     let text = format!("{subject} {difference}. The cluster serves the site at {working}.");
-    let step = broken("wrong-address", url.id(), text).fix(format!(
+    let step = broken("wrong-address", url.into(), text).fix(format!(
         "{remedy}, or forward port {} from there. Some routers forward only requests from outside.",
         url.port
     ));
@@ -136,8 +136,8 @@ fn difference(outside: &Outcome, inside: &Outcome) -> Option<(Verdict, String)> 
 pub fn certificate(chain: &mut Chain<'_>, url: &Url, page: &Page) -> Flow {
     let Some(der) = page.certificates.first() else { return Ok(()) };
     let host = &url.host;
-    let left = ingresses::validity(chain.facts, der, host, url.id())?;
-    chain.ok(url.id(), format!("The certificate for {host} is valid for {left}"));
+    let left = ingresses::validity(chain.facts, der, host, url.into())?;
+    chain.ok(url.into(), format!("The certificate for {host} is valid for {left}"));
     let (false, Ok((_, certificate))) = (page.is_trusted, x509_parser::parse_x509_certificate(der)) else {
         return Ok(());
     };
@@ -146,7 +146,7 @@ pub fn certificate(chain: &mut Chain<'_>, url: &Url, page: &Page) -> Flow {
     if issuer.contains("(STAGING)") {
         return broken(
             "certificate-issuer",
-            url.id(),
+            url.into(),
             format!("The certificate for {host} is from a staging CA, which no browser trusts: {issuer}."),
         )
         .fix("Order it from the CA's production directory, and delete the old Secret.")
@@ -159,11 +159,11 @@ pub fn certificate(chain: &mut Chain<'_>, url: &Url, page: &Page) -> Flow {
     if refers_to_issuer && page.certificates.len() == 1
         || certificates::missing_intermediate(&page.certificates, &[]).is_some()
     {
-        return broken("certificate-chain", url.id(), format!("The certificate for {host} comes without that of its issuer {issuer}, which this machine does not know."))
+        return broken("certificate-chain", url.into(), format!("The certificate for {host} comes without that of its issuer {issuer}, which this machine does not know."))
             .fix("Put the full chain into the Secret's tls.crt.")
             .end();
     }
-    chain.skip(url.id(), format!("This machine does not trust its issuer {issuer}: browsers warn unless they have that CA, or tls.crt has the chain to one"));
+    chain.skip(url.into(), format!("This machine does not trust its issuer {issuer}: browsers warn unless they have that CA, or tls.crt has the chain to one"));
     Ok(())
 }
 

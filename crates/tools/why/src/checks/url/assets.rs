@@ -2,10 +2,10 @@
 
 use std::sync::LazyLock;
 
+use application::browser::Url;
 use regex::Regex;
 use terminal::command;
 
-use super::address::Url;
 use super::objects::Target;
 use crate::browser::{Page, Visit};
 use crate::chain::{Chain, broken, unknown};

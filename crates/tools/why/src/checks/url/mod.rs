@@ -1,9 +1,9 @@
 //! A URL: sends the request as a browser would, and explains what came back from the objects.
 //!
 //! For each request, `objects` finds what should take it, `arrival` sends it, and `response` judges the answer.
-//! `redirects` lead to the next request, and `assets` are those that the last page needs.
+//! `redirects` lead to the next request, and `assets` are those that the last page needs. How redirects are followed,
+//! and which status is a failure, is decided in [`application::browser`].
 
-mod address;
 mod arrival;
 mod assets;
 mod objects;
@@ -11,18 +11,23 @@ mod pod_request;
 mod redirects;
 mod response;
 
+use application::browser::{Journey, Url};
 use ingress::explain::Cause;
 
-use self::address::Url;
 use self::arrival::Arrival;
 use self::objects::Target;
-use self::redirects::Journey;
 use super::{refuse, traffic};
-use crate::answer::{Step, Verdict};
+use crate::answer::{Object, Step, Verdict};
 use crate::chain::{Chain, if_broken, noting, unknown};
 use crate::facts::{Flow, Stop};
 use crate::json::Json;
 use crate::words::list;
+
+impl From<&Url> for Object {
+    fn from(url: &Url) -> Object {
+        Object::new("URL", None, &url.uri.to_string())
+    }
+}
 
 pub fn check(chain: &mut Chain<'_>, text: &str, namespace: &str) -> Flow {
     let Some(url) = Url::parse(text) else {
@@ -45,11 +50,13 @@ fn follow(chain: &mut Chain<'_>, mut url: Url, namespace: &str) -> Flow {
         };
         let tried = list(&arrival.visit.addresses);
         match arrival.outcome {
-            Ok(_) => chain.ok(url.id(), format!("A request from this machine to {tried} is answered")),
-            Err(_) => chain.skip(url.id(), format!("A request from this machine to {tried} got no response")),
+            Ok(_) => chain.ok((&url).into(), format!("A request from this machine to {tried} is answered")),
+            Err(_) => {
+                chain.skip((&url).into(), format!("A request from this machine to {tried} got no response"))
+            }
         }
 
-        let Some(page) = arrival.outcome.as_ref().ok().filter(|page| page.location().is_some()) else {
+        let Some(page) = arrival.outcome.as_ref().ok().filter(|page| page.is_redirect()) else {
             explain(chain, &url, &target, &arrival, namespace)?;
             return arrival.wrong_name.map_or(Ok(()), |step| step.end());
         };
@@ -64,7 +71,7 @@ fn follow(chain: &mut Chain<'_>, mut url: Url, namespace: &str) -> Flow {
             return step.end();
         }
 
-        match journey.next(chain, &url, &target, page, namespace)? {
+        match redirects::next(chain, &mut journey, &url, &target, page, namespace)? {
             Some(next) => url = next,
             None => return Ok(()),
         }
@@ -140,5 +147,6 @@ fn without_request<'a>(chain: &mut Chain<'a>, url: &Url, target: &Target<'a>, na
     }
     let reason =
         if chain.facts.options.probe { "it has no address for this machine" } else { "probes are off" };
-    unknown(url.id(), format!("The objects show no fault, but no request was sent to {url}: {reason}.")).end()
+    unknown(url.into(), format!("The objects show no fault, but no request was sent to {url}: {reason}."))
+        .end()
 }

@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
+use application::browser::Url;
 use application::{Address, AddressKind, Deployer, DeployerKind};
 use erased::Sort;
 use network_policy::verdict::{Direction, Verdict};
 use serde_json::Value;
 
-use super::address::Url;
 use crate::answer::Object;
 use crate::chain::{Chain, broken, unknown};
 use crate::checks::ingresses::{self, readable, routing};
@@ -40,7 +40,7 @@ pub struct Backend<'a> {
 
 impl<'a> Target<'a> {
     pub fn id(&self, url: &Url) -> Object {
-        self.object.map_or_else(|| url.id(), |object| object.id())
+        self.object.map_or_else(|| url.into(), |object| object.id())
     }
 
     pub fn is_service(&self) -> bool {

@@ -1,8 +1,8 @@
 //! Requests to one pod through a forwarded port. They show what the application answers without the proxy.
 
+use application::browser::{Standing, Url};
 use http::StatusCode;
 
-use super::address::Url;
 use super::objects::Backend;
 use crate::checks::service;
 use crate::facts::{Facts, Flow, Reply, Request, pod_name};
@@ -42,5 +42,5 @@ pub fn status(facts: &Facts, backend: &Backend<'_>, url: &Url) -> Flow<Option<St
 pub fn serves(facts: &Facts, backend: &Backend<'_>, url: &Url, link: &str) -> Flow<bool> {
     let Some(url) = url.join(link) else { return Ok(false) };
     Ok(status(facts, backend, &url)?
-        .is_some_and(|status| status.as_u16() < 400 || status == StatusCode::UNAUTHORIZED))
+        .is_some_and(|status| Standing::of(status.as_u16(), true) == Standing::Works))
 }

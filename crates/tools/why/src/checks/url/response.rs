@@ -1,9 +1,9 @@
 //! Explains a response, or the lack of one, where the objects on its way are sound.
 
+use application::browser::{Standing, Url};
 use ingress::explain::Cause;
 use terminal::command;
 
-use super::address::Url;
 use super::arrival::Arrival;
 use super::objects::{Backend, Target};
 use super::pod_request;
@@ -62,8 +62,8 @@ pub fn check(
 
     let text =
         format!("The request reaches the application, which itself answers GET {path} with {}.", page.status);
-    let mut step = match code {
-        400 | 404 | 421 | 500.. => broken("application-error", id, text),
+    let mut step = match page.standing() {
+        Standing::Fails => broken("application-error", id, text),
         _ => unknown(id, text).with(["That may be meant: the request was a plain GET without credentials."]),
     };
     if let Some((_, pod)) = service::samples(&backend.endpoints).first() {
@@ -246,14 +246,14 @@ pub fn none(
     let place = list(&arrival.visit.addresses);
     let step = match failure {
         Failure::Connection(error) if id.kind == "Ingress" && !url.has_usual_port() => {
-            broken("no-matching-port", url.id(), format!("Nothing answers on port {}: Ingresses are served on 80 and 443, whatever their Service's port.", url.port))
+            broken("no-matching-port", url.into(), format!("Nothing answers on port {}: Ingresses are served on 80 and 443, whatever their Service's port.", url.port))
                 .with([error])
                 .fix("Leave the port out of the URL.")
         }
         Failure::Connection(error) => {
             of_pod(chain, url, target, backend)?;
             let text = format!("This machine cannot connect to {place}.");
-            let step = if arrival.is_by_name { broken("no-connection", url.id(), text) } else { unknown(url.id(), text) };
+            let step = if arrival.is_by_name { broken("no-connection", url.into(), text) } else { unknown(url.into(), text) };
             let is_local = target.object.is_some_and(|object| object["spec"]["externalTrafficPolicy"] == "Local");
             let nodes = list(backend.endpoints.iter().map(|endpoint| endpoint.node));
             step.with([error])

@@ -4,8 +4,7 @@ use std::net::IpAddr;
 
 use http::Uri;
 
-use crate::answer::Object;
-
+/// An HTTP or HTTPS URL. It is displayed without its query.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Url {
     /// Without user, password and fragment.
@@ -48,8 +47,9 @@ impl Url {
         self.port == if self.is_secure { 443 } else { 80 }
     }
 
-    pub fn id(&self) -> Object {
-        Object::new("URL", None, &self.uri.to_string())
+    /// Whether the host means the machine of whoever opens the URL.
+    pub fn is_loopback(&self) -> bool {
+        self.host == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback() || ip.is_unspecified())
     }
 }
 
