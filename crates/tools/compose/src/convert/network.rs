@@ -11,7 +11,7 @@ use super::draft::{Draft, push};
 use super::ports::{HOST_BINDING, OpenPorts, Port, is_internal, service_port};
 use super::resolver;
 use crate::file::{Membership, Network, Project, Scalar, Service};
-use crate::names::{NETWORK_LABEL_PREFIX, PROJECT_LABEL, digest, object_name};
+use crate::names::{NETWORK_LABEL_PREFIX, PROJECT_LABEL, SERVICE_LABEL, digest, object_name};
 
 /// Has kube-proxy forward undeclared ports too. A headless Service would also allow that, but its address changes with
 /// the pod, and programs such as nginx look a name up only once.
@@ -194,6 +194,12 @@ fn join_networks(draft: &mut Draft<'_>) -> Vec<Value> {
         }
         peers.push(json!({"podSelector": {"matchLabels": {label: "true"}},
             "namespaceSelector": {"matchExpressions": [{"key": PROJECT_LABEL, "operator": "Exists"}]}}));
+
+        // The namespace's other pods, such as a CronJob's, count as members of the default network.
+        if key == "default" {
+            let is_no_service = json!({"key": SERVICE_LABEL, "operator": "DoesNotExist"});
+            peers.push(json!({"podSelector": {"matchExpressions": [is_no_service]}}));
+        }
     }
     peers
 }

@@ -333,6 +333,20 @@ fn every_name_resolves_and_no_object_is_shared() {
 }
 
 #[test]
+fn the_other_pods_of_the_namespace_reach_only_the_default_network() {
+    let plan = plan(json!({"web": {}, "app": {"networks": {"default": null, "back": null}},
+        "db": {"networks": {"back": null}}}));
+    let others = json!({"podSelector": {"matchExpressions":
+        [{"key": "compose.isopod.io/service", "operator": "DoesNotExist"}]}});
+
+    for (service, is_reached) in [("web", true), ("app", true), ("db", false)] {
+        let spec = &find(&plan, &format!("networkpolicy/{service}")).body["spec"];
+        assert_eq!(spec["ingress"][0].list("from").contains(&others), is_reached, "{service}");
+        assert_eq!(spec["podSelector"]["matchLabels"]["compose.isopod.io/service"], service);
+    }
+}
+
+#[test]
 fn private_ports_and_internal_networks_stay_closed() {
     let ports =
         json!([{"target": 1, "published": "1", "host_ip": "127.0.0.1"}, {"target": 2, "published": "2"}]);
