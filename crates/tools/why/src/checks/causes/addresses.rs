@@ -44,12 +44,13 @@ pub fn unresolved(line: &str) -> Option<String> {
     Some(ERROR.captures(line)?["host"].to_lowercase())
 }
 
-/// The hosts in URLs and in `HOST:PORT`.
+/// The hosts in URLs, in `HOST:PORT`, and in the errors of PostgreSQL's clients.
 fn parse(text: &str) -> Vec<(String, Option<u16>)> {
-    static FORMS: LazyLock<[Regex; 2]> = LazyLock::new(|| {
+    static FORMS: LazyLock<[Regex; 3]> = LazyLock::new(|| {
         [
             r"(?<scheme>[a-z]+)://(?:\S*@)?HOST(?::(?<port>[\w$]+))?",
             r#"(?:^|[\s,='"(@])HOST:(?<port>\d{2,5})(?:$|[\s,/;:'")])"#,
+            r#"server at "HOST"(?: \([^)]*\))?, port (?<port>\d+)"#,
         ]
         .map(|form| pattern(&form.replace("HOST", HOST)))
     });
@@ -125,6 +126,7 @@ mod tests {
             ("postgres://app:1234@db.shop:5432/app", Some(("db.shop", Some(5432)))),
             ("wget -qO- http://api/x", Some(("api", Some(80)))),
             ("wget: bad address 'my_db:80'", Some(("my_db", Some(80)))),
+            (r#"connection to server at "db" (10.96.0.7), port 5432 failed"#, Some(("db", Some(5432)))),
             ("http://web-$i.web/", None),
             ("httpd -p 0.0.0.0:80 at 12:30", None),
         ] {
