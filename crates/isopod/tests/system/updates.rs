@@ -211,14 +211,21 @@ fn of_manifests(lab: &Lab<'_>) {
     until_true("the first page", || lab.page(30080) == "first 1 posts schema");
 
     lab.release("wiki", "bad", MIGRATES);
+    let is_called_unfinished = || {
+        let said = try_output(&mut lab.isopod("why -o json"));
+        said.unwrap_or_else(|failure| failure).contains("unfinished-update")
+    };
     let kill_after_migration = |line: &str| {
         let mut killed = lab.isopod(line).spawn().unwrap();
         until_true("the migration", || {
             ask(&format!("-i http://{}:30080/", lab.cluster.machine.address)).contains(" 500 ")
         });
         assert!(lab.update("wiki").unwrap_err().contains("another update is running"));
+        assert!(!is_called_unfinished());
+
         killed.kill().unwrap();
         killed.wait().unwrap();
+        assert!(is_called_unfinished());
     };
     kill_after_migration("update wiki --yes");
 

@@ -42,6 +42,7 @@ mod references;
 mod routes;
 #[cfg(test)]
 mod tests;
+pub mod update_lease;
 pub mod verdict;
 mod workload;
 

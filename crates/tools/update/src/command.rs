@@ -148,7 +148,7 @@ impl Arguments {
         if self.consent.dry_run {
             return self.update(context, namespace, name, None).await;
         }
-        let lock = Lock::take(&context.config.kube, &context.api, namespace).await?;
+        let lock = Lock::take(&context.config.kube, &context.api, application).await?;
         let outcome = self.update(context, namespace, name, Some(&lock)).await;
         lock.release().await;
         outcome

@@ -179,7 +179,7 @@ impl Journal {
         api: &JsonApi,
         applications: &'a [Application],
     ) -> Result<Vec<&'a Application>> {
-        let mut begun = Unfinished::read(api).await.context("look for interrupted updates")?;
+        let mut begun = Unfinished::read_all(api).await.context("look for interrupted updates")?;
         begun.retain(|work| matches!(work, Unfinished::Update { .. }));
         Ok(applications
             .iter()

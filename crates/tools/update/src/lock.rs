@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use application::{Application, update_lease};
 use client::{JsonApi, LeaderElection, LeaderElector};
 use k8s_openapi::api::coordination::v1::Lease;
 use tokio::task::JoinHandle;
@@ -23,9 +24,10 @@ pub struct Lock {
 
 impl Lock {
     /// Fails as soon as another holder shows that it is alive.
-    pub async fn take(config: &kube::Config, api: &JsonApi, namespace: &str) -> Result<Lock> {
-        let name = format!("isopod-update.{namespace}");
-        let holder = format!("{}-{}", std::process::id(), jiff::Timestamp::now().as_nanosecond());
+    pub async fn take(config: &kube::Config, api: &JsonApi, application: &Application) -> Result<Lock> {
+        let namespace = &application.namespace;
+        let name = update_lease::name(namespace);
+        let holder = update_lease::new_holder(&application.name);
         let path = format!("/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/{name}");
         let read_other = async || {
             let lease: Option<Lease> = api.find_as(&path).await.context(ONLY_ADMINISTRATORS)?;

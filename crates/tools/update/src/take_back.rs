@@ -21,7 +21,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 pub async fn run(config: &Config, request: &undo::OfApplication<'_>) -> Result<bool> {
     let api = &JsonApi::new(client::connect(config.kube.clone())?);
     let has_its_name = |work: &Unfinished| matches!(work, Unfinished::Update { application, .. } if application == request.name);
-    if !Unfinished::read(api).await.context("look for an interrupted update")?.iter().any(has_its_name) {
+    if !Unfinished::read_all(api).await.context("look for an interrupted update")?.iter().any(has_its_name) {
         return Ok(false);
     }
 
@@ -29,7 +29,7 @@ pub async fn run(config: &Config, request: &undo::OfApplication<'_>) -> Result<b
     let Ok(application) = survey.listing.find(request.name) else { return Ok(false) };
     let lock = match request.consent.dry_run {
         true => None,
-        false => Some(Lock::take(&config.kube, api, &application.namespace).await?),
+        false => Some(Lock::take(&config.kube, api, application).await?),
     };
 
     let outcome = async {

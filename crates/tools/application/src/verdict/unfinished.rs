@@ -11,6 +11,7 @@ use terminal::{CommandLine, command};
 use crate::advice;
 use crate::jobs::{self, Job, Kind};
 use crate::model::Application;
+use crate::update_lease;
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 const UPDATE_PREFIX: &str = "isopod-update-";
@@ -29,8 +30,28 @@ struct UpdateJournal {
 }
 
 impl Unfinished {
-    /// Updates come first, because continuing one also finishes its restore. Empty if the user may not see them.
+    /// The work that is a problem, which an update is only once its command has ended. Empty if the user may not see it.
     pub async fn read(api: &JsonApi) -> Result<Vec<Unfinished>, ApiError> {
+        let begun = Unfinished::read_all(api).await?;
+        let mut running = Vec::new();
+        let mut has_abandoned_update = false;
+        for work in &begun {
+            let Unfinished::Update { namespace, application } = work else { continue };
+            match update_lease::is_running(api, namespace, application).await? {
+                true => running.push(work.clone()),
+                false => has_abandoned_update = true,
+            }
+        }
+
+        // An update that seems abandoned may have finished since its journal was read.
+        let mut found = if has_abandoned_update { Unfinished::read_all(api).await? } else { begun };
+        found.retain(|work| !running.contains(work));
+        Ok(found)
+    }
+
+    /// As [`Unfinished::read`], with the running updates. Updates come first, because continuing one also finishes its
+    /// restore.
+    pub async fn read_all(api: &JsonApi) -> Result<Vec<Unfinished>, ApiError> {
         let listed = match api.listing_metadata().list(CONFIG_MAPS).await {
             Err(error) if error.code() == Some(403) => return Ok(Vec::new()),
             listed => listed?,
