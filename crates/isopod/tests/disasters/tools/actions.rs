@@ -3,9 +3,9 @@
 use super::advice;
 use super::application::Deployer;
 use super::home::Home;
-use super::plan::{Action, Fault, Release, Step};
+use super::plan::{Action, Fault, Flaw, Release, Step};
 use super::request::{AskedRows, Request};
-use super::site::{LOGIN, Rows, Settings};
+use super::site::{Rows, Settings};
 use crate::waiting::until_true;
 
 impl Home {
@@ -14,6 +14,7 @@ impl Home {
         self.deployer = step.deployer;
         self.fault = step.fault;
         self.has_struck = false;
+        self.flaw = None;
         let settings = self.app().page.settings.clone();
         let rows = self.app().present_rows();
 
@@ -35,6 +36,8 @@ impl Home {
             Action::ChangePassword => self.change_password(),
             Action::Restart => self.restart(),
             Action::WorkWhileLockedOut => self.work_while_locked_out(),
+            Action::UndoWhileClosed(flaw) => self.undo_while_closed(flaw),
+            Action::RestoreWhileClosed(flaw) => self.restore_while_closed(flaw),
             Action::Deploy(release) => self.deploy_release(release),
             Action::Update(release) => self.update(release),
             Action::Undo => self.undo(),
@@ -115,15 +118,13 @@ impl Home {
     fn publish(&mut self, kind: Release) -> Settings {
         let present = self.app().page.settings.clone();
         let release = self.new_number();
-        let migrates = matches!(kind, Release::Migrates | Release::MigratesAndFails);
+        let migrates = matches!(kind, Release::Migrates | Release::MigratesAndBreaks(_));
         let schema = present.schema.max(1) + u32::from(migrates);
-        let flaw = match kind {
-            Release::Works | Release::Migrates => "none",
-            Release::Crashes => "crashes",
-            Release::Fails | Release::MigratesAndFails => "fails",
-        };
+        self.flaw = kind.flaw();
+        let flaw = self.flaw.map_or("none".to_owned(), |flaw| format!("{flaw:?}"));
 
-        self.shell.must(&format!("publish {} {release} {schema} {flaw}", self.app().name));
+        let app = self.app();
+        self.shell.must(&format!("publish {} {release} {schema} {flaw} {:?}", app.name, app.site.front));
         Settings { release, schema, ..present }
     }
 
@@ -142,14 +143,16 @@ impl Home {
         if self.uses_bind_mount() {
             self.shell.must("rm -rf data; mkdir data; touch data/new");
         }
-        if is_project {
+        let needs_site = is_project && !self.layout.has_published_port;
+        if needs_site {
             request.line += " --host web=blog.home.arpa";
-        } else if self.api.get(0, &format!("/api/v1/namespaces/{name}")).is_err() {
+        }
+        if !is_project && self.api.get(0, &format!("/api/v1/namespaces/{name}")).is_err() {
             self.shell.must(&format!("kubectl create namespace {name}"));
         }
 
         self.start(request);
-        if is_project {
+        if needs_site {
             self.protect_project();
         }
     }
@@ -197,11 +200,8 @@ impl Home {
 
     /// An empty password stands for the one that the site has.
     pub fn set_database_password(&self, password: &str) {
-        self.shell.must(&format!(
-            "curl -sS -u {LOGIN} -H 'Host: {}.home.arpa' '{}/?set-password,{password}' | grep ' ok$'",
-            self.app().name,
-            self.shell.server().address
-        ));
+        let arguments = self.app().site.curl_arguments(&format!("set-password,{password}"));
+        self.shell.must(&format!("curl -sS {arguments} | grep ' ok$'"));
     }
 
     fn restart(&mut self) {
@@ -225,6 +225,44 @@ impl Home {
 
         let _ = self.app().settle(&self.api);
         self.set_database_password("");
+        self.app_mut().accept_page();
+        self.check_status(false);
+    }
+
+    fn undo_while_closed(&mut self, flaw: Flaw) {
+        let closed = self.publish(Release::Breaks(flaw));
+        let edited = Settings { title: self.edited_settings().title, ..closed.clone() };
+        self.try_in_vain(self.deployment(&closed));
+        self.attempt(&self.deployment(&edited).risky_if(true));
+
+        self.try_in_vain(Request::new(format!("isopod undo {} --yes", self.app().name)));
+        self.deploy_repaired_release();
+    }
+
+    fn restore_while_closed(&mut self, flaw: Flaw) {
+        let name = self.app().name;
+        self.shell.must(&format!("isopod backup create {name}"));
+        let closed = self.publish(Release::Breaks(flaw));
+        self.try_in_vain(self.deployment(&closed));
+
+        self.try_in_vain(Request::new(format!("isopod backup restore latest --yes {name}")));
+        self.deploy_repaired_release();
+    }
+
+    /// Runs a request that leaves the site's port closed. An earlier failure does not excuse its success.
+    fn try_in_vain(&mut self, request: Request) {
+        let outcome = self.attempt(&request.risky_if(true));
+        self.check_success(&outcome, false);
+    }
+
+    /// Repairs a broken release where no advice can be expected.
+    pub fn deploy_repaired_release(&mut self) {
+        self.shell.comment("The owner deploys a repaired release.");
+        let settings = self.publish(Release::Works);
+        let outcome = self.attempt(&self.deployment(&settings));
+        self.check_success(&outcome, false);
+
+        let _ = self.app().settle(&self.api);
         self.app_mut().accept_page();
         self.check_status(false);
     }

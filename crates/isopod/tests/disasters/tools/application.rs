@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use fixtures::Wait;
 use serde_json::Value;
 
-use super::site::{Page, Rows, Settings, Site};
+use super::plan::Layout;
+use super::site::{Failure, Page, Rows, Settings, Site};
 use crate::api::{Api, is_ready, items};
 use crate::waiting::until;
 
@@ -52,10 +53,16 @@ pub struct Application {
 }
 
 impl Application {
-    pub fn new(deployer: Deployer, address: &str) -> Application {
+    pub fn new(deployer: Deployer, address: &str, layout: Layout) -> Application {
+        let is_published = deployer == Deployer::Compose && layout.has_published_port;
         Application {
             name: deployer.name(),
-            site: Site::with_visitors(deployer.name(), address),
+            site: Site::with_visitors(
+                deployer.name(),
+                address,
+                is_published,
+                layout.fronts[deployer as usize],
+            ),
             should_run: false,
             page: Page::default(),
             judged: Rows::new(),
@@ -98,9 +105,9 @@ impl Application {
             if !is_stuck && !is_rolled_out {
                 return Err("its pods are changing".to_owned());
             }
-            match self.site.read() {
-                Err(why) if !is_stuck && !why.contains(" refused: ") => Err(why),
-                page => Ok(page),
+            match self.site.look() {
+                Err(Failure::Unreached(why)) if !is_stuck => Err(why),
+                page => Ok(page.map_err(|failure| failure.to_string())),
             }
         })
     }

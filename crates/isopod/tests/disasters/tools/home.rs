@@ -1,13 +1,16 @@
 //! The owner's machines: their installation, and the faults that strike them.
 
 use std::fs;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::application::{Application, Deployer};
+use super::browser::FOREIGN_LOGIN;
 use super::copies::Repository;
-use super::plan::{Fault, Layout};
+use super::plan::{Fault, Flaw, Layout};
 use super::shell::{Outcome, PROJECT, Shell};
+use super::site::PUBLISHED_PORT;
 use crate::api::{Api, is_ready};
 use crate::machine::{self, Machine};
 use crate::owner::registry::Registry;
@@ -34,6 +37,10 @@ pub struct Home {
     pub fault: Option<Fault>,
     /// Whether that fault has struck. A signal misses kubectl, Helm and a command that ends too soon.
     pub has_struck: bool,
+    /// The flaw of the release that the present step has published last.
+    pub flaw: Option<Flaw>,
+    /// It answers nobody, and only shows whether somebody has connected.
+    pub foreign_login: TcpListener,
     pub layout: Layout,
     pub repository: Repository,
     pub api: Api,
@@ -53,11 +60,17 @@ impl Home {
             })
             .collect();
 
+        let foreign_login = TcpListener::bind(FOREIGN_LOGIN).expect("listen at the switch");
+        foreign_login.set_nonblocking(true).expect("configure the listener");
+
         Home {
-            applications: Deployer::ALL.map(|deployer| Application::new(deployer, &machines[0].address)),
+            applications: Deployer::ALL
+                .map(|deployer| Application::new(deployer, &machines[0].address, layout)),
             deployer: Deployer::Compose,
             fault: None,
             has_struck: false,
+            flaw: None,
+            foreign_login,
             layout,
             repository: Repository::at(machines[0].home.join("repository")),
             api: Api::new(&machines[..1], Duration::from_secs(20)),
@@ -107,10 +120,18 @@ impl Home {
         shell.on_all_machines(&format!("echo '{}' >/etc/isopod/registries.yaml", Registry::settings()));
 
         shell.must(&format!("mkdir -p ~/bin ~/chart/templates ~/repository/{{data,index,locks,snapshots}} {PROJECT}; cd {PROJECT}"));
-        shell.must(&format!(
-            "tar -xf '{CHEAP_REPOSITORY}' -C ~ repository/config repository/keys; echo secret >~/password"
-        ));
-        shell.write("compose.yaml", include_str!("files/compose.yaml"));
+        // The machine's own /srv would hide a checkout there.
+        fs::copy(CHEAP_REPOSITORY, shell.server().home.join("repository.tar")).expect("copy the repository");
+        shell
+            .must("tar -xf ~/repository.tar -C ~ repository/config repository/keys; echo secret >~/password");
+
+        let mut project = include_str!("files/compose.yaml").to_owned();
+        if self.layout.has_published_port {
+            // Only a release with the wrong port uses the second one.
+            let ports = format!("ports: ['{PUBLISHED_PORT}:8080']\n    expose: [8081]");
+            project = project.replace("expose: [8080]", &ports);
+        }
+        shell.write("compose.yaml", &project);
         shell.write("~/chart/Chart.yaml", "{apiVersion: v2, name: wiki, version: 1.0.0}");
         shell.write("~/chart/templates/all.yaml", include_str!("files/manifests.yaml"));
         shell.write("~/bin/publish", include_str!("files/publish.sh"));

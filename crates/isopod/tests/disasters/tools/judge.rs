@@ -7,16 +7,20 @@ use super::advice;
 use super::application::Deployer;
 use super::copies::{is_in_trash, rows_below};
 use super::home::Home;
-use super::plan::Fault;
-use super::request::{ADVICE_WAIT, AskedRows, LONG_WAIT, Prospect, Request, SHORT_WAIT, with_wait};
+use super::plan::{Fault, Flaw};
+use super::request::{
+    ADVICE_WAIT, AskedRows, LONG_WAIT, Prospect, Request, SHORT_WAIT, is_isopod, with_wait,
+};
 use super::shell::Outcome;
-use super::site::{Page, Rows, rows_in};
+use super::site::{Failure, Page, Rows, rows_in};
 use crate::waiting::{until_true, within};
 
 /// How long the Ingress and the Service rules may lag behind a command's success.
 const ROUTING_LAG: Duration = Duration::from_secs(5);
 /// How long `status --check` may lag behind the sites and the disks.
 const STATUS_LAG: Duration = Duration::from_secs(30);
+/// The same for a program that may still open its published port, or that must first exit a few times.
+const SLOW_STATUS_LAG: Duration = Duration::from_secs(90);
 const ADVISED_COMMANDS_MAX: usize = 2;
 
 impl Home {
@@ -67,14 +71,15 @@ impl Home {
         let seconds = if request.prospect == Prospect::MayBreakSite { SHORT_WAIT } else { LONG_WAIT };
 
         if let Some(fault) = fault {
-            let outcome = self.run_with_fault(&with_wait(&request.line, seconds.min(ADVICE_WAIT)), fault);
+            let outcome =
+                self.run_with_fault(&with_wait(&request.line, seconds.min(ADVICE_WAIT), self.flaw), fault);
             self.has_struck = outcome.was_interrupted || !matches!(fault, Fault::Signal(_));
             if outcome.has_succeeded || !request.is_repeated {
                 return outcome;
             }
         }
 
-        let outcome = self.shell.run(&with_wait(&request.line, seconds));
+        let outcome = self.shell.run(&with_wait(&request.line, seconds, self.flaw));
         let may_fail = request.prospect != Prospect::Succeeds;
         assert!(outcome.has_succeeded || may_fail, "`{}` should have succeeded", outcome.line);
         outcome
@@ -87,6 +92,11 @@ impl Home {
             return;
         }
 
+        // Only an update watches for so long.
+        if self.flaw == Some(Flaw::ExitsLater) && is_isopod(&outcome.line, &["compose"]) {
+            return;
+        }
+
         // The first request can hang on the address of a pod that has just gone.
         let site = &self.app().site;
         if let Err(why) = site.read().or_else(|_| within(ROUTING_LAG, || site.read())) {
@@ -96,14 +106,22 @@ impl Home {
 
     /// Rule 2. Only a command that has failed or was interrupted can have left work unfinished.
     pub fn check_status(&self, may_be_unfinished: bool) -> Outcome {
+        let is_published = self.deployer == Deployer::Compose && self.layout.has_published_port;
+        let lag = match self.flaw {
+            Some(Flaw::ExitsLater) => SLOW_STATUS_LAG,
+            Some(Flaw::WrongPort | Flaw::Localhost) if is_published => SLOW_STATUS_LAG,
+            _ => STATUS_LAG,
+        };
+
         let began = Instant::now();
         loop {
-            let is_late = began.elapsed() > STATUS_LAG;
+            let is_late = began.elapsed() > lag;
             let status = self.shell.run("isopod status --check");
-            let failure = self.app().should_run.then(|| self.app().site.read().err()).flatten();
+            let failure = self.app().should_run.then(|| self.app().site.look().err()).flatten();
 
             match (status.has_succeeded, failure) {
                 (true, None) => return status,
+                (true, Some(Failure::ClientError(_))) if self.has_client_error() => return status,
                 (false, None) if may_be_unfinished => return status,
                 (false, None) => assert!(!is_late, "rule 2: all is well, but status --check fails"),
                 (true, Some(why)) => assert!(
@@ -120,15 +138,25 @@ impl Home {
         }
     }
 
+    fn has_client_error(&self) -> bool {
+        matches!(self.flaw, Some(Flaw::NotFound | Flaw::BadRequest))
+            && matches!(self.app().site.look(), Err(Failure::ClientError(_)))
+    }
+
     /// Rule 3. Returns when the application answers and `status --check` passes.
-    fn follow_advice(&self, original: &Outcome) {
+    fn follow_advice(&mut self, original: &Outcome) {
         let name = self.app().name;
         let mut last = original.clone();
 
         for pasted in 0.. {
             let status = self.check_status(original.was_interrupted || !last.has_succeeded);
-            if status.has_succeeded {
+            if status.has_succeeded && !self.has_client_error() {
                 return;
+            }
+
+            // No command of Isopod has seen the page both before and after the change.
+            if status.has_succeeded && pasted == 0 && (last.has_succeeded || last.was_interrupted) {
+                return self.deploy_repaired_release();
             }
 
             let is_down = self.app().site.read().is_err();
@@ -145,7 +173,7 @@ impl Home {
             };
 
             self.shell.comment("The owner follows the advice.");
-            last = self.shell.run(&with_wait(&line, ADVICE_WAIT));
+            last = self.shell.run(&with_wait(&line, ADVICE_WAIT, self.flaw));
             self.check_success(&last, is_down);
             let _ = self.app().settle(&self.api);
         }
@@ -198,6 +226,10 @@ impl Home {
 
     /// Rule 5.
     pub fn check_bystanders(&self) {
+        if let Ok((_, client)) = self.foreign_login.accept() {
+            panic!("rule 5: {client} has followed a redirect to another host");
+        }
+
         for app in &self.applications {
             let name = app.name;
             app.site.asks_for_login();

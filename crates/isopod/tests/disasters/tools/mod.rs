@@ -1,18 +1,21 @@
 //! The owner of three small applications uses Isopod's tools, in steps that a seed chooses. Commands are interrupted,
 //! the disk fills up, and the repository or the registry is unavailable.
 //!
-//! A judge that knows only the sites, the disks, the repository and what commands print checks five rules:
+//! A judge that knows only the sites, the disks, the repository and what commands print checks five rules. A site
+//! answers if a browser ends at its usual page, and its database can be read.
 //!
 //! 1. An Isopod command that exits with 0 has left its application answering, with the rows that were asked for. If
-//!    the application failed before too, the command says so.
-//! 2. `status --check` fails exactly when something that should run does not answer, or work is unfinished.
+//!    the application failed before too, the command says so. An undo or restore that leaves the port closed fails.
+//! 2. `status --check` fails exactly when something that should run does not answer, or work is unfinished. It need
+//!    not notice a status below 500, because it cannot know the usual one.
 //! 3. The printed advice, pasted as it is, leads to an answering application within two commands.
 //! 4. No acknowledged row is out of reach, unless the owner has deleted it.
-//! 5. No other application is disturbed, and no protected site opens.
+//! 5. No other application is disturbed, no protected site opens, and no redirect to another host is followed.
 
 mod actions;
 mod advice;
 mod application;
+mod browser;
 mod copies;
 mod home;
 mod judge;
@@ -35,7 +38,7 @@ use plan::Layout;
 pub fn run(sandbox: &Sandbox, program: &Path, seed: u64) -> bool {
     let nodes = setting("ISOPOD_NODES", if seed.is_multiple_of(4) { 2 } else { 1 });
     assert!(matches!(nodes, 1 | 2), "ISOPOD_NODES is 1 or 2");
-    let layout = Layout { nodes, has_bind_mount: !seed.is_multiple_of(2) };
+    let layout = Layout::new(seed, nodes);
     let count = setting("ISOPOD_STEPS", 12);
 
     let mut home = Home::new(sandbox, program, layout);

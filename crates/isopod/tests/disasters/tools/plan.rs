@@ -9,12 +9,33 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::application::Deployer;
+use super::browser::Front;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Layout {
     pub nodes: usize,
     /// Whether the Compose project keeps its data in a bind mount instead of a volume.
     pub has_bind_mount: bool,
+    /// Whether its visitors come to a published port, instead of a site behind a login.
+    pub has_published_port: bool,
+    /// In the order of [`Deployer::ALL`].
+    pub fronts: [Front; 3],
+}
+
+impl Layout {
+    pub fn new(seed: u64, nodes: usize) -> Layout {
+        use Front::*;
+
+        // Their number shares no factor with the other divisors, so that all combinations occur.
+        let fronts = [Page, Api, Redirect, Redirect, LoginElsewhere, Redirect, OwnLogin];
+        Layout {
+            nodes,
+            has_bind_mount: !seed.is_multiple_of(2),
+            // With two nodes, the port would move with the project's volume.
+            has_published_port: seed.is_multiple_of(3) && nodes == 1,
+            fronts: std::array::from_fn(|at| fronts[(seed as usize + at) % fronts.len()]),
+        }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -33,6 +54,10 @@ pub enum Action {
     Restart,
     /// Runs a command while the database refuses the site for a reason that Isopod cannot see.
     WorkWhileLockedOut,
+    /// Undoes an edit while the site's port is closed, which does not open it.
+    UndoWhileClosed(Flaw),
+    /// The same with a restore.
+    RestoreWhileClosed(Flaw),
     /// Installs a release with the application's deployer.
     Deploy(Release),
     /// Installs a release with `isopod update`.
@@ -67,10 +92,22 @@ pub enum Action {
 pub enum Release {
     Works,
     Migrates,
+    Breaks(Flaw),
+    MigratesAndBreaks(Flaw),
+}
+
+/// How a release breaks its site. The scripts in `files` know these names.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Flaw {
     Crashes,
-    /// Its pods are ready, and its front page has the status 500.
-    Fails,
-    MigratesAndFails,
+    /// Its page has the status 500, behind any redirects. The next two are the same with 404 and 400.
+    ServerError,
+    NotFound,
+    BadRequest,
+    WrongPort,
+    Localhost,
+    /// It exits ten seconds after each start.
+    ExitsLater,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -173,9 +210,11 @@ impl Planner {
         use Release::*;
 
         // Only `isopod update` promises a way back from a release that migrates the data and then fails.
-        let deployed = self.pick(&[(1, Works), (2, Migrates), (1, Crashes), (1, Fails)]);
+        let flaw = self.flaw(deployer);
+        let deployed = self.pick(&[(1, Works), (2, Migrates), (4, Breaks(flaw))]);
         let updated =
-            self.pick(&[(2, Works), (3, Migrates), (1, Crashes), (1, Fails), (2, MigratesAndFails)]);
+            self.pick(&[(2, Works), (3, Migrates), (4, Breaks(flaw)), (2, MigratesAndBreaks(flaw))]);
+        let closing = self.pick(&[(1, Flaw::WrongPort), (1, Flaw::Localhost)]);
         let age = self.pick(&[(4, 0), (1, 1), (1, 3)]);
         let form = self.pick(&[
             (5, Form::Application),
@@ -195,8 +234,10 @@ impl Planner {
             (6, ChangePassword),
             (4, Restart),
             (2, WorkWhileLockedOut),
-            (7, Deploy(deployed)),
-            (if deployer == Deployer::Helm { 0 } else { 14 }, Update(updated)),
+            (u32::from(deployer == Deployer::Compose), UndoWhileClosed(closing)),
+            (u32::from(deployer == Deployer::Compose), RestoreWhileClosed(closing)),
+            (10, Deploy(deployed)),
+            (if deployer == Deployer::Helm { 0 } else { 16 }, Update(updated)),
             (8, BackUp),
             (3, BackUpCluster),
             (22, Restore { form, age }),
@@ -211,8 +252,26 @@ impl Planner {
         ])
     }
 
+    fn flaw(&mut self, deployer: Deployer) -> Flaw {
+        // Where the usual status is a client error, nobody can tell that another one is worse.
+        let has_page = u32::from(self.layout.fronts[deployer as usize].usual_status() < 400);
+        self.pick(&[
+            (2, Flaw::Crashes),
+            (5, Flaw::ServerError),
+            (3 * has_page, Flaw::NotFound),
+            (2 * has_page, Flaw::BadRequest),
+            (2, Flaw::WrongPort),
+            (2, Flaw::Localhost),
+            (2, Flaw::ExitsLater),
+        ])
+    }
+
     fn fault(&mut self, action: Action) -> Option<Fault> {
         use Action::*;
+
+        if matches!(action, UndoWhileClosed(_) | RestoreWhileClosed(_)) {
+            return None;
+        }
 
         let interruption = Interruption {
             signal: self.pick(&[(2, Signal::SIGINT), (1, Signal::SIGHUP), (1, Signal::SIGKILL)]),
@@ -237,6 +296,13 @@ impl Planner {
 
 impl Release {
     pub fn works(self) -> bool {
-        matches!(self, Release::Works | Release::Migrates)
+        self.flaw().is_none()
+    }
+
+    pub fn flaw(self) -> Option<Flaw> {
+        match self {
+            Release::Works | Release::Migrates => None,
+            Release::Breaks(flaw) | Release::MigratesAndBreaks(flaw) => Some(flaw),
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! A command of the owner, and what the owner expects of it.
 
 use super::advice::without_sudo;
+use super::plan::Flaw;
 use super::site::Rows;
 
 /// The seconds that a command may wait for an application that should come up, on a busy machine.
@@ -61,13 +62,14 @@ impl Request {
     }
 }
 
-fn is_isopod(line: &str, subcommands: &[&str]) -> bool {
+pub fn is_isopod(line: &str, subcommands: &[&str]) -> bool {
     let rest = without_sudo(line).strip_prefix("isopod ");
     rest.is_some_and(|rest| subcommands.iter().any(|subcommand| rest.starts_with(subcommand)))
 }
 
 /// Limits how long a command waits, which by default is up to five minutes. Advice is changed in no other way.
-pub fn with_wait(line: &str, seconds: u32) -> String {
+/// An update watches its new release just long enough for the `flaw` to show.
+pub fn with_wait(line: &str, seconds: u32, flaw: Option<Flaw>) -> String {
     let waits = [
         "undo",
         "update",
@@ -81,6 +83,10 @@ pub fn with_wait(line: &str, seconds: u32) -> String {
         return line.to_owned();
     }
 
-    let watch = if is_isopod(line, &["update"]) { " --watch 1s" } else { "" };
+    let watch = match flaw {
+        _ if !is_isopod(line, &["update"]) => "",
+        Some(Flaw::ExitsLater) => " --watch 20s",
+        _ => " --watch 1s",
+    };
     format!("{line} --wait-timeout {seconds}s{watch}")
 }

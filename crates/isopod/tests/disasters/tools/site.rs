@@ -1,7 +1,8 @@
-//! An application's site, as its visitors see it through the Ingress. One visitor logs in and writes rows, and another
+//! An application's site, as its visitors see it through the Ingress or a published port. One visitor logs in and writes rows, and another
 //! keeps trying without the login.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::io::{Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +11,12 @@ use anyhow::{Context, Result};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use parking_lot::Mutex;
 
+use super::browser::{Front, Response, browse};
 use crate::machine::ask;
 use crate::owner::wire;
 
 pub const LOGIN: &str = "owner:secret";
+pub const PUBLISHED_PORT: u16 = 8091;
 const PAUSE_BETWEEN_VISITS: Duration = Duration::from_secs(4);
 
 /// A row is a line such as `row-blog-17`. These are the numbers of one application's rows.
@@ -40,6 +43,23 @@ pub struct Settings {
     pub password: String,
 }
 
+/// Why a site does not count as answering.
+pub enum Failure {
+    /// The program or its database was not reached, as while one of them starts.
+    Unreached(String),
+    /// The program has answered, and waiting will not change its answer.
+    Lasting(String),
+    /// A page has a status from 400 to 499 that is not its usual one.
+    ClientError(String),
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Failure::Unreached(text) | Failure::Lasting(text) | Failure::ClientError(text)) = self;
+        f.write_str(text)
+    }
+}
+
 #[derive(Default)]
 pub struct Visits {
     last_row: u32,
@@ -54,6 +74,10 @@ pub struct Visits {
 pub struct Site {
     name: &'static str,
     address: String,
+    port: u16,
+    /// The header `Host` of its visitors.
+    host: String,
+    pub front: Front,
     pub visits: Mutex<Visits>,
     /// Held during a write, so that a slow write of one step cannot fail in the next.
     writing: Mutex<()>,
@@ -61,10 +85,17 @@ pub struct Site {
 
 impl Site {
     /// The visitors come until the site is dropped.
-    pub fn with_visitors(name: &'static str, address: &str) -> Arc<Site> {
+    pub fn with_visitors(name: &'static str, address: &str, is_published: bool, front: Front) -> Arc<Site> {
+        let (port, host) = match is_published {
+            true => (PUBLISHED_PORT, format!("{address}:{PUBLISHED_PORT}")),
+            false => (80, format!("{name}.home.arpa")),
+        };
         let site = Arc::new(Site {
             name,
             address: address.to_owned(),
+            port,
+            host,
+            front,
             visits: Mutex::default(),
             writing: Mutex::default(),
         });
@@ -101,12 +132,33 @@ impl Site {
         self.visits.lock().acknowledged.clone()
     }
 
+    /// The arguments with which curl sends a query.
+    pub fn curl_arguments(&self, query: &str) -> String {
+        format!("-u {LOGIN} -H 'Host: {}' '{}:{}/?{query}'", self.host, self.address, self.port)
+    }
+
+    /// As [`Site::look`], for the waits, which take a text.
     pub fn read(&self) -> Result<Page, String> {
-        let text = self.query("read")?;
+        self.look().map_err(|failure| failure.to_string())
+    }
+
+    /// Reads the database, and visits the front page as a browser does.
+    pub fn look(&self) -> Result<Page, Failure> {
+        let text = self.query("read").map_err(|why| match why.contains(" refused: ") {
+            true => Failure::Lasting(why),
+            false => Failure::Unreached(why),
+        })?;
+        self.visit_front_page()?;
+
         let field = |name: &str| {
             let mut pairs = text.split_whitespace().filter_map(|word| word.split_once('='));
             pairs.find(|pair| pair.0 == name).expect(&text).1.to_owned()
         };
+
+        // Otherwise, the verdict would depend on the second in which the judge looks.
+        if field("flaw") == "ExitsLater" {
+            return Err(Failure::Lasting(format!("release {} exits after ten seconds", field("release"))));
+        }
 
         let settings = Settings {
             release: field("release").parse().expect(&text),
@@ -117,10 +169,24 @@ impl Site {
         Ok(Page { settings, instances: ["site", "database"].map(field), rows: rows_in(&text, self.name) })
     }
 
+    fn visit_front_page(&self) -> Result<(), Failure> {
+        let (path, status) = browse(&self.host, |path| self.get(path, &login_header()))
+            .map_err(|error| Failure::Unreached(format!("{error:#}")))?;
+        let usual = self.front.usual_status();
+
+        let text = format!("a browser ends at {path} with {status} instead of {usual}");
+        match status {
+            _ if status == usual => Ok(()),
+            400..500 => Err(Failure::ClientError(text)),
+            500 => Err(Failure::Lasting(text)),
+            _ => Err(Failure::Unreached(text)),
+        }
+    }
+
     /// Visits without the login, and records it if a protected site shows its page.
     pub fn asks_for_login(&self) -> bool {
         let was_protected = self.visits.lock().is_protected;
-        let Ok((status, body)) = self.get("look", "Accept: */*") else { return false };
+        let Ok(Response { status, body, .. }) = self.get("/?look", "Accept: */*") else { return false };
 
         let mut visits = self.visits.lock();
         if was_protected && visits.is_protected && status == 200 {
@@ -130,29 +196,37 @@ impl Site {
     }
 
     fn query(&self, query: &str) -> Result<String, String> {
-        match self.get(query, &format!("Authorization: Basic {}", BASE64_STANDARD.encode(LOGIN))) {
-            Ok((200, body)) if body.ends_with(" ok") => Ok(body),
-            Ok((200, body)) => Err(body),
-            Ok((status, body)) => Err(format!("{status} {body}")),
+        match self.get(&format!("/?{query}"), &login_header()) {
+            Ok(Response { status: 200, body, .. }) if body.ends_with(" ok") => Ok(body),
+            Ok(Response { status: 200, body, .. }) => Err(body),
+            Ok(Response { status, body, .. }) => Err(format!("{status} {body}")),
             Err(error) => Err(format!("{error:#}")),
         }
     }
 
-    /// Returns the status and the body. Only a redirect to HTTPS, which the owner turns off, costs a process.
-    fn get(&self, query: &str, header: &str) -> Result<(u16, String)> {
-        let Site { name, address, .. } = self;
-        let host = format!("{name}.home.arpa");
-        let mut stream = wire::connect(&format!("{address}:80"))?;
-        stream.write_all(format!("GET /?{query} HTTP/1.0\r\nHost: {host}\r\n{header}\r\n\r\n").as_bytes())?;
+    /// Only the proxy's redirect to HTTPS, which the owner turns off, costs a process.
+    fn get(&self, path: &str, header: &str) -> Result<Response> {
+        let Site { host, address, port, .. } = self;
+        let mut stream = wire::connect(&format!("{address}:{port}"))?;
+        stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n{header}\r\n\r\n").as_bytes())?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer)?;
 
         if answer.split(' ').nth(1) == Some("308") {
-            answer =
-                ask(&format!("-ik -H '{header}' --resolve {host}:443:{address} 'https://{host}/?{query}'"));
+            answer = ask(&format!("-ik -H '{header}' --resolve {host}:443:{address} 'https://{host}{path}'"));
         }
 
         let (head, body) = answer.split_once("\r\n\r\n").context("no answer")?;
-        Ok((head.split(' ').nth(1).context("no status")?.parse()?, body.trim().to_owned()))
+        let mut headers = head.lines().filter_map(|line| line.split_once(": "));
+        let location = headers.find(|(name, _)| name.eq_ignore_ascii_case("location"));
+        Ok(Response {
+            status: head.split(' ').nth(1).context("no status")?.parse()?,
+            location: location.map(|(_, value)| value.to_owned()),
+            body: body.trim().to_owned(),
+        })
     }
+}
+
+fn login_header() -> String {
+    format!("Authorization: Basic {}", BASE64_STANDARD.encode(LOGIN))
 }

@@ -1,5 +1,5 @@
 #!/bin/sh
-# publish TAG RELEASE SCHEMA FLAW
+# publish TAG RELEASE SCHEMA FLAW FRONT
 # Publishes the image busybox:base with these variables, and writes its digest to ~/release-RELEASE.
 set -e
 cd
@@ -12,7 +12,7 @@ if [ ! -e base-config ]; then
   curl -fsS "$url/blobs/$(sed -E 's/.*"config":[^}]*(sha256:[0-9a-f]*).*/\1/' base-manifest)" >base-config
 fi
 
-sed "s/\"Env\":\[/&\"RELEASE=$2\",\"SCHEMA=$3\",\"FLAW=$4\",/" base-config >config
+sed "s/\"Env\":\[/&\"RELEASE=$2\",\"SCHEMA=$3\",\"FLAW=$4\",\"FRONT=$5\",/" base-config >config
 sed -E "s/$(digest base-config)/$(digest config)/; s/(\"config\":[^}]*\"size\":)[0-9]*/\1$(wc -c <config)/" base-manifest >manifest
 
 upload=$(curl -fsS -i -X POST $url/blobs/uploads/ | tr -d '\r' | sed -n 's/^Location: //p')

@@ -1,13 +1,37 @@
 #!/bin/sh
-# Passes the query to the database. If that fails, the front page has the status 500. A request with a query gets the
-# same text with the status 200, so that the Ingress proxy learns nothing from the judge's visits.
-answer=$(timeout 12 wget -q -O - "http://$DB_HOST:5432/?$DB_PASSWORD,$SCHEMA,$QUERY_STRING" 2>&1)
-[ "$FLAW" != fails ] || answer="refused: release $RELEASE has a bug"
+# A request with a query is passed to the database, and gets its answer with the status 200. Any other request is a
+# browser's, and gets the status that $FRONT, $FLAW and the database decide.
+respond() {
+  printf 'HTTP/1.0 %s -\r\n' "$1"
+  [ -z "$2" ] || printf '%s\r\n' "$2"
+  printf 'Content-Type: text/plain\r\n\r\n'
+  echo "site=$INSTANCE release=$RELEASE schema=$SCHEMA flaw=$FLAW title=$TITLE password=$DB_PASSWORD $answer"
+  exit
+}
 
+case $FRONT,$REQUEST_URI in
+  Redirect,/) respond 302 'Location: /start/' ;;
+  Redirect,/start/) respond 302 "Location: ${HTTP_X_FORWARDED_PROTO:-http}://$HTTP_HOST/dashboard/" ;;
+esac
+
+answer=$(timeout 12 wget -q -O - "http://$DB_HOST:5432/?$DB_PASSWORD,$SCHEMA,$QUERY_STRING" 2>&1)
 if [ "${answer%ok}" = "$answer" ]; then
-  # A release's bug shows only on the page.
-  [ "$FLAW" = fails ] || echo "error: $answer" >&2
-  [ -n "$QUERY_STRING" ] || printf 'HTTP/1.0 500 Internal Server Error\r\n'
+  echo "error: $answer" >&2
+  [ -n "$QUERY_STRING" ] || respond 500
 fi
-printf 'Content-Type: text/plain\r\n\r\n'
-echo "site=$INSTANCE release=$RELEASE schema=$SCHEMA title=$TITLE password=$DB_PASSWORD $answer"
+
+# A broken release acknowledges no row, so that taking back its data loses none. Its bug is not in its log.
+case $FLAW,$QUERY_STRING in
+  none,*) ;;
+  *,write,*) answer="refused: release $RELEASE has a bug" ;;
+  ServerError,) respond 500 ;;
+  NotFound,) respond 404 ;;
+  BadRequest,) respond 400 ;;
+esac
+
+case $FRONT,$QUERY_STRING in
+  LoginElsewhere,) respond 302 'Location: http://192.0.2.1:8099/login' ;;
+  OwnLogin,) respond 401 'WWW-Authenticate: Bearer' ;;
+  Api,) respond 404 ;;
+esac
+respond 200
