@@ -1,18 +1,25 @@
 //! Exec and attach: translates between the channels of `v5.channel.k8s.io` and SPDY streams.
+//!
+//! The runtime and the kubelet end a session that is idle for too long. So the client of a quiet session is pinged, and
+//! each of its pings and pongs becomes a ping of the runtime: only a client that has vanished reaches those limits.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_tungstenite::WebSocketStream;
+use tokio::time::{Instant, timeout};
 use tokio_tungstenite::tungstenite::Message;
-use tokio_tungstenite::tungstenite::protocol::{CloseFrame, frame::coding::CloseCode};
 
 use crate::spdy::{self, Event};
+use crate::websocket::{Socket, Violation};
 
 /// Answers to pings that wait while the runtime takes no input; further ones are dropped.
 const REPLIES_MAX: usize = 16;
-/// Stands in for an exit status that never came, because clients take a missing one for success.
-const INTERRUPTED: &str = r#"{"metadata":{},"status":"Failure","message":"the connection to the container runtime ended without an exit status; the output may be incomplete"}"#;
+/// After this long without output, the client is pinged. Browsers and Python's client send no pings of their own.
+const QUIET: Duration = Duration::from_secs(5);
+/// The least time between two pings of the runtime, however many the client sends.
+const RUNTIME_PING_GAP: Duration = Duration::from_secs(1);
 
 /// Which streams a session has.
 #[derive(Clone, Copy, Debug, Default)]
@@ -33,12 +40,36 @@ mod channel {
     pub const CLOSE: u8 = 255;
 }
 
+/// Why a session has ended without the command's exit status.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    #[error(
+        "the connection to the container runtime ended without an exit status; the output may be incomplete"
+    )]
+    Interrupted,
+    #[error("failed to open the streams of the container runtime: {0}")]
+    Open(#[from] std::io::Error),
+    #[error(transparent)]
+    Client(#[from] Violation),
+}
+
+impl Failure {
+    /// The message that stands in for the exit status, because clients take a missing one for success.
+    pub fn status(&self) -> Message {
+        let status = serde_json::json!({"metadata": {}, "status": "Failure", "message": self.to_string()});
+        Message::binary([&[channel::ERROR], status.to_string().as_bytes()].concat())
+    }
+
+    pub fn into_violation(self) -> Option<Violation> {
+        match self {
+            Failure::Client(violation) => Some(violation),
+            Failure::Interrupted | Failure::Open(_) => None,
+        }
+    }
+}
+
 /// Translates until the command or the client ends.
-pub async fn translate<C, R>(
-    socket: &mut WebSocketStream<C>,
-    backend: R,
-    streams: Streams,
-) -> std::io::Result<()>
+pub async fn translate<C, R>(socket: &mut Socket<C>, backend: R, streams: Streams) -> Result<(), Failure>
 where
     C: AsyncRead + AsyncWrite + Unpin,
     R: AsyncRead + AsyncWrite,
@@ -76,7 +107,11 @@ where
         let mut client_gone = to_client.send(greeting).await.is_err();
         let mut has_status = false;
         while !open.is_empty() {
-            let event = reader.next().await.unwrap_or_else(|error| {
+            let Ok(event) = timeout(QUIET, reader.next()).await else {
+                client_gone |= to_client.send(Message::Ping(Bytes::new())).await.is_err();
+                continue;
+            };
+            let event = event.unwrap_or_else(|error| {
                 tracing::debug!(%error, "failed to read a stream of the runtime");
                 Event::Closed
             });
@@ -102,17 +137,12 @@ where
             }
         }
 
-        if !has_status {
-            let status = [&[channel::ERROR][..], INTERRUPTED.as_bytes()].concat();
-            let _ = to_client.send(Message::binary(status)).await;
-        }
-        let normal = CloseFrame { code: CloseCode::Normal, reason: "".into() };
-        let _ = to_client.send(Message::Close(Some(normal))).await;
-        Ok::<(), std::io::Error>(())
+        if has_status { Ok(()) } else { Err(Failure::Interrupted) }
     };
 
     // A failed write ends nothing: the rest of the output and the exit status are still to be read.
     let inward = async {
+        let mut next_ping = Instant::now();
         loop {
             let message = tokio::select! {
                 Some(reply) = unsent.recv() => {
@@ -121,13 +151,18 @@ where
                 }
                 message = from_client.next() => message,
             };
-            let data = match message {
-                // Clients send text or binary frames, depending on their language.
-                Some(Ok(message @ (Message::Binary(_) | Message::Text(_)))) => message.into_data(),
-                // The client has disconnected; the runtime terminates the command.
-                Some(Ok(Message::Close(_)) | Err(_)) | None => return,
-                Some(Ok(_)) => continue,
-            };
+            // Without a message, the client has disconnected; the runtime terminates the command.
+            let Some(message) = message.transpose()? else { return Ok(()) };
+            if message.is_ping() || message.is_pong() {
+                if Instant::now() >= next_ping {
+                    let _ = writer.ping().await;
+                    next_ping = Instant::now() + RUNTIME_PING_GAP;
+                }
+                continue;
+            }
+
+            // Clients send text or binary frames, depending on their language.
+            let data = message.into_data();
             let Some((number, payload)) = data.split_first() else { continue };
             if *number == channel::CLOSE {
                 if let Some(stream) = payload.first().and_then(|n| stream_of(*n)) {
@@ -144,18 +179,19 @@ where
 
     tokio::select! {
         result = outward => result,
-        () = inward => Ok(()),
+        result = inward => result,
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio_tungstenite::WebSocketStream;
     use tokio_tungstenite::tungstenite::protocol::Role;
 
     use super::*;
     use crate::Session;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn text_messages_are_treated_as_binary() {
         let (near, far) = tokio::io::duplex(4096);
         let (runtime, container) = tokio::io::duplex(4096);
@@ -180,7 +216,7 @@ mod tests {
         work.await.unwrap();
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn output_and_the_exit_status_arrive_while_input_is_not_taken() {
         for hangs_up in [false, true] {
             let (near, far) = tokio::io::duplex(1 << 20);
@@ -206,7 +242,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn output_that_ends_without_an_exit_status_is_a_failure() {
         let (near, far) = tokio::io::duplex(4096);
         let (runtime, container) = tokio::io::duplex(4096);
@@ -217,8 +253,7 @@ mod tests {
 
         drop(container);
 
-        let status = client.next().await.unwrap().unwrap().into_data();
-        assert_eq!(status.split_first(), Some((&channel::ERROR, INTERRUPTED.as_bytes())));
+        assert_eq!(client.next().await.unwrap().unwrap(), Failure::Interrupted.status());
         client
             .send(Message::Ping(Bytes::new()))
             .await

@@ -4,21 +4,25 @@
 //!
 //! If [`Session::needs_translation`], upgrade a connection to the backend with [`Session::backend_headers`], answer the
 //! client with [`Session::accept`], and pass both connections to [`Session::run`].
+//!
+//! [`websocket`] has the limits of these sessions. The API server's watches and logs use it too.
 
 #![forbid(unsafe_code)]
 
 mod command;
 mod port_forward;
 mod spdy;
+#[cfg(test)]
+mod tests;
+pub mod websocket;
 
 use http::{HeaderMap, HeaderValue, header};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::Role;
-use transport::relay::{BACKEND_DRAIN_TIMEOUT, CLIENT_DRAIN_TIMEOUT, drain_and_close};
+use transport::relay::{BACKEND_DRAIN_TIMEOUT, drain_and_close};
 
 pub use command::Streams;
+use websocket::Socket;
 
 #[derive(Clone, Copy, Debug)]
 pub enum Session {
@@ -71,19 +75,20 @@ impl Session {
         client: impl AsyncRead + AsyncWrite + Unpin,
         mut backend: impl AsyncRead + AsyncWrite + Unpin,
     ) {
-        let mut socket = WebSocketStream::from_raw_socket(client, Role::Server, None).await;
-        match self {
-            Session::Command(streams) => {
-                if let Err(error) = command::translate(&mut socket, &mut backend, streams).await {
-                    tracing::debug!(%error, "a stream ended");
-                }
+        let mut socket = Socket::new(client).await;
+        let (status, violation) = match self {
+            Session::Command(streams) => match command::translate(&mut socket, &mut backend, streams).await {
+                Ok(()) => (None, None),
+                Err(failure) => (Some(failure.status()), failure.into_violation()),
+            },
+            Session::PortForward => {
+                (None, port_forward::unwrap_messages(&mut socket, &mut backend).await.err())
             }
-            Session::PortForward => port_forward::unwrap_messages(&mut socket, &mut backend).await,
-        }
+        };
 
         tokio::join!(
-            drain_and_close(socket.get_mut(), CLIENT_DRAIN_TIMEOUT),
-            drain_and_close(backend, BACKEND_DRAIN_TIMEOUT),
+            socket.finish(status, violation.as_ref()),
+            drain_and_close(backend, BACKEND_DRAIN_TIMEOUT)
         );
     }
 

@@ -2,29 +2,27 @@
 
 use futures::{SinkExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 
-/// Copies in both directions until one side ends.
+use crate::websocket::{Socket, Violation};
+
+/// Copies in both directions until one side ends. The client's own pings of SPDY keep a quiet tunnel open.
 pub async fn unwrap_messages(
-    socket: &mut WebSocketStream<impl AsyncRead + AsyncWrite + Unpin>,
+    socket: &mut Socket<impl AsyncRead + AsyncWrite + Unpin>,
     backend: impl AsyncRead + AsyncWrite,
-) {
+) -> Result<(), Violation> {
     let (mut to_client, mut from_client) = socket.split();
     let (mut from_backend, mut to_backend) = tokio::io::split(backend);
 
     let inward = async {
-        while let Some(Ok(message)) = from_client.next().await {
-            match message {
-                Message::Binary(data) => {
-                    // A failed write ends nothing: the rest of the output is still to be read.
-                    let _ = to_backend.write_all(&data).await;
-                    let _ = to_backend.flush().await;
-                }
-                Message::Close(_) => return,
-                _ => {}
+        while let Some(message) = from_client.next().await {
+            if let Message::Binary(data) = message? {
+                // A failed write ends nothing: the rest of the output is still to be read.
+                let _ = to_backend.write_all(&data).await;
+                let _ = to_backend.flush().await;
             }
         }
+        Ok(())
     };
 
     let outward = async {
@@ -42,7 +40,7 @@ pub async fn unwrap_messages(
     };
 
     tokio::select! {
-        () = inward => {}
-        () = outward => {}
+        result = inward => result,
+        () = outward => Ok(()),
     }
 }

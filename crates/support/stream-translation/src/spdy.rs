@@ -135,6 +135,17 @@ impl<S: AsyncWrite> Writer<S> {
         self.raw(&frame).await
     }
 
+    /// Sends a ping, which counts as activity for the peer's idle limit.
+    pub async fn ping(&mut self) -> io::Result<()> {
+        let mut frame = Vec::with_capacity(12);
+        frame.put_u16(VERSION);
+        frame.put_u16(PING);
+        frame.put_u32(4);
+        // The answer is not awaited, so one ID serves all pings.
+        frame.put_u32(1);
+        self.raw(&frame).await
+    }
+
     pub async fn raw(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.half.write_all(bytes).await?;
         self.half.flush().await
@@ -183,7 +194,8 @@ impl<S: AsyncRead> Reader<S> {
                         fin: true,
                     }));
                 }
-                PING if length >= 4 => {
+                // An odd ID marks the answer to a ping of this side.
+                PING if length >= 4 && payload[3].is_multiple_of(2) => {
                     let mut reply = BytesMut::with_capacity(12);
                     reply.extend_from_slice(&head);
                     reply.extend_from_slice(&payload);

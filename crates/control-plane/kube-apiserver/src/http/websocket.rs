@@ -6,16 +6,14 @@ use apimachinery::status::Status;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf, Bytes, BytesMut};
-use futures::{Sink, SinkExt, StreamExt};
+use futures::{Sink, SinkExt, StreamExt, TryStreamExt};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper_util::rt::TokioIo;
-use tokio_tungstenite::WebSocketStream;
+use stream_translation::websocket::Socket;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::Role;
 use tokio_tungstenite::tungstenite::{Error, Message};
 use tokio_util::task::TaskTracker;
-use transport::relay::{CLIENT_DRAIN_TIMEOUT, drain_and_close};
 
 use super::{Body, request_info};
 
@@ -94,18 +92,17 @@ pub fn carry(
 
 async fn serve(upgrade: hyper::upgrade::OnUpgrade, body: Body, framing: Framing) {
     let Ok(upgraded) = upgrade.await else { return };
-    let mut socket = WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, None).await;
+    let mut socket = Socket::new(TokioIo::new(upgraded)).await;
 
-    let (mut to_client, mut from_client) = (&mut socket).split();
-    // Client messages are ignored; reading is needed to answer pings and detect a disconnect.
-    let gone = async { while let Some(Ok(_)) = from_client.next().await {} };
-    tokio::select! {
-        () = gone => return,
-        _ = send(&mut to_client, body, framing) => {}
-    }
-    drop((to_client, from_client));
+    let (mut to_client, from_client) = (&mut socket).split();
+    let violation = tokio::select! {
+        // Client messages are ignored; reading is needed to answer pings and detect a disconnect.
+        read = from_client.try_for_each(|_| std::future::ready(Ok(()))) => read.err(),
+        _ = send(&mut to_client, body, framing) => None,
+    };
+    drop(to_client);
 
-    drain_and_close(socket.get_mut(), CLIENT_DRAIN_TIMEOUT).await;
+    socket.finish(None, violation.as_ref()).await;
 }
 
 async fn send(
@@ -133,7 +130,7 @@ async fn send(
             }
         }
     }
-    to_client.close().await
+    Ok(())
 }
 
 /// Takes one whole event off the front.

@@ -63,7 +63,12 @@ async fn accept_upgrade(listener: &TcpListener) -> (TlsStream<TcpStream>, String
 
 impl Stream {
     async fn next_message(&mut self) -> Vec<u8> {
-        self.client.next().await.unwrap().unwrap().into_data().into()
+        loop {
+            let message = self.client.next().await.unwrap().unwrap();
+            if !message.is_ping() {
+                return message.into_data().into();
+            }
+        }
     }
 }
 
