@@ -65,14 +65,24 @@ pub struct Clients {
 pub fn report_ready(settings: &Config, mut ready: watch::Receiver<bool>, name: String) {
     let configured = |mut files: std::fs::ReadDir| files.next().is_some();
     if !settings.has(Part::Flannel) && !std::fs::read_dir(CNI_CONF_DIR).is_ok_and(configured) {
-        progress::step(format!("node {name} waits for a network plugin, as flannel is disabled"));
-        progress::ready();
+        report_started(ready, format!("node {name} waits for a network plugin, as flannel is disabled"));
         return;
     }
     erased::spawn(async move {
         // Fails only when the kubelet's configuration is dropped, which means that the process is exiting.
         if ready.wait_for(|ready| *ready).await.is_ok() {
             progress::step(format!("node {name} is Ready"));
+            progress::ready();
+        }
+    });
+}
+
+/// Reports startup as complete, with `step` as its last step, once the kubelet has reported any status. Its runtime
+/// answers by then. This is for a node that needs another program to become Ready.
+pub fn report_started(mut ready: watch::Receiver<bool>, step: String) {
+    erased::spawn(async move {
+        if ready.changed().await.is_ok() {
+            progress::step(step);
             progress::ready();
         }
     });

@@ -306,8 +306,8 @@ impl Server<'_> {
             )?;
             if config.control_plane.disable_controller_manager {
                 // The replacement may start only after this server, and a new node needs it for its pod CIDR.
-                progress::step(format!("not waiting for node {name}, as the controller manager is disabled"));
-                progress::ready();
+                let step = format!("not waiting for node {name}, as the controller manager is disabled");
+                node::report_started(ready, step);
             } else {
                 node::report_ready(&config.node, ready, name.clone());
             }

@@ -200,7 +200,8 @@ pub struct Config {
     pub image_source: Option<std::sync::Arc<dyn crate::runtime::images::source::ImageSource>>,
     /// Keeps the last lines of failed containers, and past usage.
     pub evidence: Option<std::sync::Arc<evidence::Recorder>>,
-    /// Whether the node was Ready in the last status that this process reported.
+    /// Whether the node was Ready in the last status that this process reported. Every report counts as a change, and the
+    /// first comes only after the runtime has answered.
     pub ready: tokio::sync::watch::Sender<bool>,
     pub heartbeat: crate::host::heartbeat::Heartbeat,
 }
