@@ -111,6 +111,10 @@ const WITHOUT_SERVER: &[Scenario] = &[
         "outside_programs_a_small_machine_kills_only_the_hungry_pod",
         small_machine::a_hungry_pod_is_killed_and_a_larger_application_is_not,
     ),
+    (
+        "plugins_of_the_network_find_a_runtime_after_up",
+        shim_choice::up_waits_for_the_runtime_without_a_pod_network,
+    ),
     ("volumes_files_outlive_mistakes_and_a_move", volumes::files_outlive_mistakes_and_a_move),
     ("one_machine_holds_a_cluster_of_three_nodes", joining::one_machine_holds_a_cluster_of_three_nodes),
     (
@@ -257,6 +261,7 @@ const WITH_BUSYBOX: &[Scenario] = &[
         "a_pod_leaves_a_runtime_that_is_gone_when_its_container_exits",
         shim_choice::a_pod_leaves_a_runtime_that_is_gone_when_its_container_exits,
     ),
+    ("pods_outlive_an_update_of_containerd", shim_choice::pods_outlive_an_update_of_containerd),
     ("a_container_never_runs_beside_its_successor", shim_choice::a_container_never_runs_beside_its_successor),
     (
         "probes_and_hooks_do_not_wait_for_their_children",

@@ -38,6 +38,42 @@ pub fn pods_outlive_a_fallback_to_containerds_shim_and_the_return(cluster: &Clus
     restart_and_delete(&namespace, "on-containerds");
 }
 
+pub fn pods_outlive_an_update_of_containerd(cluster: &Cluster) {
+    let namespace = cluster.namespace("updated-containerd");
+    let programs = cluster.directory.join("updated-programs");
+    std::fs::create_dir(&programs).unwrap();
+    let running = || read_pid(&cluster.run_dir().join("containerd/containerd.pid"));
+    let program_of = |pid: Pid| std::fs::read_link(format!("/proc/{pid}/exe"));
+    let whole = std::fs::read(program_of(running()).unwrap()).unwrap();
+    let program = programs.join("containerd");
+    start_pod(&namespace, "app");
+    let first = running();
+
+    atomic_file::write(&program, &whole[..whole.len() / 8], 0o755).unwrap();
+    kill_server(cluster);
+    output(cluster.isopod("up", &[]).env("PATH", path_with(&[&programs])));
+    assert_eq!(running(), first, "a broken program must not replace the running one");
+
+    atomic_file::write(&program, &whole, 0o755).unwrap();
+    until("the new containerd", || {
+        let pid = std::fs::read_to_string(cluster.run_dir().join("containerd/containerd.pid")).ok()?;
+        (program_of(Pid::from_raw(pid.trim().parse().ok()?)).ok()? == program).then_some(())
+    });
+    until("an answer of the runtime", || {
+        let exec = namespace.kubectl_command(&["exec", "app", "--", "true"]).output().unwrap();
+        exec.status.success().then_some(())
+    });
+    restart_and_delete(&namespace, "app");
+}
+
+pub fn up_waits_for_the_runtime_without_a_pod_network(cluster: &Cluster) {
+    output(&mut cluster.isopod("up", &["--disable=flannel,network-policy".as_ref()]));
+
+    // The node records this after its trial pod.
+    assert!(cluster.run_dir().join("containerd/choice.json").exists());
+    output(&mut cluster.isopod("images", &["import".as_ref(), cluster.image("busybox.tar").as_os_str()]));
+}
+
 pub fn a_pod_leaves_a_runtime_that_is_gone_when_its_container_exits(cluster: &Cluster) {
     let namespace = cluster.namespace("lost-runtime");
     let programs = cluster.directory.join("passing-runtimes");

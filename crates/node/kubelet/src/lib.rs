@@ -139,6 +139,7 @@ async fn run_with(
             if runs_containerd {
                 config.containerd.presume_choice();
                 config.containerd.ensure().await?;
+                config.containerd.load_apparmor_profile().await;
             }
             config.containerd.endpoint()
         }
@@ -186,13 +187,14 @@ async fn run_with(
     }
     let runtime = RuntimeInfo {
         name: version.runtime_name,
-        version: version.runtime_version,
+        version: version.runtime_version.clone().into(),
         image_dir: image_dir(&cri, &config).await,
         layer_sizes: Default::default(),
     };
     let cgroups = cgroups.counted(metrics.cgroup_calls());
     let events = client.recorder("kubelet", config.node_name.clone());
-    let mut images = open_images(&config, &cri, &events).await?.for_runtime(&runtime.name, &runtime.version);
+    let mut images =
+        open_images(&config, &cri, &events).await?.for_runtime(&runtime.name, &version.runtime_version);
     images.layers = layers.clone();
     images.private_ca = config.container_runtime_endpoint.is_none().then(|| {
         runtime::images::private_ca::PrivateCa::new(&client, config.containerd.registry_dir.clone())

@@ -24,6 +24,7 @@ use serde_json::{Value, json};
 pub use self::dependencies::{ReclaimDependencies, StatusDependencies};
 pub use self::status::VERSION;
 use crate::model::api_error::RequestError;
+use crate::runtime::containerd::UpdateWatch;
 use crate::runtime::containerd::runtimes::{RUNTIMES, Runtime};
 
 /// The status check interval while the node is not ready.
@@ -149,6 +150,7 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
     let mut known_uid: Option<String> = None;
     // A start may take minutes, and the status has to say so meanwhile.
     let mut revival = tokio::task::JoinSet::new();
+    let mut updates = UpdateWatch::default();
     loop {
         let old = match deps.node_informer.get_typed("", &deps.config.node_name) {
             Some(node) => node,
@@ -208,6 +210,11 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
             let deps = deps.clone();
             revival.spawn(async move { revive_runtime(&deps).await });
         }
+        if is_update_due(deps, &mut updates) && revival.is_empty() {
+            updates.postpone();
+            let deps = deps.clone();
+            revival.spawn(async move { restart_runtime(&deps).await });
+        }
         let settled = sent.is_some() && ready && !runtime.is_down();
         unready_checks = if settled { 0 } else { unready_checks + 1 };
         if unready_checks == CHECKS_BEFORE_WARNING
@@ -230,7 +237,7 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             _ = tokio::time::sleep(pause) => {}
-            () = runtime_fails(deps) => {}
+            () = runtime_needs_attention(deps, &mut updates) => {}
         }
     }
 }
@@ -271,19 +278,36 @@ async fn revive_runtime(deps: &StatusDependencies) {
     if deps.config.container_runtime_endpoint.is_some() || deps.cri.version().await.is_ok() {
         return;
     }
+    restart_runtime(deps).await;
+}
+
+/// Starts the managed containerd, in the place of one that has exited or is outdated.
+async fn restart_runtime(deps: &StatusDependencies) {
     eviction::make_room(&deps.config.root_dir);
     if let Err(error) = deps.config.containerd.ensure().await {
         tracing::warn!(
             error = format!("{error:#}"),
             "failed to restart containerd; no container can start on this node until it runs"
         );
+    } else if let Ok(answer) = deps.cri.version().await {
+        *deps.runtime.version.lock() = answer.runtime_version;
+        deps.node.changed.notify_one();
     }
 }
 
-async fn runtime_fails(deps: &StatusDependencies) {
+fn is_update_due(deps: &StatusDependencies, updates: &mut UpdateWatch) -> bool {
+    if deps.config.container_runtime_endpoint.is_none() {
+        updates.look(&deps.config.containerd);
+    }
+    updates.is_due()
+}
+
+/// Returns when the runtime fails, or its program was replaced.
+async fn runtime_needs_attention(deps: &StatusDependencies, updates: &mut UpdateWatch) {
     loop {
         tokio::time::sleep(RUNTIME_CHECK).await;
-        if !status::runtime_problems(&deps.cri.status(false).await).is_empty() {
+        if is_update_due(deps, updates) || !status::runtime_problems(&deps.cri.status(false).await).is_empty()
+        {
             return;
         }
     }

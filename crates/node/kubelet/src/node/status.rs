@@ -132,7 +132,7 @@ fn info(deps: &StatusDependencies) -> NodeSystemInfo {
     NodeSystemInfo {
         architecture: architecture().into(),
         boot_id: m.boot_id.clone(),
-        container_runtime_version: format!("{}://{}", deps.runtime.name, deps.runtime.version),
+        container_runtime_version: format!("{}://{}", deps.runtime.name, deps.runtime.version.lock()),
         kernel_version: m.kernel.clone(),
         kube_proxy_version: String::new(),
         kubelet_version: VERSION.into(),

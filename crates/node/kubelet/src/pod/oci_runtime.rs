@@ -1,11 +1,10 @@
 //! A sandbox keeps the OCI runtime that it was created with. This deals with one that fails its containers.
 
-use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
+use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::operations::PodContext;
 use crate::model::observed::Observed;
 use crate::model::spec;
-use crate::runtime::containerd::crun;
 
 impl PodContext {
     /// Marks the sandboxes in which the pod cannot go on as not ready, so that they are replaced.
@@ -35,20 +34,6 @@ impl PodContext {
             "a container fails to start on the pod's OCI runtime; replacing the sandbox"
         );
         true
-    }
-
-    pub(super) fn warn_of_denied_signals(
-        &self,
-        container: &Container,
-        id: &str,
-        reference: &ObjectReference,
-    ) {
-        let escalation = container.security_context.as_ref().and_then(|own| own.allow_privilege_escalation);
-        if escalation == Some(false) && self.deps.config.containerd.runs_on_crun(id) && crun::denies_signals()
-        {
-            let text = format!("{}. Run the pod on runc", crun::DENIED_SIGNALS);
-            self.deps.events.warning(reference, "SignalsDenied", text);
-        }
     }
 }
 

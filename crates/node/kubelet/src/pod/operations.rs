@@ -587,7 +587,6 @@ impl PodContext {
             tracing::warn!( %error, "failed to set the limits of the pod's cgroup");
         }
         deps.events.normal(&reference, "Started", "Container started");
-        self.warn_of_denied_signals(container, &id, &reference);
         deps.resources.alignment.started();
 
         let logs = &deps.config.pod_logs_dir;
@@ -655,7 +654,7 @@ impl PodContext {
         edits.devices.extend(self.volume_devices(container).await?);
         self.add_optional_devices(name, &mut edits)?;
         edits.add_cdi(deps.resources.dra.devices(&self.pod, container)?);
-        if !cdi::is_known_to(&deps.runtime.name, &deps.runtime.version) {
+        if !cdi::is_known_to(&deps.runtime.name, &deps.runtime.version.lock()) {
             edits.resolve_cdi()?;
         }
         let log = sandbox::log_dir(&deps.config, &self.pod).join(name);

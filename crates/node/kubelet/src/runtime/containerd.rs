@@ -1,14 +1,16 @@
 //! The managed containerd process: configured, started in its own session so that it and its shims outlive a crash of
 //! Isopod, found again through its socket and pid file, and stopped on request.
 
+mod apparmor;
 mod bundles;
 mod choice;
 mod config;
-pub(crate) mod crun;
+mod crun;
 mod handler;
 mod leftovers;
 mod netns;
 mod pod_helper;
+mod program;
 mod registries;
 mod release;
 pub mod runtimes;
@@ -29,6 +31,7 @@ pub use self::choice::{Report, Shim};
 pub use self::config::Additions;
 pub(crate) use self::handler::OWN_SHIM;
 pub use self::pod_helper::PodHelper;
+pub(crate) use self::program::UpdateWatch;
 pub use self::registries::Registries;
 use super::cri::Cri;
 use super::snapshotter;
@@ -96,15 +99,7 @@ impl Containerd {
         let Some(program) = find_program("containerd").filter(|_| self.additions.has_drop_ins()) else {
             return Ok(());
         };
-        // In memory, because it may have passwords.
-        let file = nix::sys::memfd::memfd_create("config.toml", nix::sys::memfd::MFdFlags::MFD_CLOEXEC)?;
-        fs::write(crate::host::files::path_of(&file), text)?;
-        let mut dump = std::process::Command::new(program);
-        let output = dump
-            .args(["--config", "/proc/self/fd/0", "config", "dump"])
-            .stdin(file)
-            .output()
-            .context("running containerd")?;
+        let output = program::config_dump(&program, &text)?.output().context("running containerd")?;
         let said = String::from_utf8_lossy(&output.stderr);
         ensure!(
             output.status.success(),
@@ -143,8 +138,11 @@ impl Containerd {
         self.make_private()?;
         // containerd reads these at each pull.
         self.additions.registries.write(&self.registry_dir)?;
-        if let Some(pid) = self.running_pid().filter(|pid| self.is_outdated(*pid)) {
-            tracing::info!("restarting containerd with its new settings; containers keep running");
+        if let Some(pid) = self.running_pid()
+            && self.is_outdated(pid)
+            && self.can_start_again().await
+        {
+            tracing::info!("restarting containerd with its new program or settings; containers keep running");
             stop_process(pid, Duration::from_secs(10)).await;
         } else if answers(&self.endpoint()).await {
             tracing::info!(socket = %self.socket().display(), "containerd is already running");
@@ -168,6 +166,21 @@ impl Containerd {
         self.start().await
     }
 
+    /// Whether the installed program works with these settings. If not, the running containerd is better than none.
+    async fn can_start_again(&self) -> bool {
+        let testing = async {
+            let program = find_program("containerd").context("it is missing")?;
+            program::test(&program, &self.config(snapshotter::OVERLAYFS)?).await
+        };
+        let Err(error) = testing.await else { return true };
+
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "the installed containerd does not work, so the running one keeps its old program and settings"
+        );
+        false
+    }
+
     async fn start(&self) -> Result<()> {
         netns::remove_lost(&self.pid_file()).await;
 
@@ -177,7 +190,7 @@ impl Containerd {
         )?;
         leftovers::remove(&self.store_dir()).context("removing containerd's unfinished files")?;
         let log = fs::OpenOptions::new().create(true).append(true).open(self.root.join("containerd.log"))?;
-        let mut command = std::process::Command::new(program);
+        let mut command = std::process::Command::new(&program);
         command
             .arg("--config")
             .arg(self.config_file())
@@ -194,6 +207,7 @@ impl Containerd {
             });
         }
         self.record_cni_conf_dir().context("recording containerd's CNI directory")?;
+        self.record_program(&program).context("recording containerd's program")?;
         self.restore_pod_helper();
         let mut child = command.spawn().context("starting containerd")?;
         let pid = child.id();
@@ -235,9 +249,8 @@ impl Containerd {
         else {
             return false;
         };
-        let is_upgraded = fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|program| !program.exists());
         let wanted = self.config(self.additions.snapshotter().unwrap_or(&snapshotter));
-        is_upgraded
+        self.new_program(pid).is_some()
             || self.is_cni_conf_dir_replaced()
             || wanted.is_ok_and(|wanted| wanted != config)
             || proxy_differs(&environment, |name| std::env::var(name).ok())

@@ -26,7 +26,8 @@ use self::cri::Cri;
 pub(crate) struct RuntimeInfo {
     /// The prefix of container IDs, such as `containerd` or `cri-o`.
     pub name: String,
-    pub version: String,
+    /// It changes when the node restarts an updated containerd.
+    pub version: parking_lot::Mutex<String>,
     /// Where it keeps images: often on another disk than the kubelet's own files.
     pub image_dir: std::path::PathBuf,
     pub layer_sizes: layer_sizes::LayerSizes,

@@ -12,7 +12,6 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::handler::ShimSetting;
 use super::{Containerd, crun, find_program};
 use crate::runtime::cri::Cri;
 use crate::runtime::snapshotter::OVERLAYFS;
@@ -61,32 +60,18 @@ impl Containerd {
         self.state.join("choice.json")
     }
 
-    /// What the node's last start chose, with the warnings that apply now.
+    /// What the node's last start chose. `None` if there is no readable record, which only costs another trial.
     pub fn report(&self) -> Option<Report> {
-        self.recorded_report().map(|report| self.with_current_warnings(report))
-    }
-
-    fn with_current_warnings(&self, mut report: Report) -> Report {
-        if crun::denies_signals() {
-            report.warnings.extend(self.signal_warning());
-        }
-        report
-    }
-
-    /// `None` if there is no readable record, which only costs another trial.
-    fn recorded_report(&self) -> Option<Report> {
         serde_json::from_slice(&fs::read(self.report_file()).ok()?).ok()
     }
 
     fn valid_report(&self) -> Option<Report> {
-        self.recorded_report().filter(|report| report.fingerprint == Some(self.fingerprint()))
+        self.report().filter(|report| report.fingerprint == Some(self.fingerprint()))
     }
 
     /// Takes the choice that [`Self::choose`] will most likely make. Call it before containerd starts.
     pub(crate) fn presume_choice(&mut self) {
-        if let Some(program) = find_program("containerd").filter(|_| matches!(self.shim, Shim::Isopod(_))) {
-            self.additions.shim_setting = ShimSetting::for_program(&program);
-        }
+        self.detect_shim_setting(find_program);
         self.additions.crun_fault = self.additions.crun().and_then(crun::version_fault);
 
         let recorded = self.valid_report().map(|report| report.choice);
@@ -100,7 +85,6 @@ impl Containerd {
             None => self.choose_by_trial(cri, cgroup_parent).await?,
         };
 
-        let report = self.with_current_warnings(report);
         for warning in &report.warnings {
             tracing::warn!("while selecting the containerd shim and OCI runtime: {warning}");
         }

@@ -331,8 +331,22 @@ impl Containerd {
     /// These settings with the runtimes that are installed now, unless the default runtime is no longer among them.
     pub(super) fn with_current_runtimes(&self, find: impl Fn(&str) -> Option<PathBuf>) -> Containerd {
         let mut current = self.clone();
+        current.detect_shim_setting(&find);
         current.additions.detect(find);
         if current.config(OVERLAYFS).is_ok() { current } else { self.clone() }
+    }
+
+    /// The setting depends on the installed release of containerd.
+    pub(super) fn detect_shim_setting(&mut self, find: impl Fn(&str) -> Option<PathBuf>) {
+        if let Some(program) = find("containerd").filter(|_| matches!(self.shim, Shim::Isopod(_))) {
+            self.additions.shim_setting = ShimSetting::for_program(&program);
+        }
+    }
+
+    /// Whether containerd gives containers AppArmor profiles.
+    pub(super) fn uses_apparmor(&self) -> bool {
+        let config = self.settings(OVERLAYFS);
+        config["plugins"][runtime_plugin(&config)]["disable_apparmor"] != true
     }
 
     /// These settings with the drop-in files as they are now. `None` if the files have not changed.

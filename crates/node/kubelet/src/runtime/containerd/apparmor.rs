@@ -1,0 +1,168 @@
+//! Loads the default AppArmor profile of containers, so that a node does not inherit the faults of its containerd's.
+//!
+//! containerd generates a profile only if none of that name is loaded. A loaded profile is replaced only if it is known
+//! to come from Isopod or containerd, because its text compiles to the very bytes that the kernel has. Any other profile
+//! is the administrator's, and stays. A replacement also applies to the containers that run.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use super::{Containerd, find_program};
+use crate::host::files;
+use crate::runtime::ctr;
+
+/// The name by which containerd asks for its default profile.
+const NAME: &str = "cri-containerd.apparmor.d";
+const RULES: &str = include_str!("apparmor.profile");
+const PARSER: &str = "apparmor_parser";
+const HOST_PROFILES: &str = "/etc/apparmor.d";
+/// It has a directory for each loaded profile.
+const LOADED_PROFILES: &str = "/sys/kernel/security/apparmor/policy/profiles";
+/// Pins the meaning of the rules. Without it, some kernels deny Unix sockets.
+const ABI: &str = "abi/3.0";
+
+impl Containerd {
+    /// Call it once containerd answers, and before the first container. After a failure, containerd loads its own profile.
+    pub(crate) async fn load_apparmor_profile(&self) {
+        // Without the parser, containerd does not use AppArmor either.
+        let Some(program) = find_program(PARSER).filter(|_| self.uses_apparmor()) else { return };
+        let loader = Loader { parser: program, directory: self.root.join("apparmor"), socket: self.socket() };
+
+        if let Err(error) = files::blocking(move || loader.load()).await {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to load the AppArmor profile of containers, so their processes may be unable to signal each other"
+            );
+        }
+    }
+}
+
+struct Loader {
+    parser: PathBuf,
+    /// It keeps the text that was last loaded, by which a later release recognizes its predecessor's profile.
+    directory: PathBuf,
+    socket: PathBuf,
+}
+
+impl Loader {
+    fn load(&self) -> Result<()> {
+        let (wanted, last) = (self.directory.join("wanted"), self.directory.join(NAME));
+        let label = fs::read_to_string("/proc/self/attr/current").unwrap_or_default();
+        files::replace(&wanted, text(Path::new(HOST_PROFILES).join(ABI).exists(), &label).as_bytes())?;
+
+        let mut action = "--add";
+        if let Some(profile) = find_loaded(Path::new(LOADED_PROFILES))? {
+            // Some kernels do not keep these bytes.
+            let loaded = fs::read(profile.join("raw_data")).ok();
+            if self.compiles_to(&wanted, loaded.as_deref()) {
+                return Ok(fs::rename(wanted, last)?);
+            }
+            let is_replaceable = !Path::new(HOST_PROFILES).join(NAME).exists()
+                && (self.compiles_to(&last, loaded.as_deref()) || self.is_containerds(loaded.as_deref()));
+            if !is_replaceable {
+                tracing::info!(profile = NAME, "containers use an AppArmor profile that Isopod did not load");
+                return Ok(());
+            }
+            action = "--replace";
+        }
+
+        self.parse(action, &wanted)?;
+        tracing::info!(profile = NAME, "loaded the AppArmor profile of containers");
+        Ok(fs::rename(wanted, last)?)
+    }
+
+    /// Runs the parser on a file, and returns its output.
+    fn parse(&self, action: &str, file: &Path) -> Result<Vec<u8>> {
+        let output = Command::new(&self.parser).args(["--skip-cache", action]).arg(file).output();
+        let output = output.with_context(|| format!("running {PARSER}"))?;
+        ensure!(output.status.success(), "{PARSER}: {}", String::from_utf8_lossy(&output.stderr).trim());
+        Ok(output.stdout)
+    }
+
+    fn compiles_to(&self, file: &Path, loaded: Option<&[u8]>) -> bool {
+        file.exists() && self.parse("--stdout", file).is_ok_and(|compiled| Some(&compiled[..]) == loaded)
+    }
+
+    /// Whether containerd has generated the loaded profile, as it did under 0.6.0.
+    fn is_containerds(&self, loaded: Option<&[u8]>) -> bool {
+        let scratch = self.directory.join("generated");
+        let generated = self.generate_containerds(&scratch);
+        let is_same = generated
+            .inspect_err(|error| {
+                tracing::warn!(error = format!("{error:#}"), "failed to get containerd's AppArmor profile")
+            })
+            .is_ok_and(|file| self.compiles_to(&file, loaded));
+
+        let _ = fs::remove_dir_all(scratch);
+        is_same
+    }
+
+    /// Writes containerd's profile to a file in `scratch`.
+    ///
+    /// No command prints that text. But `ctr` generates it for a new container whose profile is not loaded, and hands it
+    /// to the parser. A stand-in for the parser keeps the text and fails, so that no container is created.
+    fn generate_containerds(&self, scratch: &Path) -> Result<PathBuf> {
+        const UNLOADED_NAME: &str = "isopod-never-loaded";
+        let stand_in = scratch.join(PARSER);
+        files::replace(&stand_in, b"#!/bin/sh\nfor last; do :; done\ncp \"$last\" \"$0.input\"\nexit 1\n")?;
+        fs::set_permissions(&stand_in, fs::Permissions::from_mode(0o700))?;
+
+        let output = ctr::command(&self.socket)
+            .args(["--timeout", "60s", "containers", "create", "--rootfs"])
+            .args(["--apparmor-default-profile", UNLOADED_NAME, "/nonexistent", UNLOADED_NAME])
+            .env("PATH", format!("{}:{}", scratch.display(), super::search_path()))
+            .output()
+            .context("running ctr")?;
+
+        let file = stand_in.with_extension("input");
+        let text = fs::read_to_string(&file).with_context(|| {
+            format!("ctr made no profile: {}", String::from_utf8_lossy(&output.stderr).trim())
+        })?;
+        fs::write(&file, text.replace(UNLOADED_NAME, NAME))?;
+        Ok(file)
+    }
+}
+
+/// The profile for a node whose processes have this label, such as `unconfined` or `name (enforce)`.
+fn text(has_abi: bool, label: &str) -> String {
+    let abi = if has_abi { format!("abi <{ABI}>,\n") } else { String::new() };
+    let name = label.split(" (").next().map(str::trim).filter(|name| !name.is_empty());
+    format!("{abi}@{{node_label}} = \"{}\"\n\n{RULES}", name.unwrap_or("unconfined"))
+}
+
+/// The directory of the loaded profile. The kernel ends its name with a number.
+fn find_loaded(profiles: &Path) -> Result<Option<PathBuf>> {
+    let all = files::entries(profiles).map_err(files::at(profiles))?;
+    Ok(all.into_iter().find(|profile| profile.file_stem().is_some_and(|stem| stem == NAME)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_profile_names_the_abi_if_it_is_installed_and_the_nodes_label() {
+        for (has_abi, label, beginning) in [
+            (true, "unconfined\n", "abi <abi/3.0>,\n@{node_label} = \"unconfined\"\n"),
+            (false, "my node (enforce)\n", "@{node_label} = \"my node\"\n"),
+            (false, "", "@{node_label} = \"unconfined\"\n"),
+        ] {
+            assert!(text(has_abi, label).starts_with(beginning), "{label}");
+        }
+    }
+
+    #[test]
+    fn a_profile_with_a_longer_name_is_not_taken_for_the_default_one() {
+        let profiles = tempfile::tempdir().unwrap();
+        fs::create_dir(profiles.path().join(format!("{NAME}.mine.7"))).unwrap();
+        assert_eq!(find_loaded(profiles.path()).unwrap(), None);
+
+        let default = profiles.path().join(format!("{NAME}.103"));
+        fs::create_dir(&default).unwrap();
+        assert_eq!(find_loaded(profiles.path()).unwrap(), Some(default));
+    }
+}
