@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -158,6 +158,49 @@ fn pods_talk_and_host_ports_reach_them() {
         .filter(|n| n.starts_with("10."))
         .collect();
     assert!(left.is_empty(), "{left:?}");
+}
+
+#[test]
+fn udp_flows_follow_a_host_port_that_comes_and_goes() {
+    if !privileged() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let [node, pod, client] = [(); 3].map(|()| Namespace::new());
+    let result = add_pod(&node, "pod", &pod, &flannel_config(dir.path())).unwrap();
+    add_pod(&node, "client", &client, &flannel_config(dir.path())).unwrap();
+    pod.serve(80, "pod");
+    node.serve(5353, "node");
+    client.serve(5353, "elsewhere");
+
+    let connect = |from: &Namespace, to: &str| {
+        let socket = from.run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+        socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        socket.connect(to).unwrap();
+        socket
+    };
+    let ask = |socket: &UdpSocket| {
+        let mut buffer = [0; 16];
+        let length = socket.send(b"?").and_then(|_| socket.recv(&mut buffer)).unwrap();
+        String::from_utf8_lossy(&buffer[..length]).into_owned()
+    };
+
+    // Another table translates a flow to the same port number, and could not do so again.
+    node.sh("ip route add 192.0.2.0/24 dev cni0");
+    node.nft(
+        "table ip other { chain c { type nat hook output priority -100; dnat to 10.244.3.3; }; }".into(),
+    );
+    let (flow, unrelated) = (connect(&client, "10.244.3.1:5353"), connect(&node, "192.0.2.1:5353"));
+    assert_eq!([ask(&flow), ask(&unrelated)], ["node", "elsewhere"]);
+    node.nft("flush table ip other".into());
+
+    let ports = json!({"cniVersion": "1.0.0", "name": "cbr0", "type": "portmap", "prevResult": result,
+        "runtimeConfig": {"portMappings": [{"hostPort": 5353, "containerPort": 80, "protocol": "udp"}]}});
+    add_pod(&node, "pod", &pod, &ports).unwrap();
+    assert_eq!([ask(&flow), ask(&unrelated)], ["pod", "elsewhere"]);
+
+    node.run(move || call("DEL", "portmap", "pod", "", &ports)).unwrap();
+    assert_eq!([ask(&flow), ask(&unrelated)], ["node", "elsewhere"]);
 }
 
 /// How long `from` takes to send so many bytes to `to` at `address`.

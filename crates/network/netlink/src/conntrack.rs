@@ -19,13 +19,14 @@ const CTA_TUPLE_PROTO: u16 = 2;
 
 /// A conntrack entry.
 pub struct Flow {
+    pub source: IpAddr,
     pub destination: (IpAddr, u16),
     pub answered_by: (IpAddr, u16),
     /// The attributes that identify the entry in a delete request, as received.
     attributes: Payload,
 }
 
-/// Deletes the stale UDP flows of one IP family. Returns how many.
+/// Deletes the stale UDP flows of one IP family. Returns how many, or the last error after all have been tried.
 pub fn forget_udp(ipv6: bool, is_stale: impl Fn(&Flow) -> bool) -> io::Result<usize> {
     let header = [if ipv6 { libc::AF_INET6 } else { libc::AF_INET } as u8, 0, 0, 0];
     let (mut socket, mut stale) = (Socket::open(Protocol::Netfilter)?, Vec::new());
@@ -34,15 +35,17 @@ pub fn forget_udp(ipv6: bool, is_stale: impl Fn(&Flow) -> bool) -> io::Result<us
             stale.extend(body.get(4..).and_then(parse).filter(&is_stale));
         }
     })?;
+
+    let mut outcome = Ok(stale.len());
     for flow in &stale {
         let body = [&header[..], flow.attributes.as_bytes()].concat();
         match socket.exchange(CT_DELETE, NLM_F_ACK, &body, |_, _| {}) {
-            // The entry has already expired.
-            Err(e) if e.raw_os_error() == Some(libc::ENOENT) => {}
-            deleted => deleted?,
+            // An entry that is not found has expired meanwhile.
+            Err(error) if error.raw_os_error() != Some(libc::ENOENT) => outcome = Err(error),
+            _ => {}
         }
     }
-    Ok(stale.len())
+    outcome
 }
 
 /// A UDP flow out of the attributes of a conntrack message.
@@ -60,7 +63,8 @@ fn parse(data: &[u8]) -> Option<Flow> {
             out.attr(kind | nested, value);
         }
     }
-    Some(Flow { destination: original?.1, answered_by: reply?.0, attributes: out })
+    let ((source, _), destination) = original?;
+    Some(Flow { source, destination, answered_by: reply?.0, attributes: out })
 }
 
 /// Source and destination of a UDP tuple.

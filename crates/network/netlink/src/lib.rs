@@ -1,9 +1,10 @@
 //! Synchronous netlink: the sockets and message framing that the network components and the CNI plugins share, and
-//! clients for links, routes and connection tracking.
+//! clients for links, routes, connection tracking and nftables' sets.
 
 #![forbid(unsafe_code)]
 
 pub mod conntrack;
+pub mod nft_sets;
 pub mod pod_ports;
 pub mod route;
 mod socket;

@@ -4,6 +4,7 @@
 use std::fmt::Write;
 use std::net::IpAddr;
 
+use netlink::conntrack::forget_udp;
 use netlink::route::Netlink;
 use serde::Deserialize;
 use serde_json::Value;
@@ -53,6 +54,11 @@ fn applies(mapping: &PortMapping, is_ipv4: bool) -> bool {
     mapping.host_ip.parse::<IpAddr>().ok().is_none_or(|host| host.is_ipv4() == is_ipv4)
 }
 
+/// The one address of the host at which a mapping is published; `None` for all of them.
+fn host_address(mapping: &PortMapping) -> Option<IpAddr> {
+    mapping.host_ip.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified())
+}
+
 /// The transaction that publishes `mappings` of the pod at `pod`. `masquerade` is `snat` of the configuration: whether
 /// replies to this host's own loopback and to the pod itself find their way back.
 fn script(mappings: &[PortMapping], pod: IpAddr, owner: &str, masquerade: bool) -> String {
@@ -93,8 +99,7 @@ fn script(mappings: &[PortMapping], pod: IpAddr, owner: &str, masquerade: bool) 
     }
     for m in mappings.iter().filter(|m| applies(m, pod.is_ipv4())) {
         let (protocol, port, to) = (&m.protocol, m.host_port, m.container_port);
-        let host: Option<IpAddr> = m.host_ip.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified());
-        let _ = match host {
+        let _ = match host_address(m) {
             Some(ip) => writeln!(
                 out,
                 "add element {family} {TABLE} address-ports {{ {ip} . {protocol} . {port} comment \"{owner}\" : {pod} . {to} }}"
@@ -160,15 +165,23 @@ fn allow_loopback_sources(previous: &Success) {
     }
 }
 
-/// Deletes conntrack entries, which would keep existing UDP clients on the port's previous destination.
+/// Deletes the conntrack entries that would keep existing UDP clients of the new host ports on their previous
+/// destination. Flows to the same port number of other machines stay.
 fn forget_udp_flows(mappings: &[PortMapping], pod: IpAddr) {
-    let ports: Vec<_> = mappings.iter().filter(|m| m.protocol == "udp").map(|m| m.host_port).collect();
-    if !ports.is_empty() {
-        // After a failure such flows still end by their timeout.
-        let _ = netlink::conntrack::forget_udp(pod.is_ipv6(), |flow| {
-            ports.contains(&flow.destination.1) && flow.answered_by.0 != pod
-        });
+    let udp: Vec<_> = mappings.iter().filter(|m| m.protocol == "udp" && applies(m, pod.is_ipv4())).collect();
+    if udp.is_empty() {
+        return;
     }
+
+    let local = Netlink::open().and_then(|mut netlink| netlink.all_addresses()).unwrap_or_default();
+    let is_published = |mapping: &PortMapping, (ip, port): (IpAddr, u16)| {
+        let is_local = || ip.is_loopback() || local.iter().any(|(_, net)| net.addr() == ip);
+        port == mapping.host_port && host_address(mapping).map_or_else(is_local, |host| host == ip)
+    };
+    // After a failure such flows still end by their timeout.
+    let _ = forget_udp(pod.is_ipv6(), |flow| {
+        flow.answered_by.0 != pod && udp.iter().any(|mapping| is_published(mapping, flow.destination))
+    });
 }
 
 pub fn del(request: &Request) -> Result<(), Error> {
@@ -182,8 +195,7 @@ pub fn del(request: &Request) -> Result<(), Error> {
 /// Removes all host ports of a sandbox.
 pub fn unpublish(request: &Request) -> Result<(), Error> {
     let owner = owner_of(request);
-    remove("ip", &|o| o != owner)?;
-    remove("ip6", &|o| o != owner)
+    remove("ip", &|o| o != owner).and(remove("ip6", &|o| o != owner))
 }
 
 pub fn check(request: &Request) -> Result<(), Error> {
@@ -213,14 +225,14 @@ pub fn gc(request: &Request) -> Result<(), Error> {
         .map(|(container_id, ifname)| owner_of(&Request { container_id, ifname, ..request.clone() }))
         .collect();
     let keep = |owner: &str| !owner.starts_with(&prefix) || valid.iter().any(|v| v == owner);
-    remove("ip", &keep)?;
-    remove("ip6", &keep)
+    remove("ip", &keep).and(remove("ip6", &keep))
 }
 
 pub fn status() -> Result<(), Error> {
     nft::table("ip", TABLE).map(|_| ()).map_err(|e| Error::new(crate::types::NOT_AVAILABLE, e.to_string()))
 }
 
+/// Removes the host ports of the owners that `keep` does not keep, and the UDP flows through these ports.
 fn remove(family: &str, keep: &dyn Fn(&str) -> bool) -> Result<(), Error> {
     let Some(table) = nft::table(family, TABLE).doing(|| "failed to list host ports".into())? else {
         return Ok(());
@@ -229,13 +241,25 @@ fn remove(family: &str, keep: &dyn Fn(&str) -> bool) -> Result<(), Error> {
     if script.is_empty() {
         return Ok(());
     }
-    nft::apply(&script).doing(|| "failed to remove host ports".into())
+    nft::apply(&script).doing(|| "failed to remove host ports".into())?;
+
+    // A client that keeps sending would stay with the pod's address, which another pod gets later.
+    let gone: Vec<_> =
+        elements(&table).into_iter().filter(|e| !keep(&e.comment)).filter_map(|e| e.udp).collect();
+    if !gone.is_empty() {
+        let _ = forget_udp(family == "ip6", |flow| {
+            flow.destination != flow.answered_by && gone.contains(&(flow.destination.1, flow.answered_by))
+        });
+    }
+    Ok(())
 }
 
 struct Element {
     set: String,
     key: String,
     comment: String,
+    /// For a UDP host port: its number, and the pod's address and port.
+    udp: Option<(u16, (IpAddr, u16))>,
 }
 
 /// The commented elements of all sets and maps in `nft -j list table`.
@@ -251,10 +275,21 @@ fn elements(table: &Value) -> Vec<Element> {
                 set: set["name"].as_str().unwrap_or_default().to_owned(),
                 key: render(&key["elem"]["val"]),
                 comment: comment.to_owned(),
+                udp: udp_mapping(&key["elem"]["val"], &element[1]),
             });
         }
     }
     out
+}
+
+fn udp_mapping(key: &Value, value: &Value) -> Option<(u16, (IpAddr, u16))> {
+    let [.., protocol, host_port] = key["concat"].as_array()?.as_slice() else { return None };
+    let [pod, pod_port] = value["concat"].as_array()?.as_slice() else { return None };
+    // nft prints the number if the machine has no list of protocols.
+    if protocol != "udp" && protocol != 17 {
+        return None;
+    }
+    Some((render(host_port).parse().ok()?, (render(pod).parse().ok()?, render(pod_port).parse().ok()?)))
 }
 
 fn render(key: &Value) -> String {
