@@ -15,7 +15,12 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Applies `script` as one transaction: all of it or nothing.
 pub async fn apply(script: &str) -> io::Result<()> {
-    finish(start()?, script).await
+    finish(start(&[])?, script).await
+}
+
+/// Whether `nft` and the kernel would accept `script`. Changes nothing.
+pub async fn check(script: &str) -> io::Result<()> {
+    finish(start(&["--check"])?, script).await
 }
 
 /// Applies consecutive transactions. Starting `nft` takes as long as a transaction, so the next process is spawned
@@ -45,7 +50,7 @@ impl Nft {
 }
 
 async fn apply_next(mut script: oneshot::Receiver<String>) -> io::Result<()> {
-    let process = start()?;
+    let process = start(&[])?;
     let in_time = timeout(WAIT_MAX, &mut script).await;
     script.close();
     // A script may have arrived just before that.
@@ -56,8 +61,9 @@ async fn apply_next(mut script: oneshot::Receiver<String>) -> io::Result<()> {
     }
 }
 
-fn start() -> io::Result<Child> {
+fn start(options: &[&str]) -> io::Result<Child> {
     Command::new("nft")
+        .args(options)
         .args(["-f", "-"])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())

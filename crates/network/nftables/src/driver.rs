@@ -10,6 +10,8 @@ use netwatch::{Changes, table_exists};
 use tokio::time::Instant;
 
 use crate::command::{Nft, apply, exists};
+use crate::learned::learned_addresses;
+use crate::table::Table;
 use crate::watch::Watch;
 
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
@@ -106,7 +108,34 @@ impl Driver {
         outcome
     }
 
-    /// Applies the transaction of [`Table::sweep`](crate::Table::sweep). Returns whether it succeeded; if not, the chains
+    /// Like [`Driver::sync`] with [`Table::full`], but a replaced table keeps the addresses in its dynamic sets.
+    pub async fn sync_keeping_addresses(
+        &mut self,
+        family: &'static str,
+        difference: &str,
+        table: &mut Table,
+    ) -> io::Result<Applied> {
+        let (name, mut has_addresses) = (self.table, false);
+        let whole = || {
+            let learned = learned_addresses(family, name, table);
+            has_addresses = !learned.is_empty();
+            let mut steps = table.full();
+            steps.extend(has_addresses.then_some(learned));
+            steps
+        };
+
+        match self.sync(family, difference, whole).await {
+            // The addresses can make the transaction too large, and the rules matter more.
+            Err(error) if has_addresses => {
+                let applied = self.sync(family, "", || table.full()).await?;
+                tracing::warn!(table = name, %error, "failed to keep the addresses in dynamic nftables sets");
+                Ok(applied)
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Applies the transaction of [`Table::sweep`]. Returns whether it succeeded; if not, the chains
     /// stay, empty and unreferenced, until the table is replaced.
     pub async fn sweep(&mut self, script: &str) -> bool {
         if script.is_empty() {

@@ -93,6 +93,23 @@ impl Table {
         self.parts.get(owner)
     }
 
+    pub(crate) fn owners(&self) -> impl Iterator<Item = &str> {
+        self.parts.keys().map(|owner| &**owner)
+    }
+
+    /// The sets of all parts, with their definitions.
+    pub(crate) fn sets(&self) -> impl Iterator<Item = (&Name, &str)> {
+        self.sets.iter().map(|(name, (_, definition))| (name, definition.as_str()))
+    }
+
+    /// A copy with the base and only the parts of `owners`.
+    pub(crate) fn only(&self, owners: &[&str]) -> Table {
+        let mut copy = Table::new(&self.name, &self.base);
+        let parts = owners.iter().map(|owner| ((*owner).to_owned(), self.part(owner).cloned()));
+        copy.update(parts.collect(), Instant::now());
+        copy
+    }
+
     /// Returns whether the base changed, which takes a full transaction.
     pub fn set_base(&mut self, base: String) -> bool {
         let changed = self.base != base;
@@ -277,7 +294,7 @@ fn write_rules(out: &mut String, table: &str, chain: &str, rules: &[String]) {
     }
 }
 
-fn write_elements<'a>(
+pub(crate) fn write_elements<'a>(
     out: &mut String,
     table: &str,
     verb: &str,
