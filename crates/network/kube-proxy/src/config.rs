@@ -47,7 +47,8 @@ pub struct Conntrack {
     pub tcp_close_wait: Duration,
     pub udp: Duration,
     pub udp_stream: Duration,
-    /// Lets packets outside the window pass: no flow is marked invalid for them.
+    /// Lets TCP packets outside the window count as part of their connection. Otherwise such a packet is not
+    /// translated, and its receiver answers with a reset that ends the connection.
     pub tcp_be_liberal: bool,
 }
 
@@ -58,7 +59,7 @@ impl Default for Conntrack {
             tcp_close_wait: Duration::from_secs(3600),
             udp: Duration::ZERO,
             udp_stream: Duration::ZERO,
-            tcp_be_liberal: false,
+            tcp_be_liberal: true,
         }
     }
 }
@@ -178,8 +179,8 @@ pub struct Flags {
     /// Idle timeout of UDP flows with answers; 0 leaves the kernel's.
     #[arg(long, default_value = "0s", value_parser = duration)]
     pub conntrack_udp_timeout_stream: Duration,
-    /// Do not mark TCP packets outside the window as invalid.
-    #[arg(long)]
+    /// Do not mark TCP packets outside the window as invalid; false leaves the kernel's setting.
+    #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
     pub conntrack_tcp_be_liberal: bool,
     /// Features to turn on or off, as comma-separated NAME=true|false.
     #[arg(long, value_name = "GATES")]
@@ -303,11 +304,14 @@ pub(crate) mod tests {
     fn flags_set_the_timeouts_of_connection_tracking() {
         let (established, close_wait) =
             ("nf_conntrack_tcp_timeout_established", "nf_conntrack_tcp_timeout_close_wait");
-        assert_eq!(parameters(""), [(established, 86_400), (close_wait, 3_600)]);
+        assert_eq!(
+            parameters("--conntrack-tcp-be-liberal=false"),
+            [(established, 86_400), (close_wait, 3_600)]
+        );
         assert_eq!(
             parameters(
                 "--conntrack-tcp-timeout-established=0s --conntrack-tcp-timeout-close-wait=1m30s \
-                 --conntrack-udp-timeout=10s --conntrack-tcp-be-liberal"
+                 --conntrack-udp-timeout=10s"
             ),
             [(close_wait, 90), ("nf_conntrack_udp_timeout", 10), ("nf_conntrack_tcp_be_liberal", 1)]
         );

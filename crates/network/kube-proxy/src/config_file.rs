@@ -87,7 +87,7 @@ struct Conntrack {
     min: Option<u32>,
     tcp_established_timeout: Option<GoDuration>,
     tcp_close_wait_timeout: Option<GoDuration>,
-    tcp_be_liberal: bool,
+    tcp_be_liberal: Option<bool>,
     udp_timeout: Option<GoDuration>,
     udp_stream_timeout: Option<GoDuration>,
 }
@@ -198,7 +198,7 @@ impl Settings {
         set(&mut flags.conntrack_tcp_timeout_close_wait, duration(conntrack.tcp_close_wait_timeout));
         set(&mut flags.conntrack_udp_timeout, duration(conntrack.udp_timeout));
         set(&mut flags.conntrack_udp_timeout_stream, duration(conntrack.udp_stream_timeout));
-        flags.conntrack_tcp_be_liberal |= conntrack.tcp_be_liberal;
+        set(&mut flags.conntrack_tcp_be_liberal, conntrack.tcp_be_liberal);
         Ok(())
     }
 }
@@ -266,8 +266,8 @@ mod tests {
             ),
             (
                 "",
-                "conntrack: {maxPerCore: 0, min: 5, tcpBeLiberal: true}",
-                "--conntrack-max-per-core=0 --conntrack-min=5 --conntrack-tcp-be-liberal",
+                "conntrack: {maxPerCore: 0, min: 5, tcpBeLiberal: false}",
+                "--conntrack-max-per-core=0 --conntrack-min=5 --conntrack-tcp-be-liberal=false",
             ),
             (
                 "",

@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 
 use client::EventRecorder;
 use component::plain::{self, Answer, Handler};
-use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+
+use crate::model::service_reference;
 
 /// How long changes may remain unapplied before the proxy is unhealthy.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
@@ -106,16 +107,13 @@ impl ServiceHealth {
             return;
         }
         tracing::warn!(service, port, %error, "failed to listen on the Service's healthCheckNodePort; load balancers may treat this node as unhealthy");
-        let (namespace, name) = service.split_once('/').unwrap_or(("", service));
-        let regarding = ObjectReference {
-            api_version: Some("v1".into()),
-            kind: Some("Service".into()),
-            namespace: Some(namespace.into()),
-            name: Some(name.into()),
-            ..ObjectReference::default()
-        };
         let message = format!("failed to start healthcheck {service:?} on port {port}: {error}");
-        self.events.warning(&regarding, "FailedToStartServiceHealthcheck", message);
+        self.events.warning(&service_reference(service), "FailedToStartServiceHealthcheck", message);
+    }
+
+    /// Whether a port could not be bound. The next call of [`ServiceHealth::set`] tries it again.
+    pub fn has_failures(&self) -> bool {
+        !self.failed.is_empty()
     }
 
     /// Starts and stops servers to match `wanted`: (port, service, local endpoints).

@@ -1,9 +1,13 @@
 //! What the proxy leaves on the host: kernel parameters, and the removal of its tables.
 
+use std::net::IpAddr;
+
 use anyhow::Context;
 use serde_json::Value;
 
-use crate::ruleset::HAIRPINS;
+use crate::conntrack;
+use crate::model::Family;
+use crate::ruleset::{HAIRPINS, LocalTraffic};
 use crate::table::TABLE;
 
 /// Lets packets with loopback addresses be routed, as node ports on 127.0.0.1 need.
@@ -16,20 +20,43 @@ pub fn set_parameter(key: &str, value: &str) {
     }
 }
 
-/// Removes the tables that this proxy made, and leaves those of another kube-proxy. Safe to repeat.
-pub async fn cleanup() -> anyhow::Result<()> {
-    for family in ["ip", "ip6"] {
-        if !has_own_table(family).await.with_context(|| format!("inspecting table {family} {TABLE}"))? {
-            continue;
+/// The addresses of this node, loopback left out.
+pub fn local_ips() -> Vec<IpAddr> {
+    let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return vec![] };
+    let ips = interfaces.filter_map(|i| {
+        let address = i.address?;
+        if let Some(v4) = address.as_sockaddr_in() {
+            return Some(IpAddr::V4(v4.ip()));
         }
+        address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip()))
+    });
+    ips.filter(|ip| !ip.is_loopback()).collect()
+}
 
-        // Without the table's guard, the setting would open the loopback addresses to the neighbours.
-        if family == "ip" {
-            set_parameter(ROUTE_LOCALNET, "0");
-        }
-        nftables::apply(&format!("add table {family} {TABLE}\ndelete table {family} {TABLE}\n"))
-            .await
-            .with_context(|| format!("removing table {family} {TABLE}"))?;
+/// Removes the tables that this proxy made and their UDP flows, and leaves the tables of another kube-proxy. Safe to
+/// repeat.
+pub async fn cleanup() -> anyhow::Result<()> {
+    let (ipv4, ipv6) = (remove_table(Family::V4).await, remove_table(Family::V6).await);
+    ipv4.and(ipv6)
+}
+
+async fn remove_table(family: Family) -> anyhow::Result<()> {
+    let ip = family.name();
+    if !has_own_table(ip).await.with_context(|| format!("inspecting table {ip} {TABLE}"))? {
+        return Ok(());
+    }
+
+    // Without the table's guard, the setting would open the loopback addresses to the neighbours.
+    if family == Family::V4 {
+        set_parameter(ROUTE_LOCALNET, "0");
+    }
+    let frontends = conntrack::frontends_in_kernel(family);
+    nftables::apply(&format!("add table {ip} {TABLE}\ndelete table {ip} {TABLE}\n"))
+        .await
+        .with_context(|| format!("removing table {ip} {TABLE}"))?;
+
+    if let Err(error) = conntrack::forget_stale(family, &frontends, &[], &LocalTraffic::Unknown) {
+        tracing::warn!(%error, "failed to delete the UDP conntrack entries of Services");
     }
     Ok(())
 }

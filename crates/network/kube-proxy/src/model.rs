@@ -137,7 +137,7 @@ impl Service {
             name: service.metadata.name.clone().unwrap_or_default(),
             cluster_ips,
             external_ips: parse_ips(spec.external_ips.as_deref().unwrap_or_default()),
-            load_balancer_ips: vips.filter_map(|i| i.ip.as_deref()?.parse().ok()).collect(),
+            load_balancer_ips: vips.filter_map(|i| parse_ip(i.ip.as_deref()?)).collect(),
             source_ranges: if load_balancer { source_ranges(service, spec) } else { vec![] },
             affinity_s: affinity.then_some(timeout.max(1) as u32),
             internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
@@ -152,6 +152,18 @@ impl Service {
 
     pub fn externally_accessible(&self, port: &ServicePort) -> bool {
         port.node_port != 0 || !self.external_ips.is_empty() || !self.load_balancer_ips.is_empty()
+    }
+}
+
+/// The Service with the key `namespace/name`, as the subject of an Event.
+pub fn service_reference(key: &str) -> core::ObjectReference {
+    let (namespace, name) = key.split_once('/').unwrap_or(("", key));
+    core::ObjectReference {
+        api_version: Some("v1".into()),
+        kind: Some("Service".into()),
+        namespace: Some(namespace.into()),
+        name: Some(name.into()),
+        ..core::ObjectReference::default()
     }
 }
 
@@ -170,7 +182,12 @@ fn source_ranges(service: &core::Service, spec: &core::ServiceSpec) -> Vec<IpNet
 }
 
 fn parse_ips(texts: &[String]) -> Vec<IpAddr> {
-    texts.iter().filter_map(|t| t.parse().ok()).collect()
+    texts.iter().filter_map(|text| parse_ip(text)).collect()
+}
+
+/// Parses an address, also in the forms that older API servers stored: `010.0.0.1` and `::ffff:10.0.0.1`.
+fn parse_ip(text: &str) -> Option<IpAddr> {
+    apimachinery::validation::parse_ip(text).map(|ip| ip.to_canonical())
 }
 
 /// One endpoint of one port.
@@ -221,7 +238,7 @@ impl Slice {
         let is_of_pods = manager.is_some_and(|manager| manager == SLICE_CONTROLLER);
         let endpoints = slice.endpoints.iter().flatten().filter_map(|e| {
             // The first address stands for the endpoint.
-            let ip: IpAddr = e.addresses.first()?.parse().ok()?;
+            let ip = parse_ip(e.addresses.first()?)?;
             let conditions = e.conditions.as_ref();
             let hints = e.hints.as_ref();
             Some(Endpoint {

@@ -1,18 +1,19 @@
 //! The sync loop: turns service changes into nftables transactions.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use apimachinery::object::Encoded;
-use client::{Client, Informer, SERVICE_INDEX, Selection};
+use client::{Client, EventRecorder, Informer, SERVICE_INDEX, Selection};
 use component::feature_gates::Component;
 use component::plain;
 use k8s_openapi::api::core::v1::{Node, Service as ApiService};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use liveness::{Names, SilentNodes};
+use netwatch::netlink::nft_sets;
 use nftables::{Applied, Driver};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -24,15 +25,17 @@ use crate::categorize::Place;
 use crate::config::Config;
 use crate::conntrack;
 use crate::health::{Health, ServiceHealth};
-use crate::host::{ROUTE_LOCALNET, set_parameter};
+use crate::host::{ROUTE_LOCALNET, local_ips, set_parameter};
 use crate::metrics::Metrics;
-use crate::model::{Family, HEADLESS_LABEL, SERVICE_NAME_LABEL, Service, Slice};
-use crate::ruleset::{Context, UdpService, service_rules};
+use crate::model::{Family, HEADLESS_LABEL, SERVICE_NAME_LABEL, Service, Slice, service_reference};
+use crate::ruleset::{CLUSTER_IPS, Context, Frontend, service_rules};
 use crate::table::{Base, NodePortAddresses, TABLE, Table};
 
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 /// How many services are decoded at a time.
 const DECODE_BATCH: usize = 250;
+/// When a health check port that is in use, or a failed deletion of flows, is tried again.
+const RETRY: Duration = Duration::from_secs(5);
 const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
 /// Services whose rules may have changed. Bounded by the number of services.
@@ -132,7 +135,7 @@ pub async fn run_avoiding(
     }
 
     let events = client.recorder("kube-proxy", config.node_name.clone());
-    let service_health = ServiceHealth::new(health.clone(), events, shutdown.clone());
+    let service_health = ServiceHealth::new(health.clone(), events.clone(), shutdown.clone());
     let mut proxier = Proxier {
         context: Context {
             place: Place::default(),
@@ -142,6 +145,12 @@ pub async fn run_avoiding(
         silent,
         avoided: Names::default(),
         tables: vec![],
+        unchecked: FAMILIES
+            .into_iter()
+            .map(|family| (family, conntrack::frontends_in_kernel(family)))
+            .collect(),
+        conntrack_fails: false,
+        events,
         driver: Driver::new(TABLE, "for services"),
         config,
         services,
@@ -194,12 +203,9 @@ fn log_change((key, state): &Change) {
     );
 }
 
-/// Changes of one IP family that have not been applied yet.
-#[derive(Default)]
-struct Pending {
-    script: String,
-    /// UDP services that may have stale conntrack entries.
-    udp: BTreeSet<UdpService>,
+/// Whether the kernel has IPv6 rules for Services, which must be replaced even if no such Service exists any more.
+fn kernel_has_ipv6_services() -> bool {
+    nft_sets::elements(true, TABLE, CLUSTER_IPS).is_ok_and(|cluster_ips| !cluster_ips.is_empty())
 }
 
 struct Proxier {
@@ -213,7 +219,12 @@ struct Proxier {
     /// The silent nodes that the tables were computed with.
     avoided: Names,
     tables: Vec<(Family, Table)>,
+    /// The UDP frontends that have appeared, changed or gone, until their stale flows are deleted.
+    unchecked: BTreeMap<Family, BTreeSet<Frontend>>,
+    /// Whether the last deletion of stale flows failed, so that its retries are not logged.
+    conntrack_fails: bool,
     driver: Driver,
+    events: EventRecorder,
     health: Arc<Health>,
     metrics: Arc<Metrics>,
     service_health: ServiceHealth,
@@ -221,39 +232,44 @@ struct Proxier {
 
 impl Proxier {
     async fn run(&mut self, shutdown: CancellationToken) {
+        if kernel_has_ipv6_services() {
+            self.tables.push((Family::V6, Table::new(self.base(Family::V6))));
+        }
+
         let mut tracking_configured = false;
         loop {
             let begin = Instant::now();
-            let fine = tokio::select! {
+            tokio::select! {
                 () = shutdown.cancelled() => return,
-                fine = self.sync().instrument(tracing::debug_span!("sync_services")) => fine,
-            };
-            if fine && !tracking_configured {
+                () = self.sync().instrument(tracing::debug_span!("sync_services")) => {}
+            }
+
+            // Not before the rule that guards the loopback addresses is in place.
+            if !tracking_configured && self.driver.is_in_sync(Family::V4.name()) {
                 configure_connection_tracking(&self.config);
-                // Not before the rule that guards the loopback addresses is in place.
-                if self.config.localhost_node_ports && self.tables.iter().any(|(f, _)| *f == Family::V4) {
+                if self.config.localhost_node_ports {
                     set_parameter(ROUTE_LOCALNET, "1");
                 }
                 tracking_configured = true;
             }
-            if !fine {
-                tokio::select! {
-                    () = shutdown.cancelled() => return,
-                    () = self.driver.due() => continue,
-                }
-            }
+
             // After a slow transaction, pause equally long to leave CPU for other work.
             let pause = begin.elapsed().min(Duration::from_secs(1)).max(self.config.min_sync_period);
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = tokio::time::sleep(pause) => {}
             }
+
+            // A change never waits for the retry of something else.
+            let has_failures = self.conntrack_fails || self.service_health.has_failures();
+            let retry = has_failures.then(|| Instant::now() + RETRY);
             while self.dirty.is_empty() {
                 let due = self.tables.iter().filter_map(|(_, t)| t.next_sweep()).min();
                 tokio::select! {
                     () = shutdown.cancelled() => return,
                     () = self.dirty.wake.notified() => {}
                     () = sleep_until(due) => self.sweep().await,
+                    () = sleep_until(retry) => break,
                     () = self.driver.due() => break,
                     _ = self.silent.changed() => break,
                 }
@@ -261,8 +277,8 @@ impl Proxier {
         }
     }
 
-    /// Sends the rules of the changed Services to the kernel. Returns `false` if a retry is needed.
-    async fn sync(&mut self) -> bool {
+    /// Sends the rules of the changed Services to the kernel.
+    async fn sync(&mut self) {
         let begin = Instant::now();
 
         // A change of this node, or of the set of dead nodes, can affect every Service.
@@ -274,7 +290,7 @@ impl Proxier {
         }
         self.health.behind();
 
-        let mut pending = FAMILIES.map(|_| Pending::default());
+        let mut scripts = FAMILIES.map(|_| String::new());
         let bases = FAMILIES.map(|family| self.base(family));
         let keys: Vec<String> = keys.into_iter().collect();
 
@@ -283,23 +299,23 @@ impl Proxier {
         for keys in portions {
             let changes = self.decode(keys);
             changes.iter().for_each(log_change);
-            for (base, pending) in bases.iter().zip(&mut pending) {
-                self.stage_changes(base, &changes, begin, pending);
+            for (base, script) in bases.iter().zip(&mut scripts) {
+                self.stage_changes(base, &changes, begin, script);
             }
         }
 
         // Apply the changes of each IP family together.
         let mut fine = true;
-        for (family, pending) in FAMILIES.into_iter().zip(pending) {
-            fine &= self.apply(family, pending, begin).await;
+        for (family, script) in FAMILIES.into_iter().zip(scripts) {
+            fine &= self.apply(family, &script, begin).await;
         }
+        self.forget_stale_flows().await;
         if fine {
             self.health.updated();
             self.config.attempts.succeeded();
         }
 
         self.report().await;
-        fine
     }
 
     /// The services of `keys` as they are now.
@@ -319,8 +335,8 @@ impl Proxier {
         keys.iter().map(decode).collect()
     }
 
-    /// Applies changes to a family's desired table and records the resulting kernel updates in `pending`.
-    fn stage_changes(&mut self, base: &Base, changes: &[Change], begin: Instant, pending: &mut Pending) {
+    /// Applies changes to a family's desired table and appends the resulting kernel updates to `script`.
+    fn stage_changes(&mut self, base: &Base, changes: &[Change], begin: Instant, script: &mut String) {
         let family = base.family;
         let at = match self.tables.iter().position(|(f, _)| *f == family) {
             Some(at) => at,
@@ -342,34 +358,37 @@ impl Proxier {
         if table.set_base(base.clone()) {
             self.driver.invalidate(family.name());
         }
+
+        let unchecked = self.unchecked.entry(family).or_default();
+        let no_mappings = BTreeSet::new();
         let mut updates = Vec::with_capacity(changes.len());
         for (key, state) in changes {
             let rules = state.as_ref().map(|(s, slices)| service_rules(s, slices, family, &self.context));
-            let old = table.services().get(key);
-            if let Some(new) = &rules {
-                let known = |u: &&UdpService| !old.is_some_and(|o| o.udp.contains(*u));
-                pending.udp.extend(new.udp.iter().filter(known).cloned());
-            }
-            if let Some(old) = old {
-                // The service no longer has this address, so all flows to it are stale.
-                let kept = |u: &UdpService| {
-                    rules.as_ref().is_some_and(|r| r.udp.iter().any(|n| (n.ip, n.port) == (u.ip, u.port)))
-                };
-                let gone = old.udp.iter().filter(|u| !kept(u));
-                pending.udp.extend(gone.map(|u| UdpService { endpoints: BTreeSet::new(), ..u.clone() }));
-            }
+            let old = table.services().get(key).map_or(&no_mappings, |facts| &facts.udp);
+            let new = rules.as_ref().map_or(&no_mappings, |rules| &rules.udp);
+            unchecked.extend(old.symmetric_difference(new).map(|mapping| mapping.frontend));
             updates.push((key.clone(), rules));
         }
-        let script = table.update(updates, begin);
+
+        let difference = table.update(updates, begin);
         if self.driver.is_in_sync(family.name()) {
-            pending.script.push_str(&script);
+            script.push_str(&difference);
         }
     }
 
-    /// Syncs a family's rules in the kernel with its desired table.
-    async fn apply(&mut self, family: Family, pending: Pending, begin: Instant) -> bool {
+    /// Syncs a family's rules in the kernel with its desired table. Returns whether that succeeded.
+    async fn apply(&mut self, family: Family, script: &str, begin: Instant) -> bool {
         let Some((_, table)) = self.tables.iter_mut().find(|(f, _)| *f == family) else { return true };
-        let outcome = self.driver.sync(family.name(), &pending.script, || table.full()).await;
+        let mut outcome = self.driver.sync_keeping_addresses(family.name(), script, table.rules()).await;
+
+        // The table is replaced unless the difference was applied, and flows may have begun without rules.
+        if !matches!(outcome, Ok(Applied::Nothing | Applied::Difference)) {
+            self.unchecked.entry(family).or_default().extend(table.udp().map(|mapping| mapping.frontend));
+        }
+        if outcome.is_err() && leave_out_refused(table, &self.events).await {
+            outcome = self.driver.sync_keeping_addresses(family.name(), "", table.rules()).await;
+        }
+
         self.metrics.sync_failures.store(self.driver.failures(), Ordering::Relaxed);
         match outcome {
             Ok(Applied::Nothing) => true,
@@ -382,7 +401,6 @@ impl Proxier {
                     took = ?begin.elapsed(),
                     "applied the rules for Services"
                 );
-                self.forget_stale(family, pending.udp).await;
                 true
             }
             Err(error) => {
@@ -397,19 +415,32 @@ impl Proxier {
         }
     }
 
-    async fn forget_stale(&self, family: Family, udp: BTreeSet<UdpService>) {
-        if udp.is_empty() {
-            return;
-        }
-        let services: Vec<UdpService> = udp.into_iter().collect();
-        let node_ips = self.context.node_ips.clone();
-        let outcome =
-            tokio::task::spawn_blocking(move || conntrack::forget_stale(family, &services, &node_ips)).await;
-        match outcome {
-            Ok(Ok(0)) | Err(_) => {}
-            Ok(Ok(flows)) => tracing::debug!(flows, "deleted stale UDP conntrack entries"),
-            Ok(Err(error)) => {
-                tracing::warn!(%error, "failed to delete stale UDP conntrack entries; UDP clients of Services may keep sending to removed endpoints")
+    /// Deletes the stale UDP flows of the unchecked frontends, in each family whose rules are in effect.
+    async fn forget_stale_flows(&mut self) {
+        let failed_before = std::mem::take(&mut self.conntrack_fails);
+        for (family, table) in &self.tables {
+            let unchecked = self.unchecked.entry(*family).or_default();
+            if unchecked.is_empty() || !self.driver.is_in_sync(family.name()) {
+                continue;
+            }
+
+            let (family, changed, pods) = (*family, unchecked.clone(), self.config.local_traffic.clone());
+            let services: Vec<_> = table.udp().cloned().collect();
+            let forget = move || conntrack::forget_stale(family, &changed, &services, &pods);
+            match tokio::task::spawn_blocking(forget).await.unwrap_or_else(|panic| Err(panic.into())) {
+                Ok(flows) => {
+                    tracing::debug!(flows, "deleted stale UDP conntrack entries");
+                    unchecked.clear();
+                }
+                Err(error) => {
+                    self.conntrack_fails = true;
+                    if !failed_before {
+                        tracing::warn!(
+                            %error,
+                            "failed to delete stale UDP conntrack entries, so clients may keep sending to removed endpoints; will retry"
+                        );
+                    }
+                }
             }
         }
     }
@@ -468,7 +499,7 @@ impl Proxier {
 
     /// Health checks and counts that follow from the applied rules.
     async fn report(&mut self) {
-        let (mut checks, mut internal, mut external) = (std::collections::BTreeMap::new(), 0, 0);
+        let (mut checks, mut internal, mut external) = (BTreeMap::new(), 0, 0);
         for (_, table) in &self.tables {
             for (key, rules) in table.services() {
                 internal += u64::from(rules.no_local.internal);
@@ -485,22 +516,21 @@ impl Proxier {
     }
 }
 
+/// Takes the Services whose rules nftables refuses out of `table`, until they change. Returns whether there were any.
+async fn leave_out_refused(table: &mut Table, events: &EventRecorder) -> bool {
+    let refused = nftables::refused_parts(table.rules()).await;
+    for (service, error) in &refused {
+        tracing::error!(service, %error, "nftables refused the Service's rules; this node does not forward its traffic");
+        let message = format!("nftables refused the Service's rules: {error}");
+        events.warning(&service_reference(service), "FailedToApplyRules", message);
+        table.update(vec![(service.clone(), None)], Instant::now());
+    }
+    !refused.is_empty()
+}
+
 async fn sleep_until(due: Option<Instant>) {
     match due {
         Some(due) => tokio::time::sleep_until(due.into()).await,
         None => std::future::pending().await,
     }
-}
-
-/// The addresses of this node, loopback left out.
-fn local_ips() -> Vec<IpAddr> {
-    let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return vec![] };
-    let ips = interfaces.filter_map(|i| {
-        let address = i.address?;
-        if let Some(v4) = address.as_sockaddr_in() {
-            return Some(IpAddr::V4(v4.ip()));
-        }
-        address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip()))
-    });
-    ips.filter(|ip| !ip.is_loopback()).collect()
 }

@@ -9,7 +9,7 @@ use nftables::Part;
 use sha2::{Digest, Sha256};
 
 use crate::categorize::{Choice, Place, categorize};
-use crate::model::{Endpoint, Family, Service, ServicePort, Slice, endpoints_of};
+use crate::model::{Endpoint, Family, Protocol, Service, ServicePort, Slice, endpoints_of};
 
 pub const CLUSTER_IPS: &str = "cluster-ips";
 pub const SERVICE_IPS: &str = "service-ips";
@@ -40,6 +40,8 @@ pub const ENDPOINTS: [&str; 16] = [
 pub const HAIRPINS: &str = "hairpin-connections";
 pub const MARK_CHAIN: &str = "mark-for-masquerade";
 pub const REJECT_CHAIN: &str = "reject-chain";
+/// The longest name of a chain or set that the kernel accepts.
+const NAME_MAX: usize = 255;
 
 /// How traffic of this cluster's pods is recognized.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,6 +60,15 @@ impl LocalTraffic {
 
     pub fn does_not_match(&self, family: Family) -> Option<String> {
         self.expression(family, "!= ")
+    }
+
+    /// Whether a packet with this source address can be a pod's. Interfaces do not tell which addresses are not.
+    pub(crate) fn may_include(&self, source: IpAddr) -> bool {
+        match self {
+            LocalTraffic::Unknown => false,
+            LocalTraffic::Cidrs(cidrs) => cidrs.iter().any(|cidr| cidr.contains(&source)),
+            LocalTraffic::Bridge(_) | LocalTraffic::InterfacePrefix(_) => true,
+        }
     }
 
     fn expression(&self, family: Family, not: &str) -> Option<String> {
@@ -104,13 +115,22 @@ pub struct NoLocal {
     pub external: u32,
 }
 
+/// A destination at which clients reach a Service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum Frontend {
+    Address(IpAddr, u16),
+    /// The undeclared ports of a cluster IP, which lead to the same ports of an endpoint.
+    AllPorts(IpAddr),
+    NodePort(u16),
+}
+
+/// The endpoints that existing UDP flows to a frontend may keep.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UdpService {
-    /// `None` for a node port.
-    pub ip: Option<IpAddr>,
-    /// 0, here and in the endpoints, for all undeclared ports.
-    pub port: u16,
+    pub frontend: Frontend,
     pub endpoints: BTreeSet<(IpAddr, u16)>,
+    /// With the external policy Local, the endpoints for clients other than pods and this node.
+    pub for_outsiders: Option<BTreeSet<(IpAddr, u16)>>,
 }
 
 /// The nftables rules that send the connections for one Service to its endpoints, in one IP family.
@@ -125,7 +145,8 @@ pub fn service_rules(service: &Service, slices: &[Slice], family: Family, contex
         let endpoints = endpoints_of(slices, family, port);
         local.extend(endpoints.iter().filter(|e| e.local && e.ready).map(|e| e.ip));
         let choice = categorize(&endpoints, service, port, &context.place);
-        Port { service, port, cluster_ip, family, context, choice, rules: &mut rules }.write();
+        Port { service, port, cluster_ip, family, context, endpoints: &endpoints, choice, rules: &mut rules }
+            .write();
     }
 
     rules.local_ready = local.len();
@@ -140,6 +161,7 @@ struct Port<'a> {
     cluster_ip: IpAddr,
     family: Family,
     context: &'a Context,
+    endpoints: &'a [Endpoint],
     choice: Choice<'a>,
     rules: &'a mut ServiceRules,
 }
@@ -164,7 +186,9 @@ impl Port<'_> {
         // A set's timeout is immutable, so a different timeout needs a different name.
         let timeout = self.service.affinity_s.unwrap_or_default();
         let unique = hash(&format!("{base}{suffix} {timeout}"));
-        format!("{}{suffix}", base.replacen(&hash_of(&base), &unique, 1))
+        let name = format!("{}{suffix}", base.replacen(&hash_of(&base), &unique, 1));
+        // The hash at the start keeps a shortened name unique.
+        name.chars().take(NAME_MAX).collect()
     }
 
     fn key(&self, ip: IpAddr) -> String {
@@ -241,7 +265,10 @@ impl Port<'_> {
         }
         self.firewall(&vips, firewall_chain);
         let reachable = self.choice.reachable();
-        for e in reachable.iter().filter(|e| e.local) {
+        // An endpoint that is sent to itself must see another source. That also happens to another node's pod at a node
+        // port with the policy Local, which masquerades no pods otherwise.
+        let keeps_remote_sources = service.external_local && node_port != 0;
+        for e in reachable.iter().filter(|e| e.local || keeps_remote_sources) {
             self.put(HAIRPINS, format!("{0} . {0} . {protocol} . {1}", e.ip, e.port), None);
         }
         let (cluster, local) =
@@ -266,16 +293,30 @@ impl Port<'_> {
                 self.put_chain(self.endpoint_name("endpoint", e), rules);
             }
         }
-        if self.port.protocol == crate::model::Protocol::Udp {
-            let endpoints: BTreeSet<_> = reachable.iter().map(|e| (e.ip, e.port)).collect();
-            let ips = std::iter::once(&self.cluster_ip).chain(&external_ips).chain(&vips);
-            for ip in ips {
-                let (ip, port) = (Some(*ip), self.port.port);
-                self.rules.udp.insert(UdpService { ip, port, endpoints: endpoints.clone() });
-            }
-            if node_port != 0 {
-                self.rules.udp.insert(UdpService { ip: None, port: node_port, endpoints });
-            }
+        if self.port.protocol == Protocol::Udp {
+            self.record_udp(&reachable, &[external_ips, vips].concat());
+        }
+    }
+
+    /// Records where the port's UDP flows may stay: with an endpoint that the traffic policy allows, and that is
+    /// `chosen` for new flows or still serves. So a terminating pod keeps its flows, as it does its TCP connections.
+    fn record_udp(&mut self, chosen: &[&Endpoint], external_ips: &[IpAddr]) {
+        let serving = self.endpoints.iter().filter(|e| (e.ready || e.serving) && !e.silent && !e.unconfirmed);
+        let usable = serving.chain(chosen.iter().copied());
+        let all: BTreeSet<_> = usable.clone().map(|e| (e.ip, e.port)).collect();
+        let local: BTreeSet<_> = usable.filter(|e| e.local).map(|e| (e.ip, e.port)).collect();
+
+        let ServicePort { port, node_port, .. } = *self.port;
+        self.rules.udp.insert(UdpService {
+            frontend: Frontend::Address(self.cluster_ip, port),
+            endpoints: if self.service.internal_local { local.clone() } else { all.clone() },
+            for_outsiders: None,
+        });
+
+        let node_port = (node_port != 0).then_some(Frontend::NodePort(node_port));
+        for frontend in external_ips.iter().map(|ip| Frontend::Address(*ip, port)).chain(node_port) {
+            let for_outsiders = self.service.external_local.then(|| local.clone());
+            self.rules.udp.insert(UdpService { frontend, endpoints: all.clone(), for_outsiders });
         }
     }
 
@@ -288,7 +329,11 @@ impl Port<'_> {
         let hairpin = format!("{} saddr {ip} jump {MARK_CHAIN}", self.family.name());
         self.put(ALL_PORT_IPS, self.cluster_ip.to_string(), Some(format!("goto {chain}")));
         self.put_chain(chain, vec![hairpin, format!("dnat to {ip}")]);
-        self.rules.udp.insert(UdpService { ip: Some(self.cluster_ip), port: 0, endpoints: [(ip, 0)].into() });
+        self.rules.udp.insert(UdpService {
+            frontend: Frontend::AllPorts(self.cluster_ip),
+            endpoints: [(ip, 0)].into(),
+            for_outsiders: None,
+        });
     }
 
     /// Enters the endpoints of the service address `key` into the maps from which shared chains choose.

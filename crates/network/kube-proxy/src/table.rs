@@ -99,6 +99,17 @@ impl Table {
         self.table.sweep(now)
     }
 
+    /// The rules, for the driver that sends them to the kernel.
+    pub fn rules(&mut self) -> &mut nftables::Table {
+        &mut self.table
+    }
+
+    /// The UDP mappings of all services.
+    pub fn udp(&self) -> impl Iterator<Item = &UdpService> {
+        self.services.values().flat_map(|facts| &facts.udp)
+    }
+
+    #[cfg(test)]
     pub fn full(&mut self) -> Vec<String> {
         self.table.full()
     }
@@ -129,6 +140,11 @@ fn shared_chains(family: Family) -> String {
 }
 
 impl Base {
+    /// The base rules as text.
+    ///
+    /// Source ranges are checked before the translation of addresses, at priority -100. Missing endpoints are checked
+    /// after it, and only for packets that were not translated: the policy Local refuses outsiders, but not pods and
+    /// the node itself, and an endpoint on a host's network can have the address and port of a load balancer.
     fn render(&self) -> String {
         let (ip, kind) = (self.family.name(), self.family.address_type());
         let mark = self.masquerade_mark;
@@ -197,9 +213,11 @@ impl Base {
         reject
     }}
     chain service-endpoints-check {{
+        ct status dnat return
         {ip} daddr . meta l4proto . th dport vmap @{NO_ENDPOINT_IPS}
     }}
     chain nodeport-endpoints-check {{
+        ct status dnat return
         {node_port_match}meta l4proto . th dport vmap @{NO_ENDPOINT_NODE_PORTS}
     }}
     chain firewall-check {{
@@ -236,11 +254,11 @@ impl Base {
     }}
     chain filter-output {{
         type filter hook output priority -110; policy accept;
-        ct state new jump service-endpoints-check
         ct state new jump firewall-check
     }}
     chain filter-output-post-dnat {{
         type filter hook output priority -90; policy accept;
+        ct state new jump service-endpoints-check
         ct state new jump cluster-ips-check
     }}
     chain nat-prerouting {{

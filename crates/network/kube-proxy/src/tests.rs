@@ -1,5 +1,8 @@
 //! Rules as text for given services, transactions for changes, and both in network namespaces with real traffic.
 
+mod changes;
+mod proxy;
+mod reachability;
 mod rules;
 mod traffic;
 

@@ -82,6 +82,7 @@ fn services_produce_the_expected_rules() {
             &[
                 "cluster-ips { 10.96.0.10 }",
                 "firewall-ips { 203.0.113.9 . tcp . 80 : goto firewall-#-ns/svc/tcp/p80 }",
+                "hairpin-connections { 10.244.1.2 . 10.244.1.2 . tcp . 8080 }",
                 "no-endpoint-nodeports { tcp . 30080 : drop }",
                 "no-endpoint-services { 203.0.113.9 . tcp . 80 : drop }",
                 "service-ips { 10.96.0.10 . tcp . 80 : goto service-#-ns/svc/tcp/p80 }",
@@ -235,4 +236,17 @@ fn source_ranges_come_from_the_field_or_else_the_annotation() {
         let ranges = Service::of(&apimachinery::object::typed(&object).unwrap()).unwrap().source_ranges;
         assert_eq!(ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "), want);
     }
+}
+
+#[test]
+fn addresses_in_older_notations_get_the_usual_rules() {
+    let rules_for = |cluster_ip: &str, external_ip: &str, endpoint: &str| {
+        let service = service(json!({"clusterIPs": [cluster_ip], "externalIPs": [external_ip]}), json!([]));
+        rules(&service, &[slice("TCP", 80, &[(endpoint, "n1")])])
+    };
+
+    assert_eq!(
+        rules_for("10.096.0.11", "::ffff:203.0.113.1", "10.244.000.002"),
+        rules_for("10.96.0.11", "203.0.113.1", "10.244.0.2")
+    );
 }

@@ -2,29 +2,28 @@
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{TcpStream, UdpSocket};
-use std::sync::mpsc::channel;
+use std::net::TcpStream;
 use std::time::Duration;
 
 use testkit::fake_api::FakeApi;
 use testkit::netns::{Namespace, privileged};
 
+use super::proxy::{Proxy, WAIT};
 use super::*;
-use crate::conntrack;
 
 /// The endpoints that responded to `n` connections.
 fn answers(from: &Namespace, to: &str, n: usize) -> BTreeSet<String> {
     (0..n).map(|_| from.ask(to).unwrap().split(' ').next().unwrap().to_owned()).collect()
 }
 
-struct Cluster {
-    node: Namespace,
-    a: Namespace,
-    b: Namespace,
-    outside: Namespace,
+pub struct Cluster {
+    pub node: Namespace,
+    pub a: Namespace,
+    pub b: Namespace,
+    pub outside: Namespace,
 }
 
-fn cluster() -> Option<Cluster> {
+pub fn cluster() -> Option<Cluster> {
     if !privileged() {
         return None;
     }
@@ -172,39 +171,6 @@ fn session_affinity_and_source_ranges_are_enforced() {
     assert_eq!(answers(&c.a, "10.96.0.10:80", 24), set(["a", "b"]));
 }
 
-#[test]
-fn stale_udp_flows_move_to_new_endpoints() {
-    let Some(c) = cluster() else { return };
-    let mut table = Table::new(base(Family::V4));
-    c.node.nft(table.full().concat());
-    let svc = service(json!({"ports": [{"name": "p80", "protocol": "UDP", "port": 80}]}), json!([]));
-    let socket = c.a.run(|| {
-        let socket = UdpSocket::bind("10.244.0.2:0").unwrap();
-        socket.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
-        socket.connect("10.96.0.10:80").unwrap();
-        socket
-    });
-    let ask = || {
-        let mut buffer = [0; 16];
-        let n = socket.send(b"?").and_then(|_| socket.recv(&mut buffer)).ok()?;
-        Some(String::from_utf8_lossy(&buffer[..n]).into_owned())
-    };
-    let mut now = |endpoints: &[(&str, &str)]| {
-        let rules = rules(&svc, &[slice("UDP", 8080, endpoints)]);
-        c.node.nft(change(&mut table, Some(rules.clone())));
-        let services: Vec<_> = rules.udp.into_iter().collect();
-        c.node.run(move || conntrack::forget_stale(Family::V4, &services, &[]).unwrap())
-    };
-    now(&[]);
-    assert_eq!(ask(), None);
-    now(&[("10.244.0.2", "n1")]);
-    assert_eq!(ask().as_deref(), Some("a"));
-    // The flow stays on the old endpoint unless its conntrack entry is deleted.
-    assert_eq!(now(ONLY_B), 1);
-    assert_eq!(ask().as_deref(), Some("b"));
-    assert_eq!(now(ONLY_B), 0);
-}
-
 /// The whole proxy, fed by a stand-in for the API.
 #[test]
 fn the_proxy_follows_the_api() {
@@ -232,32 +198,8 @@ fn the_proxy_follows_the_api() {
     );
     api.put("services", &object("one", "10.96.0.10", json!({})));
     api.put("endpointslices", &slice("one", ONLY_B));
-    let stop = tokio_util::sync::CancellationToken::new();
-    let (ended, end) = channel();
-    let (proxy_api, proxy_stop) = (api.clone(), stop.clone());
-    // In the node's namespace, on a thread that stays there.
-    c.node.start(move || {
-        std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            let config = crate::Config::new(
-                "n1",
-                vec!["10.244.0.0/16".parse().unwrap()],
-                vec!["10.96.0.0/16".parse().unwrap()],
-            );
-            runtime.block_on(async {
-                let client = proxy_api.client(&proxy_stop);
-                crate::run(config, client, proxy_stop).await.unwrap();
-            });
-            ended.send(()).unwrap();
-        });
-    });
-    let eventually = |what: &str, check: &dyn Fn() -> bool| {
-        let begin = Instant::now();
-        while !check() {
-            assert!(begin.elapsed() < Duration::from_secs(8), "{what}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    };
+    let _proxy = Proxy::start(&c.node, "n1", &api);
+    let eventually = |what: &str, check: &dyn Fn() -> bool| WAIT.block_until(what, check);
     let answered = |to: &str, by: &str| c.a.ask(to).is_ok_and(|a| a.starts_with(by));
     eventually("the first service", &|| answered("10.96.0.10:80", "b "));
     // Within a moment of each change.
@@ -308,8 +250,6 @@ fn the_proxy_follows_the_api() {
     headless["metadata"]["labels"]["service.kubernetes.io/headless"] = json!("");
     api.put("endpointslices", &headless);
     eventually("no endpoints", &|| c.a.ask("10.96.0.10:80") == Err(ErrorKind::ConnectionRefused));
-    stop.cancel();
-    end.recv_timeout(Duration::from_secs(5)).expect("the proxy ends");
 }
 
 /// CVE-2020-8558.
