@@ -191,9 +191,10 @@ impl Network {
         }
     }
 
-    /// Restores removed kernel state: routes are deleted when a link goes down and do not return with it. After an
-    /// error the network must be restarted.
-    pub fn repair(&mut self) -> anyhow::Result<()> {
+    /// Restores removed kernel state: routes are deleted when a link goes down and do not return with it. Returns the
+    /// nodes whose routes could not be restored, which must be [set](Network::set) again. After an error the network
+    /// must be restarted.
+    pub fn repair(&mut self) -> anyhow::Result<Vec<String>> {
         let addresses = self.netlink.addresses(self.external.index).context("listing addresses")?;
         let own = self.external.ip;
         anyhow::ensure!(
@@ -224,6 +225,8 @@ impl Network {
             Some(device) => device.peers().context("listing WireGuard's peers")?,
             None => vec![],
         };
+
+        let mut unrouted = vec![];
         for (node, peer) in self.peers.clone() {
             let wanted = self.route(&peer);
             let route = routes
@@ -231,12 +234,17 @@ impl Network {
                 .any(|r| (r.dst, r.gateway, r.device) == (wanted.dst, wanted.gateway, wanted.device));
             let entries = self.entries(&peer).is_none_or(|(arp, _)| neighbours.contains(&arp));
             let known = self.wireguard.is_none() || keys.iter().any(|key| peer.has_key(*key));
-            if !route || !entries || !known {
-                self.add(&peer).with_context(|| format!("restoring the route to {node}"))?;
-                tracing::info!(node, subnet = %peer.subnet, "restored the route to a node's pods");
+            if route && entries && known {
+                continue;
+            }
+
+            self.peers.remove(&node);
+            match self.add(&node, peer) {
+                Ok(()) => tracing::info!(node, subnet = %wanted.dst, "restored the route to a node's pods"),
+                Err(_) => unrouted.push(node),
             }
         }
-        Ok(())
+        Ok(unrouted)
     }
 
     /// Programs the route to `node` from `peer`; `None` removes it. Does nothing if the peer is unchanged.
@@ -251,16 +259,12 @@ impl Network {
             "changing the route to the node's pods"
         );
 
-        if matches!(self.backend, Backend::Vxlan { .. })
-            && peer.as_ref().is_some_and(|peer| self.tunnelled(peer))
-        {
-            let needed = self.mtu + vxlan_overhead(self.family);
-            let External { name, mtu, .. } = &self.external;
-            anyhow::ensure!(
-                needed <= *mtu,
-                "VXLAN to {node} needs an MTU of {needed}, and {name} has {mtu}. Raise it, or choose another backend"
-            );
+        if let Some(peer) = &peer {
+            self.check(node, peer)?;
         }
+
+        // The old route stays until the new route replaces it, so that no packet takes the default route meanwhile.
+        let mut replaced = None;
         if let Some(old) = self.peers.get(node).cloned() {
             // Keep the subnet's entries if another node has taken it over.
             let taken = self.peers.iter().any(|(n, p)| n != node && p.subnet == old.subnet);
@@ -270,13 +274,43 @@ impl Network {
                 same && self.wireguard.is_some() && peer.as_ref().is_some_and(|p| p.end == old.end);
             if !taken && !has_only_moved {
                 self.remove(&old, same).with_context(|| format!("removing the route to {node}"))?;
+                replaced = same.then(|| self.route(&old));
             }
             self.peers.remove(node);
         }
         if let Some(peer) = peer {
-            self.add(&peer).with_context(|| format!("adding the route to {node}"))?;
-            tracing::info!(node, subnet = %peer.subnet, via = %peer.public_ip, "pods of a node are reachable");
-            self.peers.insert(node.to_owned(), peer);
+            let Peer { subnet, public_ip, .. } = peer;
+            let outcome = self.add(node, peer);
+            if let (Err(_), Some(route)) = (&outcome, replaced) {
+                self.netlink.delete_route(&route).with_context(|| format!("removing the route to {node}"))?;
+            }
+            outcome.with_context(|| {
+                let advice = match self.backend {
+                    Backend::HostGw => ", which host-gw needs to be in this machine's network",
+                    _ => "",
+                };
+                format!("adding the route to {subnet} via {public_ip}{advice}")
+            })?;
+            tracing::info!(node, %subnet, via = %public_ip, "pods of a node are reachable");
+        }
+        Ok(())
+    }
+
+    /// Refuses a peer that the kernel would accept, although its route cannot work or would take this node's own pods.
+    fn check(&self, node: &str, peer: &Peer) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            !self.lease.contains(&peer.subnet),
+            "the pod subnet {} of {node} is also this node's",
+            peer.subnet
+        );
+
+        if matches!(self.backend, Backend::Vxlan { .. }) && self.tunnelled(peer) {
+            let needed = self.mtu + vxlan_overhead(self.family);
+            let External { name, mtu, .. } = &self.external;
+            anyhow::ensure!(
+                needed <= *mtu,
+                "VXLAN to {node} needs an MTU of {needed}, and {name} has {mtu}. Raise it, or choose another backend"
+            );
         }
         Ok(())
     }
@@ -314,7 +348,19 @@ impl Network {
         Some((arp, fdb))
     }
 
-    fn add(&mut self, peer: &Peer) -> std::io::Result<()> {
+    /// Programs a peer that is not in `peers`, and records it there. A failure leaves nothing of it in the kernel.
+    fn add(&mut self, node: &str, peer: Peer) -> std::io::Result<()> {
+        let outcome = self.program(&peer);
+        if outcome.is_ok() {
+            self.peers.insert(node.to_owned(), peer);
+        } else if !self.peers.values().any(|other| other.subnet == peer.subnet) {
+            // The first error is the one to report.
+            let _ = self.remove(&peer, false);
+        }
+        outcome
+    }
+
+    fn program(&mut self, peer: &Peer) -> std::io::Result<()> {
         if let Some((arp, fdb)) = self.entries(peer) {
             self.netlink.set_neighbour(&arp)?;
             self.netlink.set_fdb(&fdb)?;
@@ -346,6 +392,7 @@ impl Network {
         let wanted: Vec<Peer> = self.peers.values().cloned().collect();
         let routes: Vec<Route> = wanted.iter().map(|p| self.route(p)).collect();
         let own = IpNet::from(self.lease.network());
+        let mut outcome = Ok(());
         for have in self.netlink.routes().context("listing routes")? {
             // WireGuard routes have no gateway, nor does the route for the tunnel's own address.
             let to_a_node = have.gateway.is_some()
@@ -359,32 +406,32 @@ impl Network {
             };
             let ours = may_be_ours && to_a_node && cluster.contains(&have.dst) && have.dst != cluster;
             if ours && !routes.iter().any(|r| r.dst == have.dst) {
-                self.netlink
-                    .delete_route(&have)
-                    .with_context(|| format!("removing the route to {}", have.dst))?;
+                let removed = self.netlink.delete_route(&have);
+                outcome = outcome.and(removed.with_context(|| format!("removing the route to {}", have.dst)));
             }
         }
         if let Some(device) = &mut self.wireguard {
-            device.sweep(&wanted).context("removing WireGuard's old peers")?;
+            outcome = outcome.and(device.sweep(&wanted).context("removing WireGuard's old peers"));
         }
         if !matches!(self.backend, Backend::Vxlan { .. }) {
-            return Ok(());
+            return outcome;
         }
+
         let entries: Vec<(Neighbour, Neighbour)> = wanted.iter().filter_map(|p| self.entries(p)).collect();
         let by_address = self.entries_kind();
         for have in self.netlink.neighbours(self.device, by_address).context("listing neighbours")? {
             if !entries.iter().any(|(arp, _)| *arp == have) {
-                self.netlink.delete_neighbour(&have).context("removing a neighbour")?;
+                outcome = outcome.and(self.netlink.delete_neighbour(&have).context("removing a neighbour"));
             }
         }
         for have in
             self.netlink.neighbours(self.device, Entries::Forwarding).context("listing forwarding entries")?
         {
             if !entries.iter().any(|(_, fdb)| *fdb == have) {
-                self.netlink.delete_fdb(&have).context("removing a forwarding entry")?;
+                outcome = outcome.and(self.netlink.delete_fdb(&have).context("removing a forwarding entry"));
             }
         }
-        Ok(())
+        outcome
     }
 }
 
@@ -698,7 +745,7 @@ mod tests {
             });
             assert!(way.is_some(), "{backend:?} {tuning:?}: the route leads to another node");
             assert!(na.is_affected_by(&Event::RouteDeleted(subnet.parse().unwrap())));
-            na.repair().unwrap();
+            assert_eq!(na.repair().unwrap(), [""; 0]);
             assert!(talk(&a.namespace, &b.namespace, target), "{backend:?} {tuning:?}");
         }
     }

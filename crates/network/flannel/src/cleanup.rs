@@ -54,6 +54,8 @@ fn remove_links() -> anyhow::Result<()> {
     let mut netlink = Netlink::open().context("opening netlink")?;
     let links = netlink.links().context("listing links")?;
     let bridge = links.iter().find(|l| l.name == cni::BRIDGE && l.kind == "bridge");
+
+    let mut outcome = Ok(());
     for link in &links {
         let port = link.kind == "veth" && bridge.is_some_and(|b| link.master == Some(b.index));
         // An orphaned veth of ours whose bridge was already deleted.
@@ -62,13 +64,13 @@ fn remove_links() -> anyhow::Result<()> {
         if port || leftover || backend::is_tunnel(link) || bridge.is_some_and(|b| b.index == link.index) {
             match netlink.delete_link(link.index) {
                 Err(e) if e.raw_os_error() != Some(libc::ENODEV) => {
-                    return Err(e).with_context(|| format!("deleting link {}", link.name));
+                    outcome = outcome.and(Err(e).with_context(|| format!("deleting link {}", link.name)));
                 }
                 _ => {}
             }
         }
     }
-    Ok(())
+    outcome
 }
 
 #[cfg(test)]

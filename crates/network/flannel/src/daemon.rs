@@ -25,12 +25,18 @@ use crate::{files, forwarding, pod_bridge};
 const DEBOUNCE: Duration = Duration::from_millis(200);
 /// How long a node waits for its Node before it uses its last lease, which the cluster may have changed since.
 const SERVER_ANSWERS_WITHIN: Duration = Duration::from_secs(10);
+/// How long a node's announcement may keep the daemon from following other nodes and repairing routes.
+const ANNOUNCE_WITHIN: Duration = Duration::from_secs(10);
+/// The shortest and the longest delay before this node's own network is set up again after a failure.
+const RETRY_OWN: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(30));
+/// How often failed routes are tried again, besides after each change of the node or of an interface.
+const RETRY_ROUTES: Duration = Duration::from_secs(5);
 
 /// Runs until `shutdown`. Devices, routes and rules stay in place so that pods keep their network; see
 /// [`crate::cleanup`].
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
     let nodes: Informer<ApiNode> = client.informer();
-    let queue: WorkQueue<String> = WorkQueue::new();
+    let queue: WorkQueue<String> = WorkQueue::with_backoff(RETRY_OWN.0, RETRY_OWN.1);
     let enqueue = queue.clone();
     nodes.subscribe(move |delta| {
         // Heartbeats update nodes constantly, but rarely the fields used here.
@@ -60,10 +66,20 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     let mut pod_links = Links::open();
     let mut settings_check = tokio::time::interval(forwarding::CHECK_INTERVAL);
     settings_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut route_retries = tokio::time::interval(RETRY_ROUTES);
+    route_retries.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut rules = Rules::new(config.cluster_cidrs.clone(), config.ip_masq);
-    let mut daemon =
-        Daemon { api: client.all(), config, nodes, pod_network: None, failures: BTreeMap::new() };
-    daemon.catch_up(&mut rules).await;
+    let mut daemon = Daemon {
+        api: client.all(),
+        config,
+        nodes,
+        pod_network: None,
+        own_failure: None,
+        unrouted: BTreeMap::new(),
+    };
+
+    // The queue has this node too, but maybe behind all others.
+    daemon.sync_own_node(&mut rules, &queue).await;
     loop {
         daemon.report(&rules);
 
@@ -88,6 +104,10 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
                 daemon.restore_forwarding();
                 continue;
             }
+            _ = route_retries.tick(), if !daemon.unrouted.is_empty() => {
+                daemon.retry_routes();
+                continue;
+            }
             () = pod_links.changed(|event| matches!(event, Event::Link(_) | Event::Address(_))) => {
                 tokio::time::sleep(DEBOUNCE).await;
                 pod_links.skip();
@@ -98,6 +118,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
                 tokio::time::sleep(DEBOUNCE).await;
                 links.skip();
                 daemon.repair();
+                daemon.retry_routes();
                 // A new tunnel address must be announced, and a deleted network recreated.
                 queue.add(daemon.config.node_name.clone());
                 continue;
@@ -105,21 +126,13 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
         };
         let Some(name) = key else { return Ok(()) };
         let span = tracing::debug_span!("sync_node", node = %name);
-        match daemon.sync_node(&name, &mut rules).instrument(span).await {
-            Ok(()) => {
-                daemon.failures.remove(&name);
-                queue.forget(&name);
-            }
-            Err(error) => {
-                tracing::warn!(
-                    node = name,
-                    error = format!("{error:#}"),
-                    "failed to sync the pod network for a node; will retry"
-                );
-                daemon.failures.insert(name.clone(), format!("{error:#}"));
-                queue.add_rate_limited(name.clone());
-            }
+        if name == daemon.config.node_name {
+            daemon.sync_own_node(&mut rules, &queue).instrument(span.clone()).await;
         }
+        span.in_scope(|| {
+            daemon.follow_position();
+            daemon.sync_peer(&name);
+        });
         queue.done(&name);
     }
 }
@@ -165,14 +178,24 @@ struct Daemon {
     api: Api<ApiNode>,
     nodes: Informer<ApiNode>,
     pod_network: Option<PodNetwork>,
-    /// The error of each node whose last sync has failed.
-    failures: BTreeMap<String, String>,
+    /// Why this node's network is not set up or not announced.
+    own_failure: Option<String>,
+    /// The nodes to whose pods a route is missing, each with the error.
+    unrouted: BTreeMap<String, String>,
 }
 
 impl Daemon {
     fn report(&self, rules: &Rules) {
-        if let Some(error) = rules.failure.as_ref().or(self.failures.values().next()) {
+        if let Some(error) = rules.failure.as_ref().or(self.own_failure.as_ref()) {
             self.config.attempts.failed(error);
+        } else if let Some((node, error)) = self.unrouted.first_key_value() {
+            let others = match self.unrouted.len() - 1 {
+                0 => String::new(),
+                count => format!(" and of {count} more"),
+            };
+            self.config.attempts.failed(format!(
+                "this node runs its pods, but has no route to the pods of Node {node}{others}: {error}"
+            ));
         } else if self.pod_network.is_some() {
             self.config.attempts.succeeded();
         }
@@ -182,58 +205,64 @@ impl Daemon {
         self.nodes.get("", name).and_then(|o| Node::decode(&o))
     }
 
-    async fn sync_node(&mut self, name: &str, rules: &mut Rules) -> anyhow::Result<()> {
-        if name == self.config.node_name {
-            self.sync_own_node(rules).await?;
-        }
-        self.follow_position()?;
-
-        // Synced again once this node has its lease.
-        let Some(pod_network) = &self.pod_network else { return Ok(()) };
-        let position = pod_network.position.clone();
-        self.sync_peer(name, &position)
-    }
-
     fn position(&self, own: &Node) -> Position {
         let nodes = || self.nodes.list(None).iter().filter_map(|node| Node::decode(node)).collect();
         Position::of(own, self.config.backend, nodes)
     }
 
     /// Syncs all other nodes if this node's site or its relay has changed.
-    fn follow_position(&mut self) -> anyhow::Result<()> {
-        let Some(own) = self.node(&self.config.node_name) else { return Ok(()) };
+    fn follow_position(&mut self) {
+        let Some(own) = self.node(&self.config.node_name) else { return };
         let position = self.position(&own);
-        if self.pod_network.as_ref().is_none_or(|have| have.position == position) {
-            return Ok(());
-        }
-
-        for other in self.nodes.list(None) {
-            self.sync_peer(other.name(), &position)?;
-        }
-        if let Some(pod_network) = &mut self.pod_network {
+        if let Some(pod_network) = self.pod_network.as_mut().filter(|have| have.position != position) {
             pod_network.position = position;
+            self.sync_peers();
         }
-        Ok(())
     }
 
-    fn sync_peer(&mut self, name: &str, position: &Position) -> anyhow::Result<()> {
+    fn sync_peers(&mut self) {
+        for node in self.nodes.list(None) {
+            self.sync_peer(node.name());
+        }
+    }
+
+    fn retry_routes(&mut self) {
+        for name in self.unrouted.keys().cloned().collect::<Vec<_>>() {
+            self.sync_peer(&name);
+        }
+    }
+
+    /// Sets or removes the routes to a node's pods, and records a failure in `unrouted`. Does nothing until this node
+    /// has its own network.
+    fn sync_peer(&mut self, name: &str) {
         let node = self.node(name).filter(|_| name != self.config.node_name && !self.config.is_offline);
-        let Some(pod_network) = &mut self.pod_network else { return Ok(()) };
-        for network in &mut pod_network.families {
+        let Some(PodNetwork { position, families, .. }) = &mut self.pod_network else { return };
+
+        let mut outcome = Ok(());
+        for network in families {
             let peer = node.as_ref().and_then(|n| position.peer(n, self.config.backend, network.family));
-            network.set(name, peer)?;
+            outcome = outcome.and(network.set(name, peer));
         }
-        Ok(())
+
+        let Err(error) = outcome else {
+            self.unrouted.remove(name);
+            return;
+        };
+        let error = format!("{error:#}");
+        if self.unrouted.get(name) != Some(&error) {
+            tracing::warn!(node = name, error, "failed to set the route to a node's pods; will retry");
+            self.unrouted.insert(name.to_owned(), error);
+        }
     }
 
-    /// Syncs all nodes, starting with this one.
-    async fn catch_up(&mut self, rules: &mut Rules) {
-        if let Err(error) = self.sync_own_node(rules).await {
-            // It is in the queue as well and will be retried from there.
-            tracing::warn!(
-                error = format!("{error:#}"),
-                "failed to set up this node's pod network; will retry"
-            );
+    /// Sets this node's network up and announces it. A failure is recorded, and retried through `queue`.
+    async fn sync_own_node(&mut self, rules: &mut Rules, queue: &WorkQueue<String>) {
+        self.own_failure = self.set_up_and_announce(rules).await.err().map(|error| format!("{error:#}"));
+        if let Some(error) = &self.own_failure {
+            tracing::warn!(error, "failed to set up this node's pod network; will retry");
+            queue.add_rate_limited(self.config.node_name.clone());
+        } else {
+            queue.forget(&self.config.node_name);
         }
     }
 
@@ -243,7 +272,7 @@ impl Daemon {
         families.filter_map(|family| node.subnet(family)).collect()
     }
 
-    async fn sync_own_node(&mut self, rules: &mut Rules) -> anyhow::Result<()> {
+    async fn set_up_and_announce(&mut self, rules: &mut Rules) -> anyhow::Result<()> {
         let Some(node) = self.node(&self.config.node_name) else { return Ok(()) };
         let leases = self.leases(&node);
         if leases.is_empty() {
@@ -252,6 +281,8 @@ impl Daemon {
         }
         if self.pod_network.as_ref().is_none_or(|have| have.leases != leases) {
             self.prepare(&node, leases, rules).await?;
+            self.sync_peers();
+            self.sweep();
         }
         let Some(pod_network) = &self.pod_network else { return Ok(()) };
         let own = pod_network.families.iter().map(|network| {
@@ -266,12 +297,25 @@ impl Daemon {
             node.patch(self.config.backend, &own.collect::<Vec<_>>(), rules.answers_probes(), &now)
         {
             tracing::debug!(pod_cidrs = ?pod_network.leases, "publishing the pod network on the Node");
-            self.api
-                .patch_status(&self.config.node_name, &PatchParams::default(), &Patch::Strategic(&patch))
+            let (params, patch) = (PatchParams::default(), Patch::Strategic(&patch));
+            let request = self.api.patch_status(&self.config.node_name, &params, &patch);
+            tokio::time::timeout(ANNOUNCE_WITHIN, request)
                 .await
+                .context("announcing the lease on the node")?
                 .context("announcing the lease on the node")?;
         }
         Ok(())
+    }
+
+    /// Removes what an earlier run left for deleted nodes, which is in no pod's way.
+    fn sweep(&mut self) {
+        for network in self.pod_network.iter_mut().flat_map(|pod_network| &mut pod_network.families) {
+            if let Some(cluster) = self.config.cluster_cidr(network.family)
+                && let Err(error) = network.sweep(cluster)
+            {
+                tracing::warn!(error = format!("{error:#}"), "failed to remove the routes to deleted nodes");
+            }
+        }
     }
 
     fn restore_forwarding(&self) {
@@ -301,13 +345,21 @@ impl Daemon {
     fn repair(&mut self) {
         let Some(pod_network) = &mut self.pod_network else { return };
         for network in &mut pod_network.families {
-            if let Err(error) = network.repair() {
-                tracing::warn!(
-                    error = format!("{error:#}"),
-                    "failed to repair this node's pod network after an interface or route changed; recreating it"
-                );
-                self.pod_network = None;
-                return;
+            match network.repair() {
+                // The retry that follows finds the error, if it lasts.
+                Ok(unrouted) => {
+                    for node in unrouted {
+                        self.unrouted.entry(node).or_insert_with(|| "the route was deleted".to_owned());
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(
+                        error = format!("{error:#}"),
+                        "failed to repair this node's pod network after an interface or route changed; recreating it"
+                    );
+                    self.pod_network = None;
+                    return;
+                }
             }
         }
         if pod_network.families.len() == pod_network.leases.len() {
@@ -328,6 +380,7 @@ impl Daemon {
     async fn prepare(&mut self, node: &Node, leases: Vec<IpNet>, rules: &mut Rules) -> anyhow::Result<()> {
         let config = self.config.clone();
         self.pod_network = None;
+        self.unrouted.clear();
         let position = self.position(node);
         if node.site().is_some() && position == Position::default() {
             tracing::warn!(
@@ -349,18 +402,7 @@ impl Daemon {
             };
             forwarding::enable(family, &mut netlink)?;
             let mac = node.tunnel_mac(family);
-            let mut network = Network::start(netlink, config.backend, config.tuning, external, *lease, mac)?;
-            for other in self.nodes.list(None) {
-                if other.name() == config.node_name || config.is_offline {
-                    continue;
-                }
-                let peer = Node::decode(&other).and_then(|n| position.peer(&n, config.backend, family));
-                network.set(other.name(), peer)?;
-            }
-            let cluster =
-                config.cluster_cidr(family).context("the lease is outside the configured networks")?;
-            network.sweep(cluster)?;
-            families.push(network);
+            families.push(Network::start(netlink, config.backend, config.tuning, external, *lease, mac)?);
         }
         match missing {
             Some(error) if families.is_empty() => return Err(error),
@@ -399,73 +441,173 @@ mod tests {
     use testkit::fake_api::FakeApi;
 
     use super::*;
+    use crate::config::Backend;
     use testkit::netns::{Namespace, privileged};
+
+    /// A node whose daemon runs until this is dropped. It has 192.0.2.1/24 and 2001:db8::1/64 on `eth0`.
+    struct Running {
+        node: Namespace,
+        _wire: Namespace,
+        dir: tempfile::TempDir,
+        attempts: liveness::Attempts,
+        stop: CancellationToken,
+        daemon: Option<std::thread::JoinHandle<()>>,
+    }
+
+    impl Running {
+        fn start(backend: Backend, api: &Arc<FakeApi>) -> Running {
+            let (node, wire, dir) = (Namespace::new(), Namespace::new(), tempfile::tempdir().unwrap());
+            node.sh(&format!(
+                "ip link add eth0 up type veth peer name eth0 netns {}
+                ip address add 192.0.2.1/24 dev eth0; ip address add 2001:db8::1/64 dev eth0 nodad",
+                wire.tid
+            ));
+            wire.sh("ip link set eth0 up");
+
+            let at = |name: &str| dir.path().join(name);
+            let config = Config {
+                backend,
+                cni_conf_dir: at("net.d"),
+                cni_bin_dir: at("bin"),
+                subnet_env: at("subnet.env"),
+                cni_state_dir: at("state"),
+                ..Config::of("n1", vec!["10.244.0.0/16".parse().unwrap(), "fd00:1::/56".parse().unwrap()])
+            };
+            let (attempts, stop) = (config.attempts.clone(), CancellationToken::new());
+            let (api, shutdown) = (api.clone(), stop.clone());
+            let daemon = node.run(move || {
+                std::thread::spawn(move || {
+                    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+                    runtime.block_on(async { run(config, api.client(&shutdown), shutdown).await.unwrap() });
+                })
+            });
+            Running { node, _wire: wire, dir, attempts, stop, daemon: Some(daemon) }
+        }
+
+        /// The destinations of the routes to other nodes' pods.
+        fn routes(&self) -> Vec<String> {
+            let all = self.node.run(|| Netlink::open().unwrap().routes().unwrap());
+            let to_pods = all.iter().filter(|route| route.dst.prefix_len() < route.dst.max_prefix_len());
+            let shown = to_pods.map(|route| route.dst.to_string());
+            shown.filter(|dst| dst.starts_with("10.244.") || dst.starts_with("fd00:1:")).collect()
+        }
+
+        fn reports(&self, text: &str) -> bool {
+            matches!(self.attempts.last(), liveness::Attempt::Failed(error) if error.contains(text))
+        }
+    }
+
+    impl Drop for Running {
+        fn drop(&mut self) {
+            self.stop.cancel();
+            let outcome = self.daemon.take().unwrap().join();
+            assert!(outcome.is_ok() || std::thread::panicking());
+        }
+    }
+
+    fn eventually(what: &str, check: &dyn Fn() -> bool) {
+        let begin = Instant::now();
+        while !check() {
+            assert!(begin.elapsed() < Duration::from_secs(60), "{what}");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    fn cidrs(number: u8) -> [String; 2] {
+        [format!("10.244.{number}.0/24"), format!("fd00:1:0:{number}::/64")]
+    }
+
+    fn own(number: Option<u8>) -> serde_json::Value {
+        json!({"metadata": {"name": "n1"}, "spec": {"podCIDRs": number.map_or(vec![], |n| cidrs(n).to_vec())},
+            "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}})
+    }
+
+    /// A Node that has announced the subnets with this `number`, and these public addresses.
+    fn other(name: &str, backend: Backend, number: u8, [v4, v6]: [&str; 2]) -> serde_json::Value {
+        let key = netlink::route::Key([number; 32]).to_base64();
+        let data = json!({"VNI": 1, "VtepMAC": format!("0e:11:22:33:44:{number:02}"), "PublicKey": key});
+        json!({"metadata": {"name": name, "annotations": {
+            "flannel.alpha.coreos.com/backend-data": data.to_string(),
+            "flannel.alpha.coreos.com/backend-type": backend.name(),
+            "flannel.alpha.coreos.com/kube-subnet-manager": "true",
+            "flannel.alpha.coreos.com/public-ip": v4,
+            "flannel.alpha.coreos.com/backend-v6-data": data.to_string(),
+            "flannel.alpha.coreos.com/public-ipv6": v6}},
+            "spec": {"podCIDRs": cidrs(number)}})
+    }
+
+    #[test]
+    fn a_node_without_a_route_fails_alone_in_its_family_and_is_retried() {
+        if !privileged() {
+            return;
+        }
+        let api = Arc::new(FakeApi::default());
+        api.put("nodes", &own(Some(1)));
+        api.put("nodes", &other("far", Backend::HostGw, 2, ["203.0.113.2", "2001:db8::2"]));
+        api.put("nodes", &other("near", Backend::HostGw, 3, ["192.0.2.3", "2001:db8::3"]));
+        let running = Running::start(Backend::HostGw, &api);
+
+        eventually("the report", &|| running.reports("no route to the pods of Node far"));
+        assert!(running.reports("203.0.113.2"));
+        assert!(running.dir.path().join("net.d/10-flannel.conflist").exists());
+        assert!(!api.patches.lock().is_empty(), "the node was not announced");
+        assert_eq!(running.routes(), ["10.244.3.0/24", "fd00:1:0:2::/64", "fd00:1:0:3::/64"]);
+
+        // No event tells the daemon of a new route.
+        running.node.sh("ip route add 203.0.113.0/24 dev eth0");
+        eventually("the retry", &|| running.attempts.last() == liveness::Attempt::Succeeded);
+        assert_eq!(running.routes()[0], "10.244.2.0/24");
+
+        running
+            .node
+            .sh("ip route del 10.244.3.0/24; ip route del 203.0.113.0/24; ip route del 10.244.2.0/24");
+        eventually("the failed repair", &|| running.reports("Node far"));
+        eventually("the other repair", &|| running.routes()[0] == "10.244.3.0/24");
+
+        api.put("nodes", &other("near", Backend::HostGw, 3, ["203.0.113.3", "2001:db8::3"]));
+        eventually("both failures", &|| running.reports("Node far and of 1 more"));
+        api.delete("nodes", "", "far");
+        api.delete("nodes", "", "near");
+        eventually("no failure", &|| running.attempts.last() == liveness::Attempt::Succeeded);
+        assert_eq!(running.routes(), [""; 0], "a route to an old address is left");
+    }
+
+    #[test]
+    fn a_node_with_this_nodes_subnet_is_refused_alone_by_every_backend() {
+        if !privileged() {
+            return;
+        }
+        let wireguard = Backend::Wireguard(Default::default());
+        for backend in [Backend::default(), Backend::HostGw, wireguard] {
+            if backend == wireguard && crate::modules::load_wireguard().is_err() {
+                prerequisites::kernel_lacks("WireGuard");
+                continue;
+            }
+            let api = Arc::new(FakeApi::default());
+            api.put("nodes", &own(Some(1)));
+            api.put("nodes", &other("copy", backend, 1, ["192.0.2.2", "2001:db8::2"]));
+            api.put("nodes", &other("near", backend, 3, ["192.0.2.3", "2001:db8::3"]));
+            let running = Running::start(backend, &api);
+
+            eventually("the report", &|| running.reports("Node copy"));
+            assert!(!api.patches.lock().is_empty(), "{backend:?}: the node was not announced");
+            assert_eq!(running.routes(), cidrs(3), "{backend:?}");
+        }
+    }
 
     #[test]
     fn acquires_its_lease_and_tracks_other_nodes() {
         if !privileged() {
             return;
         }
-        let (node, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
-        let wire = Namespace::new();
-        let far = wire.path.clone();
-        node.run(move || {
-            let ns = std::fs::File::open(far).unwrap();
-            let mut netlink = Netlink::open().unwrap();
-            netlink.create_veth("eth0", None, 1500, "eth0", None, std::os::fd::AsFd::as_fd(&ns)).unwrap();
-            let eth0 = netlink.link("eth0").unwrap().unwrap().index;
-            netlink.add_address(eth0, "192.0.2.1/24".parse().unwrap()).unwrap();
-            netlink.add_address(eth0, "2001:db8::1/64".parse().unwrap()).unwrap();
-        });
-        let at = |name: &str| dir.path().join(name);
-        let config = Config {
-            cni_conf_dir: at("net.d"),
-            cni_bin_dir: at("bin"),
-            subnet_env: at("subnet.env"),
-            cni_state_dir: at("state"),
-            ..Config::of("n1", vec!["10.244.0.0/16".parse().unwrap(), "fd00:1::/56".parse().unwrap()])
-        };
+        let other = |number: u8| other("n2", Backend::default(), number, ["192.0.2.2", "2001:db8::2"]);
         let api = Arc::new(FakeApi::default());
-        let own = |number: Option<u8>| {
-            let cidrs = number.map(|n| [format!("10.244.{n}.0/24"), format!("fd00:1:0:{n}::/64")]);
-            json!({"metadata": {"name": "n1"}, "spec": {"podCIDR": cidrs.as_ref().map(|c| &c[0]), "podCIDRs": cidrs},
-                "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}})
-        };
-        let other = |number: u8| {
-            let cidrs = [format!("10.244.{number}.0/24"), format!("fd00:1:0:{number}::/64")];
-            json!({"metadata": {"name": "n2", "annotations": {
-                "flannel.alpha.coreos.com/backend-data": "{\"VNI\":1,\"VtepMAC\":\"0e:11:22:33:44:55\"}",
-                "flannel.alpha.coreos.com/backend-type": "vxlan",
-                "flannel.alpha.coreos.com/kube-subnet-manager": "true",
-                "flannel.alpha.coreos.com/public-ip": "192.0.2.2",
-                "flannel.alpha.coreos.com/backend-v6-data": "{\"VNI\":1,\"VtepMAC\":\"0e:11:22:33:44:66\"}",
-                "flannel.alpha.coreos.com/public-ipv6": "2001:db8::2"}},
-                "spec": {"podCIDR": cidrs[0], "podCIDRs": cidrs}})
-        };
         api.put("nodes", &own(None));
         api.put("nodes", &other(2));
-        let stop = CancellationToken::new();
-        let (daemon_api, daemon_stop, daemon_config) = (api.clone(), stop.clone(), config.clone());
-        let daemon = node.run(move || {
-            std::thread::spawn(move || {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-                runtime.block_on(async {
-                    let client = daemon_api.client(&daemon_stop);
-                    run(daemon_config, client, daemon_stop).await.unwrap();
-                });
-            })
-        });
-        let eventually = |what: &str, check: &dyn Fn() -> bool| {
-            let begin = Instant::now();
-            while !check() {
-                assert!(begin.elapsed() < Duration::from_secs(5), "{what}");
-                std::thread::sleep(Duration::from_millis(10));
-            }
-        };
-        let routes = || -> Vec<String> {
-            let all = node.run(|| Netlink::open().unwrap().routes().unwrap());
-            all.iter().filter(|r| r.gateway.is_some()).map(|r| r.dst.to_string()).collect()
-        };
+        let running = Running::start(Backend::default(), &api);
+        let at = |name: &str| running.dir.path().join(name);
+        let routes = || running.routes();
+
         eventually("plugin links", &|| at("bin/flannel").is_symlink());
         std::thread::sleep(Duration::from_millis(50));
         assert!(!at("net.d/10-flannel.conflist").exists(), "ready without a lease");
@@ -494,7 +636,5 @@ mod tests {
         eventually("the new lease", &|| {
             std::fs::read_to_string(at("subnet.env")).unwrap().contains("FLANNEL_SUBNET=10.244.9.1/24")
         });
-        stop.cancel();
-        daemon.join().unwrap();
     }
 }

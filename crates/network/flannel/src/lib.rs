@@ -7,6 +7,7 @@
 //!
 //! # Invariants
 //!
+//! - A node's own network depends on no other node. The route to each node fails alone, in each IP family, and is retried.
 //! - Only `host_firewall` writes into other programs' firewall tables. It does so just before a chain's default action,
 //!   so the administrator's rules win.
 

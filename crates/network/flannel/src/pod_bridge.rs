@@ -8,7 +8,8 @@ use ipnet::IpNet;
 use netlink::pod_ports;
 use netlink::route::{Link, Mac, Netlink};
 
-/// Restores the bridge, its gateway addresses and its ports. Does nothing on a node without pods.
+/// Restores the bridge, its gateway addresses and its ports. Does nothing on a node without pods. Continues
+/// after a port or address that fails, and returns the first error.
 pub fn restore(leases: &[IpNet]) -> anyhow::Result<()> {
     let mut netlink = Netlink::open().context("opening netlink")?;
     let links = netlink.links().context("listing links")?;
@@ -29,21 +30,20 @@ pub fn restore(leases: &[IpNet]) -> anyhow::Result<()> {
         netlink.set_up(bridge.index).context("setting the bridge up")?;
     }
 
+    let mut outcome = Ok(());
     for port in ports.iter().filter(|port| port.master.is_none()) {
         tracing::warn!(interface = port.name, "a pod's interface was detached from {BRIDGE}; reattaching it");
-        netlink
-            .attach(port.index, bridge.index)
-            .and_then(|()| netlink.set_hairpin(port.index, true))
-            .with_context(|| format!("attaching {}", port.name))?;
+        let attached =
+            netlink.attach(port.index, bridge.index).and_then(|()| netlink.set_hairpin(port.index, true));
+        outcome = outcome.and(attached.with_context(|| format!("attaching {}", port.name)));
     }
 
     for lease in leases {
         let gateway = IpNet::new(first_address(*lease), lease.prefix_len())?;
-        netlink
-            .add_address(bridge.index, gateway)
-            .with_context(|| format!("adding the address {gateway}"))?;
+        let added = netlink.add_address(bridge.index, gateway);
+        outcome = outcome.and(added.with_context(|| format!("adding the address {gateway}")));
     }
-    Ok(())
+    outcome
 }
 
 /// Creates the bridge with the MAC address that the plugin gives it, which pods have cached.
@@ -93,5 +93,26 @@ mod tests {
             assert!(node.ask_within("10.244.0.2:80", Duration::from_secs(30)).is_ok(), "{damage}");
         }
         assert_eq!(link("vethother").unwrap().master, None);
+    }
+
+    #[test]
+    fn a_port_that_cannot_be_attached_keeps_no_other_pod_from_its_gateway() {
+        if !privileged() {
+            return;
+        }
+        let [node, pod] = [(); 2].map(|()| Namespace::new());
+        // A bridge refuses a link that carries a macvlan.
+        node.sh(&format!(
+            "ip link add vethpod0af40003 type veth peer name other
+            ip link add busy link vethpod0af40003 type macvlan
+            ip link add vethpod0af40002 up type veth peer name eth0 netns {}",
+            pod.tid
+        ));
+        pod.sh("ip link set eth0 up; ip address add 10.244.0.2/24 dev eth0");
+        pod.serve(80, "pod");
+
+        let error = node.run(|| restore(&["10.244.0.0/24".parse().unwrap()])).unwrap_err();
+        assert_eq!(error.to_string(), "attaching vethpod0af40003");
+        assert!(node.ask_within("10.244.0.2:80", Duration::from_secs(30)).is_ok());
     }
 }

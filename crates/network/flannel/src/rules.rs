@@ -108,16 +108,18 @@ impl Rules {
         if !self.masquerade {
             return Ok(());
         }
+
+        let mut outcome = Ok(());
         for lease in &self.leases {
             let family = masquerade::family(lease);
             if let Some(cluster) = self.cluster.iter().find(|cluster| masquerade::family(cluster) == family) {
-                let outcome =
+                let synced =
                     self.driver.sync(family, "", || vec![masquerade::script(*cluster, *lease)]).await;
-                self.failure = outcome.as_ref().err().map(ToString::to_string);
-                outcome?;
+                outcome = outcome.and(synced.map(drop));
             }
         }
-        Ok(())
+        self.failure = outcome.as_ref().err().map(ToString::to_string);
+        outcome
     }
 
     /// Idempotent, so the events from its own changes trigger only one more check.

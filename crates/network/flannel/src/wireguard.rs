@@ -128,12 +128,13 @@ impl Device {
 
     /// Removes peers that a previous run left for deleted nodes.
     pub fn sweep(&mut self, wanted: &[Peer]) -> io::Result<()> {
+        let mut outcome = Ok(());
         for key in self.peers()? {
             if !wanted.iter().any(|peer| peer.has_key(key)) {
-                self.wireguard.remove_peer(self.index, key)?;
+                outcome = outcome.and(self.wireguard.remove_peer(self.index, key));
             }
         }
-        Ok(())
+        outcome
     }
 }
 
