@@ -66,6 +66,7 @@ pub fn is_up(facts: &Facts, name: &str) -> Flow {
             .end();
     };
 
+    check_not_merely_silent(facts, node)?;
     let silence = match node.condition("Ready", "Unknown") {
         Some(ready) => {
             Some(format!("stopped reporting {} ago", span(facts.since(ready, "lastTransitionTime"))))
@@ -91,6 +92,31 @@ pub fn is_up(facts: &Facts, name: &str) -> Flow {
         }
         None => Ok(()),
     }
+}
+
+/// Ends the chain if a node has stopped reporting its status, but still renews its Lease. Its machine runs then, and
+/// must be neither started nor removed.
+pub fn check_not_merely_silent(facts: &Facts, node: &Value) -> Flow {
+    let Some(ready) = node.condition("Ready", "Unknown") else { return Ok(()) };
+    let path = format!("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{}", node.name());
+    let Some(lease) = facts.path(&path).optional()?.flatten() else { return Ok(()) };
+    let Some(renewed) = lease.time("spec.renewTime") else { return Ok(()) };
+
+    // The time in the Lease is from the node's clock, so only a renewal near the present counts.
+    let (age, silence) = (facts.now.duration_since(renewed), facts.since(ready, "lastTransitionTime"));
+    if age.as_secs().abs() >= lease.int("spec.leaseDurationSeconds") || age >= silence {
+        return Ok(());
+    }
+
+    let id = node.id();
+    broken(
+        "node-not-ready",
+        id.clone(),
+        format!("{id} runs, but stopped reporting its status {} ago.", span(silence)),
+    )
+    .with(["It still renews its Lease, so its machine is on and reaches a server."])
+    .fix("See isopod logs on that machine.")
+    .end()
 }
 
 pub fn has_room(facts: &Facts, name: &str) -> Flow {

@@ -315,6 +315,22 @@ async fn a_dead_machine_that_is_still_ready_accounts_for_its_pods_and_for_replic
 }
 
 #[tokio::test]
+async fn a_node_that_renews_its_lease_is_not_taken_for_a_machine_that_is_off() {
+    let cluster = Cluster::start().await;
+    let silent = "{conditions: [{type: Ready, status: Unknown, lastTransitionTime: '2020-01-01T00:00:00Z'}]}";
+    cluster.run("default", &format!("put Node/b {{}}\nstatus Node/b {silent}")).await;
+
+    for (age_seconds, cause) in [(0, "node-not-ready"), (1000, "node-down"), (-1000, "node-down")] {
+        let renewed = jiff::Timestamp::now() - jiff::SignedDuration::from_secs(age_seconds);
+        let lease = format!("put Lease/b {{spec: {{leaseDurationSeconds: 600, renewTime: '{renewed:.6}'}}}}");
+        cluster.run("kube-node-lease", &lease).await;
+
+        let answer = ask(&cluster.admin, "default", "node/b").await.unwrap();
+        assert_eq!(answer.steps.last().unwrap().cause, Some(cause), "{age_seconds}: {answer}");
+    }
+}
+
+#[tokio::test]
 async fn an_ingress_is_broken_when_no_node_runs_the_proxy() {
     let cluster = Cluster::start().await;
     cluster.add_namespace("shop").await;
