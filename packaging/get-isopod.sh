@@ -70,6 +70,8 @@ choose_role() { # FLAG...
 
   if [ "$role" = install ]; then
     [ -z "$*$server$token" ] || fail "the command install starts nothing, so it takes no flags, server or token"
+  elif [ "$role $current" = 'server agent' ]; then
+    fail "this machine already has the role agent. To make it a server, copy server-token from a server, and run isopod up --token-file server-token"
   elif [ "$role" != "${current:-$role}" ]; then
     fail "this machine already has the role $current. To start over without its data, run isopod down --purge and delete $FLAGS_FILE"
   elif [ "$role" = agent ]; then

@@ -75,7 +75,7 @@ impl Config {
     }
 
     /// The URL of this server's member of the store.
-    pub(crate) fn peer_url(&self) -> String {
+    pub fn peer_url(&self) -> String {
         url(self.address, PEER_PORT)
     }
 

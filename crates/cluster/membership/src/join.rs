@@ -15,6 +15,7 @@ use crate::agreement;
 use crate::discovery::{self, server_url};
 use crate::life;
 use crate::members::{Joined, Joining, PATH};
+use crate::peer_port;
 use crate::protocol;
 use crate::token::{self, ServerToken};
 use crate::{Config, ENCRYPTION_FLAG};
@@ -63,6 +64,35 @@ pub async fn find_willing(config: &Config, known: &[String]) -> Result<String> {
     let body = &json!({ "check": joining(config) });
     let asked = first_of(&servers, &tokens, |server, token| request::<Value>(config, server, token, body));
     Ok(asked.await?.0.to_owned())
+}
+
+/// Checks that `--server` would admit this machine, which has no store yet, and that it and the servers reach each
+/// other's peer ports. Returns that server. Changes nothing, but pins a chosen token.
+pub async fn check_new_server(config: &Config) -> Result<String> {
+    let pinned = tokio::time::timeout(JOIN_TIMEOUT, token::pin_chosen(config)).await;
+    pinned.context("the server does not answer")??;
+
+    let address = (config.address, crate::PEER_PORT);
+    let listener = match config.has_external_datastore {
+        true => None,
+        false => Some(tokio::net::TcpListener::bind(address).await.context("listen on the peer port")?),
+    };
+    let (servers, tokens) = (candidates(config, &[])?, tokens(config)?);
+    let body = &json!({ "check": joining(config), "listens": listener.is_some() });
+    let (server, _, peers): (_, _, Option<Vec<String>>) =
+        first_of(&servers, &tokens, |server, token| request(config, server, token, body)).await?;
+
+    for url in peers.unwrap_or_default() {
+        if let Err(error) = peer_port::connect(&url).await {
+            bail!(peer_port::describe_failure("this machine", &url, &error));
+        }
+    }
+    Ok(server.to_owned())
+}
+
+/// Whether a request has failed because no server has answered it.
+pub fn is_unanswered(error: &anyhow::Error) -> bool {
+    !is_final(error) && !error.is::<Deferred>()
 }
 
 fn candidates(config: &Config, known: &[String]) -> Result<Vec<String>> {

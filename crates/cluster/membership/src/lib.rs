@@ -24,6 +24,7 @@ pub mod join;
 pub mod join_token;
 pub mod life;
 pub mod members;
+mod peer_port;
 mod protocol;
 mod store;
 pub mod tasks;

@@ -37,6 +37,10 @@ const REPLICATED_FORMAT: &str = "3 ";
 /// What to do with a server whose store is useless while the cluster works.
 pub const REJOIN: &str = "To let it join again, run isopod server rejoin, which replaces only its store";
 
+/// What to do if the servers no longer find each other, because most of them have new addresses.
+pub const NEW_NETWORK: &str = "If the whole network has new addresses, run isopod down, isopod server --cluster-reset and \
+    isopod up on one server only, and then isopod server rejoin --server NEW_URL on the others";
+
 /// What the store's directory holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Store {

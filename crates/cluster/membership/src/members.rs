@@ -47,6 +47,9 @@ pub struct Joining {
 #[derive(Deserialize)]
 struct Check {
     check: Joining,
+    /// Whether the machine listens at its peer URL, so that the connection can be tried. 0.6.0 ignores this.
+    #[serde(default)]
+    listens: bool,
 }
 
 /// The response to a join request.
@@ -91,7 +94,8 @@ impl Servers {
         match method {
             Method::GET => value(&self.list().await?),
             Method::POST => match read::<Check>(&body) {
-                Ok(Check { check }) => value(&self.check(&check).await?),
+                Ok(Check { check, listens: false }) => value(&self.check(&check).await?),
+                Ok(Check { check, listens: true }) => value(&self.check_with_connection(&check).await?),
                 Err(_) => value(&self.admit(read(&body)?).await?),
             },
             Method::DELETE => value(&self.remove(read(&body)?).await?),
@@ -136,6 +140,19 @@ impl Servers {
             )));
         }
         all_others_answer(&members, &answering, joining)
+    }
+
+    /// As [`Servers::check`], and connects to the machine. Returns the peer URLs that it must reach in turn.
+    async fn check_with_connection(&self, joining: &Joining) -> Result<Vec<String>, Status> {
+        self.check(joining).await?;
+        let Some(member) = &self.member else { return Ok(Vec::new()) };
+
+        if let Err(error) = crate::peer_port::connect(&joining.url).await {
+            let from = format!("the server {}", self.config.name);
+            return Err(Status::bad_request(crate::peer_port::describe_failure(&from, &joining.url, &error)));
+        }
+        let others = member.engine.members().into_iter().filter(|record| !joining.replaces(record));
+        Ok(others.flat_map(|record| record.peer_urls).collect())
     }
 
     async fn admit(&self, joining: Joining) -> Result<Joined, Status> {

@@ -20,6 +20,8 @@ const ELECTION: Duration = Duration::from_millis(400);
 /// How often the servers' data is compared.
 const COMPARE_EVERY: Duration = Duration::from_secs(3600);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a server that has moved waits for the others, only to choose its advice.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 /// How soon a change of the members reaches the marker.
 const REMEMBER_EVERY: Duration = Duration::from_secs(1);
 
@@ -134,10 +136,8 @@ pub async fn take_seat(
     let is_alone = engine.members().len() == 1;
     let moved_from = own().map(|record| record.peer_urls).filter(|urls| !urls.contains(&url));
     if let Some(old) = moved_from.as_ref().filter(|_| !is_alone) {
-        bail!(
-            "this server is at {url} now, but the others know it at {}. Give it its old address, or run isopod server rejoin",
-            old.join(",")
-        );
+        let advice = advice_after_move(&engine.members(), id, &await_answers(member).await);
+        bail!("this server is at {url} now, but the others know it at {}. {advice}", old.join(","));
     }
 
     let marker = Marker::read(&config.data_dir)?.unwrap_or_default();
@@ -171,6 +171,38 @@ pub async fn take_seat(
 
     remember_peers(config, &engine.members(), id)?;
     life::settled(&config.data_dir)
+}
+
+/// The other members that answer soon. Just after the start, the connections to them are not open yet.
+async fn await_answers(member: &Member) -> Vec<u64> {
+    let mut answering = Vec::new();
+    let asking = async {
+        while answering.len() + 1 < member.engine.members().len() {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            answering = member.engine.answering().await;
+        }
+    };
+    let _ = tokio::time::timeout(ANSWERS_WITHIN, asking).await;
+    answering
+}
+
+/// What to do with the member `own`, whose address has changed. A rejoin needs a quorum of the others.
+fn advice_after_move(members: &[Record], own: u64, answering: &[u64]) -> String {
+    if is_majority(members, |id| id != own && answering.contains(&id)) {
+        return "Give it its old address, or run isopod server rejoin".into();
+    }
+
+    let silent = members.iter().filter(|record| record.id != own && !answering.contains(&record.id));
+    let silent = silent.map(label).collect::<Vec<_>>().join(", ");
+    if silent.is_empty() {
+        return "The others have no quorum without it. Give it its old address, or run isopod down, isopod server \
+                --cluster-reset and isopod up on another server, and then isopod server rejoin here"
+            .into();
+    }
+    format!(
+        "There is no answer from {silent}. If only this server has moved, start the others, and run isopod server rejoin. {}",
+        life::NEW_NETWORK
+    )
 }
 
 /// Fails if waiting cannot help.
@@ -209,7 +241,8 @@ async fn await_quorum(marker: &Marker, member: &Member) -> Result<()> {
         } else {
             format!(
                 "waiting for a quorum: no answer from {} on port {PEER_PORT}. Check the servers' clocks. If the cluster was \
-                 restored, run isopod server rejoin. If those servers are permanently lost, run isopod server --cluster-reset",
+                 restored, run isopod server rejoin. If those servers are permanently lost or have new addresses, run \
+                 isopod server --cluster-reset on one server only",
                 silent.join(", ")
             )
         };
@@ -250,5 +283,20 @@ pub fn keyring_members(own: Arc<Member>) -> keyring::Members {
     keyring::Members {
         own_id: own.header.member_id,
         list: Box::new(move || own.engine.members().into_iter().map(describe).collect()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_that_has_moved_is_told_to_rejoin_only_if_the_others_can_admit_it() {
+        let members = [1, 2, 3].map(|id| Record { id, name: format!("s{id}"), ..Record::default() });
+
+        assert!(!advice_after_move(&members, 1, &[2, 3]).contains("--cluster-reset"));
+        assert!(advice_after_move(&members, 1, &[]).contains(life::NEW_NETWORK));
+        assert!(advice_after_move(&members, 1, &[2]).contains("no answer from s3."));
+        assert!(advice_after_move(&members[..2], 1, &[2]).contains("no quorum without it"));
     }
 }

@@ -15,6 +15,9 @@ pub struct Cluster {
     pub servers: Vec<String>,
     /// Flags that all nodes share with the server, by their names.
     pub settings: BTreeMap<String, String>,
+    /// The agent's own flags at its last start, as in [`crate::Config::flags`]. 0.6.0 and earlier save none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flags: Option<BTreeMap<String, Vec<String>>>,
 }
 
 /// The file of a [`Cluster`]. After a downgrade, an agent would refuse an unknown flag among the settings.

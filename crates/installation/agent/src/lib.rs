@@ -46,8 +46,7 @@ use node::{Node, requirements};
 use tokio_util::sync::CancellationToken;
 
 use crate::bootstrap::{bootstrap, denied, regain};
-use crate::cluster::Cluster;
-pub use crate::cluster::has_joined;
+pub use crate::cluster::{Cluster, has_joined};
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
 /// How long a joined agent waits for a server before starting from its saved state.
@@ -66,6 +65,8 @@ pub struct Config {
     pub trash_retention: Option<Duration>,
     /// The agent replaces its cluster-wide part with what the servers publish.
     pub node: node::Config,
+    /// The flags that no file has, without the token. They are saved, so that `isopod up` can start the agent again.
+    pub flags: BTreeMap<String, Vec<String>>,
 }
 
 impl Config {
@@ -302,7 +303,7 @@ async fn try_join(
         return Err(Failure::Refused(assumed.conflicts.join("; ")));
     }
     let certificates = &Certificates { addresses: assumed.ips(), ..certificates.clone() };
-    let cluster = Cluster { servers, settings };
+    let cluster = Cluster { servers, settings, flags: Some(config.flags.clone()) };
     cluster.save(&config.node.data_dir).map_err(Failure::Unavailable)?;
     for identity in Identity::ALL {
         if certificates.stored(identity).is_none() {
@@ -322,6 +323,15 @@ async fn settings(client: &kube::Client) -> Result<BTreeMap<String, String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_flags_that_an_agent_has_saved_are_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let stored = r#"{"servers":[],"settings":{},"flags":{"node-label":["a=b","c=d"]}}"#;
+        std::fs::write(Cluster::file(dir.path()), stored).unwrap();
+
+        assert_eq!(Cluster::load(dir.path()).unwrap().flags.unwrap()["node-label"], ["a=b", "c=d"]);
+    }
 
     #[test]
     fn newer_settings_are_saved_where_earlier_releases_do_not_read_them() {

@@ -90,28 +90,37 @@ fn program(command: &str) -> Option<PathBuf> {
 
 /// Enables and starts the unit. Returns the server's PID.
 pub async fn start() -> Result<i32> {
+    enable_and_start(SERVER).await
+}
+
+/// Enables and starts the agent's unit. Returns the agent's PID.
+pub async fn start_agent() -> Result<i32> {
+    enable_and_start(AGENT).await
+}
+
+async fn enable_and_start(unit: &str) -> Result<i32> {
     systemctl(&["daemon-reload"]).await?;
-    systemctl(&["enable", "--quiet", SERVER]).await?;
+    systemctl(&["enable", "--quiet", unit]).await?;
     // systemd does not sync the link that starts the unit at boot.
     let units = std::fs::File::open("/etc/systemd/system");
     let synced = units.and_then(|units| Ok(nix::unistd::syncfs(units)?));
     synced.context("sync /etc/systemd/system")?;
-    systemctl(&["start", "--no-block", SERVER]).await?;
+    systemctl(&["start", "--no-block", unit]).await?;
 
     let began = Instant::now();
     let mut has_explained = false;
     while began.elapsed() < STARTS_WITHIN {
-        match Start::of(&properties(SERVER, "MainPID,ActiveState,SubState,Job").await) {
+        match Start::of(&properties(unit, "MainPID,ActiveState,SubState,Job").await) {
             Start::Running(pid) => return Ok(pid),
             Start::Failed => {
                 let log = log_tail().await;
                 // Otherwise systemd would keep restarting it.
                 stop(Path::new(RUN_DIR), None).await?;
-                bail!("systemd failed to start {SERVER}:\n{log}");
+                bail!("systemd failed to start {unit}:\n{log}");
             }
             Start::Waiting if !has_explained && began.elapsed() > QUIET => {
                 print_line!(
-                    "waiting for systemd to start {SERVER}; systemctl list-jobs shows what comes first"
+                    "waiting for systemd to start {unit}; systemctl list-jobs shows what comes first"
                 );
                 has_explained = true;
             }
@@ -120,9 +129,9 @@ pub async fn start() -> Result<i32> {
     }
 
     // The caller takes its flags back, and the server must not start later without them.
-    systemctl(&["disable", "--quiet", "--now", SERVER]).await?;
+    systemctl(&["disable", "--quiet", "--now", unit]).await?;
     bail!(
-        "systemd has not begun to run {SERVER} after {} s, so the start was cancelled. See systemctl list-jobs",
+        "systemd has not begun to run {unit} after {} s, so the start was cancelled. See systemctl list-jobs",
         STARTS_WITHIN.as_secs()
     )
 }
@@ -156,11 +165,19 @@ impl Start {
     }
 }
 
-/// The last lines that the unit logged.
+/// The last lines that the units of the server and the agent logged.
 pub async fn log_tail() -> String {
-    let output =
-        Command::new("journalctl").args(["-u", SERVER, "-n", "15", "-o", "cat", "--no-pager"]).output().await;
+    let output = Command::new("journalctl")
+        .args(["-u", SERVER, "-u", AGENT, "-n", "15", "-o", "cat", "--no-pager"])
+        .output()
+        .await;
     output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+}
+
+/// The service that has started this process, and would start it again.
+pub async fn with_main_process(pid: i32) -> Option<String> {
+    let unit = of_process(pid).filter(|_| systemd_runs())?;
+    (properties(&unit, "MainPID").await.get("MainPID") == Some(&pid.to_string())).then_some(unit)
 }
 
 /// Stops and disables the units that run a server with this run directory. If only the process were killed, systemd
@@ -170,10 +187,8 @@ pub async fn stop(run_dir: &Path, server: Option<i32>) -> Result<()> {
         return Ok(());
     }
     let mut units = Vec::new();
-    if let Some(unit) = server.and_then(of_process)
-        && properties(&unit, "MainPID").await.get("MainPID").and_then(|pid| pid.parse().ok()) == server
-    {
-        units.push(unit);
+    if let Some(pid) = server {
+        units.extend(with_main_process(pid).await);
     }
     if run_dir == Path::new(RUN_DIR) {
         // A unit that is waiting to restart has no process.

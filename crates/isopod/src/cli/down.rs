@@ -13,7 +13,7 @@ use node::usual_paths::UsualPaths;
 use terminal::{Consent, note, print_line};
 
 use crate::cli::down_plan::Teardown;
-use crate::cli::installation::{Installation, Local, Outage, Scope};
+use crate::cli::installation::{Installation, Local, Outage, Role, Scope};
 use crate::cli::{impact, local_cluster, rehearsal};
 use crate::settings::ClusterPaths;
 
@@ -77,7 +77,7 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
         teardown.impact = Box::pin(read_impact(local, &own_node, options)).await;
     }
 
-    let is_agent = local.is_worker();
+    let role = local.role();
     let exists = local.exists() || record.is_some() || !teardown.is_harmless();
     if let Some(other) = installation.other_in(Scope::Admin) {
         note!(
@@ -89,17 +89,19 @@ pub async fn run(installation: &Installation, options: Options) -> Result<()> {
     let consent = Consent { yes: options.consent.yes || teardown.is_harmless(), ..options.consent };
     let act = async || match &local.plan {
         Some(plan) => local_cluster::down(plan, &paths.kubeconfig, options).await,
-        None => end_machine(&paths, record.as_ref(), options).await,
+        None => end_machine(&paths, record.as_ref(), &role, options).await,
     };
     let check = async |_: &()| teardown.check_outcome(local);
 
     if consent.carry_out(&installation.name_for_plan(), &teardown, act, check).await?.is_some() {
         teardown.volumes.iter().for_each(|volume| print_line!("deleted the volume {}", volume.display()));
         if exists {
-            print_line!(
-                "the cluster is down{}",
-                if is_agent { " on this machine, which is an agent" } else { "" }
-            );
+            let extent = match role {
+                Role::Agent { .. } => " on this machine, which is an agent",
+                Role::OneOfSeveral { .. } => " on this machine, which is one of its servers",
+                Role::OnlyServer => "",
+            };
+            print_line!("the cluster is down{extent}");
         } else {
             print_line!("this machine has no cluster in {}, so none was stopped", local.data_dir.display());
         }
@@ -137,7 +139,12 @@ pub fn without_cluster(outage: Outage, options: Options) -> Result<()> {
     Ok(())
 }
 
-async fn end_machine(paths: &ClusterPaths, record: Option<&Record>, options: Options) -> Result<()> {
+async fn end_machine(
+    paths: &ClusterPaths,
+    record: Option<&Record>,
+    role: &Role,
+    options: Options,
+) -> Result<()> {
     let Options { purge, force, .. } = options;
     let data_dir = record.map_or(&paths.data_dir, |record| &record.data_dir).clone();
 
@@ -148,7 +155,7 @@ async fn end_machine(paths: &ClusterPaths, record: Option<&Record>, options: Opt
     }
     unit::stop(&paths.run_dir, run_dir::server(&paths.run_dir)).await?;
     if let Some(pid) = run_dir::server(&paths.run_dir) {
-        print_line!("stopping the server (process {pid})");
+        print_line!("stopping the {} (process {pid})", role.noun());
         process::end(pid, SERVER_ENDS_WITHIN, || run_dir::server(&paths.run_dir) == Some(pid)).await?;
     }
     departure::unmark(&paths.run_dir);

@@ -17,6 +17,9 @@ pub struct Teardown {
     /// The nodes whose pods may be running.
     nodes: Vec<String>,
     force: bool,
+    /// Whether the cluster may go on without this machine.
+    #[serde(skip)]
+    has_other_servers: bool,
     /// The directories that are purged.
     data_dirs: Vec<PathBuf>,
     pub volumes: Vec<PathBuf>,
@@ -27,7 +30,8 @@ pub struct Teardown {
 impl Teardown {
     /// Fails before anything is stopped if a directory to purge is not Isopod's.
     pub fn survey(local: &Local, purge: bool, force: bool) -> Result<Teardown> {
-        let mut teardown = Teardown { force, ..Teardown::default() };
+        let mut teardown =
+            Teardown { force, has_other_servers: local.has_other_servers(), ..Teardown::default() };
         for machine in &local.machines {
             teardown.processes.extend(machine.process());
             teardown.nodes.extend(machine.name.clone().filter(|_| machine.record.is_some()));
@@ -115,11 +119,15 @@ impl terminal::Plan for Teardown {
     }
 
     fn question(&self) -> String {
+        let subject =
+            if self.has_other_servers { "this machine's part of the cluster" } else { "the cluster" };
         if self.data_dirs.is_empty() {
-            return "Stop the cluster? Its objects and volumes stay.".into();
+            return format!("Stop {subject}? Its objects and volumes stay.");
         }
+
+        let owner = if self.has_other_servers { "this machine's" } else { "the cluster's" };
         let volumes = terminal::count(self.volumes.len(), "volume");
-        format!("Delete the cluster's state and {volumes}? This cannot be undone.")
+        format!("Delete {owner} state and {volumes}? This cannot be undone.")
     }
 }
 

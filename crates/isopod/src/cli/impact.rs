@@ -21,18 +21,21 @@ pub async fn read_facts(local: &Local, name: &str, within: Duration) -> Facts {
 
 async fn reader(local: &Local, name: &str) -> Result<Reader> {
     if !local.is_worker() {
-        return Ok(Reader::Administrator { client: connect(&local.own_kubeconfig()).await?, servers: None });
+        return Ok(Reader::Administrator {
+            client: connect(local, &local.own_kubeconfig()).await?,
+            servers: None,
+        });
     }
 
     let pki = local.data_dir.join("pki");
     Ok(Reader::Agent {
         node: name.to_owned(),
-        kubelet: connect(&pki.join("node.kubeconfig")).await?,
-        kube_proxy: connect(&pki.join("kube-proxy.kubeconfig")).await?,
+        kubelet: connect(local, &pki.join("node.kubeconfig")).await?,
+        kube_proxy: connect(local, &pki.join("kube-proxy.kubeconfig")).await?,
     })
 }
 
-async fn connect(kubeconfig: &Path) -> Result<kube::Client> {
+async fn connect(local: &Local, kubeconfig: &Path) -> Result<kube::Client> {
     let config = client::kubeconfig::config(client::kubeconfig::read(kubeconfig)?).await?;
-    Ok(client::connect(config)?)
+    Ok(client::connect(local.role().with_ready_server(config).await)?)
 }

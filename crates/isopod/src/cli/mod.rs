@@ -34,6 +34,7 @@ mod node_check;
 mod notifications;
 mod policy;
 mod private_ca;
+mod promotion;
 mod published_ports;
 mod rehearsal;
 mod rejoin;
@@ -51,6 +52,7 @@ mod token;
 mod tools;
 mod undo;
 mod up;
+mod up_agent;
 mod update;
 mod upgrade;
 mod volume;
@@ -419,8 +421,13 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
     };
 
     match cli.command {
-        Command::Up { restart: true } => Box::pin(restart::run(server()?, settings()?)).await,
-        Command::Up { restart: false } => up::run(server()?, settings()?).await,
+        Command::Up { restart } => match Installation::to_start(settings()?)? {
+            local if local.is_worker() => {
+                Box::pin(up_agent::run(&local, server()?, settings()?, restart)).await
+            }
+            _ if restart => Box::pin(restart::run(server()?, settings()?)).await,
+            _ => up::run(server()?, settings()?).await,
+        },
         Command::Adopt(flags) => Box::pin(adopt::run(*flags, settings()?)).await,
         Command::Status(flags) => status::run(&cluster()?, flags).await,
         Command::Notify { command: notifications::Command::Test } => notifications::test(&cluster()?).await,
@@ -468,7 +475,7 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
         Command::Agent => {
             let (flags, _) = settings()?.complete::<AgentFlags>()?;
             ::adopt::check_may_start(&flags.data_dir)?;
-            agent::run(&flags.into_config()).await
+            agent::run(&flags.into_config(up_agent::flags_to_save(settings()?))).await
         }
         Command::SecretsEncrypt { command } => secrets_encrypt::run(&cluster()?, command).await,
         Command::Certificates { command } => certificates::run(&cluster()?, &command).await,
@@ -479,6 +486,9 @@ async fn run(invocation: Invocation) -> anyhow::Result<()> {
             servers::run(&cluster()?, &command).await
         }
         Command::Server { command: None, consent } => {
+            if server()?.cluster_reset {
+                Installation::to_start(settings()?)?.refuse_agent()?;
+            }
             if !cluster_reset::may_start(server()?.cluster_reset, &server()?.data_dir, consent)? {
                 return Ok(());
             }

@@ -25,6 +25,7 @@ fn plan(source: Option<&str>, is_running: bool) -> Steps {
 }
 
 pub async fn run(installation: &Installation, consent: Consent) -> Result<()> {
+    installation.local()?.refuse_agent()?;
     let machine = installation.local()?.first();
     let parts = installation.server()?;
     let data_dir = &machine.data_dir;
@@ -51,6 +52,11 @@ pub async fn run(installation: &Installation, consent: Consent) -> Result<()> {
             terminal::note!("continuing the join that has begun, because a new one is refused: {error:#}");
             None
         }
+        Err(error) if join::is_unanswered(&error) && !parts.has_external_datastore() => bail!(
+            "nothing was changed, because no other server answers: {error:#}. Start them, or name one that runs with \
+             --server. {}",
+            life::NEW_NETWORK
+        ),
         Err(error) if marker.stage == Some(Stage::Member) && machine.process().is_none() => {
             bail!(
                 "nothing was changed: {error:#}. If an interrupted rejoin has filled this server's store, continue with isopod up"

@@ -54,7 +54,7 @@ fn present_port(run_dir: &Path) -> Option<u16> {
 }
 
 /// Whether a process has the output that `up` gives to a server in the background.
-fn writes_to(log_file: &Path, pid: i32) -> bool {
+pub fn writes_to(log_file: &Path, pid: i32) -> bool {
     let Ok(output) = std::fs::read_link(format!("/proc/{pid}/fd/2")) else { return false };
     log_file.canonicalize().is_ok_and(|log| log == output)
 }

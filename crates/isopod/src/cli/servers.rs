@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use client::{Api, JsonApi};
+use health::impact::{Facts, Impact, Reader};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::DeleteParams;
 use membership::members::{PATH, Removal, Server};
@@ -41,7 +42,7 @@ fn has_node(name: &str) -> bool {
 }
 
 /// `servers` is empty with an external datastore, where only the removal itself finds a wrong name.
-fn plan_removal(servers: &[Server], name: &str) -> Result<Steps> {
+fn plan_removal(servers: &[Server], name: &str, impact: &Impact) -> Result<Steps> {
     let server = servers.iter().find(|server| is_called(server, name));
     ensure!(
         server.is_some() || servers.is_empty(),
@@ -51,13 +52,36 @@ fn plan_removal(servers: &[Server], name: &str) -> Result<Steps> {
 
     let state = if server.is_some_and(|server| server.answers) { ", which is running," } else { "" };
     let mut steps = vec![format!("Remove the server {name}{state} from the cluster.")];
-    steps.extend(has_node(name).then(|| format!("Delete the Node {name}, and with it its pods.")));
+    if has_node(name) {
+        steps.push(format!("Delete the Node {name}, and with it its pods."));
+        steps.extend(describe_volumes(impact, server.is_none_or(|server| server.answers)));
+    }
     Ok(Steps::new(format!("Remove {name}?"), steps))
+}
+
+/// The lines of the plan about the volumes that only the server has.
+fn describe_volumes(impact: &Impact, may_run: bool) -> Vec<String> {
+    let mut lines = Vec::from_iter(impact.unknown.iter().map(|what| format!("Not checked: {what}.")));
+    let Some(volumes) = impact.describe_volumes(jiff::Timestamp::now()) else { return lines };
+
+    let remedy = match may_run {
+        true => "To keep them in use, first move them with isopod volume move",
+        false => {
+            "Start the machine and move them with isopod volume move, or restore them with isopod backup restore"
+        }
+    };
+    lines.push(format!(
+        "{volumes} Their files stay on its disk, but no other node can run their pods. {remedy}."
+    ));
+    lines
 }
 
 async fn remove(installation: &Installation, name: &str, consent: Consent) -> Result<()> {
     let api = JsonApi::new(installation.client().await?);
-    let plan = plan_removal(&api.get_as::<Vec<Server>>(PATH).await.context("list the servers")?, name)?;
+    let servers = api.get_as::<Vec<Server>>(PATH).await.context("list the servers")?;
+    let reader = Reader::Administrator { client: api.kube().clone(), servers: Some(servers.clone()) };
+    let impact = Facts::read(&reader, super::impact::READ_WITHIN).await.impact_of(name);
+    let plan = plan_removal(&servers, name, &impact)?;
 
     let act = async || {
         let body = serde_json::to_value(Removal { name: name.to_owned() })?;
@@ -112,9 +136,33 @@ mod tests {
     fn the_plan_refuses_an_unknown_and_the_last_server_and_points_out_a_running_one() {
         let servers = ["a", "b"].map(|name| Server { name: name.into(), answers: true, ..Server::default() });
 
-        assert!(plan_removal(&servers, "c").is_err());
-        assert!(plan_removal(&servers[..1], "a").is_err());
-        assert!(terminal::Plan::lines(&plan_removal(&servers, "a").unwrap())[0].contains("which is running"));
+        let impact = &Facts::default().impact_of("a");
+
+        assert!(plan_removal(&servers, "c", impact).is_err());
+        assert!(plan_removal(&servers[..1], "a", impact).is_err());
+        assert!(
+            terminal::Plan::lines(&plan_removal(&servers, "a", impact).unwrap())[0]
+                .contains("which is running")
+        );
+    }
+
+    #[test]
+    fn the_plan_names_the_volumes_that_only_the_server_has() {
+        let servers = ["a", "b"].map(|name| Server { name: name.into(), answers: true, ..Server::default() });
+        let backup = backup::status::VolumeBackup { time: None, remark: None };
+        let mut impact = Facts::default().impact_of("a");
+        impact.volumes.push(backup::NodeVolume {
+            node: "a".into(),
+            name: "shop/db".into(),
+            host_path: None,
+            backup,
+        });
+
+        let plan = terminal::Plan::lines(&plan_removal(&servers, "a", &impact).unwrap()).concat();
+        assert!(
+            plan.contains("shop/db (no current backup)") && plan.contains("isopod volume move"),
+            "{plan}"
+        );
     }
 
     #[tokio::test]

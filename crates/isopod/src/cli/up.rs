@@ -107,29 +107,14 @@ pub async fn run(flags: &ServerFlags, settings: &Settings) -> Result<()> {
         outcome?;
         return finish(&as_joined(flags, settings)?, settings).await;
     }
-    let log_path = flags.log_file();
-    std::fs::create_dir_all(&flags.data_dir)
-        .with_context(|| format!("create {}", flags.data_dir.display()))?;
-    let log = OpenOptions::new()
-        .create(true)
-        .append(true)
-        .mode(0o600)
-        .open(&log_path)
-        .with_context(|| format!("open {}", log_path.display()))?;
-    let log_begins = log.metadata()?.len();
     // It starts in this directory, which is what relative paths among its flags refer to.
     let mut command = Command::new(std::env::current_exe().context("find the isopod executable")?);
     secret_flags::pass(command.arg("server"), given);
-    command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-    // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
-    unsafe {
-        command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(std::io::Error::from));
-    }
-    let child = command.spawn().context("start the server")?;
-    print_line!("starting isopod (process {}, log {})", child.id(), log_path.display());
-    let outcome = follow(flags, child.id() as i32, Log::File(log_begins)).await;
+    let (pid, log) = spawn(command, flags)?;
+    print_line!("starting isopod (process {pid}, log {})", flags.log_file().display());
+    let outcome = follow(flags, pid, log).await;
     // Flags that a server did not start with must not spoil the next attempt.
-    if has_started(&flags.run_dir, child.id() as i32) {
+    if has_started(&flags.run_dir, pid) {
         remember(flags, lasting(given))?;
         warn(settings.lost_at_next_start(&lasting(given)));
     }
@@ -174,7 +159,7 @@ async fn print_shared_settings(data_dir: &Path) {
     }
 }
 
-fn warn(warnings: impl IntoIterator<Item = String>) {
+pub fn warn(warnings: impl IntoIterator<Item = String>) {
     for warning in warnings {
         terminal::note!("isopod: warning: {warning}");
     }
@@ -251,8 +236,30 @@ fn lasting(given: &BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<String
     given.clone().into_iter().filter(|(flag, _)| !PASSING.contains(&flag.as_str())).collect()
 }
 
-/// Where a server logs to.
-enum Log {
+/// Starts a server or an agent in the background, with its output in the log file. Returns its PID.
+pub fn spawn(mut command: Command, flags: &ServerFlags) -> Result<(i32, Log)> {
+    let log_path = flags.log_file();
+    std::fs::create_dir_all(&flags.data_dir)
+        .with_context(|| format!("create {}", flags.data_dir.display()))?;
+    let log = OpenOptions::new()
+        .create(true)
+        .append(true)
+        .mode(0o600)
+        .open(&log_path)
+        .with_context(|| format!("open {}", log_path.display()))?;
+    let log_begins = log.metadata()?.len();
+
+    command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
+    unsafe {
+        command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(std::io::Error::from));
+    }
+    let child = command.spawn().context("start isopod in the background")?;
+    Ok((child.id() as i32, Log::File(log_begins)))
+}
+
+/// Where a server or an agent logs to.
+pub enum Log {
     Journal,
     /// From this offset on.
     File(u64),
@@ -260,6 +267,15 @@ enum Log {
 
 /// Prints the startup progress of the server `pid` until startup completes.
 async fn follow(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
+    follow_process("server", flags, pid, log).await
+}
+
+/// As [`follow`], for an agent.
+pub async fn follow_agent(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
+    follow_process("agent", flags, pid, log).await
+}
+
+async fn follow_process(noun: &str, flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
     let began = Instant::now();
     let (mut steps, mut shown, mut quiet_since) = (0, None, began);
     loop {
@@ -283,7 +299,7 @@ async fn follow(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
                 Log::Journal => unit::log_tail().await,
                 Log::File(begins) => log_tail(&flags.log_file(), begins),
             };
-            bail!("the server exited during startup:\n{last}");
+            bail!("the {noun} exited during startup:\n{last}");
         }
         if progress.warning.is_some() && progress.warning != shown && quiet_since.elapsed() > QUIET {
             print_line!(
@@ -295,20 +311,20 @@ async fn follow(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
             quiet_since = Instant::now();
         }
         if began.elapsed() > READY_WITHIN {
-            bail!(not_ready(shown.as_deref().unwrap_or("none")));
+            bail!(not_ready(noun, shown.as_deref().unwrap_or("none")));
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-fn not_ready(warning: &str) -> String {
+fn not_ready(noun: &str, warning: &str) -> String {
     // A damaged value is noticed only when it is read, which is after the store has opened.
     let next = match warning.contains(&storage::Error::Corrupt(String::new()).to_string()) {
         true => "If another server is intact, run isopod server rejoin; otherwise restore a snapshot",
         false => "See isopod logs",
     };
     let seconds = READY_WITHIN.as_secs();
-    format!("not ready after {seconds} s; the server is still running. Its latest warning: {warning}. {next}")
+    format!("not ready after {seconds} s; the {noun} is still running. Its latest warning: {warning}. {next}")
 }
 
 /// Waits until an already running server reports the node as Ready.
@@ -510,8 +526,10 @@ mod tests {
     #[test]
     fn a_start_that_hangs_on_a_damaged_value_names_the_repair() {
         let damage = storage::Error::Corrupt("a value does not match its checksum".into());
-        assert!(super::not_ready(&format!("relisting error={damage}")).contains("isopod server rejoin"));
-        assert!(!super::not_ready("waiting for a quorum").contains("rejoin"));
+        assert!(
+            super::not_ready("server", &format!("relisting error={damage}")).contains("isopod server rejoin")
+        );
+        assert!(!super::not_ready("server", "waiting for a quorum").contains("rejoin"));
     }
 
     #[test]

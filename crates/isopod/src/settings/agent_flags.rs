@@ -53,7 +53,8 @@ pub struct AgentFlags {
 }
 
 impl AgentFlags {
-    pub fn into_config(self) -> agent::Config {
+    /// `flags` are those that the agent saves for `isopod up`.
+    pub fn into_config(self, flags: super::Flags) -> agent::Config {
         let node = node::Config {
             data_dir: self.data_dir,
             run_dir: self.run_dir,
@@ -75,6 +76,7 @@ impl AgentFlags {
             ca_hashes: self.discovery_token_ca_cert_hash,
             trash_retention: self.trash_retention,
             node,
+            flags,
         }
     }
 }

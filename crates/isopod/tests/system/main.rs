@@ -52,6 +52,7 @@ mod private_ca;
 mod programs;
 mod projected_certificates;
 mod recovery;
+mod recovery_with_nodes;
 mod remote;
 mod resizing;
 mod runtimes;
@@ -142,6 +143,8 @@ const WITHOUT_SERVER: &[Scenario] = &[
     ("the_hardened_example_meets_the_cis_benchmark", hardening::the_hardened_example_meets_the_cis_benchmark),
     ("three_servers_outlive_each_of_them", servers::three_servers_outlive_each_of_them),
     ("recovery_runbooks_work_as_printed", recovery::runbooks_work_as_printed),
+    ("recovery_runbooks_make_an_agent_a_server", recovery_with_nodes::an_agent_becomes_a_server),
+    ("recovery_runbooks_renumber_the_network", recovery_with_nodes::the_whole_network_gets_new_addresses),
     ("leaving_takes_objects_secrets_and_tokens_along", leaving::objects_secrets_and_tokens_come_along),
     (
         "shared_settings_reach_a_new_server_but_no_restored_copy",

@@ -29,19 +29,32 @@ pub fn commands_of(page: &'static str, heading: &str) -> Vec<(&'static str, &'st
     commands
 }
 
-/// The machines of the runbooks, with control planes only.
+/// The machines of the runbooks.
 pub struct Machines {
     pub directory: PathBuf,
     pub machines: Vec<Machine>,
+    /// Further variables of the machines' shells.
+    pub variables: Vec<(&'static str, String)>,
+    /// The parent of the nodes' control groups. Without it, the servers run no nodes.
+    cgroup_root: Option<String>,
 }
 
 impl Machines {
+    /// Machines that run pods.
+    pub fn with_nodes(cluster: &Cluster, name: &str) -> Machines {
+        let mut machines = Machines::new(cluster, name);
+        machines.cgroup_root = Some(cluster.cgroup_root.clone());
+        machines
+    }
+
+    /// Machines with control planes only.
     pub fn new(cluster: &Cluster, name: &str) -> Machines {
         let directory = cluster.directory.join(name);
         for name in NAMES {
             std::fs::create_dir_all(directory.join(name)).expect("make its directory");
         }
-        Machines { directory, machines: (2..6).map(|number| cluster.network.add(number)).collect() }
+        let machines = (2..6).map(|number| cluster.network.add(number)).collect();
+        Machines { directory, machines, variables: Vec::new(), cgroup_root: None }
     }
 
     pub fn shell(&self, name: &str, line: &str) -> Command {
@@ -56,7 +69,11 @@ impl Machines {
         shell
             .env("ISOPOD_WRITE_KUBECONFIG", home.join("kubeconfig"))
             .env("KUBECONFIG", home.join("kubeconfig"));
-        shell.env("ISOPOD_NODE_NAME", name).env("ISOPOD_DISABLE_AGENT", "true");
+        shell.env("ISOPOD_NODE_NAME", name).envs(self.variables.clone());
+        match &self.cgroup_root {
+            Some(root) => shell.env("ISOPOD_CGROUP_ROOT", format!("{root}/{name}")),
+            None => shell.env("ISOPOD_DISABLE_AGENT", "true"),
+        };
         shell.env("A", self.machines[0].address.to_string()).env("D", self.machines[3].address.to_string());
         shell
     }
@@ -71,7 +88,7 @@ impl Machines {
     }
 
     /// Runs the commands below a heading of the runbooks.
-    fn follow(&self, heading: &str) {
+    pub fn follow(&self, heading: &str) {
         for (name, line) in commands(heading) {
             self.run(name, line);
         }
@@ -96,7 +113,7 @@ impl Machines {
         }
     }
 
-    fn await_end(&self, name: &str) {
+    pub fn await_end(&self, name: &str) {
         let runs = "isopod status --verbose 2>&1 | grep -q '^server  *running'";
         until("the end of the server", || try_output(&mut self.shell(name, runs)).err());
     }
@@ -135,7 +152,7 @@ impl Drop for Machines {
                 let log = try_output(&mut self.shell(name, "tail -n 15 data/isopod.log"));
                 println!("--- the log of {name}\n{}", log.unwrap_or_default());
             }
-            if let Err(why) = try_output(&mut self.shell(name, "isopod down --purge </dev/null")) {
+            if let Err(why) = try_output(&mut self.shell(name, "isopod down --purge --force --yes")) {
                 println!("{name}: {why}");
             }
         }
@@ -196,8 +213,8 @@ pub fn runbooks_work_as_printed(cluster: &Cluster) {
     m.assert_cluster(["d", "a", "b"], "first");
     assert!(m.run("b", "kubectl get service kubernetes -o jsonpath={.spec.clusterIP}").starts_with("10.50."));
     let headings = RUNBOOKS.lines().filter(|line| line.starts_with("## "));
-    // The test of backups follows the other five.
-    assert_eq!(headings.count(), 11, "a runbook is not tested");
+    // The test of backups follows the other five, and `recovery_with_nodes` two.
+    assert_eq!(headings.count(), 13, "a runbook is not tested");
 }
 
 pub fn joins_resume_and_flags_must_agree(cluster: &Cluster) {

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
 use super::advice::{is_under_sudo, program};
-use super::{Local, Machine, Outage};
+use super::{Local, Machine, Outage, Role};
 use crate::settings::{ClusterPaths, DATA_DIR, RUN_DIR};
 use host::run_dir::Progress;
 use terminal::{CommandLine, command};
@@ -16,9 +16,13 @@ const LOG_BYTES_MAX: u64 = 16 * 1024;
 impl Local {
     /// Why the administrator's kubeconfig cannot be opened.
     pub fn without_kubeconfig(&self) -> Outage {
-        if self.is_worker() {
-            let text = "This machine is a worker, and has no kubeconfig for users.";
-            return Outage::new("no-kubeconfig", text, "Run the command on a server, or pass --kubeconfig.");
+        if let Role::Agent { servers } = self.role() {
+            let text = "This machine is an agent, and has no kubeconfig for users.";
+            let is_stopped = self.unread.is_none() && self.first().process().is_none();
+            let stopped = format!("The agent is not running. Start it: {}", self.command("up"));
+            return Outage::new("no-kubeconfig", text, "Run the command on a server, or pass --kubeconfig.")
+                .with(servers.first().map(|server| format!("It has joined the cluster at {server}.")))
+                .with(is_stopped.then_some(stopped));
         }
 
         let path = &self.kubeconfig;
@@ -45,9 +49,28 @@ impl Local {
         })
     }
 
-    /// `None` if its server runs and has finished starting, or if its records cannot be read.
+    /// As [`Local::outage`], and says whether the other servers answer the credentials of `config`.
+    pub(super) async fn outage_among_peers(&self, config: &kube::Config) -> Option<Outage> {
+        let (outage, role) = (self.outage()?, self.role());
+        if role.other_servers().is_empty() {
+            return Some(outage);
+        }
+
+        let ready = role.ready_servers(config).await;
+        Some(if ready.is_empty() {
+            let peers = role.other_servers().join(", ");
+            outage.with([format!(
+                "No other server is ready at {peers}. The cluster needs most of its servers."
+            )])
+        } else {
+            outage.with([format!("The cluster still works: its API answers at {}.", ready.join(", "))])
+        })
+    }
+
+    /// Why this machine's server does not answer. `None` if it runs and has finished starting, if the machine is an
+    /// agent, or if its records cannot be read.
     pub(super) fn outage(&self) -> Option<Outage> {
-        if self.unread.is_some() {
+        if self.unread.is_some() || self.is_worker() {
             return None;
         }
 
@@ -66,14 +89,17 @@ impl Local {
         // A server that exits removes its progress, and `isopod down` or a reboot removes the record.
         let up = self.command("up");
         let restart = format!("Look for the reason in its log ({log}), then start it: {up}");
+        let describe = |state: &str, event: &str| match self.role() {
+            Role::OnlyServer => format!("The cluster is {state}: its server {event}."),
+            _ => format!("This machine's server {event}."),
+        };
         Some(if progress.is_some() {
-            let text = "The cluster is down: its server crashed or was killed.";
+            let text = describe("down", "crashed or was killed");
             Outage::new("server-crashed", text, restart).with(log_lines)
         } else if record.is_some() {
-            Outage::new("server-exited", "The cluster is down: its server has exited.", restart)
-                .with(log_lines)
+            Outage::new("server-exited", describe("down", "has exited"), restart).with(log_lines)
         } else if self.has_data() {
-            let text = "The cluster is stopped: its server is not running.";
+            let text = describe("stopped", "is not running");
             Outage::new("cluster-stopped", text, format!("Start it: {up}"))
                 .with([format!("Its data is in {}.", self.data_dir.display())])
         } else {

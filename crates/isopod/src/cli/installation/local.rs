@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use data_dir::Marker;
 use host::run_dir::{self, Record};
 use pki::certificate::blocks;
 use terminal::{CommandLine, command};
@@ -151,11 +150,6 @@ impl Local {
         &self.machines[0]
     }
 
-    pub fn is_worker(&self) -> bool {
-        let has = |entry: &str| self.data_dir.join(entry).exists();
-        has("cluster.json") && !has("etcd") && !has(data_dir::DATASTORE_ID)
-    }
-
     /// The administrator's kubeconfig, or on a worker the kubelet's.
     pub fn own_kubeconfig(&self) -> PathBuf {
         let recorded = self.first().record.as_ref().map(|record| &record.kubeconfig);
@@ -205,14 +199,6 @@ impl Local {
             _ => self.has_other_servers(),
         };
         if is_same { Relation::Same } else { Relation::SameKeys }
-    }
-
-    pub fn has_other_servers(&self) -> bool {
-        let data_dir = &self.first().data_dir;
-        let marker = Marker::read(data_dir).ok().flatten();
-        self.is_worker()
-            || data_dir.join(data_dir::DATASTORE_ID).exists()
-            || marker.is_some_and(|marker| !marker.rehearsal && !marker.peers.is_empty())
     }
 
     /// Whether a kubeconfig has an address that this cluster's server can have.

@@ -10,6 +10,7 @@ mod probe;
 mod refusal;
 mod repeated_flags;
 mod resolve;
+mod role;
 #[cfg(test)]
 mod tests;
 
@@ -27,6 +28,7 @@ use self::local::Relation;
 pub use self::local::{Local, Machine};
 pub use self::outage::Outage;
 pub use self::refusal::WorksOn;
+pub use self::role::Role;
 use crate::cli::server::ServerParts;
 use crate::settings::{ClusterPaths, Settings};
 
@@ -179,7 +181,8 @@ impl Installation {
         let client = choice.client(config.clone()).await?;
 
         let Err(error) = probe::get(&client, "/api").await else { return Ok(client) };
-        let on_this_machine = self.is_local().then(|| self.local.outage()).flatten();
+        let on_this_machine =
+            if self.is_local() { self.local.outage_among_peers(&config).await } else { None };
         Err(on_this_machine.unwrap_or_else(|| probe::explain(&error, &config).with([choice.source()])))
     }
 

@@ -266,6 +266,36 @@ fn the_files_of_a_cluster_tell_how_its_server_ended() {
 }
 
 #[tokio::test]
+async fn one_stopped_server_of_several_does_not_mean_that_the_cluster_is_down() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    let unlistened = tokio::net::TcpSocket::new_v4().unwrap();
+    unlistened.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let peer = format!("http://{}", unlistened.local_addr().unwrap());
+    fs::create_dir_all(root.join("data/pki")).unwrap();
+    fs::write(root.join("data/isopod.json"), json!({"peers": [peer]}).to_string()).unwrap();
+
+    let config = kube::Config::new(peer.parse().unwrap());
+    let text = local(root, None).outage_among_peers(&config).await.unwrap().to_string();
+    assert!(text.starts_with("This machine's server is not running."), "{text}");
+    assert!(text.contains(&format!("No other server is ready at {peer}")), "{text}");
+}
+
+#[test]
+fn a_stopped_agent_is_no_stopped_server() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    fs::create_dir_all(root.join("data/pki")).unwrap();
+    fs::write(root.join("data/cluster.json"), json!({"servers": [THERE], "settings": {}}).to_string())
+        .unwrap();
+
+    let agent = local(root, None);
+    assert!(agent.outage().is_none());
+    let text = agent.without_kubeconfig().to_string();
+    assert!(text.contains(THERE) && text.contains("The agent is not running"), "{text}");
+}
+
+#[tokio::test]
 async fn a_closed_port_is_recognized_through_the_real_client() {
     let unlistened = tokio::net::TcpSocket::new_v4().unwrap();
     unlistened.bind(([127, 0, 0, 1], 0).into()).unwrap();

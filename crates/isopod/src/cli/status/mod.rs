@@ -134,7 +134,7 @@ pub async fn print_problems(kubeconfig: &Path) {
 async fn check_health(installation: &Installation, flags: Flags) -> Report {
     let connecting = async {
         if installation.local()?.is_worker() {
-            return Ok(client::connect(read_config(&installation.kubeconfig_path()).await?)?);
+            return Ok(client::connect(config_on_agent(installation).await?)?);
         }
         anyhow::Ok(installation.client().await?)
     };
@@ -272,7 +272,7 @@ impl Status {
         let machine = self.server.insert(ThisMachine::read(local.first(), own_node.node_name().ok()));
 
         let config = if local.is_worker() {
-            read_config(&installation.kubeconfig_path()).await?
+            config_on_agent(installation).await?
         } else {
             if !machine.running {
                 // Its error says how the server has ended, which a refused connection does not.
@@ -298,6 +298,14 @@ impl Status {
         cluster.read_releases(&client, &control_plane.members).await;
         Ok(())
     }
+}
+
+async fn config_on_agent(installation: &Installation) -> Result<kube::Config> {
+    let local = installation.local()?;
+    let path = Some(installation.kubeconfig_path()).filter(|path| path.exists());
+    // Without the record, which `down` and a reboot delete, nothing names the kubelet's kubeconfig.
+    let config = read_config(&path.unwrap_or_else(|| local.data_dir.join("pki/node.kubeconfig"))).await?;
+    Ok(local.role().with_ready_server(config).await)
 }
 
 async fn read_config(path: &Path) -> Result<kube::Config> {

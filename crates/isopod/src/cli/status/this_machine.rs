@@ -69,7 +69,7 @@ impl ThisMachine {
         };
 
         if is_verbose || !self.running {
-            print_section("server", [state]);
+            print_section(local.role().noun(), [state]);
         }
         print_section("starting", &self.starting);
         if is_verbose || self.is_address_unknown || !self.problems.is_empty() {

@@ -48,7 +48,8 @@ impl Impact {
         lines
     }
 
-    fn describe_volumes(&self, now: Timestamp) -> Option<String> {
+    /// A sentence with the volumes that only the machine has, and their backups.
+    pub fn describe_volumes(&self, now: Timestamp) -> Option<String> {
         let volumes = self.volumes.iter().map(|volume| describe_volume(volume, now));
         (!self.volumes.is_empty()).then(|| format!("Volumes that only it has: {}.", list(volumes)))
     }
