@@ -75,7 +75,7 @@ pub fn http_target(
 /// Calls an HTTP hook. Any answer counts as success.
 async fn call(mut target: net::Target) -> Result<(), Error> {
     let mut result = net::get(&target, HOOK_TIMEOUT).await;
-    if matches!(result, Err(net::Error::Send(outbound::Error::NotTls))) {
+    if matches!(result, Err(net::Error::NotTls)) {
         // Hooks from older clusters declare HTTPS but serve HTTP. Credentials are not sent in the clear.
         target.https = false;
         target.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));

@@ -1,24 +1,20 @@
 //! HTTP and TCP clients for probes and hooks: one request with time and size limits, and no certificate verification.
 
-use std::sync::{Arc, LazyLock};
+mod http1;
+mod tls;
+
 use std::time::Duration;
 
-use http_body_util::{BodyExt, Limited};
-use outbound::{Addresses, Body, Client, Reuse, Timeouts};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tokio::net::TcpStream;
 
+/// How long the status line and headers of a response may be, as for Go's client.
+const HEAD_BYTES_MAX: u32 = 10 << 20;
 /// How much of a response body a probe reads.
 const BODY_BYTES_MAX: usize = 10 << 10;
 const REDIRECTS_MAX: usize = 10;
 /// What a request line cannot carry.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
-
-/// Probes check that a container accepts new connections, not who it is.
-static CLIENT: LazyLock<Client> = LazyLock::new(|| {
-    let tls = x509::ServerVerifier::unchecked().into_config().ok().map(Arc::new);
-    Client::new(outbound::Config { tls, reuse: Reuse::Never, timeouts: Timeouts::NONE, ..Default::default() })
-});
 
 /// Why a request or connection failed, in the words of Go's client, which users know from events.
 #[derive(Debug, thiserror::Error)]
@@ -31,10 +27,20 @@ pub enum Error {
     Timeout,
     #[error("stopped after {REDIRECTS_MAX} redirects")]
     TooManyRedirects,
+    #[error("http: server gave HTTP response to HTTPS client")]
+    NotTls,
+    #[error("tls: {0}")]
+    Tls(Box<dyn std::error::Error + Send + Sync>),
+    #[error("malformed HTTP {part} {text:?}")]
+    Malformed { part: &'static str, text: String },
+    #[error("net/http: server response headers exceeded {HEAD_BYTES_MAX} bytes; aborted")]
+    LargeHead,
     #[error(transparent)]
     Request(#[from] http::Error),
     #[error(transparent)]
-    Send(#[from] outbound::Error),
+    Http2(#[from] hyper::Error),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
 }
 
 #[derive(Clone)]
@@ -54,13 +60,23 @@ pub struct Answer {
     pub redirected_away: bool,
 }
 
+/// The answer to one request.
+struct Response {
+    status: u16,
+    location: Option<String>,
+    /// No more than [`BODY_BYTES_MAX`].
+    body: Vec<u8>,
+}
+
 /// GETs `target`, following redirections within the same host.
 pub async fn get(target: &Target, timeout: Duration) -> Result<Answer, Error> {
     let work = async {
         let mut target = Target { path: first_path(&target.path), ..target.clone() };
         for _ in 0..=REDIRECTS_MAX {
-            let (status, location, body) = once(&target).await?;
-            let Some(location) = location.filter(|_| matches!(status, 301..=303 | 307 | 308)) else {
+            let Response { status, location, body } = once(&target).await?;
+            let body = String::from_utf8_lossy(&body).into_owned();
+            let is_redirect = matches!(status, 301..=303 | 307 | 308);
+            let Some(location) = location.filter(|location| is_redirect && !location.is_empty()) else {
                 return Ok(Answer { status, body, redirected_away: false });
             };
             match redirected(&target, &location) {
@@ -136,14 +152,24 @@ pub fn host_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-async fn once(target: &Target) -> Result<(u16, Option<String>, String), Error> {
+/// Sends one request, on a connection of its own: a probe also checks that the container accepts new ones.
+async fn once(target: &Target) -> Result<Response, Error> {
+    let request = request(target)?;
+    let stream = dial(&target.host, target.port).await?;
+    match target.https {
+        // The state of a handshake is large, and would otherwise be part of every probe's future.
+        true => Box::pin(tls::exchange(stream, &target.host, request)).await,
+        false => http1::exchange(stream, &request).await,
+    }
+}
+
+fn request(target: &Target) -> Result<http::Request<()>, http::Error> {
     let address = host_port(&target.host, target.port);
     let scheme = if target.https { "https" } else { "http" };
     let path = utf8_percent_encode(&target.path, ESCAPED).to_string();
     let url = http::Uri::builder().scheme(scheme).authority(address.as_str()).path_and_query(path).build()?;
 
     let mut request = http::Request::get(url)
-        .extension(Addresses::Lookup(target.host.clone(), target.port))
         .header(http::header::HOST, &address)
         .header(http::header::CONNECTION, "close");
     for (name, value) in &target.headers {
@@ -174,28 +200,23 @@ async fn once(target: &Target) -> Result<(u16, Option<String>, String), Error> {
         }
     }
 
-    let request = request.body(Body::empty())?;
-    let response = CLIENT.send(request).await?;
-    let status = response.status().as_u16();
-    let location =
-        response.headers().get(http::header::LOCATION).and_then(|l| l.to_str().ok()).map(str::to_owned);
-
-    // The rest of an oversized body is not read; the status is already known.
-    let body = match Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await {
-        Ok(body) => String::from_utf8_lossy(&body.to_bytes()).into_owned(),
-        Err(_) => String::new(),
-    };
-    Ok((status, location, body))
+    request.body(())
 }
 
 /// Checks that a TCP connection can be established.
 pub async fn connect(host: &str, port: u16, timeout: Duration) -> Result<(), Error> {
-    let address = host_port(host, port);
-    match tokio::time::timeout(timeout, TcpStream::connect((host, port))).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(Error::Connect { address, error }),
-        Err(_) => Err(Error::ConnectTimeout(address)),
+    match tokio::time::timeout(timeout, dial(host, port)).await {
+        Ok(stream) => stream.map(drop),
+        Err(_) => Err(Error::ConnectTimeout(host_port(host, port))),
     }
+}
+
+async fn dial(host: &str, port: u16) -> Result<TcpStream, Error> {
+    let stream = TcpStream::connect((host, port)).await;
+    let stream = stream.map_err(|error| Error::Connect { address: host_port(host, port), error })?;
+    // The socket still works without this option.
+    let _ = stream.set_nodelay(true);
+    Ok(stream)
 }
 
 fn plain(error: &std::io::Error) -> String {
@@ -270,7 +291,8 @@ mod tests {
         };
         let ((), request, _) =
             tokio::try_join!(asked, answer(&first, &moved), answer(&second, "503 No")).unwrap();
-        assert!(request.starts_with("GET /is%20up?a=b ") && !request.contains("accept"), "{request}");
+        assert!(request.starts_with("GET /is%20up?a=b ") && !request.contains("Accept"), "{request}");
+        assert!(request.contains("\r\nUser-Agent: test\r\n"), "{request}");
     }
 
     #[tokio::test]
