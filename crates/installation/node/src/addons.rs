@@ -74,10 +74,12 @@ pub async fn apply_accounts(admin: &Client) -> Result<()> {
             ]),
         ),
     ];
+
+    let mut outcome = Ok(());
     for (account, role, rules) in rules {
-        apply_role(admin, account, role, rules).await?;
+        outcome = outcome.and(apply_role(admin, account, role, rules).await);
     }
-    Ok(())
+    outcome
 }
 
 /// Creates or removes Isopod's IngressClass. One that exists keeps what its administrator made of it, and a new one is

@@ -39,16 +39,18 @@ pub async fn keep(
 
     let mut applied = vec![Value::Null; services.len()];
     loop {
-        let all = servers.values();
+        let (all, mut outcome) = (servers.values(), Ok(()));
         for (service, applied) in services.iter().zip(&mut applied) {
             let v4 = service.is_ipv4();
             let own_address = own_addresses.iter().copied().find(|ip| ip.is_ipv4() == v4);
             let wanted = endpoints(&all, own_name, own_address, v4);
             if wanted != *applied {
-                addons::apply_dns_endpoints(admin, v4, &wanted).await.context("DNS endpoints")?;
+                outcome = outcome.and(addons::apply_dns_endpoints(admin, v4, &wanted).await);
                 *applied = wanted;
             }
         }
+        outcome.context("DNS endpoints")?;
+
         tokio::select! {
             () = shutdown.cancelled() => return Ok(()),
             () = changed.notified() => {}

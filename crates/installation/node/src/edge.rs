@@ -194,7 +194,8 @@ async fn run_process(keeper: Arc<Keeper>, attempts: Attempts) -> Result<()> {
 pub async fn stop(run_dir: &Path) -> Result<()> {
     let directory = run_dir::confined(run_dir);
     let [ingress, dns] = Edge::ALL.map(|edge| directory.stop(edge.process_name()));
-    tokio::try_join!(ingress, dns)?;
+    let (ingress, dns) = tokio::join!(ingress, dns);
+    ingress.and(dns)?;
     let path = directory.path();
     kubelet::files::remove_tree(path).with_context(|| format!("delete {}", path.display()))
 }

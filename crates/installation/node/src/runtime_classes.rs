@@ -19,16 +19,25 @@ pub async fn keep(admin: Client, shutdown: CancellationToken) -> Result<()> {
     let installed = nodes.project(runtimes_of, move || notify.notify_one());
     let mut done = BTreeSet::new();
     loop {
-        for runtime in installed.values().into_iter().flatten().filter(|runtime| done.insert(runtime.class)) {
-            match admin.all::<RuntimeClass>().create(&PostParams::default(), &class(runtime)).await {
-                Err(kube::Error::Api(status)) if status.code == 409 => {}
-                made => drop(made.with_context(|| format!("create the RuntimeClass {}", runtime.class))?),
-            }
-        }
+        let new = installed.values().into_iter().flatten().filter(|runtime| done.insert(runtime.class));
+        create_all(&admin, new.collect()).await?;
         if shutdown.run_until_cancelled(changed.notified()).await.is_none() {
             return Ok(());
         }
     }
+}
+
+/// Tries every class, and returns the first error.
+async fn create_all(admin: &Client, runtimes: Vec<&Runtime>) -> Result<()> {
+    let mut outcome = Ok(());
+    for runtime in runtimes {
+        let made = match admin.all::<RuntimeClass>().create(&PostParams::default(), &class(runtime)).await {
+            Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
+            made => made.map(drop).with_context(|| format!("create the RuntimeClass {}", runtime.class)),
+        };
+        outcome = outcome.and(made);
+    }
+    outcome
 }
 
 fn runtimes_of(node: &Node) -> Option<Vec<&'static Runtime>> {
@@ -60,5 +69,18 @@ mod tests {
             assert_eq!(runtimes_of(&node), Some(vec![runtime]));
         }
         assert_eq!(runtimes_of(&Node::default()), None);
+    }
+
+    #[tokio::test]
+    async fn a_refused_class_does_not_keep_the_others_from_being_created() {
+        let (sender, requests) = std::sync::mpsc::channel();
+        let api = fixtures::Service::http(move |request| {
+            sender.send(request.json()["handler"].clone()).unwrap();
+            fixtures::Answer::code(403)
+        });
+        let admin = Client::from_config(kube::Config::new(api.url.parse().unwrap()), "test").unwrap();
+
+        assert!(create_all(&admin, RUNTIMES.iter().collect()).await.is_err());
+        assert_eq!(requests.try_iter().count(), RUNTIMES.len());
     }
 }

@@ -134,32 +134,38 @@ impl Store {
 
     /// Deletes the records that are too old, and what an interrupted write has left.
     pub fn expire(&self, now: Timestamp) -> io::Result<()> {
+        let mut outcome = Ok(());
         for name in self.names()? {
-            if name.ends_with(FAILURES) {
-                self.retain(&name, |failure: &Failure| failure.finished > now - KEPT_FOR)?;
+            let expired = if name.ends_with(FAILURES) {
+                self.retain(&name, |failure: &Failure| failure.finished > now - KEPT_FOR)
             } else if name.ends_with(USAGE) {
-                self.retain(&name, |(_, point): &UsageLine| point.time > now - KEPT_FOR)?;
+                self.retain(&name, |(_, point): &UsageLine| point.time > now - KEPT_FOR)
             } else if atomic_file::target_name(&name).is_some() {
-                unless_absent(fs::remove_file(self.0.join(name)))?;
-            }
+                unless_absent(fs::remove_file(self.0.join(name))).map(drop)
+            } else {
+                Ok(())
+            };
+            outcome = outcome.and(expired);
         }
-        Ok(())
+        outcome
     }
 
     /// Deletes whole files, which works on a full disk too.
     pub fn shrink_to(&self, limit: u64) -> io::Result<()> {
-        let mut files = vec![];
+        let (mut files, mut outcome) = (vec![], Ok(()));
         for name in self.names()? {
-            let metadata = fs::symlink_metadata(self.0.join(&name))?;
-            let bytes = metadata.len().max(1).next_multiple_of(BLOCK);
-            files.push(File { name, bytes, modified: metadata.modified()? });
+            let file = fs::symlink_metadata(self.0.join(&name)).and_then(|metadata| {
+                let bytes = metadata.len().max(1).next_multiple_of(BLOCK);
+                Ok(File { name, bytes, modified: metadata.modified()? })
+            });
+            outcome = outcome.and(file.map(|file| files.push(file)));
         }
 
         for name in budget::excess(&mut files, limit) {
             tracing::debug!(file = name, limit, "deleting evidence for lack of space");
-            fs::remove_file(self.0.join(name))?;
+            outcome = outcome.and(fs::remove_file(self.0.join(name)));
         }
-        Ok(())
+        outcome
     }
 
     fn retain<T: Serialize + DeserializeOwned>(

@@ -203,3 +203,20 @@ fn a_pod_belongs_to_the_owner_of_its_controller() {
         assert_eq!(origin.workload(), Name { kind: workload_kind, name: workload.into() });
     }
 }
+
+#[test]
+fn a_file_that_cannot_be_read_or_deleted_keeps_no_other_beyond_its_time_or_the_limit() {
+    for (limit, now) in [(LIMIT, 2 * WEEK), (0, 10)] {
+        let directory = tempdir().unwrap();
+        let recorder = open(&directory, LIMIT);
+        for number in 0..10 {
+            fs::create_dir(directory.path().join(format!("{number}.failures-v1"))).unwrap();
+            recorder.failed(failure("shop", &format!("job{number}"), 1));
+        }
+        let _ = recorder.save(minute(1));
+        assert_eq!(files(&directory).len(), 20);
+
+        assert!(open(&directory, limit).save(minute(now)).is_err());
+        assert_eq!(files(&directory).len(), 10, "{limit}");
+    }
+}

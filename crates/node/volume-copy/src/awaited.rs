@@ -1,6 +1,7 @@
 //! The paths whose files a restore has yet to bring back. Each is recorded in a file on its node, and the kubelet starts
 //! no pod on such a path.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
@@ -39,9 +40,9 @@ fn read(records: &Path) -> io::Result<Vec<Record>> {
     let mut found = Vec::new();
     for entry in entries {
         let file = entry?.path();
-        let awaited = match fs::read_to_string(&file) {
+        let awaited = match fs::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            text => PathBuf::from(text?),
+            bytes => PathBuf::from(OsStr::from_bytes(&bytes?)),
         };
         let hold = [Hold::UntilFilled, Hold::UntilReleased]
             .into_iter()
@@ -168,5 +169,15 @@ mod tests {
             let record = read(records.path()).unwrap().remove(0);
             assert_eq!((record.awaited.to_str(), record.hold), (Some("/srv/data"), hold));
         }
+    }
+
+    #[test]
+    fn a_held_path_that_is_not_unicode_keeps_no_pod_from_other_paths() {
+        let directory = tempfile::tempdir().unwrap();
+        let (records, held) = (directory.path().join(RECORDS), Path::new(OsStr::from_bytes(b"/caf\xe9")));
+        set(&records, held, Hold::UntilReleased).unwrap();
+
+        assert!(check_holds(&records, held).is_err());
+        check_holds(&records, Path::new("/other")).unwrap();
     }
 }
