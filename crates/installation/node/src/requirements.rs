@@ -34,7 +34,8 @@ pub fn report(problems: Vec<String>) -> Result<()> {
 /// The kubelet's settings, as far as the flags and their files decide them.
 pub fn kubelet_config(settings: &Config) -> Result<kubelet::Config> {
     let given = settings.components.kubelet()?;
-    let mut config = kubelet::Config::new("", &settings.data_dir, &settings.run_dir);
+    let name = settings.node_name().unwrap_or_default();
+    let mut config = kubelet::Config::new(name, &settings.data_dir, &settings.run_dir);
     // The kubelet logs the warnings when it starts.
     let silent = tracing::subscriber::NoSubscriber::default();
     config.container_runtime_endpoint = settings.container_runtime_endpoint.clone();
@@ -58,6 +59,13 @@ pub fn kubelet_settings(settings: &Config) -> Result<()> {
     config.tls.take_if(|(certificate, _)| certificate.starts_with(settings.pki_dir()));
     config.client_ca_file.take_if(|authority| authority.starts_with(settings.pki_dir()));
     config.check()
+}
+
+/// Warnings about labels and taints of the flags that will not reach the Node.
+pub fn registration_warnings(settings: &Config) -> Vec<String> {
+    kubelet_config(settings)
+        .map(|config| kubelet::config::registration::warnings(&config))
+        .unwrap_or_default()
 }
 
 /// For `up` only. A server that starts unattended keeps its control plane running, and waits for the ports.
@@ -196,7 +204,7 @@ fn occupied_cgroup(cgroups: &Path) -> Option<String> {
 
 /// What will not work on this machine, although a server starts.
 pub fn warnings(settings: &Config) -> Vec<String> {
-    let mut warnings = Vec::new();
+    let mut warnings = registration_warnings(settings);
     // The proxy of the last run hands its ports over.
     let has_proxy = run_dir::confined(&settings.run_dir).has(run_dir::INGRESS_PROCESS);
     for port in [80, 443].into_iter().filter(|_| settings.has(Part::Ingress) && !has_proxy) {
@@ -305,5 +313,18 @@ mod tests {
             let refusal = kubelet_settings(&config_of(line)).unwrap_err().to_string();
             assert!(refusal.contains(want), "{line}: {refusal}");
         }
+    }
+
+    #[test]
+    fn a_label_that_a_node_may_not_set_is_refused_with_the_command_that_sets_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let settings = Config {
+            node_name: Some("worker".into()),
+            data_dir: directory.path().to_owned(),
+            ..config_of("--node-label disk=ssd,kubernetes.io/role=agent")
+        };
+
+        let error = kubelet_settings(&settings).unwrap_err().to_string();
+        assert!(error.contains("kubectl label node worker kubernetes.io/role=agent"), "{error}");
     }
 }

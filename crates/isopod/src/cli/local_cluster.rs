@@ -292,6 +292,9 @@ pub async fn up(config: &Config, plan: Option<Plan>, given: &Flags) -> Result<Op
         bail!("--nodes gives each node its own network: omit --flannel-iface and --node-external-ip");
     }
     check_joins(config.has_controller_manager, plan.as_ref().map(|plan| plan.nodes), config.nodes)?;
+    if plan.is_none() {
+        node::requirements::kubelet_config(node).context("kubelet")?;
+    }
     let ports = published_ports::wanted(&config.publish)?;
     for program in ["ip", "nft"] {
         if process::find_program(program).is_none() {

@@ -513,6 +513,11 @@ fn check_configuration(installation: &Installation) -> anyhow::Result<()> {
 
     let (flags, _) = settings.complete::<ServerFlags>()?;
     server::preflight::check_configuration(&flags)?;
+    if !flags.disable_agent {
+        for warning in node::requirements::registration_warnings(&flags.node_config()) {
+            terminal::note!("isopod: warning: {warning}");
+        }
+    }
     print_line!("the configuration is valid");
     Ok(())
 }

@@ -7,6 +7,7 @@ mod feature_gates;
 mod file;
 pub mod file_flags;
 mod kernel;
+pub mod registration;
 mod reserved;
 pub mod small_machine;
 
@@ -608,6 +609,7 @@ impl Flags {
                 pair.split_once('=').with_context(|| format!("--node-labels: {pair:?} is not key=value"))?;
             config.labels.insert(key.into(), value.into());
         }
+        registration::check(config)?;
         set_tls(self.tls_cert_file.clone(), self.tls_private_key_file.clone(), config)?;
         if let (Some(file), Some(directory)) =
             (&self.image_credential_provider_config, &self.image_credential_provider_bin_dir)

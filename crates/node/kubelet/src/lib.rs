@@ -130,6 +130,9 @@ async fn run_with(
     config.check()?;
     node::eviction::make_room(&config.root_dir);
     node::directories::prepare(&config)?;
+    if let Err(error) = config::registration::record(&config) {
+        tracing::warn!(%error, "failed to record the node's labels and taints");
+    }
     let is_simulated = handles.cri.is_some();
     let runs_containerd = config.container_runtime_endpoint.is_none() && !is_simulated;
     let endpoint = match &config.container_runtime_endpoint {

@@ -7,6 +7,7 @@ pub mod gc;
 mod lease;
 mod logind;
 pub mod machine;
+mod registration;
 mod rotated_logs;
 mod runtime_labels;
 pub mod shutdown;
@@ -18,14 +19,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, NodeStatus};
-use kube::api::PostParams;
 use serde_json::{Value, json};
 
 pub use self::dependencies::{ReclaimDependencies, StatusDependencies};
 pub use self::status::VERSION;
 use crate::model::api_error::RequestError;
 use crate::runtime::containerd::UpdateWatch;
-use crate::runtime::containerd::runtimes::{RUNTIMES, Runtime};
 
 /// The status check interval while the node is not ready.
 const RECHECK: Duration = Duration::from_millis(250);
@@ -39,7 +38,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn run(deps: Arc<StatusDependencies>) {
     deps.events.normal(&deps.node.reference(), "Starting", "Starting kubelet.");
-    let mut is_registered = !deps.config.register_node || register(&deps).await;
+    let mut is_registered = !deps.config.register_node || registration::register(&deps).await;
     // The Node may exist although admission fails the request, and without a lease it would lose its pods.
     let lease = deps.tasks.spawn(lease::keep(deps.clone()));
     while !is_registered {
@@ -50,68 +49,10 @@ pub async fn run(deps: Arc<StatusDependencies>) {
         if !deps.tasks.pause(Duration::from_millis(500)).await {
             return;
         }
-        is_registered = register(&deps).await;
+        is_registered = registration::register(&deps).await;
     }
     keep_status(&deps).await;
     let _ = lease.await;
-}
-
-/// Creates the Node, or updates its labels if it exists. Returns whether that succeeded.
-async fn register(deps: &Arc<StatusDependencies>) -> bool {
-    let nodes = deps.client.all::<Node>();
-    let node = status::new_node(deps);
-    let attempt = async {
-        match nodes.create(&PostParams::default(), &node).await {
-            // Credentials may allow updating a Node that someone else has created, and no more.
-            Err(kube::Error::Api(status)) if matches!(status.code, 403 | 409) => {
-                let mut patch = json!({"metadata": {"labels": node.metadata.labels, "annotations": node.metadata.annotations}});
-                if self::status::provided_ip(&deps.config).is_none() {
-                    patch["metadata"]["annotations"][self::status::PROVIDED_IP] = Value::Null;
-                }
-                // A runtime may have been uninstalled.
-                for label in RUNTIMES
-                    .iter()
-                    .map(Runtime::label)
-                    .filter(|_| deps.config.container_runtime_endpoint.is_none())
-                {
-                    patch["metadata"]["labels"][&label] = json!(deps.config.labels.get(&label));
-                }
-                let params = kube::api::PatchParams::default();
-                // Through the status, which webhooks for Nodes usually leave alone.
-                match nodes
-                    .patch_status(&deps.config.node_name, &params, &kube::api::Patch::Strategic(patch))
-                    .await
-                {
-                    // The refusal to create it is the cause.
-                    Err(kube::Error::Api(absent)) if absent.code == 404 => Err(kube::Error::Api(status)),
-                    Ok(existing) if deps.devices.is_first_start => reset_extended(deps, existing).await,
-                    result => result,
-                }
-            }
-            result => result,
-        }
-    };
-    match answered(deps, attempt).await {
-        Ok(_) => return true,
-        Err(RequestError::Unreachable) => {}
-        Err(error) => {
-            tracing::warn!(node = deps.config.node_name, %error, "failed to register the node; will retry")
-        }
-    }
-    false
-}
-
-/// Zeroes the extended resources that a Node has from a machine that this one replaces. Pods would be scheduled for them,
-/// and start without their devices.
-async fn reset_extended(deps: &StatusDependencies, node: Node) -> kube::Result<Node> {
-    let names = node.status.iter().flat_map(|status| &status.capacity).flat_map(|capacity| capacity.keys());
-    let names = names.filter(|name| api::core_v1::resources::is_extended(name));
-    let zeros: serde_json::Map<String, Value> = names.map(|name| (name.clone(), json!("0"))).collect();
-    if zeros.is_empty() {
-        return Ok(node);
-    }
-    let patch = kube::api::Patch::Strategic(json!({"status": {"capacity": zeros, "allocatable": zeros}}));
-    deps.client.all::<Node>().patch_status(&deps.config.node_name, &Default::default(), &patch).await
 }
 
 /// Awaits a request with a timeout.
@@ -148,6 +89,7 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
     let mut runtime = status::RuntimeHealth::default();
     let mut unready_checks = 0u32;
     let mut known_uid: Option<String> = None;
+    let mut _labelling = tokio::task::JoinSet::new();
     // A start may take minutes, and the status has to say so meanwhile.
     let mut revival = tokio::task::JoinSet::new();
     let mut updates = UpdateWatch::default();
@@ -163,13 +105,14 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
         {
             let enter = crate::volumes::csi::registration::enter_again(deps.csi.clone());
             deps.tasks.spawn(deps.tasks.shutdown.clone().run_until_cancelled_owned(enter));
+            _labelling = registration::update(deps, &old).await;
         }
         let spec = old.spec.clone().unwrap_or_default();
         let cidrs = spec.pod_cidrs.map(|all| all.join(",")).or(spec.pod_cidr).unwrap_or_default();
         // Runtimes that write their own network configuration need the pod CIDRs; others ignore them.
         if !cidrs.is_empty()
             && cidrs != cidr_reported
-            && deps.cri.update_pod_cidr(cidrs.clone()).await.is_ok()
+            && status::unless_slow(deps.cri.update_pod_cidr(cidrs.clone())).await.is_some()
         {
             cidr_reported = cidrs;
         }
@@ -339,8 +282,7 @@ async fn send(deps: &StatusDependencies, old: &NodeStatus, new: &NodeStatus) -> 
         match client.request_text(request).await {
             Err(kube::Error::Api(status)) if status.code == 404 && deps.config.register_node => {
                 // The Node was deleted while this kubelet is running.
-                let nodes = deps.client.all::<Node>();
-                nodes.create(&PostParams::default(), &status::new_node(deps)).await?;
+                registration::create(deps).await?;
                 Ok(false)
             }
             result => result.map(|_| true),

@@ -41,6 +41,9 @@ pub const PROVIDED_IP: &str = "alpha.kubernetes.io/provided-node-ip";
 /// is not ready leave their Services and may be evicted.
 const RUNTIME_GRACE: Duration = Duration::from_secs(30);
 
+/// How long the status waits for a call of the runtime that it can do without.
+const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Resources by name.
 type Amounts = BTreeMap<String, Quantity>;
 
@@ -57,9 +60,9 @@ pub fn provided_ip(config: &Config) -> Option<String> {
         .then(|| given.join(","))
 }
 
-pub fn new_node(deps: &StatusDependencies) -> Node {
+/// The Node to register, with these labels besides those that every node has.
+pub fn new_node(deps: &StatusDependencies, mut labels: BTreeMap<String, String>) -> Node {
     let config = &deps.config;
-    let mut labels = config.labels.clone();
     for (key, value) in [
         ("kubernetes.io/hostname", config.node_name.as_str()),
         ("beta.kubernetes.io/os", "linux"),
@@ -342,8 +345,13 @@ fn adopt(capacity: &mut Amounts, allocatable: &mut Amounts, reported: Option<&Am
     }
 }
 
+/// The runtime's answer; `None` if the call fails or would hold up the status.
+pub async fn unless_slow<T>(call: impl Future<Output = cri::Result<T>>) -> Option<T> {
+    tokio::time::timeout(OPTIONAL_CALL_TIMEOUT, call).await.ok()?.ok()
+}
+
 async fn images(deps: &StatusDependencies) -> Vec<ContainerImage> {
-    let mut list = deps.cri.list_images().await.unwrap_or_default();
+    let mut list = unless_slow(deps.cri.list_images()).await.unwrap_or_default();
     list.order_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
     list.truncate(deps.config.node_status_max_images);
     list.into_iter()

@@ -34,6 +34,10 @@ pub struct Api {
     pub forbids_registration: bool,
     /// Requests of this method fail for nodes, but not for their status.
     pub fails_for_nodes: &'static str,
+    /// The kubelet may not set this label on its node.
+    pub forbidden_label: &'static str,
+    /// Requests whose body contains this text are never answered.
+    pub hangs_for: Option<&'static str>,
     pub lease_writes: u32,
     /// The answer for any secret.
     pub secret: Value,
@@ -134,6 +138,11 @@ impl World {
     }
 
     fn store_node(&mut self, mut node: Value) -> (u16, Value) {
+        let forbidden = |node: &Value| node["metadata"]["labels"][self.api.forbidden_label].clone();
+        if forbidden(&node) != forbidden(&self.api.node) {
+            return refusal(403);
+        }
+
         self.api.revision += 1;
         node["metadata"]["uid"] = json!(NODE);
         node["metadata"]["resourceVersion"] = json!(self.api.revision.to_string());
@@ -263,7 +272,10 @@ pub fn connect(world: Shared) -> Client {
         async move {
             let (head, body) = request.into_parts();
             let body = body.collect().await?.to_bytes();
-            if world.lock().api.hangs {
+            let hangs_for = world.lock().api.hangs_for;
+            if world.lock().api.hangs
+                || hangs_for.is_some_and(|text| String::from_utf8_lossy(&body).contains(text))
+            {
                 std::future::pending::<()>().await;
             }
             let mut world = world.lock();

@@ -72,7 +72,7 @@ fn a_node_stays_ready_through_a_short_restart_of_its_runtime() {
 
 #[test]
 fn a_restarted_kubelet_keeps_its_node_alive_while_admission_fails() {
-    for (method, pods) in [("PATCH", "1"), ("POST", "110")] {
+    for method in ["PATCH", "POST"] {
         let mut sim = Simulation::new(0);
         sim.run(3000);
         sim.kill(1);
@@ -81,7 +81,7 @@ fn a_restarted_kubelet_keeps_its_node_alive_while_admission_fails() {
         sim.config.max_pods = 1;
         sim.run(3000);
         assert!(sim.world().api.lease_writes > 0, "{method}");
-        assert_eq!(sim.world().api.node["status"]["capacity"]["pods"], pods);
+        assert_eq!(sim.world().api.node["status"]["capacity"]["pods"], "1", "{method}");
     }
 }
 
@@ -169,4 +169,37 @@ fn a_node_is_reported_as_not_ready_while_it_waits_for_its_containerd_to_start() 
     sim.run(9500);
     starting.wait().unwrap();
     assert!(!is_ready(&sim));
+}
+
+#[test]
+fn a_refused_label_keeps_back_neither_the_status_nor_another_label() {
+    for is_registered in [false, true] {
+        let mut sim = Simulation::new(0);
+        if is_registered {
+            sim.run(3000);
+            sim.kill(1);
+            sim.world().api.node["status"]["conditions"] = json!([{"type": "Ready", "status": "Unknown"}]);
+        }
+
+        sim.world().api.forbidden_label = "b";
+        sim.config.labels = ["a", "b", "c"].map(|key| (key.to_owned(), "1".to_owned())).into();
+        let has_labels = |sim: &Simulation| {
+            ["a", "b", "c"].map(|key| sim.world().api.node["metadata"]["labels"][key] == "1")
+        };
+        sim.run(3000);
+        assert!(is_ready(&sim), "{is_registered}");
+        assert_eq!(has_labels(&sim), [true, false, true]);
+
+        sim.world().api.forbidden_label = "";
+        sim.run(30_000);
+        assert_eq!(has_labels(&sim), [true; 3]);
+    }
+}
+
+#[test]
+fn the_status_does_not_wait_for_a_list_of_images_that_hangs() {
+    let mut sim = Simulation::new(0);
+    sim.world().next_faults.extend([("ListImages", Fault::IsLate(200_000)); 10]);
+    sim.run(10_000);
+    assert!(is_ready(&sim));
 }
