@@ -44,6 +44,7 @@
 //! - Nothing polls the API, and only `server::route` parses a request.
 //! - A call that creates or starts something in the runtime is never cancelled. A worker observes the runtime again
 //!   before each plan.
+//! - A pod's volumes are refreshed until its containers have ended, but never while one is being created or started.
 //! - The one recursive deletion, `mounts::remove_tree`, stops at mount points.
 //! - Every file is synced, discarded at the next boot, or rebuilt. So a power cut cannot keep a pod from starting or
 //!   ending.

@@ -154,6 +154,7 @@ async fn stop(deps: Arc<Dependencies>, handle: Arc<PodHandle>, pod: Pod, limit: 
         handle,
         pod: Arc::new(pod),
         volumes: Arc::default(),
+        refreshing: Arc::default(),
         starts: Default::default(),
         stopped_sandboxes: Arc::default(),
     };

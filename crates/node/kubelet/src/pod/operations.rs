@@ -10,6 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
 use k8s_openapi::api::node::v1::RuntimeClass;
 use pod_report::Work;
+use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::Instant;
 
 use super::container_edits::ContainerEdits;
@@ -90,9 +91,19 @@ pub struct PodContext {
     pub handle: Arc<PodHandle>,
     pub pod: Arc<Pod>,
     pub volumes: Volumes,
+    /// Held for writing while volumes are refreshed, and for reading from a container's mounts until its start. A refresh
+    /// deletes the earlier files, and the runtime cannot mount a `subPath` whose file is deleted.
+    pub refreshing: Arc<RwLock<()>>,
     pub starts: Starts,
     /// The sandboxes that this worker has stopped and not yet removed.
     pub stopped_sandboxes: Arc<parking_lot::Mutex<BTreeSet<String>>>,
+}
+
+/// A container that is ready to start.
+struct Created {
+    id: String,
+    /// Keeps the pod's volumes from being refreshed.
+    steady_volumes: OwnedRwLockReadGuard<()>,
 }
 
 impl PodContext {
@@ -110,6 +121,7 @@ impl PodContext {
         }
 
         let ips = self.pod_ips(observed);
+        let _refreshing = self.refreshing.write().await;
         let result = self.volumes.lock().await.sync(&self.deps.volumes, &self.handle, &self.pod, &ips).await;
         result.map_err(|failures| {
             let texts = volumes::failure::event_messages(&failures);
@@ -452,15 +464,22 @@ impl PodContext {
         Ok(path)
     }
 
-    /// Ensures the image and creates a container. Returns its ID, or `None` if it turns out to have started already.
+    fn lacks_volumes(&self, container: &Container) -> bool {
+        let mounts = container.volume_mounts.iter().flatten().map(|mount| mount.name.as_str());
+        let devices = container.volume_devices.iter().flatten().map(|device| device.name.as_str());
+        let files = env::files(container).map(|(volume, _)| volume);
+        let known = self.handle.volumes();
+        mounts.chain(devices).chain(files).any(|name| !known.contains_key(name))
+    }
+
+    /// Ensures the image and creates a container. Returns `None` if it turns out to have started already.
     async fn create(
         &self,
-        kind: Kind,
         container: &Container,
         restarts: u32,
         observed: &Observed,
         reference: &ObjectReference,
-    ) -> Result<Option<String>, StartError> {
+    ) -> Result<Option<Created>, StartError> {
         let (deps, retry_at) = (&self.deps, clock::now() + RETRY);
         let error = |reason, message: String| {
             deps.events.warning(reference, "Failed", format!("Error: {message}"));
@@ -470,15 +489,14 @@ impl PodContext {
         let runtime_error = |cause: CriError| error("CreateContainerError", cause.to_string());
         let current = observed.current().context("the pod has no sandbox").map_err(config_error)?;
         let reset = plan::last_reset(&self.pod, observed);
+        let mut reused = None;
         // An interrupted start has left this, and may still be going on. Removing it then would kill the container.
         if let Some(left) = observed.newest(&container.name).filter(|left| left.restarts == restarts) {
             let fits =
                 left.sandbox == current.id && !left.is_outdated(container) && !plan::is_past(left, reset);
             match deps.cri.container_status(&left.id).await {
                 Ok(status) if status.started_at > 0 => return Ok(None),
-                Ok(status) if fits && status.state() == ContainerState::Created => {
-                    return Ok(Some(status.id));
-                }
+                Ok(status) if fits && status.state() == ContainerState::Created => reused = Some(status.id),
                 Ok(_) => deps
                     .cri
                     .remove_container(&left.id)
@@ -507,8 +525,19 @@ impl PodContext {
             .map_err(|e| StartError { reason: e.reason, message: e.message, retry_at: e.retry_at })?;
         drop(pulling);
 
-        let config = self.container_config(kind, container, restarts, &image, users, observed);
+        // This container may be the first to use a volume, or the kubelet has just started.
+        if self.lacks_volumes(container) {
+            // A failure may concern another volume. The container's own are checked with its mounts.
+            let _ = Box::pin(self.sync_volumes(observed)).await;
+        }
+        let steady_volumes = self.refreshing.clone().read_owned().await;
+        // Also for a reused container: its `subPath` mounts may be of files that were replaced since.
+        let config = self.container_config(container, restarts, &image, users, observed);
         let mut config = config.await.map_err(config_error)?;
+        if let Some(id) = reused {
+            return Ok(Some(Created { id, steady_volumes }));
+        }
+
         if spec::could_restart_all(&self.pod) {
             config.annotations.insert(cri::RESET_ANNOTATION.into(), reset.to_string());
         }
@@ -518,7 +547,7 @@ impl PodContext {
             self.handle.progress.begin(Work::Runtime(format!("create container {}", container.name)));
         let id = self.starts.run(create).await.map_err(runtime_error)?;
         deps.events.normal(reference, "Created", "Container created");
-        Ok(Some(id))
+        Ok(Some(Created { id, steady_volumes }))
     }
 
     /// Creates and starts a container, and runs its postStart hook.
@@ -549,7 +578,9 @@ impl PodContext {
         }
 
         // Pull the image if needed, and create the container. Its OCI spec can still be edited until it starts.
-        let Some(id) = self.create(kind, container, restarts, observed, &reference).await? else {
+        let Some(Created { id, steady_volumes }) =
+            self.create(container, restarts, observed, &reference).await?
+        else {
             return Ok(());
         };
         let prepare = async {
@@ -573,7 +604,10 @@ impl PodContext {
         }
 
         let (own, started) = (deps.clone(), id.clone());
-        let start = async move { own.cri.start_container(&started).await };
+        let start = async move {
+            let _steady_volumes = steady_volumes;
+            own.cri.start_container(&started).await
+        };
         let starting = self.handle.progress.begin(Work::Runtime(format!("start container {name}")));
         if let Err(text) = self.starts.run(start).await.map_err(|failure| failure.to_string()) {
             deps.events.warning(&reference, "Failed", format!("Error: {text}"));
@@ -628,7 +662,6 @@ impl PodContext {
     /// Gathers what a container needs, and prepares its mounts and devices.
     async fn container_config(
         &self,
-        kind: Kind,
         container: &Container,
         restarts: u32,
         image: &Image,
@@ -642,10 +675,6 @@ impl PodContext {
             (None, name) => (None, name.to_owned()),
         };
         container::check_non_root(&self.pod, container, &image_user)?;
-        if kind == Kind::Ephemeral && self.handle.volumes().len() < spec::used_volumes(&self.pod).len() {
-            // This container may be the first to use a volume. A failure matters only if it needs that volume, which is checked below.
-            let _ = Box::pin(self.sync_volumes(observed)).await;
-        }
         let env = self.environment(container, &pod_ips).await?;
         let unclaimed = crate::resources::devices::without_claimed(&self.pod, container);
         let devices = deps.resources.devices.prepare(spec::uid(&self.pod), &unclaimed).await?;
@@ -740,12 +769,16 @@ impl PodContext {
     /// Removes a pod's remaining runtime objects and files.
     pub async fn remove(&self) -> Result<(), Error> {
         let observed = self.observe().await?;
+        let mut outcome = Ok(());
         for instance in &observed.instances {
-            self.deps.cri.remove_container(&instance.id).await.or_else(CriError::unless_not_found)?;
+            let removed = self.deps.cri.remove_container(&instance.id).await;
+            outcome = outcome.and(removed.or_else(CriError::unless_not_found).map_err(Error::from));
         }
         for sandbox in &observed.sandboxes {
-            self.remove_sandbox(&sandbox.id).await?;
+            outcome = outcome.and(self.remove_sandbox(&sandbox.id).await);
         }
+        outcome?;
+
         let config = &self.deps.config;
         Ok(pod_logs::remove_async(&config.root_dir, &config.pod_logs_dir, vec![self.handle.uid.clone()])
             .await?)

@@ -412,8 +412,26 @@ impl State {
                     self.shorten(view, grace, actions);
                 }
             }
-            Stage::Stopped if self.retry_at.is_none() => self.begin(Operation::Clean, actions),
+            Stage::Stopped if self.retry_at.is_none() => {
+                // A refresh may hang, or bring back what is removed.
+                if !self.is_free(&Target::Volumes) {
+                    self.abort(actions);
+                }
+                self.begin(Operation::Clean, actions)
+            }
             Stage::Stopped | Stage::Cleaned | Stage::Removed => {}
+        }
+
+        // A container may need its token for days of grace. The node cannot read the objects of a pod that is gone.
+        let uses_volumes = match self.stage {
+            Stage::Running if !view.shutting_down => true,
+            Stage::Running | Stage::Terminating { .. } => {
+                !view.gone && view.observed.running().next().is_some()
+            }
+            Stage::Stopped | Stage::Cleaned | Stage::Removed => false,
+        };
+        if uses_volumes {
+            self.refresh_volumes(view, now, actions);
         }
     }
 
@@ -444,14 +462,19 @@ impl State {
         let starts =
             |target: &Target| matches!(target, Target::Sandbox | Target::Volumes | Target::Container(_));
         if self.operations.keys().any(starts) {
-            if self.operations.remove(&Target::Status).is_some() {
-                // It is unknown whether the write reached the API server.
-                self.written = None;
-            }
-            self.operations.clear();
-            actions.push(Action::Abort);
+            self.abort(actions);
         }
         self.begin(Operation::Terminate { grace }, actions);
+    }
+
+    fn abort(&mut self, actions: &mut Vec<Action>) {
+        if !self.is_free(&Target::Status) {
+            // It is unknown whether the write reached the API server.
+            self.written = None;
+        }
+        self.volumes_outdated |= !self.is_free(&Target::Volumes);
+        self.operations.clear();
+        actions.push(Action::Abort);
     }
 
     /// Speeds up termination if the pod has since been deleted or evicted with a shorter grace period.
@@ -521,7 +544,6 @@ impl State {
             return;
         }
         self.resize(view, now, actions);
-        self.refresh_volumes(view, now, actions);
         actions.extend(active_until(view.pod, view.status).map(Action::WakeAt));
     }
 

@@ -80,6 +80,7 @@ async fn run(deps: Arc<Dependencies>, handle: Arc<PodHandle>, stop: Cancellation
         handle: handle.clone(),
         pod: Arc::new(pod),
         volumes: Arc::default(),
+        refreshing: Arc::default(),
         starts: Starts::default(),
         stopped_sandboxes: Arc::default(),
     };

@@ -7,6 +7,7 @@
 //!
 //! - No container runs twice at once, runs again after its final run, or starts before its init containers.
 //! - No container is stopped without a reason, or without its preStop hook and grace period.
+//! - No container starts with a `subPath` whose file is deleted.
 //! - The API server accepts every status update.
 //! - A pod is reported as finished only when nothing in it still runs.
 //! - After the faults stop, every pod runs its latest spec or has finished, and its status is correct.
@@ -21,6 +22,7 @@ mod rules;
 mod runtime;
 mod seeds;
 mod static_pods;
+mod volumes;
 mod world;
 
 use std::path::PathBuf;
@@ -79,7 +81,7 @@ impl Simulation {
         std::fs::create_dir_all(&config.root_dir).unwrap();
         std::fs::File::create(config.root_dir.join("disk-reserve")).unwrap().set_len(16 << 20).unwrap();
         let (process, world) = (process(), Arc::new(Mutex::new(World::new(seed))));
-        let mounts = Arc::default();
+        let mounts = world.lock().mounts.clone();
         Simulation { config, mounts, world, process, is_running: false, controller: "pids", directory }
     }
 

@@ -1,6 +1,7 @@
 //! What containerd does with sandboxes, containers and images, and the programs that run in the containers.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use futures::channel::mpsc;
 use prost::Message;
@@ -374,6 +375,7 @@ impl World {
         self.note(&call.pod, format!("{} starts", call.id()));
         self.runtime.runs[n].is_unclaimed = call.reply.is_canceled();
         self.check_start(n);
+        self.check_mounts(n);
         let run = &mut self.runtime.runs[n];
         run.status.set_state(Running);
         run.status.started_at = nanos;
@@ -381,6 +383,18 @@ impl World {
             if fails { Some((self.now + 1000, 1)) } else { program.works.map(|takes| (self.now + takes, 0)) };
         let _ = std::fs::write(&run.status.log_path, "");
         ok(Empty {})
+    }
+
+    /// The kernel refuses to bind a mount of a deleted file.
+    fn check_mounts(&mut self, n: usize) {
+        let (run, sources) = (&self.runtime.runs[n], self.mounts.sources.lock().clone());
+        let mut bound = run.config.mounts.iter().filter_map(|mount| sources.get(Path::new(&mount.host_path)));
+        if let Some(deleted) = bound.find(|source| !source.exists()) {
+            self.violate(
+                &run.pod.clone(),
+                format!("a container starts with the deleted {}", deleted.display()),
+            );
+        }
     }
 
     fn perform(&mut self, call: &Call) -> Answer {

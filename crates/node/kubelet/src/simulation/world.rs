@@ -15,6 +15,7 @@ use super::api::Api;
 use super::calls::Fault;
 use super::runtime::Runtime;
 use crate::host::clock;
+use crate::volumes::sync_tests::FakeMounts;
 
 pub type Shared = Arc<Mutex<World>>;
 
@@ -34,6 +35,7 @@ pub struct World {
     rescheduled: Arc<Notify>,
     pub api: Api,
     pub runtime: Runtime,
+    pub mounts: Arc<FakeMounts>,
     /// The share of the runtime's calls and of status writes that go wrong.
     pub fault_percent: u64,
     /// What happens to the next call of a method.

@@ -9,7 +9,7 @@ use nix::mount::MsFlags;
 
 use super::mounter::Mounter;
 use crate::host::beneath::open;
-use crate::host::files::{is_listed, path_of};
+use crate::host::files::{is_listed, is_same_file, path_of};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -34,6 +34,10 @@ pub fn bind(mounter: &Mounter, volume: &Path, part: &str, place: &Path) -> Resul
 fn attach(mounter: &Mounter, opened: &OwnedFd, place: &Path) -> std::io::Result<()> {
     let source = path_of(opened);
     if mounter.is_mount_point(place)? {
+        // The runtime may be mounting it right now, for a start that an earlier kubelet has asked for.
+        if is_same_file(&source, place) {
+            return Ok(());
+        }
         let _ = mounter.detach(place, true);
     }
     if let Some(parent) = place.parent() {

@@ -33,9 +33,13 @@ use crate::runtime::images::access::ImageAccess;
 pub(crate) struct FakeMounts {
     /// Each mount point with its file system type.
     pub mounted: Mutex<Vec<(PathBuf, String)>>,
+    /// The file or directory that was last bound to each mount point.
+    pub sources: Mutex<HashMap<PathBuf, PathBuf>>,
     /// What the program `mount` says when it fails.
     refusal: Mutex<Option<&'static str>>,
     pub is_busy: Mutex<bool>,
+    /// Mount points with this name are busy in any case.
+    pub busy_name: Mutex<Option<&'static str>>,
     /// While this is held, an unmount takes effect but does not return.
     pub storage: Mutex<()>,
     /// Every command line so far.
@@ -56,18 +60,21 @@ impl Mounts for FakeMounts {
 
     fn mount(
         &self,
-        _: Option<&Path>,
+        source: Option<&Path>,
         target: &Path,
         fs_type: Option<&str>,
         _: MsFlags,
         _: Option<&str>,
     ) -> nix::Result<()> {
+        if let Some(Ok(source)) = source.map(Path::canonicalize) {
+            self.sources.lock().insert(target.to_owned(), source);
+        }
         self.mounted.lock().push((target.to_owned(), fs_type.unwrap_or("none").to_owned()));
         Ok(())
     }
 
     fn unmount(&self, target: &Path, _: MntFlags) -> nix::Result<()> {
-        if *self.is_busy.lock() {
+        if *self.is_busy.lock() || self.busy_name.lock().is_some_and(|name| target.ends_with(name)) {
             return Err(nix::Error::EBUSY);
         }
         self.mounted.lock().retain(|(point, _)| point != target);
